@@ -23,10 +23,11 @@ pub(super) fn run(files: &[PathBuf], rows: bool, json: bool) -> Result<(), Strin
     for file in files {
         if json {
             let mut lines = Vec::new();
-            let read = inspect_file(&disk, file, rows, &mut |line| lines.push(line.to_owned()));
+            let inspect_result =
+                inspect_file(&disk, file, rows, &mut |line| lines.push(line.to_owned()));
             let object = serde_json::json!({ "file": file.display().to_string(), "lines": lines });
             write_result = write_result.and_then(|()| writeln!(out, "{object}"));
-            read?;
+            inspect_result?;
             continue;
         }
         // Stop writing after the first error, such as a pipe closed by `head`.
@@ -43,78 +44,81 @@ fn inspect_file(
     disk: &Arc<dyn Disk>,
     path: &Path,
     rows: bool,
-    line: &mut dyn FnMut(&str),
+    emit_line: &mut dyn FnMut(&str),
 ) -> Result<(), String> {
-    let describe = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+    let with_path = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     // These files have no magic bytes and are recognized by name.
     let file_name = path.file_name().and_then(|name| name.to_str());
-    let text = |error: helenus_storage::Error| error.to_string();
+    let to_message = |error: helenus_storage::Error| error.to_string();
     match file_name {
         Some("FORMAT") => {
-            return helenus_storage::manifest::inspect_format(disk.as_ref(), path, line)
-                .map_err(text);
+            return helenus_storage::manifest::inspect_format(disk.as_ref(), path, emit_line)
+                .map_err(to_message);
         }
         Some("CURRENT") => {
-            return helenus_storage::manifest::inspect_current(disk.as_ref(), path, line)
-                .map_err(text);
+            return helenus_storage::manifest::inspect_current(disk.as_ref(), path, emit_line)
+                .map_err(to_message);
         }
-        Some("LOCK") => return inspect_lock(disk.as_ref(), path, line),
+        Some("LOCK") => return inspect_lock(disk.as_ref(), path, emit_line),
         Some("manifest.json") => {
-            return helenus_node::inspect_snapshot(disk.as_ref(), path, line)
+            return helenus_node::inspect_snapshot(disk.as_ref(), path, emit_line)
                 .map_err(|e| e.to_string());
         }
         Some("schema.cql") => {
-            line("snapshot schema (plain CQL text)");
+            emit_line("snapshot schema (plain CQL text)");
             return Ok(());
         }
         _ => {}
     }
     if let Some(description) = file_name.and_then(hints::describe_downtime_marker) {
-        line(&description);
+        emit_line(&description);
         return Ok(());
     }
-    let file = disk.open(path).map_err(|error| describe(&error))?;
+    let file = disk.open(path).map_err(|error| with_path(&error))?;
     let mut magic = [0; 8];
-    let read = file.read_at(0, &mut magic).map_err(|error| describe(&error))?;
-    match (&magic, read) {
+    let bytes_read = file.read_at(0, &mut magic).map_err(|error| with_path(&error))?;
+    match (&magic, bytes_read) {
         (b"HELENLOG", 8) => {
-            helenus_storage::log::inspect(disk.as_ref(), path, line).map_err(|e| e.to_string())
+            helenus_storage::log::inspect(disk.as_ref(), path, emit_line).map_err(|e| e.to_string())
         }
         (b"HelenusT", 8) => {
             let options = InspectOptions { blocks: rows, rows };
-            helenus_storage::sstable::inspect::inspect(disk.as_ref(), path, options, line)
+            helenus_storage::sstable::inspect::inspect(disk.as_ref(), path, options, emit_line)
                 .map_err(|e| e.to_string())
         }
-        (b"HELMANIF", 8) => {
-            helenus_storage::manifest::inspect(disk.as_ref(), path, line).map_err(|e| e.to_string())
-        }
+        (b"HELMANIF", 8) => helenus_storage::manifest::inspect(disk.as_ref(), path, emit_line)
+            .map_err(|e| e.to_string()),
         (b"HELHINTS", 8) => {
-            hints::inspect(disk.as_ref(), path, rows, line).map_err(|e| e.to_string())
+            hints::inspect(disk.as_ref(), path, rows, emit_line).map_err(|e| e.to_string())
         }
         ([b'H', b'M', b'I', b'D', ..], _) => {
             let dir = path.parent().unwrap_or(Path::new("."));
-            cluster::identity(disk.as_ref(), dir, line).map_err(|e| e.to_string())
+            cluster::identity(disk.as_ref(), dir, emit_line).map_err(|e| e.to_string())
         }
         ([b'H', b'M', b'L' | b'S', ..], _) => {
-            cluster::metadata(disk, path, line).map_err(|e| e.to_string())
+            cluster::metadata(disk, path, emit_line).map_err(|e| e.to_string())
         }
-        _ => Err(describe(&"unrecognized file format")),
+        _ => Err(with_path(&"unrecognized file format")),
     }
 }
 
-/// Maximum number of bytes read from a lock file's holder note.
-const LOCK_NOTE_BYTES_MAX: usize = 256;
+/// Maximum number of bytes read from a lock file, which describes the process that last held it.
+const LOCK_FILE_BYTES_MAX: usize = 256;
 
 /// Prints the last holder of a lock file. Only the operating system knows whether it is still held.
-fn inspect_lock(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Result<(), String> {
-    let describe = |error: std::io::Error| format!("{}: {error}", path.display());
-    let file = disk.open(path).map_err(describe)?;
-    let mut note = vec![0; LOCK_NOTE_BYTES_MAX];
-    let read = file.read_at(0, &mut note).map_err(describe)?;
-    note.truncate(read);
-    match String::from_utf8_lossy(&note).trim() {
-        "" => line("lock file, never held"),
-        holder => line(&format!("lock file, last held by {}", holder.escape_debug())),
+fn inspect_lock(
+    disk: &dyn Disk,
+    path: &Path,
+    emit_line: &mut dyn FnMut(&str),
+) -> Result<(), String> {
+    let with_path = |error: std::io::Error| format!("{}: {error}", path.display());
+    let file = disk.open(path).map_err(with_path)?;
+    let mut contents = vec![0; LOCK_FILE_BYTES_MAX];
+    let bytes_read = file.read_at(0, &mut contents).map_err(with_path)?;
+    contents.truncate(bytes_read);
+    match String::from_utf8_lossy(&contents).trim() {
+        "" => emit_line("lock file, never held"),
+        holder => emit_line(&format!("lock file, last held by {}", holder.escape_debug())),
     }
     Ok(())
 }

@@ -148,7 +148,7 @@ fn main() -> ExitCode {
         Command::Inspect { files, rows, json } => inspect::run(&files, rows, json),
         Command::Config(options) => match options.config() {
             Ok(config) => {
-                print!("{}", config.document());
+                print!("{}", config.to_toml());
                 Ok(())
             }
             Err(message) => return usage_error(&message),

@@ -52,7 +52,7 @@ const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Lists the commands of `program` under headings in its help, which clap supports only for flags.
+/// Groups the subcommands of `program` under help headings. clap supports headings only for flags.
 pub(super) fn group_commands(program: Command) -> Command {
     let (header, literal) =
         (*program.get_styles().get_header(), *program.get_styles().get_literal());

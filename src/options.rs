@@ -55,7 +55,7 @@ impl ServeOptions {
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);
         }
-        config.check()?;
+        config.validate()?;
         Ok(config)
     }
 }

@@ -25,7 +25,7 @@ use helenus_node::{Node, Platform, ShutdownReason};
 ///
 /// Fails if the node cannot start, stops on a fatal error or cannot shut down cleanly.
 pub(super) fn run(config: &Config) -> Result<(), String> {
-    start_logging();
+    init_logging();
     check_open_files(config);
     let threads = match config.worker_threads {
         0 => std::thread::available_parallelism().map_or(1, usize::from),
@@ -44,19 +44,20 @@ pub(super) fn run(config: &Config) -> Result<(), String> {
     };
     let network = Arc::new(TokioNetwork);
     let result = runtime.block_on(async {
-        // Install the signal handlers before announcing readiness, which may be followed by a
-        // signal at once.
+        // Install the signal handlers first: a signal may arrive immediately after the readiness
+        // line is printed.
         let stop = shutdown_signal().map_err(|e| format!("failed to install signal handlers: {e}"))?;
         let mut stop = pin!(stop);
         let admin = Arc::new(Mutex::new(None));
         let (dir, admin_slot) = (config.data_dir.clone(), admin.clone());
-        let start = Node::start_with_callback(platform, network.clone(), config.clone(), move |node| {
+        let on_open = move |node: &Node| {
             let socket = AdminSocket::start(node, bind_unix).inspect_err(|error| {
                 let dir = dir.display();
-                tracing::warn!(%error, %dir, "failed to bind admin socket; admin commands are unavailable");
+                tracing::warn!(%error, %dir, "failed to bind the admin socket");
             });
             *admin_slot.lock() = socket.ok();
-        });
+        };
+        let start = Node::start_with_callback(platform, network.clone(), config.clone(), on_open);
         let Either::First(node) = race(start, stop.as_mut()).await else {
             tracing::info!("shutdown requested during cluster discovery");
             return Ok(());
@@ -71,7 +72,7 @@ pub(super) fn run(config: &Config) -> Result<(), String> {
             commit_log = ?config.durability,
             "serving"
         );
-        announce(&server.address().to_string(), config);
+        announce_ready(&server.address().to_string(), config);
         let shutdown_reason = match race(node.await_shutdown_reason(), stop.as_mut()).await {
             Either::First(reason) => Some(reason),
             Either::Second(()) => None,
@@ -125,33 +126,33 @@ const NON_SOCKET_FILES: u64 = 1024;
 
 /// Raises the open file limit and warns if it is still too low for the configuration.
 fn check_open_files(config: &Config) {
-    let needed = config.connections_max as u64 + NON_SOCKET_FILES;
-    if let Some(open_files_max) = raise_open_file_limit().filter(|max| *max < needed) {
+    let required = config.connections_max as u64 + NON_SOCKET_FILES;
+    if let Some(open_files_max) = raise_open_file_limit().filter(|max| *max < required) {
         tracing::warn!(
             open_files_max,
-            needed,
+            required,
             "open file limit is too low for limits.max_concurrent_connections; raise it (systemd \
              LimitNOFILE, ulimit -n) or lower limits.max_concurrent_connections"
         );
     }
 }
 
-fn announce(address: &str, config: &Config) {
+fn announce_ready(address: &str, config: &Config) {
     let dir = config.data_dir.display();
     let mut out = std::io::stdout().lock();
     // A closed standard output must not prevent the node from serving.
-    let written = writeln!(out, "helenus serves CQL on {address}, data in {dir}");
-    drop(written.and_then(|()| out.flush()));
+    let write_result = writeln!(out, "helenus serves CQL on {address}, data in {dir}");
+    drop(write_result.and_then(|()| out.flush()));
 }
 
 /// Logs to standard error: colored text on a terminal, JSON otherwise.
-fn start_logging() {
+fn init_logging() {
     use std::io::IsTerminal;
     use tracing_subscriber::EnvFilter;
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     let logger = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    let started =
+    let init_result =
         if std::io::stderr().is_terminal() { logger.try_init() } else { logger.json().try_init() };
     // If a subscriber is already installed, keep it.
-    drop(started);
+    drop(init_result);
 }

@@ -14,14 +14,14 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn visit(dir: &Path, extension: &str, paths: &mut Vec<PathBuf>) {
+fn collect_paths(dir: &Path, extension: &str, paths: &mut Vec<PathBuf>) {
     let mut entries: Vec<_> = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()).collect();
     entries.sort();
     for path in entries {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if path.is_dir() {
             if name != "target" && !name.starts_with('.') && name != "helenus-data" {
-                visit(&path, extension, paths);
+                collect_paths(&path, extension, paths);
             }
         } else if path.extension().is_some_and(|e| e == extension) {
             paths.push(path);
@@ -29,9 +29,9 @@ fn visit(dir: &Path, extension: &str, paths: &mut Vec<PathBuf>) {
     }
 }
 
-fn files(extension: &str) -> Vec<(String, String)> {
+fn read_files(extension: &str) -> Vec<(String, String)> {
     let mut paths = Vec::new();
-    visit(&root(), extension, &mut paths);
+    collect_paths(&root(), extension, &mut paths);
     paths
         .into_iter()
         .map(|path| {
@@ -41,14 +41,14 @@ fn files(extension: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-fn report(problems: &[String]) {
+fn assert_no_problems(problems: &[String]) {
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
 
 #[test]
 fn files_have_module_docs_and_short_lines() {
     let mut problems = Vec::new();
-    for (name, text) in files("rs") {
+    for (name, text) in read_files("rs") {
         if !text.starts_with("//!") {
             problems.push(format!("{name}: missing `//!` module documentation"));
         }
@@ -60,18 +60,18 @@ fn files_have_module_docs_and_short_lines() {
             }
         }
     }
-    report(&problems);
+    assert_no_problems(&problems);
 }
 
 #[test]
 fn no_leftover_markers_or_unused_matches() {
     // Concatenated so that this file does not match itself.
-    let words =
+    let markers =
         [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("XX", "X"), concat!("HA", "CK:")];
     let mut problems = Vec::new();
-    for (name, text) in files("rs") {
+    for (name, text) in read_files("rs") {
         for (index, line) in text.lines().enumerate() {
-            if words.iter().any(|word| line.contains(word)) {
+            if markers.iter().any(|word| line.contains(word)) {
                 problems.push(format!("{name}:{}: {}", index + 1, line.trim()));
             }
             let trimmed = line.trim_start();
@@ -82,7 +82,7 @@ fn no_leftover_markers_or_unused_matches() {
             }
         }
     }
-    report(&problems);
+    assert_no_problems(&problems);
 }
 
 /// Returns whether `line` ends a statement or block, so that the next line starts a statement.
@@ -113,7 +113,7 @@ fn crates_depend_on_lower_layers_only() {
         LAYERS.iter().position(|dirs| dirs.iter().any(|d| d.rsplit('/').next() == Some(name)))
     };
     let mut problems = Vec::new();
-    for (name, text) in files("toml") {
+    for (name, text) in read_files("toml") {
         let Some(dir) = name.strip_suffix("/Cargo.toml") else { continue };
         let Some(layer) = LAYERS.iter().position(|dirs| dirs.contains(&dir)) else {
             if dir.starts_with("crates/") {
@@ -123,7 +123,7 @@ fn crates_depend_on_lower_layers_only() {
         };
         let table = text.split("\n[dependencies]").nth(1).unwrap().split("\n[").next().unwrap();
         for dependency in table.lines().filter_map(|line| line.split(['.', ' ']).next()) {
-            if layer_of(dependency).is_some_and(|other| other >= layer) {
+            if layer_of(dependency).is_some_and(|dependency_layer| dependency_layer >= layer) {
                 problems.push(format!("{dir}: depends on {dependency}, which is not below it"));
             }
             if dependency == "tokio" && dir != "crates/platform" {
@@ -131,27 +131,29 @@ fn crates_depend_on_lower_layers_only() {
             }
         }
     }
-    report(&problems);
+    assert_no_problems(&problems);
 }
 
 #[test]
 fn only_the_replica_accesses_the_engines_data() {
-    let calls = [".write_as_of(", ".write_deferred(", ".read_replica(", ".read_blocking("];
-    let generic = ["engine.write(", "engine().write(", "engine.read(", "engine().read("];
+    let engine_calls = [".write_as_of(", ".write_deferred(", ".read_replica(", ".read_blocking("];
+    let generic_calls = ["engine.write(", "engine().write(", "engine.read(", "engine().read("];
     let mut problems = Vec::new();
-    for (name, text) in files("rs") {
+    for (name, text) in read_files("rs") {
         if name.starts_with("crates/") && !name.contains("/replica/") && !name.contains("/tests") {
-            let found = calls.iter().chain(&generic).filter(|call| text.contains(**call));
-            problems.extend(found.map(|call| format!("{name}: `{call}` bypasses LocalReplica")));
+            let violations =
+                engine_calls.iter().chain(&generic_calls).filter(|call| text.contains(**call));
+            problems
+                .extend(violations.map(|call| format!("{name}: `{call}` bypasses LocalReplica")));
         }
     }
-    report(&problems);
+    assert_no_problems(&problems);
 }
 
 #[test]
 fn links_in_the_documentation_resolve() {
     let mut problems = Vec::new();
-    for (name, text) in files("md") {
+    for (name, text) in read_files("md") {
         let dir = root().join(&name).parent().unwrap().to_path_buf();
         for piece in text.split("](").skip(1) {
             let Some(target) = piece.split(')').next() else { continue };
@@ -164,7 +166,7 @@ fn links_in_the_documentation_resolve() {
             }
         }
     }
-    report(&problems);
+    assert_no_problems(&problems);
 }
 
 #[test]
@@ -180,5 +182,5 @@ fn direct_dependencies_are_documented() {
             problems.push(format!("{name}: missing from docs/dependencies.md"));
         }
     }
-    report(&problems);
+    assert_no_problems(&problems);
 }

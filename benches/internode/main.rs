@@ -62,19 +62,19 @@ impl MessageHandler for EchoHandler {
 }
 
 /// Closed-loop load generator: sends a new request for each response.
-struct Load {
+struct LoadGenerator {
     internode: Arc<Internode>,
     target: Target,
     payload: Bytes,
     remaining: AtomicU64,
     completed: AtomicU64,
-    done: Signal,
-    failed: Mutex<Option<RequestError>>,
-    weak_self: std::sync::Weak<Load>,
+    completion_signal: Signal,
+    error: Mutex<Option<RequestError>>,
+    weak_self: std::sync::Weak<LoadGenerator>,
 }
 
-impl Load {
-    fn next(&self) {
+impl LoadGenerator {
+    fn send_next_request(&self) {
         let decrement = |remaining: u64| remaining.checked_sub(1);
         if self.remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).is_err() {
             return;
@@ -90,15 +90,15 @@ impl Load {
     }
 }
 
-impl ResponseCallback for Load {
+impl ResponseCallback for LoadGenerator {
     fn respond(&self, _tag: u32, response: Result<Bytes, RequestError>) {
         if let Err(error) = response {
-            *self.failed.lock() = Some(error);
+            *self.error.lock() = Some(error);
         }
         if self.completed.fetch_add(1, Ordering::Relaxed) + 1 == REQUESTS {
-            self.done.notify_all();
+            self.completion_signal.notify_all();
         } else {
-            self.next();
+            self.send_next_request();
         }
     }
 }
@@ -119,15 +119,15 @@ fn node(runtime: &Arc<TokioRuntime>, number: u8) -> Internode {
     Internode::new(platform, identity, Limits::default(), InternodeMetrics::new(&Registry::new()))
 }
 
-fn run(load: &Load, runtime: &TokioRuntime, in_flight: u64) {
+fn run(load: &LoadGenerator, runtime: &TokioRuntime, in_flight: u64) {
     load.completed.store(0, Ordering::SeqCst);
     load.remaining.store(REQUESTS, Ordering::SeqCst);
-    let epoch = load.done.epoch();
+    let version = load.completion_signal.version();
     for _ in 0..in_flight {
-        load.next();
+        load.send_next_request();
     }
-    runtime.block_on(load.done.wait_past(epoch));
-    assert_eq!(*load.failed.lock(), None);
+    runtime.block_on(load.completion_signal.changed_since(version));
+    assert_eq!(*load.error.lock(), None);
 }
 
 fn benches(criterion: &mut Criterion) {
@@ -135,18 +135,18 @@ fn benches(criterion: &mut Criterion) {
         (Arc::new(TokioRuntime::new(1).unwrap()), Arc::new(TokioRuntime::new(1).unwrap()));
     let replica = node(&server_runtime, 2);
     let handler = Arc::new(EchoHandler(Signal::new()));
-    let local = SocketAddr::from(([127, 0, 0, 1], 0));
-    let address = server_runtime.block_on(replica.listen(local, handler)).unwrap();
+    let listen_address = SocketAddr::from(([127, 0, 0, 1], 0));
+    let address = server_runtime.block_on(replica.listen(listen_address, handler)).unwrap();
     let target = Target { address, host_id: Some(HostId([2; 16])) };
     let internode = Arc::new(node(&client_runtime, 1));
-    let load = Arc::new_cyclic(|weak_self| Load {
+    let load = Arc::new_cyclic(|weak_self| LoadGenerator {
         internode: internode.clone(),
         target,
         payload: Bytes::from(vec![7; PAYLOAD_BYTES]),
         remaining: AtomicU64::new(0),
         completed: AtomicU64::new(0),
-        done: Signal::new(),
-        failed: Mutex::new(None),
+        completion_signal: Signal::new(),
+        error: Mutex::new(None),
         weak_self: weak_self.clone(),
     });
     let mut group = criterion.benchmark_group("round trip");

@@ -39,10 +39,11 @@ pub(crate) fn run_paced(
     const STREAMS: u64 = 1 << 15;
     let socket = client.socket();
     let start = Instant::now();
-    let due = |number: u64| interval.saturating_mul(u32::try_from(number / burst).unwrap());
+    let scheduled_time =
+        |number: u64| interval.saturating_mul(u32::try_from(number / burst).unwrap());
     let completed = AtomicU64::new(0);
     std::thread::scope(|scope| {
-        let (completed, request, due) = (&completed, &request, &due);
+        let (completed, request, scheduled_time) = (&completed, &request, &scheduled_time);
         scope.spawn(move || {
             let mut output = BytesMut::new();
             let mut sent = 0;
@@ -50,29 +51,29 @@ pub(crate) fn run_paced(
                 let now = start.elapsed();
                 let send_limit = completed.load(Ordering::Relaxed) + STREAMS;
                 assert!(sent < send_limit, "the node has fallen behind by {STREAMS} requests");
-                while sent < count.min(send_limit) && due(sent) <= now {
+                while sent < count.min(send_limit) && scheduled_time(sent) <= now {
                     request(sent, (sent % STREAMS) as i16, &mut output);
                     sent += 1;
                 }
                 (&*socket).write_all(&output).unwrap();
                 output.clear();
-                std::thread::sleep(due(sent).saturating_sub(start.elapsed()));
+                std::thread::sleep(scheduled_time(sent).saturating_sub(start.elapsed()));
             }
         });
-        let mut times = Vec::with_capacity(usize::try_from(count).unwrap());
+        let mut latencies = Vec::with_capacity(usize::try_from(count).unwrap());
         // The number of responses seen on a stream identifies the request.
-        let mut rounds = vec![0u64; STREAMS as usize];
-        while (times.len() as u64) < count {
+        let mut responses_per_stream = vec![0u64; STREAMS as usize];
+        while (latencies.len() as u64) < count {
             let mut now = None;
             client.receive_results(|stream| {
                 let now = *now.get_or_insert_with(|| start.elapsed());
-                let round = &mut rounds[stream as usize];
-                let number = *round * STREAMS + stream as u64;
-                *round += 1;
-                times.push(now.saturating_sub(due(number)));
+                let stream_responses = &mut responses_per_stream[stream as usize];
+                let number = *stream_responses * STREAMS + stream as u64;
+                *stream_responses += 1;
+                latencies.push(now.saturating_sub(scheduled_time(number)));
             });
-            completed.store(times.len() as u64, Ordering::Relaxed);
+            completed.store(latencies.len() as u64, Ordering::Relaxed);
         }
-        times
+        latencies
     })
 }

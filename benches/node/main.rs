@@ -3,13 +3,13 @@
 //!
 //! ```text
 //! cargo bench --bench node                                  everything, full size
-//! cargo bench --bench node -- --rows 1000000 --only group   fewer rows, one part
+//! cargo bench --bench node -- --rows 1000000 --only group   fewer rows, one scenario
 //! cargo bench --bench node -- --binary OLD                  benchmark another binary
 //! cargo bench --bench node -- --steady 1 --only group       steady INSERT load for profiling
 //! ```
 //!
-//! The parts are `periodic`, `group`, `start` and `durable`. `durable` compares the two commit log
-//! modes and runs whenever both were measured.
+//! The scenarios are `periodic`, `group`, `start` and `durable`. `durable` compares the two commit
+//! log modes and runs whenever both were measured.
 //!
 //! The node is the release binary in a separate process. Its CPU time comes from the operating
 //! system, and each measurement waits for the flushes and compactions it caused, so they are
@@ -49,7 +49,7 @@ struct Settings {
     rows: u64,
     only: Option<String>,
     binary: PathBuf,
-    full: bool,
+    is_full_run: bool,
     /// Run only INSERTs, with this many in flight per connection.
     steady: Option<u64>,
 }
@@ -57,16 +57,16 @@ struct Settings {
 fn settings() -> Settings {
     let arguments: Vec<String> = std::env::args().collect();
     let flag_value = |name: &str| {
-        let at = arguments.iter().position(|argument| argument == name)?;
-        arguments.get(at + 1).cloned()
+        let index = arguments.iter().position(|argument| argument == name)?;
+        arguments.get(index + 1).cloned()
     };
-    let full = arguments.iter().any(|argument| argument == "--bench");
-    let rows =
-        flag_value("--rows").map_or(if full { 5_000_000 } else { 2_000 }, |n| n.parse().unwrap());
+    let is_full_run = arguments.iter().any(|argument| argument == "--bench");
+    let rows = flag_value("--rows")
+        .map_or(if is_full_run { 5_000_000 } else { 2_000 }, |n| n.parse().unwrap());
     let steady = flag_value("--steady").map(|n| n.parse().unwrap());
     let binary = flag_value("--binary").map_or(env!("CARGO_BIN_EXE_helenus").into(), PathBuf::from);
     let rows = rows / CONNECTIONS * CONNECTIONS;
-    Settings { rows, only: flag_value("--only"), binary, full, steady }
+    Settings { rows, only: flag_value("--only"), binary, is_full_run, steady }
 }
 
 /// Returns a 10-byte key, hashed so that consecutive numbers are in random order.
@@ -113,22 +113,22 @@ struct Cost {
 }
 
 /// Runs `count` requests across all connections, then waits for the node to become idle.
-fn load(
+fn run_load(
     node: &Node,
     count: u64,
     in_flight: u64,
-    text: &str,
+    query: &str,
     request: impl Fn(&Prepared, u64, &mut BytesMut) + Sync,
 ) -> Cost {
     node.wait_until_idle();
-    let cpu = node.cpu();
+    let cpu = node.cpu_time();
     let start_time = Instant::now();
     std::thread::scope(|scope| {
         for connection in 0..CONNECTIONS {
             let request = &request;
             scope.spawn(move || {
                 let mut client = node.client();
-                let statement = client.prepare(text);
+                let statement = client.prepare(query);
                 let per_connection = count / CONNECTIONS;
                 run_pipelined(&mut client, per_connection, in_flight, |i, out| {
                     request(&statement, connection * per_connection + i, out);
@@ -138,11 +138,13 @@ fn load(
     });
     let rate = count as f64 / start_time.elapsed().as_secs_f64();
     node.wait_until_idle();
-    Cost { cpu: node.cpu() - cpu, rate }
+    Cost { cpu: node.cpu_time() - cpu, rate }
 }
 
-fn insert_rows(node: &Node, first: u64, count: u64, in_flight: u64) -> Cost {
-    load(node, count, in_flight, INSERT, |statement, n, out| insert(statement, first + n, 1, out))
+fn insert_rows(node: &Node, first_row: u64, count: u64, in_flight: u64) -> Cost {
+    run_load(node, count, in_flight, INSERT, |statement, n, out| {
+        insert(statement, first_row + n, 1, out)
+    })
 }
 
 fn micros(time: Duration) -> f64 {
@@ -155,7 +157,7 @@ fn quantile(sorted: &[Duration], fraction: f64) -> Duration {
 }
 
 /// Counts the files in the data directory, excluding commit log segments.
-fn data_files(node: &Node) -> usize {
+fn count_data_files(node: &Node) -> usize {
     fn count(dir: &std::path::Path) -> usize {
         let entries = std::fs::read_dir(dir).unwrap().filter_map(Result::ok);
         entries
@@ -169,15 +171,15 @@ fn data_files(node: &Node) -> usize {
 }
 
 /// Measures INSERT latency at a fixed request rate.
-fn latency(node: &Node, mode: &str, first: u64, rate: f64, seconds: u64) {
-    let syncs = process::disk_syncs(2_000);
+fn measure_latency(node: &Node, mode: &str, first_row: u64, rate: f64, seconds: u64) {
+    let sync_latencies = process::measure_fdatasync_latencies(2_000);
     node.wait_until_idle();
     // Send small bursts, staggered across connections.
     let burst = (rate / CONNECTIONS as f64 * BURST_INTERVAL.as_secs_f64()).ceil() as u64;
     let interval = Duration::from_secs_f64(burst as f64 * CONNECTIONS as f64 / rate);
     let count = (seconds as f64 / interval.as_secs_f64()).ceil() as u64 * burst;
-    let files = data_files(node);
-    let mut times: Vec<Duration> = std::thread::scope(|scope| {
+    let files = count_data_files(node);
+    let mut latencies: Vec<Duration> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..CONNECTIONS)
             .map(|connection| {
                 scope.spawn(move || {
@@ -185,45 +187,45 @@ fn latency(node: &Node, mode: &str, first: u64, rate: f64, seconds: u64) {
                     let statement = client.prepare(INSERT);
                     std::thread::sleep(interval.mul_f64(connection as f64 / CONNECTIONS as f64));
                     run_paced(client, count, burst, interval, |i, stream, out| {
-                        insert(&statement, first + connection * count + i, stream, out);
+                        insert(&statement, first_row + connection * count + i, stream, out);
                     })
                 })
             })
             .collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    times.sort_unstable();
-    let at = |fraction| micros(quantile(&times, fraction)) / 1e3;
+    latencies.sort_unstable();
+    let quantile_ms = |fraction| micros(quantile(&latencies, fraction)) / 1e3;
     println!(
         "{mode}: INSERT at {rate:.0} /s, half of the maximum: p50 {:.2} p99 {:.2} p99.9 \
          {:.2} ms; raw fdatasync: p50 {:.2} p99 {:.2} p99.9 {:.2} ms; data files {files} \
          -> {}",
-        at(0.5),
-        at(0.99),
-        at(0.999),
-        micros(quantile(&syncs, 0.5)) / 1e3,
-        micros(quantile(&syncs, 0.99)) / 1e3,
-        micros(quantile(&syncs, 0.999)) / 1e3,
-        data_files(node),
+        quantile_ms(0.5),
+        quantile_ms(0.99),
+        quantile_ms(0.999),
+        micros(quantile(&sync_latencies, 0.5)) / 1e3,
+        micros(quantile(&sync_latencies, 0.99)) / 1e3,
+        micros(quantile(&sync_latencies, 0.999)) / 1e3,
+        count_data_files(node),
     );
 }
 
 /// Measures the latency of one write at a time, compared with a raw `fdatasync`.
-fn serial_latency(node: &Node, mode: &str, first: u64, count: u64) {
-    let syncs = process::disk_syncs(count.min(5_000) as usize);
+fn measure_serial_latency(node: &Node, mode: &str, first_row: u64, count: u64) {
+    let sync_latencies = process::measure_fdatasync_latencies(count.min(5_000) as usize);
     let mut client = node.client();
     let statement = client.prepare(INSERT);
-    let mut times = Vec::new();
-    for number in first..first + count {
+    let mut latencies = Vec::new();
+    for number in first_row..first_row + count {
         let start_time = Instant::now();
         run_pipelined(&mut client, 1, 1, |_, out| insert(&statement, number, 1, out));
-        times.push(start_time.elapsed());
+        latencies.push(start_time.elapsed());
     }
-    times.sort_unstable();
+    latencies.sort_unstable();
     println!(
         "{mode}: serial INSERT: median {:.0} µs; raw fdatasync: median {:.0} µs",
-        micros(quantile(&times, 0.5)),
-        micros(quantile(&syncs, 0.5)),
+        micros(quantile(&latencies, 0.5)),
+        micros(quantile(&sync_latencies, 0.5)),
     );
 }
 
@@ -248,11 +250,11 @@ fn measure(mode: &'static str, settings: &Settings) -> f64 {
         execute_v4(1, statement, &[&key(number)], out);
     };
     let read_count = memtable_rows * 4;
-    let cost = load(&node, read_count, 32, SELECT, |statement, n, out| {
+    let cost = run_load(&node, read_count, 32, SELECT, |statement, n, out| {
         select(statement, n % memtable_rows, out)
     });
     print_cost(&format!("{mode}: SELECT, memtable, 32 in flight"), read_count, cost.cpu, cost.rate);
-    let cost = load(&node, memtable_rows, 1, SELECT, |statement, n, out| {
+    let cost = run_load(&node, memtable_rows, 1, SELECT, |statement, n, out| {
         select(statement, n % memtable_rows, out)
     });
     print_cost(
@@ -269,10 +271,10 @@ fn measure(mode: &'static str, settings: &Settings) -> f64 {
     let rate = cost.rate;
 
     // The oldest rows were flushed to SSTables long ago.
-    let hot = memtable_rows.min(20_000);
+    let hot_rows = memtable_rows.min(20_000);
     for round in ["first read", "cached"] {
-        let cost = load(&node, read_count, 32, SELECT, |statement, n, out| {
-            select(statement, n % hot, out)
+        let cost = run_load(&node, read_count, 32, SELECT, |statement, n, out| {
+            select(statement, n % hot_rows, out)
         });
         print_cost(
             &format!("{mode}: SELECT, SSTable, {round}, 32 in flight"),
@@ -283,43 +285,49 @@ fn measure(mode: &'static str, settings: &Settings) -> f64 {
     }
 
     // New keys from here on.
-    let mut next = rows;
+    let mut next_row = rows;
     let unpipelined_rows = (rows / 10).max(800) / CONNECTIONS * CONNECTIONS;
-    let cost = insert_rows(&node, next, unpipelined_rows, 1);
+    let cost = insert_rows(&node, next_row, unpipelined_rows, 1);
     print_cost(&format!("{mode}: INSERT, 1 in flight"), unpipelined_rows, cost.cpu, cost.rate);
-    next += unpipelined_rows;
-    let count = if settings.full { 5_000 } else { 50 };
-    serial_latency(&node, mode, next, count);
-    next += count;
-    let seconds = if settings.full { LATENCY_SECONDS } else { 1 };
-    latency(&node, mode, next, rate / 2.0, seconds);
+    next_row += unpipelined_rows;
+    let count = if settings.is_full_run { 5_000 } else { 50 };
+    measure_serial_latency(&node, mode, next_row, count);
+    next_row += count;
+    let seconds = if settings.is_full_run { LATENCY_SECONDS } else { 1 };
+    measure_latency(&node, mode, next_row, rate / 2.0, seconds);
     rate
 }
 
 /// Measures the time from exec to the first response, with an empty directory and with a commit log
 /// to replay.
-fn start(settings: &Settings) {
-    let rounds = if settings.full { 9 } else { 1 };
-    let mut times: Vec<Duration> =
+fn measure_startup(settings: &Settings) {
+    let rounds = if settings.is_full_run { 9 } else { 1 };
+    let mut latencies: Vec<Duration> =
         (0..rounds).map(|_| Node::start(&settings.binary, "group").1).collect();
-    times.sort_unstable();
-    let empty = quantile(&times, 0.5);
-    println!("start: empty directory: median {:.1} ms to the first response", micros(empty) / 1e3);
+    latencies.sort_unstable();
+    let empty_startup_time = quantile(&latencies, 0.5);
+    println!(
+        "start: empty directory: median {:.1} ms to the first response",
+        micros(empty_startup_time) / 1e3
+    );
 
     let (mut node, _) = Node::start(&settings.binary, "periodic");
     create_table(&node);
     let rows = settings.rows.min(200_000);
     insert_rows(&node, 0, rows, 32);
-    let mut times: Vec<Duration> = (0..rounds.min(5)).map(|_| node.kill_and_restart()).collect();
-    times.sort_unstable();
-    let replay = quantile(&times, 0.5);
+    let mut latencies: Vec<Duration> =
+        (0..rounds.min(5)).map(|_| node.kill_and_restart()).collect();
+    latencies.sort_unstable();
+    let replay_startup_time = quantile(&latencies, 0.5);
     let bytes = rows as f64 * (KEY_BYTES + ROW_COLUMNS * COLUMN_BYTES) as f64;
-    let rate = bytes / 1e6 / replay.saturating_sub(empty).as_secs_f64().max(1e-6);
+    let rate = bytes
+        / 1e6
+        / replay_startup_time.saturating_sub(empty_startup_time).as_secs_f64().max(1e-6);
     println!(
         "start: replay of {rows} rows, {:.0} MB of keys and values: median {:.1} ms to \
          the first response; {rate:.0} MB/s excluding empty startup time",
         bytes / 1e6,
-        micros(replay) / 1e3,
+        micros(replay_startup_time) / 1e3,
     );
 }
 
@@ -327,9 +335,9 @@ fn main() {
     let settings = settings();
     assert!(settings.binary.exists());
     println!("single run, {} rows", settings.rows);
-    let is_selected = |part: &str| settings.only.as_deref().is_none_or(|only| only == part);
+    let is_selected = |scenario: &str| settings.only.as_deref().is_none_or(|only| only == scenario);
     if is_selected("start") {
-        start(&settings);
+        measure_startup(&settings);
     }
     let rates: Vec<f64> = ["periodic", "group"]
         .into_iter()

@@ -40,19 +40,23 @@ impl Node {
         self.child.wait().unwrap();
     }
 
-    pub(crate) fn cpu(&self) -> Duration {
+    pub(crate) fn cpu_time(&self) -> Duration {
         process_cpu_time(self.child.id())
     }
 
     /// Waits until the node is idle, so that flushes and compactions are charged to the measurement
     /// that caused them.
     pub(crate) fn wait_until_idle(&self) {
-        let (mut last, mut rounds) = (self.cpu(), 0);
-        while rounds < 4 {
+        let (mut previous_cpu, mut idle_polls) = (self.cpu_time(), 0);
+        while idle_polls < 4 {
             std::thread::sleep(Duration::from_millis(100));
-            let now = self.cpu();
-            rounds = if now - last <= Duration::from_millis(10) { rounds + 1 } else { 0 };
-            last = now;
+            let current_cpu = self.cpu_time();
+            idle_polls = if current_cpu - previous_cpu <= Duration::from_millis(10) {
+                idle_polls + 1
+            } else {
+                0
+            };
+            previous_cpu = current_cpu;
         }
     }
 
@@ -107,13 +111,13 @@ fn wait_until_serving(port: u16, start_time: Instant) -> Duration {
 
 /// Returns the sorted latencies of writing 512 bytes to a preallocated file and calling
 /// `fdatasync`.
-pub(crate) fn disk_syncs(count: usize) -> Vec<Duration> {
+pub(crate) fn measure_fdatasync_latencies(count: usize) -> Vec<Duration> {
     use std::os::unix::fs::FileExt;
     let path = std::env::temp_dir().join(format!("helenus-bench-sync-{}", std::process::id()));
     let file = std::fs::File::create(&path).unwrap();
     file.write_all_at(&vec![1; 512 * count], 0).unwrap();
     file.sync_all().unwrap();
-    let mut times: Vec<Duration> = (0..count)
+    let mut latencies: Vec<Duration> = (0..count)
         .map(|round| {
             let start_time = Instant::now();
             file.write_all_at(&[2; 512], 512 * round as u64).unwrap();
@@ -122,6 +126,6 @@ pub(crate) fn disk_syncs(count: usize) -> Vec<Duration> {
         })
         .collect();
     std::fs::remove_file(&path).unwrap();
-    times.sort_unstable();
-    times
+    latencies.sort_unstable();
+    latencies
 }

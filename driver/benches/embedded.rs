@@ -16,7 +16,7 @@ use helenus_platform::runtime::block_on;
 
 /// Debug builds, such as `cargo test --benches`, only run a smoke test.
 const ROWS: u64 = if cfg!(debug_assertions) { 1_000 } else { 500_000 };
-/// The rows that are read. Few enough to stay in the memtable or the block cache.
+/// The number of rows that are read, small enough to fit in the memtable or the block cache.
 const HOT_ROWS: u64 = ROWS / 25;
 /// Inserts per iteration.
 const INSERTS: u64 = 256;
@@ -52,19 +52,19 @@ async fn insert(session: &Session, statement: &Prepared, number: u64) {
 /// Inserts rows `from..to` on this thread with `in_flight` concurrent requests.
 async fn insert_all(session: &Session, statement: &Prepared, from: u64, to: u64, in_flight: usize) {
     let mut next = from;
-    let mut running: Vec<Pin<Box<dyn Future<Output = ()> + '_>>> = Vec::new();
+    let mut pending_inserts: Vec<Pin<Box<dyn Future<Output = ()> + '_>>> = Vec::new();
     poll_fn(|context| {
         loop {
-            running.retain_mut(|insert| insert.as_mut().poll(context).is_pending());
-            if next == to || running.len() == in_flight {
+            pending_inserts.retain_mut(|insert| insert.as_mut().poll(context).is_pending());
+            if next == to || pending_inserts.len() == in_flight {
                 break;
             }
-            while next < to && running.len() < in_flight {
-                running.push(Box::pin(insert(session, statement, next)));
+            while next < to && pending_inserts.len() < in_flight {
+                pending_inserts.push(Box::pin(insert(session, statement, next)));
                 next += 1;
             }
         }
-        if running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        if pending_inserts.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
 }
@@ -89,10 +89,10 @@ fn run(criterion: &mut Criterion, mode: DurabilityMode) {
     let by_key = "SELECT a, b, c, d, e FROM bench.t WHERE k = ?";
     let by_key = block_on(session.prepare(by_key)).unwrap();
 
-    let mut written = 0;
+    let mut rows_written = 0;
     let mut insert_rows = |rows: u64, in_flight: usize| {
-        block_on(insert_all(&session, &insert, written, written + rows, in_flight));
-        written += rows;
+        block_on(insert_all(&session, &insert, rows_written, rows_written + rows, in_flight));
+        rows_written += rows;
     };
     let mut group = criterion.benchmark_group(format!("embedded, {mode:?}"));
     // The hot rows are written first, so the second batch pushes them out of the memtable.

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use helenus_driver::blocking::Session;
 use helenus_driver::{Config, DurabilityMode, ErrorKind, Prepared};
 
-const SLICE: i32 = 100;
+const SLICE_ROWS: i32 = 100;
 /// Maximum resident memory while reading, in MiB.
 const RESIDENT_MIB_MAX: u64 = 200;
 
@@ -31,23 +31,23 @@ fn resident_mib() -> u64 {
 
 /// Reads the partition slice by slice and returns the latency of each slice.
 fn scan(session: &Session, select: &Prepared, rows: i64, backwards: bool) -> Vec<Duration> {
-    let mut times = Vec::new();
-    let mut seen = 0;
+    let mut latencies = Vec::new();
+    let mut rows_read = 0;
     let mut cursor = if backwards { i64::MAX } else { -1 };
     loop {
         let start = Instant::now();
-        let page = session.execute(select, (cursor, SLICE)).unwrap();
-        times.push(start.elapsed());
+        let page = session.execute(select, (cursor, SLICE_ROWS)).unwrap();
+        latencies.push(start.elapsed());
         for row in page.iter::<(i64, &str)>().unwrap() {
             let (number, text) = row.unwrap();
             cursor = number;
-            assert_eq!(cursor, if backwards { rows - 1 - seen } else { seen });
+            assert_eq!(cursor, if backwards { rows - 1 - rows_read } else { rows_read });
             assert_eq!(text, value(cursor));
-            seen += 1;
+            rows_read += 1;
         }
-        if page.len() < usize::try_from(SLICE).unwrap() {
-            assert_eq!(seen, rows);
-            return times;
+        if page.len() < usize::try_from(SLICE_ROWS).unwrap() {
+            assert_eq!(rows_read, rows);
+            return latencies;
         }
     }
 }
@@ -56,28 +56,32 @@ fn value(number: i64) -> String {
     format!("value {number} of a wide partition, long enough to be a row of text")
 }
 
-fn median(times: &[Duration]) -> Duration {
-    let mut sorted = times.to_vec();
+fn median(latencies: &[Duration]) -> Duration {
+    let mut sorted = latencies.to_vec();
     sorted.sort_unstable();
     sorted[sorted.len() / 2]
 }
 
-fn report(name: &str, times: &[Duration], full: bool) {
+fn report(name: &str, latencies: &[Duration], is_full_run: bool) {
     // The last slice is short or empty. Comparing the first and last tenth is robust against noise.
-    let tenth = (times.len() / 10).max(1);
-    let (first, last) = (median(&times[..tenth]), median(&times[times.len() - tenth..]));
+    let tenth = (latencies.len() / 10).max(1);
+    let (first, last) =
+        (median(&latencies[..tenth]), median(&latencies[latencies.len() - tenth..]));
     let ratio = last.as_secs_f64() / first.as_secs_f64();
-    println!("{name}: {} slices, first {first:?}, last {last:?}, ratio {ratio:.2}", times.len());
-    assert!(!full || ratio < 2.0, "the last slices are slower than the first");
+    println!(
+        "{name}: {} slices, first {first:?}, last {last:?}, ratio {ratio:.2}",
+        latencies.len()
+    );
+    assert!(!is_full_run || ratio < 2.0, "the last slices are slower than the first");
 }
 
 fn main() {
     let arguments: Vec<String> = std::env::args().collect();
-    let full = arguments.iter().any(|argument| argument == "--bench");
+    let is_full_run = arguments.iter().any(|argument| argument == "--bench");
     let flag_index = arguments.iter().position(|argument| argument == "--rows");
     let rows: i64 = match flag_index.and_then(|index| arguments.get(index + 1)) {
         Some(rows) => rows.parse().unwrap(),
-        None if full => 1_000_000,
+        None if is_full_run => 1_000_000,
         None => 3_000,
     };
     let dir = std::env::temp_dir().join(format!("helenus-wide-{}", std::process::id()));
@@ -114,8 +118,8 @@ fn main() {
             [("forwards", forwards, false), ("backwards", backwards, true)]
         {
             let select = session.prepare(statement).unwrap();
-            let times = scan(&session, &select, rows, reversed);
-            report(&format!("{name}, {round}"), &times, full);
+            let latencies = scan(&session, &select, rows, reversed);
+            report(&format!("{name}, {round}"), &latencies, is_full_run);
         }
         println!("{} MiB resident", resident_mib());
         assert!(resident_mib() < RESIDENT_MIB_MAX, "memory usage grows with the partition size");

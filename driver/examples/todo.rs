@@ -1,7 +1,7 @@
 //! A todo list stored in a local directory or on a cluster.
 //!
 //! ```text
-//! cargo run -p helenus-driver --example todo -- add "believe Cassandra"
+//! cargo run -p helenus-driver --example todo -- add "buy milk"
 //! cargo run -p helenus-driver --example todo -- list
 //! cargo run -p helenus-driver --example todo -- done 1
 //! HELENUS_NODES=127.0.0.1:9042 cargo run -p helenus-driver --example todo -- list
@@ -44,7 +44,7 @@ fn main() -> Result<()> {
     match words[..] {
         ["add", what] => add(&session, what)?,
         ["done", id] => match id.parse::<i32>() {
-            Ok(id) => done(&session, id)?,
+            Ok(id) => mark_done(&session, id)?,
             Err(_) => println!("{id} is not a number"),
         },
         ["list"] | [] => {}
@@ -60,18 +60,19 @@ fn main() -> Result<()> {
 
 /// Adds an item with the next free id, retrying if another client takes that id first.
 fn add(session: &Session, what: &str) -> Result<()> {
-    let last = "SELECT id FROM todo.items WHERE list = 'mine' ORDER BY id DESC LIMIT 1";
+    let select_last_id = "SELECT id FROM todo.items WHERE list = 'mine' ORDER BY id DESC LIMIT 1";
     let insert = session
         .prepare("INSERT INTO todo.items (list, id, what) VALUES ('mine', ?, ?) IF NOT EXISTS")?;
     loop {
-        let next = session.query(last, ())?.first::<(i32,)>()?.map_or(1, |(id,)| id + 1);
-        if session.execute(&insert, (next, what))?.applied()? {
+        let next_id =
+            session.query(select_last_id, ())?.first::<(i32,)>()?.map_or(1, |(id,)| id + 1);
+        if session.execute(&insert, (next_id, what))?.applied()? {
             return Ok(());
         }
     }
 }
 
-fn done(session: &Session, id: i32) -> Result<()> {
+fn mark_done(session: &Session, id: i32) -> Result<()> {
     let update = "UPDATE todo.items SET done = true WHERE list = 'mine' AND id = ? IF EXISTS";
     if !session.query(update, (id,))?.applied()? {
         println!("there is no item {id}");

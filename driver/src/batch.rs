@@ -14,8 +14,8 @@ use crate::statement::{Prepared, PreparedInner};
 ///
 /// let insert = session.prepare("INSERT INTO app.todo (id, what) VALUES (?, ?)").await?;
 /// let batch = Batch::logged()
-///     .add(&insert, (1, "believe"))?
-///     .add(&insert, (2, "warn"))?
+///     .add(&insert, (1, "buy milk"))?
+///     .add(&insert, (2, "call Ada"))?
 ///     .statement("DELETE FROM app.todo WHERE id = 3");
 /// session.batch(&batch).await?;
 /// # assert_eq!(session.query("SELECT * FROM app.todo", ()).await?.len(), 2);

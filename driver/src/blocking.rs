@@ -9,7 +9,7 @@
 //!     {'class': 'SimpleStrategy', 'replication_factor': 1}", ())?;
 //! session.query("CREATE TABLE app.todo (id int PRIMARY KEY, what text)", ())?;
 //! let insert = session.prepare("INSERT INTO app.todo (id, what) VALUES (?, ?)")?;
-//! for (id, what) in [(1, "believe"), (2, "warn")] {
+//! for (id, what) in [(1, "buy milk"), (2, "call Ada")] {
 //!     session.execute(&insert, (id, what))?;
 //! }
 //! let select = session.prepare("SELECT id, what FROM app.todo")?;
@@ -94,7 +94,7 @@ impl Session {
     /// ```
     ///
     /// # Errors
-    /// Returns the error of the builder method that `open` calls.
+    /// Propagates the error returned by `open`.
     pub fn build<F>(open: impl FnOnce(SessionBuilder) -> F) -> Result<Self>
     where
         F: Future<Output = Result<crate::Session>>,

@@ -9,7 +9,7 @@
 //!     session.query("CREATE KEYSPACE IF NOT EXISTS app WITH replication = \
 //!         {'class': 'SimpleStrategy', 'replication_factor': 1}", ())?;
 //!     session.query("CREATE TABLE IF NOT EXISTS app.todo (id int PRIMARY KEY, what text)", ())?;
-//!     session.query("INSERT INTO app.todo (id, what) VALUES (?, ?)", (1, "believe Cassandra"))?;
+//!     session.query("INSERT INTO app.todo (id, what) VALUES (?, ?)", (1, "buy groceries"))?;
 //!     for row in session.query("SELECT id, what FROM app.todo", ())?.iter::<(i32, &str)>()? {
 //!         println!("{:?}", row?);
 //!     }

@@ -9,7 +9,8 @@ pub(crate) const DEFAULT_PAGE_SIZE: u32 = 5_000;
 /// The default request timeout.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The options set on a statement or session. Unset ones fall back to the next level.
+/// The options set on a statement or session. An unset option falls back to the session's value,
+/// then to the built-in default.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Options {
     pub(crate) consistency: Option<Consistency>,

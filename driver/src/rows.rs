@@ -44,7 +44,7 @@ use crate::{ColumnSpec, DeserializeRow};
 #[derive(Debug, Default)]
 pub struct Rows {
     first: Page,
-    more: Vec<Page>,
+    remaining_pages: Vec<Page>,
 }
 
 /// One page of a result.
@@ -52,7 +52,7 @@ pub struct Rows {
 pub(crate) struct Page {
     pub(crate) body: PageBody,
     pub(crate) warnings: Vec<String>,
-    pub(crate) next: Option<PagingState>,
+    pub(crate) paging_state: Option<PagingState>,
 }
 
 /// The rows of one page.
@@ -93,7 +93,7 @@ impl PageBody {
         }
     }
 
-    fn typed<'a, R: DeserializeRow<'a, 'a>>(
+    fn typed_rows<'a, R: DeserializeRow<'a, 'a>>(
         &'a self,
     ) -> Result<Option<TypedRowIterator<'a, 'a, R>>> {
         match self {
@@ -129,20 +129,20 @@ impl PagingState {
 
 impl Rows {
     pub(crate) fn new(first: Page) -> Self {
-        Self { first, more: Vec::new() }
+        Self { first, remaining_pages: Vec::new() }
     }
 
     /// Returns the paging state that follows the last page.
     pub(crate) fn paging_state(&self) -> Option<&PagingState> {
-        self.more.last().unwrap_or(&self.first).next.as_ref()
+        self.remaining_pages.last().unwrap_or(&self.first).paging_state.as_ref()
     }
 
     pub(crate) fn push(&mut self, page: Page) {
-        self.more.push(page);
+        self.remaining_pages.push(page);
     }
 
     fn pages(&self) -> impl Iterator<Item = &Page> {
-        std::iter::once(&self.first).chain(&self.more)
+        std::iter::once(&self.first).chain(&self.remaining_pages)
     }
 
     /// Returns the number of rows.
@@ -175,7 +175,10 @@ impl Rows {
     /// [`ErrorKind::Mismatch`] if the columns do not match `R`. An item is an error if its row
     /// cannot be deserialized.
     pub fn iter<'a, R: DeserializeRow<'a, 'a>>(&'a self) -> Result<RowIter<'a, R>> {
-        Ok(RowIter { page: self.first.body.typed()?, more: self.more.iter() })
+        Ok(RowIter {
+            page: self.first.body.typed_rows()?,
+            remaining_pages: self.remaining_pages.iter(),
+        })
     }
 
     /// Returns the first row, if any.
@@ -229,14 +232,14 @@ impl Rows {
     /// # Errors
     /// [`ErrorKind::Mismatch`] if the statement had no condition.
     pub fn applied(&self) -> Result<bool> {
-        let unconditional = || {
+        let not_conditional_error = || {
             let message = "the result has no [applied] column: the statement is not conditional";
             Error::new(ErrorKind::Mismatch, message)
         };
         if self.columns().first().is_none_or(|column| column.name() != "[applied]") {
-            return Err(unconditional());
+            return Err(not_conditional_error());
         }
-        let row = self.first::<Applied>()?.ok_or_else(unconditional)?;
+        let row = self.first::<Applied>()?.ok_or_else(not_conditional_error)?;
         Ok(row.0)
     }
 }
@@ -262,7 +265,7 @@ impl<'f, 'm> DeserializeRow<'f, 'm> for Applied {
 /// Iterates over [`Rows`].
 pub struct RowIter<'a, R> {
     page: Option<TypedRowIterator<'a, 'a, R>>,
-    more: slice::Iter<'a, Page>,
+    remaining_pages: slice::Iter<'a, Page>,
 }
 
 impl<R> fmt::Debug for RowIter<'_, R> {
@@ -279,7 +282,7 @@ impl<'a, R: DeserializeRow<'a, 'a>> Iterator for RowIter<'a, R> {
             if let Some(row) = self.page.as_mut().and_then(Iterator::next) {
                 return Some(row.map_err(Error::mismatch));
             }
-            match self.more.next()?.body.typed() {
+            match self.remaining_pages.next()?.body.typed_rows() {
                 Ok(page) => self.page = page,
                 Err(error) => return Some(Err(error)),
             }

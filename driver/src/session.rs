@@ -227,9 +227,10 @@ impl Session {
     pub async fn execute(&self, prepared: &Prepared, values: impl SerializeRow) -> Result<Rows> {
         let bound = BoundValues::new(prepared.markers(), &values)?;
         let resolved = prepared.options.resolve(&self.options);
-        let mut rows = Rows::new(self.execute_once(prepared, &bound, &resolved, None).await?);
+        let mut rows =
+            Rows::new(self.fetch_prepared_page(prepared, &bound, &resolved, None).await?);
         while let Some(state) = rows.paging_state() {
-            let page = self.execute_once(prepared, &bound, &resolved, Some(state)).await?;
+            let page = self.fetch_prepared_page(prepared, &bound, &resolved, Some(state)).await?;
             rows.push(page);
         }
         Ok(rows)
@@ -273,8 +274,9 @@ impl Session {
     ) -> Result<(Rows, Option<PagingState>)> {
         let bound = BoundValues::new(prepared.markers(), &values)?;
         let resolved = prepared.options.resolve(&self.options);
-        let mut page = self.execute_once(prepared, &bound, &resolved, state.as_ref()).await?;
-        let next = page.next.take();
+        let mut page =
+            self.fetch_prepared_page(prepared, &bound, &resolved, state.as_ref()).await?;
+        let next = page.paging_state.take();
         Ok((Rows::new(page), next))
     }
 
@@ -386,7 +388,7 @@ impl Session {
         }
     }
 
-    async fn execute_once(
+    async fn fetch_prepared_page(
         &self,
         prepared: &Prepared,
         bound: &BoundValues,
@@ -416,7 +418,7 @@ impl Session {
         match query {
             PagedQuery::Prepared(prepared, bound) => {
                 let resolved = prepared.options.resolve(&self.options);
-                self.execute_once(prepared, bound, &resolved, state).await
+                self.fetch_prepared_page(prepared, bound, &resolved, state).await
             }
             PagedQuery::Text(statement) => {
                 let resolved = statement.options.resolve(&self.options);

@@ -60,9 +60,9 @@ impl From<&String> for Statement {
 /// ```
 /// # helenus_driver::doc(|session| async move {
 /// let insert = session.prepare("INSERT INTO app.todo (id, what) VALUES (?, ?)").await?;
-/// let quick = insert.clone().consistency(helenus_driver::Consistency::One);
-/// session.execute(&insert, (1, "believe Cassandra")).await?;
-/// session.execute(&quick, (2, "and be quick about it")).await?;
+/// let at_one = insert.clone().consistency(helenus_driver::Consistency::One);
+/// session.execute(&insert, (1, "buy milk")).await?;
+/// session.execute(&at_one, (2, "call Ada")).await?;
 /// # Ok(()) });
 /// ```
 #[derive(Clone, Debug)]

@@ -81,7 +81,7 @@ impl Stream for Pages {
                     };
                     self.state = State::Done;
                     let rows = page.map(|mut page| {
-                        if let Some(next) = page.next.take() {
+                        if let Some(next) = page.paging_state.take() {
                             self.state = State::Idle(Some(next));
                         }
                         Rows::new(page)

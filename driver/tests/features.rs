@@ -33,8 +33,8 @@ fn features_do_not_pull_in_unrelated_dependencies() {
     assert!(has(&embedded, "helenus-node") && has(&cluster, "scylla"));
     assert!(!has(&embedded, "scylla"), "`embedded` depends on the network driver");
     assert!(!has(&embedded, "scylla-cql"), "`embedded` depends on the network driver");
-    for terminal in ["clap", "reedline"] {
-        assert!(!has(&embedded, terminal), "`embedded` depends on {terminal}");
+    for cli_crate in ["clap", "reedline"] {
+        assert!(!has(&embedded, cli_crate), "`embedded` depends on {cli_crate}");
     }
     assert!(has(&embedded, "helenus-driver/embedded"), "features are missing from the listing");
     for excluded in [
@@ -46,7 +46,7 @@ fn features_do_not_pull_in_unrelated_dependencies() {
     ] {
         assert!(!has(&embedded, excluded), "`embedded` depends on {excluded}");
     }
-    for database in ["helenus-node", "helenus-storage", "cql-lite"] {
-        assert!(!has(&cluster, database), "`cluster` depends on {database}");
+    for database_crate in ["helenus-node", "helenus-storage", "cql-lite"] {
+        assert!(!has(&cluster, database_crate), "`cluster` depends on {database_crate}");
     }
 }

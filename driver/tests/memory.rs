@@ -15,13 +15,13 @@ const SESSIONS: usize = 1_000;
 const ROUNDS: usize = 4;
 /// Sessions to run before measuring, so that thread pools and allocator caches are initialized.
 const WARMUP_SESSIONS: usize = 200;
-/// Allowed memory growth per round. A leaked node costs 100 KiB. The allocator may retain 16 MiB
-/// for a commit log segment in some rounds, but not in all of them.
+/// Allowed memory growth in at least one round. A leaked node costs 100 KiB. In some rounds the
+/// allocator retains a 16 MiB commit log segment, so not every round has to meet this bound.
 const GROWTH_KIB_MAX: u64 = 6 << 10;
 /// Target median open time, relaxed for unoptimized builds on a busy machine.
-const OPEN_MAX: Duration = Duration::from_millis(if cfg!(debug_assertions) { 20 } else { 5 });
+const OPEN_TIME_MAX: Duration = Duration::from_millis(if cfg!(debug_assertions) { 20 } else { 5 });
 
-fn status(key: &str) -> u64 {
+fn proc_status(key: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with(key)).unwrap();
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
@@ -58,25 +58,25 @@ fn in_memory_sessions_do_not_leak() {
     for number in 0..WARMUP_SESSIONS {
         exercise_session(number);
     }
-    let (threads, open_files) = (status("Threads:"), open_file_count());
+    let (threads, open_files) = (proc_status("Threads:"), open_file_count());
     let (mut times, mut growth_kib) = (Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        let resident = status("VmRSS:");
+        let resident = proc_status("VmRSS:");
         times.extend((0..SESSIONS / ROUNDS).map(exercise_session));
-        growth_kib.push(status("VmRSS:").saturating_sub(resident));
+        growth_kib.push(proc_status("VmRSS:").saturating_sub(resident));
     }
     times.sort_unstable();
-    let (median, last) = (times[SESSIONS / 2], times[SESSIONS - 1]);
-    println!("in-memory session open time: {median:?} (median), {last:?} (max)");
+    let (median, max) = (times[SESSIONS / 2], times[SESSIONS - 1]);
+    println!("in-memory session open time: {median:?} (median), {max:?} (max)");
     println!("{SESSIONS} sessions: {threads} threads, growth per round in KiB: {growth_kib:?}");
-    assert!(median < OPEN_MAX, "{median:?}");
-    assert_eq!(status("Threads:"), threads);
+    assert!(median < OPEN_TIME_MAX, "{median:?}");
+    assert_eq!(proc_status("Threads:"), threads);
     assert_eq!(open_file_count(), open_files);
     assert!(growth_kib.iter().any(|growth_kib| *growth_kib < GROWTH_KIB_MAX), "{growth_kib:?} KiB");
 
     // Concurrent sessions also share the threads.
     let sessions: Vec<_> = (0..200).map(|_| Session::memory().unwrap()).collect();
-    assert_eq!(status("Threads:"), threads);
+    assert_eq!(proc_status("Threads:"), threads);
     for session in &sessions {
         assert_eq!(session.query("SELECT key FROM system.local", ()).unwrap().len(), 1);
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use helenus_driver::blocking::Session;
 
-fn count(proc_dir: &str) -> usize {
+fn count_proc_entries(proc_dir: &str) -> usize {
     std::fs::read_dir(format!("/proc/self/{proc_dir}")).unwrap().count()
 }
 
@@ -17,7 +17,7 @@ fn count(proc_dir: &str) -> usize {
 fn wait_for_counts(expected: (usize, usize)) -> (usize, usize) {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
-        let counts = (count("task"), count("fd"));
+        let counts = (count_proc_entries("task"), count_proc_entries("fd"));
         if counts == expected || Instant::now() > deadline {
             return counts;
         }
@@ -31,16 +31,16 @@ fn closing_a_session_releases_threads_and_files() {
     // The first session starts the shared runtime.
     Session::memory().unwrap().close().unwrap();
     std::thread::sleep(Duration::from_millis(200));
-    let before = (count("task"), count("fd"));
+    let baseline = (count_proc_entries("task"), count_proc_entries("fd"));
     for round in 0..5 {
         let session = Session::open(&dir).unwrap();
-        assert!(count("task") > before.0, "the node should start its own threads");
+        assert!(count_proc_entries("task") > baseline.0, "the node should start its own threads");
         session.query("SELECT key FROM system.local", ()).unwrap();
         match round % 2 {
             0 => session.close().unwrap(),
             _ => drop(session),
         }
-        assert_eq!(wait_for_counts(before), before, "round {round}");
+        assert_eq!(wait_for_counts(baseline), baseline, "round {round}");
     }
     std::fs::remove_dir_all(dir).unwrap();
 }

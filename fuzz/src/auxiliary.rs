@@ -17,7 +17,7 @@ use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::{Random, SeededRandom};
 
-use crate::fixture::{Fixture, files, write};
+use crate::fixture::{Fixture, read_all_files, write};
 
 /// 2026-01-01, in microseconds since the epoch.
 const NOW_MICROS: i64 = 1_767_225_600_000_000;
@@ -57,7 +57,7 @@ pub(crate) static AUXILIARY_FILES: LazyLock<Vec<(PathBuf, Vec<u8>)>> = LazyLock:
     }
     store.flush().unwrap();
     // The files of a snapshot other than SSTables.
-    for (path, bytes) in files(&*disk, Path::new("/data")) {
+    for (path, bytes) in read_all_files(&*disk, Path::new("/data")) {
         let name = path.strip_prefix("/data").unwrap();
         if name == Path::new("IDENTITY") || name.starts_with("metadata") {
             write(&*disk, &Path::new(SNAPSHOT).join(name), &bytes);
@@ -65,7 +65,10 @@ pub(crate) static AUXILIARY_FILES: LazyLock<Vec<(PathBuf, Vec<u8>)>> = LazyLock:
     }
     write(&*disk, &Path::new(SNAPSHOT).join("schema.cql"), CQL.as_bytes());
     write(&*disk, &Path::new(SNAPSHOT).join("manifest.json"), manifest().as_bytes());
-    [HINTS, METADATA, SNAPSHOT].iter().flat_map(|dir| files(&*disk, Path::new(dir))).collect()
+    [HINTS, METADATA, SNAPSHOT]
+        .iter()
+        .flat_map(|dir| read_all_files(&*disk, Path::new(dir)))
+        .collect()
 });
 
 /// Returns a snapshot manifest that lists no SSTables.
@@ -88,21 +91,21 @@ fn open_hints(disk: &Arc<dyn Disk>) -> Result<HintStore, hints::HintFileError> {
 pub fn run(data: &[u8]) {
     let [file_index, content @ ..] = data else { return };
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
-    let replaced = usize::from(*file_index) % AUXILIARY_FILES.len();
+    let replaced_index = usize::from(*file_index) % AUXILIARY_FILES.len();
     for (index, (path, bytes)) in AUXILIARY_FILES.iter().enumerate() {
-        write(&*disk, path, if index == replaced { content } else { bytes });
+        write(&*disk, path, if index == replaced_index { content } else { bytes });
     }
-    let path = &AUXILIARY_FILES[replaced].0;
+    let path = &AUXILIARY_FILES[replaced_index].0;
     let mut lines = 0;
-    let mut line = |_: &str| lines += 1;
+    let mut count_line = |_: &str| lines += 1;
     if path.starts_with(HINTS) {
-        let _ = hints::inspect(&*disk, path, true, &mut line);
+        let _ = hints::inspect(&*disk, path, true, &mut count_line);
         read_hints(&disk);
     } else if path.starts_with(METADATA) {
-        let _ = inspect::metadata(&disk, path, &mut line);
+        let _ = inspect::metadata(&disk, path, &mut count_line);
     } else {
         let snapshot = Path::new(SNAPSHOT);
-        let _ = inspect_snapshot(&*disk, &snapshot.join("manifest.json"), &mut line);
+        let _ = inspect_snapshot(&*disk, &snapshot.join("manifest.json"), &mut count_line);
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::new(NOW_MICROS));
         let random: Arc<dyn Random> = Arc::new(SeededRandom::new(2));
         if let Err(error) = restore(&disk, &clock, &random, snapshot, Path::new("/restored")) {

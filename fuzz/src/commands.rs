@@ -16,19 +16,19 @@ pub fn run(data: &[u8]) {
     if let Ok(message) = mutation_message::decode(data) {
         assert_eq!(mutation_message::encode(&message), data);
     }
-    if let Ok(count) = counters::CounterMutation::decode(data) {
-        assert_eq!(count.encode(), data);
+    if let Ok(mutation) = counters::CounterMutation::decode(data) {
+        assert_eq!(mutation.encode(), data);
     }
     let _ = counters::decode_leader_response(data);
     let Ok(request) = ReadRequest::decode(data) else { return };
     let ReadRequest {
-        placement_epoch: metadata_version,
-        is_initial: is_new,
+        placement_epoch: placement_epoch,
+        is_initial: is_initial,
         kind: read_kind,
         command,
     } = request;
     assert!(command.bytes_max <= PAGE_BYTES_MAX);
-    let round_tripped = ReadRequest::encode(metadata_version, is_new, read_kind, &command);
+    let round_tripped = ReadRequest::encode(placement_epoch, is_initial, read_kind, &command);
     let round_tripped =
         ReadRequest::decode(&round_tripped).expect("a re-encoded request should decode");
     assert_eq!(format!("{:?}", round_tripped.command), format!("{command:?}"));

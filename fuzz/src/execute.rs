@@ -78,16 +78,16 @@ pub fn run(data: &[u8]) {
         let mut rest = rest;
         let mut paging_state = None;
         if flags & 1 != 0 {
-            let (state, after) = split_length_prefixed(rest);
-            (paging_state, rest) = (Some(state), after);
+            let (state, remainder) = split_length_prefixed(rest);
+            (paging_state, rest) = (Some(state), remainder);
         }
-        while let [length, after @ ..] = rest {
+        while let [length, remainder @ ..] = rest {
             let value = match length {
                 255 => BoundValue::Null,
                 254 => BoundValue::Unset,
                 _ => BoundValue::Bytes(split_length_prefixed(rest).0),
             };
-            rest = if *length >= 254 { after } else { split_length_prefixed(rest).1 };
+            rest = if *length >= 254 { remainder } else { split_length_prefixed(rest).1 };
             if values.push(value).is_err() {
                 break;
             }

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use crate::fixture::{Fixture, files, write};
+use crate::fixture::{Fixture, read_all_files, write};
 
 /// The tables in the directory.
 const TABLES: [&str; 3] = ["wide", "counts", "types"];
@@ -17,8 +17,8 @@ pub(crate) static DIRECTORY: LazyLock<Vec<(PathBuf, Vec<u8>)>> = LazyLock::new(|
     for statement in crate::execute::SCHEMA {
         fixture.run(statement).unwrap();
     }
-    let fill = |fixture: &Fixture, from: i32| {
-        for c in from..from + 40 {
+    let fill = |fixture: &Fixture, first_row: i32| {
+        for c in first_row..first_row + 40 {
             let k = c % 3;
             fixture
                 .run(&format!("INSERT INTO wide (k, c, s, v) VALUES ({k}, {c}, {c}, 'v{c}')"))
@@ -39,7 +39,7 @@ pub(crate) static DIRECTORY: LazyLock<Vec<(PathBuf, Vec<u8>)>> = LazyLock::new(|
     fill(&fixture, 40);
     fixture.close();
     // Commit log segments are preallocated; trim the zeros after the last record.
-    let mut entries = files(&*fixture.disk, Path::new("/data"));
+    let mut entries = read_all_files(&*fixture.disk, Path::new("/data"));
     for (_, bytes) in &mut entries {
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |index| index + 1);
         bytes.truncate((end + 64).min(bytes.len()));
@@ -52,9 +52,9 @@ pub(crate) static DIRECTORY: LazyLock<Vec<(PathBuf, Vec<u8>)>> = LazyLock::new(|
 pub fn run(data: &[u8]) {
     let [file_index, content @ ..] = data else { return };
     let mut fixture = Fixture::new();
-    let replaced = usize::from(*file_index) % DIRECTORY.len();
+    let replaced_index = usize::from(*file_index) % DIRECTORY.len();
     for (index, (path, bytes)) in DIRECTORY.iter().enumerate() {
-        write(&*fixture.disk, path, if index == replaced { content } else { bytes });
+        write(&*fixture.disk, path, if index == replaced_index { content } else { bytes });
     }
     if let Err(error) = fixture.open() {
         assert!(!error.to_string().is_empty());

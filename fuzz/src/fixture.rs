@@ -20,7 +20,7 @@ use helenus_platform::net::MemoryNetwork;
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{BoxFuture, Runtime, SimRuntime};
 use helenus_transport::{
-    Client, ConnectionContext, Handled, Handler, OperationType, RequestTables,
+    Client, ConnectionContext, Handler, HandlerOutcome, OperationType, RequestTables,
 };
 
 /// 2026-01-01, in microseconds since the epoch.
@@ -101,9 +101,9 @@ impl Fixture {
     pub(crate) fn flush(&self) {
         let engine = self.node().engine();
         let position = engine.flush(None).expect("the flush should be scheduled");
-        let wait = Duration::from_millis(5);
+        let poll_interval = Duration::from_millis(5);
         while !engine.is_flushed(None, position) {
-            self.runtime.run_for(wait);
+            self.runtime.run_for(poll_interval);
         }
     }
 
@@ -151,7 +151,11 @@ impl Fixture {
 
     fn dispatch<F>(&self, call: F) -> Result<Response, ErrorBody>
     where
-        F: FnOnce(&dyn Handler, &mut ConnectionContext<'_>, &mut ResponseWriter<'_>) -> Handled,
+        F: FnOnce(
+            &dyn Handler,
+            &mut ConnectionContext<'_>,
+            &mut ResponseWriter<'_>,
+        ) -> HandlerOutcome,
     {
         let client = Client {
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
@@ -168,17 +172,17 @@ impl Fixture {
             tracing: false,
             budget: &mut budget,
             memory: None,
-            work: OperationType::default(),
+            operation_type: OperationType::default(),
             tables: RequestTables::None,
         };
         let mut writer = ResponseWriter::new(&mut frame, VERSION, 0);
         let pending = match call(self.node().request_handler(), &mut context, &mut writer) {
-            Handled::Responded { .. } => {
+            HandlerOutcome::Responded { .. } => {
                 writer.finish();
                 None
             }
-            Handled::Pending(future) => {
-                writer.abandon();
+            HandlerOutcome::Pending(future) => {
+                writer.discard();
                 Some(future)
             }
         };
@@ -203,12 +207,12 @@ impl Drop for Fixture {
 }
 
 /// Returns every file below `dir` with its contents.
-pub(crate) fn files(disk: &dyn Disk, dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+pub(crate) fn read_all_files(disk: &dyn Disk, dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut entries = Vec::new();
     for entry in disk.list(dir).expect("failed to list directory") {
         let path = dir.join(&entry.name);
         if entry.is_dir {
-            entries.extend(files(disk, &path));
+            entries.extend(read_all_files(disk, &path));
         } else {
             entries.push((path.clone(), read(disk, &path)));
         }

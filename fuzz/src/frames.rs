@@ -37,9 +37,9 @@ pub fn run(data: &[u8]) {
             response.encode_body(version, &mut out);
             out
         };
-        let second = encode(&decoded.response);
-        if let Ok(round_tripped) = decode_response(version, 0, opcode, &second) {
-            assert_eq!(encode(&round_tripped.response), second);
+        let encoded = encode(&decoded.response);
+        if let Ok(round_tripped) = decode_response(version, 0, opcode, &encoded) {
+            assert_eq!(encode(&round_tripped.response), encoded);
         }
     }
 }

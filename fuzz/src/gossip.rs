@@ -89,10 +89,10 @@ fn check_invariants(
     assert_eq!(local_state.address, Some(address(1)));
     for node in view.nodes() {
         let digest = gossip.digest(node.host).expect("the node is in the view");
-        let now = (digest.generation, digest.version);
-        let before = versions.insert(node.host, now);
+        let current_version = (digest.generation, digest.version);
+        let previous = versions.insert(node.host, current_version);
         assert!(
-            before.is_none_or(|before| before <= now),
+            previous.is_none_or(|previous| previous <= current_version),
             "the version of {} went backwards",
             node.host
         );

@@ -35,12 +35,12 @@ fn identity(number: u8) -> NodeIdentity {
 
 /// A handler that echoes each request and checks the message size limit.
 #[derive(Default)]
-struct Echo {
+struct EchoHandler {
     signal: Signal,
     handled: Mutex<usize>,
 }
 
-impl MessageHandler for Echo {
+impl MessageHandler for EchoHandler {
     fn receive(
         &self,
         _from: &Peer,
@@ -106,7 +106,7 @@ fn hello() -> BytesMut {
         versions: SUPPORTED_VERSIONS,
         identity: identity(1),
         instance,
-        expected,
+        expected_host_id: expected,
         channel,
         lz4: false,
     };
@@ -162,7 +162,7 @@ pub fn run(data: &[u8]) {
 }
 
 async fn fuzz_acceptor(fixture: Fixture, bytes: BytesMut) -> BytesMut {
-    let (node, echo) = (fixture.node(2), Arc::new(Echo::default()));
+    let (node, echo) = (fixture.node(2), Arc::new(EchoHandler::default()));
     node.listen(identity(2).address, echo).await.expect("the address is free");
     let host = fixture.network.host(identity(1).address.ip());
     let mut stream = host.connect(identity(2).address).await.expect("the node is listening");
@@ -171,11 +171,14 @@ async fn fuzz_acceptor(fixture: Fixture, bytes: BytesMut) -> BytesMut {
     let received = read_until_idle(&mut *stream, &fixture).await;
     drop(stream);
     fixture.runtime.sleep(Duration::from_millis(10)).await;
-    assert_eq!(node.receiving_bytes(), 0);
+    assert_eq!(node.reserved_receive_bytes(), 0);
     assert!(node.connections().is_empty());
-    let other = fixture.node(3);
+    let other_node = fixture.node(3);
     let target = Target { address: identity(2).address, host_id: Some(HostId([2; 16])) };
-    assert_eq!(other.request(&target, request(&other)).await, Ok(Bytes::from_static(b"row")));
+    assert_eq!(
+        other_node.request(&target, request(&other_node)).await,
+        Ok(Bytes::from_static(b"row"))
+    );
     received
 }
 

@@ -12,7 +12,7 @@ use helenus_storage::{
     TableOptions,
 };
 
-use crate::sink::Counter;
+use crate::sink::SummarySink;
 
 const NOW: i64 = 1_767_225_600;
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -21,24 +21,24 @@ const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// from an SSTable, in both directions.
 pub fn run(data: &[u8]) {
     let Ok(mutation) = MutationRef::parse(data) else { return };
-    let validated = mutation.validate();
+    let validation_result = mutation.validate();
     let engine = engine();
-    let written = engine.write(&[data]);
-    assert!(validated.is_ok() || written.is_err(), "an invalid mutation was written");
-    if written.is_err() {
+    let write_result = engine.write(&[data]);
+    assert!(validation_result.is_ok() || write_result.is_err(), "an invalid mutation was written");
+    if write_result.is_err() {
         return;
     }
-    let before = read(&engine, false);
-    assert_eq!(before, read(&engine, true));
+    let memtable_summary = read(&engine, false);
+    assert_eq!(memtable_summary, read(&engine, true));
     engine.flush(None).unwrap();
     let mut job = engine.next_job(JobKind::Flush);
-    while let Some(running) = &mut job {
-        if matches!(running.step(&mut Budget::new(10_000)).unwrap(), JobStep::Done) {
+    while let Some(running_job) = &mut job {
+        if matches!(running_job.step(&mut Budget::new(10_000)).unwrap(), JobStep::Done) {
             job = engine.next_job(JobKind::Flush);
         }
     }
-    assert_eq!(read(&engine, false), before, "flush changed the read result");
-    assert_eq!(read(&engine, true), before, "flush changed the reversed read result");
+    assert_eq!(read(&engine, false), memtable_summary, "flush changed the read result");
+    assert_eq!(read(&engine, true), memtable_summary, "flush changed the reversed read result");
 }
 
 fn engine() -> Engine {
@@ -55,17 +55,18 @@ fn engine() -> Engine {
     Engine::open(options, Arc::new(MemoryDisk::new()), clock, random, &tables).unwrap()
 }
 
-/// Returns the [`Counter`] summary of each table.
+/// Returns the [`SummarySink`] summary of each table.
 fn read(engine: &Engine, reversed: bool) -> Vec<[u64; 4]> {
-    let all = || Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+    let all_partitions =
+        || Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     (1..4)
         .map(|id| {
-            let mut command = ReadCommand::new(TableId(id), all(), NOW);
+            let mut command = ReadCommand::new(TableId(id), all_partitions(), NOW);
             command.reversed = reversed;
-            let mut counter = Counter::default();
-            let read =
+            let mut counter = SummarySink::default();
+            let status =
                 engine.read_blocking(&command, &mut Cursor::new(&command), &mut counter).unwrap();
-            assert!(matches!(read, ReadStatus::Done));
+            assert!(matches!(status, ReadStatus::Done));
             counter.0
         })
         .collect()

@@ -7,7 +7,7 @@ use helenus_storage::model::{KeyspaceId, MutationRef, PartitionBound, TableId};
 use helenus_storage::replica::{ReconcileStatus, Reconciliation, page_mutations};
 use helenus_storage::{Partitions, ReadCommand};
 
-use crate::sink::Counter;
+use crate::sink::SummarySink;
 
 const NOW: i64 = 1_767_225_600;
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -17,8 +17,8 @@ const TABLE: TableId = TableId(12);
 /// Checks that nothing panics and that an accepted page converts to valid mutations.
 pub fn run(data: &[u8]) {
     let [flags, page @ ..] = data else { return };
-    let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-    let mut command = ReadCommand::new(TABLE, all, NOW);
+    let all_partitions = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+    let mut command = ReadCommand::new(TABLE, all_partitions, NOW);
     command.reversed = flags & 1 != 0;
     if flags & 2 != 0 {
         command.rows_per_partition_max = 2;
@@ -40,17 +40,17 @@ fn empty_page(command: &ReadCommand) -> Vec<u8> {
 
 fn merge(command: &ReadCommand, pages: [&[u8]; 2]) {
     let mut merge = Reconciliation::new(command.clone(), None, KEYSPACE, 2, 100);
-    let mut sink = Counter::default();
+    let mut sink = SummarySink::default();
     let empty = empty_page(command);
     let mut rounds = 0;
     loop {
         match merge.run(&mut sink) {
             Err(_) => return,
             Ok(ReconcileStatus::NeedsPages(requested)) => {
-                for requested in requested {
-                    let page = if rounds == 0 { pages[requested.replica] } else { &empty };
+                for request in requested {
+                    let page = if rounds == 0 { pages[request.replica] } else { &empty };
                     let page = page.to_vec();
-                    if merge.add(requested.replica, page).is_err() {
+                    if merge.add_page(request.replica, page).is_err() {
                         return;
                     }
                 }

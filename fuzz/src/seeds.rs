@@ -76,8 +76,8 @@ pub(crate) fn requests(version: ProtocolVersion) -> Vec<(Opcode, BytesMut)> {
     for value in [BoundValue::Bytes(&[0, 0, 0, 1]), BoundValue::Null, BoundValue::Unset] {
         values.push(value).expect("within the value limit");
     }
-    let mut named = ValuesBuilder::named();
-    named.push_named("a", BoundValue::Bytes(b"x")).expect("within the value limit");
+    let mut named_values = ValuesBuilder::named();
+    named_values.push_named("a", BoundValue::Bytes(b"x")).expect("within the value limit");
     let keyspace = (version == ProtocolVersion::V5).then_some("k");
     let options = QueryOptions {
         values: values.values(),
@@ -89,13 +89,13 @@ pub(crate) fn requests(version: ProtocolVersion) -> Vec<(Opcode, BytesMut)> {
         now_in_seconds: keyspace.map(|_| 5),
         ..QueryOptions::default()
     };
-    let plain = QueryOptions { values: named.values(), ..QueryOptions::default() };
+    let named_options = QueryOptions { values: named_values.values(), ..QueryOptions::default() };
     let metadata_id = keyspace.map(|_| &[9_u8; 16][..]);
     [
         Request::Startup(vec![("CQL_VERSION", "3.0.0"), ("COMPRESSION", "lz4")]),
         Request::Options,
         Request::Query(Query { text: "SELECT * FROM t", options }),
-        Request::Query(Query { text: "SELECT * FROM t WHERE a = :a", options: plain }),
+        Request::Query(Query { text: "SELECT * FROM t WHERE a = :a", options: named_options }),
         Request::Prepare(Prepare { text: "SELECT * FROM t", keyspace }),
         Request::Execute(Execute { id: &[1; 16], result_metadata_id: metadata_id, options }),
         Request::AuthResponse(Some(b"\0user\0password")),
@@ -139,7 +139,7 @@ fn segments() -> Vec<Vec<u8>> {
 fn values() -> Vec<Vec<u8>> {
     let list = |ty: CqlType| CqlType::List(Box::new(ty));
     let int = [0, 0, 0, 4, 0, 0, 0, 7];
-    let one = [&[0, 0, 0, 1], &int[..]].concat();
+    let one_element_list = [&[0, 0, 0, 1], &int[..]].concat();
     let seeds: Vec<(CqlType, Vec<u8>)> = vec![
         (CqlType::Int, vec![0, 0, 0, 7]),
         (CqlType::Text, b"text".to_vec()),
@@ -153,8 +153,8 @@ fn values() -> Vec<Vec<u8>> {
         (CqlType::Timeuuid, vec![0, 0, 0, 0, 0, 0, 0x10, 0, 0x80, 0, 0, 0, 0, 0, 0, 1]),
         (CqlType::Time, 5_u64.to_be_bytes().to_vec()),
         (CqlType::Date, vec![0x80, 0, 0, 0]),
-        (list(CqlType::Int), one.clone()),
-        (list(list(CqlType::Int)), [&[0, 0, 0, 1, 0, 0, 0, 12], &one[..]].concat()),
+        (list(CqlType::Int), one_element_list.clone()),
+        (list(list(CqlType::Int)), [&[0, 0, 0, 1, 0, 0, 0, 12], &one_element_list[..]].concat()),
         (CqlType::Tuple(vec![CqlType::Int, CqlType::Text]), int.to_vec()),
     ];
     seeds

@@ -19,11 +19,11 @@ pub fn run(data: &[u8]) {
     while let Ok(Some(segment)) = Segment::parse(rest, mode) {
         assert!(segment.wire_bytes > 0 && segment.wire_bytes <= rest.len());
         assert_eq!(bytes_missing(rest, mode), 0);
-        let before = envelopes.len();
+        let previous_len = envelopes.len();
         if segment.append_payload(&mut envelopes).is_err() {
             break;
         }
-        assert!(envelopes.len() - before <= PAYLOAD_BYTES_MAX);
+        assert!(envelopes.len() - previous_len <= PAYLOAD_BYTES_MAX);
         let _ = FrameHeader::parse(&envelopes);
         rest = &rest[segment.wire_bytes..];
     }

@@ -6,7 +6,7 @@ use helenus_storage::{Flow, Sink};
 /// Counts of partitions, static rows and rows, and an order-independent checksum of the rows and
 /// their positions.
 #[derive(Default)]
-pub(crate) struct Counter(pub(crate) [u64; 4]);
+pub(crate) struct SummarySink(pub(crate) [u64; 4]);
 
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
@@ -14,7 +14,7 @@ fn fnv1a(bytes: &[u8]) -> u64 {
     })
 }
 
-impl Sink for Counter {
+impl Sink for SummarySink {
     fn partition(&mut self, _key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
         self.0[0] += 1;
         self.0[1] += u64::from(static_row.is_some());

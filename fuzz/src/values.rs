@@ -4,7 +4,7 @@
 
 use std::cmp::Ordering;
 
-use cql_lite::types::key::{KeySource, decode_component, encode_component};
+use cql_lite::types::key::{KeyReader, decode_component, encode_component};
 use cql_lite::types::{compare, normalize, text, validate};
 use cql_lite::wire::read_type;
 use helenus_platform::codec::Reader;
@@ -25,7 +25,7 @@ pub fn run(data: &[u8]) {
     }
     let Some(key_a) = key(&ty, a) else { return };
     let mut decoded_value = Vec::new();
-    let decoded = decode_component(&ty, &mut KeySource::new(&key_a, false), &mut decoded_value);
+    let decoded = decode_component(&ty, &mut KeyReader::new(&key_a, false), &mut decoded_value);
     assert!(decoded.is_ok(), "the key of {a:?} as {ty:?} does not decode");
     assert_eq!(key(&ty, &decoded_value), Some(key_a.clone()), "{a:?} as {ty:?}");
     if validate(&ty, b).is_err() {

@@ -44,12 +44,12 @@ pub struct Config {
     pub shadow_timeout: Duration,
     /// Duration for which the state of a left or removed node is still gossiped.
     pub tombstone_retention: Duration,
-    /// Duration after that for which gossip about the node is ignored.
+    /// Duration after `tombstone_retention` for which gossip about the node is ignored.
     pub quarantine: Duration,
     /// Downtime after which a joining node is evicted and quarantined.
     pub joining_timeout: Duration,
-    /// Maximum lead of a peer's generation over ours, in seconds. A larger lead indicates a wrong
-    /// clock and would lock out the node's later generations.
+    /// Maximum number of seconds by which a peer's generation may exceed ours. A larger difference
+    /// indicates a wrong clock and would cause the node's later generations to be ignored.
     pub generation_ahead_max: u64,
 }
 
@@ -79,10 +79,10 @@ impl Config {
     pub(crate) fn validate(&self) -> Result<(), Error> {
         let millis = self.interval.as_millis();
         let threshold = self.phi_threshold;
-        let name = self.cluster_name.len();
+        let name_len = self.cluster_name.len();
         let checks = [
             (
-                (1..=CLUSTER_NAME_BYTES_MAX).contains(&name),
+                (1..=CLUSTER_NAME_BYTES_MAX).contains(&name_len),
                 "cluster_name",
                 self.cluster_name.clone(),
                 "it must be 1 to 255 bytes long",

@@ -9,8 +9,8 @@ use helenus_platform::codec::{varint_len, zigzag_len};
 use crate::id::{Generation, HostId};
 use crate::state::{ApplicationStates, VersionedValue};
 
-/// One node's application states and heartbeat with versions above `after`, complete up to some
-/// version.
+/// One node's application states and heartbeat with versions above `base_version`, complete up to
+/// some version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EndpointDelta {
     /// The node that the delta describes.
@@ -18,8 +18,8 @@ pub struct EndpointDelta {
     /// The generation that the delta belongs to.
     pub generation: Generation,
     /// The delta covers versions above this one, up to [`EndpointDelta::max_version`]. It applies
-    /// only if the receiver has all versions up to `after`.
-    pub after: u64,
+    /// only if the receiver has all versions up to `base_version`.
+    pub base_version: u64,
     /// The heartbeat version, or 0 if the heartbeat is not included.
     pub heartbeat: u64,
     /// The application states, in ascending version order.
@@ -31,33 +31,40 @@ impl EndpointDelta {
     #[must_use]
     pub fn max_version(&self) -> u64 {
         let latest_version = self.entries.last().map_or(0, |entry| entry.version);
-        latest_version.max(self.heartbeat).max(self.after)
+        latest_version.max(self.heartbeat).max(self.base_version)
     }
 }
 
-/// Returns the encoded size of an entry whose version is `step` above its predecessor's.
-fn entry_len(entry: &VersionedValue, step: u64) -> usize {
-    1 + varint_len(step) + varint_len(entry.value.len() as u64) + entry.value.len()
+/// Returns the encoded size of an entry whose version is `version_gap` above its predecessor's.
+fn entry_len(entry: &VersionedValue, version_gap: u64) -> usize {
+    1 + varint_len(version_gap) + varint_len(entry.value.len() as u64) + entry.value.len()
 }
 
 /// Returns the encoded size of a delta without its entries.
-fn header_len(generation: Generation, base: Generation, after: u64, heartbeat: u64) -> usize {
+fn header_len(
+    generation: Generation,
+    sender_generation: Generation,
+    base_version: u64,
+    heartbeat: u64,
+) -> usize {
     // The entry count is at most KEYS_MAX, so it takes one byte.
-    16 + generation_len(generation, base)
-        + varint_len(after)
-        + varint_len(heartbeat.saturating_sub(after))
+    16 + generation_len(generation, sender_generation)
+        + varint_len(base_version)
+        + varint_len(heartbeat.saturating_sub(base_version))
         + 1
 }
 
 /// Returns the encoded size of a generation, which is stored relative to the sender's.
-pub(crate) fn generation_len(generation: Generation, base: Generation) -> usize {
-    zigzag_len(generation.0.wrapping_sub(base.0) as i64)
+pub(crate) fn generation_len(generation: Generation, sender_generation: Generation) -> usize {
+    zigzag_len(generation.0.wrapping_sub(sender_generation.0) as i64)
 }
 
-/// Returns the encoded size of `delta` in a message whose sender has generation `base`.
-pub(crate) fn encoded_len(delta: &EndpointDelta, base: Generation) -> usize {
-    let mut length = header_len(delta.generation, base, delta.after, delta.heartbeat);
-    let mut version = delta.after;
+/// Returns the encoded size of `delta` in a message whose sender has generation
+/// `sender_generation`.
+pub(crate) fn encoded_len(delta: &EndpointDelta, sender_generation: Generation) -> usize {
+    let mut length =
+        header_len(delta.generation, sender_generation, delta.base_version, delta.heartbeat);
+    let mut version = delta.base_version;
     for entry in &delta.entries {
         length += entry_len(entry, entry.version.saturating_sub(version));
         version = entry.version;
@@ -77,40 +84,45 @@ pub(crate) struct DeltaSource<'a> {
 }
 
 impl DeltaSource<'_> {
-    /// Builds a delta of the versions above `after` within `budget` bytes. Returns it with its size
-    /// and whether it is complete, or `None` if nothing is newer or nothing fits.
+    /// Builds a delta of the versions above `base_version` within `budget` bytes. Returns it with
+    /// its size and whether it is complete, or `None` if nothing is newer or nothing fits.
     pub(crate) fn delta_since(
         self,
-        after: u64,
-        base: Generation,
+        base_version: u64,
+        sender_generation: Generation,
         budget: usize,
     ) -> Option<(EndpointDelta, usize, bool)> {
         let DeltaSource { host, generation, heartbeat, .. } = self;
-        let entries = if self.latest_version > after { self.entries.after(after) } else { &[] };
-        let has_new_heartbeat = heartbeat > after;
+        let entries = if self.latest_version > base_version {
+            self.entries.newer_than(base_version)
+        } else {
+            &[]
+        };
+        let has_new_heartbeat = heartbeat > base_version;
         // Upper bound on the header size, with or without the heartbeat.
-        let mut length = header_len(generation, base, after, heartbeat.max(after));
+        let mut length =
+            header_len(generation, sender_generation, base_version, heartbeat.max(base_version));
         if length > budget || (entries.is_empty() && !has_new_heartbeat) {
             return None;
         }
         let mut delta =
-            EndpointDelta { host, generation, after, heartbeat: 0, entries: Vec::new() };
-        let mut version = after;
+            EndpointDelta { host, generation, base_version, heartbeat: 0, entries: Vec::new() };
+        let mut version = base_version;
         for entry in entries {
-            let step = entry_len(entry, entry.version - version);
-            if length + step > budget {
+            let entry_bytes = entry_len(entry, entry.version - version);
+            if length + entry_bytes > budget {
                 break;
             }
-            length += step;
+            length += entry_bytes;
             version = entry.version;
             delta.entries.push(entry.clone());
         }
-        let complete = delta.entries.len() == entries.len();
+        let is_complete = delta.entries.len() == entries.len();
         // Include the heartbeat only if all lower versions are included.
-        if has_new_heartbeat && (complete || heartbeat < version) {
+        if has_new_heartbeat && (is_complete || heartbeat < version) {
             delta.heartbeat = heartbeat;
         }
-        (delta.max_version() > after).then_some((delta, length, complete))
+        (delta.max_version() > base_version).then_some((delta, length, is_complete))
     }
 }
 
@@ -119,7 +131,7 @@ mod tests {
     use super::*;
     use crate::state::{StateKey, encode_u64};
 
-    const BASE: Generation = Generation(100);
+    const SENDER_GENERATION: Generation = Generation(100);
 
     fn entries() -> ApplicationStates {
         let mut entries = ApplicationStates::default();
@@ -145,17 +157,19 @@ mod tests {
     fn delta_contains_all_newer_versions() {
         let entries = entries();
         for heartbeat in [1, 4, 8, 12] {
-            for after in 0..13 {
-                let expected: Vec<u64> = [2, 5, 9].into_iter().filter(|v| *v > after).collect();
-                let result = source(&entries, heartbeat).delta_since(after, BASE, 1000);
-                let Some((delta, _, complete)) = result else {
-                    assert!(expected.is_empty() && heartbeat <= after);
+            for base_version in 0..13 {
+                let expected: Vec<u64> =
+                    [2, 5, 9].into_iter().filter(|v| *v > base_version).collect();
+                let result =
+                    source(&entries, heartbeat).delta_since(base_version, SENDER_GENERATION, 1000);
+                let Some((delta, _, is_complete)) = result else {
+                    assert!(expected.is_empty() && heartbeat <= base_version);
                     continue;
                 };
                 let versions: Vec<u64> = delta.entries.iter().map(|e| e.version).collect();
                 assert_eq!(versions, expected);
-                assert!(complete);
-                assert_eq!(delta.heartbeat, if heartbeat > after { heartbeat } else { 0 });
+                assert!(is_complete);
+                assert_eq!(delta.heartbeat, if heartbeat > base_version { heartbeat } else { 0 });
             }
         }
     }
@@ -166,17 +180,17 @@ mod tests {
         let mut sizes = Vec::new();
         for heartbeat in [1, 4, 8, 12] {
             for budget in 0..100 {
-                let Some((delta, length, complete)) =
-                    source(&entries, heartbeat).delta_since(0, BASE, budget)
+                let Some((delta, length, is_complete)) =
+                    source(&entries, heartbeat).delta_since(0, SENDER_GENERATION, budget)
                 else {
                     continue;
                 };
-                assert!(length <= budget && encoded_len(&delta, BASE) <= length);
+                assert!(length <= budget && encoded_len(&delta, SENDER_GENERATION) <= length);
                 let max_version = delta.max_version();
                 let expected = [2, 5, 9].iter().filter(|v| **v <= max_version).count();
                 assert_eq!(delta.entries.len(), expected, "gap below version {max_version}");
                 assert_eq!(delta.heartbeat, if heartbeat <= max_version { heartbeat } else { 0 });
-                assert_eq!(complete, max_version == heartbeat.max(9));
+                assert_eq!(is_complete, max_version == heartbeat.max(9));
                 sizes.push(delta.entries.len());
             }
         }

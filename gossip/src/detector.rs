@@ -34,7 +34,7 @@ pub(crate) struct DetectorConfig {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FailureDetector {
     last_arrival: u64,
-    convict_after: u64,
+    conviction_timeout_micros: u64,
     newer_sum: u64,
     older_sum: u64,
     newer_count: u32,
@@ -46,13 +46,13 @@ impl FailureDetector {
     pub(crate) fn new(now: u64, config: &DetectorConfig) -> Self {
         let mut detector = FailureDetector {
             last_arrival: now,
-            convict_after: 0,
+            conviction_timeout_micros: 0,
             newer_sum: 0,
             older_sum: config.initial_mean.saturating_mul(u64::from(INITIAL_MEAN_WEIGHT)),
             newer_count: 0,
             older_count: INITIAL_MEAN_WEIGHT,
         };
-        detector.convict_after = detector.conviction_timeout(config);
+        detector.conviction_timeout_micros = detector.conviction_timeout(config);
         detector
     }
 
@@ -71,7 +71,7 @@ impl FailureDetector {
         self.newer_sum += interval;
         self.newer_count += 1;
         if self.newer_count.is_multiple_of(RECOMPUTE_EVERY) {
-            self.convict_after = self.conviction_timeout(config);
+            self.conviction_timeout_micros = self.conviction_timeout(config);
         }
     }
 
@@ -92,7 +92,7 @@ impl FailureDetector {
 
     /// Returns whether phi exceeds the threshold.
     pub(crate) fn should_convict(&self, now: u64) -> bool {
-        self.silence(now) > self.convict_after
+        self.silence(now) > self.conviction_timeout_micros
     }
 
     /// Returns the current suspicion level.
@@ -107,26 +107,26 @@ impl FailureDetector {
 /// clock step longer than a few rounds therefore counts as only that many rounds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActiveTime {
-    clock: u64,
-    active: u64,
+    last_clock_micros: u64,
+    active_micros: u64,
     step_max: u64,
 }
 
 impl ActiveTime {
     pub(crate) fn new(now: u64, step_max: u64) -> Self {
-        ActiveTime { clock: now, active: 0, step_max }
+        ActiveTime { last_clock_micros: now, active_micros: 0, step_max }
     }
 
     /// Advances to `now` and returns whether the step was a local pause.
     pub(crate) fn advance(&mut self, now: u64) -> bool {
-        let step = now.saturating_sub(self.clock);
-        self.clock = self.clock.max(now);
-        self.active += step.min(self.step_max);
+        let step = now.saturating_sub(self.last_clock_micros);
+        self.last_clock_micros = self.last_clock_micros.max(now);
+        self.active_micros += step.min(self.step_max);
         step > self.step_max
     }
 
     pub(crate) fn now(&self) -> u64 {
-        self.active
+        self.active_micros
     }
 }
 
@@ -166,21 +166,24 @@ mod tests {
 
     #[test]
     fn mean_adapts_and_ages_out_old_intervals() {
-        let (slow, _) = detector_after([2 * SECOND; 100]);
-        let (quick, _) = detector_after([SECOND / 2; 100]);
-        assert_eq!(slow.mean(&CONFIG), 2 * SECOND);
-        assert_eq!(quick.mean(&CONFIG), SECOND / 2);
-        let (changed, _) = detector_after([2 * SECOND; 100].into_iter().chain([SECOND / 2; 64]));
-        assert_eq!(changed.mean(&CONFIG), SECOND / 2);
+        let (slow_detector, _) = detector_after([2 * SECOND; 100]);
+        let (fast_detector, _) = detector_after([SECOND / 2; 100]);
+        assert_eq!(slow_detector.mean(&CONFIG), 2 * SECOND);
+        assert_eq!(fast_detector.mean(&CONFIG), SECOND / 2);
+        let (adapted_detector, _) =
+            detector_after([2 * SECOND; 100].into_iter().chain([SECOND / 2; 64]));
+        assert_eq!(adapted_detector.mean(&CONFIG), SECOND / 2);
         let (one_outage, _) = detector_after([SECOND; 50].into_iter().chain([3600 * SECOND]));
         assert!(one_outage.mean(&CONFIG) <= 3 * SECOND / 2);
     }
 
     #[test]
     fn initial_and_minimum_mean_apply() {
-        let (none, _) = detector_after([]);
-        assert_eq!(none.mean(&CONFIG), SECOND);
-        assert!(!none.should_convict(11 * SECOND) && none.should_convict(12 * SECOND));
+        let (new_detector, _) = detector_after([]);
+        assert_eq!(new_detector.mean(&CONFIG), SECOND);
+        assert!(
+            !new_detector.should_convict(11 * SECOND) && new_detector.should_convict(12 * SECOND)
+        );
         let (burst, _) = detector_after([1_000; 100]);
         assert_eq!(burst.mean(&CONFIG), CONFIG.mean_min);
     }

@@ -2,7 +2,7 @@
 
 use crate::id::{Generation, HostId};
 
-/// The extent of the sender's knowledge of one node.
+/// The generation and highest version that the sender knows for one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GossipDigest {
     /// The node's host id.
@@ -52,13 +52,13 @@ mod tests {
 
     #[test]
     fn window_wraps_around() {
-        let inside = |start, end| {
+        let covered_hosts = |start, end| {
             let window =
                 DigestWindow { start: HostId::from_u128(start), end: HostId::from_u128(end) };
             (0..6).filter(|host| window.contains(HostId::from_u128(*host))).collect::<Vec<u128>>()
         };
-        assert_eq!(inside(2, 4), [2, 3]);
-        assert_eq!(inside(4, 2), [0, 1, 4, 5]);
-        assert_eq!(inside(3, 3), [0, 1, 2, 3, 4, 5]);
+        assert_eq!(covered_hosts(2, 4), [2, 3]);
+        assert_eq!(covered_hosts(4, 2), [0, 1, 4, 5]);
+        assert_eq!(covered_hosts(3, 3), [0, 1, 2, 3, 4, 5]);
     }
 }

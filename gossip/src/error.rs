@@ -40,12 +40,12 @@ pub enum Error {
         key: StateKey,
     },
     /// The status transition is not allowed.
-    #[error("gossip: invalid status transition from {before:?} to {after:?}")]
+    #[error("gossip: invalid status transition from {from:?} to {to:?}")]
     InvalidTransition {
         /// The current status.
-        before: Option<Status>,
+        from: Option<Status>,
         /// The requested status.
-        after: Status,
+        to: Status,
     },
     /// The node is unknown.
     #[error("gossip: no node has the host id {host}")]
@@ -61,13 +61,13 @@ pub enum Error {
     },
     /// The generation is not newer than the one that the cluster knows.
     #[error(
-        "gossip: generation {generation} must be above {known}, this node's last known generation"
+        "gossip: generation {generation} must be above {known_generation}, this node's last known generation"
     )]
     StaleGeneration {
         /// The generation to be announced.
         generation: u64,
         /// The generation known to the cluster.
-        known: u64,
+        known_generation: u64,
     },
 }
 

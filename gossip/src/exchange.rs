@@ -20,9 +20,9 @@ const HEARTBEAT_DELTA_BYTES: usize = 48;
 #[derive(Default)]
 struct DigestDiff {
     /// Nodes for which we have newer state: the table index and the peer's version.
-    ahead: Vec<(u32, u64)>,
+    to_send: Vec<(u32, u64)>,
     /// Our digests of the nodes for which the peer has newer state.
-    behind: Vec<GossipDigest>,
+    to_request: Vec<GossipDigest>,
     /// The peer's version of our own state, if it is higher than ours.
     newer_local_version: Option<u64>,
 }
@@ -41,8 +41,8 @@ impl Gossiper {
         }
         self.responses_left -= 1;
         self.counters.responses += 1;
-        let empty = Body::Ack { requests: Vec::new(), deltas: Vec::new(), complete: false };
-        let mut ack = self.new_message(message.exchange_id, message.shadow, empty);
+        let empty_ack = Body::Ack { requests: Vec::new(), deltas: Vec::new(), complete: false };
+        let mut ack = self.new_message(message.exchange_id, message.shadow, empty_ack);
         if in_shadow {
             ack.cluster_id = self.config.previous_cluster_id.or(ack.cluster_id);
         } else {
@@ -55,8 +55,8 @@ impl Gossiper {
                 diff = self.examine_digests(window, &digests, message.shadow);
             }
             let mut budget = MessageBudget::for_message(&ack, self.config.message_bytes_max);
-            let requests = self.fit_requests(diff.behind, &mut budget);
-            let (deltas, complete) = self.build_deltas(&diff.ahead, &mut budget);
+            let requests = self.fit_requests(diff.to_request, &mut budget);
+            let (deltas, complete) = self.build_deltas(&diff.to_send, &mut budget);
             ack.body = Body::Ack { requests, deltas, complete: complete && window.is_all() };
         }
         self.send(from, ack);
@@ -68,15 +68,15 @@ impl Gossiper {
             self.counters.late_messages += 1;
             return;
         }
-        let exchange = message.exchange_id;
+        let exchange_id = message.exchange_id;
         let in_flight = self
-            .outstanding
+            .pending_exchanges
             .iter()
-            .position(|pending| pending.address == from && pending.exchange == exchange);
+            .position(|pending| pending.address == from && pending.exchange_id == exchange_id);
         let Body::Ack { requests, deltas, .. } = message.body else { return };
         match in_flight {
             Some(index) => {
-                self.outstanding.swap_remove(index);
+                self.pending_exchanges.swap_remove(index);
                 self.counters.exchanges_acked += 1;
                 // A response to a recent SYN proves that the peer is alive.
                 self.mark_alive(message.host, message.generation);
@@ -91,23 +91,23 @@ impl Gossiper {
         if in_flight.is_none() || requests.is_empty() || self.removed {
             return;
         }
-        let mut ahead = Vec::with_capacity(requests.len());
+        let mut to_send = Vec::with_capacity(requests.len());
         let mut hint = 0;
         for request in requests {
             let Some(index) = self.table.find_near(request.host, hint) else { continue };
             hint = index + 1;
             let state = self.table.heartbeat_states[index];
             match request.generation.cmp(&state.generation) {
-                Ordering::Less => ahead.push((index as u32, 0)),
+                Ordering::Less => to_send.push((index as u32, 0)),
                 Ordering::Equal if request.version < state.version => {
-                    ahead.push((index as u32, request.version));
+                    to_send.push((index as u32, request.version));
                 }
                 _ => {}
             }
         }
-        let mut ack2 = self.new_message(exchange, false, Body::Ack2 { deltas: Vec::new() });
+        let mut ack2 = self.new_message(exchange_id, false, Body::Ack2 { deltas: Vec::new() });
         let mut budget = MessageBudget::for_message(&ack2, self.config.message_bytes_max);
-        let (deltas, _) = self.build_deltas(&ahead, &mut budget);
+        let (deltas, _) = self.build_deltas(&to_send, &mut budget);
         if !deltas.is_empty() {
             ack2.body = Body::Ack2 { deltas };
             self.send(from, ack2);
@@ -122,17 +122,18 @@ impl Gossiper {
             return Ok(());
         }
         self.set_local_state(StateKey::SHUTDOWN, Arc::from([1]))?;
-        let local = self.local_index();
+        let local_index = self.local_index();
         let mut shutdown = self.new_message(0, false, Body::Ack2 { deltas: Vec::new() });
         let mut budget = MessageBudget::for_message(&shutdown, self.config.message_bytes_max);
         // Send the full state, so that it applies whatever version a peer has.
-        let (deltas, _) = self.build_deltas(&[(local as u32, 0)], &mut budget);
+        let (deltas, _) = self.build_deltas(&[(local_index as u32, 0)], &mut budget);
         shutdown.body = Body::Ack2 { deltas };
-        let up =
-            |index: &usize| *index != local && self.table.health[*index].liveness == Liveness::Up;
-        let up = (0..self.table.len()).filter(up);
+        let live_indexes = |index: &usize| {
+            *index != local_index && self.table.health[*index].liveness == Liveness::Up
+        };
+        let live_indexes = (0..self.table.len()).filter(live_indexes);
         let peers: Vec<SocketAddr> =
-            up.filter_map(|index| self.table.endpoints[index].address).collect();
+            live_indexes.filter_map(|index| self.table.endpoints[index].address).collect();
         for peer in peers {
             self.send(peer, shutdown.clone());
         }
@@ -163,7 +164,7 @@ impl Gossiper {
         for remote in digests {
             while hosts.get(index).is_some_and(|host| *host < remote.host) {
                 if window.contains(hosts[index]) {
-                    diff.ahead.push((index as u32, 0));
+                    diff.to_send.push((index as u32, 0));
                 }
                 index += 1;
             }
@@ -171,7 +172,7 @@ impl Gossiper {
                 if !shadow && self.can_add_endpoint(remote) {
                     let empty_digest =
                         GossipDigest { generation: Generation(0), version: 0, ..*remote };
-                    diff.behind.push(empty_digest);
+                    diff.to_request.push(empty_digest);
                 }
                 continue;
             }
@@ -179,9 +180,9 @@ impl Gossiper {
             let local_digest =
                 GossipDigest { generation: state.generation, version: state.version, ..*remote };
             match remote.generation.cmp(&state.generation) {
-                Ordering::Less => diff.ahead.push((index as u32, 0)),
+                Ordering::Less => diff.to_send.push((index as u32, 0)),
                 Ordering::Equal if remote.version < state.version => {
-                    diff.ahead.push((index as u32, remote.version));
+                    diff.to_send.push((index as u32, remote.version));
                 }
                 Ordering::Equal if remote.version == state.version => {}
                 Ordering::Equal if index == local => {
@@ -191,7 +192,7 @@ impl Gossiper {
                     claimed_generation = Some(remote.generation);
                 }
                 _ if !shadow && !self.is_too_far_ahead(remote.generation) => {
-                    diff.behind.push(local_digest)
+                    diff.to_request.push(local_digest)
                 }
                 _ => {}
             }
@@ -199,7 +200,7 @@ impl Gossiper {
         }
         for (index, host) in hosts.iter().enumerate().skip(index) {
             if window.contains(*host) {
-                diff.ahead.push((index as u32, 0));
+                diff.to_send.push((index as u32, 0));
             }
         }
         if let Some(generation) = claimed_generation {
@@ -218,46 +219,47 @@ impl Gossiper {
     /// Keeps as many requests as fit in half of the budget, starting at a random position.
     fn fit_requests(
         &self,
-        mut behind: Vec<GossipDigest>,
+        mut to_request: Vec<GossipDigest>,
         budget: &mut MessageBudget,
     ) -> Vec<GossipDigest> {
-        let base = self.local_generation;
-        let half = budget.remaining() / 2;
-        let total: usize = behind.iter().map(|digest| digest_len(digest, base)).sum();
-        if total <= half {
-            budget.try_take(total);
-            return behind;
+        let sender_generation = self.local_generation;
+        let half_budget = budget.remaining() / 2;
+        let total_bytes: usize =
+            to_request.iter().map(|digest| digest_len(digest, sender_generation)).sum();
+        if total_bytes <= half_budget {
+            budget.try_take(total_bytes);
+            return to_request;
         }
-        let start = self.random.below(behind.len() as u64) as usize;
-        behind.rotate_left(start);
-        let mut used = 0;
-        let fits = behind.iter().take_while(|digest| {
-            used += digest_len(digest, base);
-            used <= half && budget.try_take(digest_len(digest, base))
+        let start = self.random.below(to_request.len() as u64) as usize;
+        to_request.rotate_left(start);
+        let mut used_bytes = 0;
+        let request_count = to_request.iter().take_while(|digest| {
+            used_bytes += digest_len(digest, sender_generation);
+            used_bytes <= half_budget && budget.try_take(digest_len(digest, sender_generation))
         });
-        let fits = fits.count();
-        behind.truncate(fits);
-        behind
+        let request_count = request_count.count();
+        to_request.truncate(request_count);
+        to_request
     }
 
     /// Builds as many deltas as fit in the budget, and returns whether all did.
     fn build_deltas(
         &self,
-        ahead: &[(u32, u64)],
+        to_send: &[(u32, u64)],
         budget: &mut MessageBudget,
     ) -> (Vec<EndpointDelta>, bool) {
-        let base = self.local_generation;
-        let start = match ahead.len() {
+        let sender_generation = self.local_generation;
+        let start = match to_send.len() {
             nodes if nodes * HEARTBEAT_DELTA_BYTES > budget.remaining() => {
                 self.random.below(nodes as u64) as usize
             }
             _ => 0,
         };
-        let (before, from) = ahead.split_at_checked(start).unwrap_or_default();
-        let mut deltas = Vec::with_capacity(ahead.len());
-        for (index, after) in from.iter().chain(before) {
+        let (head, tail) = to_send.split_at_checked(start).unwrap_or_default();
+        let mut deltas = Vec::with_capacity(to_send.len());
+        for (index, base_version) in tail.iter().chain(head) {
             let source = self.table.delta_source(*index as usize);
-            match source.delta_since(*after, base, budget.remaining()) {
+            match source.delta_since(*base_version, sender_generation, budget.remaining()) {
                 Some((delta, bytes, complete)) => {
                     budget.try_take(bytes);
                     deltas.push(delta);

@@ -50,14 +50,14 @@ pub struct Gossiper {
     pub(crate) quarantine: Quarantine,
     /// The caller's clock, in microseconds.
     pub(crate) now: u64,
-    pub(crate) time: ActiveTime,
+    pub(crate) active_time: ActiveTime,
     pub(crate) shadow: Option<ShadowRound>,
     /// Whether peers have removed this node.
     pub(crate) removed: bool,
-    pub(crate) outstanding: Vec<PendingExchange>,
+    pub(crate) pending_exchanges: Vec<PendingExchange>,
     /// SYN responses still allowed in this interval.
     pub(crate) responses_left: u32,
-    sweep_at: u64,
+    next_sweep_at: u64,
     /// Numbers of live and unreachable peers at the last round. Departed nodes are in neither.
     pub(crate) live_count: usize,
     pub(crate) unreachable_count: usize,
@@ -127,12 +127,12 @@ impl Gossiper {
             table: EndpointTable::default(),
             quarantine: Quarantine::new(config.nodes_max),
             now,
-            time: ActiveTime::new(now, interval * PAUSE_ROUNDS),
+            active_time: ActiveTime::new(now, interval * PAUSE_ROUNDS),
             shadow: Some(ShadowRound::new(now.saturating_add(micros(config.shadow_timeout)))),
             removed: false,
-            outstanding: Vec::new(),
+            pending_exchanges: Vec::new(),
             responses_left: config.responses_max,
-            sweep_at: now,
+            next_sweep_at: now,
             live_count: 0,
             unreachable_count: 0,
             outputs: Vec::new(),
@@ -147,8 +147,12 @@ impl Gossiper {
 
     fn insert_local(&mut self, values: Vec<(StateKey, Value)>) -> Result<(), Error> {
         let detector = FailureDetector::new(0, &self.detector_config);
-        let health =
-            EndpointHealth { detector, liveness: Liveness::Up, heartbeats_while_down: 0, since: 0 };
+        let health = EndpointHealth {
+            detector,
+            liveness: Liveness::Up,
+            heartbeats_while_down: 0,
+            liveness_changed_at: 0,
+        };
         let state = HeartbeatState {
             generation: self.local_generation,
             version: 0,
@@ -185,8 +189,8 @@ impl Gossiper {
         state.heartbeat = state.version;
         self.expire_exchanges();
         self.check_failures();
-        if self.now >= self.sweep_at {
-            self.sweep_at = self.now.saturating_add(SWEEP_MICROS);
+        if self.now >= self.next_sweep_at {
+            self.next_sweep_at = self.now.saturating_add(SWEEP_MICROS);
             self.sweep();
         }
         self.start_exchanges();
@@ -271,15 +275,16 @@ impl Gossiper {
     /// Sets a local application state. Setting an unchanged value is a no-op.
     pub fn set_local_state(&mut self, key: StateKey, value: Value) -> Result<(), Error> {
         let index = self.local_index();
-        let before = self.table.endpoints[index].entries.get(key).map(|entry| entry.value.clone());
-        if before.as_ref() == Some(&value) {
+        let old_status =
+            self.table.endpoints[index].entries.get(key).map(|entry| entry.value.clone());
+        if old_status.as_ref() == Some(&value) {
             return Ok(());
         }
         if key == StateKey::STATUS {
-            let after = Status::from_value(&value).ok_or(Error::InvalidValue { key })?;
-            let before = self.table.endpoints[index].status;
-            if !after.may_follow(before) {
-                return Err(Error::InvalidTransition { before, after });
+            let new_status = Status::from_value(&value).ok_or(Error::InvalidValue { key })?;
+            let old_status = self.table.endpoints[index].status;
+            if !new_status.may_follow(old_status) {
+                return Err(Error::InvalidTransition { from: old_status, to: new_status });
             }
         }
         if key.0 == 0 || (key == StateKey::ADDRESS && decode_address(&value).is_none()) {
@@ -316,8 +321,8 @@ impl Gossiper {
         {
             self.evict(index);
         }
-        let until = self.now.saturating_add(micros(duration));
-        self.quarantine.add(host, generation, until);
+        let expires_at = self.now.saturating_add(micros(duration));
+        self.quarantine.add(host, generation, expires_at);
     }
 
     /// Returns the current view of the cluster. It is rebuilt only after a change.
@@ -325,11 +330,16 @@ impl Gossiper {
         if let Some(view) = &self.view {
             return view.clone();
         }
-        let EndpointTable { hosts, heartbeat_states: rows, health, endpoints: endpoint, .. } =
-            &mut self.table;
-        let columns = hosts.iter().zip(rows).zip(health).zip(endpoint);
-        let nodes = columns.map(|(((host, state), health), endpoint)| {
-            let EndpointState { entries, view, .. } = endpoint;
+        let EndpointTable {
+            hosts,
+            heartbeat_states: heartbeat_states,
+            health,
+            endpoints: endpoints,
+            ..
+        } = &mut self.table;
+        let columns = hosts.iter().zip(heartbeat_states).zip(health).zip(endpoints);
+        let nodes = columns.map(|(((host, state), health), endpoints)| {
+            let EndpointState { entries, view, .. } = endpoints;
             let up = health.liveness == Liveness::Up;
             let build = || Arc::new(EndpointView::new(*host, state.generation, up, entries));
             Arc::clone(view.get_or_insert_with(build))
@@ -364,15 +374,15 @@ impl Gossiper {
     #[must_use]
     pub fn phi(&self, host: HostId) -> Option<f64> {
         let index = self.table.find(host)?;
-        Some(self.table.health[index].detector.phi(self.time.now(), &self.detector_config))
+        Some(self.table.health[index].detector.phi(self.active_time.now(), &self.detector_config))
     }
 
     /// Returns the heartbeat status of every node, sorted by host id.
     #[must_use]
     pub fn heartbeats(&self) -> Vec<HeartbeatStatus> {
-        let now = self.time.now();
-        let EndpointTable { hosts, heartbeat_states: rows, health, .. } = &self.table;
-        let columns = hosts.iter().zip(rows).zip(health);
+        let now = self.active_time.now();
+        let EndpointTable { hosts, heartbeat_states: heartbeat_states, health, .. } = &self.table;
+        let columns = hosts.iter().zip(heartbeat_states).zip(health);
         let status = |((host, state), health): ((&HostId, &HeartbeatState), &EndpointHealth)| {
             let is_monitored = *host != self.local_host && health.liveness != Liveness::Departed;
             let silence = if is_monitored { health.detector.silence(now) } else { 0 };
@@ -388,7 +398,7 @@ impl Gossiper {
 
     /// Returns the number of known nodes, including this one, and the number of quarantine entries.
     #[must_use]
-    pub fn sizes(&self) -> (usize, usize) {
+    pub fn table_and_quarantine_sizes(&self) -> (usize, usize) {
         (self.table.len(), self.quarantine.len())
     }
 
@@ -400,7 +410,7 @@ impl Gossiper {
 
     pub(crate) fn advance_clock(&mut self, now: Duration) {
         self.now = self.now.max(micros(now));
-        if self.time.advance(self.now) {
+        if self.active_time.advance(self.now) {
             self.counters.local_pauses += 1;
         }
     }
@@ -420,13 +430,13 @@ impl Gossiper {
         self.local_index.0
     }
 
-    pub(crate) fn new_message(&self, exchange: u64, shadow: bool, body: Body) -> Message {
+    pub(crate) fn new_message(&self, exchange_id: u64, shadow: bool, body: Body) -> Message {
         Message {
             cluster_name: Arc::clone(&self.cluster_name),
             cluster_id: self.config.cluster_id,
             host: self.local_host,
             generation: self.local_generation,
-            exchange_id: exchange,
+            exchange_id: exchange_id,
             shadow,
             body,
         }
@@ -440,10 +450,10 @@ impl Gossiper {
         }
     }
 
-    pub(crate) fn emit(&mut self, emit: Event) {
+    pub(crate) fn emit(&mut self, event: Event) {
         self.view = None;
         if self.events.len() <= 1024 + 2 * self.config.nodes_max {
-            self.events.push(emit);
+            self.events.push(event);
         } else if self.events.last() != Some(&Event::Overflow) {
             self.events.push(Event::Overflow);
         }
@@ -454,33 +464,34 @@ impl Gossiper {
     pub(crate) fn digests(&mut self) -> (DigestWindow, Arc<[GossipDigest]>) {
         let local = self.local_index();
         // In shadow mode, omit the local digest so that peers send what they know about this node.
-        let skipped = self.shadow.is_some().then_some(local);
+        let skipped_index = self.shadow.is_some().then_some(local);
         let body = Body::Syn { window: DigestWindow::ALL, digests: Arc::default() };
         let mut budget = MessageBudget::for_message(
             &self.new_message(u64::MAX, false, body),
             self.config.message_bytes_max,
         );
-        let nodes = self.table.len();
+        let node_count = self.table.len();
         let local_generation = self.local_generation;
-        let EndpointTable { hosts, heartbeat_states: rows, .. } = &self.table;
+        let EndpointTable { hosts, heartbeat_states: heartbeat_states, .. } = &self.table;
         let digest = |index: usize| {
-            let HeartbeatState { generation, version, .. } = rows[index];
+            let HeartbeatState { generation, version, .. } = heartbeat_states[index];
             GossipDigest { host: hosts[index], generation, version }
         };
-        let all = (0..nodes).filter(|index| Some(*index) != skipped).map(digest);
-        if all.clone().all(|digest| budget.try_take(digest_len(&digest, local_generation))) {
-            return (DigestWindow::ALL, all.collect());
+        let all_digests = (0..node_count).filter(|index| Some(*index) != skipped_index).map(digest);
+        if all_digests.clone().all(|digest| budget.try_take(digest_len(&digest, local_generation)))
+        {
+            return (DigestWindow::ALL, all_digests.collect());
         }
         let mut budget = MessageBudget::for_message(
             &self.new_message(u64::MAX, false, Body::Ack2 { deltas: Vec::new() }),
             self.config.message_bytes_max,
         );
-        let start = self.random.below(nodes as u64) as usize;
+        let start = self.random.below(node_count as u64) as usize;
         let mut digests = Vec::new();
         let mut end = hosts[start];
-        for index in (start..nodes).chain(0..start) {
+        for index in (start..node_count).chain(0..start) {
             end = hosts[index];
-            if Some(index) == skipped {
+            if Some(index) == skipped_index {
                 continue;
             }
             let digest = digest(index);
@@ -501,11 +512,11 @@ impl Gossiper {
             return;
         }
         let index = self.local_index();
-        let newest = self.table.endpoints[index].entries.renumber(version);
+        let max_version = self.table.endpoints[index].entries.renumber(version);
         let state = &mut self.table.heartbeat_states[index];
-        state.app_state_version = newest;
-        state.version = newest + 1;
-        state.heartbeat = newest + 1;
+        state.app_state_version = max_version;
+        state.version = max_version + 1;
+        state.heartbeat = max_version + 1;
         (self.table.endpoints[index].view, self.view) = (None, None);
     }
 }

@@ -32,13 +32,13 @@ macro_rules! uuid_newtype {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                hyphenated(self.as_u128(), f)
+                fmt_uuid(self.as_u128(), f)
             }
         }
 
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                hyphenated(self.as_u128(), f)
+                fmt_uuid(self.as_u128(), f)
             }
         }
     };
@@ -72,7 +72,7 @@ impl Generation {
     }
 }
 
-fn hyphenated(id: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+fn fmt_uuid(id: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let (a, b, c) = (id >> 96, (id >> 80) & 0xffff, (id >> 64) & 0xffff);
     let (d, e) = ((id >> 48) & 0xffff, id & 0xffff_ffff_ffff);
     write!(f, "{a:08x}-{b:04x}-{c:04x}-{d:04x}-{e:012x}")

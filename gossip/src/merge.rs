@@ -23,9 +23,9 @@ impl Gossiper {
         delta: EndpointDelta,
         hint: usize,
     ) -> usize {
-        let direct = sender == delta.host;
+        let is_direct = sender == delta.host;
         let Some(index) = self.table.find_near(delta.host, hint) else {
-            self.discover(direct, delta);
+            self.discover(is_direct, delta);
             return hint;
         };
         if delta.host == self.local_host {
@@ -34,8 +34,8 @@ impl Gossiper {
         }
         match delta.generation.cmp(&self.table.heartbeat_states[index].generation) {
             std::cmp::Ordering::Less => {}
-            std::cmp::Ordering::Equal => self.apply_same_generation(index, direct, delta),
-            std::cmp::Ordering::Greater => self.apply_new_generation(index, direct, delta),
+            std::cmp::Ordering::Equal => self.apply_same_generation(index, is_direct, delta),
+            std::cmp::Ordering::Greater => self.apply_new_generation(index, is_direct, delta),
         }
         index + 1
     }
@@ -47,9 +47,9 @@ impl Gossiper {
         generation.0 > limit && generation != Generation::REMOVED
     }
 
-    fn apply_same_generation(&mut self, index: usize, direct: bool, delta: EndpointDelta) {
+    fn apply_same_generation(&mut self, index: usize, is_direct: bool, delta: EndpointDelta) {
         let state = &mut self.table.heartbeat_states[index];
-        if delta.after > state.version {
+        if delta.base_version > state.version {
             self.counters.rejected_gap += 1;
             return;
         }
@@ -57,7 +57,7 @@ impl Gossiper {
         let has_new_heartbeat = delta.heartbeat > state.version;
         if !delta.entries.is_empty() {
             let host = delta.host;
-            let before = self.table.endpoints[index].status;
+            let old_status = self.table.endpoints[index].status;
             let mut max_version = delta.max_version();
             for entry in delta.entries {
                 let VersionedValue { version, key, .. } = entry;
@@ -77,7 +77,7 @@ impl Gossiper {
             if has_new_heartbeat && delta.heartbeat <= state.version {
                 state.heartbeat = delta.heartbeat;
             }
-            if self.table.endpoints[index].status != before {
+            if self.table.endpoints[index].status != old_status {
                 self.on_status_change(index);
             }
             self.check_shutdown(index);
@@ -86,7 +86,7 @@ impl Gossiper {
             state.version = state.version.max(delta.heartbeat);
         }
         if has_new_heartbeat {
-            self.on_heartbeat(index, direct, true);
+            self.on_heartbeat(index, is_direct, true);
         }
     }
 
@@ -96,7 +96,7 @@ impl Gossiper {
         &mut self,
         delta: EndpointDelta,
     ) -> Option<(HeartbeatState, EndpointState)> {
-        if delta.after > 0 {
+        if delta.base_version > 0 {
             self.counters.rejected_gap += 1;
             return None;
         }
@@ -106,21 +106,21 @@ impl Gossiper {
         }
         let mut endpoint = EndpointState::default();
         let mut version = 0;
-        let newest = delta.max_version();
+        let max_version = delta.max_version();
         for entry in delta.entries {
-            let next = entry.version;
+            let entry_version = entry.version;
             if endpoint.set(entry).is_err() {
                 self.counters.rejected_value += 1;
                 return None;
             }
-            version = next;
+            version = entry_version;
         }
-        debug_assert!(version <= newest);
+        debug_assert!(version <= max_version);
         // The removal generation is valid only with the `Removed` status and no other state.
-        let removed =
+        let is_valid_removal =
             endpoint.status == Some(Status::Removed) && endpoint.entries.iter().count() == 1;
         if (delta.generation == Generation::REMOVED) != (endpoint.status == Some(Status::Removed))
-            || (delta.generation == Generation::REMOVED && !removed)
+            || (delta.generation == Generation::REMOVED && !is_valid_removal)
         {
             self.counters.rejected_value += 1;
             return None;
@@ -128,13 +128,18 @@ impl Gossiper {
         let heartbeat = delta.heartbeat;
         let generation = delta.generation;
         Some((
-            HeartbeatState { generation, version: newest, heartbeat, app_state_version: version },
+            HeartbeatState {
+                generation,
+                version: max_version,
+                heartbeat,
+                app_state_version: version,
+            },
             endpoint,
         ))
     }
 
     /// Adds a previously unknown node.
-    fn discover(&mut self, direct: bool, delta: EndpointDelta) {
+    fn discover(&mut self, is_direct: bool, delta: EndpointDelta) {
         let host = delta.host;
         if self.table.len() >= self.config.nodes_max {
             self.counters.rejected_node_limit += 1;
@@ -145,23 +150,23 @@ impl Gossiper {
             return;
         }
         let Some((state, endpoint)) = self.build_initial_state(delta) else { return };
-        let detector = FailureDetector::new(self.time.now(), &self.detector_config);
+        let detector = FailureDetector::new(self.active_time.now(), &self.detector_config);
         let health = EndpointHealth {
             detector,
             liveness: Liveness::Unknown,
             heartbeats_while_down: 0,
-            since: self.now,
+            liveness_changed_at: self.now,
         };
         let index = self.table.insert(host, state, health, endpoint);
         self.emit(Event::Discovered(host));
         self.on_status_change(index);
-        if direct && state.heartbeat > 0 {
+        if is_direct && state.heartbeat > 0 {
             self.on_heartbeat(index, true, false);
         }
     }
 
     /// Replaces a known node's state with that of a newer generation.
-    fn apply_new_generation(&mut self, index: usize, direct: bool, delta: EndpointDelta) {
+    fn apply_new_generation(&mut self, index: usize, is_direct: bool, delta: EndpointDelta) {
         let host = delta.host;
         let Some((state, endpoint)) = self.build_initial_state(delta) else { return };
         self.table.heartbeat_states[index] = state;
@@ -173,7 +178,7 @@ impl Gossiper {
         self.check_shutdown(index);
         if state.heartbeat > 0 {
             // The downtime is not a representative heartbeat interval.
-            self.on_heartbeat(index, direct, false);
+            self.on_heartbeat(index, is_direct, false);
         }
     }
 
@@ -183,7 +188,7 @@ impl Gossiper {
         let delta = EndpointDelta {
             host: self.table.hosts[index],
             generation: Generation::REMOVED,
-            after: 0,
+            base_version: 0,
             heartbeat: 0,
             entries: vec![VersionedValue { version: 1, key: StateKey::STATUS, value }],
         };
@@ -195,14 +200,15 @@ impl Gossiper {
     /// Updates liveness after a status change.
     fn on_status_change(&mut self, index: usize) {
         let host = self.table.hosts[index];
-        let departed = self.table.endpoints[index].status.filter(|status| status.is_departed());
+        let departed_status =
+            self.table.endpoints[index].status.filter(|status| status.is_departed());
         let health = &mut self.table.health[index];
-        match departed {
+        match departed_status {
             Some(status) => {
                 let was_up = health.liveness == Liveness::Up;
                 if health.liveness != Liveness::Departed {
                     health.liveness = Liveness::Departed;
-                    health.since = self.now;
+                    health.liveness_changed_at = self.now;
                 }
                 if was_up {
                     self.emit(Event::Down(host));
@@ -213,7 +219,7 @@ impl Gossiper {
             None if health.liveness == Liveness::Departed => {
                 health.liveness = Liveness::Unknown;
                 health.heartbeats_while_down = 0;
-                health.since = self.now;
+                health.liveness_changed_at = self.now;
             }
             None => {}
         }
@@ -226,19 +232,19 @@ impl Gossiper {
         if self.table.endpoints[index].is_shut_down && health.liveness == Liveness::Up {
             health.liveness = Liveness::Down;
             health.heartbeats_while_down = 0;
-            health.since = self.now;
+            health.liveness_changed_at = self.now;
             self.table.endpoints[index].view = None;
             self.emit(Event::Down(self.table.hosts[index]));
         }
     }
 
     /// Records that a node's heartbeat has advanced.
-    fn on_heartbeat(&mut self, index: usize, direct: bool, sample_interval: bool) {
+    fn on_heartbeat(&mut self, index: usize, is_direct: bool, sample_interval: bool) {
         if self.table.endpoints[index].is_shut_down {
             return;
         }
         let health = &mut self.table.health[index];
-        let now = self.time.now();
+        let now = self.active_time.now();
         let is_up = health.liveness == Liveness::Up;
         if is_up && sample_interval {
             let silence = health.detector.silence(now);
@@ -247,7 +253,7 @@ impl Gossiper {
         health.detector.report(now, is_up && sample_interval, &self.detector_config);
         if matches!(health.liveness, Liveness::Unknown | Liveness::Down) {
             health.heartbeats_while_down += 1;
-            if direct || health.heartbeats_while_down >= HEARTBEATS_TO_MARK_UP {
+            if is_direct || health.heartbeats_while_down >= HEARTBEATS_TO_MARK_UP {
                 health.liveness = Liveness::Up;
                 health.heartbeats_while_down = 0;
                 self.table.endpoints[index].view = None;
@@ -257,9 +263,9 @@ impl Gossiper {
         }
     }
 
-    /// Treats a SYN as proof of life if the sender's own version is at least the one we know; an
-    /// older SYN may predate its death. This is needed because the exchange brings no new heartbeat
-    /// if peers have already relayed it.
+    /// Marks the sender of a SYN up if its own version is at least the one we know; an older SYN
+    /// may have been sent before the node crashed. This is needed because the exchange carries no
+    /// new heartbeat if peers have already relayed it.
     pub(crate) fn on_syn_contact(
         &mut self,
         host: HostId,
@@ -288,7 +294,7 @@ impl Gossiper {
     /// Convicts nodes whose phi exceeds the threshold, and counts live and unreachable peers.
     pub(crate) fn check_failures(&mut self) {
         let local = self.local_index();
-        let now = self.time.now();
+        let now = self.active_time.now();
         let mut convicted = Vec::new();
         (self.live_count, self.unreachable_count) = (0, 0);
         for (index, health) in self.table.health.iter_mut().enumerate() {
@@ -297,7 +303,7 @@ impl Gossiper {
                 Liveness::Up if health.detector.should_convict(now) => {
                     health.liveness = Liveness::Down;
                     health.heartbeats_while_down = 0;
-                    health.since = self.now;
+                    health.liveness_changed_at = self.now;
                     self.unreachable_count += 1;
                     convicted.push(index);
                 }
@@ -320,20 +326,23 @@ impl Gossiper {
         let now = self.now;
         let has_elapsed = |since: u64, limit: u64| now.saturating_sub(since) >= limit;
         let retention = micros(self.config.tombstone_retention);
-        let joining = micros(self.config.joining_timeout);
-        let until = now.saturating_add(micros(self.config.quarantine));
+        let joining_timeout = micros(self.config.joining_timeout);
+        let quarantine_expires_at = now.saturating_add(micros(self.config.quarantine));
         let mut index = 0;
         while index < self.table.len() {
-            let EndpointHealth { liveness: opinion, since, .. } = self.table.health[index];
+            let EndpointHealth { liveness: liveness, liveness_changed_at: since, .. } =
+                self.table.health[index];
             let is_joining = self.table.endpoints[index].status == Some(Status::Joining);
-            let expired = match opinion {
+            let expired = match liveness {
                 Liveness::Departed => has_elapsed(since, retention),
-                Liveness::Down | Liveness::Unknown => is_joining && has_elapsed(since, joining),
+                Liveness::Down | Liveness::Unknown => {
+                    is_joining && has_elapsed(since, joining_timeout)
+                }
                 Liveness::Up => false,
             };
             if expired {
                 let generation = self.table.heartbeat_states[index].generation;
-                self.quarantine.add(self.table.hosts[index], generation, until);
+                self.quarantine.add(self.table.hosts[index], generation, quarantine_expires_at);
                 self.evict(index);
             } else {
                 index += 1;
@@ -364,7 +373,9 @@ impl Gossiper {
 
     /// Reports that another process claims a newer generation of our host id.
     pub(crate) fn report_duplicate_host_id(&mut self, generation: Generation) {
-        let is_new = self.duplicate_generation.is_none_or(|seen| seen < generation);
+        let is_new = self
+            .duplicate_generation
+            .is_none_or(|reported_generation| reported_generation < generation);
         if generation > self.local_generation && is_new {
             self.duplicate_generation = Some(generation);
             self.emit(Event::DuplicateHostId { generation });

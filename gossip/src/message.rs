@@ -16,10 +16,10 @@
 //! digests      varint count, then for each:
 //!              16 bytes host id | zigzag generation - sender's | varint version
 //! deltas       varint count, then for each:
-//!              16 bytes host id | zigzag generation - sender's | varint after
-//!              | varint heartbeat - after, 0 if the heartbeat is absent
+//!              16 bytes host id | zigzag generation - sender's | varint base version
+//!              | varint heartbeat - base version, 0 if the heartbeat is absent
 //!              | varint count of entries, then for each:
-//!                u8 key | varint version - previous version (after, for the first)
+//!                u8 key | varint version - previous version (base version, for the first)
 //!                | varint length, value (at most 1024 bytes)
 //! ```
 //!
@@ -107,11 +107,11 @@ pub enum Body {
 impl Message {
     /// Returns the encoded size of the header.
     pub(crate) fn header_len(&self) -> usize {
-        let name = self.cluster_name.len();
+        let name_len = self.cluster_name.len();
         PREFIX_BYTES
             + 2
-            + varint_len(name as u64)
-            + name
+            + varint_len(name_len as u64)
+            + name_len
             + 32
             + varint_len(self.generation.0)
             + varint_len(self.exchange_id)
@@ -120,56 +120,58 @@ impl Message {
     /// Returns the number of bytes that [`Message::encode`] appends.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
-        let base = self.generation;
-        let digests = |list: &[GossipDigest]| {
-            let sizes = list.iter().map(|digest| digest_len(digest, base));
+        let sender_generation = self.generation;
+        let digests_len = |list: &[GossipDigest]| {
+            let sizes = list.iter().map(|digest| digest_len(digest, sender_generation));
             varint_len(list.len() as u64) + sizes.sum::<usize>()
         };
-        let deltas = |list: &[EndpointDelta]| {
-            let sizes = list.iter().map(|delta| encoded_len(delta, base));
+        let deltas_len = |list: &[EndpointDelta]| {
+            let sizes = list.iter().map(|delta| encoded_len(delta, sender_generation));
             varint_len(list.len() as u64) + sizes.sum::<usize>()
         };
         self.header_len()
             + match &self.body {
-                Body::Syn { digests: list, .. } => 32 + digests(list),
-                Body::Ack { requests, deltas: list, .. } => digests(requests) + deltas(list),
-                Body::Ack2 { deltas: list } => deltas(list),
+                Body::Syn { digests: list, .. } => 32 + digests_len(list),
+                Body::Ack { requests, deltas: list, .. } => {
+                    digests_len(requests) + deltas_len(list)
+                }
+                Body::Ack2 { deltas: list } => deltas_len(list),
             }
     }
 
     /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let mut rest = Vec::with_capacity(self.encoded_len());
+        let mut payload = Vec::with_capacity(self.encoded_len());
         let (kind, complete) = match self.body {
             Body::Syn { .. } => (KIND_SYN, false),
             Body::Ack { complete, .. } => (KIND_ACK, complete),
             Body::Ack2 { .. } => (KIND_ACK2, false),
         };
-        rest.put_u8(kind);
-        rest.put_u8(
+        payload.put_u8(kind);
+        payload.put_u8(
             if self.shadow { FLAG_SHADOW } else { 0 } | if complete { FLAG_COMPLETE } else { 0 },
         );
-        rest.put_bytes_varint(self.cluster_name.as_bytes());
-        rest.put_u128_be(self.cluster_id.map_or(0, |id| id.as_u128()));
-        rest.put_u128_be(self.host.as_u128());
-        rest.put_varint(self.generation.0);
-        rest.put_varint(self.exchange_id);
+        payload.put_bytes_varint(self.cluster_name.as_bytes());
+        payload.put_u128_be(self.cluster_id.map_or(0, |id| id.as_u128()));
+        payload.put_u128_be(self.host.as_u128());
+        payload.put_varint(self.generation.0);
+        payload.put_varint(self.exchange_id);
         match &self.body {
             Body::Syn { window, digests } => {
-                rest.put_u128_be(window.start.as_u128());
-                rest.put_u128_be(window.end.as_u128());
-                put_digests(digests, self.generation, &mut rest);
+                payload.put_u128_be(window.start.as_u128());
+                payload.put_u128_be(window.end.as_u128());
+                put_digests(digests, self.generation, &mut payload);
             }
             Body::Ack { requests, deltas, .. } => {
-                put_digests(requests, self.generation, &mut rest);
-                put_deltas(deltas, self.generation, &mut rest);
+                put_digests(requests, self.generation, &mut payload);
+                put_deltas(deltas, self.generation, &mut payload);
             }
-            Body::Ack2 { deltas } => put_deltas(deltas, self.generation, &mut rest),
+            Body::Ack2 { deltas } => put_deltas(deltas, self.generation, &mut payload),
         }
         out.put_bytes(&MAGIC);
         out.put_u8(VERSION);
-        out.put_u32_be(crc32(&rest));
-        out.put_bytes(&rest);
+        out.put_u32_be(crc32(&payload));
+        out.put_bytes(&payload);
     }
 
     /// Decodes a message, which must span all of `bytes`.
@@ -178,29 +180,30 @@ impl Message {
     }
 }
 
-/// Returns the encoded size of `digest` in a message whose sender has generation `base`.
-pub(crate) fn digest_len(digest: &GossipDigest, base: Generation) -> usize {
-    16 + generation_len(digest.generation, base) + varint_len(digest.version)
+/// Returns the encoded size of `digest` in a message whose sender has generation
+/// `sender_generation`.
+pub(crate) fn digest_len(digest: &GossipDigest, sender_generation: Generation) -> usize {
+    16 + generation_len(digest.generation, sender_generation) + varint_len(digest.version)
 }
 
-fn put_digests(digests: &[GossipDigest], base: Generation, out: &mut Vec<u8>) {
+fn put_digests(digests: &[GossipDigest], sender_generation: Generation, out: &mut Vec<u8>) {
     out.put_varint(digests.len() as u64);
     for digest in digests {
         out.put_u128_be(digest.host.as_u128());
-        out.put_zigzag(digest.generation.0.wrapping_sub(base.0) as i64);
+        out.put_zigzag(digest.generation.0.wrapping_sub(sender_generation.0) as i64);
         out.put_varint(digest.version);
     }
 }
 
-fn put_deltas(deltas: &[EndpointDelta], base: Generation, out: &mut Vec<u8>) {
+fn put_deltas(deltas: &[EndpointDelta], sender_generation: Generation, out: &mut Vec<u8>) {
     out.put_varint(deltas.len() as u64);
     for delta in deltas {
         out.put_u128_be(delta.host.as_u128());
-        out.put_zigzag(delta.generation.0.wrapping_sub(base.0) as i64);
-        out.put_varint(delta.after);
-        out.put_varint(delta.heartbeat.saturating_sub(delta.after));
+        out.put_zigzag(delta.generation.0.wrapping_sub(sender_generation.0) as i64);
+        out.put_varint(delta.base_version);
+        out.put_varint(delta.heartbeat.saturating_sub(delta.base_version));
         out.put_varint(delta.entries.len() as u64);
-        let mut version = delta.after;
+        let mut version = delta.base_version;
         for entry in &delta.entries {
             out.put_u8(entry.key.0);
             out.put_varint(entry.version.saturating_sub(version));

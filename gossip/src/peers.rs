@@ -20,16 +20,16 @@ const RANDOM_PROBES: usize = 8;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingExchange {
     pub(crate) address: SocketAddr,
-    pub(crate) exchange: u64,
+    pub(crate) exchange_id: u64,
     pub(crate) deadline: u64,
 }
 
 impl Gossiper {
     pub(crate) fn expire_exchanges(&mut self) {
-        let before = self.outstanding.len();
+        let previous_len = self.pending_exchanges.len();
         let now = self.now;
-        self.outstanding.retain(|exchange| exchange.deadline > now);
-        self.counters.exchanges_timed_out += (before - self.outstanding.len()) as u64;
+        self.pending_exchanges.retain(|pending| pending.deadline > now);
+        self.counters.exchanges_timed_out += (previous_len - self.pending_exchanges.len()) as u64;
     }
 
     /// Starts an immediate exchange with each of `peers`, so that a node that has just started need
@@ -40,7 +40,7 @@ impl Gossiper {
         if self.shadow.is_some() || self.removed {
             return;
         }
-        self.outstanding.retain(|exchange| !peers.contains(&exchange.address));
+        self.pending_exchanges.retain(|pending| !peers.contains(&pending.address));
         let mut chosen = Vec::new();
         for peer in peers {
             if self.can_contact(*peer, &chosen) {
@@ -64,11 +64,11 @@ impl Gossiper {
         let interval = micros(self.config.interval);
         let deadline = self.now.saturating_add(interval * EXCHANGE_TIMEOUT_ROUNDS);
         for address in peers {
-            let exchange = self.random.next_u64() >> 32;
-            self.outstanding.push(PendingExchange { address, exchange, deadline });
+            let exchange_id = self.random.next_u64() >> 32;
+            self.pending_exchanges.push(PendingExchange { address, exchange_id, deadline });
             self.counters.exchanges_started += 1;
             let digests = digests.clone();
-            let syn = self.new_message(exchange, false, Body::Syn { window, digests });
+            let syn = self.new_message(exchange_id, false, Body::Syn { window, digests });
             self.send(address, syn);
         }
     }
@@ -78,10 +78,10 @@ impl Gossiper {
         for _ in 0..self.config.fan_out.min(self.live_count) {
             chosen.extend(self.random_peer(&chosen, |liveness| liveness == Liveness::Up));
         }
-        let down = |liveness| matches!(liveness, Liveness::Down | Liveness::Unknown);
+        let is_unreachable = |liveness| matches!(liveness, Liveness::Down | Liveness::Unknown);
         let probability = self.unreachable_count as f64 / (self.live_count + 1) as f64;
         if self.unreachable_count > 0 && self.random.next_bool(probability) {
-            chosen.extend(self.random_peer(&chosen, down));
+            chosen.extend(self.random_peer(&chosen, is_unreachable));
         }
         let has_seed = chosen.iter().any(|address| self.seeds.contains(address));
         if !self.seeds.is_empty() && (!has_seed || self.live_count < self.seeds.len()) {
@@ -99,10 +99,10 @@ impl Gossiper {
     fn can_contact(&self, address: SocketAddr, chosen: &[SocketAddr]) -> bool {
         address != self.local_address
             && !chosen.contains(&address)
-            && !self.outstanding.iter().any(|exchange| exchange.address == address)
+            && !self.pending_exchanges.iter().any(|pending| pending.address == address)
     }
 
-    /// Picks a random peer whose liveness matches `filter`.
+    /// Picks a random peer whose liveness satisfies `is_eligible`.
     fn random_peer(
         &mut self,
         chosen: &[SocketAddr],
@@ -114,12 +114,12 @@ impl Gossiper {
             let is_eligible = index != local && is_eligible(self.table.health[index].liveness);
             (is_eligible && self.can_contact(address, chosen)).then_some(address)
         };
-        let nodes = self.table.len();
-        let random = || self.random.below(nodes as u64) as usize;
-        if let Some(address) = (0..RANDOM_PROBES).find_map(|_| candidate(random())) {
+        let node_count = self.table.len();
+        let random_index = || self.random.below(node_count as u64) as usize;
+        if let Some(address) = (0..RANDOM_PROBES).find_map(|_| candidate(random_index())) {
             return Some(address);
         }
-        let all: Vec<SocketAddr> = (0..nodes).filter_map(candidate).collect();
-        all.get(self.random.below(all.len() as u64) as usize).copied()
+        let candidates: Vec<SocketAddr> = (0..node_count).filter_map(candidate).collect();
+        candidates.get(self.random.below(candidates.len() as u64) as usize).copied()
     }
 }

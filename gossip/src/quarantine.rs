@@ -12,7 +12,7 @@ struct QuarantineEntry {
     /// Generations up to this one are ignored.
     generation: Generation,
     /// Expiry time, in microseconds of the caller's clock.
-    until: u64,
+    expires_at: u64,
 }
 
 /// Holds at most `capacity` entries. When full, the entry that expires first is dropped.
@@ -31,16 +31,19 @@ impl Quarantine {
         self.entries.len()
     }
 
-    /// Ignores generations of `host` up to `generation` until the time `until`.
-    pub(crate) fn add(&mut self, host: HostId, generation: Generation, until: u64) {
+    /// Ignores generations of `host` up to `generation` until `expires_at`.
+    pub(crate) fn add(&mut self, host: HostId, generation: Generation, expires_at: u64) {
         if self.entries.len() >= self.capacity && !self.entries.contains_key(&host) {
-            let earliest =
-                self.entries.iter().min_by_key(|(_, entry)| entry.until).map(|(host, _)| *host);
+            let earliest = self
+                .entries
+                .iter()
+                .min_by_key(|(_, entry)| entry.expires_at)
+                .map(|(host, _)| *host);
             self.entries.retain(|host, _| Some(*host) != earliest);
         }
-        let entry = self.entries.entry(host).or_insert(QuarantineEntry { generation, until });
+        let entry = self.entries.entry(host).or_insert(QuarantineEntry { generation, expires_at });
         entry.generation = entry.generation.max(generation);
-        entry.until = entry.until.max(until);
+        entry.expires_at = entry.expires_at.max(expires_at);
     }
 
     /// Returns whether this generation of `host` is quarantined.
@@ -51,7 +54,7 @@ impl Quarantine {
 
     /// Removes expired entries.
     pub(crate) fn sweep(&mut self, now: u64) {
-        self.entries.retain(|_, entry| entry.until > now);
+        self.entries.retain(|_, entry| entry.expires_at > now);
     }
 }
 

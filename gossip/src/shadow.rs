@@ -40,7 +40,7 @@ pub enum Conflict {
     /// A seed belongs to a different cluster than this node or the other seeds.
     Cluster {
         /// The conflicting cluster id.
-        other: ClusterId,
+        conflicting_id: ClusterId,
     },
 }
 
@@ -77,7 +77,7 @@ pub(crate) struct ShadowRound {
     pub(crate) deadline: u64,
     responses: Vec<SeedResponse>,
     complete: bool,
-    exchange: u64,
+    exchange_id: u64,
     reported: bool,
 }
 
@@ -87,7 +87,7 @@ impl ShadowRound {
             deadline,
             responses: Vec::new(),
             complete: false,
-            exchange: 0,
+            exchange_id: 0,
             reported: false,
         }
     }
@@ -96,7 +96,7 @@ impl ShadowRound {
 impl Gossiper {
     /// Sends a shadow SYN to every seed, or ends the round if it is finished.
     pub(crate) fn shadow_tick(&mut self, now: u64) {
-        let exchange = self.random.next_u64();
+        let exchange_id = self.random.next_u64();
         let Some(shadow) = &mut self.shadow else { return };
         if shadow.reported {
             return;
@@ -104,18 +104,18 @@ impl Gossiper {
         // Finish when one seed has sent its complete state, or when all seeds are in shadow mode
         // too.
         let all_in_shadow = shadow.responses.len() == self.seeds.len()
-            && shadow.responses.iter().all(|a| a.in_shadow);
+            && shadow.responses.iter().all(|response| response.in_shadow);
         if shadow.complete || all_in_shadow || now >= shadow.deadline {
             shadow.reported = true;
             let report = self.shadow_report();
             self.emit(Event::ShadowRoundComplete(report));
             return;
         }
-        shadow.exchange = exchange;
+        shadow.exchange_id = exchange_id;
         let (window, digests) = self.digests();
         for seed in self.seeds.clone() {
             let body = Body::Syn { window, digests: digests.clone() };
-            let syn = self.new_message(exchange, true, body);
+            let syn = self.new_message(exchange_id, true, body);
             self.send(seed, syn);
         }
     }
@@ -123,24 +123,24 @@ impl Gossiper {
     /// Handles a seed's response to a shadow SYN.
     pub(crate) fn handle_shadow_ack(&mut self, from: SocketAddr, message: Message) {
         let Some(shadow) = &mut self.shadow else { return };
-        let Body::Ack { deltas, complete: whole, .. } = message.body else { return };
+        let Body::Ack { deltas, complete: is_complete, .. } = message.body else { return };
         if !message.shadow || !self.seeds.contains(&from) || message.host == self.local_host {
             return;
         }
-        if message.exchange_id != shadow.exchange {
+        if message.exchange_id != shadow.exchange_id {
             self.counters.late_messages += 1;
         }
-        let in_shadow = !whole && deltas.is_empty();
+        let in_shadow = !is_complete && deltas.is_empty();
         let (host, cluster_id) = (message.host, message.cluster_id);
         let response = SeedResponse { address: from, host, cluster_id, in_shadow };
-        shadow.responses.retain(|other| other.address != from);
+        shadow.responses.retain(|existing| existing.address != from);
         shadow.responses.push(response);
         // A restarting member waits for its own cluster, even if a foreign seed responds first.
         let is_own_cluster = self
             .config
             .previous_cluster_id
             .is_none_or(|previous_id| cluster_id == Some(previous_id));
-        shadow.complete |= whole && is_own_cluster;
+        shadow.complete |= is_complete && is_own_cluster;
         for delta in deltas {
             if delta.host == self.local_host {
                 self.record_previous_state(&delta);
@@ -174,23 +174,25 @@ impl Gossiper {
             if let Some(status) = previous.status.filter(|status| status.is_departed()) {
                 conflicts.push(Conflict::Departed { status });
             } else if previous.generation >= self.local_generation {
-                let (endpoint, address) = (previous.generation, previous.address);
-                conflicts.push(Conflict::Generation { known: endpoint, address });
+                let (known_generation, address) = (previous.generation, previous.address);
+                conflicts.push(Conflict::Generation { known: known_generation, address });
             }
         }
-        for (index, endpoint) in self.table.endpoints.iter().enumerate() {
+        for (index, known_generation) in self.table.endpoints.iter().enumerate() {
             let host = self.table.hosts[index];
-            let departed = endpoint.status.is_some_and(Status::is_departed);
-            if host != self.local_host && endpoint.address == Some(self.local_address) && !departed
+            let departed = known_generation.status.is_some_and(Status::is_departed);
+            if host != self.local_host
+                && known_generation.address == Some(self.local_address)
+                && !departed
             {
                 conflicts.push(Conflict::Address { host });
             }
         }
         let mut cluster_id = self.config.cluster_id;
-        for other in responses.iter().filter_map(|response| response.cluster_id) {
-            let cluster = *cluster_id.get_or_insert(other);
-            let conflict = Conflict::Cluster { other };
-            if cluster != other && !conflicts.contains(&conflict) {
+        for seed_cluster_id in responses.iter().filter_map(|response| response.cluster_id) {
+            let cluster = *cluster_id.get_or_insert(seed_cluster_id);
+            let conflict = Conflict::Cluster { conflicting_id: seed_cluster_id };
+            if cluster != seed_cluster_id && !conflicts.contains(&conflict) {
                 conflicts.push(conflict);
             }
         }
@@ -208,7 +210,10 @@ impl Gossiper {
         let previous = self.previous_state.map_or(0, |previous| previous.generation.0);
         let minimum = previous.saturating_add(1).max(self.local_generation.0);
         if !(minimum..=Generation::MAX.0).contains(&generation.0) {
-            return Err(Error::StaleGeneration { generation: generation.0, known: minimum - 1 });
+            return Err(Error::StaleGeneration {
+                generation: generation.0,
+                known_generation: minimum - 1,
+            });
         }
         self.config.cluster_id = Some(cluster_id);
         self.local_generation = generation;
@@ -218,7 +223,7 @@ impl Gossiper {
         self.view = None;
         self.shadow = None;
         // Restart the failure detectors, which did not run in shadow mode.
-        let now = self.time.now();
+        let now = self.active_time.now();
         for health in &mut self.table.health {
             health.detector = FailureDetector::new(now, &self.detector_config);
         }

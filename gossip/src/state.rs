@@ -126,18 +126,18 @@ impl Status {
         matches!(self, Status::Left | Status::Removed)
     }
 
-    /// Returns whether a node may move to this status from `before`, which is `None` at startup.
+    /// Returns whether a node may move to this status from `previous`, which is `None` at startup.
     #[must_use]
-    pub fn may_follow(self, before: Option<Status>) -> bool {
+    pub fn may_follow(self, previous: Option<Status>) -> bool {
         use Status::{Joining, Leaving, Left, Normal, Removed};
-        match (before, self) {
+        match (previous, self) {
             (_, Removed) => false,
             (None, _) => true,
-            (Some(before), after) if before == after => true,
-            (Some(Joining), after) => matches!(after, Normal | Left),
-            (Some(Normal), after) => after == Leaving,
+            (Some(previous), next) if previous == next => true,
+            (Some(Joining), next) => matches!(next, Normal | Left),
+            (Some(Normal), next) => next == Leaving,
             // A failed decommission returns to `Normal`.
-            (Some(Leaving), after) => matches!(after, Normal | Left),
+            (Some(Leaving), next) => matches!(next, Normal | Left),
             (Some(Left | Removed), _) => false,
         }
     }
@@ -208,12 +208,12 @@ pub(crate) struct ApplicationStates(Vec<VersionedValue>);
 
 impl ApplicationStates {
     /// Returns the entries newer than `version`.
-    pub(crate) fn after(&self, version: u64) -> &[VersionedValue] {
+    pub(crate) fn newer_than(&self, version: u64) -> &[VersionedValue] {
         // Usually there are none, so check the newest first.
         match self.0.last() {
             Some(newest) if newest.version > version => {
-                let from = self.0.partition_point(|entry| entry.version <= version);
-                self.0.get(from..).unwrap_or_default()
+                let start = self.0.partition_point(|entry| entry.version <= version);
+                self.0.get(start..).unwrap_or_default()
             }
             _ => &[],
         }
@@ -233,9 +233,9 @@ impl ApplicationStates {
         if entry.value.len() > VALUE_BYTES_MAX {
             return Err(Error::ValueTooLong { key: entry.key, bytes: entry.value.len() });
         }
-        let before = self.0.len();
+        let previous_len = self.0.len();
         self.0.retain(|old| old.key != entry.key);
-        if self.0.len() == before && before >= KEYS_MAX {
+        if self.0.len() == previous_len && previous_len >= KEYS_MAX {
             return Err(Error::TooManyKeys { key: entry.key });
         }
         self.0.push(entry);
@@ -266,7 +266,9 @@ mod tests {
         for (version, key) in [(1, 1), (2, 2), (3, 3), (7, 1)] {
             entries.set(entry(version, key)).unwrap();
         }
-        let versions = |after| entries.after(after).iter().map(|e| e.version).collect::<Vec<_>>();
+        let versions = |base_version| {
+            entries.newer_than(base_version).iter().map(|e| e.version).collect::<Vec<_>>()
+        };
         assert_eq!(versions(0), [2, 3, 7]);
         assert_eq!(versions(2), [3, 7]);
         assert_eq!(versions(7), []);
@@ -284,12 +286,12 @@ mod tests {
             Err(Error::TooManyKeys { key: StateKey(99) })
         ));
         entries.set(entry(101, 5)).unwrap();
-        let long = VersionedValue {
+        let oversized_entry = VersionedValue {
             version: 102,
             key: StateKey(5),
             value: vec![0; VALUE_BYTES_MAX + 1].into(),
         };
-        assert!(matches!(entries.set(long), Err(Error::ValueTooLong { .. })));
+        assert!(matches!(entries.set(oversized_entry), Err(Error::ValueTooLong { .. })));
         assert_eq!(entries.get(StateKey(5)).map(|e| e.version), Some(101));
     }
 
@@ -320,11 +322,11 @@ mod tests {
     #[test]
     fn only_valid_status_transitions_are_allowed() {
         use Status::{Joining, Leaving, Left, Normal, Removed};
-        let all = [Joining, Normal, Leaving, Left, Removed];
-        let allowed: Vec<_> = all
+        let statuses = [Joining, Normal, Leaving, Left, Removed];
+        let allowed: Vec<_> = statuses
             .iter()
-            .flat_map(|before| all.iter().map(move |after| (*before, *after)))
-            .filter(|(before, after)| before != after && after.may_follow(Some(*before)))
+            .flat_map(|previous| statuses.iter().map(move |next| (*previous, *next)))
+            .filter(|(previous, next)| previous != next && next.may_follow(Some(*previous)))
             .collect();
         let expected = [
             (Joining, Normal),
@@ -334,7 +336,7 @@ mod tests {
             (Leaving, Left),
         ];
         assert_eq!(allowed, expected);
-        for (number, status) in (1..).zip(all) {
+        for (number, status) in (1..).zip(statuses) {
             assert_eq!(status as u8, number);
             assert_eq!(Status::from_value(&status.to_value()), Some(status));
         }

@@ -47,7 +47,7 @@ pub(crate) struct EndpointHealth {
     /// Heartbeat advances seen while the node was not marked up.
     pub(crate) heartbeats_while_down: u8,
     /// When the node became `Down` or `Departed`, in microseconds of the caller's clock.
-    pub(crate) since: u64,
+    pub(crate) liveness_changed_at: u64,
 }
 
 /// A node's application states and the fields derived from them.
@@ -102,9 +102,9 @@ impl EndpointTable {
     /// Like [`EndpointTable::find`], but faster if the node is at or shortly after `hint`.
     pub(crate) fn find_near(&self, host: HostId, hint: usize) -> Option<usize> {
         let rest = self.hosts.get(hint..).unwrap_or_default();
-        let near = rest.get(..8).unwrap_or(rest);
-        match near.iter().position(|candidate| *candidate >= host) {
-            Some(offset) if near.get(offset) == Some(&host) => Some(hint + offset),
+        let window = rest.get(..8).unwrap_or(rest);
+        match window.iter().position(|candidate| *candidate >= host) {
+            Some(offset) if window.get(offset) == Some(&host) => Some(hint + offset),
             _ => self.find(host),
         }
     }

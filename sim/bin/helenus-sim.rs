@@ -37,7 +37,7 @@ fn run() -> Option<bool> {
             "--topology" => options.topology_changes = true,
             "--replication" => options.replication_changes = true,
             "--schema" => options.workload = Workload::Schema,
-            "--claims" => options.workload = Workload::Claims,
+            "--claims" => options.workload = Workload::ConditionalInserts,
             "--inject" => {
                 options.injected_bug = match arguments.next()?.as_str() {
                     "hints" => Some(InjectedBug::LostHints),

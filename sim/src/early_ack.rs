@@ -2,18 +2,18 @@
 
 use cql_lite::wire::{Batch, ErrorBody, Execute, Prepare, Query, ResponseWriter};
 use helenus_platform::signal::Signal;
-use helenus_transport::{ConnectionContext, DeferredResponse, Handled, Handler, Position};
+use helenus_transport::{ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position};
 
 /// Drops the commit log position that each response should wait for.
 pub(crate) struct EarlyAckHandler<H>(pub(crate) H);
 
-fn release_immediately(handler: &impl Handler, handled: Handled) -> Handled {
+fn release_immediately(handler: &impl Handler, handled: HandlerOutcome) -> HandlerOutcome {
     match handled {
-        Handled::Responded { hold_until } => {
+        HandlerOutcome::Responded { hold_until } => {
             hold_until.inspect(|position| handler.write_out(*position));
-            Handled::RESPONDED
+            HandlerOutcome::RESPONDED
         }
-        Handled::Pending(future) => Handled::Pending(Box::pin(async move {
+        HandlerOutcome::Pending(future) => HandlerOutcome::Pending(Box::pin(async move {
             DeferredResponse { hold_until: None, ..future.await }
         })),
     }
@@ -25,7 +25,7 @@ impl<H: Handler> Handler for EarlyAckHandler<H> {
         context: &mut ConnectionContext<'_>,
         query: &Query<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         release_immediately(&self.0, self.0.query(context, query, out))
     }
 
@@ -34,7 +34,7 @@ impl<H: Handler> Handler for EarlyAckHandler<H> {
         context: &mut ConnectionContext<'_>,
         prepare: &Prepare<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         release_immediately(&self.0, self.0.prepare(context, prepare, out))
     }
 
@@ -43,7 +43,7 @@ impl<H: Handler> Handler for EarlyAckHandler<H> {
         context: &mut ConnectionContext<'_>,
         execute: &Execute<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         release_immediately(&self.0, self.0.execute(context, execute, out))
     }
 
@@ -52,7 +52,7 @@ impl<H: Handler> Handler for EarlyAckHandler<H> {
         context: &mut ConnectionContext<'_>,
         batch: &Batch<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         release_immediately(&self.0, self.0.batch(context, batch, out))
     }
 

@@ -19,15 +19,15 @@ pub struct Violation {
 #[derive(Debug, Default)]
 struct KeyState {
     /// Values that a read may return. Never empty once the key has been touched.
-    possible: BTreeSet<Value>,
+    allowed_values: BTreeSet<Value>,
     /// The write in flight.
     pending: Option<Value>,
 }
 
 impl KeyState {
-    fn may_be(&self, value: &Value) -> bool {
-        (self.possible.is_empty() && value.is_none())
-            || self.possible.contains(value)
+    fn allows(&self, value: &Value) -> bool {
+        (self.allowed_values.is_empty() && value.is_none())
+            || self.allowed_values.contains(value)
             || self.pending.as_ref() == Some(value)
     }
 }
@@ -47,8 +47,8 @@ impl Oracle {
     pub fn begin(&mut self, writes: &[(u64, Value)]) {
         for (key, value) in writes {
             let key = self.keys.entry(*key).or_default();
-            if key.possible.is_empty() {
-                key.possible.insert(None);
+            if key.allowed_values.is_empty() {
+                key.allowed_values.insert(None);
             }
             key.pending = Some(value.clone());
         }
@@ -60,7 +60,7 @@ impl Oracle {
         for (key, value) in writes {
             let key = self.keys.entry(*key).or_default();
             key.pending = None;
-            key.possible = BTreeSet::from([value.clone()]);
+            key.allowed_values = BTreeSet::from([value.clone()]);
         }
     }
 
@@ -72,18 +72,18 @@ impl Oracle {
     }
 
     /// Checks a value returned to the key's writer.
-    pub fn observe(&mut self, number: u64, value: &Value) {
+    pub fn observe(&mut self, key_id: u64, value: &Value) {
         self.checks += 1;
-        let key = self.keys.entry(number).or_default();
-        if !key.may_be(value) {
-            let (possible, pending) = (&key.possible, &key.pending);
+        let key = self.keys.entry(key_id).or_default();
+        if !key.allows(value) {
+            let (possible, pending) = (&key.allowed_values, &key.pending);
             let message =
-                format!("key {number} is {value:?}; it may be {possible:?} or {pending:?}");
+                format!("key {key_id} is {value:?}; expected one of {possible:?} or {pending:?}");
             self.violations.push(Violation { message });
             return;
         }
         // An observed value may be replaced by the write in flight, but never by an older one.
-        key.possible = BTreeSet::from([value.clone()]);
+        key.allowed_values = BTreeSet::from([value.clone()]);
     }
 
     /// Records a value returned to a client other than the key's writer.
@@ -91,11 +91,11 @@ impl Oracle {
     /// The read is not ordered with the writer's operations, so it is not checked, but an observed
     /// in-flight write can no longer be lost. Absence is ignored, because it does not identify a
     /// particular delete.
-    pub fn observe_foreign(&mut self, number: u64, value: &Value) {
-        let key = self.keys.entry(number).or_default();
+    pub fn observe_from_other_client(&mut self, key_id: u64, value: &Value) {
+        let key = self.keys.entry(key_id).or_default();
         if value.is_some() && key.pending.as_ref() == Some(value) {
             self.checks += 1;
-            key.possible = BTreeSet::from([value.clone()]);
+            key.allowed_values = BTreeSet::from([value.clone()]);
         }
     }
 
@@ -132,7 +132,7 @@ impl Oracle {
     /// Records a crash, which makes all in-flight writes indeterminate.
     pub fn crash(&mut self) {
         for key in self.keys.values_mut() {
-            key.possible.extend(key.pending.take());
+            key.allowed_values.extend(key.pending.take());
         }
     }
 

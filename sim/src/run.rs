@@ -1,4 +1,4 @@
-//! Single-node simulation: rounds of work that end in a crash, a power cut or a clean shutdown,
+//! Single-node simulation: rounds of work that end in a crash, a power loss or a clean shutdown,
 //! each followed by a restart and verification.
 
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use helenus_common::config::{Config, DurabilityMode};
 use helenus_driver::Session;
 use helenus_node::{Node, Platform};
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::disk::{FaultyDisk, PowerCutOptions};
+use helenus_platform::disk::{FaultyDisk, PowerLossOptions};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::SimRuntime;
 use helenus_transport::Handler;
@@ -92,7 +92,7 @@ pub fn run(options: Options) -> Report {
     };
     simulation.disk.set_cache_miss_probability(0.5);
     for round in 0..options.rounds {
-        if !simulation.round(round) {
+        if !simulation.run_round(round) {
             break;
         }
     }
@@ -132,11 +132,11 @@ impl Simulation {
     }
 
     /// Runs the node from start to stop. Returns `false` if the simulation cannot continue.
-    fn round(&self, round: u32) -> bool {
+    fn run_round(&self, run_round: u32) -> bool {
         let node = match Node::open(self.platform(), self.config()) {
             Ok(node) => node,
             Err(error) => {
-                return self.fail(format!("round {round}: failed to open the node: {error}"));
+                return self.fail(format!("round {run_round}: failed to open the node: {error}"));
             }
         };
         let handler: Arc<dyn Handler> = match self.options.injected_bug {
@@ -149,7 +149,7 @@ impl Simulation {
         let prepared = self.block_on({
             let session = session.clone();
             async move {
-                if round == 0 {
+                if run_round == 0 {
                     for statement in SCHEMA {
                         session.query(*statement, ()).await?;
                     }
@@ -159,41 +159,52 @@ impl Simulation {
         });
         let statements = match prepared {
             Ok(Ok(statements)) => statements,
-            Ok(Err(error)) => return self.fail(format!("round {round}: preparing: {error}")),
-            Err(stall) => return self.fail(format!("round {round}: preparing: {stall}")),
+            Ok(Err(error)) => {
+                return self
+                    .fail(format!("round {run_round}: failed to prepare statements: {error}"));
+            }
+            Err(stall) => {
+                return self
+                    .fail(format!("round {run_round}: failed to prepare statements: {stall}"));
+            }
         };
         let (oracle, batches) = (self.oracle.clone(), self.batches.clone());
         let runtime = self.runtime.clone();
-        let shared = WorkloadContext { session, statements, oracle, batches, runtime };
-        let verifier = shared.clone();
+        let context = WorkloadContext { session, statements, oracle, batches, runtime };
+        let verifier = context.clone();
         match self.block_on(async move { verifier.verify().await }) {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return self.fail(format!("round {round}: verifying: {error}")),
-            Err(stall) => return self.fail(format!("round {round}: verifying: {stall}")),
+            Ok(Err(error)) => {
+                return self.fail(format!("round {run_round}: verification failed: {error}"));
+            }
+            Err(stall) => {
+                return self.fail(format!("round {run_round}: verification failed: {stall}"));
+            }
         }
-        self.start_clients(&shared);
-        drop(shared);
-        self.run_until_stop(&node, round)
+        self.start_clients(&context);
+        drop(context);
+        self.run_until_stop(&node, run_round)
     }
 
-    fn start_clients(&self, shared: &WorkloadContext) {
+    fn start_clients(&self, context: &WorkloadContext) {
         use helenus_platform::runtime::Runtime as _;
         for number in 0..self.options.clients {
             let random = SeededRandom::new(self.random.next_u64());
             let clients = self.options.clients;
-            let client = ClientTask { number, clients, random, shared: shared.clone() };
+            let client = ClientTask { number, clients, random, context: context.clone() };
             self.runtime.spawn("client", Box::pin(client.run()));
         }
     }
 
-    /// Runs the clients for a while, then stops the node by crash, power cut or clean shutdown.
+    /// Runs the clients for a while, then stops the node by crash, power loss or clean shutdown.
     fn run_until_stop(&self, node: &Node, round: u32) -> bool {
-        // Periodic mode does not guarantee durability across a power cut.
-        let periodic = self.options.durability == DurabilityMode::Periodic;
-        let stop_kind = if periodic { 1 + 2 * self.random.below(2) } else { self.random.below(4) };
+        // Periodic mode does not guarantee durability across a power loss.
+        let is_periodic = self.options.durability == DurabilityMode::Periodic;
+        let stop_kind =
+            if is_periodic { 1 + 2 * self.random.below(2) } else { self.random.below(4) };
         if stop_kind == 0 {
-            let syncs_until_cut = 1 + self.random.below(60);
-            self.disk.cut_at_sync(self.disk.syncs() + syncs_until_cut);
+            let syncs_until_power_loss = 1 + self.random.below(60);
+            self.disk.crash_at_sync(self.disk.syncs() + syncs_until_power_loss);
         }
         let run_time = Duration::from_millis(20 + self.random.below(400));
         let end = self.clock.monotonic() + run_time;
@@ -208,17 +219,16 @@ impl Simulation {
                     self.runtime.run_for(Duration::from_millis(20));
                     self.terminate()
                 }
-                Ok(Err(error)) => self.fail(format!("round {round}: stopping: {error}")),
-                Err(stall) => {
-                    self.fail(format!("round {round}: stopping: {stall}: {:?}", self.runtime))
-                }
+                Ok(Err(error)) => self.fail(format!("round {round}: shutdown failed: {error}")),
+                Err(stall) => self
+                    .fail(format!("round {round}: shutdown failed: {stall}: {:?}", self.runtime)),
             };
         }
         if stop_kind == 1 {
             self.disk.crash_process();
         } else {
             let coin_flip = || self.random.next_bool(0.5);
-            self.disk.power_cut(PowerCutOptions { torn: coin_flip(), reorder: coin_flip() });
+            self.disk.power_loss(PowerLossOptions { torn: coin_flip(), reorder: coin_flip() });
         }
         self.terminate()
     }

@@ -34,12 +34,12 @@ pub(crate) const SCHEMA: &[&str] = &[
 pub(crate) struct Statements {
     insert: Prepared,
     delete: Prepared,
-    insert_if: Prepared,
+    insert_if_absent: Prepared,
     select: Prepared,
-    slice: Prepared,
-    add: Prepared,
-    count: Prepared,
-    register: Prepared,
+    select_slice: Prepared,
+    increment_counter: Prepared,
+    select_counter: Prepared,
+    select_register: Prepared,
     update_register: Prepared,
     create_register: Prepared,
 }
@@ -49,14 +49,16 @@ impl Statements {
         Ok(Self {
             insert: session.prepare("INSERT INTO sim.rows (p, c, v) VALUES (?, ?, ?)").await?,
             delete: session.prepare("DELETE FROM sim.rows WHERE p = ? AND c = ?").await?,
-            insert_if: session
+            insert_if_absent: session
                 .prepare("INSERT INTO sim.rows (p, c, v) VALUES (?, ?, ?) IF NOT EXISTS")
                 .await?,
             select: session.prepare("SELECT v FROM sim.rows WHERE p = ? AND c = ?").await?,
-            slice: session.prepare("SELECT c, v FROM sim.rows WHERE p = ?").await?,
-            add: session.prepare("UPDATE sim.counts SET n = n + 1 WHERE k = ?").await?,
-            count: session.prepare("SELECT n FROM sim.counts WHERE k = ?").await?,
-            register: session.prepare("SELECT n FROM sim.registers WHERE k = ?").await?,
+            select_slice: session.prepare("SELECT c, v FROM sim.rows WHERE p = ?").await?,
+            increment_counter: session
+                .prepare("UPDATE sim.counts SET n = n + 1 WHERE k = ?")
+                .await?,
+            select_counter: session.prepare("SELECT n FROM sim.counts WHERE k = ?").await?,
+            select_register: session.prepare("SELECT n FROM sim.registers WHERE k = ?").await?,
             update_register: session
                 .prepare("UPDATE sim.registers SET n = ? WHERE k = ? IF n = ?")
                 .await?,
@@ -95,22 +97,22 @@ pub(crate) struct ClientTask {
     pub(crate) number: u64,
     pub(crate) clients: u64,
     pub(crate) random: SeededRandom,
-    pub(crate) shared: WorkloadContext,
+    pub(crate) context: WorkloadContext,
 }
 
 impl ClientTask {
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
         loop {
-            let pause = Duration::from_micros(self.random.below(2_000));
-            self.shared.runtime.sleep(pause).await;
+            let think_time = Duration::from_micros(self.random.below(2_000));
+            self.context.runtime.sleep(think_time).await;
             let result = match self.random.below(100) {
-                0..40 => self.write_one().await,
+                0..40 => self.write_row().await,
                 40..50 => self.write_batch().await,
                 50..60 => self.write_if_absent().await,
                 60..65 => self.increment().await,
                 65..70 => self.increment_register().await,
-                70..90 => self.read_one().await,
+                70..90 => self.read_row().await,
                 _ => self.read_slice().await,
             };
             // A failed statement means that the node is going down.
@@ -129,18 +131,18 @@ impl ClientTask {
         format!("{:016x}{padding}", self.random.next_u64())
     }
 
-    async fn write_one(&self) -> Result<(), Error> {
-        let WorkloadContext { session, statements, .. } = &self.shared;
+    async fn write_row(&self) -> Result<(), Error> {
+        let WorkloadContext { session, statements, .. } = &self.context;
         let key = self.own_key();
         let (p, c) = primary_key(key);
         let value = self.random.next_bool(0.8).then(|| self.new_value());
         let writes = [(key, value.clone())];
-        locked(&self.shared.oracle).begin(&writes);
+        locked(&self.context.oracle).begin(&writes);
         match &value {
             Some(value) => session.execute(&statements.insert, (p, c, value)).await?,
             None => session.execute(&statements.delete, (p, c)).await?,
         };
-        locked(&self.shared.oracle).acknowledge(&writes);
+        locked(&self.context.oracle).acknowledge(&writes);
         Ok(())
     }
 
@@ -155,23 +157,23 @@ impl ClientTask {
             text += &format!("INSERT INTO sim.rows (p, c, v) VALUES ({p}, {c}, '{value}'); ");
         }
         text += "APPLY BATCH";
-        locked(&self.shared.oracle).begin(&writes);
-        locked(&self.shared.batches).insert(self.number, writes.clone());
-        self.shared.session.query(&text, ()).await?;
-        locked(&self.shared.batches).remove(&self.number);
-        locked(&self.shared.oracle).acknowledge(&writes);
+        locked(&self.context.oracle).begin(&writes);
+        locked(&self.context.batches).insert(self.number, writes.clone());
+        self.context.session.query(&text, ()).await?;
+        locked(&self.context.batches).remove(&self.number);
+        locked(&self.context.oracle).acknowledge(&writes);
         Ok(())
     }
 
     async fn write_if_absent(&self) -> Result<(), Error> {
-        let WorkloadContext { session, statements, .. } = &self.shared;
+        let WorkloadContext { session, statements, .. } = &self.context;
         let key = self.own_key();
         let (p, c) = primary_key(key);
         let value = self.new_value();
         let writes = [(key, Some(value.clone()))];
-        locked(&self.shared.oracle).begin(&writes);
-        let rows = session.execute(&statements.insert_if, (p, c, value)).await?;
-        let mut oracle = locked(&self.shared.oracle);
+        locked(&self.context.oracle).begin(&writes);
+        let rows = session.execute(&statements.insert_if_absent, (p, c, value)).await?;
+        let mut oracle = locked(&self.context.oracle);
         if rows.applied()? {
             oracle.acknowledge(&writes);
         } else {
@@ -181,26 +183,29 @@ impl ClientTask {
     }
 
     async fn increment(&self) -> Result<(), Error> {
-        let WorkloadContext { session, statements, .. } = &self.shared;
+        let WorkloadContext { session, statements, .. } = &self.context;
         let counter = self.random.below(COUNTERS);
-        locked(&self.shared.oracle).begin_increment(counter);
-        session.execute(&statements.add, (primary_key(counter * ROWS_PER_PARTITION).0,)).await?;
-        locked(&self.shared.oracle).acknowledge_increment(counter);
+        locked(&self.context.oracle).begin_increment(counter);
+        session
+            .execute(&statements.increment_counter, (primary_key(counter * ROWS_PER_PARTITION).0,))
+            .await?;
+        locked(&self.context.oracle).acknowledge_increment(counter);
         Ok(())
     }
 
     /// Increments a contended register with a conditional write. Only applied writes count.
     async fn increment_register(&self) -> Result<(), Error> {
-        let WorkloadContext { session, statements, .. } = &self.shared;
+        let WorkloadContext { session, statements, .. } = &self.context;
         let register = FIRST_REGISTER + self.random.below(REGISTERS);
         let k = primary_key(register * ROWS_PER_PARTITION).0;
-        let before = session.execute(&statements.register, (k,)).await?.first::<(i64,)>()?;
-        locked(&self.shared.oracle).begin_increment(register);
-        let rows = match before {
+        let current_value =
+            session.execute(&statements.select_register, (k,)).await?.first::<(i64,)>()?;
+        locked(&self.context.oracle).begin_increment(register);
+        let rows = match current_value {
             Some((n,)) => session.execute(&statements.update_register, (n + 1, k, n)).await?,
             None => session.execute(&statements.create_register, (k,)).await?,
         };
-        let mut oracle = locked(&self.shared.oracle);
+        let mut oracle = locked(&self.context.oracle);
         match rows.applied()? {
             true => oracle.acknowledge_increment(register),
             false => oracle.reject_increment(register),
@@ -208,30 +213,30 @@ impl ClientTask {
         Ok(())
     }
 
-    async fn read_one(&self) -> Result<(), Error> {
+    async fn read_row(&self) -> Result<(), Error> {
         let is_own_key = self.random.next_bool(0.5);
         let client = if is_own_key { self.number } else { self.random.below(self.clients) };
         let key = client * KEYS_PER_CLIENT + self.random.below(KEYS_PER_CLIENT);
-        let value = self.shared.read(key).await?;
-        let mut oracle = locked(&self.shared.oracle);
+        let value = self.context.read(key).await?;
+        let mut oracle = locked(&self.context.oracle);
         if client == self.number {
             oracle.observe(key, &value);
         } else {
-            oracle.observe_foreign(key, &value);
+            oracle.observe_from_other_client(key, &value);
         }
         Ok(())
     }
 
     async fn read_slice(&self) -> Result<(), Error> {
-        let WorkloadContext { session, statements, .. } = &self.shared;
+        let WorkloadContext { session, statements, .. } = &self.context;
         let first = self.number * KEYS_PER_CLIENT;
-        let rows = session.execute(&statements.slice, (primary_key(first).0,)).await?;
+        let rows = session.execute(&statements.select_slice, (primary_key(first).0,)).await?;
         let mut values = BTreeMap::new();
         for row in rows.iter::<(i64, Option<String>)>()? {
             let (c, value) = row?;
             values.insert(c, value);
         }
-        let mut oracle = locked(&self.shared.oracle);
+        let mut oracle = locked(&self.context.oracle);
         for key in first..first + ROWS_PER_PARTITION {
             let value = values.get(&primary_key(key).1).cloned().flatten();
             oracle.observe(key, &value);
@@ -267,7 +272,8 @@ impl WorkloadContext {
         for counter in counters {
             let k = primary_key(counter * ROWS_PER_PARTITION).0;
             let is_register = counter >= FIRST_REGISTER;
-            let Statements { register, count, .. } = &self.statements;
+            let Statements { select_register: register, select_counter: count, .. } =
+                &self.statements;
             let select = if is_register { register } else { count };
             let rows = self.session.execute(select, (k,)).await?;
             let actual = if is_register {

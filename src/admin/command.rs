@@ -85,7 +85,7 @@ pub(crate) enum AdminCommand {
         #[command(flatten)]
         node: NodeArgs,
         /// Print nodetool's JSON layout
-        #[arg(short = 'F', long, value_name = "json", value_parser = only("json"))]
+        #[arg(short = 'F', long, value_name = "json", value_parser = only_value("json"))]
         format: Option<String>,
     },
     /// Show latency histograms of coordinated client requests
@@ -162,7 +162,7 @@ pub(crate) enum AdminCommand {
         #[command(flatten)]
         node: NodeArgs,
         /// Type of operation to stop
-        #[arg(value_name = "COMPACTION", value_parser = only("COMPACTION"))]
+        #[arg(value_name = "COMPACTION", value_parser = only_value("COMPACTION"))]
         operation: String,
     },
     /// Set the total compaction throughput limit until the next restart
@@ -376,7 +376,7 @@ pub(crate) struct TableStatsArgs {
     #[command(flatten)]
     pub(super) sizes: SizeFormat,
     /// Print nodetool's JSON layout
-    #[arg(short = 'F', long, value_name = "json", value_parser = only("json"))]
+    #[arg(short = 'F', long, value_name = "json", value_parser = only_value("json"))]
     pub(super) format: Option<String>,
     /// Sort in descending order by a statistic, such as space_used_live or read_latency
     #[arg(short, long, value_name = "KEY", value_parser = parse_sort_key)]
@@ -387,8 +387,8 @@ pub(crate) struct TableStatsArgs {
     pub(super) top: Option<u16>,
 }
 
-/// Returns a parser that accepts one of nodetool's values for an argument and rejects the rest.
-fn only(supported: &'static str) -> impl Fn(&str) -> Result<String, String> + Clone {
+/// Returns a value parser that accepts only `supported`, ignoring case.
+fn only_value(supported: &'static str) -> impl Fn(&str) -> Result<String, String> + Clone {
     move |value| match value.eq_ignore_ascii_case(supported) {
         true => Ok(supported.to_owned()),
         false => Err(format!("{}; use {supported}", unsupported(value))),

@@ -31,32 +31,45 @@ pub(super) use nodetool::translate_arguments;
 pub(super) fn run(command: AdminCommand) -> Result<(), String> {
     use AdminCommand as Cli;
     match command {
-        Cli::Status { node, keyspace } => node.show(Command::Status { keyspace }, |out, nodes| {
-            render::status(out, nodes, node.print_port)
-        }),
-        Cli::Ring { node, keyspace } => node.show(Command::Ring { keyspace }, |out, tokens| {
-            render::ring(out, tokens, node.print_port)
-        }),
+        Cli::Status { node, keyspace } => node
+            .execute_and_print(Command::Status { keyspace }, |out, nodes| {
+                render::status(out, nodes, node.print_port)
+            }),
+        Cli::Ring { node, keyspace } => node
+            .execute_and_print(Command::Ring { keyspace }, |out, tokens| {
+                render::ring(out, tokens, node.print_port)
+            }),
         Cli::Info { node, tokens } => {
-            node.show(Command::Info, |out, info| render::info(out, info, tokens))
+            node.execute_and_print(Command::Info, |out, info| render::info(out, info, tokens))
         }
-        Cli::Describecluster(node) => node.show(Command::DescribeCluster, render::describecluster),
+        Cli::Describecluster(node) => {
+            node.execute_and_print(Command::DescribeCluster, render::describecluster)
+        }
         Cli::Getendpoints { node, keyspace, table, key } => {
             let command = Command::GetEndpoints { keyspace, table, key };
-            node.show(command, |out, replicas| render::getendpoints(out, replicas, node.print_port))
+            node.execute_and_print(command, |out, replicas| {
+                render::getendpoints(out, replicas, node.print_port)
+            })
         }
-        Cli::Gossipinfo(node) => node.show(Command::GossipInfo, render::gossipinfo),
-        Cli::Netstats { node, sizes } => {
-            node.show(Command::NetStats, |out, stats| render::netstats(out, stats, sizes))
+        Cli::Gossipinfo(node) => node.execute_and_print(Command::GossipInfo, render::gossipinfo),
+        Cli::Netstats { node, sizes } => node
+            .execute_and_print(Command::NetStats, |out, stats| render::netstats(out, stats, sizes)),
+        Cli::Tpstats { node, format: None } => {
+            node.execute_and_print(Command::TpStats, render::tpstats)
         }
-        Cli::Tpstats { node, format: None } => node.show(Command::TpStats, render::tpstats),
-        Cli::Tpstats { node, format: Some(_) } => node.show(Command::TpStats, render::tpstats_json),
-        Cli::Proxyhistograms(node) => node.show(Command::ProxyHistograms, render::proxyhistograms),
-        Cli::Statushandoff(node) => node.show(Command::StatusHandoff, render::statushandoff),
+        Cli::Tpstats { node, format: Some(_) } => {
+            node.execute_and_print(Command::TpStats, render::tpstats_json)
+        }
+        Cli::Proxyhistograms(node) => {
+            node.execute_and_print(Command::ProxyHistograms, render::proxyhistograms)
+        }
+        Cli::Statushandoff(node) => {
+            node.execute_and_print(Command::StatusHandoff, render::statushandoff)
+        }
         Cli::Enablehandoff(node) => node.execute(Command::EnableHandoff),
         Cli::Disablehandoff(node) => node.execute(Command::DisableHandoff),
         Cli::Listpendinghints(node) => {
-            node.show(Command::ListPendingHints, render::listpendinghints)
+            node.execute_and_print(Command::ListPendingHints, render::listpendinghints)
         }
         Cli::Truncatehints { node, endpoints } if endpoints.is_empty() => {
             node.execute(Command::TruncateHints { target: None })
@@ -64,11 +77,13 @@ pub(super) fn run(command: AdminCommand) -> Result<(), String> {
         Cli::Truncatehints { node, endpoints } => endpoints
             .into_iter()
             .try_for_each(|target| node.execute(Command::TruncateHints { target: Some(target) })),
-        Cli::Ready(node) => node.show(Command::Ready, |out, text: String| writeln!(out, "{text}")),
+        Cli::Ready(node) => {
+            node.execute_and_print(Command::Ready, |out, text: String| writeln!(out, "{text}"))
+        }
         Cli::Flush { node, tables } => node.execute(Command::Flush(tables.into())),
         Cli::Compact { node, args } => node.execute(compact_request(args)),
         Cli::Compactionstats { node, sizes } => node
-            .show(Command::CompactionStats, |out, stats| {
+            .execute_and_print(Command::CompactionStats, |out, stats| {
                 render::compactionstats(out, stats, sizes)
             }),
         Cli::Stop { node, .. } => node.execute(Command::StopCompaction),
@@ -83,19 +98,23 @@ pub(super) fn run(command: AdminCommand) -> Result<(), String> {
         Cli::Tablestats { node, args } => tablestats(&node, args),
         Cli::Tablehistograms { node, name } => {
             let names = if name.len() == 2 { vec![name.join(".")] } else { name };
-            node.show(Command::TableHistograms { names }, render::tablehistograms)
+            node.execute_and_print(Command::TableHistograms { names }, render::tablehistograms)
         }
         Cli::Quarantine { node, files } => {
-            node.show(Command::Quarantine { files }, render::quarantine)
+            node.execute_and_print(Command::Quarantine { files }, render::quarantine)
         }
         Cli::Snapshot { node, args } => snapshot(&node, args),
-        Cli::Listsnapshots { node, .. } => node.show(Command::ListSnapshots, render::listsnapshots),
+        Cli::Listsnapshots { node, .. } => {
+            node.execute_and_print(Command::ListSnapshots, render::listsnapshots)
+        }
         Cli::Clearsnapshot { keyspaces, .. } if !keyspaces.is_empty() => {
             Err(nodetool::unsupported("clearing part of a snapshot"))
         }
         Cli::Clearsnapshot { node, tag, .. } => {
             let command = Command::ClearSnapshot { tag: tag.clone() };
-            node.show(command, |out, _: Value| render::clearsnapshot(out, tag.as_deref()))
+            node.execute_and_print(command, |out, _: Value| {
+                render::clearsnapshot(out, tag.as_deref())
+            })
         }
     }
 }
@@ -122,7 +141,7 @@ fn snapshot(node: &NodeArgs, args: SnapshotArgs) -> Result<(), String> {
         (Some(_), _) => return Err("--table requires exactly one keyspace".to_owned()),
     };
     let command = Command::Snapshot { tag: args.tag, names };
-    node.show(command, |out, tag: String| render::snapshot(out, &requested, &tag))
+    node.execute_and_print(command, |out, tag: String| render::snapshot(out, &requested, &tag))
 }
 
 fn tablestats(node: &NodeArgs, args: TableStatsArgs) -> Result<(), String> {
@@ -150,7 +169,7 @@ impl NodeArgs {
         let from_environment = || std::env::var_os("HELENUS_DATA_DIR").map(PathBuf::from);
         let data_dir = self.data_dir.clone().or_else(from_environment);
         let result = send_command(&data_dir.unwrap_or(Config::default().data_dir), command)?;
-        serde_json::from_value(result).map_err(|error| malformed(&error))
+        serde_json::from_value(result).map_err(|error| malformed_response(&error))
     }
 
     /// Prints `result` with `render`, or as JSON if `--json` is given.
@@ -163,12 +182,14 @@ impl NodeArgs {
         match if self.json { render::json(&mut out, &result) } else { render(&mut out, result) } {
             // The reader (for example `head`) closed the pipe.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-            written => written.map_err(|error| format!("failed to write output: {error}")),
+            write_result => {
+                write_result.map_err(|error| format!("failed to write output: {error}"))
+            }
         }
     }
 
     /// Runs a command and prints its result.
-    fn show<T: Serialize + DeserializeOwned>(
+    fn execute_and_print<T: Serialize + DeserializeOwned>(
         &self,
         command: Command,
         render: impl FnOnce(&mut dyn Write, T) -> io::Result<()>,
@@ -178,11 +199,11 @@ impl NodeArgs {
 
     /// Runs a command whose result is printed only with `--json`.
     fn execute(&self, command: Command) -> Result<(), String> {
-        self.show(command, |_, _: Value| Ok(()))
+        self.execute_and_print(command, |_, _: Value| Ok(()))
     }
 }
 
-fn malformed(error: &serde_json::Error) -> String {
+fn malformed_response(error: &serde_json::Error) -> String {
     format!("malformed response from the node: {error}")
 }
 
@@ -206,7 +227,7 @@ fn send_command(data_dir: &Path, command: Command) -> Result<Value, String> {
         read_line(&mut *stream, RESPONSE_BYTES_MAX).await.map_err(describe_io_error)
     })?;
     let response: Response =
-        serde_json::from_slice(&response_bytes).map_err(|error| malformed(&error))?;
+        serde_json::from_slice(&response_bytes).map_err(|error| malformed_response(&error))?;
     match response.error {
         Some(error) => Err(error),
         None => Ok(response.result.unwrap_or(Value::Null)),

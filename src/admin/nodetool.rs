@@ -63,7 +63,8 @@ const JMX_FLAGS: &[&str] = &[
     "--password-file",
 ];
 
-/// Single-dash flags of several letters, which clap would read as a cluster of short flags.
+/// Multi-letter single-dash flags and their long forms. clap would otherwise parse them as combined
+/// short flags.
 const LONG_FORMS: &[(&str, &str)] = &[
     ("-cf", "--table"),
     ("-et", "--end-token"),
@@ -84,33 +85,34 @@ pub(super) fn unsupported(feature: &str) -> String {
 ///
 /// Fails on a nodetool flag that Helenus cannot honor.
 pub(crate) fn translate_arguments(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, String> {
-    let text = |arguments: &[OsString], index: usize| {
+    let argument_at = |arguments: &[OsString], index: usize| {
         arguments.get(index).and_then(|argument| argument.to_str()).unwrap_or_default().to_owned()
     };
     let reject_jmx_flag = |flag: &str, next: &str| {
-        // Without a host, -h asks for help.
+        // `-h` without a host means `--help`.
         let is_help = flag == "-h" && (next.is_empty() || next.starts_with('-'));
         if is_help || !JMX_FLAGS.contains(&flag) {
             return Ok(());
         }
         Err(format!("{}; select the local node with --data-dir", unsupported(flag)))
     };
-    if arguments.len() > 2 && matches!(text(&arguments, 1).as_str(), "-pp" | "--print-port") {
+    if arguments.len() > 2 && matches!(argument_at(&arguments, 1).as_str(), "-pp" | "--print-port")
+    {
         arguments.swap(1, 2);
     }
-    let command = text(&arguments, 1);
-    reject_jmx_flag(&command, &text(&arguments, 2))?;
-    let Some((_, rejected)) = COMMANDS.iter().find(|(name, _)| *name == command) else {
+    let command = argument_at(&arguments, 1);
+    reject_jmx_flag(&command, &argument_at(&arguments, 2))?;
+    let Some((_, unsupported_flags)) = COMMANDS.iter().find(|(name, _)| *name == command) else {
         return Ok(arguments);
     };
     for index in 2..arguments.len() {
-        let argument = text(&arguments, index);
+        let argument = argument_at(&arguments, index);
         let (flag, value) = argument.split_at(argument.find('=').unwrap_or(argument.len()));
         if flag == "--" {
             break;
         }
-        reject_jmx_flag(flag, &text(&arguments, index + 1))?;
-        if rejected.contains(&flag) {
+        reject_jmx_flag(flag, &argument_at(&arguments, index + 1))?;
+        if unsupported_flags.contains(&flag) {
             return Err(unsupported(&format!("{command} {flag}")));
         }
         if let Some((_, long)) = LONG_FORMS.iter().find(|(short, _)| *short == flag) {

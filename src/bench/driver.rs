@@ -12,10 +12,10 @@ use helenus_client::{ClientError, Connection, execute_request};
 use helenus_platform::runtime::BoxFuture;
 
 use super::workload::ConnectionRng;
-use super::{DRAIN_TIMEOUT, Phase, TICK};
+use super::{DRAIN_TIMEOUT, Phase, TICK_INTERVAL};
 
 /// Maximum number of requests buffered before a write.
-const BURST: usize = 64;
+const BURST_REQUESTS_MAX: usize = 64;
 
 /// A connection with its prepared statements.
 pub(super) struct Client {
@@ -103,27 +103,28 @@ impl LoadDriver {
     /// Arms the timer for the next scheduled request or the end of the phase. Returns `true` if it
     /// has already fired.
     fn poll_timer(&mut self, context: &mut Context<'_>, now: Duration) -> bool {
-        let next = match self.phase.interval {
+        let next_wakeup = match self.phase.interval {
             Some(_) if !self.free_streams.is_empty() && self.next_due > now => self.next_due,
-            _ => now + TICK,
+            _ => now + TICK_INTERVAL,
         };
-        let until = if self.done_sending { now + TICK } else { next.min(self.phase.end) };
-        let delay = until.saturating_sub(now).max(Duration::from_micros(50));
+        let deadline =
+            if self.done_sending { now + TICK_INTERVAL } else { next_wakeup.min(self.phase.end) };
+        let delay = deadline.saturating_sub(now).max(Duration::from_micros(50));
         let timer = self.timer.insert(self.phase.runtime.sleep(delay));
         Pin::new(timer).poll(context).is_ready()
     }
 
     /// Records a failure for every request that is still in flight or was scheduled but never sent.
     fn fail_outstanding(&mut self) {
-        let mut missing = self.streams.len() - self.free_streams.len();
+        let mut outstanding = self.streams.len() - self.free_streams.len();
         if let (Some(interval), false) = (self.phase.interval, self.done_sending) {
             let remaining = self.phase.end.saturating_sub(self.next_due).as_secs_f64();
-            missing += (remaining / interval.as_secs_f64().max(1e-9)).ceil() as usize;
+            outstanding += (remaining / interval.as_secs_f64().max(1e-9)).ceil() as usize;
         }
         let slot = usize::try_from(self.index).unwrap_or(0);
         let Some(recorder) = self.phase.recorders.get(slot) else { return };
         let mut recorder = recorder.lock();
-        (0..missing).for_each(|_| recorder.record_failure("request timed out"));
+        (0..outstanding).for_each(|_| recorder.record_failure("request timed out"));
     }
 
     fn poll_responses(&mut self, context: &mut Context<'_>) -> Result<bool, ClientError> {
@@ -154,7 +155,7 @@ impl LoadDriver {
 
     /// Encodes the requests that are due, while stream ids are available.
     fn send_due(&mut self, now: Duration) {
-        for _ in 0..BURST {
+        for _ in 0..BURST_REQUESTS_MAX {
             // Send every request scheduled before the end, however late: skipping them would hide
             // the worst latencies.
             let due = if self.phase.interval.is_some() { self.next_due } else { now };
@@ -166,8 +167,8 @@ impl LoadDriver {
                 return;
             }
             let Some(stream) = self.free_streams.pop() else { return };
-            let number = self.phase.issued.fetch_add(1, Ordering::Relaxed);
-            if number >= self.phase.requests_max {
+            let request_number = self.phase.issued.fetch_add(1, Ordering::Relaxed);
+            if request_number >= self.phase.requests_max {
                 self.free_streams.push(stream);
                 self.done_sending = true;
                 return;
@@ -176,7 +177,8 @@ impl LoadDriver {
                 self.next_due += interval;
             }
             let mut values = ValuesBuilder::positional();
-            let operation = self.phase.workload.next_operation(number, &self.rng, &mut values);
+            let operation =
+                self.phase.workload.next_operation(request_number, &self.rng, &mut values);
             let statement = &self.client.prepared[operation.statement];
             let options = QueryOptions {
                 consistency: self.phase.consistency,

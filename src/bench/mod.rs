@@ -30,7 +30,7 @@ use workload::Workload;
 
 /// Time allowed for outstanding requests after a phase ends. Any that remain count as failed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-const TICK: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The type of workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -54,7 +54,7 @@ pub(super) struct BenchOptions {
     #[arg(default_value = "127.0.0.1:9042", value_name = "HOST[:PORT]")]
     node: String,
     /// Duration of the run
-    #[arg(long, default_value = "10s", value_parser = duration)]
+    #[arg(long, default_value = "10s", value_parser = parse_positive_duration)]
     duration: Duration,
     /// Stop after N requests, or when the duration elapses
     #[arg(long, value_name = "N")]
@@ -84,10 +84,10 @@ pub(super) struct BenchOptions {
     #[arg(long, default_value = "helenus_bench")]
     keyspace: String,
     /// Consistency level: ONE, QUORUM, LOCAL_QUORUM, ALL, ...
-    #[arg(long, default_value = "ONE", value_parser = consistency)]
+    #[arg(long, default_value = "ONE", value_parser = parse_consistency)]
     consistency: Consistency,
     /// Native protocol version: 3, 4 or 5
-    #[arg(long, default_value = "5", value_parser = version)]
+    #[arg(long, default_value = "5", value_parser = parse_protocol_version)]
     protocol: ProtocolVersion,
     /// Enable LZ4 compression
     #[arg(long)]
@@ -106,12 +106,12 @@ pub(super) struct BenchOptions {
     json: bool,
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_positive_duration(text: &str) -> Result<Duration, String> {
     let parsed = parse_duration(text).filter(|duration| *duration > Duration::ZERO);
     parsed.ok_or_else(|| "expected a duration with a unit: 500ms, 10s, 5m, 1h".to_string())
 }
 
-fn consistency(text: &str) -> Result<Consistency, String> {
+fn parse_consistency(text: &str) -> Result<Consistency, String> {
     Consistency::from_name(&text.to_uppercase()).ok_or_else(|| {
         let names = (0..=0x0A_u16).filter_map(|code| Consistency::decode(code).ok());
         let names: Vec<&str> = names.map(Consistency::name).collect();
@@ -119,9 +119,9 @@ fn consistency(text: &str) -> Result<Consistency, String> {
     })
 }
 
-fn version(text: &str) -> Result<ProtocolVersion, String> {
-    let number = text.parse().ok().and_then(ProtocolVersion::from_number);
-    number.ok_or_else(|| "expected 3, 4 or 5".to_string())
+fn parse_protocol_version(text: &str) -> Result<ProtocolVersion, String> {
+    let protocol_version = text.parse().ok().and_then(ProtocolVersion::from_number);
+    protocol_version.ok_or_else(|| "expected 3, 4 or 5".to_string())
 }
 
 /// State shared by all connections during one benchmark phase.
@@ -153,8 +153,8 @@ pub(super) fn run(options: &BenchOptions) -> Result<(), String> {
     let runtime = TokioRuntime::new(options.threads.into());
     let runtime = Arc::new(runtime.map_err(|error| format!("cannot start threads: {error}"))?);
     let clock: Arc<dyn Clock> = Arc::new(RealClock::new());
-    let tasks: Arc<dyn Runtime> = runtime.clone();
-    let summary = runtime.block_on(bench(options, &TokioNetwork, address, tasks, clock))?;
+    let task_runtime: Arc<dyn Runtime> = runtime.clone();
+    let summary = runtime.block_on(bench(options, &TokioNetwork, address, task_runtime, clock))?;
     report::print(&summary, options.json)?;
     match summary.errors {
         0 => Ok(()),
@@ -237,9 +237,9 @@ async fn connect(
 
 /// Resolves `HOST` or `HOST:PORT` to its first address.
 fn resolve(node: &str) -> Result<SocketAddr, String> {
-    const PORT: u16 = 9042;
-    let with_port = node.to_socket_addrs().or_else(|_| (node, PORT).to_socket_addrs());
-    with_port
+    const DEFAULT_PORT: u16 = 9042;
+    let addresses = node.to_socket_addrs().or_else(|_| (node, DEFAULT_PORT).to_socket_addrs());
+    addresses
         .map_err(|error| format!("{node}: {error}"))?
         .next()
         .ok_or_else(|| format!("{node} did not resolve to any address"))

@@ -11,10 +11,9 @@ use helenus_platform::runtime::BoxFuture;
 use serde::Serialize;
 
 use super::driver::{Client, LoadDriver};
-use super::{BenchOptions, Phase, TICK};
+use super::{BenchOptions, Phase, TICK_INTERVAL};
 
-/// Significant digits of the histograms.
-const DIGITS: u8 = 3;
+const SIGNIFICANT_DIGITS: u8 = 3;
 /// Latencies are clamped to one hour.
 const LATENCY_NANOS_MAX: u64 = 3_600_000_000_000;
 
@@ -23,7 +22,7 @@ type Latencies = Histogram<u64>;
 
 fn new_histogram() -> Option<Latencies> {
     // Fails only for an invalid precision.
-    Histogram::new(DIGITS).ok()
+    Histogram::new(SIGNIFICANT_DIGITS).ok()
 }
 
 /// Latencies and errors recorded by one connection.
@@ -135,7 +134,7 @@ impl Phase {
         }
         drop(sender);
         let mut finished = Vec::with_capacity(count);
-        let mut tick = self.runtime.sleep(TICK);
+        let mut tick = self.runtime.sleep(TICK_INTERVAL);
         while finished.len() < count {
             match self.next_event(&mut receiver, &mut tick).await {
                 PhaseEvent::Finished(connection) => finished.push(connection?),
@@ -144,7 +143,7 @@ impl Phase {
                 }
                 PhaseEvent::Tick => {
                     report_progress(self.progress_line());
-                    tick = self.runtime.sleep(TICK);
+                    tick = self.runtime.sleep(TICK_INTERVAL);
                 }
             }
         }

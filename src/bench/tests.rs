@@ -97,10 +97,10 @@ fn run(args: &str, delay: Duration) -> Result<Summary, String> {
     let config = Config { data_dir: "/d".into(), metrics_port: 0, ..Config::default() };
     let node = Node::open(platform, config).unwrap();
     let network = SlowNetwork { network: MemoryNetwork::new(), runtime: runtime.clone(), delay };
-    let tasks: Arc<dyn Runtime> = Arc::new(runtime.clone());
+    let task_runtime: Arc<dyn Runtime> = Arc::new(runtime.clone());
     let test = async move {
         let serving = node.serve(&network, ([127, 0, 0, 1], 0).into()).await.unwrap();
-        bench(&options, &network, serving.address(), tasks, clock).await
+        bench(&options, &network, serving.address(), task_runtime, clock).await
     };
     runtime.block_on(100_000_000, test).unwrap()
 }
@@ -115,8 +115,8 @@ fn workloads_produce_expected_read_write_mix() {
     ] {
         let summary = run(args, Duration::from_micros(1)).unwrap();
         assert_eq!((summary.requests, summary.errors), (500, 0), "{args}: {summary:?}");
-        let read = summary.reads.as_ref().map_or(0, |reads| reads.requests);
-        assert!(reads.contains(&read), "{args}: {read} reads");
+        let read_count = summary.reads.as_ref().map_or(0, |reads| reads.requests);
+        assert!(reads.contains(&read_count), "{args}: {read_count} reads");
         if !args.starts_with("timeseries") {
             assert_eq!(summary.misses, 0, "{args}");
         }

@@ -44,9 +44,9 @@ impl Workload {
         };
         let mut random_pool = vec![0; RANDOM_POOL_BYTES];
         SeededRandom::new(options.seed).fill(&mut random_pool);
-        let fixed = matches!(options.kind, WorkloadKind::Write | WorkloadKind::Read);
+        let has_fixed_mix = matches!(options.kind, WorkloadKind::Write | WorkloadKind::Read);
         let percent =
-            options.read_percent.filter(|_| !fixed).map_or(default_read_percent, u64::from);
+            options.read_percent.filter(|_| !has_fixed_mix).map_or(default_read_percent, u64::from);
         Self {
             kind: options.kind,
             keyspace: options.keyspace.clone(),
@@ -121,7 +121,8 @@ impl Workload {
         ]
     }
 
-    /// Generates request `number` and appends its bound values to `values`.
+    /// Generates the request with sequence number `number` and appends its bound values to
+    /// `values`.
     pub(super) fn next_operation(
         &self,
         number: u64,
@@ -129,24 +130,24 @@ impl Workload {
         values: &mut ValuesBuilder,
     ) -> Operation {
         let is_read = rng.0.below(100) < self.read_percent;
-        let put = |values: &mut ValuesBuilder, bytes: &[u8]| {
+        let push_value = |values: &mut ValuesBuilder, bytes: &[u8]| {
             // Cannot fail: there are at most 1,000 columns and the limit is 65,535 values.
             drop(values.push(BoundValue::Bytes(bytes)));
         };
         if self.kind == WorkloadKind::Timeseries {
-            put(values, &rng.0.below(self.rows).to_be_bytes());
+            push_value(values, &rng.0.below(self.rows).to_be_bytes());
             if !is_read {
-                put(values, &number.to_be_bytes());
-                put(values, self.random_value(rng));
+                push_value(values, &number.to_be_bytes());
+                push_value(values, self.random_value(rng));
             }
         } else {
             let row = match self.kind {
                 WorkloadKind::Write => number,
                 _ => rng.0.below(self.rows),
             };
-            put(values, format!("{row:010}").as_bytes());
+            push_value(values, format!("{row:010}").as_bytes());
             if !is_read {
-                (0..self.columns).for_each(|_| put(values, self.random_value(rng)));
+                (0..self.columns).for_each(|_| push_value(values, self.random_value(rng)));
             }
         }
         Operation { statement: if is_read { SELECT } else { INSERT }, is_read }

@@ -54,7 +54,7 @@ pub(super) fn run_text(session: &mut Session, text: &str) -> Outcome {
 }
 
 /// Runs a script, executing each statement as soon as it is complete. An unterminated final
-/// statement is not run, because a truncated `DELETE` could do harm.
+/// statement is not run: a `DELETE` that was truncated could delete more than intended.
 ///
 /// `read_line` appends the next line, or nothing at end of input. It must not hold a lock between
 /// calls, so that a statement can read from the same input.
@@ -68,8 +68,8 @@ pub(super) fn run_script(
     let mut line = 1;
     loop {
         let previous_len = text.len();
-        let read = read_line(&mut text);
-        let error_message = match read {
+        let read_result = read_line(&mut text);
+        let error_message = match read_result {
             Ok(_) if text.len() > STATEMENT_BYTES_MAX => Some("statement is too long".to_owned()),
             Ok(_) => None,
             Err(error) => Some(error.to_string()),
@@ -151,10 +151,10 @@ fn run_statement(
         Err(ShellError::OutputClosed) => return Outcome { code: 0, should_exit: true },
         Err(failure) => failure,
     };
-    let rejected = matches!(failure, ShellError::Server(_));
+    let is_server_error = matches!(failure, ShellError::Server(_));
     // Another client may have changed the schema since it was cached.
     session.invalidate_schema();
-    let schema = if rejected { session.schema().ok() } else { None };
+    let schema = if is_server_error { session.schema().ok() } else { None };
     let colors = session.settings.colors;
     let keyspace = session.keyspace.as_deref();
     let text = report(&failure, statement.text, schema.as_deref(), keyspace, colors);

@@ -61,7 +61,7 @@ pub(super) enum Paging {
 }
 
 /// Splits `text` into words. Single or double quotes enclose a word that contains spaces.
-pub(super) fn words(text: &str) -> Vec<String> {
+pub(super) fn split_words(text: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut characters = text.chars().peekable();
     while let Some(first) = characters.next() {
@@ -93,9 +93,9 @@ pub(super) fn words(text: &str) -> Vec<String> {
 /// Parses one statement of a script.
 pub(super) fn parse(text: &str) -> Result<Command, ShellError> {
     if let Some(topic) = text.strip_prefix('?') {
-        return Ok(Command::Help(words(topic)));
+        return Ok(Command::Help(split_words(topic)));
     }
-    let words = words(text);
+    let words = split_words(text);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let Some((first, rest)) = words.split_first() else { return Ok(Command::Cql) };
     let usage =
@@ -103,14 +103,14 @@ pub(super) fn parse(text: &str) -> Result<Command, ShellError> {
     Ok(match (first.to_ascii_uppercase().as_str(), rest) {
         ("DESCRIBE" | "DESC", _) => Command::Describe,
         ("CONSISTENCY", []) => Command::Consistency(None),
-        ("CONSISTENCY", [parsed]) => Command::Consistency(Some(parse_consistency(parsed)?)),
+        ("CONSISTENCY", [level]) => Command::Consistency(Some(parse_consistency(level)?)),
         ("SERIAL", [word]) if is_keyword(word, "CONSISTENCY") => Command::SerialConsistency(None),
-        ("SERIAL", [word, parsed]) if is_keyword(word, "CONSISTENCY") => {
-            let parsed = parse_consistency(parsed)?;
-            if !parsed.is_serial() {
+        ("SERIAL", [word, level]) if is_keyword(word, "CONSISTENCY") => {
+            let level = parse_consistency(level)?;
+            if !level.is_serial() {
                 return usage("SERIAL CONSISTENCY must be SERIAL or LOCAL_SERIAL");
             }
-            Command::SerialConsistency(Some(parsed))
+            Command::SerialConsistency(Some(level))
         }
         ("TRACING", _) => Command::Tracing(parse_on_off(first, rest)?),
         ("EXPAND", _) => Command::Expand(parse_on_off(first, rest)?),
@@ -175,9 +175,9 @@ fn parse_on_off(command: &str, rest: &[&str]) -> Result<Option<bool>, ShellError
 }
 
 fn parse_consistency(name: &str) -> Result<Consistency, ShellError> {
-    let parsed = Consistency::from_name(&name.to_ascii_uppercase());
-    parsed.filter(|parsed| *parsed != Consistency::NodeLocal).ok_or_else(|| {
-        let names: Vec<_> = Consistency::ALL.iter().map(|parsed| parsed.name()).collect();
+    let level = Consistency::from_name(&name.to_ascii_uppercase());
+    level.filter(|level| *level != Consistency::NodeLocal).ok_or_else(|| {
+        let names: Vec<_> = Consistency::ALL.iter().map(|level| level.name()).collect();
         ShellError::Usage(format!(
             "Improper CONSISTENCY command: unknown consistency level '{name}'; expected \
              one of {}",

@@ -44,12 +44,12 @@ pub(super) fn run(session: &mut Session, command: Command, text: &str) -> Result
         Command::Timing(requested) => {
             toggle(&mut session.settings.timing, requested, "TIMING", "Timing")
         }
-        Command::Paging(requested) => paging(session, requested),
-        Command::Output(format) => output(session, format.as_deref())?,
-        Command::Capture(file) => capture(session, file.as_deref())?,
-        Command::Login(user, secret) => login(session, user, secret)?,
-        Command::ShowVersion => format!("{}\n", version(session)?),
-        Command::ShowHost => host(session)?,
+        Command::Paging(requested) => paging_command(session, requested),
+        Command::Output(format) => output_command(session, format.as_deref())?,
+        Command::Capture(file) => capture_command(session, file.as_deref())?,
+        Command::Login(user, password) => login(session, user, password)?,
+        Command::ShowVersion => format!("{}\n", format_version(session)?),
+        Command::ShowHost => format_host(session)?,
         Command::ShowSession(id) => {
             let id = parse_uuid(&id)
                 .ok_or_else(|| ShellError::Usage(format!("'{id}' is not a valid UUID")))?;
@@ -67,16 +67,16 @@ pub(super) fn run(session: &mut Session, command: Command, text: &str) -> Result
 
 fn toggle(setting: &mut bool, requested: Option<bool>, command: &str, label: &str) -> String {
     let Some(requested) = requested else {
-        let (state, other) = if *setting { ("enabled", "OFF") } else { ("disabled", "ON") };
+        let (state, opposite) = if *setting { ("enabled", "OFF") } else { ("disabled", "ON") };
         let verb = if *setting { "disable" } else { "enable" };
-        return format!("{label} is currently {state}. Use {command} {other} to {verb}\n");
+        return format!("{label} is currently {state}. Use {command} {opposite} to {verb}\n");
     };
-    let already = if *setting == requested { "already" } else { "now" };
+    let adverb = if *setting == requested { "already" } else { "now" };
     *setting = requested;
-    format!("{label} is {already} {}.\n", if requested { "enabled" } else { "disabled" })
+    format!("{label} is {adverb} {}.\n", if requested { "enabled" } else { "disabled" })
 }
 
-fn paging(session: &mut Session, requested: Option<Paging>) -> String {
+fn paging_command(session: &mut Session, requested: Option<Paging>) -> String {
     let settings = &mut session.settings;
     match requested {
         Some(Paging::On) => settings.paging = true,
@@ -91,7 +91,7 @@ fn paging(session: &mut Session, requested: Option<Paging>) -> String {
     }
 }
 
-fn output(session: &mut Session, format: Option<&str>) -> Result<String, ShellError> {
+fn output_command(session: &mut Session, format: Option<&str>) -> Result<String, ShellError> {
     session.settings.format = match format {
         Some("table") => OutputFormat::Table,
         Some("json") => OutputFormat::Json,
@@ -111,7 +111,7 @@ fn output(session: &mut Session, format: Option<&str>) -> Result<String, ShellEr
     Ok(format!("Rows are printed as {name}.\n"))
 }
 
-fn capture(session: &mut Session, file: Option<&str>) -> Result<String, ShellError> {
+fn capture_command(session: &mut Session, file: Option<&str>) -> Result<String, ShellError> {
     match file {
         None => Ok(match session.sink.capture_path() {
             Some(path) => format!("Currently capturing query output to '{}'.\n", path.display()),
@@ -137,10 +137,10 @@ fn capture(session: &mut Session, file: Option<&str>) -> Result<String, ShellErr
 fn login(
     session: &mut Session,
     user: String,
-    secret: Option<String>,
+    password: Option<String>,
 ) -> Result<String, ShellError> {
-    let secret = match secret {
-        Some(secret) => secret,
+    let password = match password {
+        Some(password) => password,
         None if session.settings.interactive => prompt_password("password: ")?,
         None => {
             return Err(ShellError::Usage(
@@ -148,14 +148,14 @@ fn login(
             ));
         }
     };
-    let old = session.connect_options.clone();
+    let previous_options = session.connect_options.clone();
     session.connect_options.username = Some(user);
-    session.connect_options.password = Some(secret);
+    session.connect_options.password = Some(password);
     session.disconnect();
     match session.connect() {
         Ok(_) => Ok(String::new()),
         Err(failure) => {
-            session.connect_options = old;
+            session.connect_options = previous_options;
             session.disconnect();
             Err(failure)
         }
@@ -163,7 +163,7 @@ fn login(
 }
 
 /// Returns the client and server versions in cqlsh's format.
-pub(super) fn version(session: &mut Session) -> Result<String, ShellError> {
+pub(super) fn format_version(session: &mut Session) -> Result<String, ShellError> {
     let protocol = session.connect()?.version().number();
     let lz4 = if session.connect()?.codec().compression().is_some() { " with LZ4" } else { "" };
     let (_, release, cql) = query_local_info(session)?;
@@ -174,7 +174,7 @@ pub(super) fn version(session: &mut Session) -> Result<String, ShellError> {
 }
 
 /// Returns the cluster name and address of the connected node.
-pub(super) fn host(session: &mut Session) -> Result<String, ShellError> {
+pub(super) fn format_host(session: &mut Session) -> Result<String, ShellError> {
     let (cluster, _, _) = query_local_info(session)?;
     Ok(format!("Connected to {cluster} at {}\n", session.target.name))
 }

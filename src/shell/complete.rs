@@ -19,7 +19,7 @@ pub(super) struct Candidate {
     /// The text to insert.
     pub(super) text: String,
     /// A short description, such as `keyword` or a column's type.
-    pub(super) note: String,
+    pub(super) description: String,
 }
 
 /// The candidates at a cursor, and the part of the text that they replace.
@@ -138,45 +138,49 @@ pub(super) fn complete(
     schema: &Schema,
     keyspace: Option<&str>,
 ) -> Completion {
-    let before = text.get(..cursor).unwrap_or(text);
-    let statements = split(before);
-    let last_line = before.rfind('\n').map_or(0, |index| index + 1);
+    let before_cursor = text.get(..cursor).unwrap_or(text);
+    let statements = split(before_cursor);
+    let last_line = before_cursor.rfind('\n').map_or(0, |index| index + 1);
     // A line command counts as complete even while it is still being typed.
     let open_command = statements
         .complete
         .last()
-        .filter(|piece| super::script::is_line_command(piece.text) && piece.offset >= last_line)
-        .filter(|_| statements.rest.is_none() && !before.trim_end().ends_with(';'));
-    let statement = statements.rest.or(open_command.copied()).map_or(cursor, |piece| piece.offset);
-    let typed = before.get(statement..).unwrap_or_default();
-    let partial = partial_start(typed);
-    if in_string(typed) {
+        .filter(|command| {
+            super::script::is_line_command(command.text) && command.offset >= last_line
+        })
+        .filter(|_| statements.rest.is_none() && !before_cursor.trim_end().ends_with(';'));
+    let statement_start =
+        statements.rest.or(open_command.copied()).map_or(cursor, |command| command.offset);
+    let typed_text = before_cursor.get(statement_start..).unwrap_or_default();
+    let word_start = last_word_start(typed_text);
+    if in_string(typed_text) {
         return Completion { start: cursor, candidates: Vec::new() };
     }
-    let (preceding, partial_text) = typed.split_at_checked(partial).unwrap_or((typed, ""));
-    let mut words = words(preceding);
+    let (preceding, partial_text) =
+        typed_text.split_at_checked(word_start).unwrap_or((typed_text, ""));
+    let mut words = tokenize(preceding);
     let mut qualifier = None;
     if words.last().is_some_and(|word| word.upper == ".") {
         words.pop();
         qualifier = words.pop().map(|word| word.name);
     }
-    let all = self::words(text.get(statement..).unwrap_or_default());
-    let context = CompletionContext { schema, keyspace, words, all_words: all, qualifier };
-    let lower = partial_text.chars().any(char::is_lowercase);
+    let all_words = self::tokenize(text.get(statement_start..).unwrap_or_default());
+    let context = CompletionContext { schema, keyspace, words, all_words: all_words, qualifier };
+    let is_lowercase = partial_text.chars().any(char::is_lowercase);
     let mut candidates = context.candidates();
     for candidate in &mut candidates {
-        if lower && candidate.note == "keyword" {
+        if is_lowercase && candidate.description == "keyword" {
             candidate.text.make_ascii_lowercase();
         }
     }
     let prefix = partial_text.to_lowercase();
     candidates.retain(|candidate| candidate.text.to_lowercase().starts_with(&prefix));
     candidates.dedup_by(|a, b| a.text == b.text);
-    Completion { start: statement + partial, candidates }
+    Completion { start: statement_start + word_start, candidates }
 }
 
 /// Returns the start offset of the last word in `text`.
-fn partial_start(text: &str) -> usize {
+fn last_word_start(text: &str) -> usize {
     let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
     let start = text.char_indices().rev().take_while(|(_, c)| is_word_char(*c)).last();
     let start = start.map_or(text.len(), |(index, _)| index);
@@ -188,7 +192,7 @@ fn in_string(text: &str) -> bool {
     text.matches('\'').count() % 2 == 1
 }
 
-fn words(text: &str) -> Vec<Word> {
+fn tokenize(text: &str) -> Vec<Word> {
     let mut lexer = Lexer::new(text);
     let mut words = Vec::new();
     while let Ok(token) = lexer.next_token() {
@@ -211,16 +215,21 @@ fn words(text: &str) -> Vec<Word> {
 }
 
 fn keywords<'a>(words: impl IntoIterator<Item = &'a str>) -> Vec<Candidate> {
-    with_note(words, "keyword")
+    with_description(words, "keyword")
 }
 
-fn with_note<'a>(words: impl IntoIterator<Item = &'a str>, note: &str) -> Vec<Candidate> {
-    let candidate = |text: &str| Candidate { text: text.to_owned(), note: note.to_owned() };
+fn with_description<'a>(
+    words: impl IntoIterator<Item = &'a str>,
+    description: &str,
+) -> Vec<Candidate> {
+    let candidate =
+        |text: &str| Candidate { text: text.to_owned(), description: description.to_owned() };
     words.into_iter().map(candidate).collect()
 }
 
-fn names<'a>(names: impl IntoIterator<Item = &'a String>, note: &str) -> Vec<Candidate> {
-    let candidate = |name: &String| Candidate { text: maybe_quote(name), note: note.to_owned() };
+fn names<'a>(names: impl IntoIterator<Item = &'a String>, description: &str) -> Vec<Candidate> {
+    let candidate =
+        |name: &String| Candidate { text: maybe_quote(name), description: description.to_owned() };
     names.into_iter().map(candidate).collect()
 }
 
@@ -229,16 +238,17 @@ impl CompletionContext<'_> {
         if let Some(keyspace) = &self.qualifier {
             return self.members(keyspace);
         }
-        let word = |back: usize| {
-            let index = self.words.len().checked_sub(back)?;
+        let word = |distance: usize| {
+            let index = self.words.len().checked_sub(distance)?;
             self.words.get(index).map(|word| word.upper.as_str())
         };
         let first = self.words.first().map(|word| word.upper.as_str());
         match (first, word(1).unwrap_or_default()) {
             (None, _) => {
-                let mut all: Vec<_> = STATEMENT_KEYWORDS.into_iter().chain(COMMANDS).collect();
-                all.sort_unstable();
-                keywords(all)
+                let mut first_words: Vec<_> =
+                    STATEMENT_KEYWORDS.into_iter().chain(COMMANDS).collect();
+                first_words.sort_unstable();
+                keywords(first_words)
             }
             (Some("USE"), "USE") => self.keyspaces(),
             (Some("CONSISTENCY"), "CONSISTENCY") => keywords(CONSISTENCY_LEVELS),
@@ -248,7 +258,7 @@ impl CompletionContext<'_> {
             (Some("OUTPUT"), _) => keywords(["CSV", "JSON", "TABLE"]),
             (Some("SHOW"), "SHOW") => keywords(["HOST", "SESSION", "VERSION"]),
             (Some("CAPTURE"), _) => keywords(["OFF"]),
-            (Some("HELP"), _) => with_note(help::topics(), "topic"),
+            (Some("HELP"), _) => with_description(help::topics(), "topic"),
             (Some("SOURCE" | "LOGIN" | "HISTORY" | "CLEAR" | "EXIT" | "QUIT"), _) => Vec::new(),
             (Some("DESCRIBE" | "DESC"), last) => self.describe_candidates(last),
             (Some("COPY"), last) => self.copy_candidates(last),
@@ -273,10 +283,10 @@ impl CompletionContext<'_> {
         let current = self.keyspace.and_then(|name| self.schema.keyspaces.get(name));
         let mut tables =
             current.map_or_else(Vec::new, |current| names(current.tables.keys(), "table"));
-        let dotted = self.schema.keyspaces.keys();
-        tables.extend(dotted.map(|name| Candidate {
+        let keyspace_names = self.schema.keyspaces.keys();
+        tables.extend(keyspace_names.map(|name| Candidate {
             text: format!("{}.", maybe_quote(name)),
-            note: "keyspace".to_owned(),
+            description: "keyspace".to_owned(),
         }));
         tables
     }
@@ -285,7 +295,7 @@ impl CompletionContext<'_> {
         let current = self.keyspace.and_then(|name| self.schema.keyspaces.get(name));
         let mut types =
             current.map_or_else(Vec::new, |current| names(current.types.keys(), "type"));
-        types.extend(with_note(TYPES, "type"));
+        types.extend(with_description(TYPES, "type"));
         types
     }
 
@@ -297,38 +307,40 @@ impl CompletionContext<'_> {
         let Some(keyword_index) = keyword_index else { return &[] };
         let name =
             |index: usize| self.all_words.get(keyword_index + index).map(|word| word.name.as_str());
-        let dotted = self.all_words.get(keyword_index + 2).is_some_and(|word| word.upper == ".");
-        let (keyspace, table) = if dotted { (name(1), name(3)) } else { (self.keyspace, name(1)) };
+        let is_qualified =
+            self.all_words.get(keyword_index + 2).is_some_and(|word| word.upper == ".");
+        let (keyspace, table) =
+            if is_qualified { (name(1), name(3)) } else { (self.keyspace, name(1)) };
         table.and_then(|table| self.schema.columns(keyspace, table)).unwrap_or_default()
     }
 
     fn column_names(&self) -> Vec<Candidate> {
         let candidate = |column: &Column| Candidate {
             text: maybe_quote(&column.name),
-            note: column.ty.clone(),
+            description: column.ty.clone(),
         };
         self.columns().iter().map(candidate).collect()
     }
 
     /// Returns the columns not yet in the parenthesized list.
     fn unlisted_columns(&self) -> Vec<Candidate> {
-        let open = self.words.iter().rposition(|word| word.upper == "(").unwrap_or(0);
-        let listed = self.words.get(open..).unwrap_or_default();
+        let open_paren_index = self.words.iter().rposition(|word| word.upper == "(").unwrap_or(0);
+        let listed = self.words.get(open_paren_index..).unwrap_or_default();
         let mut columns = self.column_names();
         columns.retain(|column| !listed.iter().any(|word| maybe_quote(&word.name) == column.text));
         columns
     }
 
-    fn has(&self, word: &str) -> bool {
+    fn has_word(&self, word: &str) -> bool {
         self.words.iter().any(|existing| existing.upper == word)
     }
 
     fn describe_candidates(&self, last: &str) -> Vec<Candidate> {
         match last {
             "DESCRIBE" | "DESC" => {
-                let mut all = keywords(DESCRIBE_TARGETS);
-                all.extend(self.tables());
-                all
+                let mut candidates = keywords(DESCRIBE_TARGETS);
+                candidates.extend(self.tables());
+                candidates
             }
             "KEYSPACE" | "ONLY" => self.keyspaces(),
             "TABLE" | "INDEX" | "VIEW" => self.tables(),
@@ -341,10 +353,10 @@ impl CompletionContext<'_> {
         match last {
             "COPY" => self.tables(),
             "(" | "," => self.unlisted_columns(),
-            "WITH" | "AND" => with_note(OPTION_NAMES, "option"),
+            "WITH" | "AND" => with_description(OPTION_NAMES, "option"),
             "TO" | "FROM" => Vec::new(),
-            _ if self.has("WITH") => keywords(["AND"]),
-            _ if self.has("TO") || self.has("FROM") => keywords(["WITH"]),
+            _ if self.has_word("WITH") => keywords(["AND"]),
+            _ if self.has_word("TO") || self.has_word("FROM") => keywords(["WITH"]),
             ")" => keywords(["FROM", "TO"]),
             _ => keywords(["(", "FROM", "TO"]),
         }
@@ -359,17 +371,19 @@ impl CompletionContext<'_> {
                 keywords(SCHEMA_OBJECTS.into_iter().chain(custom).filter(|word| !word.is_empty()))
             }
             ("MATERIALIZED", _) => keywords(["VIEW"]),
-            ("KEYSPACE", _) if !self.has("CREATE") => self.keyspaces(),
-            ("TABLE" | "VIEW" | "ON", _) if !self.has("CREATE") || last == "ON" => self.tables(),
-            ("TYPE", _) if !self.has("CREATE") => self.types(),
-            ("KEYSPACE" | "TABLE" | "TYPE" | "INDEX", _) if self.has("CREATE") => {
+            ("KEYSPACE", _) if !self.has_word("CREATE") => self.keyspaces(),
+            ("TABLE" | "VIEW" | "ON", _) if !self.has_word("CREATE") || last == "ON" => {
+                self.tables()
+            }
+            ("TYPE", _) if !self.has_word("CREATE") => self.types(),
+            ("KEYSPACE" | "TABLE" | "TYPE" | "INDEX", _) if self.has_word("CREATE") => {
                 keywords(["IF NOT EXISTS"])
             }
             ("WITH" | "AND", Some("KEYSPACE")) => {
-                with_note(["durable_writes", "replication"], "option")
+                with_description(["durable_writes", "replication"], "option")
             }
             ("WITH" | "AND", _) => {
-                let mut options = with_note(TableOptions::NAMES, "option");
+                let mut options = with_description(TableOptions::NAMES, "option");
                 options.extend(keywords(["CLUSTERING ORDER BY"]));
                 options
             }
@@ -382,7 +396,7 @@ impl CompletionContext<'_> {
             _ if self.in_parentheses() && self.words.last().is_some_and(|word| word.is_name) => {
                 self.types()
             }
-            _ => self.after_definition(second),
+            _ => self.ddl_clause_keywords(second),
         }
     }
 
@@ -392,11 +406,13 @@ impl CompletionContext<'_> {
         count("(") > count(")")
     }
 
-    fn after_definition(&self, second: Option<&str>) -> Vec<Candidate> {
-        let alter = self.words.first().is_some_and(|word| word.upper == "ALTER");
+    fn ddl_clause_keywords(&self, second: Option<&str>) -> Vec<Candidate> {
+        let is_alter = self.words.first().is_some_and(|word| word.upper == "ALTER");
         match second {
-            Some("TABLE") if alter => keywords(["ADD", "ALTER", "DROP", "RENAME", "WITH", "AND"]),
-            Some("TYPE") if alter => keywords(["ADD", "RENAME", "TO", "AND"]),
+            Some("TABLE") if is_alter => {
+                keywords(["ADD", "ALTER", "DROP", "RENAME", "WITH", "AND"])
+            }
+            Some("TYPE") if is_alter => keywords(["ADD", "RENAME", "TO", "AND"]),
             Some("INDEX") => keywords(["ON", "USING", "WITH OPTIONS"]),
             Some("ROLE" | "USER") => keywords(["WITH PASSWORD", "LOGIN", "SUPERUSER", "AND"]),
             Some("MATERIALIZED") => keywords(["AS SELECT", "PRIMARY KEY", "FROM", "WHERE", "WITH"]),
@@ -414,33 +430,33 @@ impl CompletionContext<'_> {
                 keywords(["APPLY BATCH", "DELETE", "INSERT INTO", "UPDATE"])
             }
             (_, "WHERE" | "AND" | "SET" | "BY" | "IF") => {
-                let mut all = self.column_names();
+                let mut candidates = self.column_names();
                 match last {
-                    "WHERE" | "AND" => all.extend(with_note(["token("], "function")),
-                    "IF" => all.extend(keywords(["EXISTS", "NOT EXISTS"])),
+                    "WHERE" | "AND" => candidates.extend(with_description(["token("], "function")),
+                    "IF" => candidates.extend(keywords(["EXISTS", "NOT EXISTS"])),
                     _ => {}
                 }
-                all
+                candidates
             }
-            ("INSERT", "(" | ",") if !self.has("VALUES") => self.unlisted_columns(),
-            ("INSERT", ")") if !self.has("VALUES") => keywords(["VALUES ("]),
+            ("INSERT", "(" | ",") if !self.has_word("VALUES") => self.unlisted_columns(),
+            ("INSERT", ")") if !self.has_word("VALUES") => keywords(["VALUES ("]),
             ("INSERT", ")") => keywords(["IF NOT EXISTS", "USING TIMESTAMP", "USING TTL"]),
-            ("SELECT", _) if !self.has("FROM") => {
-                let mut all = self.column_names();
+            ("SELECT", _) if !self.has_word("FROM") => {
+                let mut candidates = self.column_names();
                 if last == "SELECT" {
-                    all.extend(keywords(["*", "DISTINCT", "JSON"]));
+                    candidates.extend(keywords(["*", "DISTINCT", "JSON"]));
                 } else {
-                    all.extend(keywords(["AS", "FROM"]));
+                    candidates.extend(keywords(["AS", "FROM"]));
                 }
-                all.extend(with_note(FUNCTIONS, "function"));
-                all
+                candidates.extend(with_description(FUNCTIONS, "function"));
+                candidates
             }
             ("LIST", "LIST") => keywords(["ALL PERMISSIONS", "ROLES", "USERS"]),
             (_, "USING") => keywords(["TIMESTAMP", "TTL"]),
-            _ if self.is_column(last) && self.has("WHERE") => {
-                let descending = previous == Some("BY");
-                let order = ["ASC", "DESC"];
-                let compare = [
+            _ if self.is_column(last) && self.has_word("WHERE") => {
+                let follows_by = previous == Some("BY");
+                let directions = ["ASC", "DESC"];
+                let operators = [
                     "=",
                     "IN (",
                     "<",
@@ -452,7 +468,7 @@ impl CompletionContext<'_> {
                     "LIKE",
                     "BETWEEN",
                 ];
-                if descending { keywords(order) } else { keywords(compare) }
+                if follows_by { keywords(directions) } else { keywords(operators) }
             }
             _ => self.clause_keywords(first),
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cql_lite::types::frames::{list_elements, map_entries};
+use cql_lite::types::serialization::{list_elements, map_entries};
 use cql_lite::wire::{Query, Request, Response, ResultBody, Rows};
 
 use super::error::ShellError;
@@ -26,16 +26,16 @@ pub(super) fn describe(session: &mut Session, text: &str) -> Result<(), ShellErr
             break;
         }
     }
-    let columns = session.sink.columns();
+    let terminal_width = session.sink.terminal_width();
     let text = if rows.has_column("create_statement") {
         rows.column_values("create_statement").map(|statement| format!("\n{statement}\n")).collect()
     } else if rows.has_column("cluster") {
         rows.format_cluster()
     } else if rows.column_values("type").all(|kind| kind == "keyspace") {
         let names: Vec<_> = rows.column_values("name").collect();
-        format!("\n{}\n", columnize(&names, columns))
+        format!("\n{}\n", columnize(&names, terminal_width))
     } else {
-        rows.format_by_keyspace(session.keyspace.as_deref(), columns)
+        rows.format_by_keyspace(session.keyspace.as_deref(), terminal_width)
     };
     session.sink.write_result(&text)
 }
@@ -85,34 +85,39 @@ impl DescribeResult {
 
     fn format_cluster(&self) -> String {
         let mut out = String::new();
-        let first = |column| self.column_values(column).next().unwrap_or_default();
-        out.push_str(&format!("\nCluster: {}\n", first("cluster")));
+        let first_value = |column| self.column_values(column).next().unwrap_or_default();
+        out.push_str(&format!("\nCluster: {}\n", first_value("cluster")));
         out.push_str(&format!(
             "Partitioner: {}\nSnitch: {}\n",
-            first("partitioner"),
-            first("snitch")
+            first_value("partitioner"),
+            first_value("snitch")
         ));
         if self.has_column("range_ownership") {
             out.push_str("\nRange ownership:\n");
-            out.push_str(&first("range_ownership"));
+            out.push_str(&first_value("range_ownership"));
         }
         out.push('\n');
         out
     }
 
     /// Lists object names grouped by keyspace.
-    fn format_by_keyspace(&self, keyspace: Option<&str>, columns: usize) -> String {
+    fn format_by_keyspace(&self, keyspace: Option<&str>, terminal_width: usize) -> String {
         let mut lists: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for (owner, name) in self.column_values("keyspace_name").zip(self.column_values("name")) {
-            lists.entry(owner).or_default().push(name);
+        for (keyspace_name, name) in
+            self.column_values("keyspace_name").zip(self.column_values("name"))
+        {
+            lists.entry(keyspace_name).or_default().push(name);
         }
         let mut out = String::new();
-        for (owner, names) in lists {
+        for (keyspace_name, names) in lists {
             out.push('\n');
             if keyspace.is_none() {
-                out.push_str(&format!("Keyspace {owner}\n---------{}\n", "-".repeat(owner.len())));
+                out.push_str(&format!(
+                    "Keyspace {keyspace_name}\n---------{}\n",
+                    "-".repeat(keyspace_name.len())
+                ));
             }
-            out.push_str(&columnize(&names, columns));
+            out.push_str(&columnize(&names, terminal_width));
         }
         if out.is_empty() { "\n<empty>\n\n".to_owned() } else { out + "\n" }
     }

@@ -163,8 +163,8 @@ impl Prompt for ShellPrompt {
     }
 
     fn render_prompt_multiline_indicator(&self) -> Cow<'_, str> {
-        let dots = self.text.chars().count().saturating_sub(3);
-        Cow::Owned(format!("{}...> ", " ".repeat(dots)))
+        let indent = self.text.chars().count().saturating_sub(3);
+        Cow::Owned(format!("{}...> ", " ".repeat(indent)))
     }
 
     fn render_prompt_history_search_indicator(&self, search: PromptHistorySearch) -> Cow<'_, str> {

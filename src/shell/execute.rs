@@ -20,7 +20,7 @@ use super::trace;
 pub(super) fn execute(session: &mut Session, text: &str) -> Result<(), ShellError> {
     let start = session.now();
     let mut paging_state: Option<Vec<u8>> = None;
-    let mut printed = 0;
+    let mut rows_printed = 0;
     let mut printer: Option<ResultPrinter> = None;
     let mut warnings: Vec<String> = Vec::new();
     let mut traces = Vec::new();
@@ -30,10 +30,10 @@ pub(super) fn execute(session: &mut Session, text: &str) -> Result<(), ShellErro
         let body = session.call(&Request::Query(Query { text, options }), tracing)?;
         match body.response {
             Response::Result(ResultBody::Rows(rows)) => {
-                let first = printer.is_none();
+                let is_first_page = printer.is_none();
                 let printer = printer.get_or_insert_with(|| ResultPrinter::new(session, &rows));
-                printer.print_page(session, &rows, first, printed)?;
-                printed += rows.len();
+                printer.print_page(session, &rows, is_first_page, rows_printed)?;
+                rows_printed += rows.len();
                 paging_state = rows.metadata.paging_state;
             }
             Response::Result(ResultBody::SetKeyspace(keyspace)) => {
@@ -58,7 +58,7 @@ pub(super) fn execute(session: &mut Session, text: &str) -> Result<(), ShellErro
         }
     }
     if let Some(printer) = printer {
-        printer.print_footer(session, printed)?;
+        printer.print_footer(session, rows_printed)?;
     }
     print_warnings(session, &warnings)?;
     for id in traces {
@@ -107,8 +107,8 @@ struct ResultPrinter {
 impl ResultPrinter {
     fn new(session: &mut Session, rows: &Rows) -> Self {
         let columns = rows.metadata.columns.clone().unwrap_or_default();
-        let visible = session.sink.is_terminal() || session.settings.force_colors;
-        let colors = session.settings.colors && visible;
+        let supports_colors = session.sink.is_terminal() || session.settings.force_colors;
+        let colors = session.settings.colors && supports_colors;
         // The schema only selects header colors, so a failure to load it is ignored.
         let schema = if colors { session.schema().ok() } else { None };
         let names =
@@ -120,11 +120,11 @@ impl ResultPrinter {
         &self,
         session: &mut Session,
         rows: &Rows,
-        first: bool,
+        is_first_page: bool,
         row_offset: usize,
     ) -> Result<(), ShellError> {
         match session.settings.format {
-            OutputFormat::Table => self.print_table(session, rows, first, row_offset),
+            OutputFormat::Table => self.print_table(session, rows, is_first_page, row_offset),
             OutputFormat::Json => {
                 let mut text = String::new();
                 for row in rows.iter() {
@@ -134,7 +134,7 @@ impl ResultPrinter {
             }
             OutputFormat::Csv => {
                 let mut text = String::new();
-                if first {
+                if is_first_page {
                     let names = self.columns.iter().map(|column| column.name.as_str());
                     csv::write_header(&mut text, names);
                 }
@@ -152,10 +152,10 @@ impl ResultPrinter {
         &self,
         session: &mut Session,
         rows: &Rows,
-        first: bool,
+        is_first_page: bool,
         row_offset: usize,
     ) -> Result<(), ShellError> {
-        if rows.is_empty() && !first {
+        if rows.is_empty() && !is_first_page {
             return Ok(());
         }
         let print = |(column, bytes): (&ColumnSpec, Option<&[u8]>)| {
@@ -170,20 +170,20 @@ impl ResultPrinter {
                 .map(|row| self.columns.iter().zip(row).map(print).collect())
                 .collect(),
         };
-        let mut text = if first { "\n".to_owned() } else { String::new() };
+        let mut text = if is_first_page { "\n".to_owned() } else { String::new() };
         if session.settings.expand && !rows.is_empty() {
             text.push_str(&page.expanded(row_offset));
         } else {
-            text.push_str(&page.table(first || session.sink.is_terminal()));
+            text.push_str(&page.table(is_first_page || session.sink.is_terminal()));
         }
         session.sink.write_result(&text)
     }
 
-    fn print_footer(&self, session: &mut Session, printed: usize) -> Result<(), ShellError> {
+    fn print_footer(&self, session: &mut Session, rows_printed: usize) -> Result<(), ShellError> {
         match session.settings.format {
             OutputFormat::Table => {
-                let gap = if session.settings.expand && printed > 0 { "" } else { "\n" };
-                session.sink.write_result(&format!("{gap}({printed} rows)\n"))
+                let gap = if session.settings.expand && rows_printed > 0 { "" } else { "\n" };
+                session.sink.write_result(&format!("{gap}({rows_printed} rows)\n"))
             }
             OutputFormat::Json | OutputFormat::Csv => Ok(()),
         }
@@ -203,12 +203,12 @@ fn column_header(column: &ColumnSpec, colors: bool, schema: Option<&Arc<Schema>>
     colored(colors, color, &column.name)
 }
 
-/// Appends a row as one line of JSON, using `print` to encode each value.
+/// Appends a row as one line of JSON, using `encode` to encode each value.
 pub(super) fn json_line(
     out: &mut String,
     columns: &[ColumnSpec],
     row: &[Option<&[u8]>],
-    print: fn(&CqlType, Option<&[u8]>) -> Result<String, ValueError>,
+    encode: fn(&CqlType, Option<&[u8]>) -> Result<String, ValueError>,
 ) -> Result<(), ShellError> {
     out.push('{');
     for (index, (column, bytes)) in columns.iter().zip(row).enumerate() {
@@ -217,13 +217,13 @@ pub(super) fn json_line(
         }
         out.push_str(&json::quote(&column.name));
         out.push_str(": ");
-        let printed = print(&column.ty, *bytes).map_err(|error| {
+        let encoded = encode(&column.ty, *bytes).map_err(|error| {
             ShellError::Other(format!(
                 "failed to encode a value of type {} as JSON: {}",
                 column.ty, error.message
             ))
         })?;
-        out.push_str(&printed);
+        out.push_str(&encoded);
     }
     out.push_str("}\n");
     Ok(())

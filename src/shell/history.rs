@@ -47,14 +47,14 @@ pub(super) fn format_recent(count: usize) -> String {
     let total = items.len();
     items.truncate(count);
     items.reverse();
-    let first = total - items.len() + 1;
+    let first_number = total - items.len() + 1;
     let line = |(index, item): (usize, &HistoryItem)| {
-        format!("{:5}  {}\n", first + index, item.command_line)
+        format!("{:5}  {}\n", first_number + index, item.command_line)
     };
     items.iter().enumerate().map(line).collect()
 }
 
-fn is_secret(statement: &str) -> bool {
+fn contains_secret(statement: &str) -> bool {
     let upper = statement.to_ascii_uppercase();
     upper.contains("PASSWORD") || upper.trim_start().starts_with("LOGIN")
 }
@@ -65,7 +65,7 @@ pub(super) struct FilteredHistory(FileBackedHistory);
 
 impl History for FilteredHistory {
     fn save(&mut self, item: HistoryItem) -> Result<HistoryItem> {
-        if is_secret(&item.command_line) { Ok(item) } else { self.0.save(item) }
+        if contains_secret(&item.command_line) { Ok(item) } else { self.0.save(item) }
     }
 
     fn load(&self, id: HistoryItemId) -> Result<HistoryItem> {
@@ -111,8 +111,8 @@ mod tests {
 
     #[test]
     fn detects_statements_with_secrets() {
-        assert!(is_secret("CREATE ROLE a WITH password = 'x'"));
-        assert!(is_secret(" login bob secret"));
-        assert!(!is_secret("SELECT * FROM logins"));
+        assert!(contains_secret("CREATE ROLE a WITH password = 'x'"));
+        assert!(contains_secret(" login bob secret"));
+        assert!(!contains_secret("SELECT * FROM logins"));
     }
 }

@@ -11,7 +11,8 @@ use super::sink::Sink;
 
 /// Runs the prompt loop until EXIT or Ctrl-D.
 pub(super) fn run(session: &mut Session) -> Result<(), ShellError> {
-    let banner = format!("{}{}\n", commands::host(session)?, commands::version(session)?);
+    let banner =
+        format!("{}{}\n", commands::format_host(session)?, commands::format_version(session)?);
     Sink::print(&format!("{banner}Use HELP for help.\n"))?;
     let completion_state = CompletionState::default();
     let mut editor = editor(completion_state.clone(), session.settings.colors);

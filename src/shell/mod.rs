@@ -119,17 +119,17 @@ fn parse_protocol_version(number: &str) -> Result<ProtocolVersion, String> {
 }
 
 fn parse_cql_version(version: &str) -> Result<String, String> {
-    let is_known = version == "3" || version.starts_with("3.");
-    is_known.then(|| version.to_owned()).ok_or_else(|| "only CQL 3 is supported".to_owned())
+    let is_supported = version == "3" || version.starts_with("3.");
+    is_supported.then(|| version.to_owned()).ok_or_else(|| "only CQL 3 is supported".to_owned())
 }
 
 fn timeout_from_secs(seconds: f64) -> Duration {
     // Zero disables the timeout.
-    let forever = Duration::from_secs(365 * 86_400);
+    let max_timeout = Duration::from_secs(365 * 86_400);
     if seconds > 0.0 {
-        Duration::try_from_secs_f64(seconds).unwrap_or(forever).min(forever)
+        Duration::try_from_secs_f64(seconds).unwrap_or(max_timeout).min(max_timeout)
     } else {
-        forever
+        max_timeout
     }
 }
 
@@ -142,8 +142,9 @@ impl ShellOptions {
     fn settings(&self) -> Settings {
         let color_disabled =
             self.no_color || std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
-        let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-        let colors = self.color || (std::io::stdout().is_terminal() && !color_disabled && !dumb);
+        let is_dumb_terminal = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+        let colors =
+            self.color || (std::io::stdout().is_terminal() && !color_disabled && !is_dumb_terminal);
         Settings {
             consistency: self.consistency_level,
             serial_consistency: self.serial_consistency_level,
@@ -161,7 +162,7 @@ impl ShellOptions {
         }
     }
 
-    fn login(&self) -> Result<ConnectOptions, ShellError> {
+    fn connect_options(&self) -> Result<ConnectOptions, ShellError> {
         let mut password = self.password.clone();
         if self.username.is_some() && password.is_none() && self.is_interactive() {
             password = Some(sink::prompt_password("password: ")?);
@@ -184,9 +185,9 @@ pub(super) fn run(options: &ShellOptions) -> ExitCode {
     match start(options) {
         Ok(outcome) => ExitCode::from(outcome.code),
         Err(ShellError::OutputClosed) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("helenus: {failure}");
-            ExitCode::from(failure.exit_code())
+        Err(error) => {
+            eprintln!("helenus: {error}");
+            ExitCode::from(error.exit_code())
         }
     }
 }
@@ -195,12 +196,12 @@ fn start(options: &ShellOptions) -> Result<Outcome, ShellError> {
     let runtime = TokioRuntime::new(THREADS);
     let runtime = runtime.map_err(|e| ShellError::Other(format!("cannot start threads: {e}")))?;
     let runtime = Arc::new(runtime);
-    let login = options.login()?;
+    let connect_options = options.connect_options()?;
     let target = match &options.embedded {
         Some(dir) => Target::embedded(&runtime, dir)?,
         None => Target::remote(options.host.as_deref(), options.port)?,
     };
-    let mut session = Session::new(runtime.clone(), target, login, options.settings())?;
+    let mut session = Session::new(runtime.clone(), target, connect_options, options.settings())?;
     let outcome = run_session(&mut session, options);
     session.disconnect();
     let capture_result = session.sink.stop_capture();

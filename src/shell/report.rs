@@ -8,7 +8,7 @@ use super::builtins::FUNCTIONS;
 use super::error::ShellError;
 use super::print::color::{Highlight, colored, width};
 use super::schema::Schema;
-use helenus_common::suggest::nearest;
+use helenus_common::suggest::closest_match;
 use helenus_schema::TableOptions;
 
 /// A byte range in a statement.
@@ -63,7 +63,7 @@ pub(super) fn report(
     keyspace: Option<&str>,
     colors: bool,
 ) -> String {
-    let mut out = colored(colors, Highlight::Red, &failure.to_string());
+    let mut out = colored(colors, Highlight::Error, &failure.to_string());
     out.push('\n');
     let ShellError::Server(error) = failure else { return out };
     let (span, suggestion) = match error.kind {
@@ -107,12 +107,12 @@ fn push_caret_line(
     let line_start = before.rfind('\n').map_or(0, |index| index + 1);
     let line = statement.get(line_start..).unwrap_or_default();
     let line = line.split('\n').next().unwrap_or_default();
-    let tab_free = |text: &str| text.replace('\t', " ");
-    let indent = width(&tab_free(statement.get(line_start..span.start).unwrap_or_default()));
+    let replace_tabs = |text: &str| text.replace('\t', " ");
+    let indent = width(&replace_tabs(statement.get(line_start..span.start).unwrap_or_default()));
     let end = span.end.min(line_start + line.len()).max(span.start);
-    let carets = width(&tab_free(statement.get(span.start..end).unwrap_or_default())).max(1);
-    out.push_str(&format!("  {}\n  {}", tab_free(line), " ".repeat(indent)));
-    out.push_str(&colored(colors, Highlight::Red, &"^".repeat(carets)));
+    let carets = width(&replace_tabs(statement.get(span.start..end).unwrap_or_default())).max(1);
+    out.push_str(&format!("  {}\n  {}", replace_tabs(line), " ".repeat(indent)));
+    out.push_str(&colored(colors, Highlight::Error, &"^".repeat(carets)));
     if let Some(suggestion) = suggestion {
         out.push_str(&format!(" did you mean {suggestion}?"));
     }
@@ -122,9 +122,9 @@ fn push_caret_line(
 /// Returns the location of a syntax error and the closest keyword, if any.
 fn locate_syntax_error(error: &ErrorBody, statement: &str) -> (Option<Span>, Option<String>) {
     let local_error = parse(statement).err();
-    let reported = parse_position(&error.message);
-    let position =
-        reported.or(local_error.as_ref().map(|local_error| (local_error.line, local_error.column)));
+    let reported_position = parse_position(&error.message);
+    let position = reported_position
+        .or(local_error.as_ref().map(|local_error| (local_error.line, local_error.column)));
     let Some((line, column)) = position else { return (None, None) };
     let start = match line {
         // Line 0 means the end of the statement.
@@ -142,9 +142,9 @@ fn locate_syntax_error(error: &ErrorBody, statement: &str) -> (Option<Span>, Opt
     let expected = expected.as_deref().and_then(|name| name.strip_prefix("K_"));
     let expected = expected.map(str::to_ascii_lowercase);
     let expected_match =
-        expected.as_deref().and_then(|keyword| nearest(word, [keyword].into_iter()));
-    let suggestion =
-        expected_match.or_else(|| nearest(word, Keyword::ALL.iter().map(|keyword| keyword.word())));
+        expected.as_deref().and_then(|keyword| closest_match(word, [keyword].into_iter()));
+    let suggestion = expected_match
+        .or_else(|| closest_match(word, Keyword::ALL.iter().map(|keyword| keyword.word())));
     (Some(span), suggestion.map(str::to_ascii_uppercase))
 }
 
@@ -189,18 +189,18 @@ fn token_at(text: &str, start: usize) -> Span {
 
 /// Extracts the offending name from an error message.
 fn extract_name(message: &str) -> Option<(String, NameKind)> {
-    for (before, after, name_kind) in MESSAGE_PATTERNS {
-        let Some(index) = message.find(before) else { continue };
+    for (prefix, suffix, name_kind) in MESSAGE_PATTERNS {
+        let Some(index) = message.find(prefix) else { continue };
         // The prefix must start at a word boundary.
         let preceding = message.get(..index).and_then(|text| text.chars().next_back());
         if preceding.is_some_and(char::is_alphanumeric) {
             continue;
         }
-        let rest = message.get(index + before.len()..)?;
-        let end = if after.is_empty() {
+        let rest = message.get(index + prefix.len()..)?;
+        let end = if suffix.is_empty() {
             Some(rest.find([' ', ',', ';']).unwrap_or(rest.len()))
         } else {
-            rest.find(after)
+            rest.find(suffix)
         };
         let Some(name) = end.and_then(|end| rest.get(..end)) else { continue };
         if !name.is_empty() && !name.contains(' ') {
@@ -218,12 +218,18 @@ fn locate_and_suggest(
     keyspace: Option<&str>,
 ) -> (Option<Span>, Option<String>) {
     // The name may be qualified with a keyspace.
-    let bare = name.rsplit('.').next().unwrap_or(name);
-    let span = find_name(statement, bare);
+    let unqualified_name = name.rsplit('.').next().unwrap_or(name);
+    let span = find_name(statement, unqualified_name);
     let suggestion = match name_kind {
-        NameKind::Function => nearest(bare, FUNCTIONS.into_iter()).map(str::to_owned),
-        NameKind::Option => nearest(bare, TableOptions::NAMES.into_iter()).map(str::to_owned),
-        _ => schema.and_then(|schema| suggest_name(bare, name_kind, statement, schema, keyspace)),
+        NameKind::Function => {
+            closest_match(unqualified_name, FUNCTIONS.into_iter()).map(str::to_owned)
+        }
+        NameKind::Option => {
+            closest_match(unqualified_name, TableOptions::NAMES.into_iter()).map(str::to_owned)
+        }
+        _ => schema.and_then(|schema| {
+            suggest_name(unqualified_name, name_kind, statement, schema, keyspace)
+        }),
     };
     (span, suggestion)
 }
@@ -235,24 +241,26 @@ fn suggest_name(
     schema: &Schema,
     keyspace: Option<&str>,
 ) -> Option<String> {
-    let words = names(statement);
+    let words = identifiers(statement);
     let is_describe = words.first().is_some_and(|word| word.starts_with("desc"));
     if is_describe
-        && let Some(word) = nearest(&name.to_ascii_uppercase(), DESCRIBE_KEYWORDS.into_iter())
+        && let Some(word) = closest_match(&name.to_ascii_uppercase(), DESCRIBE_KEYWORDS.into_iter())
     {
         return Some(word.to_owned());
     }
     // Prefer a keyspace that the statement mentions to the current one.
-    let mentioned = words.iter().find(|word| schema.keyspaces.contains_key(*word));
-    let target_keyspace =
-        mentioned.map(String::as_str).or(keyspace).and_then(|name| schema.keyspaces.get(name));
+    let mentioned_keyspace = words.iter().find(|word| schema.keyspaces.contains_key(*word));
+    let target_keyspace = mentioned_keyspace
+        .map(String::as_str)
+        .or(keyspace)
+        .and_then(|name| schema.keyspaces.get(name));
     match name_kind {
         NameKind::Keyspace => {
-            nearest(name, schema.keyspaces.keys().map(String::as_str)).map(str::to_owned)
+            closest_match(name, schema.keyspaces.keys().map(String::as_str)).map(str::to_owned)
         }
         NameKind::Table => {
             let nearest_table = target_keyspace.and_then(|target_keyspace| {
-                nearest(name, target_keyspace.tables.keys().map(String::as_str))
+                closest_match(name, target_keyspace.tables.keys().map(String::as_str))
             });
             nearest_table.map(str::to_owned).or_else(|| {
                 let owner = schema
@@ -265,20 +273,20 @@ fn suggest_name(
         NameKind::Column => {
             let tables = target_keyspace?.tables.iter().filter(|(table, _)| words.contains(table));
             let columns = tables.flat_map(|(_, columns)| columns.iter().map(|c| c.name.as_str()));
-            nearest(name, columns).map(str::to_owned)
+            closest_match(name, columns).map(str::to_owned)
         }
         NameKind::Type => {
             let types = target_keyspace
                 .into_iter()
                 .flat_map(|target_keyspace| target_keyspace.types.keys().map(String::as_str));
-            nearest(name, types.chain(super::builtins::TYPES)).map(str::to_owned)
+            closest_match(name, types.chain(super::builtins::TYPES)).map(str::to_owned)
         }
         NameKind::Function | NameKind::Option | NameKind::Constant => None,
     }
 }
 
 /// Returns the identifiers and keywords in `statement`.
-fn names(statement: &str) -> Vec<String> {
+fn identifiers(statement: &str) -> Vec<String> {
     let mut lexer = Lexer::new(statement);
     let mut names = Vec::new();
     while let Ok(token) = lexer.next_token() {
@@ -297,12 +305,12 @@ fn names(statement: &str) -> Vec<String> {
 fn find_name(statement: &str, name: &str) -> Option<Span> {
     let mut lexer = Lexer::new(statement);
     while let Ok(token) = lexer.next_token() {
-        let found = match token.kind {
+        let is_match = match token.kind {
             TokenKind::End => return None,
             TokenKind::QuotedName | TokenKind::String => token.text(statement) == name,
             _ => token.source(statement).eq_ignore_ascii_case(name),
         };
-        if found {
+        if is_match {
             return Some(Span { start: token.start, end: token.end });
         }
     }

@@ -74,7 +74,7 @@ impl Schema {
                 Some(Value::List(fields)),
             ] = row.as_slice()
             {
-                let fields = fields.iter().filter_map(text).collect();
+                let fields = fields.iter().filter_map(value_as_text).collect();
                 let keyspace = schema.keyspaces.entry(keyspace.clone()).or_default();
                 keyspace.types.insert(name.clone(), fields);
             }
@@ -110,7 +110,7 @@ impl Schema {
     }
 }
 
-fn text(value: &Value) -> Option<String> {
+fn value_as_text(value: &Value) -> Option<String> {
     match value {
         Value::Text(text) | Value::Ascii(text) => Some(text.clone()),
         Value::Int(number) => Some(number.to_string()),
@@ -124,7 +124,8 @@ fn query_text_rows(
     columns: usize,
 ) -> Result<Vec<Vec<String>>, ShellError> {
     let rows = session.query_all(query)?;
-    let texts = rows.iter().map(|row| row.iter().flatten().filter_map(text).collect::<Vec<_>>());
+    let texts =
+        rows.iter().map(|row| row.iter().flatten().filter_map(value_as_text).collect::<Vec<_>>());
     Ok(texts.filter(|row| row.len() == columns).collect())
 }
 

@@ -55,7 +55,7 @@ pub(super) fn is_line_command(text: &str) -> bool {
     }
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
     text.get(..end)
-        .is_some_and(|word| LINE_COMMANDS.iter().any(|line| line.eq_ignore_ascii_case(word)))
+        .is_some_and(|word| LINE_COMMANDS.iter().any(|command| command.eq_ignore_ascii_case(word)))
 }
 
 /// Splits `input` into statements.
@@ -91,7 +91,7 @@ fn scan_statement(input: &str, from: usize) -> ScanResult {
     let mut lexer = Lexer::new(rest);
     let start = loop {
         let offset = lexer.offset();
-        match lexer.skip_hidden() {
+        match lexer.skip_trivia() {
             Ok(true) => {}
             Ok(false) => break from + offset,
             // An unterminated comment.
@@ -118,12 +118,12 @@ fn scan_statement(input: &str, from: usize) -> ScanResult {
 
 /// Returns the end of a line command: the first newline or unquoted semicolon.
 fn line_end(text: &str) -> usize {
-    let mut quoted = None;
+    let mut open_quote = None;
     for (index, character) in text.char_indices() {
-        match (quoted, character) {
+        match (open_quote, character) {
             (_, '\n') | (None, ';') => return index,
-            (None, '\'' | '"') => quoted = Some(character),
-            (Some(open), close) if open == close => quoted = None,
+            (None, '\'' | '"') => open_quote = Some(character),
+            (Some(open), close) if open == close => open_quote = None,
             _ => {}
         }
     }

@@ -168,10 +168,10 @@ impl Session {
                 Ok::<_, ShellError>(connection)
             };
             let timeout = connector.timeout * 2;
-            let opened =
+            let connect_future =
                 interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, connect);
             let timed_out = || ShellError::connection("connection attempt timed out".to_owned());
-            self.connection = Some(self.runtime.block_on(opened)?.ok_or_else(timed_out)??);
+            self.connection = Some(self.runtime.block_on(connect_future)?.ok_or_else(timed_out)??);
         }
         self.connection.as_mut().ok_or(ShellError::Interrupted)
     }
@@ -193,9 +193,10 @@ impl Session {
             return Err(ShellError::Interrupted);
         };
         let timeout = self.settings.request_timeout;
-        let pending = connection.call(request, tracing);
-        let guarded = interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, pending);
-        let failure = match self.runtime.block_on(guarded) {
+        let response_future = connection.call(request, tracing);
+        let interruptible_response =
+            interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, response_future);
+        let failure = match self.runtime.block_on(interruptible_response) {
             Ok(Some(Ok(body))) => return Ok(body),
             Ok(Some(Err(ClientError::Server(error)))) => return Err(ShellError::Server(error)),
             Ok(Some(Err(error))) => error.into(),

@@ -14,23 +14,23 @@ use super::error::ShellError;
 #[derive(Debug)]
 pub(super) struct Sink {
     capture: Option<(PathBuf, BufWriter<File>)>,
-    terminal: bool,
+    stdout_is_terminal: bool,
 }
 
 impl Sink {
     /// Creates a sink that writes to standard output.
     pub(super) fn new() -> Self {
-        Sink { capture: None, terminal: io::stdout().is_terminal() }
+        Sink { capture: None, stdout_is_terminal: io::stdout().is_terminal() }
     }
 
     /// Returns whether query output goes to a terminal.
     pub(super) fn is_terminal(&self) -> bool {
-        self.terminal && self.capture.is_none()
+        self.stdout_is_terminal && self.capture.is_none()
     }
 
     /// Returns the terminal width in columns, or 80 if it is unknown.
-    pub(super) fn columns(&self) -> usize {
-        let size = self.terminal.then(terminal::size).and_then(Result::ok);
+    pub(super) fn terminal_width(&self) -> usize {
+        let size = self.stdout_is_terminal.then(terminal::size).and_then(Result::ok);
         size.map_or(80, |(columns, _)| usize::from(columns.max(20)))
     }
 
@@ -57,8 +57,8 @@ impl Sink {
     pub(super) fn write_result(&mut self, text: &str) -> Result<(), ShellError> {
         match &mut self.capture {
             Some((path, file)) => {
-                let written = file.write_all(text.as_bytes()).and_then(|()| file.flush());
-                written.map_err(|error| ShellError::file(path, &error))
+                let write_result = file.write_all(text.as_bytes()).and_then(|()| file.flush());
+                write_result.map_err(|error| ShellError::file(path, &error))
             }
             None => Self::print(text),
         }
@@ -67,8 +67,8 @@ impl Sink {
     /// Writes a message to standard output, bypassing capture.
     pub(super) fn print(text: &str) -> Result<(), ShellError> {
         let mut out = io::stdout().lock();
-        let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-        written.map_err(|error| match error.kind() {
+        let write_result = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+        write_result.map_err(|error| match error.kind() {
             io::ErrorKind::BrokenPipe => ShellError::OutputClosed,
             _ => ShellError::Other(format!("failed to write output: {error}")),
         })

@@ -86,18 +86,18 @@ impl Target {
 fn split_port(host: &str) -> Result<(&str, Option<u16>), ShellError> {
     let invalid =
         || ShellError::Usage(format!("invalid address '{host}'; expected HOST or HOST:PORT"));
-    let port = |text: &str| text.parse().map(Some).map_err(|_| invalid());
+    let parse_port = |text: &str| text.parse().map(Some).map_err(|_| invalid());
     if let Some(rest) = host.strip_prefix('[') {
         let (name, rest) = rest.split_once(']').ok_or_else(invalid)?;
         return match rest.strip_prefix(':') {
-            Some(text) => Ok((name, port(text)?)),
+            Some(text) => Ok((name, parse_port(text)?)),
             None if rest.is_empty() => Ok((name, None)),
             None => Err(invalid()),
         };
     }
     match host.split_once(':') {
         Some((_, rest)) if rest.contains(':') => Ok((host, None)),
-        Some((name, text)) => Ok((name, port(text)?)),
+        Some((name, text)) => Ok((name, parse_port(text)?)),
         None => Ok((host, None)),
     }
 }

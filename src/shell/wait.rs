@@ -1,4 +1,4 @@
-//! Timeouts and Ctrl-C for futures. A future that is ready wins over both.
+//! Timeouts and Ctrl-C handling for futures. A completed future takes precedence over both.
 
 use std::future::poll_fn;
 use std::pin::pin;

@@ -158,11 +158,15 @@ fn fill(mutations: impl Iterator<Item = impl AsRef<[u8]>>) -> Memtable {
 fn fill_and_measure_memory(shape: Shape) -> Memtable {
     let resident_before = resident_bytes();
     let memtable = fill(shape.mutations());
-    let raw = f64::from(ROWS * shape.columns) * shape.value_bytes as f64;
-    let resident = resident_bytes().saturating_sub(resident_before) as f64 / raw;
-    let heap = memtable.bytes() as f64 / raw;
-    println!("{}: heap {heap:.2} x, resident {resident:.2} x", shape.name);
-    assert!(cfg!(debug_assertions) || heap <= shape.overhead_max, "overhead exceeds the limit");
+    let value_bytes_total = f64::from(ROWS * shape.columns) * shape.value_bytes as f64;
+    let resident_ratio =
+        resident_bytes().saturating_sub(resident_before) as f64 / value_bytes_total;
+    let heap_ratio = memtable.bytes() as f64 / value_bytes_total;
+    println!("{}: heap {heap_ratio:.2} x, resident {resident_ratio:.2} x", shape.name);
+    assert!(
+        cfg!(debug_assertions) || heap_ratio <= shape.overhead_max,
+        "overhead exceeds the limit"
+    );
     memtable
 }
 

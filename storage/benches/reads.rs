@@ -42,7 +42,7 @@ enum Layout {
     Memtable,
     OneFile,
     /// Partitions are spread over several SSTables; every tenth is in two of them.
-    Files,
+    SeveralFiles,
 }
 
 /// The type of read.
@@ -68,17 +68,17 @@ const fn case(name: &'static str, layout: Layout, workload: Workload) -> Case {
 const CASES: [Case; 10] = [
     case("scan, memtable", Layout::Memtable, Workload::Scan),
     case("scan, one SSTable", Layout::OneFile, Workload::Scan),
-    case("scan, several SSTables", Layout::Files, Workload::Scan),
+    case("scan, several SSTables", Layout::SeveralFiles, Workload::Scan),
     Case {
         rows_per_partition: WIDE_ROWS,
         ..case("scan, wide partitions", Layout::OneFile, Workload::Scan)
     },
     case("get, memtable", Layout::Memtable, Workload::Gets),
     case("get, one SSTable", Layout::OneFile, Workload::Gets),
-    case("get, several SSTables", Layout::Files, Workload::Gets),
+    case("get, several SSTables", Layout::SeveralFiles, Workload::Gets),
     Case { columns: 5, ..case("get, five columns", Layout::OneFile, Workload::Gets) },
     case("get, absent, one SSTable", Layout::OneFile, Workload::Absent),
-    case("get, absent, several SSTables", Layout::Files, Workload::Absent),
+    case("get, absent, several SSTables", Layout::SeveralFiles, Workload::Absent),
 ];
 
 fn benches(criterion: &mut Criterion) {
@@ -131,7 +131,7 @@ struct Bench<'a> {
 
 impl Bench<'_> {
     fn fill(&self) {
-        let files = if self.case.layout == Layout::Files { FILES } else { 1 };
+        let files = if self.case.layout == Layout::SeveralFiles { FILES } else { 1 };
         for file in 0..files {
             for number in 0..ROWS {
                 let partition = number / self.case.rows_per_partition;
@@ -143,7 +143,7 @@ impl Bench<'_> {
             }
             if self.case.layout != Layout::Memtable {
                 self.engine.flush(None).unwrap();
-                self.run(JobKind::Flush);
+                self.run_jobs(JobKind::Flush);
             }
         }
         let sstables = self.engine.table_stats(TABLE).unwrap().sstables;
@@ -165,14 +165,14 @@ impl Bench<'_> {
         let key = key(2 * (number / self.case.rows_per_partition));
         let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
         mutation.table(TABLE).row(&row_position, &builder.finish().unwrap());
-        let written = self.engine.write(&[&mutation.finish().unwrap()]).unwrap();
-        assert!(matches!(written, WriteOutcome::Done { .. }));
+        let outcome = self.engine.write(&[&mutation.finish().unwrap()]).unwrap();
+        assert!(matches!(outcome, WriteOutcome::Done { .. }));
         if number.is_multiple_of(1000) {
-            self.run(JobKind::LogSync);
+            self.run_jobs(JobKind::LogSync);
         }
     }
 
-    fn run(&self, kind: JobKind) {
+    fn run_jobs(&self, kind: JobKind) {
         while let Some(mut job) = self.engine.next_job(kind) {
             while job.step(&mut Budget::new(100_000)).unwrap() == JobStep::Again {}
             if kind == JobKind::LogSync {
@@ -182,18 +182,20 @@ impl Bench<'_> {
     }
 
     fn scan(&self) {
-        let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-        let command = ReadCommand::new(TABLE, all, NOW);
+        let all_partitions =
+            Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+        let command = ReadCommand::new(TABLE, all_partitions, NOW);
         let counts = self.read(&command);
         assert_eq!(counts.rows, ROWS);
         assert_eq!(counts.bytes, ROWS * ROW_BYTES as u64);
     }
 
-    /// Runs one point read per row, in scrambled order.
+    /// Runs one point read per row, in scrambled order. `parity` 0 selects existing keys and 1
+    /// absent keys; `expected` is the row count of each read.
     fn gets(&self, parity: u64, expected: u64) {
         for number in 0..ROWS {
             let number = number * 7_919 % ROWS;
-            let partitions = Partitions::One(key(2 * number + parity));
+            let partitions = Partitions::Single(key(2 * number + parity));
             let counts = self.read(&ReadCommand::new(TABLE, partitions, NOW));
             assert_eq!(counts.rows, expected);
         }
@@ -201,8 +203,8 @@ impl Bench<'_> {
 
     fn read(&self, command: &ReadCommand) -> CountingSink {
         let mut counts = CountingSink::default();
-        let read = self.engine.read_blocking(command, &mut Cursor::new(command), &mut counts);
-        assert!(matches!(read.unwrap(), ReadStatus::Done));
+        let result = self.engine.read_blocking(command, &mut Cursor::new(command), &mut counts);
+        assert!(matches!(result.unwrap(), ReadStatus::Done));
         counts
     }
 }
@@ -234,5 +236,5 @@ impl Sink for CountingSink {
     }
 }
 
-criterion_group!(all, benches);
-criterion_main!(all);
+criterion_group!(all_partitions, benches);
+criterion_main!(all_partitions);

@@ -13,7 +13,7 @@ use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_mai
 use helenus_platform::clock::RealClock;
 use helenus_platform::codec::Put;
 use helenus_platform::disk::RealDisk;
-use helenus_platform::fork::{ForkJoin, Sequential, Threads};
+use helenus_platform::fork_join::{ForkJoin, SequentialExecutor, ThreadExecutor};
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{
     Cell, ColumnId, KeyspaceId, Liveness, MutationBuilder, PartitionKeyRef, RowBuilder, TableId,
@@ -35,30 +35,30 @@ const VALUE_BYTES: usize = 34;
 const ROWS: u32 = if cfg!(debug_assertions) { 4_000 } else { 1_000_000 };
 const AMPLE_MEMORY: usize = 4 << 30;
 
-struct Dir(PathBuf);
+struct TempDir(PathBuf);
 
-impl Drop for Dir {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
 fn benches(criterion: &mut Criterion) {
-    let dir = Dir(std::env::temp_dir().join(format!("helenus-replay-{}", std::process::id())));
+    let dir = TempDir(std::env::temp_dir().join(format!("helenus-replay-{}", std::process::id())));
     let log_bytes = fill(&dir.0);
-    let serial: Arc<dyn ForkJoin> = Arc::new(Sequential);
-    let threads: Arc<dyn ForkJoin> = Arc::new(Threads);
+    let serial: Arc<dyn ForkJoin> = Arc::new(SequentialExecutor);
+    let threads: Arc<dyn ForkJoin> = Arc::new(ThreadExecutor);
     let mut group = criterion.benchmark_group("replay");
     group.throughput(Throughput::BytesDecimal(log_bytes)).sample_size(10);
-    for (name, fork, memory) in [
+    for (name, fork_join, memory_limit) in [
         ("one thread", &serial, AMPLE_MEMORY),
         ("all cores", &threads, AMPLE_MEMORY),
         ("all cores, flushing", &threads, log_bytes as usize * 5 / 8),
     ] {
         // Flushing leaves SSTables and a shorter log behind.
-        let setup = || (memory < AMPLE_MEMORY).then(|| fill(&dir.0));
+        let setup = || (memory_limit < AMPLE_MEMORY).then(|| fill(&dir.0));
         let replay = |_| {
-            let engine = open(&dir.0, memory, fork);
+            let engine = open(&dir.0, memory_limit, fork_join);
             assert_eq!(engine.metrics().replayed_records.get(), u64::from(ROWS));
             engine
         };
@@ -69,38 +69,38 @@ fn benches(criterion: &mut Criterion) {
     group.finish();
 }
 
-fn options(dir: &Path, memory: usize, fork: &Arc<dyn ForkJoin>) -> Options {
+fn options(dir: &Path, memory_limit: usize, fork_join: &Arc<dyn ForkJoin>) -> Options {
     Options {
-        fork: fork.clone(),
+        executor: fork_join.clone(),
         durability: Durability::PERIODIC,
         memtable_bytes_max: usize::MAX,
-        memtable_total_bytes_max: memory,
+        memtable_total_bytes_max: memory_limit,
         log_bytes_max: u64::MAX,
         ..Options::new(dir.join("engine"))
     }
 }
 
-fn open(dir: &Path, memory: usize, fork: &Arc<dyn ForkJoin>) -> Engine {
+fn open(dir: &Path, memory_limit: usize, fork_join: &Arc<dyn ForkJoin>) -> Engine {
     let disk = Arc::new(RealDisk);
     let clock = Arc::new(RealClock::new());
     let random = Arc::new(SeededRandom::new(1));
     let tables = [(TABLE, KEYSPACE, TableOptions::default())];
-    Engine::open(options(dir, memory, fork), disk, clock, random, &tables).unwrap()
+    Engine::open(options(dir, memory_limit, fork_join), disk, clock, random, &tables).unwrap()
 }
 
 /// Writes the rows and leaves the directory as a killed process would. Returns the log size.
 fn fill(dir: &Path) -> u64 {
     drop(std::fs::remove_dir_all(dir));
     std::fs::create_dir_all(dir).unwrap();
-    let fork: Arc<dyn ForkJoin> = Arc::new(Sequential);
-    let engine = open(dir, AMPLE_MEMORY, &fork);
-    let mut last = None;
+    let fork_join: Arc<dyn ForkJoin> = Arc::new(SequentialExecutor);
+    let engine = open(dir, AMPLE_MEMORY, &fork_join);
+    let mut last_position = None;
     for row in 0..ROWS {
         let mutation = mutation(row);
         loop {
             match engine.write(&[&mutation]).unwrap() {
                 WriteOutcome::Done { position, .. } => {
-                    last = Some(position);
+                    last_position = Some(position);
                     break;
                 }
                 WriteOutcome::Full => sync(&engine),
@@ -111,7 +111,7 @@ fn fill(dir: &Path) -> u64 {
         }
     }
     sync(&engine);
-    last.unwrap().0
+    last_position.unwrap().0
 }
 
 fn sync(engine: &Engine) {

@@ -66,8 +66,8 @@ fn fill(engine: &Engine, key: &PartitionKey, rows: u8) {
         }
         let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
         mutation.table(TABLE).row(&position::row(&[0x30, n]), &row.finish().unwrap());
-        let written = engine.write(&[&mutation.finish().unwrap()]).unwrap();
-        assert!(matches!(written, WriteOutcome::Done { .. }));
+        let outcome = engine.write(&[&mutation.finish().unwrap()]).unwrap();
+        assert!(matches!(outcome, WriteOutcome::Done { .. }));
     }
 }
 
@@ -76,10 +76,10 @@ fn compare(criterion: &mut Criterion, name: &str, partitions: u32, rows: u8) {
     for n in 0..partitions {
         fill(&engine, &key(n), rows);
     }
-    let mut next = 0;
+    let mut next_key = 0;
     let mut command = move || {
-        next = (next + 1) % partitions;
-        ReadCommand::new(TABLE, Partitions::One(key(next)), NOW)
+        next_key = (next_key + 1) % partitions;
+        ReadCommand::new(TABLE, Partitions::Single(key(next_key)), NOW)
     };
     let mut group = criterion.benchmark_group(name);
     group.bench_function("read", |bencher| {

@@ -25,7 +25,7 @@ fn rows() -> u64 {
     std::env::var("HELENUS_BENCH_ROWS").map_or(20_000, |rows| rows.parse().unwrap())
 }
 
-/// Half random, so that blocks compress to about half.
+/// Returns a row whose value is half random, so that blocks compress to about half their size.
 fn row(random: &SeededRandom, timestamp: i64, bytes: usize) -> Slice {
     let mut value = vec![b'v'; bytes];
     random.fill(&mut value[..bytes / 2]);
@@ -42,25 +42,25 @@ fn writer(disk: &MemoryDisk, id: u8) -> SsTableWriter {
     SsTableWriter::create(&disk, dir, SsTableId([id; 16]), WriterOptions::new(TableId(1))).unwrap()
 }
 
-fn head(number: u64) -> PartitionHeader {
+fn header(number: u64) -> PartitionHeader {
     let key = Slice::copy(format!("{number:016}").as_bytes());
     let key = PartitionKey { token: murmur3_token(&key), key };
     PartitionHeader { key, deletion: Deletion::NONE, static_row: None }
 }
 
-/// Single-row partitions, in token order.
+/// Returns single-row partitions in token order.
 fn narrow_input() -> Vec<(PartitionHeader, Unfiltered)> {
     let random = SeededRandom::new(1);
-    let mut heads: Vec<_> = (0..rows()).map(head).collect();
-    heads.sort_by(|a, b| a.key.cmp(&b.key));
+    let mut headers: Vec<_> = (0..rows()).map(header).collect();
+    headers.sort_by(|a, b| a.key.cmp(&b.key));
     let position = Slice::copy(&[0x80]);
     let mut timestamp = 1_700_000_000_000_000;
-    let item = |head| {
+    let item = |header| {
         timestamp += 17;
         let row = row(&random, timestamp, VALUE_BYTES);
-        (head, Unfiltered::Row { position: position.clone(), row })
+        (header, Unfiltered::Row { position: position.clone(), row })
     };
-    heads.into_iter().map(item).collect()
+    headers.into_iter().map(item).collect()
 }
 
 fn write_narrow(
@@ -70,8 +70,8 @@ fn write_narrow(
     cache: &BlockCache,
 ) -> Arc<SsTable> {
     let mut writer = writer(disk, id);
-    for (head, item) in input {
-        writer.partition(head).unwrap();
+    for (header, item) in input {
+        writer.start_partition(header).unwrap();
         writer.push(item).unwrap();
         writer.end_partition().unwrap();
     }
@@ -85,17 +85,17 @@ fn position(number: u64) -> Slice {
 fn write_wide(disk: &MemoryDisk, id: u8, cache: &BlockCache) -> (PartitionKey, Arc<SsTable>) {
     let random = SeededRandom::new(2);
     let mut writer = writer(disk, id);
-    let head = head(0);
-    writer.partition(&head).unwrap();
+    let header = header(0);
+    writer.start_partition(&header).unwrap();
     for number in 0..rows() {
         let row = row(&random, 1_700_000_000_000_000 + number as i64 * 17, VALUE_BYTES);
         writer.push(&Unfiltered::Row { position: position(number), row }).unwrap();
     }
     writer.end_partition().unwrap();
-    (head.key, writer.finish(cache).unwrap())
+    (header.key, writer.finish(cache).unwrap())
 }
 
-fn writing(c: &mut Criterion) {
+fn bench_writes(c: &mut Criterion) {
     let input = narrow_input();
     let disk = MemoryDisk::new();
     let cache = BlockCache::new(0);
@@ -110,35 +110,37 @@ fn writing(c: &mut Criterion) {
     group.finish();
 }
 
-fn by_key(c: &mut Criterion) {
+fn bench_point_reads_and_scans(c: &mut Criterion) {
     let cache = BlockCache::new(4 << 30);
     let input = narrow_input();
     let disk = MemoryDisk::new();
     let table = write_narrow(&disk, 1, &input, &cache);
     let random = SeededRandom::new(3);
     let access = CacheAccess::new(&cache);
-    let whole = PositionRange::full();
+    let full_range = PositionRange::full();
     let mut group = c.benchmark_group("by key");
     group.throughput(Throughput::Elements(1));
-    let pick = || &input[(random.next_u64() % rows()) as usize].0.key;
+    let random_key = || &input[(random.next_u64() % rows()) as usize].0.key;
     group.bench_function("present, cached", |b| {
         b.iter(|| {
             let mut cursor = table.cursor();
-            cursor.seek_partition(&access, pick()).unwrap().unwrap();
-            cursor.slice(&whole, false);
+            cursor.seek_partition(&access, random_key()).unwrap().unwrap();
+            cursor.slice(&full_range, false);
             black_box(cursor.next(&access).unwrap().unwrap());
         });
     });
     group.bench_function("absent", |b| {
         b.iter(|| {
-            let mut key = pick().clone();
+            let mut key = random_key().clone();
             key.token.0 ^= 1;
             black_box(table.cursor().seek_partition(&access, &key).unwrap())
         });
     });
     group.bench_function("present, not cached", |b| {
         let access = BlockingAccess::new(None);
-        b.iter(|| black_box(table.cursor().seek_partition(&access, pick()).unwrap().unwrap()));
+        b.iter(|| {
+            black_box(table.cursor().seek_partition(&access, random_key()).unwrap().unwrap())
+        });
     });
     group.finish();
     let mut group = c.benchmark_group("scan");
@@ -147,19 +149,19 @@ fn by_key(c: &mut Criterion) {
         b.iter(|| {
             let mut cursor = table.cursor();
             let mut bound = PartitionBound::Min;
-            while let Some(head) = cursor.next_partition(&access, &bound).unwrap() {
-                cursor.slice(&whole, false);
+            while let Some(header) = cursor.next_partition(&access, &bound).unwrap() {
+                cursor.slice(&full_range, false);
                 while let Some(item) = cursor.next(&access).unwrap() {
                     black_box(item);
                 }
-                bound = PartitionBound::AfterKey(head.key);
+                bound = PartitionBound::AfterKey(header.key);
             }
         });
     });
     group.finish();
 }
 
-fn wide(c: &mut Criterion) {
+fn bench_wide_partition(c: &mut Criterion) {
     let cache = BlockCache::new(4 << 30);
     let disk = MemoryDisk::new();
     let (key, table) = write_wide(&disk, 2, &cache);
@@ -202,5 +204,5 @@ fn wide(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, writing, by_key, wide);
+criterion_group!(benches, bench_writes, bench_point_reads_and_scans, bench_wide_partition);
 criterion_main!(benches);

@@ -3,8 +3,8 @@
 //! as the first.
 //!
 //! ```text
-//! cargo bench -p helenus-storage --bench wide                                     one of 10,000,000
-//! cargo bench -p helenus-storage --bench wide -- --partitions 100 --rows 1000000  100 of 1,000,000
+//! cargo bench -p helenus-storage --bench wide                                     1 partition, 10M rows
+//! cargo bench -p helenus-storage --bench wide -- --partitions 100 --rows 1000000  100 partitions, 1M rows
 //! ```
 //!
 //! `cargo test --benches` runs a smoke test. The benchmark fails if a limit is exceeded.
@@ -38,7 +38,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const TABLE: TableId = TableId(1);
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
-const SLICE: u32 = 100;
+const ROWS_PER_SLICE: u32 = 100;
 /// Limit on peak resident memory.
 const PEAK_MIB_MAX: u64 = 500;
 /// Maximum ratio of the last slices' latency to the first slices'.
@@ -46,34 +46,34 @@ const RATIO_MAX: f64 = 2.0;
 
 fn main() {
     let arguments: Vec<String> = std::env::args().collect();
-    let full = arguments.iter().any(|argument| argument == "--bench");
+    let is_full_run = arguments.iter().any(|argument| argument == "--bench");
     let flag_value = |name: &str| -> Option<u64> {
-        let at = arguments.iter().position(|argument| argument == name)?;
-        Some(arguments.get(at + 1)?.parse().unwrap())
+        let index = arguments.iter().position(|argument| argument == name)?;
+        Some(arguments.get(index + 1)?.parse().unwrap())
     };
     let partitions = flag_value("--partitions").unwrap_or(1);
-    let rows = flag_value("--rows").unwrap_or(if full { 10_000_000 } else { 3_000 });
+    let rows = flag_value("--rows").unwrap_or(if is_full_run { 10_000_000 } else { 3_000 });
     let dir = std::env::temp_dir().join(format!("helenus-wide-rows-{}", std::process::id()));
-    let wide = WideBench { engine: open(dir.clone()), clock: RealClock::new(), partitions, rows };
+    let bench = WideBench { engine: open(dir.clone()), clock: RealClock::new(), partitions, rows };
     println!("{partitions} partitions of {rows} rows");
-    wide.timed("written", WideBench::write);
-    wide.timed("flushed", |wide| {
-        wide.engine.flush(None).unwrap();
-        wide.run(JobKind::Flush);
+    bench.timed("written", WideBench::write);
+    bench.timed("flushed", |bench| {
+        bench.engine.flush(None).unwrap();
+        bench.run_jobs(JobKind::Flush);
     });
-    wide.timed("compacted", |wide| {
-        wide.engine.compact(TABLE).unwrap();
-        wide.run(JobKind::Compaction);
+    bench.timed("compacted", |bench| {
+        bench.engine.compact(TABLE).unwrap();
+        bench.run_jobs(JobKind::Compaction);
     });
-    let stats = wide.engine.table_stats(TABLE).unwrap();
+    let stats = bench.engine.table_stats(TABLE).unwrap();
     assert_eq!((stats.partitions, stats.rows), (partitions, partitions * rows));
     println!("{} SSTables, {} MiB", stats.sstables, stats.sstable_bytes >> 20);
     for reversed in [false, true] {
-        wide.timed(if reversed { "read backwards" } else { "read forwards" }, |wide| {
-            wide.read_slices(reversed, full);
+        bench.timed(if reversed { "read backwards" } else { "read forwards" }, |bench| {
+            bench.read_slices(reversed, is_full_run);
         });
     }
-    wide.engine.close().unwrap();
+    bench.engine.close().unwrap();
     std::fs::remove_dir_all(&dir).unwrap();
     assert!(peak_mib() < PEAK_MIB_MAX, "peak memory grows with partition size");
 }
@@ -125,7 +125,7 @@ impl WideBench {
         println!("{phase}: {elapsed:.1} s, peak memory {} MiB", peak_mib());
     }
 
-    fn run(&self, kind: JobKind) {
+    fn run_jobs(&self, kind: JobKind) {
         while let Some(mut job) = self.engine.next_job(kind) {
             while job.step(&mut Budget::new(100_000)).unwrap() == JobStep::Again {}
             if kind == JobKind::LogSync {
@@ -148,42 +148,43 @@ impl WideBench {
                 mutation.table(TABLE).row(&row(&components(number)), &builder.finish().unwrap());
                 let mutation = mutation.finish().unwrap();
                 while self.engine.write(&[&mutation]).unwrap() == WriteOutcome::Full {
-                    self.run(JobKind::LogSync);
-                    self.run(JobKind::Flush);
+                    self.run_jobs(JobKind::LogSync);
+                    self.run_jobs(JobKind::Flush);
                 }
             }
             if number % 1000 == 0 {
-                self.run(JobKind::LogSync);
-                self.run(JobKind::Flush);
+                self.run_jobs(JobKind::LogSync);
+                self.run_jobs(JobKind::Flush);
             }
         }
-        self.run(JobKind::LogSync);
+        self.run_jobs(JobKind::LogSync);
     }
 
     /// Reads all rows of the middle partition, one slice at a time.
-    fn read_slices(&self, reversed: bool, full: bool) {
+    fn read_slices(&self, reversed: bool, is_full_run: bool) {
         let key = key(self.partitions / 2);
-        let (mut times, mut rows_read) = (Vec::new(), 0);
+        let (mut latencies, mut rows_read) = (Vec::new(), 0);
         while rows_read < self.rows {
-            let whole = PositionRange::for_prefix(&[0x30]);
+            let full_range = PositionRange::for_prefix(&[0x30]);
             let range = match (rows_read, reversed) {
-                (0, _) => whole,
+                (0, _) => full_range,
                 (_, false) => {
-                    PositionRange::new(after_prefix(&components(rows_read - 1)), whole.end)
+                    PositionRange::new(after_prefix(&components(rows_read - 1)), full_range.end)
                 }
                 (_, true) => PositionRange::new(
-                    whole.start,
+                    full_range.start,
                     before_prefix(&components(self.rows - rows_read)),
                 ),
             };
-            let mut command = ReadCommand::new(TABLE, Partitions::One(key.clone()), 1_700_000_000);
+            let mut command =
+                ReadCommand::new(TABLE, Partitions::Single(key.clone()), 1_700_000_000);
             command.slices = vec![range];
             command.reversed = reversed;
-            command.rows_per_partition_max = SLICE;
+            command.rows_per_partition_max = ROWS_PER_SLICE;
             let mut rows = PositionSink::default();
             let start = self.clock.monotonic();
             let read = self.engine.read_blocking(&command, &mut Cursor::default(), &mut rows);
-            times.push(self.clock.monotonic() - start);
+            latencies.push(self.clock.monotonic() - start);
             assert!(matches!(read.unwrap(), ReadStatus::Done));
             for position in rows.0 {
                 let number = if reversed { self.rows - 1 - rows_read } else { rows_read };
@@ -191,16 +192,20 @@ impl WideBench {
                 rows_read += 1;
             }
         }
-        let tenth = (times.len() / 10).max(1);
-        let (first, last) = (median(&times[..tenth]), median(&times[times.len() - tenth..]));
-        let ratio = last.as_secs_f64() / first.as_secs_f64();
-        println!("{} slices, first {first:?}, last {last:?}, ratio {ratio:.2}", times.len());
-        assert!(!full || ratio < RATIO_MAX, "the last slices are slower than the first");
+        let tenth = (latencies.len() / 10).max(1);
+        let (first_median, last_median) =
+            (median(&latencies[..tenth]), median(&latencies[latencies.len() - tenth..]));
+        let ratio = last_median.as_secs_f64() / first_median.as_secs_f64();
+        println!(
+            "{} slices, first {first_median:?}, last {last_median:?}, ratio {ratio:.2}",
+            latencies.len()
+        );
+        assert!(!is_full_run || ratio < RATIO_MAX, "the last slices are slower than the first");
     }
 }
 
-fn median(times: &[Duration]) -> Duration {
-    let mut sorted = times.to_vec();
+fn median(latencies: &[Duration]) -> Duration {
+    let mut sorted = latencies.to_vec();
     sorted.sort_unstable();
     sorted[sorted.len() / 2]
 }

@@ -39,7 +39,7 @@ const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// Debug builds, such as `cargo test --benches`, only run a smoke test.
 const ROWS: u64 = if cfg!(debug_assertions) { 1_000 } else { 100_000 };
 /// Synced writes per thread and iteration.
-const SYNCED: u64 = if cfg!(debug_assertions) { 10 } else { 200 };
+const SYNCED_WRITES: u64 = if cfg!(debug_assertions) { 10 } else { 200 };
 const VALUE_BYTES: usize = 200;
 /// Work budget per job step; the same as in the node.
 const STEP_UNITS: u64 = 1_000;
@@ -85,9 +85,9 @@ fn mutation(key: u64, time: i64, is_deletion: bool) -> Vec<u8> {
     } else {
         let mut value = [0; VALUE_BYTES];
         // The value is 50% compressible.
-        for (index, part) in value[..VALUE_BYTES / 2].chunks_mut(8).enumerate() {
+        for (index, chunk) in value[..VALUE_BYTES / 2].chunks_mut(8).enumerate() {
             let random = mix(key.wrapping_add(time as u64) << 8 | index as u64).to_be_bytes();
-            part.copy_from_slice(&random[..part.len()]);
+            chunk.copy_from_slice(&random[..chunk.len()]);
         }
         row.liveness(Liveness::new(timestamp));
         row.cell(Cell::live(ColumnId(1), timestamp, &value));
@@ -130,9 +130,9 @@ fn stages(criterion: &mut Criterion) {
         Stage::Write => mutations[phase].iter().for_each(|mutation| write(engine, mutation)),
         Stage::Flush => {
             engine.flush(None).unwrap();
-            run(engine, JobKind::Flush);
+            run_jobs(engine, JobKind::Flush);
         }
-        Stage::Compact => run(engine, JobKind::Compaction),
+        Stage::Compact => run_jobs(engine, JobKind::Compaction),
     };
     // The first phase stays in the memtable.
     let mut stages = vec![(0, Stage::Write)];
@@ -141,8 +141,8 @@ fn stages(criterion: &mut Criterion) {
     }
     let mut group = criterion.benchmark_group("writes");
     // Setup dominates and is not measured, so the default measurement time would take minutes.
-    let short = Duration::from_millis(100);
-    group.sample_size(10).warm_up_time(short).measurement_time(short);
+    let measurement_time = Duration::from_millis(100);
+    group.sample_size(10).warm_up_time(measurement_time).measurement_time(measurement_time);
     for (index, &(phase, stage)) in stages.iter().enumerate() {
         let (name, rows, _) = PHASES[phase];
         group.throughput(Throughput::Elements(rows));
@@ -150,11 +150,11 @@ fn stages(criterion: &mut Criterion) {
             LazyCell::force(&mutations);
             let setup = || {
                 let engine = open(Durability::PERIODIC, &Arc::new(RealClock::new()));
-                stages[..index].iter().for_each(|earlier| run_stage(&engine, *earlier));
+                stages[..index].iter().for_each(|earlier_stage| run_stage(&engine, *earlier_stage));
                 engine
             };
-            let measured = |engine: &mut Engine| run_stage(engine, (phase, stage));
-            bencher.iter_batched_ref(setup, measured, BatchSize::PerIteration);
+            let routine = |engine: &mut Engine| run_stage(engine, (phase, stage));
+            bencher.iter_batched_ref(setup, routine, BatchSize::PerIteration);
         });
     }
     group.finish();
@@ -172,12 +172,12 @@ fn write(engine: &Engine, mutation: &[u8]) {
             }
             WriteOutcome::Full => {}
         }
-        // The log needs a new segment, or did when this record was appended.
-        run(engine, JobKind::LogSync);
+        // The log is waiting for a new segment, or was when this record was appended.
+        run_jobs(engine, JobKind::LogSync);
     }
 }
 
-fn run(engine: &Engine, kind: JobKind) {
+fn run_jobs(engine: &Engine, kind: JobKind) {
     while let Some(mut job) = engine.next_job(kind) {
         while job.step(&mut Budget::new(STEP_UNITS)).unwrap() == JobStep::Again {}
         if kind == JobKind::LogSync {
@@ -191,12 +191,12 @@ fn group_commit(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("group commit");
     group.sample_size(10);
     for threads in [1, 2, 16] {
-        group.throughput(Throughput::Elements(threads * SYNCED));
+        group.throughput(Throughput::Elements(threads * SYNCED_WRITES));
         group.bench_function(format!("{threads} threads"), |bencher| {
             let clock = Arc::new(RealClock::new());
             let engine = &open(Durability::GROUP, &clock);
             let writer = |thread: u64| {
-                for number in 0..SYNCED {
+                for number in 0..SYNCED_WRITES {
                     write_and_wait(engine, &mutation(thread << 32 | number, 0, false));
                 }
             };
@@ -227,12 +227,12 @@ fn write_and_wait(engine: &Engine, mutation: &[u8]) {
     };
     let signal = engine.watermark_signal();
     loop {
-        let epoch = signal.epoch();
+        let version = signal.version();
         if engine.acknowledged_position() >= position {
             return;
         }
         assert!(engine.failure().is_none());
-        block_on(signal.wait_past(epoch));
+        block_on(signal.changed_since(version));
     }
 }
 
@@ -249,14 +249,14 @@ fn sync_log(engine: &Engine, clock: &RealClock) {
     let signal: &Signal = engine.work_signal(JobKind::LogSync);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     loop {
-        let epoch = signal.epoch();
+        let version = signal.version();
         let Some(mut job) = engine.next_job(JobKind::LogSync) else { return };
         let timeout = match job.step(&mut Budget::new(STEP_UNITS)).unwrap() {
             JobStep::Again => continue,
-            JobStep::WaitUntil(at) => at.saturating_sub(clock.monotonic()),
+            JobStep::WaitUntil(deadline) => deadline.saturating_sub(clock.monotonic()),
             JobStep::Done => Duration::from_secs(1),
         };
-        let notified = pin!(signal.wait_past(epoch));
+        let notified = pin!(signal.changed_since(version));
         if notified.poll(&mut Context::from_waker(&waker)).is_pending() {
             thread::park_timeout(timeout);
         }

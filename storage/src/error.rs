@@ -1,18 +1,18 @@
 //! The storage error type: a kind, a message and a location.
 //!
-//! | kind       | meaning                                           | retry?               |
-//! |------------|---------------------------------------------------|----------------------|
-//! | Corrupt    | checksum mismatch or malformed data               | no: see the location |
-//! | Io         | a disk operation failed                           | no: see the cause    |
-//! | DiskFull   | no space left on the device                       | after space is freed |
-//! | Full       | memtables are full and flushing has not caught up | yes, later           |
-//! | Closed     | the engine was closed or has failed before        | after a restart      |
-//! | Invalid    | invalid argument or request                       | no                   |
-//! | TooLarge   | a value exceeds a named limit                     | no                   |
-//! | NotFound   | no such table, file or section                    | no                   |
-//! | Newer      | written by a newer version of the format          | with a newer binary  |
-//! | Locked     | the directory is in use by another process        | after it ends        |
-//! | Overloaded | too much work is already queued                   | yes, later           |
+//! | Kind | Meaning | Retry? |
+//! | --- | --- | --- |
+//! | `Corrupt` | checksum mismatch or malformed data | no |
+//! | `Io` | a disk operation failed | no |
+//! | `DiskFull` | no space left on the device | after space is freed |
+//! | `MemtableFull` | memtables are full and flushing has not caught up | yes, later |
+//! | `Closed` | the engine is closed or has failed | after a restart |
+//! | `Invalid` | invalid argument or request | no |
+//! | `TooLarge` | a value exceeds a named limit | no |
+//! | `NotFound` | no such table, file or section | no |
+//! | `NewerFormat` | written in a newer format version | with a newer binary |
+//! | `Locked` | another process holds the directory lock | after it exits |
+//! | `Overloaded` | too much work is already queued | yes, later |
 //!
 //! The error is one pointer wide to keep `Result` cheap on hot paths.
 
@@ -39,7 +39,7 @@ pub enum ErrorKind {
     /// No space is left on the device.
     DiskFull,
     /// The memtables are full and flushing has not caught up.
-    Full,
+    MemtableFull,
     /// The engine was closed, or has failed before.
     Closed,
     /// Invalid argument or request.
@@ -49,7 +49,7 @@ pub enum ErrorKind {
     /// No such table, file or section.
     NotFound,
     /// The bytes were written by a newer version of the format.
-    Newer,
+    NewerFormat,
     /// The directory is in use by another process.
     Locked,
     /// Too much work is already queued.
@@ -217,8 +217,8 @@ mod tests {
 
     #[test]
     fn display_includes_operation_location_and_cause() {
-        let full = io::Error::from(io::ErrorKind::StorageFull);
-        let error = Error::io("writing a segment", Path::new("/d/1.log"), full);
+        let disk_full = io::Error::from(io::ErrorKind::StorageFull);
+        let error = Error::io("writing a segment", Path::new("/d/1.log"), disk_full);
         assert_eq!(error.kind(), ErrorKind::DiskFull);
         let text = error.context("flushing").to_string();
         assert!(
@@ -229,8 +229,8 @@ mod tests {
 
     #[test]
     fn codec_error_keeps_its_offset() {
-        let error = Error::from(CodecError { offset: 7, expected: "a row ends early" });
+        let error = Error::from(CodecError { offset: 7, expected: "truncated row" });
         assert_eq!(error.kind(), ErrorKind::Corrupt);
-        assert_eq!(error.to_string(), "a row ends early at byte 7");
+        assert_eq!(error.to_string(), "truncated row at byte 7");
     }
 }

@@ -8,9 +8,9 @@
 //! tables they touch.
 //!
 //! Suggested reading order: `format` (on-disk layout), `tail` (appending), `worker` (writing and
-//! syncing), `write_out` (writing without the worker), `segment` (files), `recovery` (finding the
-//! end of the log), `replay` (reading records), `ledger` (segment retention), `inspect` (text
-//! dump).
+//! syncing), `inline_write` (writing without the worker), `segment` (files), `recovery` (finding
+//! the end of the log), `replay` (reading records), `retention` (segment retention), `inspect`
+//! (text dump).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -28,15 +28,15 @@ use crate::model::{LogPosition, TableId};
 
 mod chain;
 mod format;
+mod inline_write;
 mod inspect;
-mod ledger;
 mod options;
 mod recovery;
 mod replay;
+mod retention;
 mod segment;
 mod tail;
 mod worker;
-mod write_out;
 
 pub use inspect::inspect;
 pub use options::{
@@ -47,7 +47,7 @@ pub use replay::{LogRecord, RecordView, Records, Replay, ReplaySegment};
 pub use worker::SyncStep;
 
 use format::RecordPrefix;
-use ledger::{SealedSegment, SegmentLedger};
+use retention::{SealedSegment, SealedSegments};
 use segment::SegmentStore;
 use tail::{AppendRejection, LogState, RecordExtent, Tail};
 use worker::{SyncState, Worker, log_failed};
@@ -66,14 +66,14 @@ pub struct CommitLog {
     durable: AtomicU64,
     watermark_signal: Signal,
     work_signal: Signal,
-    failed: OnceLock<Arc<Error>>,
+    failure: OnceLock<Arc<Error>>,
     counters: Counters,
-    ledger: Arc<SegmentLedger>,
+    sealed_segments: Arc<SealedSegments>,
 
-    // Lock order: recycling, worker, syncing, tail, ledger.
-    recycling: Mutex<()>,
+    // Lock order: recycle_lock, worker, sync_state, tail, sealed_segments.
+    recycle_lock: Mutex<()>,
     worker: Mutex<Worker>,
-    syncing: Mutex<SyncState>,
+    sync_state: Mutex<SyncState>,
     tail: Mutex<Tail>,
 }
 
@@ -96,14 +96,14 @@ pub struct AppendedRecord<T> {
     /// Log position just past the record. The record is written, or durable, once that watermark
     /// reaches it.
     pub end: LogPosition,
-    /// The return value of `in_lock`.
+    /// The return value of `on_append`.
     pub value: T,
 }
 
 /// Commit log stats since it was opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogStats {
-    /// Number of write rounds.
+    /// Number of times that buffered records were written to the segment files.
     pub writes: u64,
     /// Bytes written.
     pub bytes: u64,
@@ -134,8 +134,8 @@ impl Counters {
 impl CommitLog {
     /// Opens or creates the log in `dir`, which must exist.
     ///
-    /// The [`Replay`] contains the records of earlier runs. Recovery fixes the end of the log, so
-    /// every later start replays the same records until they are recycled.
+    /// The [`Replay`] contains the records of earlier runs. Recovery persists the end of the log,
+    /// so every later start replays the same records until they are recycled.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -143,13 +143,14 @@ impl CommitLog {
         random: Arc<dyn Random>,
         clock: Arc<dyn Clock>,
     ) -> Result<(CommitLog, Replay)> {
-        options.check()?;
+        options.validate()?;
         let store = SegmentStore::new(disk, dir, random, clock.clone(), options.spares_max);
-        let ledger = Arc::new(SegmentLedger::default());
+        let sealed_segments = Arc::new(SealedSegments::default());
         let recovered = recovery::recover(&store, options)?;
         let position = recovered.active.data_start();
         let tail = Tail::new(recovered.active, options.buffer_bytes_max);
-        let replay = Replay::new(recovered.retained, recovered.skipped, options, &ledger);
+        let replay =
+            Replay::new(recovered.retained, recovered.skipped_errors, options, &sealed_segments);
         let log = CommitLog {
             durability: options.durability,
             segment_bytes: options.segment_bytes,
@@ -160,12 +161,12 @@ impl CommitLog {
             durable: AtomicU64::new(position),
             watermark_signal: Signal::new(),
             work_signal: Signal::new(),
-            failed: OnceLock::new(),
+            failure: OnceLock::new(),
             counters: Counters::default(),
-            ledger,
-            recycling: Mutex::new(()),
+            sealed_segments,
+            recycle_lock: Mutex::new(()),
             worker: Mutex::new(Worker::new(position)),
-            syncing: Mutex::new(SyncState::default()),
+            sync_state: Mutex::new(SyncState::default()),
             tail: Mutex::new(tail),
         };
         Ok((log, replay))
@@ -173,26 +174,26 @@ impl CommitLog {
 
     /// Atomically appends one record of `mutations`, which touch `tables`.
     ///
-    /// `in_lock` receives the record's end position and runs under the append lock, so its effects
-    /// are ordered consistently with the log.
+    /// `on_append` receives the record's end position and runs under the append lock, so its
+    /// effects are ordered consistently with the log.
     pub fn append<T>(
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
-        in_lock: impl FnOnce(LogPosition) -> T,
+        on_append: impl FnOnce(LogPosition) -> T,
     ) -> Result<AppendOutcome<T>> {
-        self.append_inner(mutations, tables, || true, in_lock, true)
+        self.append_inner(mutations, tables, || true, on_append, true)
     }
 
     /// Like [`CommitLog::append`], but does not wake the worker. The caller must call
-    /// [`CommitLog::write_out`] afterwards; one call covers any number of records.
+    /// [`CommitLog::submit_deferred`] afterwards; one call covers any number of records.
     pub fn append_deferred<T>(
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
-        in_lock: impl FnOnce(LogPosition) -> T,
+        on_append: impl FnOnce(LogPosition) -> T,
     ) -> Result<AppendOutcome<T>> {
-        self.append_inner(mutations, tables, || true, in_lock, false)
+        self.append_inner(mutations, tables, || true, on_append, false)
     }
 
     /// Appends only if `precondition`, evaluated under the append lock, holds. The append is
@@ -202,10 +203,10 @@ impl CommitLog {
         mutations: &[&[u8]],
         tables: &[TableId],
         precondition: impl FnOnce() -> bool,
-        in_lock: impl FnOnce(LogPosition) -> T,
+        on_append: impl FnOnce(LogPosition) -> T,
         wake_worker: bool,
     ) -> Result<AppendOutcome<T>> {
-        self.append_inner(mutations, tables, precondition, in_lock, wake_worker)
+        self.append_inner(mutations, tables, precondition, on_append, wake_worker)
     }
 
     fn append_inner<T>(
@@ -213,37 +214,37 @@ impl CommitLog {
         mutations: &[&[u8]],
         tables: &[TableId],
         precondition: impl FnOnce() -> bool,
-        in_lock: impl FnOnce(LogPosition) -> T,
+        on_append: impl FnOnce(LogPosition) -> T,
         wake_worker: bool,
     ) -> Result<AppendOutcome<T>> {
         let bytes = mutations.iter().map(|mutation| mutation.len()).sum::<usize>();
         if bytes > self.record_bytes_max {
-            return Err(self.too_large(bytes));
+            return Err(self.too_large_error(bytes));
         }
-        let head = RecordPrefix::new(mutations, tables);
-        if head.size() > self.record_bytes_max + RECORD_FRAMING_MAX {
-            return Err(self.too_large(head.size()));
+        let prefix = RecordPrefix::new(mutations, tables);
+        if prefix.size() > self.record_bytes_max + RECORD_FRAMING_MAX {
+            return Err(self.too_large_error(prefix.size()));
         }
         let mut tail = self.tail.lock();
         if !precondition() {
             return Ok(AppendOutcome::PreconditionFailed);
         }
-        let RecordExtent { start, end } = match tail.append(&head, mutations, tables, &self.ledger)
-        {
-            Ok(extent) => extent,
-            Err(rejection) => return map_rejection(rejection),
-        };
+        let RecordExtent { start, end } =
+            match tail.append(&prefix, mutations, tables, &self.sealed_segments) {
+                Ok(extent) => extent,
+                Err(rejection) => return map_rejection(rejection),
+            };
         let end = LogPosition(end);
-        let value = in_lock(end);
-        let wake = wake_worker && tail.should_wake_worker();
+        let value = on_append(end);
+        let should_wake = wake_worker && tail.should_wake_worker();
         drop(tail);
-        if wake {
+        if should_wake {
             self.work_signal.notify_all();
         }
         Ok(AppendOutcome::Done(AppendedRecord { start: LogPosition(start), end, value }))
     }
 
-    fn too_large(&self, bytes: usize) -> Error {
+    fn too_large_error(&self, bytes: usize) -> Error {
         let message = format!(
             "Mutation of {bytes} bytes is too large for the maximum size of {} bytes",
             self.record_bytes_max
@@ -292,8 +293,8 @@ impl CommitLog {
     /// Returns the fatal error that stopped the log, if any. The watermarks no longer advance after
     /// it, so pending requests must be failed.
     #[must_use]
-    pub fn failed(&self) -> Option<Arc<Error>> {
-        self.failed.get().cloned()
+    pub fn failure(&self) -> Option<Arc<Error>> {
+        self.failure.get().cloned()
     }
 
     /// Returns the error if the last segment allocation ran out of disk space. Records that fit in
@@ -308,33 +309,34 @@ impl CommitLog {
         self.record_bytes_max
     }
 
-    /// Removes the segments whose dirty intervals are all covered by durable SSTables, and returns
-    /// their number.
+    /// Removes the segments whose dirty intervals have all been flushed to durable SSTables, and
+    /// returns their number.
     ///
-    /// `covered` receives a table and the interval from the start of its first record in the
-    /// segment to the end of its last. A dropped table counts as covered.
+    /// `is_flushed` receives a table and the interval from the start of its first record in the
+    /// segment to the end of its last. A dropped table counts as flushed.
     ///
-    /// `release` receives the resulting gaps (see [`CommitLog::gaps`]) before any segment is
-    /// removed. If it fails, none is removed.
+    /// `persist_gaps` receives the resulting gaps (see [`CommitLog::gaps`]) before any segment is
+    /// removed. If it fails, no segment is removed.
     pub fn recycle(
         &self,
-        covered: &dyn Fn(TableId, LogPosition, LogPosition) -> bool,
-        release: &dyn Fn(BTreeSet<LogPosition>) -> Result<()>,
+        is_flushed: &dyn Fn(TableId, LogPosition, LogPosition) -> bool,
+        persist_gaps: &dyn Fn(BTreeSet<LogPosition>) -> Result<()>,
     ) -> Result<usize> {
-        let _recycling_guard = self.recycling.lock();
-        let segments = self.ledger.covered(self.durable().0, covered);
+        let _recycling_guard = self.recycle_lock.lock();
+        let segments = self.sealed_segments.recyclable(self.durable().0, is_flushed);
         if segments.is_empty() {
             return Ok(0);
         }
-        // Include the gaps from both before and after, since a crash may precede the removal.
+        // Persist both the current and the resulting gaps, since the process may crash before the
+        // segments are removed.
         let mut gaps = self.gaps();
         gaps.extend(self.gaps_without(&segments));
-        release(gaps)?;
-        // Remove newest first, so that the only missing predecessors are those reported to
-        // `release`.
+        persist_gaps(gaps)?;
+        // Remove newest first, so that the only missing predecessors are those passed to
+        // `persist_gaps`.
         for sealed in segments.iter().rev() {
             self.store.retire(&sealed.path, sealed.base, sealed.is_corrupt)?;
-            self.ledger.remove(sealed.base);
+            self.sealed_segments.remove(sealed.base);
         }
         Ok(segments.len())
     }
@@ -348,9 +350,10 @@ impl CommitLog {
 
     fn gaps_without(&self, removed: &[SealedSegment]) -> BTreeSet<LogPosition> {
         let links = {
-            // The append lock keeps segments from moving from the tail to the ledger.
+            // The append lock keeps segments from moving from the tail to the list of sealed
+            // segments.
             let tail = self.tail.lock();
-            let mut links = self.ledger.links();
+            let mut links = self.sealed_segments.predecessor_links();
             links.extend(tail.segments().map(|segment| (segment.base(), segment.previous())));
             links
         };
@@ -367,7 +370,7 @@ impl CommitLog {
     /// Returns the base of the oldest dirty segment and the tables that must be flushed to free it.
     #[must_use]
     pub fn oldest_dirty(&self) -> Option<(LogPosition, Vec<TableId>)> {
-        self.ledger.oldest()
+        self.sealed_segments.oldest_dirty()
     }
 
     /// Returns stats since the log was opened.
@@ -377,7 +380,7 @@ impl CommitLog {
             writes: self.counters.writes.load(Ordering::Relaxed),
             bytes: self.counters.bytes.load(Ordering::Relaxed),
             syncs: self.counters.syncs.load(Ordering::Relaxed),
-            segments: self.ledger.len() as u64 + 1,
+            segments: self.sealed_segments.len() as u64 + 1,
         }
     }
 
@@ -396,7 +399,7 @@ impl CommitLog {
     fn check_open(&self) -> Result<()> {
         match &self.tail.lock().state {
             LogState::Open => Ok(()),
-            LogState::Closed => Err(closed()),
+            LogState::Closed => Err(closed_error()),
             LogState::Failed(error) => Err(log_failed(error)),
         }
     }
@@ -405,7 +408,7 @@ impl CommitLog {
     /// retained.
     fn fail(&self, error: Error) -> Error {
         let caller_error = log_failed(&error);
-        let error = self.failed.get_or_init(|| Arc::new(error)).clone();
+        let error = self.failure.get_or_init(|| Arc::new(error)).clone();
         self.tail.lock().state = LogState::Failed(error);
         self.watermark_signal.notify_all();
         self.work_signal.notify_all();
@@ -417,7 +420,7 @@ impl CommitLog {
 /// still fit in the smallest segment.
 const RECORD_FRAMING_MAX: usize = 256;
 
-fn closed() -> Error {
+fn closed_error() -> Error {
     Error::new(ErrorKind::Closed, "the commit log is closed")
 }
 
@@ -428,7 +431,7 @@ fn map_rejection<T>(rejection: AppendRejection) -> Result<AppendOutcome<T>> {
             let message = format!("no disk space for a new commit log segment: {cause}");
             Err(Error::new(ErrorKind::DiskFull, message))
         }
-        AppendRejection::Closed => Err(closed()),
+        AppendRejection::Closed => Err(closed_error()),
         AppendRejection::Failed(cause) => Err(log_failed(&cause)),
     }
 }

@@ -37,7 +37,7 @@ pub use partition::{MemIter, MemPartition};
 pub(crate) use summary::UpdateSummary;
 
 use parking_lot::{Mutex, MutexGuard};
-use slot::{PartitionWrite, Slot};
+use slot::{PartitionWrite, StoredPartition};
 use token_map::TokenMap;
 
 /// Shard size up to which `partitions_until` counts exactly instead of interpolating.
@@ -75,10 +75,10 @@ struct Shard {
 #[derive(Debug)]
 struct ShardState {
     /// Partitions by token. On a token collision this holds the first one inserted.
-    partitions: TokenMap<Slot>,
+    partitions: TokenMap<StoredPartition>,
     /// The other partitions with colliding tokens. Clients can force collisions.
-    colliding: BTreeMap<(Token, Slice), Slot>,
-    /// Reusable buffer for building blocks.
+    colliding: BTreeMap<(Token, Slice), StoredPartition>,
+    /// Reusable buffer for encoding packed partitions and rows.
     scratch: Vec<u8>,
 }
 
@@ -125,7 +125,8 @@ impl Memtable {
         if !summary.is_empty() {
             let change = self.shard(key.token).apply(key, update, summary, position)?;
             // Wrapping arithmetic handles a partition that shrank.
-            self.bytes.fetch_add(change.after.wrapping_sub(change.before), Ordering::Relaxed);
+            self.bytes
+                .fetch_add(change.bytes_after.wrapping_sub(change.bytes_before), Ordering::Relaxed);
         }
         Ok(())
     }
@@ -137,29 +138,31 @@ impl Memtable {
         Some(MemPartition::new(key.token, slot.clone()))
     }
 
-    /// Returns the first partition after `after`, in token and key order.
-    pub fn next_partition(&self, after: &PartitionBound) -> Option<(PartitionKey, MemPartition)> {
-        let first = self.shard_index(after.first_token()?);
-        let partition = self.shards.iter().skip(first).find_map(|shard| {
+    /// Returns the first partition after `bound`, in token and key order.
+    pub fn next_partition(&self, bound: &PartitionBound) -> Option<(PartitionKey, MemPartition)> {
+        let first_shard = self.shard_index(bound.first_token()?);
+        let partition = self.shards.iter().skip(first_shard).find_map(|shard| {
             let state = shard.lock();
-            let (token, slot) = state.next(after)?;
+            let (token, slot) = state.next(bound)?;
             Some(MemPartition::new(token, slot.clone()))
         })?;
         Some((partition.key(), partition))
     }
 
     /// Like [`Memtable::next_partition`], but appends snapshots of up to `count` partitions to
-    /// `out` in reverse order, which saves a tree descent for each. Appends nothing at the end of
-    /// the memtable.
+    /// `out`, which saves a tree descent for each. They are appended in reverse order. Appends
+    /// nothing at the end of the memtable.
     pub(crate) fn next_partitions(
         &self,
-        after: &PartitionBound,
+        bound: &PartitionBound,
         out: &mut Vec<MemPartition>,
         count: usize,
     ) {
-        let Some(first) = after.first_token().map(|token| self.shard_index(token)) else { return };
-        for shard in self.shards.iter().skip(first) {
-            shard.lock().next_batch(after, out, count);
+        let Some(first_shard) = bound.first_token().map(|token| self.shard_index(token)) else {
+            return;
+        };
+        for shard in self.shards.iter().skip(first_shard) {
+            shard.lock().next_batch(bound, out, count);
             if !out.is_empty() {
                 return out.reverse();
             }
@@ -180,12 +183,13 @@ impl Memtable {
     /// is large.
     pub fn partitions_until(&self, token: Token) -> f64 {
         let index = self.shard_index(token);
-        let before = self.shards.iter().take(index);
-        let before: usize = before.map(|shard| shard.partitions.load(Ordering::Relaxed)).sum();
+        let earlier_partitions = self.shards.iter().take(index);
+        let earlier_partitions: usize =
+            earlier_partitions.map(|shard| shard.partitions.load(Ordering::Relaxed)).sum();
         let width = 1_u128 << (u64::BITS - self.shard_bits);
         let start = i128::from(i64::MIN) + index as i128 * width as i128;
         let fraction = (i128::from(token.0) - start + 1) as f64 / width as f64;
-        before as f64 + self.shard(token).partitions_until(token, fraction)
+        earlier_partitions as f64 + self.shard(token).partitions_until(token, fraction)
     }
 
     /// Returns whether the memtable has no partitions.
@@ -232,7 +236,6 @@ impl Shard {
         }
     }
 
-    /// Ignores poisoning, since nothing panics while modifying a shard.
     fn lock(&self) -> MutexGuard<'_, ShardState> {
         self.state.lock()
     }
@@ -244,7 +247,8 @@ impl Shard {
             return total as f64 * fraction;
         }
         let state = self.lock();
-        let colliding = state.colliding.keys().take_while(|(other, _)| *other <= token);
+        let colliding =
+            state.colliding.keys().take_while(|(colliding_token, _)| *colliding_token <= token);
         (state.partitions.count_until(token) + colliding.count()) as f64
     }
 
@@ -267,21 +271,21 @@ impl Shard {
         }
         let write = PartitionWrite { key: key.key, update, summary, position };
         let change = state.apply(key.token, &write)?;
-        if change.before == 0 {
+        if change.bytes_before == 0 {
             self.partitions.fetch_add(1, Ordering::Relaxed);
         }
         Ok(change)
     }
 }
 
-/// A partition's heap usage before and after a write. `before` is zero for a new partition.
+/// A partition's heap usage before and after a write. `bytes_before` is zero for a new partition.
 struct HeapChange {
-    before: usize,
-    after: usize,
+    bytes_before: usize,
+    bytes_after: usize,
 }
 
 impl ShardState {
-    fn find(&self, key: PartitionKeyRef<'_>) -> Option<&Slot> {
+    fn find(&self, key: PartitionKeyRef<'_>) -> Option<&StoredPartition> {
         let slot = self.partitions.get(key.token)?;
         if slot.key() == key.key {
             return Some(slot);
@@ -305,16 +309,16 @@ impl ShardState {
         }
     }
 
-    /// Appends up to `count` partitions after `after`, in order.
-    fn next_batch(&self, after: &PartitionBound, out: &mut Vec<MemPartition>, count: usize) {
+    /// Appends up to `count` partitions after `bound`, in order.
+    fn next_batch(&self, bound: &PartitionBound, out: &mut Vec<MemPartition>, count: usize) {
         if !self.colliding.is_empty() {
-            let next = self.next(after);
+            let next = self.next(bound);
             out.extend(next.map(|(token, slot)| MemPartition::new(token, slot.clone())));
             return;
         }
-        let Some(token) = after.first_token() else { return };
-        let is_after = |(token, slot): &(Token, &Slot)| {
-            after.is_before(PartitionKeyRef { token: *token, key: slot.key() })
+        let Some(token) = bound.first_token() else { return };
+        let is_after = |(token, slot): &(Token, &StoredPartition)| {
+            bound.is_before(PartitionKeyRef { token: *token, key: slot.key() })
         };
         // Only the first entry can precede the bound.
         let batch = self.partitions.iter_from(token).skip_while(|next| !is_after(next));
@@ -325,13 +329,14 @@ impl ShardState {
         out.extend(batch.map(|(token, slot)| MemPartition::new(token, slot.clone())));
     }
 
-    /// Returns the first partition after `after`.
-    fn next(&self, after: &PartitionBound) -> Option<(Token, &Slot)> {
-        let token = after.first_token()?;
-        let is_after =
-            |token: Token, slot: &Slot| after.is_before(PartitionKeyRef { token, key: slot.key() });
+    /// Returns the first partition after `bound`.
+    fn next(&self, bound: &PartitionBound) -> Option<(Token, &StoredPartition)> {
+        let token = bound.first_token()?;
+        let is_after = |token: Token, slot: &StoredPartition| {
+            bound.is_before(PartitionKeyRef { token, key: slot.key() })
+        };
         let primary = self.partitions.iter_from(token).find(|(token, slot)| is_after(*token, slot));
-        let from = match after {
+        let from = match bound {
             PartitionBound::AtKey(key) => Bound::Included((token, key.key.clone())),
             PartitionBound::AfterKey(key) => Bound::Excluded((token, key.key.clone())),
             _ => Bound::Included((token, Slice::default())),
@@ -340,11 +345,16 @@ impl ShardState {
             self.colliding.range((from, Bound::Unbounded)).map(|((token, _), slot)| (*token, slot));
         let colliding = colliding.find(|(token, slot)| is_after(*token, slot));
         match (primary, colliding) {
-            (Some(first), Some(other)) => {
-                let order = |(token, slot): &(Token, &Slot)| (*token, slot.key().to_vec());
-                Some(if order(&first) <= order(&other) { first } else { other })
+            (Some(primary_entry), Some(colliding_entry)) => {
+                let order =
+                    |(token, slot): &(Token, &StoredPartition)| (*token, slot.key().to_vec());
+                Some(if order(&primary_entry) <= order(&colliding_entry) {
+                    primary_entry
+                } else {
+                    colliding_entry
+                })
             }
-            (first, other) => first.or(other),
+            (primary_entry, colliding_entry) => primary_entry.or(colliding_entry),
         }
     }
 }
@@ -359,27 +369,27 @@ impl Drop for ShardState {
             if batch.is_empty() {
                 return;
             }
-            batch.iter().for_each(Slot::prefetch);
-            batch.drain(..).for_each(Slot::free);
+            batch.iter().for_each(StoredPartition::prefetch);
+            batch.drain(..).for_each(StoredPartition::free);
         }
     }
 }
 
 fn apply_at<K: Ord>(
-    entry: Entry<'_, K, Slot>,
+    entry: Entry<'_, K, StoredPartition>,
     entry_bytes: usize,
     write: &PartitionWrite<'_>,
     scratch: &mut Vec<u8>,
 ) -> Result<HeapChange> {
     match entry {
         Entry::Vacant(entry) => {
-            let slot = entry.insert(Slot::create(write, scratch)?);
-            Ok(HeapChange { before: 0, after: entry_bytes + slot.heap_bytes() })
+            let slot = entry.insert(StoredPartition::create(write, scratch)?);
+            Ok(HeapChange { bytes_before: 0, bytes_after: entry_bytes + slot.heap_bytes() })
         }
         Entry::Occupied(mut entry) => {
-            let before = entry.get().heap_bytes();
+            let bytes_before = entry.get().heap_bytes();
             entry.get_mut().apply(write, scratch)?;
-            Ok(HeapChange { before, after: entry.get().heap_bytes() })
+            Ok(HeapChange { bytes_before, bytes_after: entry.get().heap_bytes() })
         }
     }
 }

@@ -51,7 +51,7 @@ metrics! {
     /// Bytes of mutations appended to the commit log.
     write_bytes,
     /// Writes deferred or rejected because memtable memory was full.
-    writes_full,
+    write_stalls,
     /// Calls to `read`.
     reads,
     /// Reads served by the single-partition, single-source fast path.

@@ -8,7 +8,7 @@ mod compaction;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helenus_platform::fork::{ForkJoin, Sequential};
+use helenus_platform::fork_join::{ForkJoin, SequentialExecutor};
 
 pub use crate::log::Durability;
 use crate::model::{DroppedColumns, TableId};
@@ -31,8 +31,8 @@ pub struct Options {
     pub log_bytes_max: u64,
     /// Size at which a table's memtable is flushed.
     pub memtable_bytes_max: usize,
-    /// Limit for all memtables together. Writers wake the flush worker above half of it and receive
-    /// `Full` at the limit.
+    /// Limit for all memtables together. Above half of it, writers wake the flush worker. At the
+    /// limit, writes return `WriteOutcome::Full`.
     pub memtable_total_bytes_max: usize,
     /// Token-range shards per memtable.
     pub memtable_shards: usize,
@@ -63,7 +63,7 @@ pub struct Options {
     /// records. A last resort that loses acknowledged writes.
     pub skip_corrupt_log: bool,
     /// Executor for parallel commit log replay.
-    pub fork: Arc<dyn ForkJoin>,
+    pub executor: Arc<dyn ForkJoin>,
     /// An injected fault, used to prove that the test harness detects it.
     #[cfg(any(test, feature = "fault-injection"))]
     pub injected_fault: Option<InjectedFault>,
@@ -91,7 +91,7 @@ impl Options {
             expiry_margin_seconds: 3600,
             drop_unlisted_tables: false,
             skip_corrupt_log: false,
-            fork: Arc::new(Sequential),
+            executor: Arc::new(SequentialExecutor),
             #[cfg(any(test, feature = "fault-injection"))]
             injected_fault: None,
         }
@@ -129,7 +129,7 @@ pub struct TableOptions {
     pub block_bytes: Option<usize>,
     /// Compaction options.
     pub compaction: CompactionOptions,
-    /// Columns whose cells reads ignore and compaction purges.
+    /// Dropped columns, whose cells are ignored by reads and purged by compaction.
     pub dropped_columns: DroppedColumns,
 }
 
@@ -146,7 +146,7 @@ impl Default for TableOptions {
             gc_grace_seconds: 864_000,
             bloom_fp_chance: 0.01,
             compression: Compression::Lz4,
-            compression_level: ZSTD_LEVEL,
+            compression_level: ZSTD_LEVEL_DEFAULT,
             compress_ratio_min: 0.0,
             block_bytes: None,
             compaction: CompactionOptions::default(),
@@ -156,7 +156,7 @@ impl Default for TableOptions {
 }
 
 /// Default Zstandard compression level.
-pub const ZSTD_LEVEL: i32 = 3;
+pub const ZSTD_LEVEL_DEFAULT: i32 = 3;
 
 /// The compression algorithm for SSTable blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -30,37 +30,37 @@ pub(crate) fn helenus_ok(dir: &Path, arguments: &[&str]) -> String {
     out
 }
 
-async fn run(session: &Session, statement: &str) {
+async fn execute(session: &Session, statement: &str) {
     session.query_unpaged(statement, ()).await.unwrap();
 }
 
 pub(crate) async fn create_schema(session: &Session) {
-    run(
+    execute(
         session,
         "CREATE KEYSPACE shop WITH replication = {'class': 'SimpleStrategy', \
          'replication_factor': 1}",
     )
     .await;
-    run(session, "CREATE TYPE shop.size (w int, h int)").await;
-    run(
+    execute(session, "CREATE TYPE shop.size (w int, h int)").await;
+    execute(
         session,
         "CREATE TABLE shop.orders (k int PRIMARY KEY, v text, s frozen<size>, n set<int>)",
     )
     .await;
-    run(session, "CREATE TABLE shop.hits (k int PRIMARY KEY, c counter)").await;
-    run(session, "CREATE TABLE shop.empty (k int PRIMARY KEY)").await;
+    execute(session, "CREATE TABLE shop.hits (k int PRIMARY KEY, c counter)").await;
+    execute(session, "CREATE TABLE shop.empty (k int PRIMARY KEY)").await;
 }
 
-pub(crate) async fn write(session: &Session, keys: std::ops::Range<i32>, value: &str) {
+pub(crate) async fn write_orders(session: &Session, keys: std::ops::Range<i32>, value: &str) {
     let insert = "INSERT INTO shop.orders (k, v, s, n) VALUES (?, ?, {w: 1, h: 2}, {1, 2})";
     let insert = session.prepare(insert).await.unwrap();
     for key in keys {
         session.execute_unpaged(&insert, (key, value)).await.unwrap();
-        run(session, &format!("UPDATE shop.hits SET c = c + 1 WHERE k = {}", key % 3)).await;
+        execute(session, &format!("UPDATE shop.hits SET c = c + 1 WHERE k = {}", key % 3)).await;
     }
 }
 
-async fn orders(session: &Session) -> Vec<(i32, String)> {
+async fn read_orders(session: &Session) -> Vec<(i32, String)> {
     let result = session.query_unpaged("SELECT k, v FROM shop.orders", ()).await.unwrap();
     let result = result.into_rows_result().unwrap();
     let mut rows: Vec<(i32, String)> = result.rows().unwrap().map(|row| row.unwrap()).collect();
@@ -68,7 +68,7 @@ async fn orders(session: &Session) -> Vec<(i32, String)> {
     rows
 }
 
-async fn hits(session: &Session) -> i64 {
+async fn total_hits(session: &Session) -> i64 {
     let result = session.query_unpaged("SELECT k, c FROM shop.hits", ()).await.unwrap();
     let result = result.into_rows_result().unwrap();
     result.rows::<(i32, scylla::value::Counter)>().unwrap().map(|row| row.unwrap().1.0).sum()
@@ -80,12 +80,12 @@ async fn restore_recovers_exactly_the_snapshot() {
     let node = Node::start(dir.path(), &["snapshot.auto_snapshot=false"]);
     let shop = session(&node).await;
     create_schema(&shop).await;
-    write(&shop, 0..60, "first").await;
+    write_orders(&shop, 0..60, "first").await;
     helenus_ok(dir.path(), &["flush", "shop", "orders"]);
-    write(&shop, 50..90, "second").await;
-    run(&shop, "DELETE FROM shop.orders WHERE k = 7").await;
-    let expected = orders(&shop).await;
-    assert_eq!((expected.len(), hits(&shop).await), (89, 100));
+    write_orders(&shop, 50..90, "second").await;
+    execute(&shop, "DELETE FROM shop.orders WHERE k = 7").await;
+    let expected = read_orders(&shop).await;
+    assert_eq!((expected.len(), total_hits(&shop).await), (89, 100));
 
     let output = helenus_ok(dir.path(), &["snapshot", "-t", "before"]);
     assert_eq!(
@@ -96,9 +96,9 @@ async fn restore_recovers_exactly_the_snapshot() {
     let (code, _, stderr) = helenus(dir.path(), &["snapshot", "-t", "before"]);
     assert_eq!((code, stderr.contains("already exists")), (1, true), "{stderr}");
 
-    write(&shop, 80..120, "third").await;
-    run(&shop, "DROP TABLE shop.hits").await;
-    run(&shop, "TRUNCATE shop.orders").await;
+    write_orders(&shop, 80..120, "third").await;
+    execute(&shop, "DROP TABLE shop.hits").await;
+    execute(&shop, "TRUNCATE shop.orders").await;
     helenus_ok(dir.path(), &["compact"]);
     let listing = helenus_ok(dir.path(), &["listsnapshots"]);
     assert!(listing.contains("Total TrueDiskSpaceUsed: "), "{listing}");
@@ -108,13 +108,13 @@ async fn restore_recovers_exactly_the_snapshot() {
     // Simulate disk loss after the snapshot was backed up.
     let backup_dir = TempDir::new();
     let snapshot_dir = dir.path().join("data/snapshots/before");
-    let copied = Command::new("cp")
+    let copy_status = Command::new("cp")
         .arg("-r")
         .arg(snapshot_dir)
         .arg(backup_dir.path().join("copy"))
         .status()
         .unwrap();
-    assert!(copied.success());
+    assert!(copy_status.success());
     let snapshot = backup_dir.path().join("copy");
     let snapshot = snapshot.to_str().unwrap();
     let (code, _, stderr) = helenus(dir.path(), &["restore", snapshot]);
@@ -126,17 +126,17 @@ async fn restore_recovers_exactly_the_snapshot() {
     for _ in 0..2 {
         let node = Node::start(dir.path(), &[]);
         let shop = session(&node).await;
-        assert_eq!(orders(&shop).await, expected);
-        assert_eq!(hits(&shop).await, 100);
+        assert_eq!(read_orders(&shop).await, expected);
+        assert_eq!(total_hits(&shop).await, 100);
         node.kill();
     }
     // The restored node accepts new writes and schema changes.
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
-    write(&shop, 0..1, "later").await;
-    run(&shop, "CREATE TABLE shop.more (k int PRIMARY KEY)").await;
-    assert_eq!(orders(&shop).await[0], (0, "later".to_string()));
-    assert_eq!(hits(&shop).await, 101);
+    write_orders(&shop, 0..1, "later").await;
+    execute(&shop, "CREATE TABLE shop.more (k int PRIMARY KEY)").await;
+    assert_eq!(read_orders(&shop).await[0], (0, "later".to_string()));
+    assert_eq!(total_hits(&shop).await, 101);
     assert_eq!(node.stop().code(), Some(0));
 }
 
@@ -146,11 +146,11 @@ async fn truncate_and_drop_take_automatic_snapshots() {
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
     create_schema(&shop).await;
-    write(&shop, 0..10, "x").await;
-    run(&shop, "TRUNCATE shop.empty").await;
+    write_orders(&shop, 0..10, "x").await;
+    execute(&shop, "TRUNCATE shop.empty").await;
     assert!(helenus_ok(dir.path(), &["listsnapshots"]).contains("There are no snapshots"));
-    run(&shop, "TRUNCATE shop.orders").await;
-    run(&shop, "DROP KEYSPACE shop").await;
+    execute(&shop, "TRUNCATE shop.orders").await;
+    execute(&shop, "DROP KEYSPACE shop").await;
     let listing = helenus_ok(dir.path(), &["listsnapshots", "--json"]);
     let listing: serde_json::Value = serde_json::from_str(&listing).unwrap();
     let names: Vec<(String, String)> = listing
@@ -164,19 +164,24 @@ async fn truncate_and_drop_take_automatic_snapshots() {
         })
         .collect();
     assert_eq!(names.len(), 2, "{names:?}");
-    let truncated = names.iter().find(|(_, table)| table == "orders").unwrap();
-    assert!(truncated.0.starts_with("truncated-") && truncated.0.ends_with("-orders"));
+    let truncate_snapshot = names.iter().find(|(_, table)| table == "orders").unwrap();
+    assert!(
+        truncate_snapshot.0.starts_with("truncated-") && truncate_snapshot.0.ends_with("-orders")
+    );
     assert!(names.iter().any(|(tag, table)| tag.ends_with("-shop") && table == "hits"));
 
     // The snapshot restores the dropped table with its type and keyspace.
     let restore_dir = TempDir::new();
-    let snapshot = dir.path().join("data/snapshots").join(&truncated.0);
+    let snapshot = dir.path().join("data/snapshots").join(&truncate_snapshot.0);
     helenus_ok(restore_dir.path(), &["restore", snapshot.to_str().unwrap()]);
-    let other = Node::start(restore_dir.path(), &[]);
-    assert_eq!(orders(&session(&other).await).await.len(), 10);
-    drop(other);
+    let restored_node = Node::start(restore_dir.path(), &[]);
+    assert_eq!(read_orders(&session(&restored_node).await).await.len(), 10);
+    drop(restored_node);
 
-    assert!(helenus_ok(dir.path(), &["clearsnapshot", "-t", &truncated.0]).contains(&truncated.0));
+    assert!(
+        helenus_ok(dir.path(), &["clearsnapshot", "-t", &truncate_snapshot.0])
+            .contains(&truncate_snapshot.0)
+    );
     assert!(!snapshot.exists());
     helenus_ok(dir.path(), &["clearsnapshot", "--all"]);
     assert!(helenus_ok(dir.path(), &["listsnapshots"]).contains("There are no snapshots"));
@@ -190,7 +195,7 @@ async fn drain_flushes_memtables_and_rejects_requests() {
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
     create_schema(&shop).await;
-    write(&shop, 0..20, "x").await;
+    write_orders(&shop, 0..20, "x").await;
     let stats = helenus_ok(dir.path(), &["tablestats", "shop.orders", "--json"]);
     let stats: serde_json::Value = serde_json::from_str(&stats).unwrap();
     assert_eq!(stats[0]["sstable_count"], 0);
@@ -219,7 +224,7 @@ async fn drain_flushes_memtables_and_rejects_requests() {
     assert!(error.to_string().contains("The node is drained"), "{error}");
     assert_eq!(node.stop().code(), Some(0));
     let node = Node::start(dir.path(), &[]);
-    assert_eq!(orders(&session(&node).await).await.len(), 20);
+    assert_eq!(read_orders(&session(&node).await).await.len(), 20);
 }
 
 #[tokio::test]
@@ -228,14 +233,14 @@ async fn clean_shutdown_leaves_nothing_to_replay() {
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
     create_schema(&shop).await;
-    write(&shop, 0..20, "x").await;
+    write_orders(&shop, 0..20, "x").await;
     drop(shop);
     assert_eq!(node.stop().code(), Some(0));
     let node = Node::start(dir.path(), &[]);
     let stats = helenus_ok(dir.path(), &["tablestats", "shop.orders"]);
     assert!(stats.contains("\t\tSSTable count: 1\n"), "{stats}");
     assert!(stats.contains("\t\tMemtable data size: 0\n"), "{stats}");
-    assert_eq!(orders(&session(&node).await).await.len(), 20);
+    assert_eq!(read_orders(&session(&node).await).await.len(), 20);
 }
 
 #[tokio::test]
@@ -272,7 +277,7 @@ async fn nodetool_flags_select_and_format_output() {
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
     create_schema(&shop).await;
-    write(&shop, 0..200, "x").await;
+    write_orders(&shop, 0..200, "x").await;
     let run = |line: &str| helenus_ok(dir.path(), &line.split(' ').collect::<Vec<_>>());
     let json = |line| serde_json::from_str::<serde_json::Value>(&run(line)).unwrap();
 
@@ -311,27 +316,27 @@ async fn corrupt_sstable_is_reported_and_quarantined() {
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
     create_schema(&shop).await;
-    write(&shop, 0..60, "first").await;
+    write_orders(&shop, 0..60, "first").await;
     helenus_ok(dir.path(), &["flush", "shop", "hits"]);
     let hits_sstables = sstables(dir.path());
     helenus_ok(dir.path(), &["flush", "shop", "orders"]);
-    let corrupted =
+    let corrupted_path =
         sstables(dir.path()).into_iter().find(|path| !hits_sstables.contains(path)).unwrap();
     drop(shop);
     assert_eq!(node.stop().code(), Some(0));
-    let mut bytes = std::fs::read(&corrupted).unwrap();
+    let mut bytes = std::fs::read(&corrupted_path).unwrap();
     let footer = bytes.len() - 30;
     bytes[footer] ^= 1;
-    std::fs::write(&corrupted, &bytes).unwrap();
+    std::fs::write(&corrupted_path, &bytes).unwrap();
 
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
-    assert_eq!(hits(&shop).await, 60);
-    let file = corrupted.display().to_string();
+    assert_eq!(total_hits(&shop).await, 60);
+    let file = corrupted_path.display().to_string();
     let error = shop.query_unpaged("SELECT k, v FROM shop.orders WHERE k = 1", ()).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains(&file), "{error}");
-    write(&shop, 60..70, "second").await;
+    write_orders(&shop, 60..70, "second").await;
     for (command, expected) in [
         (&["status"][..], "Corrupt SSTables: 1".to_string()),
         (&["info"], format!("{file} of shop.orders (unreadable): ")),
@@ -348,9 +353,9 @@ async fn corrupt_sstable_is_reported_and_quarantined() {
     assert_eq!((code, output.contains("1 of 2 SSTables are corrupt")), (1, true), "{output}");
     assert!(output.contains(&file), "{output}");
     // Intact SSTables and other files cannot be quarantined.
-    let intact = hits_sstables[0].display().to_string();
+    let intact_path = hits_sstables[0].display().to_string();
     for (argument, expected_error) in
-        [(intact.as_str(), "passes verification"), ("/etc/passwd", "not a valid SSTable")]
+        [(intact_path.as_str(), "passes verification"), ("/etc/passwd", "not a valid SSTable")]
     {
         let (code, _, output) = helenus(dir.path(), &["quarantine", argument]);
         assert_eq!(code, 1, "{output}");
@@ -359,14 +364,14 @@ async fn corrupt_sstable_is_reported_and_quarantined() {
     let output = helenus_ok(dir.path(), &["quarantine", &file]);
     let quarantined = output.trim().strip_prefix("Quarantined: ").unwrap();
     assert_eq!(std::fs::read(quarantined).unwrap(), bytes);
-    assert!(!corrupted.exists());
-    assert_eq!(orders(&shop).await.len(), 10);
+    assert!(!corrupted_path.exists());
+    assert_eq!(read_orders(&shop).await.len(), 10);
     assert!(!helenus_ok(dir.path(), &["status"]).contains("Corrupt"));
     drop(shop);
     node.kill();
     let node = Node::start(dir.path(), &[]);
     let shop = session(&node).await;
-    assert_eq!((orders(&shop).await.len(), hits(&shop).await), (10, 70));
+    assert_eq!((read_orders(&shop).await.len(), total_hits(&shop).await), (10, 70));
 }
 
 /// Repeatedly creates tables with unflushed rows, then truncates and drops them.

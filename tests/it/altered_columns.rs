@@ -9,7 +9,11 @@ use helenus_client::raw::RawClient;
 use crate::process::{Node, TempDir};
 
 /// Executes `statement` and returns the column names, if the response includes metadata.
-fn columns(client: &mut RawClient, statement: &Prepared, id: Option<&[u8]>) -> Option<Vec<String>> {
+fn result_column_names(
+    client: &mut RawClient,
+    statement: &Prepared,
+    id: Option<&[u8]>,
+) -> Option<Vec<String>> {
     let options = QueryOptions { skip_metadata: true, ..QueryOptions::default() };
     let execute = Execute { id: &statement.id, result_metadata_id: id, options };
     match client.request(&Request::Execute(execute)) {
@@ -35,30 +39,36 @@ fn changed_columns_resend_result_metadata() {
     let select_all = "SELECT * FROM k.t WHERE k = 1";
     let mut v4_client = RawClient::open_as(node.address, Some("Apache Cassandra Java Driver"));
     let (v4_statement, v5_statement) = (v4_client.prepare(select_all), admin.prepare(select_all));
-    let named = v4_client.prepare("SELECT k, z FROM k.t WHERE k = 1");
+    let explicit_columns = v4_client.prepare("SELECT k, z FROM k.t WHERE k = 1");
     admin.run("ALTER TABLE k.t ADD b text");
-    let after = Some(["k", "b", "m", "z"].map(str::to_owned).to_vec());
+    let expected_columns = Some(["k", "b", "m", "z"].map(str::to_owned).to_vec());
     // Before v5 a client cannot identify its cached metadata, so every response includes it.
     assert_eq!(
         [
-            columns(&mut v4_client, &v4_statement, None),
-            columns(&mut v4_client, &v4_statement, None)
+            result_column_names(&mut v4_client, &v4_statement, None),
+            result_column_names(&mut v4_client, &v4_statement, None)
         ],
-        [after.clone(), after.clone()]
+        [expected_columns.clone(), expected_columns.clone()]
     );
-    assert_eq!(columns(&mut v4_client, &named, None), None);
+    assert_eq!(result_column_names(&mut v4_client, &explicit_columns, None), None);
     assert_eq!(v4_client.prepare(select_all).id, v4_statement.id);
-    assert_eq!(columns(&mut admin, &v5_statement, Some(&v5_statement.result_metadata_id)), after);
+    assert_eq!(
+        result_column_names(&mut admin, &v5_statement, Some(&v5_statement.result_metadata_id)),
+        expected_columns
+    );
     let current = admin.prepare(select_all);
-    assert_eq!(columns(&mut admin, &current, Some(&current.result_metadata_id)), None);
+    assert_eq!(result_column_names(&mut admin, &current, Some(&current.result_metadata_id)), None);
 
     // Adding a UDT field also changes the column's type.
     admin.run("CREATE TYPE k.u (a int)");
     admin.run("ALTER TABLE k.t ADD u u");
-    let typed = admin.prepare("SELECT u FROM k.t WHERE k = 1");
+    let udt_statement = admin.prepare("SELECT u FROM k.t WHERE k = 1");
     admin.run("ALTER TYPE k.u ADD b int");
-    let after = Some(vec!["u".to_owned()]);
-    assert_eq!(columns(&mut admin, &typed, Some(&typed.result_metadata_id)), after);
+    let expected_columns = Some(vec!["u".to_owned()]);
+    assert_eq!(
+        result_column_names(&mut admin, &udt_statement, Some(&udt_statement.result_metadata_id)),
+        expected_columns
+    );
 }
 
 const SELECT_ALL: &str = "SELECT * FROM k.t";
@@ -129,17 +139,17 @@ fn stale_result_metadata_is_rejected_after_eviction_and_restart() {
         let dir = TempDir::new();
         let node = start(&dir, &["cache.prepared_statements_cache_size=1048576"]);
         let mut client = RawClient::open_as(node.address, driver);
-        let mut other = RawClient::open(node.address, ProtocolVersion::V5, false);
+        let mut other_client = RawClient::open(node.address, ProtocolVersion::V5, false);
         let stale = client.prepare(SELECT_ALL);
         for key in 0..5000 {
             // The second PREPARE counts as a hit, so these displace older entries.
             let text = format!("{SELECT_ALL} WHERE k = {key}");
-            other.prepare(&text);
-            other.prepare(&text);
+            other_client.prepare(&text);
+            other_client.prepare(&text);
         }
         assert!(is_unprepared(&mut client, &stale), "the statement was not evicted");
-        other.run("ALTER TABLE k.t ADD b int");
-        other.prepare(SELECT_ALL);
+        other_client.run("ALTER TABLE k.t ADD b int");
+        other_client.prepare(SELECT_ALL);
         assert!(is_unprepared(&mut client, &stale), "{driver:?}");
 
         node.kill();
@@ -177,7 +187,7 @@ fn recreated_column_type_is_detected() {
         client.run("DROP TABLE k.t");
         client.run("CREATE TABLE k.t (k int PRIMARY KEY, z float)");
         java.prepare(insert);
-        assert!(columns(&mut java, &java_read, None).is_some());
+        assert!(result_column_names(&mut java, &java_read, None).is_some());
         assert!(is_unprepared(&mut client, &read), "{driver:?}");
         assert!(is_unprepared_response(client.execute(&write, &[BoundValue::Null]), &write));
         let write = client.prepare(insert);

@@ -8,10 +8,13 @@ use cql_lite::wire::{
     BatchBuilder, BatchKind, BatchStatement, BoundValue, Consistency, ErrorKind, Opcode,
     ProtocolVersion, QueryOptions, Request, Response, StatementSource, Values, ValuesBuilder,
 };
-use helenus_client::raw::{RawClient, Received, frame, frame_with_length, segment, segments};
+use helenus_client::raw::{
+    RawClient, ReceiveOutcome, encode_frame, encode_frame_with_length, encode_segment,
+    encode_segments,
+};
 use helenus_platform::random::{Random, SeededRandom};
 
-use crate::bystander::Bystander;
+use crate::canary_client::CanaryClient;
 use crate::process::{Node, TempDir};
 
 /// Peak memory limit for a node under attack, in a debug build.
@@ -31,12 +34,13 @@ const PROTOCOLS: [(ProtocolVersion, bool); 6] = [
     (ProtocolVersion::V5, false),
     (ProtocolVersion::V5, true),
 ];
-const MODES: [(SegmentMode, bool); 2] = [(SegmentMode::Plain, false), (SegmentMode::Lz4, true)];
+const SEGMENT_MODES: [(SegmentMode, bool); 2] =
+    [(SegmentMode::Plain, false), (SegmentMode::Lz4, true)];
 
 /// A node with a concurrent client that must not be affected.
 struct Fixture {
     node: Node,
-    bystander: Bystander,
+    canary: CanaryClient,
     _dir: TempDir,
 }
 
@@ -44,13 +48,13 @@ impl Fixture {
     fn start(settings: &[&str]) -> Self {
         let dir = TempDir::new();
         let node = Node::start(dir.path(), settings);
-        let bystander = Bystander::start(&node);
-        Fixture { node, bystander, _dir: dir }
+        let canary = CanaryClient::start(&node);
+        Fixture { node, canary, _dir: dir }
     }
 
-    /// Asserts that the bystander was served, memory stayed bounded and the node stops cleanly.
+    /// Asserts that the canary client was served, memory stayed bounded and the node stops cleanly.
     fn finish(self) {
-        let rounds = self.bystander.finish();
+        let rounds = self.canary.finish();
         assert!(rounds >= 10, "{rounds}");
         if let Some(peak) = self.node.peak_memory() {
             assert!(peak < MEMORY_MAX, "{} MiB", peak >> 20);
@@ -85,58 +89,78 @@ fn malformed_message_fails_without_closing_connection() {
     for (version, lz4) in PROTOCOLS {
         let number = version.number();
         let mut client = RawClient::open(fixture.node.address, version, lz4);
-        let mut expect = |flags, opcode, body: &[u8], expected: &str| {
-            client.send_frame(&frame(number, flags, 3, opcode, body));
+        let mut assert_protocol_error = |flags, opcode, body: &[u8], expected: &str| {
+            client.send_frame(&encode_frame(number, flags, 3, opcode, body));
             let error = client.receive_error();
             assert_eq!(error.kind, ErrorKind::Protocol, "{version} {expected}: {error:?}");
             assert!(error.message.contains(expected), "{version} {expected}: {error:?}");
             client.assert_alive();
         };
         for opcode in [0x04, 0x11, 0x7F, 0xFF] {
-            expect(0, opcode, b"x", &format!("Unknown opcode {opcode}"));
+            assert_protocol_error(0, opcode, b"x", &format!("Unknown opcode {opcode}"));
         }
         for opcode in [0x00, 0x02, 0x03, 0x06, 0x08, 0x0C, 0x0E, 0x10] {
-            expect(0, opcode, b"", "Wrong protocol direction");
+            assert_protocol_error(0, opcode, b"", "Wrong protocol direction");
         }
-        expect(0, STARTUP, b"\0\0", "Unexpected message STARTUP");
-        expect(0, Opcode::AuthResponse as u8, b"", "Unexpected message AUTH_RESPONSE");
-        expect(0, QUERY, b"\x7f\xff\xff\xffabc", "truncated message");
-        expect(0, QUERY, b"\xff\xff\xff\xffabc", "negative string length -1");
-        expect(0, QUERY, &long_string(b"\xc3\x28 is no UTF-8"), "UTF-8");
-        expect(0, Opcode::Register as u8, b"\0\x01\0\x01x", "Invalid value 'x' for Type");
-        expect(0, Opcode::Register as u8, b"\xff\xff", "truncated message");
-        expect(0, Opcode::Batch as u8, b"\x05\0\0\0\x01\0", "Invalid BATCH message type 5");
-        expect(0, Opcode::Batch as u8, b"\0\xff\xff", "truncated message");
-        expect(0, Opcode::Batch as u8, b"\0\0\x01\x07", "Invalid query kind in BATCH messages");
+        assert_protocol_error(0, STARTUP, b"\0\0", "Unexpected message STARTUP");
+        assert_protocol_error(
+            0,
+            Opcode::AuthResponse as u8,
+            b"",
+            "Unexpected message AUTH_RESPONSE",
+        );
+        assert_protocol_error(0, QUERY, b"\x7f\xff\xff\xffabc", "truncated message");
+        assert_protocol_error(0, QUERY, b"\xff\xff\xff\xffabc", "negative string length -1");
+        assert_protocol_error(0, QUERY, &long_string(b"\xc3\x28 is no UTF-8"), "UTF-8");
+        assert_protocol_error(
+            0,
+            Opcode::Register as u8,
+            b"\0\x01\0\x01x",
+            "Invalid value 'x' for Type",
+        );
+        assert_protocol_error(0, Opcode::Register as u8, b"\xff\xff", "truncated message");
+        assert_protocol_error(
+            0,
+            Opcode::Batch as u8,
+            b"\x05\0\0\0\x01\0",
+            "Invalid BATCH message type 5",
+        );
+        assert_protocol_error(0, Opcode::Batch as u8, b"\0\xff\xff", "truncated message");
+        assert_protocol_error(
+            0,
+            Opcode::Batch as u8,
+            b"\0\0\x01\x07",
+            "Invalid query kind in BATCH messages",
+        );
         let mut body = query_body(version, "SELECT key FROM system.local");
-        let consistency = body.len() - if version.has_segments() { 6 } else { 3 };
-        body[consistency + 1] = 0x63;
-        expect(0, QUERY, &body, "Unknown code 99 for a consistency level");
+        let consistency_offset = body.len() - if version.has_segments() { 6 } else { 3 };
+        body[consistency_offset + 1] = 0x63;
+        assert_protocol_error(0, QUERY, &body, "Unknown code 99 for a consistency level");
         // A value count without the values.
-        body[consistency + 1] = 1;
+        body[consistency_offset + 1] = 1;
         *body.last_mut().unwrap() = 1;
         body.extend([0xff, 0xff]);
-        expect(0, QUERY, &body, "truncated message");
+        assert_protocol_error(0, QUERY, &body, "truncated message");
         if version >= ProtocolVersion::V4 {
-            expect(CUSTOM_PAYLOAD, QUERY, b"\xff\xff", "truncated message");
+            assert_protocol_error(CUSTOM_PAYLOAD, QUERY, b"\xff\xff", "truncated message");
             body.extend([0x7f, 0xff, 0xff, 0xff]);
-            expect(0, QUERY, &body, "truncated message");
+            assert_protocol_error(0, QUERY, &body, "truncated message");
         } else {
-            expect(CUSTOM_PAYLOAD, QUERY, b"", "CUSTOM_PAYLOAD");
+            assert_protocol_error(CUSTOM_PAYLOAD, QUERY, b"", "CUSTOM_PAYLOAD");
         }
-        if client_sends_bare_bodies(version, lz4) {
-            expect(COMPRESSED, QUERY, b"abc", "without compression");
+        if sends_uncompressed_frames(version, lz4) {
+            assert_protocol_error(COMPRESSED, QUERY, b"abc", "without compression");
         }
     }
     fixture.finish();
 }
 
-fn client_sends_bare_bodies(version: ProtocolVersion, lz4: bool) -> bool {
+fn sends_uncompressed_frames(version: ProtocolVersion, lz4: bool) -> bool {
     !lz4 && !version.has_segments()
 }
 
 /// Visits one request of each type, with all optional fields set.
-fn full_requests(version: ProtocolVersion, mut visit: impl FnMut(&Request<'_>)) {
+fn for_each_request_type(version: ProtocolVersion, mut visit: impl FnMut(&Request<'_>)) {
     let v5 = version.has_segments();
     let mut values = ValuesBuilder::positional();
     values.push(BoundValue::Bytes(b"local")).unwrap();
@@ -178,17 +202,17 @@ fn truncated_bodies_are_rejected() {
     let fixture = Fixture::start(&[]);
     for (version, lz4) in PROTOCOLS {
         let mut client = RawClient::open(fixture.node.address, version, lz4);
-        full_requests(version, |request| {
+        for_each_request_type(version, |request| {
             let mut body = Vec::new();
             request.encode_body(version, &mut body);
             let opcode = request.opcode();
             for end in 0..body.len() {
-                let frame = frame(version.number(), 0, 9, opcode as u8, &body[..end]);
+                let frame = encode_frame(version.number(), 0, 9, opcode as u8, &body[..end]);
                 client.send_frame(&frame);
             }
             for end in 0..body.len() {
                 let error = client.receive_error();
-                let case = format!("{version} {opcode} cut at {end} of {}", body.len());
+                let case = format!("{version} {opcode} truncated at {end} of {}", body.len());
                 assert_eq!(error.kind, ErrorKind::Protocol, "{case}: {error:?}");
                 assert!(error.message.contains("truncated message"), "{case}: {error:?}");
             }
@@ -199,7 +223,7 @@ fn truncated_bodies_are_rejected() {
 }
 
 /// Returns an LZ4 block that expands one byte about `bytes` times.
-fn bomb(bytes: usize) -> Vec<u8> {
+fn lz4_bomb(bytes: usize) -> Vec<u8> {
     let mut block = vec![0x1f, b' ', 1, 0];
     block.extend(vec![255; bytes / 255]);
     block.extend([0, 0x50]);
@@ -207,8 +231,8 @@ fn bomb(bytes: usize) -> Vec<u8> {
     block
 }
 
-/// Returns the decompressed size of [`bomb`].
-fn bomb_bytes(bytes: usize) -> usize {
+/// Returns the decompressed size of [`lz4_bomb`].
+fn lz4_bomb_decompressed_len(bytes: usize) -> usize {
     1 + 4 + 15 + bytes / 255 * 255 + 5
 }
 
@@ -219,27 +243,28 @@ fn decompression_bombs_and_wrong_lengths_are_rejected() {
         let mut client = RawClient::open(fixture.node.address, version, true);
         assert!(client.compresses_bodies());
         let number = version.number();
-        let mut send = |claimed: u32, block: &[u8]| {
-            let mut body = claimed.to_be_bytes().to_vec();
+        let mut send = |declared_len: u32, block: &[u8]| {
+            let mut body = declared_len.to_be_bytes().to_vec();
             body.extend(block);
-            client.send_frame(&frame(number, COMPRESSED, 3, QUERY, &body));
+            client.send_frame(&encode_frame(number, COMPRESSED, 3, QUERY, &body));
             let error = client.receive_error();
             assert_eq!(error.kind, ErrorKind::Protocol, "{error:?}");
             client.assert_alive();
             error.message
         };
-        for claimed in [256 << 20, 1 << 30, i32::MAX as u32, 1 << 31, u32::MAX] {
-            assert!(send(claimed, &bomb(1 << 20)).contains("invalid uncompressed length"));
-            assert!(send(claimed, b"").contains("invalid uncompressed length"));
+        for declared_len in [256 << 20, 1 << 30, i32::MAX as u32, 1 << 31, u32::MAX] {
+            assert!(send(declared_len, &lz4_bomb(1 << 20)).contains("invalid uncompressed length"));
+            assert!(send(declared_len, b"").contains("invalid uncompressed length"));
         }
         // A correctly declared bomb above the frame limit: 70 KiB expand to 17 MiB.
-        let large = 17 << 20;
+        let large_size = 17 << 20;
         assert!(
-            send(bomb_bytes(large) as u32, &bomb(large)).contains("invalid uncompressed length")
+            send(lz4_bomb_decompressed_len(large_size) as u32, &lz4_bomb(large_size))
+                .contains("invalid uncompressed length")
         );
         // Understated lengths: nothing is written beyond the declared size.
-        for claimed in [1, 100, 1 << 20] {
-            assert!(send(claimed, &bomb(8 << 20)).contains("failed to decompress"));
+        for declared_len in [1, 100, 1 << 20] {
+            assert!(send(declared_len, &lz4_bomb(8 << 20)).contains("failed to decompress"));
         }
         for block in [&b"\xff"[..], b"\x10", b"\x1fx\xff\xff", b"\x00\x00\x00"] {
             send(100, block);
@@ -248,9 +273,9 @@ fn decompression_bombs_and_wrong_lengths_are_rejected() {
         // A bomb within the limit is decompressed, and then fails as an invalid request.
         for _ in 0..20 {
             let bytes = 15 << 20;
-            let mut body = (bomb_bytes(bytes) as u32).to_be_bytes().to_vec();
-            body.extend(bomb(bytes));
-            client.send_frame(&frame(number, COMPRESSED, 3, QUERY, &body));
+            let mut body = (lz4_bomb_decompressed_len(bytes) as u32).to_be_bytes().to_vec();
+            body.extend(lz4_bomb(bytes));
+            client.send_frame(&encode_frame(number, COMPRESSED, 3, QUERY, &body));
             assert_eq!(client.receive_error().kind, ErrorKind::Protocol);
         }
         client.assert_alive();
@@ -261,7 +286,7 @@ fn decompression_bombs_and_wrong_lengths_are_rejected() {
 #[test]
 fn invalid_segment_closes_connection_with_error() {
     let fixture = Fixture::start(&[]);
-    for (mode, lz4) in MODES {
+    for (mode, lz4) in SEGMENT_MODES {
         let open = || RawClient::open(fixture.node.address, ProtocolVersion::V5, lz4);
         let assert_rejected = |bytes: &[u8], expected: &str| {
             let mut client = open();
@@ -269,46 +294,56 @@ fn invalid_segment_closes_connection_with_error() {
             let error = client.receive_error();
             assert_eq!(error.kind, ErrorKind::Protocol);
             assert!(error.message.contains(expected), "{expected}: {error:?}");
-            assert_eq!(client.receive(), Received::Closed);
+            assert_eq!(client.receive(), ReceiveOutcome::Closed);
         };
-        let valid =
-            frame(5, 0, 3, QUERY, &query_body(ProtocolVersion::V5, "SELECT * FROM nowhere.t"));
-        let intact = segment(&valid, valid.len(), 0, true, mode);
+        let valid_frame = encode_frame(
+            5,
+            0,
+            3,
+            QUERY,
+            &query_body(ProtocolVersion::V5, "SELECT * FROM nowhere.t"),
+        );
+        let intact_segment = encode_segment(&valid_frame, valid_frame.len(), 0, true, mode);
         let header_bytes = if lz4 { 8 } else { 6 };
         for bit in 0..header_bytes * 8 {
-            let mut corrupted = intact.clone();
+            let mut corrupted = intact_segment.clone();
             corrupted[bit / 8] ^= 1 << (bit % 8);
             assert_rejected(&corrupted, "segment header checksum mismatch");
         }
-        for offset in [header_bytes, intact.len() - 5, intact.len() - 4, intact.len() - 1] {
-            let mut corrupted = intact.clone();
+        for offset in [
+            header_bytes,
+            intact_segment.len() - 5,
+            intact_segment.len() - 4,
+            intact_segment.len() - 1,
+        ] {
+            let mut corrupted = intact_segment.clone();
             corrupted[offset] ^= 0x40;
             assert_rejected(&corrupted, "segment payload checksum mismatch");
         }
         let boundary_error = "envelope crosses a segment boundary";
-        let half = &valid[..valid.len() / 2];
-        let mut two = segment(half, half.len(), 0, true, mode);
-        two.extend(&intact);
-        assert_rejected(&two, boundary_error);
-        let mut partial_then_complete = segment(half, half.len(), 0, false, mode);
-        partial_then_complete.extend(&intact);
+        let half = &valid_frame[..valid_frame.len() / 2];
+        let mut split_frame = encode_segment(half, half.len(), 0, true, mode);
+        split_frame.extend(&intact_segment);
+        assert_rejected(&split_frame, boundary_error);
+        let mut partial_then_complete = encode_segment(half, half.len(), 0, false, mode);
+        partial_then_complete.extend(&intact_segment);
         assert_rejected(&partial_then_complete, boundary_error);
         if lz4 {
-            let block = bomb(1 << 20);
-            for claimed in [1, 1000, (1 << 17) - 1] {
-                let forged = segment(&block, block.len(), claimed, true, mode);
+            let block = lz4_bomb(1 << 20);
+            for declared_len in [1, 1000, (1 << 17) - 1] {
+                let forged = encode_segment(&block, block.len(), declared_len, true, mode);
                 assert_rejected(&forged, "segment payload cannot be decompressed");
             }
         }
         // Requests before the corruption still get responses.
         let mut client = open();
-        let mut bytes = intact.clone();
-        bytes.extend(&intact);
+        let mut bytes = intact_segment.clone();
+        bytes.extend(&intact_segment);
         *bytes.last_mut().unwrap() ^= 1;
         client.send_raw(&bytes);
         assert_eq!(client.receive_error().kind, ErrorKind::Invalid);
         assert!(client.receive_error().message.contains("checksum"));
-        assert_eq!(client.receive(), Received::Closed);
+        assert_eq!(client.receive(), ReceiveOutcome::Closed);
     }
     fixture.finish();
 }
@@ -319,7 +354,7 @@ fn oversized_frame_is_skipped() {
     for (version, lz4) in PROTOCOLS {
         let mut client = RawClient::open(fixture.node.address, version, lz4);
         let body = vec![b' '; (16 << 20) + 1];
-        let frame = frame(version.number(), 0, 3, QUERY, &body);
+        let frame = encode_frame(version.number(), 0, 3, QUERY, &body);
         client.send_frame(&frame);
         let error = client.receive_error();
         assert_eq!(error.kind, ErrorKind::Invalid);
@@ -339,16 +374,23 @@ fn oversized_first_frame_closes_connection() {
         let number = version.number();
         let too_long = "Request is too big: length 100001 exceeds maximum allowed length 100000.";
         // The error arrives whether or not the body is sent.
-        for sent in [0, 100_001] {
+        for body_len in [0, 100_001] {
             let mut client = RawClient::connect(fixture.node.address, version, lz4);
-            client.send_raw(&frame_with_length(number, 0, 3, STARTUP, 100_001, &vec![0; sent]));
+            client.send_raw(&encode_frame_with_length(
+                number,
+                0,
+                3,
+                STARTUP,
+                100_001,
+                &vec![0; body_len],
+            ));
             assert_eq!(client.receive_error().message, too_long);
-            assert_eq!(client.receive(), Received::Closed);
+            assert_eq!(client.receive(), ReceiveOutcome::Closed);
         }
         let mut client = RawClient::connect(fixture.node.address, version, lz4);
-        client.send_raw(&frame_with_length(number, 0, 3, STARTUP, u32::MAX, b""));
+        client.send_raw(&encode_frame_with_length(number, 0, 3, STARTUP, u32::MAX, b""));
         assert!(client.receive_error().message.contains("length 4294967295"));
-        assert_eq!(client.receive(), Received::Closed);
+        assert_eq!(client.receive(), ReceiveOutcome::Closed);
     }
     fixture.finish();
 }
@@ -358,10 +400,10 @@ fn invalid_first_messages_are_rejected() {
     let fixture = Fixture::start(&[]);
     for version in [0_u8, 1, 2, 6, 0x42, 0x7f] {
         let mut client = RawClient::connect(fixture.node.address, ProtocolVersion::V5, false);
-        client.send_raw(&frame(version, 0, 9, OPTIONS, b""));
+        client.send_raw(&encode_frame(version, 0, 9, OPTIONS, b""));
         if matches!(version, 1 | 2) {
             // The error uses that version's shorter header, which this client cannot parse.
-            assert_eq!(client.receive(), Received::Closed);
+            assert_eq!(client.receive(), ReceiveOutcome::Closed);
             continue;
         }
         let error = client.receive_error();
@@ -370,7 +412,7 @@ fn invalid_first_messages_are_rejected() {
              (3/v3, 4/v4, 5/v5)"
         );
         assert_eq!((error.kind, error.message), (ErrorKind::Protocol, expected));
-        assert_eq!(client.receive(), Received::Closed);
+        assert_eq!(client.receive(), ReceiveOutcome::Closed);
     }
     for (version, lz4) in PROTOCOLS {
         let number = version.number();
@@ -378,7 +420,7 @@ fn invalid_first_messages_are_rejected() {
         for (opcode, body) in
             [(QUERY, query_body(version, "SELECT 1")), (Opcode::Register as u8, b"\0\0".to_vec())]
         {
-            client.send_raw(&frame(number, 0, 1, opcode, &body));
+            client.send_raw(&encode_frame(number, 0, 1, opcode, &body));
             let message = client.receive_error().message;
             assert!(message.contains("expecting STARTUP or OPTIONS"), "{message}");
         }
@@ -388,7 +430,7 @@ fn invalid_first_messages_are_rejected() {
                 body.extend(string(key));
                 body.extend(string(value));
             }
-            client.send_raw(&frame(number, 0, 1, STARTUP, &body));
+            client.send_raw(&encode_frame(number, 0, 1, STARTUP, &body));
             client.receive_error().message
         };
         assert_eq!(startup(&[]), "Missing value CQL_VERSION in STARTUP message");
@@ -397,10 +439,10 @@ fn invalid_first_messages_are_rejected() {
             startup(&[("CQL_VERSION", "3.0.0"), ("COMPRESSION", "zip")]),
             "Unknown compression algorithm: zip"
         );
-        client.send_raw(&frame(number, 0, 1, STARTUP, b"\xff\xff"));
+        client.send_raw(&encode_frame(number, 0, 1, STARTUP, b"\xff\xff"));
         assert!(client.receive_error().message.contains("truncated message"));
-        client.send_raw(&frame(number, 0, 1, OPTIONS, b""));
-        assert!(matches!(client.receive(), Received::Response(1, Response::Supported(_))));
+        client.send_raw(&encode_frame(number, 0, 1, OPTIONS, b""));
+        assert!(matches!(client.receive(), ReceiveOutcome::Response(1, Response::Supported(_))));
     }
     fixture.finish();
 }
@@ -409,8 +451,9 @@ fn invalid_first_messages_are_rejected() {
 fn missing_startup_times_out() {
     let fixture = Fixture::start(&["limits.startup_timeout=300ms"]);
     let start = Instant::now();
-    let starts: [&[u8]; 4] = [b"", b"\x04", b"\x04\0\0\0\x01\0\0\0\x10\0\x01", b"\x05\0\0\0"];
-    let mut clients: Vec<RawClient> = starts
+    let partial_frames: [&[u8]; 4] =
+        [b"", b"\x04", b"\x04\0\0\0\x01\0\0\0\x10\0\x01", b"\x05\0\0\0"];
+    let mut clients: Vec<RawClient> = partial_frames
         .iter()
         .map(|bytes| {
             let mut client = RawClient::connect(fixture.node.address, ProtocolVersion::V4, false);
@@ -420,46 +463,46 @@ fn missing_startup_times_out() {
         .collect();
     // OPTIONS does not satisfy the startup timeout.
     let mut options_only = RawClient::connect(fixture.node.address, ProtocolVersion::V4, false);
-    options_only.send_raw(&frame(4, 0, 1, OPTIONS, b""));
-    assert!(matches!(options_only.receive(), Received::Response(1, Response::Supported(_))));
+    options_only.send_raw(&encode_frame(4, 0, 1, OPTIONS, b""));
+    assert!(matches!(options_only.receive(), ReceiveOutcome::Response(1, Response::Supported(_))));
     clients.push(options_only);
     for client in &mut clients {
-        assert_eq!(client.receive(), Received::Closed);
+        assert_eq!(client.receive(), ReceiveOutcome::Closed);
     }
     assert!(start.elapsed() >= Duration::from_millis(300));
-    // The timeout does not apply after STARTUP: the bystander's connection is older.
+    // The timeout does not apply after STARTUP: the canary client's connection is older.
     fixture.finish();
 }
 
 #[test]
 fn partial_frames_do_not_affect_other_clients() {
     let fixture = Fixture::start(&[]);
-    let mut stalled = Vec::new();
+    let mut stalled_clients = Vec::new();
     for (index, (version, lz4)) in PROTOCOLS.into_iter().cycle().take(60).enumerate() {
         let mut client = RawClient::open(fixture.node.address, version, lz4);
         let padding = " ".repeat(if index < 12 { 1 << 20 } else { 100 });
         let text = format!("SELECT key FROM system.local{padding}");
-        let frame = frame(version.number(), 0, 7, QUERY, &query_body(version, &text));
-        let bytes = match client.segments() {
-            Some(mode) => segments(&frame, mode),
+        let frame = encode_frame(version.number(), 0, 7, QUERY, &query_body(version, &text));
+        let bytes = match client.segment_mode() {
+            Some(mode) => encode_segments(&frame, mode),
             None => frame,
         };
-        let half = bytes.len() * (index + 1) / 61;
-        client.send_raw(&bytes[..half]);
-        stalled.push((client, bytes[half..].to_vec()));
+        let split_offset = bytes.len() * (index + 1) / 61;
+        client.send_raw(&bytes[..split_offset]);
+        stalled_clients.push((client, bytes[split_offset..].to_vec()));
     }
     // Headers that declare a maximum-size frame whose body never arrives.
     let mut headers_only = Vec::new();
     for _ in 0..200 {
         let mut client = RawClient::open(fixture.node.address, ProtocolVersion::V4, false);
-        client.send_raw(&frame_with_length(4, 0, 3, QUERY, 16 << 20, b"SELECT"));
+        client.send_raw(&encode_frame_with_length(4, 0, 3, QUERY, 16 << 20, b"SELECT"));
         headers_only.push(client);
     }
     RawClient::open(fixture.node.address, ProtocolVersion::V4, false).assert_alive();
-    for (client, rest) in &mut stalled {
+    for (client, rest) in &mut stalled_clients {
         client.send_raw(rest);
         match client.receive() {
-            Received::Response(7, Response::Result(_)) => client.assert_alive(),
+            ReceiveOutcome::Response(7, Response::Result(_)) => client.assert_alive(),
             other => panic!("{other:?}"),
         }
     }
@@ -486,31 +529,32 @@ fn random_input_causes_error_or_disconnect() {
                 let opcodes = [0x01, 0x05, 0x07, 0x09, 0x0A, 0x0B, 0x0D, 0x0F];
                 let opcode = opcodes[random.below(8) as usize];
                 let flags = if random.below(4) == 0 { random.next_u64() as u8 } else { 0 };
-                client.send_frame(&frame(version.number(), flags, 5, opcode, &bytes));
+                client.send_frame(&encode_frame(version.number(), flags, 5, opcode, &bytes));
             }
             // A valid frame with a few corrupted bytes.
             _ => {
-                let mut valid = Vec::new();
-                let chosen = random.below(6);
+                let mut frame_bytes = Vec::new();
+                let chosen_index = random.below(6);
                 let mut index = 0;
-                full_requests(version, |request| {
-                    if index == chosen {
+                for_each_request_type(version, |request| {
+                    if index == chosen_index {
                         let mut body = Vec::new();
                         request.encode_body(version, &mut body);
-                        valid = frame(version.number(), 0, 5, request.opcode() as u8, &body);
+                        frame_bytes =
+                            encode_frame(version.number(), 0, 5, request.opcode() as u8, &body);
                     }
                     index += 1;
                 });
                 for _ in 0..1 + random.below(4) {
-                    let offset = random.below(valid.len() as u64) as usize;
-                    valid[offset] = random.next_u64() as u8;
+                    let offset = random.below(frame_bytes.len() as u64) as usize;
+                    frame_bytes[offset] = random.next_u64() as u8;
                 }
-                client.send_frame(&valid);
+                client.send_frame(&frame_bytes);
             }
         }
         client.shutdown_write();
         // Every response must be well-formed until the connection closes.
-        while let Received::Response(..) = client.receive() {}
+        while let ReceiveOutcome::Response(..) = client.receive() {}
     }
     fixture.finish();
 }

@@ -5,9 +5,9 @@ use cql_lite::wire::{
     BatchBuilder, BatchKind, BatchStatement, BoundValue, Consistency, ErrorBody, ErrorKind,
     ProtocolVersion, Query, QueryOptions, Request, Response, ResultBody, StatementSource, Values,
 };
-use helenus_client::raw::{RawClient, Received};
+use helenus_client::raw::{RawClient, ReceiveOutcome};
 
-use crate::bystander::Bystander;
+use crate::canary_client::CanaryClient;
 use crate::process::{Node, TempDir};
 
 /// Peak memory limit for these tests, in a debug build.
@@ -66,26 +66,26 @@ const VOID: Response = Response::Result(ResultBody::Void);
 
 #[test]
 fn malformed_values_are_rejected_for_every_type() {
-    let nine = &[1_u8; 9][..];
+    let nine_bytes = &[1_u8; 9][..];
     let all_ones = &[0xff_u8; 18][..];
     let cases: &[(&str, &[u8], &str)] = &[
         ("ascii", b"\xe9", "Invalid byte for ascii: -23"),
-        ("bigint", nine, "Expected 8 or 0 byte long (9)"),
-        ("boolean", nine, "Expected 1 or 0 byte value (9)"),
-        ("date", nine, "Expected 4 byte long for date (9)"),
+        ("bigint", nine_bytes, "Expected 8 or 0 byte long (9)"),
+        ("boolean", nine_bytes, "Expected 1 or 0 byte value (9)"),
+        ("date", nine_bytes, "Expected 4 byte long for date (9)"),
         ("decimal", b"\0\0\0", "Expected 0 or at least 4 bytes (3)"),
-        ("double", nine, "Expected 8 or 0 byte value for a double (9)"),
+        ("double", nine_bytes, "Expected 8 or 0 byte value for a double (9)"),
         ("duration", b"\0\0", "Expected at least 3 bytes for a duration (2)"),
-        ("float", nine, "Expected 4 or 0 byte value for a float (9)"),
+        ("float", nine_bytes, "Expected 4 or 0 byte value for a float (9)"),
         ("inet", b"\x01\x02\x03", "Expected 4 or 16 byte inetaddress; got 010203"),
-        ("int", nine, "Expected 4 or 0 byte int (9)"),
-        ("smallint", nine, "Expected 2 bytes for a smallint (9)"),
+        ("int", nine_bytes, "Expected 4 or 0 byte int (9)"),
+        ("smallint", nine_bytes, "Expected 2 bytes for a smallint (9)"),
         ("text", b"\xc3\x28", "String didn't validate."),
-        ("time", nine, "Expected 8 byte long for time (9)"),
-        ("timestamp", nine, "Expected 8 or 0 byte long for date (9)"),
-        ("timeuuid", nine, "UUID should be 16 or 0 bytes (9)"),
-        ("tinyint", nine, "Expected 1 byte for a tinyint (9)"),
-        ("uuid", nine, "UUID should be 16 or 0 bytes (9)"),
+        ("time", nine_bytes, "Expected 8 byte long for time (9)"),
+        ("timestamp", nine_bytes, "Expected 8 or 0 byte long for date (9)"),
+        ("timeuuid", nine_bytes, "UUID should be 16 or 0 bytes (9)"),
+        ("tinyint", nine_bytes, "Expected 1 byte for a tinyint (9)"),
+        ("uuid", nine_bytes, "UUID should be 16 or 0 bytes (9)"),
         ("varchar", b"\xff", "String didn't validate."),
         ("list<int>", b"\0", "Not enough bytes to read a list"),
         ("set<int>", b"\x7f\xff\xff\xff", "Not enough bytes to read a set"),
@@ -98,7 +98,7 @@ fn malformed_values_are_rejected_for_every_type() {
         ("tuple<int, text>", all_ones, "Invalid remaining data after end of tuple value"),
         ("frozen<u>", b"\0", "Not enough bytes to read size of 0th field a"),
         ("u", all_ones, "Invalid remaining data after end of UDT value"),
-        ("vector<float, 3>", nine, "Not enough bytes to read a vector<float, 3>"),
+        ("vector<float, 3>", nine_bytes, "Not enough bytes to read a vector<float, 3>"),
         (
             "vector<float, 3>",
             all_ones,
@@ -281,8 +281,8 @@ fn oversized_mutation_error_names_the_setting() {
         assert!(message.contains("for keyspace: k. Top keys are: t.the key."), "{message}");
     }
     // A small request can be a large mutation: the value is copied to every row.
-    let many = client.prepare("UPDATE k.t SET v = ? WHERE k IN ? AND c IN ?");
-    let names = |count: u32| {
+    let multi_row_update = client.prepare("UPDATE k.t SET v = ? WHERE k IN ? AND c IN ?");
+    let text_list = |count: u32| {
         let mut list = count.to_be_bytes().to_vec();
         for index in 0..count {
             list.extend(4_u32.to_be_bytes());
@@ -290,9 +290,9 @@ fn oversized_mutation_error_names_the_setting() {
         }
         list
     };
-    let (keys, rows) = (names(100), names(600));
+    let (keys, rows) = (text_list(100), text_list(600));
     let values = [bytes(&[b'z'; 100_000]), bytes(&keys), bytes(&rows)];
-    assert_rejected(client.execute(&many, &values), "many rows");
+    assert_rejected(client.execute(&multi_row_update, &values), "many rows");
     // A list of empty elements: each cell costs only four request bytes.
     let count = 3_000_000_u32;
     let mut list = count.to_be_bytes().to_vec();
@@ -382,7 +382,7 @@ fn huge_statements_are_rejected_in_bounded_memory() {
         "CREATE TABLE k.l (k int PRIMARY KEY, v list<int>)",
     ];
     let mut fixture = Fixture::with_tables(&[], &tables);
-    let bystander = Bystander::start(&fixture.node);
+    let canary = CanaryClient::start(&fixture.node);
     let client = &mut fixture.client;
     let texts = [
         fill_statement("BEGIN BATCH ", "DELETE FROM k.t WHERE k=1;", " APPLY BATCH"),
@@ -425,7 +425,7 @@ fn huge_statements_are_rejected_in_bounded_memory() {
     let select = client.prepare("SELECT v FROM k.t WHERE k IN ?");
     let expected = "The IN restriction on k has 3000000 values, the maximum is 65535";
     assert_invalid(client.execute(&select, &[bytes(&list)]), expected, "IN");
-    assert!(bystander.finish() >= 10);
+    assert!(canary.finish() >= 10);
     fixture.finish();
 }
 
@@ -463,14 +463,14 @@ fn large_in_cartesian_product_is_rejected() {
 
 #[test]
 fn statement_of_100_mib_is_rejected() {
-    for (settings, over_limit) in
+    for (settings, limit) in
         [(&[][..], 16 << 20), (&["limits.max_frame_size=200_000_000"], 16 << 20)]
     {
         let mut fixture = Fixture::new(settings);
         let text = format!("SELECT key FROM system.local{}", " ".repeat(100 << 20));
         let error = expect_error(fixture.client.query(&text), "100 MiB");
         assert_eq!(error.kind, ErrorKind::Invalid);
-        assert!(error.message.contains(&over_limit.to_string()), "{error:?}");
+        assert!(error.message.contains(&limit.to_string()), "{error:?}");
         assert!(error.message.contains(&(100 << 20).to_string()[..4]), "{error:?}");
         fixture.finish();
     }
@@ -479,15 +479,15 @@ fn statement_of_100_mib_is_rejected() {
 #[test]
 fn largest_batch_runs_in_bounded_memory() {
     let mut fixture = Fixture::with_tables(&[], &["CREATE TABLE k.t (k int PRIMARY KEY, v int)"]);
-    let bystander = Bystander::start(&fixture.node);
+    let canary = CanaryClient::start(&fixture.node);
     let client = &mut fixture.client;
     let insert = client.prepare("INSERT INTO k.t (k, v) VALUES (?, 1)");
     let keys: Vec<[u8; 4]> = (0..65_535_u32).map(u32::to_be_bytes).collect();
-    let batch = |same: bool| {
+    let batch = |same_partition: bool| {
         let mut batch = BatchBuilder::new();
         for key in &keys {
             let mut values = cql_lite::wire::ValuesBuilder::positional();
-            values.push(bytes(if same { &keys[0] } else { key })).unwrap();
+            values.push(bytes(if same_partition { &keys[0] } else { key })).unwrap();
             let source = StatementSource::Prepared(&insert.id);
             batch.push(&BatchStatement { source, values: values.values() }).unwrap();
         }
@@ -502,7 +502,7 @@ fn largest_batch_runs_in_bounded_memory() {
     assert_invalid(run_batch(&batch(false)), "Batch too large", "65535 partitions");
     assert_eq!(run_batch(&batch(true)), VOID);
     assert_eq!(client.rows("SELECT * FROM k.t").len(), 1);
-    assert!(bystander.finish() >= 10);
+    assert!(canary.finish() >= 10);
     fixture.finish();
 }
 
@@ -514,43 +514,43 @@ fn invalid_options_and_consistency_levels_are_rejected() {
         let error = expect_error(client.query(text), text);
         assert_eq!((error.kind, error.message.as_str()), (kind, expected), "{text}");
     };
-    let mut table = |with: &str, kind: ErrorKind, expected: &str| {
+    let mut assert_table_rejected = |option: &str, kind: ErrorKind, expected: &str| {
         assert_rejected(
-            &format!("CREATE TABLE k.x (k int PRIMARY KEY) WITH {with}"),
+            &format!("CREATE TABLE k.x (k int PRIMARY KEY) WITH {option}"),
             kind.clone(),
             expected,
         );
-        assert_rejected(&format!("ALTER TABLE k.t WITH {with}"), kind, expected);
+        assert_rejected(&format!("ALTER TABLE k.t WITH {option}"), kind, expected);
     };
-    table("wings = 1", ErrorKind::Syntax, "Unknown property 'wings'");
-    table(
+    assert_table_rejected("wings = 1", ErrorKind::Syntax, "Unknown property 'wings'");
+    assert_table_rejected(
         "compaction = {'class': 'Nope'}",
         ErrorKind::Config,
         "Unable to find compaction strategy class 'org.apache.cassandra.db.compaction.Nope'",
     );
-    for (class, valid_option, other) in [
+    for (class, valid_option, foreign_option) in [
         ("SizeTieredCompactionStrategy", "'bucket_low': 0.6", "scaling_parameters"),
         ("LeveledCompactionStrategy", "'sstable_size_in_mb': 160", "scaling_parameters"),
         ("TimeWindowCompactionStrategy", "'compaction_window_unit': 'DAYS'", "fanout_size"),
         ("UnifiedCompactionStrategy", "'scaling_parameters': 'T4'", "bucket_low"),
     ] {
         let options = format!(
-            "compaction = {{'class': '{class}', {valid_option}, 'wings': '2', '{other}': '1'}}"
+            "compaction = {{'class': '{class}', {valid_option}, 'wings': '2', '{foreign_option}': '1'}}"
         );
-        let mut unknown = ["wings", other];
+        let mut unknown = ["wings", foreign_option];
         unknown.sort_unstable();
         let unknown = unknown.join(", ");
         let expected = format!("Properties specified [{unknown}] are not understood by {class}");
-        table(&options, ErrorKind::Config, &expected);
+        assert_table_rejected(&options, ErrorKind::Config, &expected);
     }
     let compression = "compression = {'class': 'LZ4Compressor', 'wings': '2'}";
-    table(compression, ErrorKind::Config, "Unknown compression options wings");
-    table(
+    assert_table_rejected(compression, ErrorKind::Config, "Unknown compression options wings");
+    assert_table_rejected(
         "caching = {'wings': 'x'}",
         ErrorKind::Config,
         "Invalid caching sub-options [wings]: only 'keys' and 'rows_per_partition' are allowed",
     );
-    table(
+    assert_table_rejected(
         "gc_grace_seconds = -1",
         ErrorKind::Config,
         "gc_grace_seconds must be greater than or equal to 0 (got -1)",
@@ -598,6 +598,6 @@ fn invalid_options_and_consistency_levels_are_rejected() {
         assert_invalid(response, expected, text);
     }
     client.send(1, &Request::Startup(vec![("WINGS", "2")]));
-    assert!(matches!(client.receive(), Received::Response(1, Response::Error(_))));
+    assert!(matches!(client.receive(), ReceiveOutcome::Response(1, Response::Error(_))));
     fixture.finish();
 }

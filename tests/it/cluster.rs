@@ -24,9 +24,9 @@ pub(crate) struct TestCluster {
 impl TestCluster {
     pub(crate) fn new(settings: &'static [&'static str]) -> TestCluster {
         static NEXT: AtomicU8 = AtomicU8::new(0);
-        let second = 100 + NEXT.fetch_add(1, Ordering::Relaxed);
-        let third = (std::process::id() % 250) as u8;
-        let ip = |node: usize| IpAddr::from([127, second, third, node as u8 + 1]);
+        let second_octet = 100 + NEXT.fetch_add(1, Ordering::Relaxed);
+        let third_octet = (std::process::id() % 250) as u8;
+        let ip = |node: usize| IpAddr::from([127, second_octet, third_octet, node as u8 + 1]);
         TestCluster {
             dirs: (0..NODES).map(|_| TempDir::new()).collect(),
             ips: (0..NODES).map(ip).collect(),
@@ -52,7 +52,7 @@ impl TestCluster {
             nodes.push((node, self.spawn(node)));
             std::thread::sleep(pause);
         }
-        nodes.sort_by_key(|(number, _)| *number);
+        nodes.sort_by_key(|(index, _)| *index);
         let mut nodes: Vec<Node> = nodes.into_iter().map(|(_, node)| node).collect();
         nodes.iter_mut().for_each(Node::wait_until_ready);
         assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
@@ -116,31 +116,31 @@ async fn cluster_initializes_in_any_start_order_and_shares_schema() {
     for (order, pause) in [([0, 1, 2], 0), ([2, 0, 1], 300)] {
         let cluster = TestCluster::new(&[]);
         let mut nodes = cluster.start(order, Duration::from_millis(pause));
-        let first = session(&nodes[0]).await;
+        let first_session = session(&nodes[0]).await;
         run(
-            &first,
+            &first_session,
             "CREATE KEYSPACE app WITH replication = {'class': 'NetworkTopologyStrategy', \
              'datacenter1': 1}",
         )
         .await;
-        run(&first, "CREATE TABLE app.t (k int PRIMARY KEY)").await;
-        let third = session(&nodes[2]).await;
-        run(&third, "SELECT * FROM app.t").await;
+        run(&first_session, "CREATE TABLE app.t (k int PRIMARY KEY)").await;
+        let third_session = session(&nodes[2]).await;
+        run(&third_session, "SELECT * FROM app.t").await;
 
-        await_voters(&third).await;
-        await_discovery(&third).await;
-        assert!(third.await_schema_agreement().await.is_ok());
+        await_voters(&third_session).await;
+        await_discovery(&third_session).await;
+        assert!(third_session.await_schema_agreement().await.is_ok());
         await_status(&cluster, 2, NODES, 0);
         // A restarted node catches up on the schema and keeps its identity.
         nodes.remove(1).kill();
-        run(&third, "CREATE TABLE app.without (k int PRIMARY KEY)").await;
+        run(&third_session, "CREATE TABLE app.without (k int PRIMARY KEY)").await;
         await_status(&cluster, 2, NODES - 1, 1);
         let mut restarted = cluster.spawn(1);
         restarted.wait_until_ready();
-        let second = session(&restarted).await;
-        run(&second, "SELECT * FROM app.without").await;
-        run(&second, "CREATE TABLE app.u (k int PRIMARY KEY)").await;
-        run(&first, "SELECT * FROM app.u").await;
+        let second_session = session(&restarted).await;
+        run(&second_session, "SELECT * FROM app.without").await;
+        run(&second_session, "CREATE TABLE app.u (k int PRIMARY KEY)").await;
+        run(&first_session, "SELECT * FROM app.u").await;
         for node in nodes.into_iter().chain([restarted]) {
             assert_eq!(node.stop().code(), Some(0));
         }
@@ -159,8 +159,8 @@ fn node_waiting_for_seeds_stops_on_sigterm() {
 async fn is_applied(session: &Session, statement: &str, key: i32) -> bool {
     let result =
         session.query_unpaged(statement, (key,)).await.unwrap().into_rows_result().unwrap();
-    let first = result.rows::<scylla::value::Row>().unwrap().next().unwrap().unwrap();
-    first.columns[0] == Some(scylla::value::CqlValue::Boolean(true))
+    let first_row = result.rows::<scylla::value::Row>().unwrap().next().unwrap().unwrap();
+    first_row.columns[0] == Some(scylla::value::CqlValue::Boolean(true))
 }
 
 #[tokio::test]
@@ -168,16 +168,16 @@ async fn conditional_writes_are_forwarded_to_the_replica() {
     const KEYS: i32 = 30;
     let cluster = TestCluster::new(&[]);
     let mut nodes = cluster.start([0, 1, 2], Duration::ZERO);
-    let first = session(&nodes[0]).await;
+    let first_session = session(&nodes[0]).await;
     run(
-        &first,
+        &first_session,
         "CREATE KEYSPACE one WITH replication = {'class': 'SimpleStrategy', \
          'replication_factor': 1}",
     )
     .await;
-    run(&first, "CREATE TABLE one.t (k int PRIMARY KEY, v int)").await;
-    let (second, third) = (session(&nodes[1]).await, session(&nodes[2]).await);
-    let sessions = [&first, &second, &third];
+    run(&first_session, "CREATE TABLE one.t (k int PRIMARY KEY, v int)").await;
+    let (second_session, third_session) = (session(&nodes[1]).await, session(&nodes[2]).await);
+    let sessions = [&first_session, &second_session, &third_session];
     let insert = "INSERT INTO one.t (k, v) VALUES (?, 0) IF NOT EXISTS";
     for key in 0..KEYS {
         // Exactly one of the concurrent inserts is applied.
@@ -189,7 +189,7 @@ async fn conditional_writes_are_forwarded_to_the_replica() {
         // Covers a statement prepared only on the coordinator, and a batch with unqualified names.
         session.use_keyspace("one", false).await.unwrap();
         let prepared = session.prepare("UPDATE t SET v = ? WHERE k = ? IF v = ?").await.unwrap();
-        let expected = if std::ptr::eq(session, &first) { 0 } else { 2 };
+        let expected = if std::ptr::eq(session, &first_session) { 0 } else { 2 };
         for key in 0..KEYS {
             let result = session.execute_unpaged(&prepared, (1, key, expected)).await.unwrap();
             let rows = result.into_rows_result().unwrap();
@@ -200,16 +200,16 @@ async fn conditional_writes_are_forwarded_to_the_replica() {
             let rows = session.batch(&batch, ((key,),)).await.unwrap().into_rows_result().unwrap();
             assert_eq!(rows.rows_num(), 1);
         }
-        let all = session.query_unpaged("SELECT v FROM one.t", ()).await.unwrap();
-        let all = all.into_rows_result().unwrap();
-        assert!(all.rows::<(i32,)>().unwrap().all(|row| row.unwrap() == (2,)));
+        let rows = session.query_unpaged("SELECT v FROM one.t", ()).await.unwrap();
+        let rows = rows.into_rows_result().unwrap();
+        assert!(rows.rows::<(i32,)>().unwrap().all(|row| row.unwrap() == (2,)));
     }
     // Conditional writes are unavailable while the partition's replica is down.
     nodes.remove(2).kill();
     await_status(&cluster, 0, NODES - 1, 1);
     let (mut succeeded, mut unavailable) = (0, 0);
     for key in 0..KEYS {
-        match first.query_unpaged(insert, (key,)).await {
+        match first_session.query_unpaged(insert, (key,)).await {
             Ok(_) => succeeded += 1,
             Err(error) => {
                 assert!(error.to_string().contains("SERIAL"), "{error}");
@@ -242,18 +242,18 @@ async fn traces_include_replica_events_and_survive_a_down_replica() {
     let cluster = TestCluster::new(&[]);
     let mut nodes = cluster.start([0, 1, 2], Duration::ZERO);
     (0..NODES).for_each(|node| await_status(&cluster, node, NODES, 0));
-    let (first, second) = (session(&nodes[0]).await, session(&nodes[1]).await);
+    let (first_session, second_session) = (session(&nodes[0]).await, session(&nodes[1]).await);
     let replication = "{'class': 'SimpleStrategy', 'replication_factor': 3}";
-    run(&first, &format!("CREATE KEYSPACE app WITH replication = {replication}")).await;
-    run(&first, "CREATE TABLE app.t (k int PRIMARY KEY)").await;
-    let write = run_traced(&first, "INSERT INTO app.t (k) VALUES (1)").await;
-    let read = run_traced(&first, "SELECT * FROM app.t WHERE k = 1").await;
+    run(&first_session, &format!("CREATE KEYSPACE app WITH replication = {replication}")).await;
+    run(&first_session, "CREATE TABLE app.t (k int PRIMARY KEY)").await;
+    let write_trace_id = run_traced(&first_session, "INSERT INTO app.t (k) VALUES (1)").await;
+    let read_trace_id = run_traced(&first_session, "SELECT * FROM app.t WHERE k = 1").await;
     let coordinator = format!("/{}:7000", nodes[0].address.ip());
     let cases = [
-        (&write, "MUTATION", "Appending to commitlog"),
-        (&read, "READ", "Read 1 live rows and 0 tombstone cells"),
+        (&write_trace_id, "MUTATION", "Appending to commitlog"),
+        (&read_trace_id, "READ", "Read 1 live rows and 0 tombstone cells"),
     ];
-    for session in [&first, &second] {
+    for session in [&first_session, &second_session] {
         for (id, verb, step) in cases {
             assert!(activities(session, id, &nodes[0]).await[0].starts_with("Parsing"));
             for replica in &nodes[1..] {
@@ -264,13 +264,14 @@ async fn traces_include_replica_events_and_survive_a_down_replica() {
             }
         }
     }
-    for (filter, count) in [(String::new(), 0), (format!("WHERE session_id = {write}"), 1)] {
+    for (filter, count) in [(String::new(), 0), (format!("WHERE session_id = {write_trace_id}"), 1)]
+    {
         let select = format!("SELECT * FROM system_traces.sessions {filter}");
-        let result = second.query_unpaged(select, ()).await.unwrap();
+        let result = second_session.query_unpaged(select, ()).await.unwrap();
         assert_eq!(result.into_rows_result().unwrap().rows_num(), count);
     }
     nodes.remove(2).kill();
     for source in &nodes {
-        assert!(!activities(&second, &write, source).await.is_empty());
+        assert!(!activities(&second_session, &write_trace_id, source).await.is_empty());
     }
 }

@@ -58,9 +58,9 @@ struct Client {
 }
 
 impl Client {
-    async fn run(self, first: i32) {
+    async fn run(self, first_key: i32) {
         let mut last_success = Instant::now();
-        for key in (first..).step_by(CLIENTS) {
+        for key in (first_key..).step_by(CLIENTS) {
             let result = self.write_and_read(key).await;
             let pause = if result.is_ok() { 5 } else { 100 };
             {
@@ -81,11 +81,11 @@ impl Client {
 
     async fn write_and_read(&self, key: i32) -> Result<(), String> {
         let value = value(key);
-        let written = self.writer.execute_unpaged(&self.insert, (key, &value)).await;
-        written.map_err(|error| error.to_string())?;
+        let write_result = self.writer.execute_unpaged(&self.insert, (key, &value)).await;
+        write_result.map_err(|error| error.to_string())?;
         self.observations.lock().keys.insert(key);
-        let read = self.reader.execute_unpaged(&self.select, (key,)).await;
-        let rows = read.map_err(|error| error.to_string())?.into_rows_result().unwrap();
+        let read_result = self.reader.execute_unpaged(&self.select, (key,)).await;
+        let rows = read_result.map_err(|error| error.to_string())?.into_rows_result().unwrap();
         let row: Option<(Vec<u8>,)> = rows.maybe_first_row().unwrap();
         assert!(row == Some((value,)), "acknowledged row {key} is missing");
         Ok(())
@@ -102,14 +102,14 @@ async fn prepare_quorum(session: &Session, text: &str) -> PreparedStatement {
 }
 
 /// Returns the keys of all rows, read at `consistency`.
-async fn keys_at(session: &Session, consistency: Consistency) -> Result<BTreeSet<i32>, String> {
+async fn read_keys(session: &Session, consistency: Consistency) -> Result<BTreeSet<i32>, String> {
     let select = session.prepare("SELECT k, v FROM k.t").await;
     let mut select = select.map_err(|error| error.to_string())?;
     select.set_consistency(consistency);
     select.set_page_size(1000);
-    let (mut keys, mut state) = (BTreeSet::new(), PagingState::start());
+    let (mut keys, mut paging_state) = (BTreeSet::new(), PagingState::start());
     loop {
-        let page = session.execute_single_page(&select, (), state).await;
+        let page = session.execute_single_page(&select, (), paging_state).await;
         let (page, next) = page.map_err(|error| error.to_string())?;
         let page = page.into_rows_result().unwrap();
         for row in page.rows::<(i32, Vec<u8>)>().unwrap() {
@@ -119,7 +119,7 @@ async fn keys_at(session: &Session, consistency: Consistency) -> Result<BTreeSet
         }
         match next.into_paging_control_flow() {
             ControlFlow::Break(()) => return Ok(keys),
-            ControlFlow::Continue(next) => state = next,
+            ControlFlow::Continue(next) => paging_state = next,
         }
     }
 }
@@ -156,12 +156,12 @@ impl Workload {
         Workload { observations, clients }
     }
 
-    fn acknowledged(&self) -> BTreeSet<i32> {
+    fn acknowledged_keys(&self) -> BTreeSet<i32> {
         self.observations.lock().keys.clone()
     }
 
     /// Waits until `rows` more writes are acknowledged.
-    async fn await_more(&self, rows: usize) {
+    async fn await_writes(&self, rows: usize) {
         let count = || self.observations.lock().keys.len();
         let (deadline, expected) = (Instant::now() + Duration::from_secs(30), count() + rows);
         while count() < expected {
@@ -176,19 +176,19 @@ impl Workload {
     async fn assert_recovers(&self, failure: &str, victim: &Node) {
         let recovered_at = Instant::now();
         // Include writes made after the recovery.
-        self.await_more(50).await;
-        let expected = self.acknowledged();
-        let local = session(victim).await;
+        self.await_writes(50).await;
+        let expected = self.acknowledged_keys();
+        let victim_session = session(victim).await;
         loop {
             // Every node replicates all rows, so a read at ONE returns local data.
-            let actual = keys_at(&local, Consistency::One).await;
+            let actual = read_keys(&victim_session, Consistency::One).await;
             if actual.as_ref().is_ok_and(|actual| expected.is_subset(actual)) {
                 break;
             }
-            let present = actual.map(|actual| expected.intersection(&actual).count());
+            let present_count = actual.map(|actual| expected.intersection(&actual).count());
             assert!(
                 recovered_at.elapsed() < CATCH_UP_MAX,
-                "{failure}: {present:?} of {} rows",
+                "{failure}: {present_count:?} of {} rows",
                 expected.len()
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -216,12 +216,12 @@ impl Workload {
 /// Keeps the node's disk full until it has rejected some writes, then frees the space.
 async fn fill_disk_temporarily(disk: &SmallDisk<'_>, victim: &Node, load: &Workload) {
     let ballast = disk.path().join("ballast");
-    let local = session(victim).await;
+    let victim_session = session(victim).await;
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         fill_disk(&ballast);
-        let expected = load.acknowledged();
-        let actual = keys_at(&local, Consistency::One).await;
+        let expected = load.acknowledged_keys();
+        let actual = read_keys(&victim_session, Consistency::One).await;
         // A few missing rows may simply be in flight.
         if actual.is_ok_and(|actual| expected.difference(&actual).count() > 100) {
             break;
@@ -239,22 +239,22 @@ async fn failed_node_catches_up_without_disrupting_clients() {
     let mut nodes = cluster.start([0, 1, 2], Duration::ZERO);
     let mut victim = nodes.remove(VICTIM);
     let load = Workload::start(&cluster, &nodes).await;
-    load.await_more(100).await;
+    load.await_writes(100).await;
 
     victim.kill();
-    load.await_more(300).await;
+    load.await_writes(300).await;
     victim = cluster.spawn(VICTIM);
     victim.wait_until_ready();
     load.assert_recovers("kill -9", &victim).await;
 
     assert_eq!(victim.stop().code(), Some(0));
-    load.await_more(300).await;
+    load.await_writes(300).await;
     victim = cluster.spawn(VICTIM);
     victim.wait_until_ready();
     load.assert_recovers("a clean restart", &victim).await;
 
     victim.pause();
-    tokio::join!(load.await_more(300), tokio::time::sleep(Duration::from_secs(3)));
+    tokio::join!(load.await_writes(300), tokio::time::sleep(Duration::from_secs(3)));
     victim.resume();
     load.assert_recovers("a pause", &victim).await;
 
@@ -269,7 +269,7 @@ async fn replica_with_full_disk_catches_up_without_disrupting_clients() {
     let mut nodes = cluster.start([0, 1, 2], Duration::ZERO);
     let victim = nodes.remove(VICTIM);
     let load = Workload::start(&cluster, &nodes).await;
-    load.await_more(100).await;
+    load.await_writes(100).await;
 
     fill_disk_temporarily(&disk, &victim, &load).await;
     load.assert_recovers("a full disk", &victim).await;
@@ -283,9 +283,9 @@ async fn verify_and_stop(load: Workload, nodes: Vec<Node>, victim: Node) {
     eprintln!("{} rows, {} errors, the last: {:?}", keys.len(), errors.len(), errors.last());
     assert!(errors.len() < keys.len() / 4, "too many errors");
     for node in nodes.iter().chain([&victim]) {
-        let actual = keys_at(&session(node).await, Consistency::Quorum).await.unwrap();
-        let lost = keys.difference(&actual).count();
-        assert_eq!(lost, 0, "acknowledged rows missing on {}", node.address);
+        let actual = read_keys(&session(node).await, Consistency::Quorum).await.unwrap();
+        let lost_count = keys.difference(&actual).count();
+        assert_eq!(lost_count, 0, "acknowledged rows missing on {}", node.address);
     }
     for node in nodes.into_iter().chain([victim]) {
         assert_eq!(node.stop().code(), Some(0));

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::admin::{create_schema, helenus, helenus_ok, write};
+use crate::admin::{create_schema, helenus, helenus_ok, write_orders};
 use crate::process::{Node, TempDir};
 use crate::scylla_driver::session;
 
@@ -14,8 +14,8 @@ async fn compaction_can_be_monitored_stopped_and_restarted() {
     let shop = session(&node).await;
     create_schema(&shop).await;
     let value = "some text that does not become much smaller".repeat(20);
-    for part in 0..2 {
-        write(&shop, part * 200..part * 200 + 200, &value).await;
+    for round in 0..2 {
+        write_orders(&shop, round * 200..round * 200 + 200, &value).await;
         helenus_ok(dir.path(), &["flush", "shop", "orders"]);
     }
     let stats =
@@ -26,7 +26,7 @@ async fn compaction_can_be_monitored_stopped_and_restarted() {
     let path = dir.path().to_owned();
     let compact_command = thread::spawn(move || helenus(&path, &["compact", "shop", "orders"]));
     let start = Instant::now();
-    let running = loop {
+    let running_task = loop {
         let report: serde_json::Value = serde_json::from_str(&stats(&["--json"])).unwrap();
         // The first write is not throttled; after that the rate limit keeps the compaction running.
         let active = report["active"].as_array().unwrap();
@@ -36,15 +36,15 @@ async fn compaction_can_be_monitored_stopped_and_restarted() {
         assert!(start.elapsed() < Duration::from_secs(20), "{report}");
         thread::sleep(Duration::from_millis(20));
     };
-    assert_eq!((&running["table"], &running["sstables"]), (&"orders".into(), &2.into()));
-    assert_eq!(running["compaction_type"], "major compaction");
+    assert_eq!((&running_task["table"], &running_task["sstables"]), (&"orders".into(), &2.into()));
+    assert_eq!(running_task["compaction_type"], "major compaction");
     assert!(stats(&[]).contains("major compaction  shop      orders"), "{}", stats(&[]));
     let tasks = "SELECT task_id, kind FROM system_views.sstable_tasks";
     let tasks = shop.query_unpaged(tasks, ()).await.unwrap().into_rows_result().unwrap();
     let (id, kind) = tasks.single_row::<(scylla::value::CqlTimeuuid, String)>().unwrap();
     assert_eq!(
         (id.to_string().as_str(), kind.as_str()),
-        (running["id"].as_str().unwrap(), "major compaction")
+        (running_task["id"].as_str().unwrap(), "major compaction")
     );
 
     assert_eq!(helenus_ok(dir.path(), &["stop", "COMPACTION", "--json"]), "1\n");
@@ -59,16 +59,22 @@ async fn compaction_can_be_monitored_stopped_and_restarted() {
         let files = tables.flat_map(|table| std::fs::read_dir(table.unwrap().path()).unwrap());
         files.map(|file| file.unwrap().path().display().to_string()).collect()
     };
-    let before = files();
-    assert!(before.len() >= 2, "{before:?}");
-    let paths: Vec<&str> = before.iter().map(String::as_str).collect();
+    let files_before = files();
+    assert!(files_before.len() >= 2, "{files_before:?}");
+    let paths: Vec<&str> = files_before.iter().map(String::as_str).collect();
     helenus_ok(dir.path(), &[&["compact", "--user-defined"], &paths[..]].concat());
-    let after = files();
-    assert!(after.len() < before.len() && !after.iter().any(|file| before.contains(file)));
-    let missing = helenus(dir.path(), &["compact", "--user-defined", paths[0]]);
-    assert!(missing.0 == 1 && missing.2.contains("not found in any table"), "{missing:?}");
+    let files_after = files();
+    assert!(
+        files_after.len() < files_before.len()
+            && !files_after.iter().any(|file| files_before.contains(file))
+    );
+    let missing_file_result = helenus(dir.path(), &["compact", "--user-defined", paths[0]]);
+    assert!(
+        missing_file_result.0 == 1 && missing_file_result.2.contains("not found in any table"),
+        "{missing_file_result:?}"
+    );
     let full_range = ["-st", "-9223372036854775808", "-et", "9223372036854775807"];
     helenus_ok(dir.path(), &[&["compact"], &full_range[..], &["shop", "orders"]].concat());
-    assert!(!files().iter().any(|file| after.contains(file)));
+    assert!(!files().iter().any(|file| files_after.contains(file)));
     assert_eq!(node.stop().code(), Some(0));
 }

@@ -70,7 +70,7 @@ fn unwritable_directory_is_rejected_unmodified() {
     let dir = TempDir::new();
     populate(dir.path());
     let data = dir.path().join("data");
-    let before = contents(&data);
+    let contents_before = contents(&data);
     let (code, message) = if is_root() {
         // Root bypasses permissions, so run the node as another user.
         Node::start_failing_as(dir.path(), UNPRIVILEGED_UID)
@@ -88,7 +88,7 @@ fn unwritable_directory_is_rejected_unmodified() {
     assert_eq!(code, 1, "{message}");
     assert!(message.contains(&data.join("LOCK").display().to_string()), "{message}");
     assert!(message.contains("make the node's user the owner"), "{message}");
-    assert!(contents(&data) == before, "the directory was modified");
+    assert!(contents(&data) == contents_before, "the directory was modified");
     let node = Node::start(dir.path(), &[]);
     assert_eq!(rows(&node).unwrap().len(), 500);
 }
@@ -118,13 +118,13 @@ fn read_only_file_system_is_rejected_with_remedy() {
     let dir = TempDir::new();
     populate(dir.path());
     let data = dir.path().join("data");
-    let before = contents(&data);
+    let contents_before = contents(&data);
     let mounted = ReadOnlyMount::mount(&data);
     let (code, message) = Node::start_failing(dir.path(), &[]);
     assert_eq!(code, 1, "{message}");
     assert!(message.contains(&data.join("LOCK").display().to_string()), "{message}");
     assert!(message.contains("mount its file system read-write"), "{message}");
-    assert!(contents(&data) == before, "the directory was modified");
+    assert!(contents(&data) == contents_before, "the directory was modified");
     drop(mounted);
     let node = Node::start(dir.path(), &[]);
     assert_eq!(rows(&node).unwrap().len(), 500);
@@ -193,9 +193,9 @@ fn corrupt_file_is_reported_and_never_served() {
         let offset = corrupted.len() / 3;
         corrupted[offset] ^= 0x10;
         std::fs::write(&path, &corrupted).unwrap();
-        let probe =
+        let inspect_output =
             Command::new(env!("CARGO_BIN_EXE_helenus")).arg("inspect").arg(&path).output().unwrap();
-        assert!(probe.status.code().is_some_and(|code| code <= 1), "{}", path.display());
+        assert!(inspect_output.status.code().is_some_and(|code| code <= 1), "{}", path.display());
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         let copy = TempDir::new();
         copy_all(dir.path(), copy.path());

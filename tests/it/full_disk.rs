@@ -75,21 +75,21 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
     client.run("CREATE TABLE k.t (k int PRIMARY KEY, v blob)");
     let insert = client.prepare("INSERT INTO k.t (k, v) VALUES (?, ?)");
     let select = client.prepare("SELECT v FROM k.t WHERE k = ?");
-    let mut written = 0_u32;
+    let mut rows_written = 0_u32;
     let write = |client: &mut RawClient, key: u32| {
         let value = value(key);
         let values = [BoundValue::Bytes(&key.to_be_bytes()), BoundValue::Bytes(&value)];
         client.execute(&insert, &values)
     };
     let rejection = loop {
-        match write(&mut client, written) {
-            Response::Result(ResultBody::Void) => written += 1,
+        match write(&mut client, rows_written) {
+            Response::Result(ResultBody::Void) => rows_written += 1,
             Response::Error(error) => break error,
             other => panic!("{other:?}"),
         }
-        assert!(written < 5000, "the disk did not fill up");
+        assert!(rows_written < 5000, "the disk did not fill up");
     };
-    assert!(written > 100, "{written}");
+    assert!(rows_written > 100, "{rows_written}");
     assert_eq!(rejection.kind, ErrorKind::Server, "{rejection:?}");
     let message = rejection.message.to_lowercase();
     assert!(message.contains("the disk is full: writes are rejected until space"), "{rejection:?}");
@@ -105,7 +105,7 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
         }
         other => panic!("{key}: {other:?}"),
     };
-    for key in 0..written {
+    for key in 0..rows_written {
         read(&mut client, key);
     }
     let filler = disk.path().join("rest");
@@ -124,10 +124,10 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
     std::fs::remove_file(&filler).unwrap();
     std::fs::remove_file(&ballast).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
-    let resumed_at = written;
-    while written < resumed_at + 50 {
-        match write(&mut client, written) {
-            Response::Result(ResultBody::Void) => written += 1,
+    let resumed_at = rows_written;
+    while rows_written < resumed_at + 50 {
+        match write(&mut client, rows_written) {
+            Response::Result(ResultBody::Void) => rows_written += 1,
             Response::Error(error) => {
                 assert!(Instant::now() < deadline, "still rejected: {error:?}");
                 std::thread::sleep(Duration::from_millis(20));
@@ -143,7 +143,7 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
         keys.iter().map(|row| u32::from_be_bytes(row[0].unwrap().try_into().unwrap())).collect();
     keys.sort_unstable();
     // A rejected write may still have been applied.
-    keys.retain(|key| *key < written);
-    assert_eq!(keys, (0..written).collect::<Vec<_>>());
+    keys.retain(|key| *key < rows_written);
+    assert_eq!(keys, (0..rows_written).collect::<Vec<_>>());
     assert_eq!(node.stop().code(), Some(0));
 }

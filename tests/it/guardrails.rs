@@ -7,7 +7,7 @@ use cql_lite::wire::{
 };
 use helenus_client::raw::RawClient;
 
-use crate::bystander::Bystander;
+use crate::canary_client::CanaryClient;
 use crate::process::{Node, TempDir};
 
 const KEYSPACE: &str = "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', \
@@ -40,7 +40,7 @@ fn tombstone_limit_fails_with_read_failure() {
         ["Read 0 live rows and 51 tombstone cells for query SELECT * FROM k.t WHERE k = 1 AND \
           c < 51; token -4069959284402364209 (see tombstone_warn_threshold)"]
     );
-    let bystander = Bystander::start(&node);
+    let canary = CanaryClient::start(&node);
     for version in [ProtocolVersion::V4, ProtocolVersion::V5] {
         let mut client = RawClient::open(node.address, version, false);
         let Response::Error(error) = client.query("SELECT * FROM k.t WHERE k = 1") else {
@@ -51,18 +51,19 @@ fn tombstone_limit_fails_with_read_failure() {
             "Operation failed - received 0 responses and 1 failures: READ_TOO_MANY_TOMBSTONES \
              from /127.0.0.1:7000"
         );
-        let ErrorKind::ReadFailure { counts: progress, failures, data_present } = error.kind else {
+        let ErrorKind::ReadFailure { counts: replica_counts, failures, data_present } = error.kind
+        else {
             panic!("{:?}", error.kind)
         };
-        assert_eq!((progress.consistency, progress.received), (Consistency::One, 0));
-        assert_eq!((progress.block_for, failures.count, data_present), (1, 1, false));
+        assert_eq!((replica_counts.consistency, replica_counts.received), (Consistency::One, 0));
+        assert_eq!((replica_counts.block_for, failures.count, data_present), (1, 1, false));
         if version == ProtocolVersion::V5 {
             let reason = failure_reason::READ_TOO_MANY_TOMBSTONES;
             assert_eq!(failures.reasons, [([127, 0, 0, 1].into(), reason)]);
         }
         client.assert_alive();
     }
-    bystander.finish();
+    canary.finish();
     assert_eq!(node.stop().code(), Some(0));
 }
 
@@ -79,8 +80,8 @@ fn unpaged_result_size_is_limited() {
         let values = [BoundValue::Bytes(&c.to_be_bytes()), BoundValue::Bytes(&value)];
         assert_eq!(client.execute(&insert, &values), Response::Result(ResultBody::Void));
     }
-    let bystander = Bystander::start(&node);
-    let before = node.peak_memory();
+    let canary = CanaryClient::start(&node);
+    let peak_before = node.peak_memory();
     for _ in 0..20 {
         let Response::Error(error) = client.query("SELECT v FROM k.t") else {
             panic!("32 MiB should exceed the threshold of 4 MiB")
@@ -90,13 +91,17 @@ fn unpaged_result_size_is_limited() {
         assert!(error.message.starts_with(expected), "{}", error.message);
         assert!(matches!(error.kind, ErrorKind::ReadFailure { .. }), "{:?}", error.kind);
     }
-    if let (Some(before), Some(after)) = (before, node.peak_memory()) {
-        assert!(after < before + (24 << 20), "{} MiB more", (after - before) >> 20);
+    if let (Some(peak_before), Some(peak_after)) = (peak_before, node.peak_memory()) {
+        assert!(
+            peak_after < peak_before + (24 << 20),
+            "{} MiB more",
+            (peak_after - peak_before) >> 20
+        );
     }
     let options = QueryOptions { page_size: Some(4), ..QueryOptions::default() };
     let page = client.request(&Request::Query(Query { text: "SELECT v FROM k.t", options }));
     assert!(matches!(page, Response::Result(ResultBody::Rows(rows)) if rows.iter().count() == 4));
-    bystander.finish();
+    canary.finish();
     client.assert_alive();
     assert_eq!(node.stop().code(), Some(0));
 }

@@ -1,7 +1,7 @@
 //! Resource limits as seen by clients: admission, backpressure and reported settings.
 
 use cql_lite::wire::{BoundValue, ProtocolVersion, Response};
-use helenus_client::raw::{RawClient, Received};
+use helenus_client::raw::{RawClient, ReceiveOutcome};
 
 use crate::process::{Node, TempDir};
 
@@ -13,15 +13,15 @@ fn connections_beyond_per_address_limit_are_closed() {
     let node = Node::start(dir.path(), &["limits.max_concurrent_connections_per_ip=3"]);
     let mut clients: Vec<_> = (0..3).map(|_| RawClient::open(node.address, V4, false)).collect();
     let mut fourth = RawClient::connect(node.address, V4, false);
-    assert_eq!(fourth.receive(), Received::Closed);
+    assert_eq!(fourth.receive(), ReceiveOutcome::Closed);
     clients.iter_mut().for_each(RawClient::assert_alive);
     drop(clients.pop());
     // The node notices the disconnect asynchronously.
     let is_admitted = (0..1000).any(|_| {
         std::thread::sleep(std::time::Duration::from_millis(5));
-        let mut next = RawClient::connect(node.address, V4, false);
-        next.send(0, &cql_lite::wire::Request::Options);
-        matches!(next.receive(), Received::Response(0, Response::Supported(_)))
+        let mut client = RawClient::connect(node.address, V4, false);
+        client.send(0, &cql_lite::wire::Request::Options);
+        matches!(client.receive(), ReceiveOutcome::Response(0, Response::Supported(_)))
     });
     assert!(is_admitted);
     assert_eq!(node.stop().code(), Some(0));
@@ -34,7 +34,7 @@ fn configured_limits_are_reported() {
     let node = Node::start(dir.path(), &settings);
     let mut client = RawClient::open(node.address, V4, false);
     for (name, value) in
-        [("bytes_in_flight", "300MiB"), ("page_bytes", "64KiB"), ("requests", "16384")]
+        [("bytes_in_flight", "300MiB"), ("max_page_size", "64KiB"), ("requests", "16384")]
     {
         let text = format!("SELECT value FROM system_views.settings WHERE name = 'limits.{name}'");
         let rows = client.rows(&text);
@@ -65,23 +65,23 @@ fn writes_wait_for_flush_when_memtables_are_full() {
             let mut client = RawClient::open(node.address, V4, false);
             scope.spawn(move || {
                 let insert = client.prepare("INSERT INTO k.t (k, v) VALUES (?, ?)");
-                let insert_new =
+                let conditional_insert =
                     client.prepare("INSERT INTO k.t (k, v) VALUES (?, ?) IF NOT EXISTS");
                 let value = vec![7; 50_000];
                 for round in 0..ROUNDS {
                     let key = (writer * ROUNDS + round).to_be_bytes();
-                    let bound = [BoundValue::Bytes(&key), BoundValue::Bytes(&value)];
-                    let statement = if round % 2 == 0 { &insert } else { &insert_new };
-                    let response = client.execute(statement, &bound);
+                    let values = [BoundValue::Bytes(&key), BoundValue::Bytes(&value)];
+                    let statement = if round % 2 == 0 { &insert } else { &conditional_insert };
+                    let response = client.execute(statement, &values);
                     assert!(matches!(response, Response::Result(_)), "{response:?}");
                     client.run("UPDATE k.c SET n = n + 1 WHERE k = 0");
                 }
             });
         }
     });
-    let written = i64::from(WRITERS * ROUNDS);
-    for count in ["SELECT count(*) FROM k.t", "SELECT n FROM k.c"] {
-        let rows = client.rows(count);
-        assert_eq!(rows.iter().next().unwrap()[0], Some(&written.to_be_bytes()[..]), "{count}");
+    let write_count = i64::from(WRITERS * ROUNDS);
+    for query in ["SELECT count(*) FROM k.t", "SELECT n FROM k.c"] {
+        let rows = client.rows(query);
+        assert_eq!(rows.iter().next().unwrap()[0], Some(&write_count.to_be_bytes()[..]), "{query}");
     }
 }

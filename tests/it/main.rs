@@ -7,7 +7,7 @@ mod admin;
 mod altered_columns;
 mod bad_frames;
 mod bad_statements;
-mod bystander;
+mod canary_client;
 mod cluster;
 mod cluster_failures;
 mod compactions;

@@ -78,13 +78,13 @@ impl Node {
         // Drain stderr so that the node never blocks on a full pipe.
         let stderr = node.child.stderr.take().unwrap();
         std::thread::spawn(move || {
-            let port = address.to_string();
+            let log_prefix = address.to_string();
             for line in BufReader::new(stderr).lines() {
                 let line = line.unwrap();
                 if line.contains("panicked") {
                     panicked.store(true, Ordering::SeqCst);
                 }
-                eprintln!("{port} {line}");
+                eprintln!("{log_prefix} {line}");
                 log_output.lock().push_str(&line);
             }
         });

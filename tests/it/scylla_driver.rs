@@ -56,7 +56,7 @@ async fn schema_prepared_statements_batches_and_paging() {
         session.prepare("SELECT at, value, tags FROM readings WHERE sensor = ?").await.unwrap();
     select.set_page_size(33);
     let mut state = scylla::response::PagingState::start();
-    let mut seen = Vec::new();
+    let mut actual_keys = Vec::new();
     loop {
         let (page, next) = session.execute_single_page(&select, ("s",), state).await.unwrap();
         let page = page.into_rows_result().unwrap();
@@ -64,14 +64,14 @@ async fn schema_prepared_statements_batches_and_paging() {
             let (at, value, row_tags) = row.unwrap();
             assert!((value - f64::from(at) / 2.0).abs() < 1e-9);
             assert_eq!(row_tags, tags);
-            seen.push(at);
+            actual_keys.push(at);
         }
         match next.into_paging_control_flow() {
             std::ops::ControlFlow::Break(()) => break,
             std::ops::ControlFlow::Continue(next) => state = next,
         }
     }
-    assert_eq!(seen, (0..1000).rev().collect::<Vec<_>>());
+    assert_eq!(actual_keys, (0..1000).rev().collect::<Vec<_>>());
 
     session.refresh_metadata().await.unwrap();
     let cluster = session.get_cluster_state();
@@ -85,7 +85,7 @@ async fn schema_prepared_statements_batches_and_paging() {
 async fn acknowledged_writes_survive_kill() {
     let dir = TempDir::new();
     let settings = ["memtable.flush_size=65536"];
-    let mut written = 0i32;
+    let mut rows_written = 0i32;
     for round in 0..3 {
         let node = Node::start(dir.path(), &settings);
         let session = session(&node).await;
@@ -105,8 +105,8 @@ async fn acknowledged_writes_survive_kill() {
         }
         let insert = session.prepare("INSERT INTO k.t (k, v) VALUES (?, ?)").await.unwrap();
         for _ in 0..400 {
-            session.execute_unpaged(&insert, (written, "y".repeat(300))).await.unwrap();
-            written += 1;
+            session.execute_unpaged(&insert, (rows_written, "y".repeat(300))).await.unwrap();
+            rows_written += 1;
         }
         node.kill();
     }
@@ -116,5 +116,5 @@ async fn acknowledged_writes_survive_kill() {
     let result = result.into_rows_result().unwrap();
     let mut keys: Vec<i32> = result.rows::<(i32,)>().unwrap().map(|row| row.unwrap().0).collect();
     keys.sort_unstable();
-    assert_eq!(keys, (0..written).collect::<Vec<_>>());
+    assert_eq!(keys, (0..rows_written).collect::<Vec<_>>());
 }

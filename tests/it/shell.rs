@@ -47,11 +47,11 @@ const TABLE: &str = "
 ";
 
 /// Sorts the rows of a printed table by their first column.
-fn sorted(printed: &str) -> String {
-    let mut lines: Vec<&str> = printed.lines().collect();
-    let rows = lines.iter().position(|line| line.contains("-+-")).unwrap() + 1;
-    let end = rows + lines[rows..].iter().position(|line| line.is_empty()).unwrap();
-    lines[rows..end].sort_unstable();
+fn sort_rows(stdout: &str) -> String {
+    let mut lines: Vec<&str> = stdout.lines().collect();
+    let first_row = lines.iter().position(|line| line.contains("-+-")).unwrap() + 1;
+    let end = first_row + lines[first_row..].iter().position(|line| line.is_empty()).unwrap();
+    lines[first_row..end].sort_unstable();
     lines.join("\n") + "\n"
 }
 
@@ -62,34 +62,34 @@ fn reads_statements_from_pipes_files_and_arguments() {
     let address = node.address.to_string();
     assert_eq!(expect_success(&shell(&[&address], Some(SCHEMA))), "");
     let select = "SELECT * FROM app.users";
-    assert_eq!(sorted(&expect_success(&shell(&[&address, "-e", select], None))), TABLE);
+    assert_eq!(sort_rows(&expect_success(&shell(&[&address, "-e", select], None))), TABLE);
 
     let file = dir.path().join("script.cql");
     std::fs::write(&file, format!("{select};\nEXPAND ON\n{select} WHERE id = 1;")).unwrap();
-    let printed = expect_success(&shell(&[&address, "-f", file.to_str().unwrap()], None));
-    assert!(printed.contains(" name | Ann\n"), "{printed}");
-    assert!(printed.contains("@ Row 1\n"), "{printed}");
+    let stdout = expect_success(&shell(&[&address, "-f", file.to_str().unwrap()], None));
+    assert!(stdout.contains(" name | Ann\n"), "{stdout}");
+    assert!(stdout.contains("@ Row 1\n"), "{stdout}");
 
-    let printed = expect_success(&shell(
+    let stdout = expect_success(&shell(
         &[&address, "-k", "app", "--output", "json", "-e", "SELECT * FROM users WHERE id = 1"],
         None,
     ));
-    assert_eq!(printed, "{\"id\": 1, \"name\": \"Ann\", \"tags\": [\"a\", \"b\"]}\n");
-    let printed = expect_success(&shell(
+    assert_eq!(stdout, "{\"id\": 1, \"name\": \"Ann\", \"tags\": [\"a\", \"b\"]}\n");
+    let stdout = expect_success(&shell(
         &[&address, "-k", "app", "--output", "csv", "-e", "SELECT * FROM users WHERE id = 1"],
         None,
     ));
-    assert_eq!(printed, "id,name,tags\n1,Ann,\"{'a', 'b'}\"\n");
+    assert_eq!(stdout, "id,name,tags\n1,Ann,\"{'a', 'b'}\"\n");
 
-    let printed = expect_success(&shell(&[&address, "-e", "DESCRIBE TABLE app.users"], None));
-    assert!(printed.contains("CREATE TABLE app.users ("), "{printed}");
-    let printed = expect_success(&shell(&[&address, "-k", "app", "-e", "DESCRIBE CLUSTER"], None));
-    let range_ends = printed.lines().filter_map(|line| line.strip_suffix("  [127.0.0.1]"));
+    let stdout = expect_success(&shell(&[&address, "-e", "DESCRIBE TABLE app.users"], None));
+    assert!(stdout.contains("CREATE TABLE app.users ("), "{stdout}");
+    let stdout = expect_success(&shell(&[&address, "-k", "app", "-e", "DESCRIBE CLUSTER"], None));
+    let range_ends = stdout.lines().filter_map(|line| line.strip_suffix("  [127.0.0.1]"));
     let range_ends: Vec<i64> = range_ends.map(|token| token.trim().parse().unwrap()).collect();
-    assert!(range_ends.len() == 16 && range_ends.is_sorted(), "{printed}");
-    let printed =
+    assert!(range_ends.len() == 16 && range_ends.is_sorted(), "{stdout}");
+    let stdout =
         expect_success(&shell(&[&address, "--protocol-version", "4", "-e", "SHOW VERSION"], None));
-    assert!(printed.contains("Native protocol v4 with LZ4]"), "{printed}");
+    assert!(stdout.contains("Native protocol v4 with LZ4]"), "{stdout}");
 }
 
 #[test]
@@ -99,27 +99,27 @@ fn errors_show_position_and_set_exit_code() {
     let address = node.address.to_string();
     expect_success(&shell(&[&address], Some(SCHEMA)));
 
-    let failed = shell(
+    let output = shell(
         &[&address, "-k", "app", "-e", "SELECT nmae FROM users; SELECT id FROM users WHERE id = 2"],
         None,
     );
-    assert_eq!(failed.status.code(), Some(2));
-    let stderr = text(&failed.stderr);
+    assert_eq!(output.status.code(), Some(2));
+    let stderr = text(&output.stderr);
     assert!(stderr.contains("Undefined column name nmae"), "{stderr}");
     assert!(stderr.contains("       ^^^^ did you mean name?\n"), "{stderr}");
     // Later statements still run, as in cqlsh.
-    assert!(text(&failed.stdout).contains("(1 rows)"));
+    assert!(text(&output.stdout).contains("(1 rows)"));
 
-    let failed = shell(&[&address], Some("SELECT 1;\nSELECT *\nFORM app.users;"));
-    let stderr = text(&failed.stderr);
+    let output = shell(&[&address], Some("SELECT 1;\nSELECT *\nFORM app.users;"));
+    let stderr = text(&output.stderr);
     assert!(stderr.contains("<stdin>:2:SyntaxException: line 2:0"), "{stderr}");
     assert!(stderr.contains("  FORM app.users\n  ^^^^ did you mean FROM?\n"), "{stderr}");
 
     let truncated = shell(&[&address], Some("DELETE FROM app.users WHERE id = 1"));
     assert_eq!(truncated.status.code(), Some(2));
     assert!(text(&truncated.stderr).contains("Incomplete statement at end of file"));
-    let printed = expect_success(&shell(&[&address, "-e", "SELECT count(*) FROM app.users"], None));
-    assert!(printed.contains("     3\n"), "{printed}");
+    let stdout = expect_success(&shell(&[&address, "-e", "SELECT count(*) FROM app.users"], None));
+    assert!(stdout.contains("     3\n"), "{stdout}");
 
     assert_eq!(shell(&[&address, "--no-such-option"], None).status.code(), Some(2));
     assert_eq!(shell(&[&address, "-f", "/no/such/file"], None).status.code(), Some(1));
@@ -139,17 +139,17 @@ fn shell_commands_affect_later_statements() {
     let node = Node::start(dir.path(), &[]);
     let address = node.address.to_string();
     expect_success(&shell(&[&address], Some(SCHEMA)));
-    let captured = dir.path().join("captured.txt");
+    let capture_path = dir.path().join("captured.txt");
     let source = dir.path().join("source.cql");
     std::fs::write(&source, "SELECT name FROM app.users WHERE id = 1;\n").unwrap();
     let script = format!(
         "CONSISTENCY quorum\nSERIAL CONSISTENCY LOCAL_SERIAL\nPAGING 2\nSELECT id FROM app.users;\n\
          CAPTURE '{}'\nSOURCE '{}'\nCAPTURE OFF\nOUTPUT json\nSOURCE '{}'\nHELP select\nEXIT\nSELECT 1;",
-        captured.display(),
+        capture_path.display(),
         source.display(),
         source.display()
     );
-    let printed = expect_success(&shell(&[&address], Some(&script)));
+    let stdout = expect_success(&shell(&[&address], Some(&script)));
     for expected in [
         "Consistency level set to QUORUM.\n",
         "Serial consistency level set to LOCAL_SERIAL.\n",
@@ -158,9 +158,9 @@ fn shell_commands_affect_later_statements() {
         "{\"name\": \"Ann\"}\n",
         "[ALLOW FILTERING]",
     ] {
-        assert!(printed.contains(expected), "{expected} is not in {printed}");
+        assert!(stdout.contains(expected), "{expected} is not in {stdout}");
     }
-    let captured = std::fs::read_to_string(&captured).unwrap();
+    let captured = std::fs::read_to_string(&capture_path).unwrap();
     assert_eq!(captured, "\n name\n------\n  Ann\n\n(1 rows)\n");
 }
 
@@ -171,11 +171,14 @@ fn embedded_mode_needs_no_server() {
     let data = data.to_str().unwrap();
     assert_eq!(expect_success(&shell(&["--embedded", data], Some(SCHEMA))), "");
     let select = "SELECT * FROM app.users";
-    assert_eq!(sorted(&expect_success(&shell(&["--embedded", data, "-e", select], None))), TABLE);
+    assert_eq!(
+        sort_rows(&expect_success(&shell(&["--embedded", data, "-e", select], None))),
+        TABLE
+    );
     // A server can serve the shell's data, and locks the shell out while it runs.
     let node = Node::start(Path::new(dir.path()), &[]);
     let address = node.address.to_string();
-    assert_eq!(sorted(&expect_success(&shell(&[&address, "-e", select], None))), TABLE);
+    assert_eq!(sort_rows(&expect_success(&shell(&[&address, "-e", select], None))), TABLE);
     let locked_out = shell(&["--embedded", data, "-e", select], None);
     assert_eq!(locked_out.status.code(), Some(1), "{}", text(&locked_out.stderr));
 }
@@ -188,27 +191,27 @@ fn copy_round_trips_and_error_file_can_be_retried() {
     expect_success(&shell(&[&address], Some(SCHEMA)));
     let path_to = |name: &str| dir.path().join(name).display().to_string();
     let run = |statement: &str| shell(&[&address, "-k", "app", "-e", statement], None);
-    let many: String = (100..20_100).map(|id| format!("{id},\"name, {id}\",\n")).collect();
-    std::fs::write(path_to("many.csv"), many).unwrap();
-    let copied = expect_success(&run(&format!(
+    let csv_rows: String = (100..20_100).map(|id| format!("{id},\"name, {id}\",\n")).collect();
+    std::fs::write(path_to("many.csv"), csv_rows).unwrap();
+    let summary = expect_success(&run(&format!(
         "COPY users (id, name, tags) FROM '{}'",
         path_to("many.csv")
     )));
-    assert!(copied.starts_with("20000 rows imported"), "{copied}");
+    assert!(summary.starts_with("20000 rows imported"), "{summary}");
 
     let select = "SELECT count(*) FROM users";
     for (file, options) in
         [("out.csv", "WITH HEADER = true AND DELIMITER = '|'"), ("out.jsonl", "")]
     {
         let file = path_to(file);
-        let copied = expect_success(&run(&format!("COPY users TO '{file}' {options}")));
-        assert!(copied.starts_with("20003 rows exported"), "{copied}");
+        let summary = expect_success(&run(&format!("COPY users TO '{file}' {options}")));
+        assert!(summary.starts_with("20003 rows exported"), "{summary}");
         expect_success(&run("TRUNCATE users"));
-        let copied = expect_success(&run(&format!("COPY users FROM '{file}' {options}")));
-        assert!(copied.starts_with("20003 rows imported"), "{copied}");
+        let summary = expect_success(&run(&format!("COPY users FROM '{file}' {options}")));
+        assert!(summary.starts_with("20003 rows imported"), "{summary}");
         assert!(expect_success(&run(select)).contains(" 20003\n"));
         let select = "SELECT * FROM users WHERE id IN (1, 2, 30)";
-        assert_eq!(sorted(&expect_success(&run(select))), TABLE);
+        assert_eq!(sort_rows(&expect_success(&run(select))), TABLE);
     }
 
     let error_file = path_to("failed.err");
@@ -219,19 +222,20 @@ fn copy_round_trips_and_error_file_can_be_retried() {
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stdout).starts_with("1 rows imported"), "{}", text(&output.stdout));
     assert!(text(&output.stderr).contains("id: Unable to make int from 'zwei'"));
-    let failed = std::fs::read_to_string(&error_file).unwrap();
-    assert_eq!(failed, "zwei,Zwei,\n3,Drei,{broken\n4,Vier\n");
+    let failed_rows = std::fs::read_to_string(&error_file).unwrap();
+    assert_eq!(failed_rows, "zwei,Zwei,\n3,Drei,{broken\n4,Vier\n");
     // Retrying the unmodified error file fails again and rotates the old file.
     let output = run(&format!("COPY users FROM '{error_file}' WITH ERRFILE = '{error_file}'"));
     assert!(text(&output.stdout).starts_with("0 rows imported"), "{}", text(&output.stdout));
     assert!(text(&output.stderr).contains("failed.err.1\n"), "{}", text(&output.stderr));
     for file in [path_to("failed.err"), path_to("failed.err.1")] {
-        assert_eq!(std::fs::read_to_string(file).unwrap(), failed);
+        assert_eq!(std::fs::read_to_string(file).unwrap(), failed_rows);
     }
-    let fixed = failed.replace("zwei", "2").replace("{broken", "").replace("Vier", "Vier,");
-    std::fs::write(path_to("fixed.csv"), fixed).unwrap();
-    let copied = expect_success(&run(&format!("COPY users FROM '{}'", path_to("fixed.csv"))));
-    assert!(copied.starts_with("3 rows imported"), "{copied}");
+    let fixed_rows =
+        failed_rows.replace("zwei", "2").replace("{broken", "").replace("Vier", "Vier,");
+    std::fs::write(path_to("fixed.csv"), fixed_rows).unwrap();
+    let summary = expect_success(&run(&format!("COPY users FROM '{}'", path_to("fixed.csv"))));
+    assert!(summary.starts_with("3 rows imported"), "{summary}");
 }
 
 #[test]
@@ -241,8 +245,8 @@ fn rejected_row_does_not_fail_its_batch() {
     let address = node.address.to_string();
     expect_success(&shell(&[&address], Some(SCHEMA)));
     let path_to = |name: &str| dir.path().join(name).display().to_string();
-    let long = "x".repeat(2000);
-    let name = |id| if id == 105 { long.as_str() } else { "short" };
+    let long_value = "x".repeat(2000);
+    let name = |id| if id == 105 { long_value.as_str() } else { "short" };
     let rows: String = (100..120).map(|id| format!("{id},{},\n", name(id))).collect();
     std::fs::write(path_to("rows.csv"), rows).unwrap();
     let (file, errors) = (path_to("rows.csv"), path_to("rows.err"));
@@ -250,7 +254,7 @@ fn rejected_row_does_not_fail_its_batch() {
     let output = shell(&[&address, "-e", &copy], None);
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stdout).starts_with("19 rows imported"), "{}", text(&output.stdout));
-    assert_eq!(std::fs::read_to_string(errors).unwrap(), format!("105,{long},\n"));
+    assert_eq!(std::fs::read_to_string(errors).unwrap(), format!("105,{long_value},\n"));
 }
 
 #[test]
@@ -260,8 +264,8 @@ fn copy_reads_stdin_and_multiple_files() {
     let address = node.address.to_string();
     expect_success(&shell(&[&address], Some(SCHEMA)));
     let script = "TRUNCATE app.users;\nCOPY app.users (id, name) FROM STDIN;\n7,x\n8,y\n";
-    let copied = expect_success(&shell(&[&address], Some(script)));
-    assert!(copied.starts_with("2 rows imported"), "{copied}");
+    let summary = expect_success(&shell(&[&address], Some(script)));
+    assert!(summary.starts_with("2 rows imported"), "{summary}");
 
     let path_to = |name: &str| dir.path().join(name).display().to_string();
     let names = ["a.csv", "b.csv", "c.csv"].map(path_to);
@@ -269,9 +273,9 @@ fn copy_reads_stdin_and_multiple_files() {
         std::fs::write(name, format!("id,name\n{rows}")).unwrap();
     }
     let copy = format!("COPY app.users FROM '{}' WITH HEADER = true", names.join(","));
-    let copied = expect_success(&shell(&[&address, "-e", &copy], None));
-    assert!(copied.starts_with("3 rows imported"), "{copied}");
-    let printed = expect_success(&shell(&[&address, "-e", "SELECT id, name FROM app.users"], None));
+    let summary = expect_success(&shell(&[&address, "-e", &copy], None));
+    assert!(summary.starts_with("3 rows imported"), "{summary}");
+    let stdout = expect_success(&shell(&[&address, "-e", "SELECT id, name FROM app.users"], None));
     let expected = "
  id | name
 ----+-------
@@ -283,7 +287,7 @@ fn copy_reads_stdin_and_multiple_files() {
 
 (5 rows)
 ";
-    assert_eq!(sorted(&printed), expected);
+    assert_eq!(sort_rows(&stdout), expected);
 }
 
 #[test]
@@ -301,14 +305,14 @@ fn copy_round_trips_special_values() {
          INSERT INTO odd (id, word) VALUES (4, 'ends\r');
          INSERT INTO odd (id, word) VALUES (5, '5\" pipe');");
     let select = "SELECT * FROM odd;";
-    let before = run(select);
-    assert!(before.contains("ends\\r"), "{before}");
+    let expected_rows = run(select);
+    assert!(expected_rows.contains("ends\\r"), "{expected_rows}");
     for (file, options) in [("odd.csv", ""), ("null.csv", "WITH NULL = '\\N'"), ("odd.jsonl", "")] {
         let file = dir.path().join(file).display().to_string();
         run(&format!("COPY odd TO '{file}' {options};"));
         run("TRUNCATE odd;");
         run(&format!("COPY odd FROM '{file}' {options};"));
-        assert_eq!(run(select), before, "{}", std::fs::read_to_string(file).unwrap());
+        assert_eq!(run(select), expected_rows, "{}", std::fs::read_to_string(file).unwrap());
     }
 }
 
@@ -320,7 +324,7 @@ fn null_elements_print_in_every_output_format() {
     expect_success(&shell(&[&address], Some(SCHEMA)));
     for format in ["table", "json", "csv"] {
         let select = "SELECT ttl(tags) FROM app.users WHERE id = 1";
-        let printed = expect_success(&shell(&[&address, "--output", format, "-e", select], None));
-        assert!(printed.contains("[null, null]"), "{format}: {printed}");
+        let stdout = expect_success(&shell(&[&address, "--output", format, "-e", select], None));
+        assert!(stdout.contains("[null, null]"), "{format}: {stdout}");
     }
 }

@@ -20,9 +20,9 @@ pub(crate) struct Workload {
     pub(crate) throw_on_overload: bool,
     /// A prepared statement that binds one key.
     pub(crate) statement: Arc<Prepared>,
-    pub(crate) keys: u64,
+    pub(crate) key_count: u64,
     /// Maximum requests in flight.
-    pub(crate) slots: usize,
+    pub(crate) max_in_flight: usize,
     /// Offered requests per second; `None` runs closed-loop.
     pub(crate) rate: Option<f64>,
     pub(crate) duration: Duration,
@@ -40,7 +40,7 @@ pub(crate) struct LoadStats {
     /// Not sent because the client was at its in-flight limit.
     pub(crate) shed: AtomicU64,
     /// Total latency of successful requests.
-    pub(crate) nanos: AtomicU64,
+    pub(crate) total_latency_nanos: AtomicU64,
 }
 
 /// Connects and completes STARTUP.
@@ -52,56 +52,59 @@ pub(crate) async fn open(address: SocketAddr, throw_on_overload: bool) -> Connec
 }
 
 /// Runs one connection and returns its number of successful requests.
-pub(crate) async fn connection(
+pub(crate) async fn run_connection(
     address: SocketAddr,
-    number: u64,
+    connection_index: u64,
     workload: Workload,
     stats: Arc<LoadStats>,
 ) -> Result<u64, ClientError> {
     let mut connection = open(address, workload.throw_on_overload).await;
-    let (mut sent_at, mut free) =
-        (vec![None; workload.slots], (0..workload.slots).collect::<Vec<_>>());
-    let (mut key, mut succeeded, mut offered) = (number * 7919, 0, 0.0);
+    let (mut sent_at, mut free_slots) =
+        (vec![None; workload.max_in_flight], (0..workload.max_in_flight).collect::<Vec<_>>());
+    let (mut key, mut succeeded, mut offered) = (connection_index * 7919, 0, 0.0);
     let start = Instant::now();
     while start.elapsed() < workload.duration {
-        let due = match workload.rate {
-            None => free.len(),
+        let due_count = match workload.rate {
+            None => free_slots.len(),
             Some(rate) => {
                 let total_due = start.elapsed().as_secs_f64() * rate;
-                let due = (total_due - offered) as usize;
-                offered += due as f64;
-                due
+                let due_count = (total_due - offered) as usize;
+                offered += due_count as f64;
+                due_count
             }
         };
         // Stop queueing while the node is not reading the output.
-        let capacity = if connection.queued_bytes() < 64 << 10 { free.len() } else { 0 };
-        stats.shed.fetch_add(due.saturating_sub(capacity) as u64, Ordering::Relaxed);
-        for _ in 0..due.min(capacity) {
-            let Some(slot) = free.pop() else { break };
+        let capacity = if connection.queued_bytes() < 64 << 10 { free_slots.len() } else { 0 };
+        stats.shed.fetch_add(due_count.saturating_sub(capacity) as u64, Ordering::Relaxed);
+        for _ in 0..due_count.min(capacity) {
+            let Some(slot) = free_slots.pop() else { break };
             key += 1;
             sent_at[slot] = Some(Instant::now());
             let mut values = ValuesBuilder::positional();
-            values.push(BoundValue::Bytes(&(key % workload.keys).to_be_bytes()))?;
+            values.push(BoundValue::Bytes(&(key % workload.key_count).to_be_bytes()))?;
             let options = QueryOptions { values: values.values(), ..QueryOptions::default() };
             let request = execute_request(&workload.statement, options);
             connection.queue_with_id(slot as i16, &request, false);
         }
-        let exchange = poll_fn(|context| {
+        let socket_io = poll_fn(|context| {
             let _pending = connection.poll_flush(context)?;
             connection.poll_fill(context)
         });
-        tokio::time::timeout(Duration::from_millis(1), exchange).await.unwrap_or(Ok(()))?;
+        tokio::time::timeout(Duration::from_millis(1), socket_io).await.unwrap_or(Ok(()))?;
         while let Some((stream_id, body)) = connection.try_receive()? {
             let slot = stream_id as usize;
-            let latency =
-                sent_at[slot].take().map_or(Duration::ZERO, |sent: Instant| sent.elapsed());
-            free.push(slot);
+            let latency = sent_at[slot]
+                .take()
+                .map_or(Duration::ZERO, |send_time: Instant| send_time.elapsed());
+            free_slots.push(slot);
             let counter = match (matches!(body.response, Response::Error(_)), latency > DEADLINE) {
                 (true, _) => &stats.errors,
                 (false, true) => &stats.late,
                 (false, false) => {
                     succeeded += 1;
-                    stats.nanos.fetch_add(latency.as_nanos() as u64, Ordering::Relaxed);
+                    stats
+                        .total_latency_nanos
+                        .fetch_add(latency.as_nanos() as u64, Ordering::Relaxed);
                     &stats.succeeded
                 }
             };
@@ -120,7 +123,9 @@ pub(crate) fn generate_load(
 ) -> (Vec<u64>, Arc<LoadStats>) {
     let stats = Arc::new(LoadStats::default());
     let tasks: Vec<_> = (0..connections)
-        .map(|number| runtime.spawn(connection(address, number, workload.clone(), stats.clone())))
+        .map(|number| {
+            runtime.spawn(run_connection(address, number, workload.clone(), stats.clone()))
+        })
         .collect();
     let successes = runtime.block_on(async {
         let mut successes = Vec::new();

@@ -48,21 +48,21 @@ const OVERHEAD_MIB: f64 = 64.0;
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 struct Settings {
-    full: bool,
-    only: Option<String>,
+    is_full_size: bool,
+    only_scenario: Option<String>,
     binary: PathBuf,
 }
 
 impl Settings {
     fn size(&self, full: u64, small: u64) -> u64 {
-        if self.full { full } else { small }
+        if self.is_full_size { full } else { small }
     }
 }
 
 /// Prints scenario results and collects failures.
 struct Report {
     settings: Settings,
-    failed: Vec<String>,
+    failed_scenarios: Vec<String>,
 }
 
 impl Report {
@@ -77,14 +77,14 @@ impl Report {
         };
         println!("{name:<9} {verdict}: {summary}");
         if !failures.is_empty() {
-            self.failed.push(name.to_owned());
+            self.failed_scenarios.push(name.to_owned());
         }
     }
 
     /// Returns whether latency is checked, which requires a release build on an otherwise idle
     /// machine.
     fn checks_latency(&self) -> bool {
-        self.settings.full
+        self.settings.is_full_size
     }
 }
 
@@ -132,7 +132,14 @@ fn encode(request: &Request<'_>) -> BytesMut {
 fn read_workload(node: &Node, keys: u64, slots: usize, seconds: f64) -> Workload {
     let statement = Arc::new(open(node.address).prepare(SELECT));
     let duration = Duration::from_secs_f64(seconds);
-    Workload { throw_on_overload: false, statement, keys, slots, rate: None, duration }
+    Workload {
+        throw_on_overload: false,
+        statement,
+        key_count: keys,
+        max_in_flight: slots,
+        rate: None,
+        duration,
+    }
 }
 
 fn probe(node: &Node, keys: u64, seconds: f64) -> Probe {
@@ -158,12 +165,12 @@ fn probe_during(
 }
 
 /// Idle connections use little memory and do not slow down an active client.
-fn idle(report: &mut Report, runtime: &tokio::runtime::Runtime) {
+fn idle_connections(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     let count = report.settings.size(10_000, 300);
     let seconds = report.settings.size(5, 1) as f64;
     let node = node_with_rows(&report.settings, 1_000);
-    let before = probe(&node, 1_000, seconds);
-    let (memory, _) = node.memory();
+    let baseline = probe(&node, 1_000, seconds);
+    let (initial_memory, _) = node.memory();
     let streams: Vec<_> = runtime.block_on(async {
         let mut streams = Vec::new();
         for _ in 0..count {
@@ -180,22 +187,23 @@ fn idle(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     std::thread::sleep(Duration::from_secs(3));
     let (idle_memory, _) = node.memory();
     let concurrent = probe(&node, 1_000, seconds);
-    let per_connection = |now: u64| now.saturating_sub(memory) / count;
+    let per_connection =
+        |current_memory: u64| current_memory.saturating_sub(initial_memory) / count;
     let summary = format!(
         "{count} connections; {} bytes each after one query, {} when idle; point reads \
          p99 {:.2} ms before, {:.2} ms with the connections open",
         per_connection(active_memory),
         per_connection(idle_memory),
-        before.quantile_ms(0.99),
+        baseline.quantile_ms(0.99),
         concurrent.quantile_ms(0.99),
     );
     let checks = [
-        ("no errors", before.errors + concurrent.errors == 0),
+        ("no errors", baseline.errors + concurrent.errors == 0),
         ("at most 16 KiB each", per_connection(idle_memory) <= 16 << 10),
         (
             "p99 at most doubled",
             !report.checks_latency()
-                || concurrent.quantile_ms(0.99) <= 2.0 * before.quantile_ms(0.99),
+                || concurrent.quantile_ms(0.99) <= 2.0 * baseline.quantile_ms(0.99),
         ),
     ];
     report.record("idle", &summary, &checks);
@@ -203,30 +211,30 @@ fn idle(report: &mut Report, runtime: &tokio::runtime::Runtime) {
 }
 
 /// Many connections with one request in flight each get similar throughput.
-fn active(report: &mut Report, runtime: &tokio::runtime::Runtime) {
+fn active_connections(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     let count = report.settings.size(1_000, 100);
     let seconds = report.settings.size(10, 2) as f64;
     let node = node_with_rows(&report.settings, 1_000);
-    let (memory, _) = node.memory();
-    let (successes, tally) =
+    let (initial_memory, _) = node.memory();
+    let (successes, stats) =
         generate_load(runtime, node.address, count, &read_workload(&node, 1_000, 1, seconds));
     let (_, peak) = node.memory();
-    let total = tally.succeeded.load(Ordering::Relaxed);
+    let total = stats.succeeded.load(Ordering::Relaxed);
     let mean = total as f64 / count as f64;
     let minimum = successes.iter().min().copied().unwrap_or(0) as f64;
-    let failures = tally.errors.load(Ordering::Relaxed) + tally.late.load(Ordering::Relaxed);
+    let failures = stats.errors.load(Ordering::Relaxed) + stats.late.load(Ordering::Relaxed);
     let summary = format!(
         "{count} connections, one request in flight each: {:.0} /s, mean {:.2} ms; \
          slowest connection at {:.0} % of the mean; peak memory +{:.1} MiB",
         total as f64 / seconds,
-        tally.nanos.load(Ordering::Relaxed) as f64 / total.max(1) as f64 / 1e6,
+        stats.total_latency_nanos.load(Ordering::Relaxed) as f64 / total.max(1) as f64 / 1e6,
         minimum / mean * 100.0,
-        (peak.saturating_sub(memory)) as f64 / MIB,
+        (peak.saturating_sub(initial_memory)) as f64 / MIB,
     );
     let checks = [
         ("no errors", failures == 0),
         ("no connection starves", minimum >= mean / 4.0),
-        ("memory is bounded", peak.saturating_sub(memory) as f64 / MIB <= OVERHEAD_MIB),
+        ("memory is bounded", peak.saturating_sub(initial_memory) as f64 / MIB <= OVERHEAD_MIB),
     ];
     report.record("active", &summary, &checks);
 }
@@ -241,10 +249,10 @@ fn probe_with_control(node: &Node, control: &Node, keys: u64, seconds: f64) -> (
 
 /// Clients request pages and never read them. Memory stays bounded, and once backpressure has
 /// suspended them, point reads are about as fast as on an idle control node.
-fn unread(report: &mut Report, _: &tokio::runtime::Runtime) {
-    /// Latency relative to the control node.
+fn unread_responses(report: &mut Report, _: &tokio::runtime::Runtime) {
+    /// Maximum latency relative to the control node.
     const SLOWDOWN_MAX: f64 = 3.0;
-    /// p99 relative to the idle node while the scans still compete for CPU.
+    /// Maximum p99 relative to the idle node while the scans still compete for CPU.
     const ONSET_SLOWDOWN_MAX: f64 = 200.0;
     /// Rounds allowed for backpressure to take effect. A stall persists through all of them.
     const ROUNDS_MAX: usize = 30;
@@ -253,8 +261,8 @@ fn unread(report: &mut Report, _: &tokio::runtime::Runtime) {
     let seconds = report.settings.size(10, 1) as f64;
     let rows = report.settings.size(20_000, 6_000);
     let [node, control] = [(); 2].map(|()| node_with_rows(&report.settings, rows));
-    let before = probe(&node, rows, seconds);
-    let (memory, _) = node.memory();
+    let initial = probe(&node, rows, seconds);
+    let (initial_memory, _) = node.memory();
     // Each client requests 100 pages of up to 1 MiB at a time.
     let scan = encode(&scan_request(1_000_000, None)).repeat(100);
     let streams: Vec<_> = (0..count).map(|_| open(node.address).socket()).collect();
@@ -271,25 +279,26 @@ fn unread(report: &mut Report, _: &tokio::runtime::Runtime) {
     });
     // Tail latency on a shared CI machine measures its scheduler.
     let quantile = if report.checks_latency() { 0.99 } else { 0.5 };
-    let (mut errors, mut slowdowns) = (before.errors + onset.errors, Vec::new());
+    let (mut errors, mut slowdowns) = (initial.errors + onset.errors, Vec::new());
     let recovered = (0..ROUNDS_MAX).any(|_| {
-        let (loaded, baseline) = probe_with_control(&node, &control, rows, 1.0);
-        let slowdown = loaded.quantile_ms(quantile) / baseline.quantile_ms(quantile);
-        errors += loaded.errors + baseline.errors;
+        let (under_load, baseline) = probe_with_control(&node, &control, rows, 1.0);
+        let slowdown = under_load.quantile_ms(quantile) / baseline.quantile_ms(quantile);
+        errors += under_load.errors + baseline.errors;
         slowdowns.push(slowdown);
         slowdown <= SLOWDOWN_MAX
     });
     let connected = connection_count(&node) - 1;
-    let growth_mib = node.memory().1.saturating_sub(memory) as f64 / MIB;
+    let growth_mib = node.memory().1.saturating_sub(initial_memory) as f64 / MIB;
     let summary = format!(
         "{count} clients that never read, {connected} still connected; {growth_mib:.0} MiB more at the \
          peak; point reads p99 {:.2} ms before, {:.2} ms at the onset; then p{:.0} relative to \
          the control node, by round: {slowdowns:.1?}",
-        before.quantile_ms(0.99),
+        initial.quantile_ms(0.99),
         onset.quantile_ms(0.99),
         quantile * 100.0,
     );
-    let onset_is_bounded = onset.quantile_ms(0.99) <= ONSET_SLOWDOWN_MAX * before.quantile_ms(0.99);
+    let onset_is_bounded =
+        onset.quantile_ms(0.99) <= ONSET_SLOWDOWN_MAX * initial.quantile_ms(0.99);
     let checks = [
         ("no errors", errors == 0),
         ("memory is bounded", growth_mib <= IN_FLIGHT_MIB + OVERHEAD_MIB),
@@ -306,11 +315,11 @@ fn connection_count(node: &Node) -> u64 {
 }
 
 /// Rapid connection churn: existing clients are served and new ones are admitted.
-fn storm(report: &mut Report, _: &tokio::runtime::Runtime) {
+fn connection_storm(report: &mut Report, _: &tokio::runtime::Runtime) {
     let seconds = report.settings.size(10, 2) as f64;
     let node = node_with_rows(&report.settings, 1_000);
-    let before = probe(&node, 1_000, seconds);
-    let (memory, _) = node.memory();
+    let baseline = probe(&node, 1_000, seconds);
+    let (initial_memory, _) = node.memory();
     let (opened, slowest) = (AtomicU64::new(0), AtomicU64::new(0));
     let concurrent = probe_during(&node, 1_000, seconds, |stop| {
         while !stop.load(Ordering::SeqCst) {
@@ -337,16 +346,16 @@ fn storm(report: &mut Report, _: &tokio::runtime::Runtime) {
          ms during the storm; slowest new connection {slowest:.1} ms; peak memory +{:.1} \
          MiB; {remaining} connections remaining",
         opened.load(Ordering::Relaxed) as f64 / seconds,
-        before.quantile_ms(0.99),
+        baseline.quantile_ms(0.99),
         concurrent.quantile_ms(0.99),
-        peak.saturating_sub(memory) as f64 / MIB,
+        peak.saturating_sub(initial_memory) as f64 / MIB,
     );
     let checks = [
-        ("no errors", before.errors + concurrent.errors == 0),
+        ("no errors", baseline.errors + concurrent.errors == 0),
         ("p99 at most 50 ms", !report.checks_latency() || concurrent.quantile_ms(0.99) <= 50.0),
         ("new clients are admitted", slowest < 1_000.0),
         ("no connections leak", remaining == 1),
-        ("memory is bounded", peak.saturating_sub(memory) as f64 / MIB <= OVERHEAD_MIB),
+        ("memory is bounded", peak.saturating_sub(initial_memory) as f64 / MIB <= OVERHEAD_MIB),
     ];
     report.record("storm", &summary, &checks);
 }
@@ -357,37 +366,38 @@ fn overload(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     let connections = report.settings.size(64, 8);
     let node = node_with_rows(&report.settings, 1_000);
     let read_workload = read_workload(&node, 1_000, 16, seconds);
-    let goodput = |tally: &LoadStats| tally.succeeded.load(Ordering::Relaxed) as f64 / seconds;
-    let (_, tally) = generate_load(runtime, node.address, connections, &read_workload);
-    let max_throughput = goodput(&tally);
-    let (memory, _) = node.memory();
+    let goodput = |stats: &LoadStats| stats.succeeded.load(Ordering::Relaxed) as f64 / seconds;
+    let (_, stats) = generate_load(runtime, node.address, connections, &read_workload);
+    let max_throughput = goodput(&stats);
+    let (initial_memory, _) = node.memory();
     for (name, throw_on_overload) in [("waiting", false), ("throwing", true)] {
         let rate = Some(10.0 * max_throughput / connections as f64);
-        let overloaded = Workload { throw_on_overload, slots: 1024, rate, ..read_workload.clone() };
-        let (_, tally) = generate_load(runtime, node.address, connections, &overloaded);
-        let percent = goodput(&tally) / max_throughput * 100.0;
+        let overloaded =
+            Workload { throw_on_overload, max_in_flight: 1024, rate, ..read_workload.clone() };
+        let (_, stats) = generate_load(runtime, node.address, connections, &overloaded);
+        let percent = goodput(&stats) / max_throughput * 100.0;
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64 / seconds;
-        let growth_mib = node.memory().1.saturating_sub(memory) as f64 / MIB;
+        let growth_mib = node.memory().1.saturating_sub(initial_memory) as f64 / MIB;
         let summary = format!(
             "{name} clients: capacity {max_throughput:.0} /s; at 10x load with up to 1024 in flight \
              on each of {connections} connections, goodput {:.0} /s within 2 s \
              ({percent:.0} %), mean {:.0} ms; {:.0} /s late, {:.0} /s errors, {:.0} /s shed \
              by the clients; peak memory +{:.0} MiB",
-            goodput(&tally),
-            tally.nanos.load(Ordering::Relaxed) as f64
-                / tally.succeeded.load(Ordering::Relaxed).max(1) as f64
+            goodput(&stats),
+            stats.total_latency_nanos.load(Ordering::Relaxed) as f64
+                / stats.succeeded.load(Ordering::Relaxed).max(1) as f64
                 / 1e6,
-            count(&tally.late),
-            count(&tally.errors),
-            count(&tally.shed),
+            count(&stats.late),
+            count(&stats.errors),
+            count(&stats.shed),
             growth_mib,
         );
         let has_enough_goodput = percent >= 80.0 || (!report.checks_latency() && percent >= 30.0);
-        let bounded = ("memory is bounded", growth_mib <= IN_FLIGHT_MIB + OVERHEAD_MIB);
+        let memory_check = ("memory is bounded", growth_mib <= IN_FLIGHT_MIB + OVERHEAD_MIB);
         report.record(
             "overload",
             &summary,
-            &[("goodput at least 80 %", has_enough_goodput), bounded],
+            &[("goodput at least 80 %", has_enough_goodput), memory_check],
         );
     }
 }
@@ -406,11 +416,11 @@ fn scan_until(node: &Node, stop: &AtomicBool, scanned: &AtomicU64) {
 }
 
 /// A scan yields to point reads, but still makes progress when they saturate the node.
-fn crowded(report: &mut Report, runtime: &tokio::runtime::Runtime) {
+fn scan_under_saturation(report: &mut Report, runtime: &tokio::runtime::Runtime) {
     let rows = report.settings.size(200_000, 5_000);
     let seconds = report.settings.size(5, 1) as f64;
     let node = node_with_rows(&report.settings, rows);
-    let rate_while = |foreground: &mut dyn FnMut()| {
+    let scan_rate_during = |foreground: &mut dyn FnMut()| {
         let (stop, scanned, start) = (AtomicBool::new(false), AtomicU64::new(0), Instant::now());
         std::thread::scope(|scope| {
             scope.spawn(|| scan_until(&node, &stop, &scanned));
@@ -419,12 +429,12 @@ fn crowded(report: &mut Report, runtime: &tokio::runtime::Runtime) {
         });
         scanned.into_inner() as f64 / 1e6 / start.elapsed().as_secs_f64()
     };
-    let baseline = rate_while(&mut || std::thread::sleep(Duration::from_secs_f64(seconds)));
+    let baseline = scan_rate_during(&mut || std::thread::sleep(Duration::from_secs_f64(seconds)));
     let mut reads = 0;
-    let concurrent = rate_while(&mut || {
-        let (_, tally) =
+    let concurrent = scan_rate_during(&mut || {
+        let (_, stats) =
             generate_load(runtime, node.address, 64, &read_workload(&node, rows, 16, seconds));
-        reads = tally.succeeded.load(Ordering::Relaxed);
+        reads = stats.succeeded.load(Ordering::Relaxed);
     });
     let summary = format!(
         "scan throughput {baseline:.0} MB/s alone, {concurrent:.1} MB/s with {:.0} point reads/s",
@@ -439,23 +449,24 @@ fn crowded(report: &mut Report, runtime: &tokio::runtime::Runtime) {
 }
 
 /// One client scans while others perform point reads.
-fn scan(report: &mut Report, _: &tokio::runtime::Runtime) {
+fn reads_during_scan(report: &mut Report, _: &tokio::runtime::Runtime) {
     let rows = report.settings.size(1_000_000, 5_000);
     let seconds = report.settings.size(5, 1) as f64;
     let rounds = report.settings.size(4, 1);
     let node = node_with_rows(&report.settings, rows);
     // Exclude the peak caused by loading the rows.
     node.reset_peak();
-    let (memory, _) = node.memory();
+    let (initial_memory, _) = node.memory();
     let scanned = AtomicU64::new(0);
     let (mut baseline, mut concurrent) = (Vec::new(), Vec::new());
     let (mut errors, mut warm_peak) = (0, None);
     for _ in 0..rounds {
-        let quiet = probe(&node, rows, seconds);
-        baseline.extend(quiet.latencies);
-        let loaded = probe_during(&node, rows, seconds, |stop| scan_until(&node, stop, &scanned));
-        concurrent.extend(loaded.latencies);
-        errors += quiet.errors + loaded.errors;
+        let idle_probe = probe(&node, rows, seconds);
+        baseline.extend(idle_probe.latencies);
+        let loaded_probe =
+            probe_during(&node, rows, seconds, |stop| scan_until(&node, stop, &scanned));
+        concurrent.extend(loaded_probe.latencies);
+        errors += idle_probe.errors + loaded_probe.errors;
         // After the first round all caches are full.
         warm_peak.get_or_insert_with(|| node.memory().1);
     }
@@ -465,7 +476,7 @@ fn scan(report: &mut Report, _: &tokio::runtime::Runtime) {
     };
     let (baseline, concurrent) = (sorted(baseline), sorted(concurrent));
     let peak = node.memory().1;
-    let growth_mib = peak.saturating_sub(memory) as f64 / MIB;
+    let growth_mib = peak.saturating_sub(initial_memory) as f64 / MIB;
     let late_growth_mib = peak.saturating_sub(warm_peak.unwrap_or(peak)) as f64 / MIB;
     let summary = format!(
         "point reads p50 {:.2} p99 {:.2} ms alone, p50 {:.2} p99 {:.2} ms during a scan \
@@ -498,8 +509,8 @@ fn main() {
         arguments.get(index + 1).cloned()
     };
     let settings = Settings {
-        full: arguments.iter().any(|argument| argument == "--full"),
-        only: flag_value("--only"),
+        is_full_size: arguments.iter().any(|argument| argument == "--full"),
+        only_scenario: flag_value("--only"),
         binary: flag_value("--binary").map_or(env!("CARGO_BIN_EXE_helenus").into(), PathBuf::from),
     };
     // Each connection also uses a file descriptor in this process.
@@ -507,23 +518,23 @@ fn main() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let scenarios: [(&str, Scenario); 7] = [
-        ("idle", idle),
-        ("active", active),
-        ("unread", unread),
-        ("storm", storm),
+        ("idle", idle_connections),
+        ("active", active_connections),
+        ("unread", unread_responses),
+        ("storm", connection_storm),
         ("overload", overload),
-        ("scan", scan),
-        ("crowded", crowded),
+        ("scan", reads_during_scan),
+        ("crowded", scan_under_saturation),
     ];
     println!("load average {}", load_average());
-    let mut report = Report { settings, failed: Vec::new() };
+    let mut report = Report { settings, failed_scenarios: Vec::new() };
     for (name, scenario) in scenarios {
-        if report.settings.only.as_deref().is_none_or(|only| only == name) {
+        if report.settings.only_scenario.as_deref().is_none_or(|only| only == name) {
             scenario(&mut report, &runtime);
         }
     }
     println!("load average {}", load_average());
-    if !report.failed.is_empty() {
-        panic!("failed: {}", report.failed.join(", "));
+    if !report.failed_scenarios.is_empty() {
+        panic!("failed: {}", report.failed_scenarios.join(", "));
     }
 }

@@ -34,17 +34,18 @@ impl Probe {
             let start = Instant::now();
             let mut last_response = start;
             for number in 0.. {
-                let due = start + interval * number;
-                if due.duration_since(start).as_secs_f64() >= seconds {
+                let scheduled_at = start + interval * number;
+                if scheduled_at.duration_since(start).as_secs_f64() >= seconds {
                     break;
                 }
-                std::thread::sleep(due.saturating_duration_since(Instant::now()));
-                let since = if last_response > due { due } else { Instant::now() };
+                std::thread::sleep(scheduled_at.saturating_duration_since(Instant::now()));
+                let measured_from =
+                    if last_response > scheduled_at { scheduled_at } else { Instant::now() };
                 let key = (u64::from(number) * 7919 + connection) % keys;
                 let result =
                     client.try_execute(&statement, &[BoundValue::Bytes(&key.to_be_bytes())]);
                 last_response = Instant::now();
-                probe.latencies.push(last_response - since);
+                probe.latencies.push(last_response - measured_from);
                 if !matches!(result, Ok(Response::Result(_))) {
                     probe.errors += 1;
                     client = open(address);
@@ -56,9 +57,9 @@ impl Probe {
             let threads: Vec<_> = (0..2).map(|number| scope.spawn(move || run(number))).collect();
             let mut merged = Probe { latencies: Vec::new(), errors: 0 };
             for thread in threads {
-                let partial = thread.join().unwrap();
-                merged.latencies.extend(partial.latencies);
-                merged.errors += partial.errors;
+                let thread_probe = thread.join().unwrap();
+                merged.latencies.extend(thread_probe.latencies);
+                merged.errors += thread_probe.errors;
             }
             merged.latencies.sort_unstable();
             merged

@@ -38,19 +38,19 @@ impl Filter {
     /// Calls `visit` with the word and mask of each probe, until it returns `false`.
     #[inline(always)]
     fn probe(&self, hash: u64, mut visit: impl FnMut(usize, u32) -> bool) -> bool {
-        let scaled = |count: usize| (((hash >> 32) * count as u64) >> 32) as usize;
+        let scale_hash = |count: usize| (((hash >> 32) * count as u64) >> 32) as usize;
         match self.layout {
             Layout::Standard => {
                 let bits = self.words.len() as u64 * 32;
-                let (mut at, step) = (hash, hash.rotate_left(32) | 1);
+                let (mut probe_hash, step) = (hash, hash.rotate_left(32) | 1);
                 (0..self.probes).all(|_| {
-                    let bit = (u128::from(at) * u128::from(bits) >> 64) as u64;
-                    at = at.wrapping_add(step);
+                    let bit = (u128::from(probe_hash) * u128::from(bits) >> 64) as u64;
+                    probe_hash = probe_hash.wrapping_add(step);
                     visit((bit / 32) as usize, 1 << (bit % 32))
                 })
             }
             Layout::CacheLine => {
-                let line = scaled(self.words.len() / 16) * 16;
+                let line = scale_hash(self.words.len() / 16) * 16;
                 let mut state = hash as u32;
                 (0..self.probes).all(|_| {
                     let bit = state >> 23;
@@ -69,7 +69,7 @@ impl Filter {
                     0x9efc_4947,
                     0x5c6b_fb31,
                 ];
-                let block = scaled(self.words.len() / 8) * 8;
+                let block = scale_hash(self.words.len() / 8) * 8;
                 (0..8).all(|n| visit(block + n, 1 << ((hash as u32).wrapping_mul(SALTS[n]) >> 27)))
             }
         }
@@ -78,15 +78,15 @@ impl Filter {
     fn new(layout: Layout, keys: u64, bits_per_key: f64, probes: u32) -> Filter {
         let words = (keys as f64 * bits_per_key / 32.0) as usize / 16 * 16 + 16;
         let mut filter = Filter { layout, probes, words: Vec::new() };
-        let mut filled = vec![0; words];
+        let mut filter_words = vec![0; words];
         filter.words.resize(words, 0);
         for key in 0..keys {
             filter.probe(mix(key), |word, bit| {
-                filled[word] |= bit;
+                filter_words[word] |= bit;
                 true
             });
         }
-        filter.words = filled;
+        filter.words = filter_words;
         filter
     }
 
@@ -95,14 +95,14 @@ impl Filter {
         self.probe(mix(key), |word, bit| self.words[word] & bit != 0)
     }
 
-    fn false_positives(&self, keys: u64) -> f64 {
+    fn false_positive_rate(&self, keys: u64) -> f64 {
         let positives = (keys..2 * keys).filter(|key| self.may_contain(*key)).count();
         positives as f64 / keys as f64
     }
 }
 
 /// Returns the mean CPU time per lookup, in nanoseconds.
-fn lookup(filter: &Filter, keys: impl Iterator<Item = u64>) -> f64 {
+fn lookup_nanos(filter: &Filter, keys: impl Iterator<Item = u64>) -> f64 {
     let cpu = || clock_gettime(ClockId::ThreadCPUTime);
     let (start, mut count) = (cpu(), 0);
     for key in keys {
@@ -125,24 +125,25 @@ fn main() {
                 probes.map(move |probes| (f64::from(quarters) / 4.0, probes))
             });
             let smallest = candidates.into_iter().find(|&(bits, probes)| {
-                Filter::new(layout, sample_keys, bits, probes).false_positives(sample_keys) <= 0.01
+                Filter::new(layout, sample_keys, bits, probes).false_positive_rate(sample_keys)
+                    <= 0.01
             });
             let Some((bits, probes)) = smallest else { continue };
             let filter = Filter::new(layout, keys, bits, probes);
             let mut samples = [const { Vec::new() }; 2];
             for _ in 0..5 {
                 let random_keys = |from: u64| (0..2_000_000).map(move |n| from + mix(n) % keys);
-                samples[0].push(lookup(&filter, random_keys(0)));
-                samples[1].push(lookup(&filter, random_keys(keys)));
+                samples[0].push(lookup_nanos(&filter, random_keys(0)));
+                samples[1].push(lookup_nanos(&filter, random_keys(keys)));
             }
-            let [present, absent] = samples.map(|mut all| {
-                all.sort_by(f64::total_cmp);
-                all[2]
+            let [present, absent] = samples.map(|mut timings| {
+                timings.sort_by(f64::total_cmp);
+                timings[2]
             });
             println!(
                 "{keys:>8} keys, {layout:?}: {bits} bits per key, {probes} probes; {:.2} \
                  % false positives; {present:.1} ns per hit, {absent:.1} ns per miss",
-                100.0 * filter.false_positives(keys)
+                100.0 * filter.false_positive_rate(keys)
             );
         }
     }

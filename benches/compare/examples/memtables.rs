@@ -30,22 +30,22 @@ const PARTITION_BYTES: usize = 250;
 
 type Partition = Arc<[u8]>;
 
-trait Map {
+trait PartitionMap {
     fn put(&self, token: u64, partition: Partition);
     fn get(&self, token: u64) -> Option<Partition>;
     /// Visits every partition in token order.
-    fn walk(&self, visit: &mut dyn FnMut(u64, &Partition));
+    fn for_each_ordered(&self, visit: &mut dyn FnMut(u64, &Partition));
 }
 
 /// A map sharded by the top bits of the token.
-struct Shards {
+struct ShardedBTreeMap {
     bits: u32,
     shards: Vec<Mutex<BTreeMap<u64, Partition>>>,
 }
 
-impl Shards {
-    fn new(bits: u32) -> Shards {
-        Shards { bits, shards: (0..1 << bits).map(|_| Mutex::default()).collect() }
+impl ShardedBTreeMap {
+    fn new(bits: u32) -> ShardedBTreeMap {
+        ShardedBTreeMap { bits, shards: (0..1 << bits).map(|_| Mutex::default()).collect() }
     }
 
     fn shard(&self, token: u64) -> &Mutex<BTreeMap<u64, Partition>> {
@@ -53,7 +53,7 @@ impl Shards {
     }
 }
 
-impl Map for Shards {
+impl PartitionMap for ShardedBTreeMap {
     fn put(&self, token: u64, partition: Partition) {
         let mut shard = self.shard(token).lock().unwrap_or_else(PoisonError::into_inner);
         shard.insert(token, partition);
@@ -64,7 +64,7 @@ impl Map for Shards {
         shard.get(&token).cloned()
     }
 
-    fn walk(&self, visit: &mut dyn FnMut(u64, &Partition)) {
+    fn for_each_ordered(&self, visit: &mut dyn FnMut(u64, &Partition)) {
         for shard in &self.shards {
             let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
             shard.iter().for_each(|(token, partition)| visit(*token, partition));
@@ -72,7 +72,7 @@ impl Map for Shards {
     }
 }
 
-impl Map for SkipMap<u64, Partition> {
+impl PartitionMap for SkipMap<u64, Partition> {
     fn put(&self, token: u64, partition: Partition) {
         self.insert(token, partition);
     }
@@ -81,30 +81,30 @@ impl Map for SkipMap<u64, Partition> {
         SkipMap::get(self, &token).map(|entry| entry.value().clone())
     }
 
-    fn walk(&self, visit: &mut dyn FnMut(u64, &Partition)) {
+    fn for_each_ordered(&self, visit: &mut dyn FnMut(u64, &Partition)) {
         self.iter().for_each(|entry| visit(*entry.key(), entry.value()));
     }
 }
 
 /// Returns this thread's CPU time in nanoseconds.
-fn cpu() -> f64 {
+fn thread_cpu_nanos() -> f64 {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     time.tv_sec as f64 * 1e9 + time.tv_nsec as f64
 }
 
-fn measure(name: &str, partitions: u64, map: &dyn Map) {
+fn measure(name: &str, partitions: u64, map: &dyn PartitionMap) {
     let bytes = [7; PARTITION_BYTES];
-    let start = cpu();
+    let start = thread_cpu_nanos();
     (0..partitions).for_each(|number| map.put(mix(number), Arc::from(&bytes[..])));
-    let put_nanos = cpu();
+    let put_nanos = thread_cpu_nanos();
     for number in 0..partitions {
         black_box(map.get(mix(number * 7919 % partitions)));
     }
-    let get_nanos = cpu();
+    let get_nanos = thread_cpu_nanos();
     let mut sum = 0;
-    map.walk(&mut |token, partition| sum ^= token ^ u64::from(partition[0]));
+    map.for_each_ordered(&mut |token, partition| sum ^= token ^ u64::from(partition[0]));
     black_box(sum);
-    let scan_nanos = cpu();
+    let scan_nanos = thread_cpu_nanos();
     let [put_nanos, get_nanos, scan_nanos] =
         [put_nanos - start, get_nanos - put_nanos, scan_nanos - get_nanos]
             .map(|nanos| nanos / partitions as f64);
@@ -117,7 +117,7 @@ fn main() {
     for _ in 0..3 {
         for bits in [4, 8, 10] {
             let name = format!("B-tree, {} shards", 1 << bits);
-            measure(&name, partitions, &Shards::new(bits));
+            measure(&name, partitions, &ShardedBTreeMap::new(bits));
         }
         measure("skip list", partitions, &SkipMap::new());
     }

@@ -141,9 +141,9 @@ fn parse_list<T: Copy>(
     name_of: impl Fn(&T) -> &'static str,
 ) -> Result<Vec<T>> {
     let find = |name| {
-        let matched = all.iter().find(|item| name_of(item) == name);
-        let known = || all.iter().map(&name_of).collect::<Vec<_>>().join(", ");
-        matched.copied().ok_or_else(|| format!("{name}: not one of {}", known()).into())
+        let matching_item = all.iter().find(|item| name_of(item) == name);
+        let known_names = || all.iter().map(&name_of).collect::<Vec<_>>().join(", ");
+        matching_item.copied().ok_or_else(|| format!("{name}: not one of {}", known_names()).into())
     };
     names.split(',').map(find).collect()
 }
@@ -152,8 +152,8 @@ fn run(settings: &Settings) -> Result<()> {
     if settings.is_child {
         let (engine, group) = (settings.engines[0], settings.groups[0]);
         std::fs::create_dir_all(&settings.dir)?;
-        for measured in workloads::run(settings, engine, group)? {
-            println!("{}", measured.to_line());
+        for measurement in workloads::run(settings, engine, group)? {
+            println!("{}", measurement.to_line());
         }
         return Ok(());
     }

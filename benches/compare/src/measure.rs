@@ -27,9 +27,9 @@ impl Measurement {
     }
 
     pub fn parse(line: &str) -> Result<Measurement> {
-        let mut parts = line.split('\t');
-        let workload = parts.next().unwrap_or_default().to_owned();
-        let values: Vec<f64> = parts.map(str::parse).collect::<std::result::Result<_, _>>()?;
+        let mut fields = line.split('\t');
+        let workload = fields.next().unwrap_or_default().to_owned();
+        let values: Vec<f64> = fields.map(str::parse).collect::<std::result::Result<_, _>>()?;
         let values = values.try_into().map_err(|_| format!("malformed measurement: {line}"))?;
         Ok(Measurement { workload, values })
     }
@@ -49,7 +49,7 @@ pub fn medians(rounds: &[Vec<Measurement>]) -> Vec<Measurement> {
 }
 
 /// Returns the CPU time used by all threads of this process.
-fn cpu() -> Duration {
+fn process_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
@@ -81,17 +81,21 @@ pub fn disk_mb(dir: &Path) -> Result<f64> {
 
 /// Measures one workload.
 pub struct Meter {
-    wall: Instant,
-    cpu: Duration,
-    written: f64,
+    started_at: Instant,
+    cpu_at_start: Duration,
+    bytes_written_at_start: f64,
 }
 
 impl Meter {
     pub fn start() -> Result<Meter> {
         // Reset the peak resident set size.
         fs::write("/proc/self/clear_refs", "5")?;
-        let written = read_proc_value("io", "wchar:")?;
-        Ok(Meter { wall: Instant::now(), cpu: cpu(), written })
+        let bytes_written_at_start = read_proc_value("io", "wchar:")?;
+        Ok(Meter {
+            started_at: Instant::now(),
+            cpu_at_start: process_cpu_time(),
+            bytes_written_at_start,
+        })
     }
 
     /// Calls `work` for each number in `0..ops` across `threads` threads. Returns the elapsed time
@@ -102,25 +106,25 @@ impl Meter {
         work: impl Fn(u64) -> Result<()> + Sync,
     ) -> Result<(Duration, Vec<u32>)> {
         let start_time = Instant::now();
-        let on_thread = |thread: u64| -> Result<Vec<u32>> {
+        let run_thread = |thread: u64| -> Result<Vec<u32>> {
             let mut nanos = Vec::with_capacity((ops / threads) as usize + 1);
-            let mut last = Instant::now();
+            let mut previous_time = Instant::now();
             for number in (thread..ops).step_by(threads as usize) {
                 work(number)?;
                 let now = Instant::now();
-                nanos.push((now - last).as_nanos().min(u128::from(u32::MAX)) as u32);
-                last = now;
+                nanos.push((now - previous_time).as_nanos().min(u128::from(u32::MAX)) as u32);
+                previous_time = now;
             }
             Ok(nanos)
         };
         let mut nanos = std::thread::scope(|scope| {
-            let start = |thread| scope.spawn(move || on_thread(thread));
-            let started: Vec<_> = (0..threads).map(start).collect();
-            let mut all = Vec::new();
-            for thread in started {
-                all.extend(thread.join().map_err(|_| "a thread panicked")??);
+            let spawn_thread = |thread| scope.spawn(move || run_thread(thread));
+            let handles: Vec<_> = (0..threads).map(spawn_thread).collect();
+            let mut latencies = Vec::new();
+            for thread in handles {
+                latencies.extend(thread.join().map_err(|_| "a thread panicked")??);
             }
-            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(all)
+            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(latencies)
         })?;
         let elapsed = start_time.elapsed();
         nanos.sort_unstable();
@@ -135,10 +139,10 @@ impl Meter {
         (elapsed, nanos): (Duration, Vec<u32>),
         dir: &Path,
     ) -> Result<Measurement> {
-        let cpu = (cpu() - self.cpu).as_secs_f64() * 1e6 / ops as f64;
+        let cpu = (process_cpu_time() - self.cpu_at_start).as_secs_f64() * 1e6 / ops as f64;
         let quantile = |per_mille: usize| {
-            let at = nanos.len() * per_mille / 1000;
-            nanos.get(at).map_or(0.0, |nanos| f64::from(*nanos) / 1e3)
+            let index = nanos.len() * per_mille / 1000;
+            nanos.get(index).map_or(0.0, |nanos| f64::from(*nanos) / 1e3)
         };
         let values = [
             ops as f64 / elapsed.as_secs_f64(),
@@ -146,11 +150,11 @@ impl Meter {
             quantile(500),
             quantile(990),
             quantile(999),
-            (read_proc_value("io", "wchar:")? - self.written) / 1e6,
+            (read_proc_value("io", "wchar:")? - self.bytes_written_at_start) / 1e6,
             disk_mb(dir)?,
             read_proc_value("status", "VmHWM:")? / 1e3,
         ];
-        eprintln!("  {workload}: {:.0} /s in {:.1?}", values[0], self.wall.elapsed());
+        eprintln!("  {workload}: {:.0} /s in {:.1?}", values[0], self.started_at.elapsed());
         Ok(Measurement { workload: workload.to_owned(), values })
     }
 }

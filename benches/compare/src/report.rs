@@ -11,18 +11,19 @@ pub fn print(group: Group, engines: &[EngineKind], medians: &[Vec<Measurement>])
     print!("{:<34} {:<8}", "", "");
     METRIC_NAMES.iter().for_each(|name| print!(" {name:>16}"));
     println!();
-    for (index, first) in medians[0].iter().enumerate() {
-        for (at, engine) in engines.iter().enumerate() {
-            let workload = if at == 0 { first.workload.as_str() } else { "" };
+    for (workload_index, first) in medians[0].iter().enumerate() {
+        for (engine_index, engine) in engines.iter().enumerate() {
+            let workload = if engine_index == 0 { first.workload.as_str() } else { "" };
             print!("{workload:<34} {:<8}", engine.name());
             for metric in 0..METRIC_NAMES.len() {
-                let value = medians[at][index].values[metric];
-                let others = medians[1..].iter().map(|all| all[index].values[metric]);
+                let value = medians[engine_index][workload_index].values[metric];
+                let competitor_values =
+                    medians[1..].iter().map(|all| all[workload_index].values[metric]);
                 let best = match metric {
-                    0 => others.fold(0.0, f64::max),
-                    _ => others.fold(f64::INFINITY, f64::min),
+                    0 => competitor_values.fold(0.0, f64::max),
+                    _ => competitor_values.fold(f64::INFINITY, f64::min),
                 };
-                let ratio = match at {
+                let ratio = match engine_index {
                     0 if best.is_finite() && best > 0.0 => format!("{:>5.2}x", value / best),
                     _ => format!("{:6}", ""),
                 };

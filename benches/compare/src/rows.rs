@@ -49,7 +49,7 @@ impl Key {
     }
 
     /// Splits the key into its partition key and clustering key.
-    pub fn parts(&self) -> (&[u8], &[u8]) {
+    pub fn split(&self) -> (&[u8], &[u8]) {
         self.bytes.split_at(self.partition_bytes)
     }
 }

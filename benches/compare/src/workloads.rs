@@ -74,9 +74,9 @@ impl<'a> Bench<'a> {
         work: impl Fn(&dyn Engine, u64) -> Result<()> + Sync,
     ) -> Result<()> {
         let meter = Meter::start()?;
-        let times = Meter::run(threads, ops, |number| work(&*self.engine, number))?;
-        self.engine.settle()?;
-        self.measurements.push(meter.stop(workload, ops, times, self.dir)?);
+        let timings = Meter::run(threads, ops, |number| work(&*self.engine, number))?;
+        self.engine.flush_and_wait_idle()?;
+        self.measurements.push(meter.stop(workload, ops, timings, self.dir)?);
         Ok(())
     }
 
@@ -89,11 +89,11 @@ impl<'a> Bench<'a> {
         work: impl Fn(&dyn Engine, u64) -> Result<usize> + Sync,
     ) -> Result<()> {
         let meter = Meter::start()?;
-        let times = Meter::run(1, ops, |number| match work(&*self.engine, number)? {
+        let timings = Meter::run(1, ops, |number| match work(&*self.engine, number)? {
             actual if actual == expected => Ok(()),
             actual => Err(format!("{workload}: found {actual} instead of {expected}").into()),
         })?;
-        self.measurements.push(meter.stop(workload, ops, times, self.dir)?);
+        self.measurements.push(meter.stop(workload, ops, timings, self.dir)?);
         Ok(())
     }
 
@@ -134,23 +134,23 @@ fn single(settings: &Settings, engine: EngineKind) -> Result<Vec<Measurement>> {
     bench.scan("full scan, cached", rows)?;
     let measurements = std::mem::take(&mut bench.measurements);
     drop(bench);
-    evict(&settings.dir)?;
+    evict_from_page_cache(&settings.dir)?;
     let mut bench = Bench::open(settings, engine, Shape::Single, Durability::Written)?;
     bench.measurements = measurements;
     bench.read("gets, cold", rows / 50, 200, get(4 << 40))?;
     let meter = Meter::start()?;
-    let times = std::thread::scope(|scope| {
+    let timings = std::thread::scope(|scope| {
         let engine = &bench.engine;
         let compaction = scope.spawn(|| engine.compact());
-        let times = Meter::run(1, rows / 2, |number| match number % 2 {
+        let timings = Meter::run(1, rows / 2, |number| match number % 2 {
             0 => engine.put(&random_key(5 << 40, number, rows), &value(number)),
             _ => engine.get(&random_key(6 << 40, number, rows)).map(drop),
         });
         compaction.join().map_err(|_| "a compaction panicked")??;
-        times
+        timings
     })?;
     let workload = "half writes, half gets, compacting";
-    bench.measurements.push(meter.stop(workload, rows / 2, times, bench.dir)?);
+    bench.measurements.push(meter.stop(workload, rows / 2, timings, bench.dir)?);
     bench.write("deletes", 1, rows / 2, |engine, number| engine.delete(&Key::single(number)))?;
     Ok(bench.measurements)
 }
@@ -204,11 +204,11 @@ fn durable(settings: &Settings, engine: EngineKind) -> Result<Vec<Measurement>> 
 }
 
 /// Evicts the files in `dir` from the page cache.
-fn evict(dir: &Path) -> Result<()> {
+fn evict_from_page_cache(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            evict(&path)?;
+            evict_from_page_cache(&path)?;
             continue;
         }
         let file = std::fs::File::open(path)?;

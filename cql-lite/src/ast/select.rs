@@ -52,7 +52,7 @@ pub struct AliasedSelector {
 pub enum Selector {
     /// A column.
     Column(Identifier),
-    /// A literal, `null` or a bind marker; no other term.
+    /// A literal, `null` or a bind marker. No other kind of term occurs here.
     Term(Term),
     /// `count(*)`
     CountRows(Position),
@@ -64,7 +64,7 @@ pub enum Selector {
     Function(Box<SelectorCall>),
     /// `(type)x`
     TypeHint(Box<SelectorTypeHint>),
-    /// `(x, …)`: a tuple, or possibly just grouping if there is one element.
+    /// `(x, …)`: a tuple. With one element, the parentheses may only group an expression.
     Parenthesized(SelectorSequence),
     /// `[x, …]`: a list or a vector.
     List(SelectorSequence),

@@ -88,8 +88,8 @@ impl Keyword {
         if word.len() > KEYWORD_LENGTH_MAX {
             return None;
         }
-        let (before, after) = TABLE.split_at_checked(home_slot(word))?;
-        let slots = after.iter().chain(before);
+        let (wrapped_slots, from_home_slot) = TABLE.split_at_checked(home_slot(word))?;
+        let slots = from_home_slot.iter().chain(wrapped_slots);
         slots
             .map_while(|slot| *slot)
             .find(|keyword| keyword.word().as_bytes().eq_ignore_ascii_case(word))

@@ -50,13 +50,13 @@ pub struct Lexer<'a> {
     line_start: usize,
     /// The number of bytes minus the number of UTF-16 code units between the line start and
     /// `offset`. In the middle of a character it may be inaccurate, or even negative.
-    utf8_excess: isize,
+    excess_utf8_bytes: isize,
 }
 
 impl<'a> Lexer<'a> {
     /// Creates a lexer at the start of `input`.
     pub fn new(input: &'a str) -> Self {
-        Lexer { input, offset: 0, line: 1, line_start: 0, utf8_excess: 0 }
+        Lexer { input, offset: 0, line: 1, line_start: 0, excess_utf8_bytes: 0 }
     }
 
     /// Returns the current byte offset.
@@ -71,12 +71,12 @@ impl<'a> Lexer<'a> {
 
     /// Returns the next token, skipping whitespace and comments.
     pub fn next_token(&mut self) -> Result<Token, Box<LexError>> {
-        while self.skip_hidden()? {}
+        while self.skip_trivia()? {}
         self.read_token()
     }
 
     /// Skips one run of whitespace or one comment. Returns whether there was one.
-    pub fn skip_hidden(&mut self) -> Result<bool, Box<LexError>> {
+    pub fn skip_trivia(&mut self) -> Result<bool, Box<LexError>> {
         let rest = self.rest();
         let length = match rest {
             [b' ' | b'\t' | b'\r' | b'\n', ..] => {
@@ -90,7 +90,7 @@ impl<'a> Lexer<'a> {
                 Some(end) => end + 2,
                 None => {
                     self.advance(rest.len());
-                    return Err(self.mismatch("*"));
+                    return Err(self.mismatch_error("*"));
                 }
             },
             _ => return Ok(false),
@@ -105,7 +105,7 @@ impl<'a> Lexer<'a> {
 
     /// Returns the current position.
     fn position(&self) -> Position {
-        let column = (self.offset - self.line_start).saturating_add_signed(-self.utf8_excess);
+        let column = (self.offset - self.line_start).saturating_add_signed(-self.excess_utf8_bytes);
         Position { line: self.line, column: u32::try_from(column).unwrap_or(u32::MAX) }
     }
 
@@ -116,12 +116,12 @@ impl<'a> Lexer<'a> {
                 b'\n' => {
                     self.line = self.line.saturating_add(1);
                     self.line_start = self.offset + index + 1;
-                    self.utf8_excess = 0;
+                    self.excess_utf8_bytes = 0;
                 }
                 // Continuation bytes add no column, but a four-byte character is two UTF-16 code
                 // units.
-                0x80..=0xBF => self.utf8_excess += 1,
-                0xF0.. => self.utf8_excess -= 1,
+                0x80..=0xBF => self.excess_utf8_bytes += 1,
+                0xF0.. => self.excess_utf8_bytes -= 1,
                 _ => {}
             }
         }
@@ -129,11 +129,11 @@ impl<'a> Lexer<'a> {
     }
 
     /// Builds the error for a character that does not match `expected`.
-    fn mismatch(&self, expected: &'static str) -> Box<LexError> {
+    fn mismatch_error(&self, expected: &'static str) -> Box<LexError> {
         let found = self.current_char();
         let message = match expected {
-            "" => format!("mismatched character {} expecting set null", display(found)),
-            _ => format!("mismatched character {} expecting '{expected}'", display(found)),
+            "" => format!("mismatched character {} expecting set null", format_char(found)),
+            _ => format!("mismatched character {} expecting '{expected}'", format_char(found)),
         };
         let expected = Some(expected).filter(|expected| !expected.is_empty());
         Box::new(LexError { position: self.position(), found, expected, message })
@@ -173,11 +173,11 @@ impl<'a> Lexer<'a> {
         let rest = self.rest();
         let mut end = 1;
         loop {
-            let Some(next) = rest.iter().skip(end).position(|byte| *byte == quote) else {
+            let Some(quote_offset) = rest.iter().skip(end).position(|byte| *byte == quote) else {
                 self.advance(rest.len());
-                return Err(self.mismatch(quote_text));
+                return Err(self.mismatch_error(quote_text));
             };
-            end += next + 1;
+            end += quote_offset + 1;
             if rest.get(end) != Some(&quote) {
                 break;
             }
@@ -192,11 +192,11 @@ impl<'a> Lexer<'a> {
         let rest = self.rest();
         if rest.get(1) != Some(&b'$') {
             self.advance(1);
-            return Err(self.mismatch("$"));
+            return Err(self.mismatch_error("$"));
         }
         let Some(end) = find(rest, 2, b"$$") else {
             self.advance(rest.len());
-            return Err(self.mismatch("$"));
+            return Err(self.mismatch_error("$"));
         };
         self.advance(end + 2);
         Ok(TokenKind::String)
@@ -210,9 +210,9 @@ impl<'a> Lexer<'a> {
                 self.offset += length;
                 Ok(Some(TokenKind::Uuid))
             }
-            UuidMatch::Malformed(offset, dash) => {
+            UuidMatch::Malformed(offset, expected_dash) => {
                 self.offset += offset;
-                Err(self.mismatch(if dash { "-" } else { "" }))
+                Err(self.mismatch_error(if expected_dash { "-" } else { "" }))
             }
         }
     }
@@ -230,7 +230,7 @@ impl<'a> Lexer<'a> {
 
     /// Lexes an integer, float or duration that starts with a digit.
     fn number(&mut self) -> TokenKind {
-        self.offset += number::digits(self.rest());
+        self.offset += number::digit_count(self.rest());
         let units = number::duration_units(self.rest());
         if units > 0 {
             // The micro sign is two bytes.
@@ -252,9 +252,9 @@ impl<'a> Lexer<'a> {
         }
         let rest = self.rest();
         let length = word_length(rest);
-        let duration = number::iso_duration(rest);
-        if duration >= length {
-            self.offset += duration;
+        let duration_length = number::iso_duration(rest);
+        if duration_length >= length {
+            self.offset += duration_length;
             return Ok(TokenKind::Duration);
         }
         self.offset += length;
@@ -277,9 +277,9 @@ impl<'a> Lexer<'a> {
             Some(byte) if byte.is_ascii_digit() => return self.number(),
             _ => {}
         }
-        let duration = number::iso_duration(rest);
-        if duration > 0 {
-            self.offset += duration;
+        let duration_length = number::iso_duration(rest);
+        if duration_length > 0 {
+            self.offset += duration_length;
             return TokenKind::Duration;
         }
         let length = word_length(rest);
@@ -300,7 +300,7 @@ impl<'a> Lexer<'a> {
             [b'.', b'.', ..] => (Symbol::Range, 2),
             [b'!', ..] => {
                 self.advance(1);
-                return Err(self.mismatch("="));
+                return Err(self.mismatch_error("="));
             }
             [byte, ..] => (self.single_symbol(*byte)?, 1),
             [] => return Ok(TokenKind::End),
@@ -331,7 +331,7 @@ impl<'a> Lexer<'a> {
             b'%' => Symbol::Percent,
             _ => {
                 let found = self.current_char();
-                let message = format!("no viable alternative at character {}", display(found));
+                let message = format!("no viable alternative at character {}", format_char(found));
                 let position = self.position();
                 return Err(Box::new(LexError { position, found, expected: None, message }));
             }
@@ -351,7 +351,7 @@ fn find(bytes: &[u8], from: usize, pattern: &[u8; 2]) -> Option<usize> {
 }
 
 /// Formats a character for an error message.
-fn display(character: Option<char>) -> String {
+fn format_char(character: Option<char>) -> String {
     match character {
         None => "'<EOF>'".to_owned(),
         Some('\n') => "'\\n'".to_owned(),

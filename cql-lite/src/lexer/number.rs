@@ -12,7 +12,7 @@ pub(super) enum UuidMatch {
     /// A UUID of this length.
     Match(usize),
     /// Eight digits and a dash commit the lexer to a UUID, but it is malformed at this offset. The
-    /// flag is `true` if a dash was expected and `false` for a digit.
+    /// flag is `true` if a dash was expected and `false` if a digit was expected.
     Malformed(usize, bool),
 }
 
@@ -45,17 +45,17 @@ pub(super) fn uuid(bytes: &[u8]) -> UuidMatch {
 }
 
 /// Returns the number of leading decimal digits.
-pub(super) fn digits(bytes: &[u8]) -> usize {
+pub(super) fn digit_count(bytes: &[u8]) -> usize {
     bytes.iter().take_while(|byte| byte.is_ascii_digit()).count()
 }
 
 /// Returns the length of an exponent (`e10`, `E-3`), or 0.
-fn exponent(bytes: &[u8]) -> usize {
+fn exponent_length(bytes: &[u8]) -> usize {
     if !matches!(bytes.first(), Some(b'e' | b'E')) {
         return 0;
     }
     let sign = usize::from(matches!(bytes.get(1), Some(b'+' | b'-')));
-    match digits(tail(bytes, 1 + sign)) {
+    match digit_count(tail(bytes, 1 + sign)) {
         0 => 0,
         count => 1 + sign + count,
     }
@@ -67,14 +67,14 @@ pub(super) fn fraction_and_exponent(bytes: &[u8]) -> usize {
     let fraction = match bytes {
         [b'.', b'.', b'.', ..] => return 1,
         [b'.', b'.', ..] => return 0,
-        [b'.', ..] => 1 + digits(tail(bytes, 1)),
+        [b'.', ..] => 1 + digit_count(tail(bytes, 1)),
         _ => 0,
     };
-    fraction + exponent(tail(bytes, fraction))
+    fraction + exponent_length(tail(bytes, fraction))
 }
 
 /// Returns the length of a duration unit, or 0.
-fn unit(bytes: &[u8]) -> usize {
+fn unit_length(bytes: &[u8]) -> usize {
     let lower = |offset: usize| bytes.get(offset).map(u8::to_ascii_lowercase);
     match (lower(0), lower(1)) {
         (Some(b'm'), Some(b'o' | b's')) | (Some(b'u' | b'n'), Some(b's')) => 2,
@@ -87,18 +87,18 @@ fn unit(bytes: &[u8]) -> usize {
 
 /// Returns the length of the rest of a duration such as `1h30m` after its first digits, or 0.
 pub(super) fn duration_units(bytes: &[u8]) -> usize {
-    let mut length = unit(bytes);
+    let mut length = unit_length(bytes);
     if length == 0 {
         return 0;
     }
     loop {
-        let more = tail(bytes, length);
-        let count = digits(more);
-        let unit = unit(tail(more, count));
-        if count == 0 || unit == 0 {
+        let rest = tail(bytes, length);
+        let count = digit_count(rest);
+        let suffix_length = unit_length(tail(rest, count));
+        if count == 0 || suffix_length == 0 {
             return length;
         }
-        length += count + unit;
+        length += count + suffix_length;
     }
 }
 
@@ -113,20 +113,20 @@ pub(super) fn iso_duration(bytes: &[u8]) -> usize {
         return alternative;
     }
     let rest = tail(bytes, 1);
-    let weeks = digits(rest);
+    let weeks = digit_count(rest);
     if weeks > 0 && rest.get(weeks) == Some(&b'W') {
         return 1 + weeks + 1;
     }
-    let period = designators(rest, b"YMD");
-    let clock = tail(rest, period);
-    let time = match clock.first() {
-        Some(b'T') => match designators(tail(clock, 1), b"HMS") {
+    let date_length = designators_length(rest, b"YMD");
+    let time_part = tail(rest, date_length);
+    let time = match time_part.first() {
+        Some(b'T') => match designators_length(tail(time_part, 1), b"HMS") {
             0 => 0,
             time => 1 + time,
         },
         _ => 0,
     };
-    if period + time == 0 { 0 } else { 1 + period + time }
+    if date_length + time == 0 { 0 } else { 1 + date_length + time }
 }
 
 /// Returns the length of a duration in the form `P0001-02-03T04:05:06`, or 0.
@@ -142,12 +142,12 @@ fn iso_alternative(bytes: &[u8]) -> usize {
 
 /// Returns the length of a run of numbers with suffixes from `letters`, each used at most once and
 /// in order.
-fn designators(bytes: &[u8], letters: &[u8]) -> usize {
+fn designators_length(bytes: &[u8], letters: &[u8]) -> usize {
     let mut length = 0;
     for letter in letters {
-        let more = tail(bytes, length);
-        let count = digits(more);
-        if count > 0 && more.get(count) == Some(letter) {
+        let rest = tail(bytes, length);
+        let count = digit_count(rest);
+        if count > 0 && rest.get(count) == Some(letter) {
             length += count + 1;
         }
     }

@@ -11,7 +11,7 @@ use crate::ast::{
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
 /// The subject of Cassandra's error for a double-quoted user name.
-const USER_NAMES: &str = "user names and USER is deprecated, please use ROLE";
+const QUOTED_USER_NAME_ERROR_SUBJECT: &str = "user names and USER is deprecated, please use ROLE";
 
 impl Parser<'_> {
     /// Parses the rest of `CREATE ROLE`.
@@ -35,7 +35,7 @@ impl Parser<'_> {
     }
 
     fn role_options(&mut self) -> ParseResult<Vec<RoleOption>> {
-        if !self.take_if(Keyword::With) {
+        if !self.eat(Keyword::With) {
             return Ok(Vec::new());
         }
         let position = self.position();
@@ -43,7 +43,7 @@ impl Parser<'_> {
         let options = self.and_separated(|parser| {
             let position = parser.position();
             let option = parser.role_option()?;
-            if let Some(name) = exclusive_name(&option)
+            if let Some(name) = unique_option_name(&option)
                 && !seen.insert(name)
             {
                 let message = format!("Multiple definition for property '{name}'");
@@ -51,9 +51,10 @@ impl Parser<'_> {
             }
             Ok(option)
         })?;
-        let plain = options.iter().any(|option| matches!(option, RoleOption::Password(_)));
-        let hashed = options.iter().any(|option| matches!(option, RoleOption::HashedPassword(_)));
-        if plain && hashed {
+        let has_password = options.iter().any(|option| matches!(option, RoleOption::Password(_)));
+        let has_hashed_password =
+            options.iter().any(|option| matches!(option, RoleOption::HashedPassword(_)));
+        if has_password && has_hashed_password {
             let message =
                 "Options 'password' and 'hashed password' are mutually exclusive".to_owned();
             return self.semantic_error(position, message);
@@ -63,10 +64,10 @@ impl Parser<'_> {
 
     fn role_option(&mut self) -> ParseResult<RoleOption> {
         let next = self.peek();
-        let TokenKind::Keyword(keyword) = next.kind else { return self.no_viable() };
+        let TokenKind::Keyword(keyword) = next.kind else { return self.no_viable_alternative() };
         match keyword {
             Keyword::Password => {
-                self.take();
+                self.advance();
                 self.expect(Symbol::Equal)?;
                 Ok(RoleOption::Password(self.string()?))
             }
@@ -76,20 +77,20 @@ impl Parser<'_> {
                 Ok(RoleOption::HashedPassword(self.string()?))
             }
             Keyword::Options => {
-                self.take();
+                self.advance();
                 self.expect(Symbol::Equal)?;
                 Ok(RoleOption::Options(self.property_map()?))
             }
             Keyword::Superuser => {
-                self.take();
+                self.advance();
                 self.boolean().map(RoleOption::Superuser)
             }
             Keyword::Login => {
-                self.take();
+                self.advance();
                 self.boolean().map(RoleOption::Login)
             }
             Keyword::Access => self.role_access(),
-            _ => self.no_viable(),
+            _ => self.no_viable_alternative(),
         }
     }
 
@@ -101,15 +102,15 @@ impl Parser<'_> {
     }
 
     fn role_access(&mut self) -> ParseResult<RoleOption> {
-        self.take();
+        self.advance();
         let is_datacenters = match self.peek().kind {
             TokenKind::Keyword(Keyword::To) => true,
             TokenKind::Keyword(Keyword::From) => false,
-            _ => return self.no_viable(),
+            _ => return self.no_viable_alternative(),
         };
-        self.take();
+        self.advance();
         let keyword = if is_datacenters { Keyword::Datacenters } else { Keyword::Cidrs };
-        if self.take_if(Keyword::All) {
+        if self.eat(Keyword::All) {
             self.expect(keyword)?;
             let unrestricted = if is_datacenters {
                 RoleOption::AccessToAllDatacenters
@@ -118,8 +119,8 @@ impl Parser<'_> {
             };
             return Ok(unrestricted);
         }
-        if !self.take_if(keyword) {
-            return self.no_viable();
+        if !self.eat(keyword) {
+            return self.no_viable_alternative();
         }
         self.expect(Symbol::OpenBrace)?;
         let names = self.comma_separated(Self::string)?;
@@ -134,7 +135,7 @@ impl Parser<'_> {
     /// Parses the rest of `CREATE USER`.
     pub(super) fn create_user(&mut self) -> ParseResult<CreateUser> {
         let if_not_exists = self.if_not_exists()?;
-        let name = self.user_name(USER_NAMES)?;
+        let name = self.user_name(QUOTED_USER_NAME_ERROR_SUBJECT)?;
         let password = self.user_password()?;
         Ok(CreateUser { if_not_exists, name, password, superuser: self.superuser() })
     }
@@ -142,7 +143,7 @@ impl Parser<'_> {
     /// Parses the rest of `ALTER USER`.
     pub(super) fn alter_user(&mut self) -> ParseResult<AlterUser> {
         let if_exists = self.if_exists()?;
-        let name = self.user_name(USER_NAMES)?;
+        let name = self.user_name(QUOTED_USER_NAME_ERROR_SUBJECT)?;
         let password = self.user_password()?;
         Ok(AlterUser { if_exists, name, password, superuser: self.superuser() })
     }
@@ -150,27 +151,27 @@ impl Parser<'_> {
     /// Parses the rest of `DROP USER`.
     pub(super) fn drop_user(&mut self) -> ParseResult<DropRole> {
         let if_exists = self.if_exists()?;
-        Ok(DropRole { if_exists, name: self.user_name(USER_NAMES)? })
+        Ok(DropRole { if_exists, name: self.user_name(QUOTED_USER_NAME_ERROR_SUBJECT)? })
     }
 
     fn user_password(&mut self) -> ParseResult<Option<UserPassword>> {
-        if !self.take_if(Keyword::With) {
+        if !self.eat(Keyword::With) {
             return Ok(None);
         }
-        if self.take_if(Keyword::Password) {
+        if self.eat(Keyword::Password) {
             return Ok(Some(UserPassword::Plain(self.string()?)));
         }
-        if self.take_phrase(&[Keyword::Hashed, Keyword::Password])? {
+        if self.eat_keywords(&[Keyword::Hashed, Keyword::Password])? {
             return Ok(Some(UserPassword::Hashed(self.string()?)));
         }
-        self.no_viable()
+        self.no_viable_alternative()
     }
 
     fn superuser(&mut self) -> Option<bool> {
-        if self.take_if(Keyword::Superuser) {
+        if self.eat(Keyword::Superuser) {
             return Some(true);
         }
-        self.take_if(Keyword::NoSuperuser).then_some(false)
+        self.eat(Keyword::NoSuperuser).then_some(false)
     }
 
     /// Parses the rest of `ADD IDENTITY`.
@@ -189,8 +190,8 @@ impl Parser<'_> {
 
     /// Parses `GRANT …` or `REVOKE …`, starting at the keyword.
     pub(super) fn grant_or_revoke(&mut self) -> ParseResult<Statement> {
-        let grant = self.take().kind == Keyword::Grant.into();
-        let preposition = if grant { Keyword::To } else { Keyword::From };
+        let is_grant = self.advance().kind == Keyword::Grant.into();
+        let preposition = if is_grant { Keyword::To } else { Keyword::From };
         if self.at_permissions(preposition) {
             let permissions = self.permissions()?;
             self.expect(Keyword::On)?;
@@ -198,19 +199,19 @@ impl Parser<'_> {
             self.expect(preposition)?;
             let change =
                 Box::new(PermissionGrant { permissions, resource, grantee: self.role_name()? });
-            return Ok(if grant { Statement::Grant(change) } else { Statement::Revoke(change) });
+            return Ok(if is_grant { Statement::Grant(change) } else { Statement::Revoke(change) });
         }
         let role = self.role_name()?;
         self.expect(preposition)?;
         let change = RoleGrant { role, grantee: self.role_name()? };
-        Ok(if grant { Statement::GrantRole(change) } else { Statement::RevokeRole(change) })
+        Ok(if is_grant { Statement::GrantRole(change) } else { Statement::RevokeRole(change) })
     }
 
     /// Returns whether permissions follow. Some permission names are also valid role names.
     fn at_permissions(&mut self, preposition: Keyword) -> bool {
         match self.peek().kind {
             TokenKind::Keyword(Keyword::All | Keyword::Unmask | Keyword::SelectMasked) => {
-                !self.at_ahead(1, preposition)
+                !self.nth_at(1, preposition)
             }
             TokenKind::Keyword(keyword) => permission(keyword).is_some(),
             _ => false,
@@ -218,19 +219,19 @@ impl Parser<'_> {
     }
 
     fn permissions(&mut self) -> ParseResult<Permissions> {
-        if self.take_if(Keyword::All) {
-            self.take_if(Keyword::Permissions);
+        if self.eat(Keyword::All) {
+            self.eat(Keyword::Permissions);
             return Ok(Permissions::All);
         }
         self.comma_separated(|parser| {
             if let TokenKind::Keyword(keyword) = parser.peek().kind
                 && let Some(permission) = permission(keyword)
             {
-                parser.take();
-                parser.take_if(Keyword::Permission);
+                parser.advance();
+                parser.eat(Keyword::Permission);
                 return Ok(permission);
             }
-            parser.no_viable()
+            parser.no_viable_alternative()
         })
         .map(Permissions::List)
     }
@@ -239,28 +240,28 @@ impl Parser<'_> {
         match self.peek().kind {
             TokenKind::Keyword(Keyword::All) if self.at_all_resources() => self.all_resources(),
             TokenKind::Keyword(Keyword::Keyspace | Keyword::Schema) => {
-                self.take();
+                self.advance();
                 self.keyspace_name().map(Resource::Keyspace)
             }
             TokenKind::Keyword(Keyword::Table | Keyword::ColumnFamily) => {
-                self.take();
+                self.advance();
                 self.table_name().map(Resource::Table)
             }
             TokenKind::Keyword(Keyword::Role) if self.name_follows() => {
-                self.take();
+                self.advance();
                 self.role_name().map(Resource::Role)
             }
             TokenKind::Keyword(Keyword::Function) if self.name_follows() => {
-                self.take();
+                self.advance();
                 let name = self.function_name()?;
                 Ok(Resource::Function { name, arguments: self.argument_types()? })
             }
-            TokenKind::Keyword(Keyword::Mbean) if self.at_ahead(1, TokenKind::String) => {
-                self.take();
+            TokenKind::Keyword(Keyword::Mbean) if self.nth_at(1, TokenKind::String) => {
+                self.advance();
                 self.string().map(Resource::Mbean)
             }
-            TokenKind::Keyword(Keyword::Mbeans) if self.at_ahead(1, TokenKind::String) => {
-                self.take();
+            TokenKind::Keyword(Keyword::Mbeans) if self.nth_at(1, TokenKind::String) => {
+                self.advance();
                 self.string().map(Resource::Mbeans)
             }
             _ => self.table_name().map(Resource::Table),
@@ -288,13 +289,13 @@ impl Parser<'_> {
     }
 
     fn all_resources(&mut self) -> ParseResult<Resource> {
-        self.take();
-        match self.take().kind {
+        self.advance();
+        match self.advance().kind {
             TokenKind::Keyword(Keyword::Keyspaces) => Ok(Resource::AllKeyspaces),
             TokenKind::Keyword(Keyword::Roles) => Ok(Resource::AllRoles),
             TokenKind::Keyword(Keyword::Mbeans) => Ok(Resource::AllMbeans),
             TokenKind::Keyword(Keyword::Functions) => {
-                if !self.take_phrase(&[Keyword::In, Keyword::Keyspace])? {
+                if !self.eat_keywords(&[Keyword::In, Keyword::Keyspace])? {
                     return Ok(Resource::AllFunctions);
                 }
                 self.keyspace_name().map(Resource::AllFunctionsIn)
@@ -310,45 +311,44 @@ impl Parser<'_> {
     pub(super) fn list(&mut self) -> ParseResult<Statement> {
         match self.peek_at(1).kind {
             TokenKind::Keyword(Keyword::Users) => {
-                self.take();
-                self.take();
+                self.advance();
+                self.advance();
                 Ok(Statement::ListUsers)
             }
             TokenKind::Keyword(Keyword::Superusers) => {
-                self.take();
-                self.take();
+                self.advance();
+                self.advance();
                 Ok(Statement::ListSuperusers)
             }
             TokenKind::Keyword(Keyword::Roles) => {
-                self.take();
-                self.take();
+                self.advance();
+                self.advance();
                 let grantee = self.of_clause()?;
-                let no_recursive = self.take_if(Keyword::NoRecursive);
+                let no_recursive = self.eat(Keyword::NoRecursive);
                 Ok(Statement::ListRoles(ListRoles { grantee, no_recursive }))
             }
             TokenKind::Keyword(keyword)
                 if keyword == Keyword::All || permission(keyword).is_some() =>
             {
-                self.take();
+                self.advance();
                 let permissions = self.permissions()?;
-                let resource =
-                    if self.take_if(Keyword::On) { Some(self.resource()?) } else { None };
+                let resource = if self.eat(Keyword::On) { Some(self.resource()?) } else { None };
                 let grantee = self.of_clause()?;
-                let no_recursive = self.take_if(Keyword::NoRecursive);
+                let no_recursive = self.eat(Keyword::NoRecursive);
                 let list = ListPermissions { permissions, resource, grantee, no_recursive };
                 Ok(Statement::ListPermissions(Box::new(list)))
             }
-            _ => self.no_viable_at(1),
+            _ => self.no_viable_alternative_at(1),
         }
     }
 
     fn of_clause(&mut self) -> ParseResult<Option<RoleName>> {
-        if self.take_if(Keyword::Of) { self.role_name().map(Some) } else { Ok(None) }
+        if self.eat(Keyword::Of) { self.role_name().map(Some) } else { Ok(None) }
     }
 }
 
 /// Returns the name of an option that may occur only once. `ACCESS` options may be repeated.
-fn exclusive_name(option: &RoleOption) -> Option<&'static str> {
+fn unique_option_name(option: &RoleOption) -> Option<&'static str> {
     match option {
         RoleOption::Password(_) => Some("PASSWORD"),
         RoleOption::HashedPassword(_) => Some("HASHED_PASSWORD"),

@@ -22,31 +22,31 @@ const LOOKAHEAD_MAX: usize = 5;
 /// A token cursor with bounded lookahead.
 pub(super) struct Parser<'a> {
     lexer: Lexer<'a>,
-    ahead: [Token; LOOKAHEAD_MAX],
-    ahead_count: usize,
+    lookahead: [Token; LOOKAHEAD_MAX],
+    lookahead_len: usize,
     /// End offset of the last consumed token, in bytes.
     last_end: usize,
     /// The first lexical error, once the lookahead has reached it.
     lex_error: Option<Box<LexError>>,
-    markers: usize,
+    marker_count: usize,
     /// Tokens lexed for this statement, including those lexed again after restoring a
     /// [`Checkpoint`].
-    tokens: usize,
+    token_count: usize,
     /// The number of nesting levels that enclose the current position.
     depth: usize,
     /// The maximum nesting height of the input parsed so far at this level.
     height: usize,
     /// The first position at which the nesting limit was exceeded.
-    too_deep: Option<Position>,
+    nesting_overflow_position: Option<Position>,
 }
 
 /// Saved parser state for backtracking.
 pub(super) struct Checkpoint<'a> {
     lexer: Lexer<'a>,
-    ahead: [Token; LOOKAHEAD_MAX],
-    ahead_count: usize,
+    lookahead: [Token; LOOKAHEAD_MAX],
+    lookahead_len: usize,
     last_end: usize,
-    markers: usize,
+    marker_count: usize,
     height: usize,
 }
 
@@ -56,15 +56,15 @@ impl<'a> Parser<'a> {
     pub(super) fn new(input: &'a str) -> Self {
         Parser {
             lexer: Lexer::new(input),
-            ahead: [NO_TOKEN; LOOKAHEAD_MAX],
-            ahead_count: 0,
+            lookahead: [NO_TOKEN; LOOKAHEAD_MAX],
+            lookahead_len: 0,
             last_end: 0,
             lex_error: None,
-            markers: 0,
-            tokens: 0,
+            marker_count: 0,
+            token_count: 0,
             depth: 0,
             height: 0,
-            too_deep: None,
+            nesting_overflow_position: None,
         }
     }
 
@@ -78,33 +78,33 @@ impl<'a> Parser<'a> {
     }
 
     /// Resets the bind marker and token counts for the next statement of a script.
-    pub(super) fn restart_counts(&mut self) {
-        self.markers = 0;
-        self.tokens = 0;
+    pub(super) fn reset_statement_counters(&mut self) {
+        self.marker_count = 0;
+        self.token_count = 0;
     }
 
-    pub(super) fn next_marker(&mut self) -> usize {
-        self.markers += 1;
-        self.markers - 1
+    pub(super) fn next_marker_index(&mut self) -> usize {
+        self.marker_count += 1;
+        self.marker_count - 1
     }
 
     pub(super) fn checkpoint(&self) -> Checkpoint<'a> {
         Checkpoint {
             lexer: self.lexer,
-            ahead: self.ahead,
-            ahead_count: self.ahead_count,
+            lookahead: self.lookahead,
+            lookahead_len: self.lookahead_len,
             last_end: self.last_end,
-            markers: self.markers,
+            marker_count: self.marker_count,
             height: self.height,
         }
     }
 
     pub(super) fn restore(&mut self, checkpoint: Checkpoint<'a>) {
         self.lexer = checkpoint.lexer;
-        self.ahead = checkpoint.ahead;
-        self.ahead_count = checkpoint.ahead_count;
+        self.lookahead = checkpoint.lookahead;
+        self.lookahead_len = checkpoint.lookahead_len;
         self.last_end = checkpoint.last_end;
-        self.markers = checkpoint.markers;
+        self.marker_count = checkpoint.marker_count;
         self.height = checkpoint.height;
     }
 
@@ -113,31 +113,31 @@ impl<'a> Parser<'a> {
     #[inline]
     pub(super) fn peek_at(&mut self, distance: usize) -> Token {
         debug_assert!(distance < LOOKAHEAD_MAX, "lookahead exceeds LOOKAHEAD_MAX");
-        if self.ahead_count <= distance {
-            self.look_ahead(distance);
+        if self.lookahead_len <= distance {
+            self.fill_lookahead(distance);
         }
-        self.ahead.get(distance).copied().unwrap_or(NO_TOKEN)
+        self.lookahead.get(distance).copied().unwrap_or(NO_TOKEN)
     }
 
     #[inline(never)]
-    fn look_ahead(&mut self, distance: usize) {
-        while self.ahead_count <= distance {
-            let last = self.ahead_count.checked_sub(1).and_then(|last| self.ahead.get(last));
+    fn fill_lookahead(&mut self, distance: usize) {
+        while self.lookahead_len <= distance {
+            let last = self.lookahead_len.checked_sub(1).and_then(|last| self.lookahead.get(last));
             let token = match last {
                 Some(last) if matches!(last.kind, TokenKind::End | TokenKind::Invalid) => *last,
                 _ => self.lex(),
             };
-            if let Some(slot) = self.ahead.get_mut(self.ahead_count) {
+            if let Some(slot) = self.lookahead.get_mut(self.lookahead_len) {
                 *slot = token;
             }
-            self.ahead_count += 1;
+            self.lookahead_len += 1;
         }
     }
 
     fn lex(&mut self) -> Token {
-        self.tokens += 1;
+        self.token_count += 1;
         let error = match self.lexer.next_token() {
-            Ok(token) if self.tokens <= TOKENS_MAX => return token,
+            Ok(token) if self.token_count <= TOKENS_MAX => return token,
             Ok(token) => {
                 let message = format!(
                     "the statement has more than {TOKENS_MAX} tokens; use bound values or \
@@ -164,12 +164,12 @@ impl<'a> Parser<'a> {
     }
 
     /// Consumes and returns the next token.
-    pub(super) fn take(&mut self) -> Token {
+    pub(super) fn advance(&mut self) -> Token {
         let token = self.peek();
         if !matches!(token.kind, TokenKind::End | TokenKind::Invalid) {
             // Usually only this token is buffered, so nothing is copied.
-            self.ahead.copy_within(1..self.ahead_count, 0);
-            self.ahead_count -= 1;
+            self.lookahead.copy_within(1..self.lookahead_len, 0);
+            self.lookahead_len -= 1;
             self.last_end = token.end;
         }
         token
@@ -180,15 +180,15 @@ impl<'a> Parser<'a> {
         self.peek().kind == kind.into()
     }
 
-    pub(super) fn at_ahead(&mut self, distance: usize, kind: impl Into<TokenKind>) -> bool {
+    pub(super) fn nth_at(&mut self, distance: usize, kind: impl Into<TokenKind>) -> bool {
         self.peek_at(distance).kind == kind.into()
     }
 
     /// Consumes the next token if it is of `kind`.
-    pub(super) fn take_if(&mut self, kind: impl Into<TokenKind>) -> bool {
+    pub(super) fn eat(&mut self, kind: impl Into<TokenKind>) -> bool {
         let matched = self.at(kind);
         if matched {
-            self.take();
+            self.advance();
         }
         matched
     }
@@ -196,7 +196,7 @@ impl<'a> Parser<'a> {
     /// Consumes a token of `kind`, or fails.
     pub(super) fn expect(&mut self, kind: impl Into<TokenKind>) -> ParseResult<Token> {
         let kind = kind.into();
-        if self.at(kind) { Ok(self.take()) } else { self.mismatch(kind.name()) }
+        if self.at(kind) { Ok(self.advance()) } else { self.mismatch(kind.name()) }
     }
 
     /// Consumes the sequence `keywords`, or fails.
@@ -208,7 +208,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Consumes the sequence `keywords` if its first keyword is next; the rest are then required.
-    pub(super) fn take_phrase(&mut self, keywords: &[Keyword]) -> ParseResult<bool> {
+    pub(super) fn eat_keywords(&mut self, keywords: &[Keyword]) -> ParseResult<bool> {
         let matched = keywords.first().is_some_and(|first| self.at(*first));
         if matched {
             self.expect_all(keywords)?;
@@ -218,12 +218,12 @@ impl<'a> Parser<'a> {
 
     /// `IF NOT EXISTS`
     pub(super) fn if_not_exists(&mut self) -> ParseResult<bool> {
-        self.take_phrase(&[Keyword::If, Keyword::Not, Keyword::Exists])
+        self.eat_keywords(&[Keyword::If, Keyword::Not, Keyword::Exists])
     }
 
     /// `IF EXISTS`
     pub(super) fn if_exists(&mut self) -> ParseResult<bool> {
-        self.take_phrase(&[Keyword::If, Keyword::Exists])
+        self.eat_keywords(&[Keyword::If, Keyword::Exists])
     }
 
     /// `rule, rule, …`
@@ -232,7 +232,7 @@ impl<'a> Parser<'a> {
         mut rule: impl FnMut(&mut Self) -> ParseResult<T>,
     ) -> ParseResult<Vec<T>> {
         let mut list = vec![rule(self)?];
-        while self.take_if(Symbol::Comma) {
+        while self.eat(Symbol::Comma) {
             list.push(rule(self)?);
         }
         Ok(list)
@@ -244,7 +244,7 @@ impl<'a> Parser<'a> {
         mut rule: impl FnMut(&mut Self) -> ParseResult<T>,
     ) -> ParseResult<Vec<T>> {
         let mut list = vec![rule(self)?];
-        while self.take_if(Keyword::And) {
+        while self.eat(Keyword::And) {
             list.push(rule(self)?);
         }
         Ok(list)
@@ -267,7 +267,8 @@ impl<'a> Parser<'a> {
         result
     }
 
-    /// Parses `first link link …`. Each link counts as nesting everything before it.
+    /// Parses a chain such as `a + b + c`: `first`, then `link` until it returns `None`. Each link
+    /// adds a nesting level around everything before it.
     pub(super) fn chained<T, L>(
         &mut self,
         first: impl FnOnce(&mut Self) -> ParseResult<T>,
@@ -276,7 +277,7 @@ impl<'a> Parser<'a> {
         let sibling_height = std::mem::take(&mut self.height);
         let first = first(self)?;
         let mut links = Vec::new();
-        let mut too_long = None;
+        let mut overflow_position = None;
         loop {
             let position = self.position();
             let prefix_height = std::mem::take(&mut self.height);
@@ -286,31 +287,31 @@ impl<'a> Parser<'a> {
             };
             self.height = prefix_height.max(self.height) + 1;
             if self.depth + self.height > NESTING_MAX {
-                too_long.get_or_insert(position);
+                overflow_position.get_or_insert(position);
             }
             // Keep parsing, so that exceeding the token limit is still reported as such.
-            if too_long.is_none() {
+            if overflow_position.is_none() {
                 links.push(link);
             }
         }
-        match too_long {
+        match overflow_position {
             Some(position) => self.nested_too_deeply(position),
             None => Ok((first, links)),
         }
     }
 
     fn nested_too_deeply<T>(&mut self, position: Position) -> ParseResult<T> {
-        self.too_deep.get_or_insert(position);
+        self.nesting_overflow_position.get_or_insert(position);
         self.mismatch("less nesting")
     }
 
     /// Fails with "no viable alternative" at the next token.
-    pub(super) fn no_viable<T>(&mut self) -> ParseResult<T> {
-        self.no_viable_at(0)
+    pub(super) fn no_viable_alternative<T>(&mut self) -> ParseResult<T> {
+        self.no_viable_alternative_at(0)
     }
 
     /// Fails with "no viable alternative" at the token `distance` positions after the next one.
-    pub(super) fn no_viable_at<T>(&mut self, distance: usize) -> ParseResult<T> {
+    pub(super) fn no_viable_alternative_at<T>(&mut self, distance: usize) -> ParseResult<T> {
         let near = self.peek_at(distance);
         let decision = self.peek();
         self.fail(ParseFailure::NoViable { decision, near })
@@ -332,9 +333,9 @@ impl<'a> Parser<'a> {
     }
 
     /// Fails with `failure`, unless the nesting limit was exceeded or a lexical error occurred.
-    /// Those take precedence, because no alternative parse can recover from them.
+    /// These errors take precedence, because no alternative parse can recover from them.
     fn fail<T>(&mut self, failure: ParseFailure) -> ParseResult<T> {
-        if let Some(position) = self.too_deep {
+        if let Some(position) = self.nesting_overflow_position {
             let message = format!("{position} nested too deeply (more than {NESTING_MAX} levels)");
             return Err(Box::new(ParseFailure::Semantic { message, position }));
         }
@@ -382,7 +383,7 @@ impl<'a> Parser<'a> {
 
     /// Consumes the next token as a name without checking its kind.
     pub(super) fn take_name(&mut self) -> Identifier {
-        let token = self.take();
+        let token = self.advance();
         let quoted = matches!(token.kind, TokenKind::QuotedName | TokenKind::EmptyQuotedName);
         let name = if quoted {
             token.text(self.input())
@@ -394,7 +395,11 @@ impl<'a> Parser<'a> {
 
     /// Parses an identifier, such as a column in DDL, a field or an alias.
     pub(super) fn identifier(&mut self) -> ParseResult<Identifier> {
-        if Self::is_identifier(self.peek().kind) { Ok(self.take_name()) } else { self.no_viable() }
+        if Self::is_identifier(self.peek().kind) {
+            Ok(self.take_name())
+        } else {
+            self.no_viable_alternative()
+        }
     }
 
     /// Returns whether the token can name a column in a query. Legacy tables may have a column
@@ -405,7 +410,11 @@ impl<'a> Parser<'a> {
 
     /// Parses a column name in a query.
     pub(super) fn column(&mut self) -> ParseResult<Identifier> {
-        if Self::is_column(self.peek().kind) { Ok(self.take_name()) } else { self.no_viable() }
+        if Self::is_column(self.peek().kind) {
+            Ok(self.take_name())
+        } else {
+            self.no_viable_alternative()
+        }
     }
 
     /// Parses a string literal.

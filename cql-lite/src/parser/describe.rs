@@ -7,19 +7,19 @@ use crate::lexer::{Keyword, Symbol, TokenKind};
 impl Parser<'_> {
     /// Parses `DESCRIBE …` or `DESC …`, starting at the keyword.
     pub(super) fn describe(&mut self) -> ParseResult<Describe> {
-        self.take();
+        self.advance();
         let target = self.describe_target()?;
-        let with_internals = self.take_phrase(&[Keyword::With, Keyword::Internals])?;
+        let with_internals = self.eat_keywords(&[Keyword::With, Keyword::Internals])?;
         Ok(Describe { target, with_internals })
     }
 
     fn describe_target(&mut self) -> ParseResult<DescribeTarget> {
         let TokenKind::Keyword(keyword) = self.peek().kind else { return self.describe_any() };
         // `cluster.t` is a table in the keyspace `cluster`.
-        if self.at_ahead(1, Symbol::Dot) {
+        if self.nth_at(1, Symbol::Dot) {
             return self.describe_any();
         }
-        let simple = match keyword {
+        let target = match keyword {
             Keyword::Cluster => DescribeTarget::Cluster,
             Keyword::Schema => DescribeTarget::Schema { full: false },
             Keyword::Keyspaces => DescribeTarget::Keyspaces,
@@ -29,8 +29,8 @@ impl Parser<'_> {
             Keyword::Aggregates => DescribeTarget::Aggregates,
             _ => return self.describe_named(keyword),
         };
-        self.take();
-        Ok(simple)
+        self.advance();
+        Ok(target)
     }
 
     fn describe_named(&mut self, keyword: Keyword) -> ParseResult<DescribeTarget> {
@@ -41,17 +41,17 @@ impl Parser<'_> {
                 self.expect_all(&[Keyword::Full, Keyword::Schema])?;
                 Ok(DescribeTarget::Schema { full: true })
             }
-            Keyword::Only if self.at_ahead(1, Keyword::Keyspace) => {
-                self.take();
+            Keyword::Only if self.nth_at(1, Keyword::Keyspace) => {
+                self.advance();
                 self.describe_keyspace(true)
             }
             Keyword::Keyspace => self.describe_keyspace(false),
             Keyword::Table | Keyword::ColumnFamily => {
-                self.take();
+                self.advance();
                 self.table_name().map(DescribeTarget::Table)
             }
             Keyword::Index => {
-                self.take();
+                self.advance();
                 self.index_name().map(DescribeTarget::Index)
             }
             Keyword::Materialized => {
@@ -59,15 +59,15 @@ impl Parser<'_> {
                 self.table_name().map(DescribeTarget::View)
             }
             Keyword::Type if name_follows => {
-                self.take();
+                self.advance();
                 self.user_type_name().map(DescribeTarget::Type)
             }
             Keyword::Function if name_follows => {
-                self.take();
+                self.advance();
                 self.function_name().map(DescribeTarget::Function)
             }
             Keyword::Aggregate if name_follows => {
-                self.take();
+                self.advance();
                 self.function_name().map(DescribeTarget::Aggregate)
             }
             _ => self.describe_any(),
@@ -75,9 +75,9 @@ impl Parser<'_> {
     }
 
     fn describe_keyspace(&mut self, only: bool) -> ParseResult<DescribeTarget> {
-        self.take();
-        let named = Self::is_identifier(self.peek().kind) || self.at(Symbol::Question);
-        let name = if named { Some(self.keyspace_name()?) } else { None };
+        self.advance();
+        let has_name = Self::is_identifier(self.peek().kind) || self.at(Symbol::Question);
+        let name = if has_name { Some(self.keyspace_name()?) } else { None };
         Ok(DescribeTarget::Keyspace { only, name })
     }
 

@@ -34,7 +34,7 @@ pub(super) enum ParseFailure {
 impl ParseFailure {
     /// Converts the failure to the error reported to the client.
     pub(super) fn into_error(self, input: &str) -> SyntaxError {
-        let mut error = self.full_error(input);
+        let mut error = self.into_untruncated_error(input);
         truncate_message(&mut error.message);
         if let Some(near) = &mut error.near {
             truncate_message(near);
@@ -42,16 +42,16 @@ impl ParseFailure {
         error
     }
 
-    fn full_error(self, input: &str) -> SyntaxError {
+    fn into_untruncated_error(self, input: &str) -> SyntaxError {
         match self {
             ParseFailure::NoViable { decision, near } => {
                 let description =
-                    format!("no viable alternative at input {}", display(&near, input));
+                    format!("no viable alternative at input {}", format_token(&near, input));
                 parse_error(input, &decision, &near, description, None)
             }
             ParseFailure::Mismatch { near, expected } => {
                 let description =
-                    format!("mismatched input {} expecting {expected}", display(&near, input));
+                    format!("mismatched input {} expecting {expected}", format_token(&near, input));
                 parse_error(input, &near, &near, description, Some(expected.to_owned()))
             }
             ParseFailure::Semantic { message, position } => SyntaxError {
@@ -104,7 +104,7 @@ fn parse_error(
 }
 
 /// Formats a token for an error message.
-fn display(token: &Token, input: &str) -> String {
+fn format_token(token: &Token, input: &str) -> String {
     if token.kind == TokenKind::End {
         return "'<EOF>'".to_owned();
     }
@@ -117,8 +117,8 @@ fn display(token: &Token, input: &str) -> String {
 #[derive(Clone, Copy)]
 struct Span {
     start: usize,
-    /// The start plus the length of the unquoted text. As in Cassandra, this is two bytes short for
-    /// `'abc'`.
+    /// The start plus the length of the unquoted text. As in Cassandra, this is two bytes before
+    /// the real end of a quoted token such as `'abc'`.
     end: usize,
 }
 
@@ -130,16 +130,16 @@ fn snippet(input: &str, decision: &Token, near: &Token) -> String {
     else {
         return String::new();
     };
-    let part = |from: usize, to: usize| {
+    let slice = |from: usize, to: usize| {
         input.get(from..to.max(from)).unwrap_or_default().replace('\n', "")
     };
-    let before = if first.start == 0 { "" } else { "..." };
-    let after = if last.end >= input.trim_end_matches('\n').len() { "" } else { "..." };
+    let leading_ellipsis = if first.start == 0 { "" } else { "..." };
+    let trailing_ellipsis = if last.end >= input.trim_end_matches('\n').len() { "" } else { "..." };
     format!(
-        " ({before}{}[{}]{}{after})",
-        part(first.start, bracketed.start),
-        part(bracketed.start, bracketed.end),
-        part(bracketed.end, last.end),
+        " ({leading_ellipsis}{}[{}]{}{trailing_ellipsis})",
+        slice(first.start, bracketed.start),
+        slice(bracketed.start, bracketed.end),
+        slice(bracketed.end, last.end),
     )
 }
 
@@ -150,7 +150,7 @@ fn spans_around(input: &str, decision: &Token, near: &Token) -> (Vec<Span>, usiz
     let mut bracketed = None;
     while lexer.offset() <= near.start {
         let start = lexer.offset();
-        match lexer.skip_hidden() {
+        match lexer.skip_trivia() {
             Ok(true) => spans.push(Span { start, end: lexer.offset() }),
             Ok(false) => match lexer.next_token() {
                 Ok(token) if token.kind != TokenKind::End => {

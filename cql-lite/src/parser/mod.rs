@@ -37,7 +37,7 @@ use cursor::Parser;
 pub fn parse(input: &str) -> Result<Statement, SyntaxError> {
     let mut parser = Parser::new(input);
     let parsed = parser.statement().and_then(|statement| {
-        while parser.take_if(Symbol::Semicolon) {}
+        while parser.eat(Symbol::Semicolon) {}
         parser.expect(TokenKind::End)?;
         Ok(statement)
     });

@@ -13,15 +13,15 @@ use crate::lexer::{Keyword, Symbol, TokenKind};
 impl Parser<'_> {
     /// Parses `INSERT INTO …`, starting at the keyword.
     pub(super) fn insert(&mut self) -> ParseResult<Insert> {
-        self.take();
+        self.advance();
         self.expect(Keyword::Into)?;
         let table = self.table_name()?;
         let source = if self.at(Symbol::OpenParen) {
             self.insert_values()?
-        } else if self.take_if(Keyword::Json) {
+        } else if self.eat(Keyword::Json) {
             self.insert_json()?
         } else {
-            return self.no_viable();
+            return self.no_viable_alternative();
         };
         let if_not_exists = self.if_not_exists()?;
         let attributes = self.attributes()?;
@@ -29,7 +29,7 @@ impl Parser<'_> {
     }
 
     fn insert_values(&mut self) -> ParseResult<InsertSource> {
-        self.take();
+        self.advance();
         let columns = self.comma_separated(Self::column)?;
         self.expect(Symbol::CloseParen)?;
         self.expect(Keyword::Values)?;
@@ -44,21 +44,21 @@ impl Parser<'_> {
         let value = if let Some(marker) = self.marker()? {
             JsonValue::Marker(marker)
         } else if next.kind == TokenKind::String {
-            self.take();
+            self.advance();
             JsonValue::Literal(Literal {
                 kind: LiteralKind::String,
                 text: next.text(self.input()),
                 position: next.position,
             })
         } else {
-            return self.no_viable();
+            return self.no_viable_alternative();
         };
         let mut default = JsonDefault::Null;
-        if self.take_if(Keyword::Default) {
-            if self.take_if(Keyword::Unset) {
+        if self.eat(Keyword::Default) {
+            if self.eat(Keyword::Unset) {
                 default = JsonDefault::Unset;
-            } else if !self.take_if(Keyword::Null) {
-                return self.no_viable();
+            } else if !self.eat(Keyword::Null) {
+                return self.no_viable_alternative();
             }
         }
         Ok(InsertSource::Json { value, default })
@@ -66,24 +66,24 @@ impl Parser<'_> {
 
     /// Parses an optional `USING TIMESTAMP … AND TTL …`.
     fn attributes(&mut self) -> ParseResult<Attributes> {
-        if !self.take_if(Keyword::Using) {
+        if !self.eat(Keyword::Using) {
             return Ok(Attributes::default());
         }
         let list = self.and_separated(|parser| {
-            if parser.take_if(Keyword::Timestamp) {
+            if parser.eat(Keyword::Timestamp) {
                 return parser.integer_or_marker().map(Attribute::Timestamp);
             }
-            if parser.take_if(Keyword::Ttl) {
+            if parser.eat(Keyword::Ttl) {
                 return parser.integer_or_marker().map(Attribute::Ttl);
             }
-            parser.no_viable()
+            parser.no_viable_alternative()
         })?;
         Ok(Attributes { list })
     }
 
     /// Parses `UPDATE …`, starting at the keyword.
     pub(super) fn update(&mut self) -> ParseResult<Update> {
-        self.take();
+        self.advance();
         let table = self.table_name()?;
         let attributes = self.attributes()?;
         self.expect(Keyword::Set)?;
@@ -100,16 +100,16 @@ impl Parser<'_> {
         let (mut assigned_columns, mut fields) = (BTreeMap::new(), BTreeSet::new());
         self.comma_separated(|parser| {
             let assignment = parser.assignment()?;
-            let sets_whole = matches!(assignment.operation, AssignmentOperation::Set(_));
+            let sets_whole_column = matches!(assignment.operation, AssignmentOperation::Set(_));
             let column = &assignment.column;
-            let previous = assigned_columns.insert(column.name.clone(), sets_whole);
+            let previous = assigned_columns.insert(column.name.clone(), sets_whole_column);
             let repeats_field = match &assignment.operation {
                 AssignmentOperation::SetField { field, .. } => {
                     !fields.insert((column.name.clone(), field.name.clone()))
                 }
                 _ => false,
             };
-            if repeats_field || previous.is_some_and(|previous| previous || sets_whole) {
+            if repeats_field || previous.is_some_and(|previous| previous || sets_whole_column) {
                 let message = format!("Multiple incompatible setting of column {}", column.name);
                 return parser.semantic_error(column.position, message);
             }
@@ -121,37 +121,37 @@ impl Parser<'_> {
         let column = self.column()?;
         let operation = match self.peek().kind {
             TokenKind::Symbol(Symbol::Equal) => {
-                self.take();
-                self.whole_assignment(&column)?
+                self.advance();
+                self.assignment_rhs(&column)?
             }
             TokenKind::Symbol(Symbol::PlusEqual) => {
-                self.take();
+                self.advance();
                 AssignmentOperation::Add(self.term()?)
             }
             TokenKind::Symbol(Symbol::MinusEqual) => {
-                self.take();
+                self.advance();
                 AssignmentOperation::Subtract(self.term()?)
             }
             TokenKind::Symbol(Symbol::OpenBracket) => {
-                self.take();
+                self.advance();
                 let key = self.term()?;
                 self.expect(Symbol::CloseBracket)?;
                 self.expect(Symbol::Equal)?;
                 AssignmentOperation::SetElement { key, value: self.term()? }
             }
             TokenKind::Symbol(Symbol::Dot) => {
-                self.take();
+                self.advance();
                 let field = self.identifier()?;
                 self.expect(Symbol::Equal)?;
                 AssignmentOperation::SetField { field, value: self.term()? }
             }
-            _ => return self.no_viable(),
+            _ => return self.no_viable_alternative(),
         };
         Ok(Assignment { column, operation })
     }
 
     /// Parses the right-hand side of `column =`.
-    fn whole_assignment(&mut self, column: &Identifier) -> ParseResult<AssignmentOperation> {
+    fn assignment_rhs(&mut self, column: &Identifier) -> ParseResult<AssignmentOperation> {
         if Self::is_column(self.peek().kind) {
             match self.peek_at(1).kind {
                 TokenKind::Symbol(Symbol::Plus) => return self.self_assignment(column, true),
@@ -161,11 +161,11 @@ impl Parser<'_> {
             }
         }
         let term = self.assigned_term()?;
-        if !self.take_if(Symbol::Plus) {
+        if !self.eat(Symbol::Plus) {
             return Ok(AssignmentOperation::Set(term));
         }
-        let second = self.column()?;
-        self.check_same_column(column, &second, "X = <value> + X")?;
+        let rhs_column = self.column()?;
+        self.check_same_column(column, &rhs_column, "X = <value> + X")?;
         Ok(AssignmentOperation::Prepend(term))
     }
 
@@ -173,45 +173,45 @@ impl Parser<'_> {
     fn self_assignment(
         &mut self,
         column: &Identifier,
-        add: bool,
+        is_addition: bool,
     ) -> ParseResult<AssignmentOperation> {
-        let second = self.column()?;
-        self.take();
+        let rhs_column = self.column()?;
+        self.advance();
         let term = self.term()?;
-        if add {
-            self.check_same_column(column, &second, "X = X +<value>")?;
+        if is_addition {
+            self.check_same_column(column, &rhs_column, "X = X +<value>")?;
             return Ok(AssignmentOperation::Add(term));
         }
-        self.check_same_column(column, &second, "X = X -<value>")?;
+        self.check_same_column(column, &rhs_column, "X = X -<value>")?;
         Ok(AssignmentOperation::Subtract(term))
     }
 
     /// Parses `column -3`, which lexes as a column and a negative integer.
     fn add_integer(&mut self, column: &Identifier) -> ParseResult<AssignmentOperation> {
-        let second = self.column()?;
-        let Some(literal) = self.literal() else { return self.no_viable() };
+        let rhs_column = self.column()?;
+        let Some(literal) = self.literal() else { return self.no_viable_alternative() };
         let negative = literal.text.starts_with('-');
-        let form = if negative { "X = X - <value>" } else { "X = X + <value>" };
-        self.check_same_column(column, &second, form)?;
+        let expected_syntax = if negative { "X = X - <value>" } else { "X = X + <value>" };
+        self.check_same_column(column, &rhs_column, expected_syntax)?;
         Ok(AssignmentOperation::Add(Term::Literal(literal)))
     }
 
     fn check_same_column(
         &mut self,
         column: &Identifier,
-        second: &Identifier,
-        form: &str,
+        rhs_column: &Identifier,
+        expected_syntax: &str,
     ) -> ParseResult<()> {
-        if column.name == second.name {
+        if column.name == rhs_column.name {
             return Ok(());
         }
-        let message = format!("Only expressions of the form {form} are supported.");
-        self.semantic_error(second.position, message)
+        let message = format!("Only expressions of the form {expected_syntax} are supported.");
+        self.semantic_error(rhs_column.position, message)
     }
 
     /// Parses `DELETE …`, starting at the keyword.
     pub(super) fn delete(&mut self) -> ParseResult<Delete> {
-        self.take();
+        self.advance();
         let targets = if self.at(Keyword::From) {
             Vec::new()
         } else {
@@ -220,7 +220,7 @@ impl Parser<'_> {
         self.expect(Keyword::From)?;
         let table = self.table_name()?;
         let mut attributes = Attributes::default();
-        if self.take_phrase(&[Keyword::Using, Keyword::Timestamp])? {
+        if self.eat_keywords(&[Keyword::Using, Keyword::Timestamp])? {
             attributes.list.push(Attribute::Timestamp(self.integer_or_marker()?));
         }
         self.expect(Keyword::Where)?;
@@ -231,12 +231,12 @@ impl Parser<'_> {
 
     fn delete_target(&mut self) -> ParseResult<DeleteTarget> {
         let column = self.column()?;
-        if self.take_if(Symbol::OpenBracket) {
+        if self.eat(Symbol::OpenBracket) {
             let key = self.term()?;
             self.expect(Symbol::CloseBracket)?;
             return Ok(DeleteTarget::Element { column, key });
         }
-        if self.take_if(Symbol::Dot) {
+        if self.eat(Symbol::Dot) {
             return Ok(DeleteTarget::Field { column, field: self.identifier()? });
         }
         Ok(DeleteTarget::Column(column))
@@ -244,10 +244,10 @@ impl Parser<'_> {
 
     /// Parses `BEGIN … APPLY BATCH`, starting at the keyword.
     pub(super) fn batch(&mut self) -> ParseResult<Batch> {
-        self.take();
-        let kind = if self.take_if(Keyword::Unlogged) {
+        self.advance();
+        let kind = if self.eat(Keyword::Unlogged) {
             BatchKind::Unlogged
-        } else if self.take_if(Keyword::Counter) {
+        } else if self.eat(Keyword::Counter) {
             BatchKind::Counter
         } else {
             BatchKind::Logged
@@ -263,7 +263,7 @@ impl Parser<'_> {
                 _ => break,
             };
             statements.push(statement);
-            self.take_if(Symbol::Semicolon);
+            self.eat(Symbol::Semicolon);
         }
         self.expect_all(&[Keyword::Apply, Keyword::Batch])?;
         Ok(Batch { kind, attributes, statements })

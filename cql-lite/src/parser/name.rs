@@ -16,8 +16,8 @@ impl Parser<'_> {
         self.identifier()
     }
 
-    fn qualified(&mut self, object_type: &str) -> ParseResult<QualifiedName> {
-        if !self.at_ahead(1, Symbol::Dot) {
+    fn qualified_name(&mut self, object_type: &str) -> ParseResult<QualifiedName> {
+        if !self.nth_at(1, Symbol::Dot) {
             return Ok(QualifiedName { keyspace: None, name: self.schema_name(object_type)? });
         }
         let keyspace = self.keyspace_name()?;
@@ -32,12 +32,12 @@ impl Parser<'_> {
 
     /// Parses a table or view name.
     pub(super) fn table_name(&mut self) -> ParseResult<QualifiedName> {
-        self.qualified("table")
+        self.qualified_name("table")
     }
 
     /// Parses an index name with an optional keyspace.
     pub(super) fn index_name(&mut self) -> ParseResult<QualifiedName> {
-        self.qualified("index")
+        self.qualified_name("index")
     }
 
     /// Parses the unqualified name in CREATE INDEX.
@@ -47,7 +47,7 @@ impl Parser<'_> {
 
     /// Parses the name of a user-defined type.
     pub(super) fn user_type_name(&mut self) -> ParseResult<QualifiedName> {
-        let keyspace = if self.at_ahead(1, Symbol::Dot) {
+        let keyspace = if self.nth_at(1, Symbol::Dot) {
             let keyspace = self.identifier()?;
             self.expect(Symbol::Dot)?;
             Some(keyspace)
@@ -56,7 +56,7 @@ impl Parser<'_> {
         };
         let next = self.peek();
         if !Self::is_type_name(next.kind) {
-            return self.no_viable();
+            return self.no_viable_alternative();
         }
         let mut name = self.take_name();
         let source = next.source(self.input());
@@ -71,7 +71,7 @@ impl Parser<'_> {
 
     /// Parses a function name that need not be followed by arguments.
     pub(super) fn function_name(&mut self) -> ParseResult<QualifiedName> {
-        let keyspace = if self.at_ahead(1, Symbol::Dot) {
+        let keyspace = if self.nth_at(1, Symbol::Dot) {
             let keyspace = self.keyspace_name()?;
             self.expect(Symbol::Dot)?;
             Some(keyspace)
@@ -84,7 +84,7 @@ impl Parser<'_> {
     /// Parses an unqualified function name.
     pub(super) fn function_name_part(&mut self) -> ParseResult<Identifier> {
         let is_name = Self::is_function_name(self.peek().kind);
-        if is_name { Ok(self.take_name()) } else { self.no_viable() }
+        if is_name { Ok(self.take_name()) } else { self.no_viable_alternative() }
     }
 
     /// Parses a role name.
@@ -98,9 +98,9 @@ impl Parser<'_> {
                 return self.semantic_error(next.position, message);
             }
             kind if Self::is_identifier(kind) => Quoting::Bare,
-            _ => return self.no_viable(),
+            _ => return self.no_viable_alternative(),
         };
-        self.take();
+        self.advance();
         let mut name = next.text(self.input());
         if quoting == Quoting::Bare {
             name.make_ascii_lowercase();
@@ -119,9 +119,9 @@ impl Parser<'_> {
                 let message = format!("Quoted strings are are not supported for {object_type}");
                 return self.semantic_error(next.position, message);
             }
-            _ => return self.no_viable(),
+            _ => return self.no_viable_alternative(),
         };
-        self.take();
+        self.advance();
         Ok(RoleName { name: next.text(self.input()), quoting, position: next.position })
     }
 }

@@ -20,20 +20,20 @@ impl Parser<'_> {
 
     fn property(&mut self, seen: &mut SeenNames) -> ParseResult<Property> {
         if !Self::is_identifier(self.peek().kind) {
-            return self.no_viable();
+            return self.no_viable_alternative();
         }
-        if !self.at_ahead(1, Symbol::Equal) {
-            return self.no_viable_at(1);
+        if !self.nth_at(1, Symbol::Equal) {
+            return self.no_viable_alternative_at(1);
         }
         let value = self.peek_at(2).kind;
         let begins_value = value == Symbol::OpenBrace.into()
             || Self::begins_literal(value)
             || Self::is_keyword_name(value);
         if !begins_value {
-            return self.no_viable_at(2);
+            return self.no_viable_alternative_at(2);
         }
         let name = self.take_name();
-        self.take();
+        self.advance();
         if !seen.insert(name.name.clone()) {
             let message = format!("Multiple definition for property '{}'", name.name);
             return self.semantic_error(name.position, message);
@@ -55,7 +55,7 @@ impl Parser<'_> {
     pub(super) fn property_map(&mut self) -> ParseResult<PropertyMap> {
         let position = self.expect(Symbol::OpenBrace)?.position;
         let mut entries = Vec::new();
-        if !self.take_if(Symbol::CloseBrace) {
+        if !self.eat(Symbol::CloseBrace) {
             let terms = self.comma_separated(Self::map_entry)?;
             self.expect(Symbol::CloseBrace)?;
             let mut seen = SeenNames::new();
@@ -90,16 +90,16 @@ impl Parser<'_> {
 
     /// Parses the optional WITH clause of a table or view.
     pub(super) fn table_options(&mut self, is_view: bool) -> ParseResult<Vec<TableOption>> {
-        if !self.take_if(Keyword::With) {
+        if !self.eat(Keyword::With) {
             return Ok(Vec::new());
         }
         let mut seen = SeenNames::new();
         self.and_separated(|parser| {
             let position = parser.position();
-            if parser.at(Keyword::Compact) && !parser.at_ahead(1, Symbol::Equal) {
+            if parser.at(Keyword::Compact) && !parser.nth_at(1, Symbol::Equal) {
                 return parser.compact_storage(is_view, position);
             }
-            if parser.at(Keyword::Clustering) && !parser.at_ahead(1, Symbol::Equal) {
+            if parser.at(Keyword::Clustering) && !parser.nth_at(1, Symbol::Equal) {
                 return parser.clustering_order(position);
             }
             parser.property(&mut seen).map(TableOption::Property)
@@ -121,13 +121,13 @@ impl Parser<'_> {
         self.expect(Symbol::OpenParen)?;
         let columns = self.comma_separated(|parser| {
             let column = parser.identifier()?;
-            if parser.take_if(Keyword::Desc) {
+            if parser.eat(Keyword::Desc) {
                 return Ok((column, Direction::Descending));
             }
-            if parser.take_if(Keyword::Asc) {
+            if parser.eat(Keyword::Asc) {
                 return Ok((column, Direction::Ascending));
             }
-            parser.no_viable()
+            parser.no_viable_alternative()
         })?;
         self.expect(Symbol::CloseParen)?;
         Ok(TableOption::ClusteringOrder { columns, position })

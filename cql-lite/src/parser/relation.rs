@@ -10,7 +10,7 @@ use crate::lexer::{Keyword, Symbol, TokenKind};
 impl Parser<'_> {
     /// Parses an optional WHERE clause.
     pub(super) fn optional_where(&mut self) -> ParseResult<Vec<Relation>> {
-        if self.take_if(Keyword::Where) { self.relations() } else { Ok(Vec::new()) }
+        if self.eat(Keyword::Where) { self.relations() } else { Ok(Vec::new()) }
     }
 
     /// Parses relations joined by AND.
@@ -33,8 +33,8 @@ impl Parser<'_> {
     }
 
     fn custom_expression(&mut self) -> ParseResult<Relation> {
-        let position = self.take().position;
-        self.take();
+        let position = self.advance().position;
+        self.advance();
         let index = self.index_name()?;
         self.expect(Symbol::Comma)?;
         let value = self.term()?;
@@ -47,28 +47,30 @@ impl Parser<'_> {
         match next.kind {
             TokenKind::Keyword(Keyword::Token) => self.token_relation(),
             TokenKind::Symbol(Symbol::OpenParen) => {
-                let tuple = Self::is_column(self.peek_at(1).kind)
-                    && (self.at_ahead(2, Symbol::Comma) || self.at_ahead(2, Symbol::CloseParen));
-                if tuple {
+                let is_tuple = Self::is_column(self.peek_at(1).kind)
+                    && (self.nth_at(2, Symbol::Comma) || self.nth_at(2, Symbol::CloseParen));
+                if is_tuple {
                     return self.tuple_relation();
                 }
-                self.take();
+                self.advance();
                 let relation = self.nested(Self::relation)?;
                 self.expect(Symbol::CloseParen)?;
                 Ok(relation)
             }
             kind if Self::is_column(kind) => self.column_relation(),
-            _ => self.no_viable(),
+            _ => self.no_viable_alternative(),
         }
     }
 
     fn column_relation(&mut self) -> ParseResult<Relation> {
-        if self.at_ahead(1, Symbol::OpenBracket) {
+        if self.nth_at(1, Symbol::OpenBracket) {
             let column = self.column()?;
-            self.take();
+            self.advance();
             let key = self.term()?;
             self.expect(Symbol::CloseBracket)?;
-            let Some(operator) = self.compare_operator() else { return self.no_viable() };
+            let Some(operator) = self.compare_operator() else {
+                return self.no_viable_alternative();
+            };
             let predicate = Predicate::Compare { operator, value: self.term()? };
             let target = RelationTarget::Element { column, key };
             return Ok(Relation::Predicate { target, predicate });
@@ -82,7 +84,7 @@ impl Parser<'_> {
             _ => false,
         };
         if !begins_predicate {
-            return self.no_viable_at(1);
+            return self.no_viable_alternative_at(1);
         }
         let target = RelationTarget::Column(self.column()?);
         Ok(Relation::Predicate { target, predicate: self.column_predicate()? })
@@ -93,7 +95,7 @@ impl Parser<'_> {
         if let Some(predicate) = self.condition_predicate()? {
             return Ok(predicate);
         }
-        match self.take().kind {
+        match self.advance().kind {
             TokenKind::Keyword(Keyword::Like) => Ok(Predicate::Like(self.term()?)),
             TokenKind::Keyword(Keyword::Between) => self.between(Self::term),
             _ => {
@@ -108,13 +110,13 @@ impl Parser<'_> {
         if let Some(operator) = self.compare_operator() {
             return Ok(Some(Predicate::Compare { operator, value: self.term()? }));
         }
-        if self.take_if(Keyword::In) {
+        if self.eat(Keyword::In) {
             return self.in_values().map(|values| Some(Predicate::In(values)));
         }
-        if self.take_if(Keyword::Contains) {
-            let key = self.at(Keyword::Key) && !self.at_ahead(1, Symbol::Dot);
-            if key {
-                self.take();
+        if self.eat(Keyword::Contains) {
+            let is_contains_key = self.at(Keyword::Key) && !self.nth_at(1, Symbol::Dot);
+            if is_contains_key {
+                self.advance();
                 return Ok(Some(Predicate::ContainsKey(self.term()?)));
             }
             return Ok(Some(Predicate::Contains(self.term()?)));
@@ -135,9 +137,9 @@ impl Parser<'_> {
             return Ok(InValues::Marker(marker));
         }
         if !self.at(Symbol::OpenParen) {
-            return self.no_viable();
+            return self.no_viable_alternative();
         }
-        Ok(InValues::List(self.bracketed(Symbol::CloseParen)?))
+        Ok(InValues::List(self.bracketed_terms(Symbol::CloseParen)?))
     }
 
     fn column_list(&mut self) -> ParseResult<Vec<Identifier>> {
@@ -148,13 +150,15 @@ impl Parser<'_> {
     }
 
     fn token_relation(&mut self) -> ParseResult<Relation> {
-        let position = self.take().position;
+        let position = self.advance().position;
         let columns = self.column_list()?;
         let target = RelationTarget::Token { columns, position };
-        let predicate = if self.take_if(Keyword::Between) {
+        let predicate = if self.eat(Keyword::Between) {
             self.between(Self::term)?
         } else {
-            let Some(operator) = self.compare_operator() else { return self.no_viable() };
+            let Some(operator) = self.compare_operator() else {
+                return self.no_viable_alternative();
+            };
             Predicate::Compare { operator, value: self.term()? }
         };
         Ok(Relation::Predicate { target, predicate })
@@ -164,12 +168,14 @@ impl Parser<'_> {
         let position = self.position();
         let columns = self.column_list()?;
         let target = RelationTarget::Tuple { columns, position };
-        let predicate = if self.take_if(Keyword::In) {
+        let predicate = if self.eat(Keyword::In) {
             Predicate::In(self.tuple_in_values()?)
-        } else if self.take_if(Keyword::Between) {
+        } else if self.eat(Keyword::Between) {
             self.between(Self::tuple_or_marker)?
         } else {
-            let Some(operator) = self.compare_operator() else { return self.no_viable() };
+            let Some(operator) = self.compare_operator() else {
+                return self.no_viable_alternative();
+            };
             Predicate::Compare { operator, value: self.tuple_or_marker()? }
         };
         Ok(Relation::Predicate { target, predicate })
@@ -180,7 +186,7 @@ impl Parser<'_> {
             return Ok(Term::Marker(marker));
         }
         if !self.at(Symbol::OpenParen) {
-            return self.no_viable();
+            return self.no_viable_alternative();
         }
         Ok(Term::Tuple(self.tuple()?))
     }
@@ -191,18 +197,18 @@ impl Parser<'_> {
             return Ok(InValues::Marker(marker));
         }
         if !self.at(Symbol::OpenParen) {
-            return self.no_viable();
+            return self.no_viable_alternative();
         }
-        self.take();
-        if self.take_if(Symbol::CloseParen) {
+        self.advance();
+        if self.eat(Symbol::CloseParen) {
             return Ok(InValues::List(Vec::new()));
         }
-        let tuples = self.at(Symbol::OpenParen);
+        let expects_tuples = self.at(Symbol::OpenParen);
         let values = self.comma_separated(|parser| {
-            if parser.at(Symbol::OpenParen) == tuples {
+            if parser.at(Symbol::OpenParen) == expects_tuples {
                 parser.tuple_or_marker()
             } else {
-                parser.no_viable()
+                parser.no_viable_alternative()
             }
         })?;
         self.expect(Symbol::CloseParen)?;
@@ -213,24 +219,24 @@ impl Parser<'_> {
     fn compare_operator(&mut self) -> Option<CompareOperator> {
         let TokenKind::Symbol(symbol) = self.peek().kind else { return None };
         let operator = compare_operator(symbol)?;
-        self.take();
+        self.advance();
         Some(operator)
     }
 
     /// Parses an optional `IF EXISTS` or `IF condition AND …`.
     pub(super) fn if_clause(&mut self) -> ParseResult<Option<IfClause>> {
-        if !self.take_if(Keyword::If) {
+        if !self.eat(Keyword::If) {
             return Ok(None);
         }
         // A column may be named `exists`.
-        if self.at(Keyword::Exists) && !self.begins_condition_after_column() {
-            self.take();
+        if self.at(Keyword::Exists) && !self.next_is_condition_column() {
+            self.advance();
             return Ok(Some(IfClause::Exists));
         }
         Ok(Some(IfClause::Conditions(self.and_separated(Self::condition)?)))
     }
 
-    fn begins_condition_after_column(&mut self) -> bool {
+    fn next_is_condition_column(&mut self) -> bool {
         match self.peek_at(1).kind {
             TokenKind::Symbol(Symbol::OpenBracket | Symbol::Dot) => true,
             TokenKind::Symbol(symbol) => compare_operator(symbol).is_some(),
@@ -241,20 +247,20 @@ impl Parser<'_> {
 
     fn condition(&mut self) -> ParseResult<Condition> {
         let column = self.column()?;
-        let part = if self.take_if(Symbol::OpenBracket) {
+        let part = if self.eat(Symbol::OpenBracket) {
             let key = self.term()?;
             self.expect(Symbol::CloseBracket)?;
             ConditionPart::Element(key)
-        } else if self.take_if(Symbol::Dot) {
+        } else if self.eat(Symbol::Dot) {
             ConditionPart::Field(self.identifier()?)
         } else {
             ConditionPart::Whole
         };
-        let contains = self.at(Keyword::Contains) && part != ConditionPart::Whole;
-        let predicate = if contains { None } else { self.condition_predicate()? };
+        let is_contains_on_element = self.at(Keyword::Contains) && part != ConditionPart::Whole;
+        let predicate = if is_contains_on_element { None } else { self.condition_predicate()? };
         match predicate {
             Some(predicate) => Ok(Condition { column, part, predicate }),
-            None => self.no_viable(),
+            None => self.no_viable_alternative(),
         }
     }
 }

@@ -48,11 +48,11 @@ impl Parser<'_> {
         let mut fields = Vec::new();
         loop {
             fields.push((self.identifier()?, self.type_name()?));
-            let mut comma = false;
-            while self.take_if(Symbol::Comma) {
-                comma = true;
+            let mut saw_comma = false;
+            while self.eat(Symbol::Comma) {
+                saw_comma = true;
             }
-            if !comma || self.at(Symbol::CloseParen) {
+            if !saw_comma || self.at(Symbol::CloseParen) {
                 break;
             }
         }
@@ -64,19 +64,19 @@ impl Parser<'_> {
     pub(super) fn alter_type(&mut self) -> ParseResult<AlterType> {
         let if_exists = self.if_exists()?;
         let name = self.user_type_name()?;
-        let alteration = if self.take_if(Keyword::Alter) {
+        let alteration = if self.eat(Keyword::Alter) {
             let field = self.identifier()?;
             self.expect(Keyword::Type)?;
             TypeAlteration::FieldType { field, type_name: self.type_name()? }
-        } else if self.take_if(Keyword::Add) {
+        } else if self.eat(Keyword::Add) {
             let if_not_exists = self.if_not_exists()?;
             let field = self.identifier()?;
             TypeAlteration::Add { if_not_exists, field, type_name: self.type_name()? }
-        } else if self.take_if(Keyword::Rename) {
+        } else if self.eat(Keyword::Rename) {
             let if_exists = self.if_exists()?;
             TypeAlteration::Rename { if_exists, renames: self.renames()? }
         } else {
-            return self.no_viable();
+            return self.no_viable_alternative();
         };
         Ok(AlterType { if_exists, name, alteration })
     }
@@ -103,8 +103,8 @@ impl Parser<'_> {
             self.comma_separated(Self::index_target)?
         };
         self.expect(Symbol::CloseParen)?;
-        let class = if self.take_if(Keyword::Using) { Some(self.string()?) } else { None };
-        let properties = if self.take_if(Keyword::With) { self.properties()? } else { Vec::new() };
+        let class = if self.eat(Keyword::Using) { Some(self.string()?) } else { None };
+        let properties = if self.eat(Keyword::With) { self.properties()? } else { Vec::new() };
         Ok(CreateIndex { custom, if_not_exists, name, table, targets, class, properties })
     }
 
@@ -116,11 +116,11 @@ impl Parser<'_> {
             TokenKind::Keyword(Keyword::Full) => IndexTargetKind::Full,
             _ => IndexTargetKind::Simple,
         };
-        if kind == IndexTargetKind::Simple || !self.at_ahead(1, Symbol::OpenParen) {
+        if kind == IndexTargetKind::Simple || !self.nth_at(1, Symbol::OpenParen) {
             return Ok(IndexTarget { kind: IndexTargetKind::Simple, column: self.column()? });
         }
-        self.take();
-        self.take();
+        self.advance();
+        self.advance();
         let column = self.column()?;
         self.expect(Symbol::CloseParen)?;
         Ok(IndexTarget { kind, column })
@@ -155,10 +155,10 @@ impl Parser<'_> {
             self.comma_separated(|parser| Ok((parser.identifier()?, parser.type_name()?)))?
         };
         self.expect(Symbol::CloseParen)?;
-        let called_on_null = self.take_if(Keyword::Called);
+        let called_on_null = self.eat(Keyword::Called);
         if !called_on_null {
             if !self.at(Keyword::Returns) {
-                return self.no_viable();
+                return self.no_viable_alternative();
             }
             self.expect_all(&[Keyword::Returns, Keyword::Null])?;
         }
@@ -193,8 +193,8 @@ impl Parser<'_> {
         self.expect(Keyword::Stype)?;
         let state_type = self.type_name()?;
         let final_function =
-            if self.take_if(Keyword::FinalFunc) { Some(self.function_name_part()?) } else { None };
-        let initial_state = if self.take_if(Keyword::InitCond) { Some(self.term()?) } else { None };
+            if self.eat(Keyword::FinalFunc) { Some(self.function_name_part()?) } else { None };
+        let initial_state = if self.eat(Keyword::InitCond) { Some(self.term()?) } else { None };
         Ok(CreateAggregate {
             or_replace,
             if_not_exists,
@@ -210,7 +210,7 @@ impl Parser<'_> {
     /// `(type, …)`
     pub(super) fn argument_types(&mut self) -> ParseResult<Vec<TypeName>> {
         self.expect(Symbol::OpenParen)?;
-        if self.take_if(Symbol::CloseParen) {
+        if self.eat(Symbol::CloseParen) {
             return Ok(Vec::new());
         }
         let types = self.comma_separated(Self::type_name)?;

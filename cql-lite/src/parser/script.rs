@@ -22,11 +22,11 @@ pub fn parse_statements(input: &str) -> Result<Vec<ScriptStatement<'_>>, SyntaxE
     let mut parser = Parser::new(input);
     let mut statements = Vec::new();
     loop {
-        while parser.take_if(Symbol::Semicolon) {}
+        while parser.eat(Symbol::Semicolon) {}
         if parser.at(TokenKind::End) {
             return Ok(statements);
         }
-        parser.restart_counts();
+        parser.reset_statement_counters();
         let first = parser.peek();
         let parsed = parser.statement().and_then(|statement| {
             let end = parser.last_end();

@@ -12,30 +12,29 @@ use crate::lexer::{Keyword, Symbol, TokenKind};
 impl Parser<'_> {
     /// Parses `SELECT …`, starting at the keyword.
     pub(super) fn select(&mut self) -> ParseResult<Select> {
-        self.take();
+        self.advance();
         let json = self.take_modifier(Keyword::Json);
         let distinct = self.take_modifier(Keyword::Distinct);
         let selection = self.selection()?;
         self.expect(Keyword::From)?;
         let table = self.table_name()?;
         let relations = self.optional_where()?;
-        let group_by = if self.take_phrase(&[Keyword::Group, Keyword::By])? {
+        let group_by = if self.eat_keywords(&[Keyword::Group, Keyword::By])? {
             self.comma_separated(Self::selector)?
         } else {
             Vec::new()
         };
-        let order_by = if self.take_phrase(&[Keyword::Order, Keyword::By])? {
+        let order_by = if self.eat_keywords(&[Keyword::Order, Keyword::By])? {
             self.comma_separated(Self::ordering)?
         } else {
             Vec::new()
         };
         let per_partition =
-            self.take_phrase(&[Keyword::Per, Keyword::Partition, Keyword::Limit])?;
+            self.eat_keywords(&[Keyword::Per, Keyword::Partition, Keyword::Limit])?;
         let per_partition_limit =
             if per_partition { Some(self.integer_or_marker()?) } else { None };
-        let limit =
-            if self.take_if(Keyword::Limit) { Some(self.integer_or_marker()?) } else { None };
-        let allow_filtering = self.take_phrase(&[Keyword::Allow, Keyword::Filtering])?;
+        let limit = if self.eat(Keyword::Limit) { Some(self.integer_or_marker()?) } else { None };
+        let allow_filtering = self.eat_keywords(&[Keyword::Allow, Keyword::Filtering])?;
         Ok(Select {
             json,
             distinct,
@@ -65,7 +64,7 @@ impl Parser<'_> {
             _ => false,
         };
         if !is_column {
-            self.take();
+            self.advance();
         }
         !is_column
     }
@@ -74,19 +73,19 @@ impl Parser<'_> {
     /// a column name.
     fn alias_follows(&mut self, distance: usize) -> bool {
         Self::is_identifier(self.peek_at(distance + 1).kind)
-            && (self.at_ahead(distance + 2, Keyword::From)
-                || self.at_ahead(distance + 2, Symbol::Comma)
-                || self.at_ahead(distance + 2, Symbol::CloseParen))
+            && (self.nth_at(distance + 2, Keyword::From)
+                || self.nth_at(distance + 2, Symbol::Comma)
+                || self.nth_at(distance + 2, Symbol::CloseParen))
     }
 
     /// Parses `*` or a list of selectors.
     pub(super) fn selection(&mut self) -> ParseResult<Selection> {
-        if self.take_if(Symbol::Star) {
+        if self.eat(Symbol::Star) {
             return Ok(Selection::All);
         }
         self.comma_separated(|parser| {
             let selector = parser.selector()?;
-            let alias = if parser.take_if(Keyword::As) { Some(parser.identifier()?) } else { None };
+            let alias = if parser.eat(Keyword::As) { Some(parser.identifier()?) } else { None };
             Ok(AliasedSelector { selector, alias })
         })
         .map(Selection::List)
@@ -94,12 +93,15 @@ impl Parser<'_> {
 
     fn ordering(&mut self) -> ParseResult<Ordering> {
         let column = self.column()?;
-        let ann_of =
-            if self.take_phrase(&[Keyword::Ann, Keyword::Of])? { Some(self.term()?) } else { None };
-        let direction = if self.take_if(Keyword::Desc) {
+        let ann_of = if self.eat_keywords(&[Keyword::Ann, Keyword::Of])? {
+            Some(self.term()?)
+        } else {
+            None
+        };
+        let direction = if self.eat(Keyword::Desc) {
             Direction::Descending
         } else {
-            self.take_if(Keyword::Asc);
+            self.eat(Keyword::Asc);
             Direction::Ascending
         };
         Ok(Ordering { column, ann_of, direction })
@@ -126,7 +128,7 @@ impl Parser<'_> {
 
     fn signed_selector(&mut self) -> ParseResult<Selector> {
         if self.at(Symbol::Minus) {
-            let position = self.take().position;
+            let position = self.advance().position;
             let operand = self.nested(Self::signed_selector)?;
             return Ok(Selector::Negate(Box::new(Negate { operand, position })));
         }
@@ -139,10 +141,10 @@ impl Parser<'_> {
 
     /// Parses an optional `.field` or `[key]`.
     fn path_step(&mut self) -> ParseResult<Option<PathStep>> {
-        if self.take_if(Symbol::Dot) {
+        if self.eat(Symbol::Dot) {
             return Ok(Some(PathStep::Field(self.identifier()?)));
         }
-        if !self.take_if(Symbol::OpenBracket) {
+        if !self.eat(Symbol::OpenBracket) {
             return Ok(None);
         }
         let step = self.sub_selection()?;
@@ -151,11 +153,11 @@ impl Parser<'_> {
     }
 
     fn sub_selection(&mut self) -> ParseResult<PathStep> {
-        if self.take_if(Symbol::Range) {
+        if self.eat(Symbol::Range) {
             return Ok(PathStep::Slice(None, Some(self.term()?)));
         }
         let first = self.term()?;
-        if !self.take_if(Symbol::Range) {
+        if !self.eat(Symbol::Range) {
             return Ok(PathStep::Element(first));
         }
         let last = if self.at(Symbol::CloseBracket) { None } else { Some(self.term()?) };
@@ -172,7 +174,7 @@ impl Parser<'_> {
         }
         match next.kind {
             TokenKind::Keyword(Keyword::Null) => {
-                self.take();
+                self.advance();
                 Ok(Selector::Term(Term::Null(next.position)))
             }
             TokenKind::Symbol(Symbol::OpenParen) => self.parenthesized_selector(),
@@ -181,7 +183,7 @@ impl Parser<'_> {
                 Ok(Selector::List(SelectorSequence { elements, position: next.position }))
             }
             TokenKind::Symbol(Symbol::OpenBrace) => self.braced_selector(),
-            TokenKind::Keyword(keyword) if self.at_ahead(1, Symbol::OpenParen) => {
+            TokenKind::Keyword(keyword) if self.nth_at(1, Symbol::OpenParen) => {
                 match self.special_function(keyword)? {
                     Some(selector) => Ok(selector),
                     None => self.column_or_function(),
@@ -202,8 +204,8 @@ impl Parser<'_> {
 
     /// Parses a possibly empty list of selectors, starting at the opening bracket.
     fn bracketed_selectors(&mut self, close: Symbol) -> ParseResult<Vec<Selector>> {
-        self.take();
-        if self.take_if(close) {
+        self.advance();
+        if self.eat(close) {
             return Ok(Vec::new());
         }
         let elements = self.comma_separated(Self::selector)?;
@@ -214,10 +216,10 @@ impl Parser<'_> {
     /// Parses a function with special syntax if `keyword`, the next token, names one.
     fn special_function(&mut self, keyword: Keyword) -> ParseResult<Option<Selector>> {
         let kind = match keyword {
-            Keyword::Count if self.at_ahead(2, Symbol::Star) => {
-                let position = self.take().position;
-                self.take();
-                self.take();
+            Keyword::Count if self.nth_at(2, Symbol::Star) => {
+                let position = self.advance().position;
+                self.advance();
+                self.advance();
                 self.expect(Symbol::CloseParen)?;
                 return Ok(Some(Selector::CountRows(position)));
             }
@@ -227,16 +229,16 @@ impl Parser<'_> {
             Keyword::Ttl => CellInfoKind::Ttl,
             _ => return Ok(None),
         };
-        let position = self.take().position;
-        self.take();
+        let position = self.advance().position;
+        self.advance();
         let (column, path) = self.chained(Self::identifier, Self::path_step)?;
         self.expect(Symbol::CloseParen)?;
         Ok(Some(Selector::CellInfo(Box::new(CellInfo { kind, column, path, position }))))
     }
 
     fn selector_cast(&mut self) -> ParseResult<Selector> {
-        let position = self.take().position;
-        self.take();
+        let position = self.advance().position;
+        self.advance();
         let selector = self.selector()?;
         self.expect(Keyword::As)?;
         let target = self.native_type()?;
@@ -256,7 +258,7 @@ impl Parser<'_> {
             }
             self.restore(checkpoint);
         }
-        self.take();
+        self.advance();
         let elements = self.comma_separated(Self::selector)?;
         self.expect(Symbol::CloseParen)?;
         Ok(Selector::Parenthesized(SelectorSequence { elements, position }))
@@ -266,7 +268,7 @@ impl Parser<'_> {
     fn begins_simple_selector(&mut self) -> bool {
         match self.peek().kind {
             TokenKind::Keyword(Keyword::As) => !self.alias_follows(0),
-            TokenKind::Keyword(Keyword::Per) => !self.at_ahead(1, Keyword::Partition),
+            TokenKind::Keyword(Keyword::Per) => !self.nth_at(1, Keyword::Partition),
             TokenKind::Keyword(Keyword::Null | Keyword::Token) => true,
             TokenKind::Symbol(Symbol::Colon) => Self::is_identifier(self.peek_at(1).kind),
             TokenKind::Symbol(symbol) => matches!(
@@ -279,21 +281,21 @@ impl Parser<'_> {
 
     /// Parses a set, map or UDT selector.
     fn braced_selector(&mut self) -> ParseResult<Selector> {
-        let position = self.take().position;
-        if self.take_if(Symbol::CloseBrace) {
+        let position = self.advance().position;
+        if self.eat(Symbol::CloseBrace) {
             return Ok(Selector::Set(SelectorSequence { elements: Vec::new(), position }));
         }
         let first = self.selector()?;
-        if !self.take_if(Symbol::Colon) {
+        if !self.eat(Symbol::Colon) {
             let mut elements = vec![first];
-            while self.take_if(Symbol::Comma) {
+            while self.eat(Symbol::Comma) {
                 elements.push(self.selector()?);
             }
             self.expect(Symbol::CloseBrace)?;
             return Ok(Selector::Set(SelectorSequence { elements, position }));
         }
         let mut entries = vec![(first, self.selector()?)];
-        while self.take_if(Symbol::Comma) {
+        while self.eat(Symbol::Comma) {
             let key = self.selector()?;
             self.expect(Symbol::Colon)?;
             entries.push((key, self.selector()?));

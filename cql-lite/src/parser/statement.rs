@@ -7,7 +7,9 @@ use crate::lexer::{Keyword, TokenKind};
 impl Parser<'_> {
     /// Parses one statement.
     pub(super) fn statement(&mut self) -> ParseResult<Statement> {
-        let TokenKind::Keyword(keyword) = self.peek().kind else { return self.no_viable() };
+        let TokenKind::Keyword(keyword) = self.peek().kind else {
+            return self.no_viable_alternative();
+        };
         match keyword {
             Keyword::Select => self.select().map(Box::new).map(Statement::Select),
             Keyword::Insert => self.insert().map(Box::new).map(Statement::Insert),
@@ -15,13 +17,13 @@ impl Parser<'_> {
             Keyword::Delete => self.delete().map(Box::new).map(Statement::Delete),
             Keyword::Begin => self.batch().map(Statement::Batch),
             Keyword::Use => {
-                self.take();
+                self.advance();
                 self.keyspace_name().map(Statement::Use)
             }
             Keyword::Truncate => {
-                self.take();
+                self.advance();
                 if self.at(Keyword::Table) || self.at(Keyword::ColumnFamily) {
-                    self.take();
+                    self.advance();
                 }
                 self.table_name().map(Statement::Truncate)
             }
@@ -35,13 +37,13 @@ impl Parser<'_> {
                 self.expect_all(&[Keyword::Add, Keyword::Identity])?;
                 self.add_identity().map(Statement::AddIdentity)
             }
-            _ => self.no_viable(),
+            _ => self.no_viable_alternative(),
         }
     }
 
     /// Consumes the statement's first keyword and then expects `keywords`.
-    fn take_words(&mut self, keywords: &[Keyword]) -> ParseResult<()> {
-        self.take();
+    fn skip_then_expect(&mut self, keywords: &[Keyword]) -> ParseResult<()> {
+        self.advance();
         self.expect_all(keywords)
     }
 
@@ -54,44 +56,44 @@ impl Parser<'_> {
     }
 
     fn create(&mut self) -> ParseResult<Statement> {
-        let Some(keyword) = self.second_keyword() else { return self.no_viable_at(1) };
+        let Some(keyword) = self.second_keyword() else { return self.no_viable_alternative_at(1) };
         match keyword {
             Keyword::Keyspace | Keyword::Schema => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.create_keyspace().map(Statement::CreateKeyspace)
             }
             Keyword::Table | Keyword::ColumnFamily => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.create_table().map(Box::new).map(Statement::CreateTable)
             }
             Keyword::Type => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.create_type().map(Statement::CreateType)
             }
             Keyword::Custom | Keyword::Index => {
                 let custom = keyword == Keyword::Custom;
-                self.take_words(if custom { &[Keyword::Custom] } else { &[] })?;
+                self.skip_then_expect(if custom { &[Keyword::Custom] } else { &[] })?;
                 self.expect(Keyword::Index)?;
                 self.create_index(custom).map(Box::new).map(Statement::CreateIndex)
             }
             Keyword::Materialized => {
-                self.take_words(&[keyword, Keyword::View])?;
+                self.skip_then_expect(&[keyword, Keyword::View])?;
                 self.create_view().map(Box::new).map(Statement::CreateView)
             }
             Keyword::Trigger => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.create_trigger().map(Box::new).map(Statement::CreateTrigger)
             }
             Keyword::Role => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.create_role().map(Statement::CreateRole)
             }
             Keyword::User => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.create_user().map(Statement::CreateUser)
             }
             Keyword::Function | Keyword::Aggregate | Keyword::Or => self.create_routine(keyword),
-            _ => self.no_viable_at(1),
+            _ => self.no_viable_alternative_at(1),
         }
     }
 
@@ -99,63 +101,63 @@ impl Parser<'_> {
     fn create_routine(&mut self, second: Keyword) -> ParseResult<Statement> {
         let or_replace = second == Keyword::Or;
         let distance = if or_replace { 3 } else { 1 };
-        if or_replace && !self.at_ahead(2, Keyword::Replace) {
-            return self.no_viable_at(2);
+        if or_replace && !self.nth_at(2, Keyword::Replace) {
+            return self.no_viable_alternative_at(2);
         }
         let kind = self.peek_at(distance).kind;
-        let aggregate = kind == TokenKind::Keyword(Keyword::Aggregate);
-        if !aggregate && kind != TokenKind::Keyword(Keyword::Function) {
-            return self.no_viable_at(distance);
+        let is_aggregate = kind == TokenKind::Keyword(Keyword::Aggregate);
+        if !is_aggregate && kind != TokenKind::Keyword(Keyword::Function) {
+            return self.no_viable_alternative_at(distance);
         }
         for _ in 0..=distance {
-            self.take();
+            self.advance();
         }
-        if aggregate {
+        if is_aggregate {
             return self.create_aggregate(or_replace).map(Box::new).map(Statement::CreateAggregate);
         }
         self.create_function(or_replace).map(Box::new).map(Statement::CreateFunction)
     }
 
     fn alter(&mut self) -> ParseResult<Statement> {
-        let Some(keyword) = self.second_keyword() else { return self.no_viable_at(1) };
+        let Some(keyword) = self.second_keyword() else { return self.no_viable_alternative_at(1) };
         match keyword {
             Keyword::Keyspace | Keyword::Schema => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.alter_keyspace().map(Statement::AlterKeyspace)
             }
             Keyword::Table | Keyword::ColumnFamily => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.alter_table().map(Box::new).map(Statement::AlterTable)
             }
             Keyword::Type => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.alter_type().map(Box::new).map(Statement::AlterType)
             }
             Keyword::Materialized => {
-                self.take_words(&[keyword, Keyword::View])?;
+                self.skip_then_expect(&[keyword, Keyword::View])?;
                 self.alter_view().map(Statement::AlterView)
             }
             Keyword::Role => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.alter_role().map(Statement::AlterRole)
             }
             Keyword::User => {
-                self.take_words(&[keyword])?;
+                self.skip_then_expect(&[keyword])?;
                 self.alter_user().map(Statement::AlterUser)
             }
-            _ => self.no_viable_at(1),
+            _ => self.no_viable_alternative_at(1),
         }
     }
 
     fn drop_statement(&mut self) -> ParseResult<Statement> {
-        let Some(keyword) = self.second_keyword() else { return self.no_viable_at(1) };
+        let Some(keyword) = self.second_keyword() else { return self.no_viable_alternative_at(1) };
         if !DROPPABLE.contains(&keyword) {
-            return self.no_viable_at(1);
+            return self.no_viable_alternative_at(1);
         }
-        let more: &[Keyword] =
+        let extra_keywords: &[Keyword] =
             if keyword == Keyword::Materialized { &[Keyword::View] } else { &[] };
-        self.take();
-        self.take_words(more)?;
+        self.advance();
+        self.skip_then_expect(extra_keywords)?;
         match keyword {
             Keyword::Keyspace | Keyword::Schema => {
                 self.drop_keyspace().map(Statement::DropKeyspace)

@@ -19,15 +19,15 @@ impl Parser<'_> {
                 primary_keys.push(self.primary_key()?);
             } else {
                 let mut column = self.column_definition()?;
-                column.primary_key = self.take_phrase(&[Keyword::Primary, Keyword::Key])?;
+                column.primary_key = self.eat_keywords(&[Keyword::Primary, Keyword::Key])?;
                 columns.push(column);
             }
             // Trailing and repeated commas are allowed.
-            let mut comma = false;
-            while self.take_if(Symbol::Comma) {
-                comma = true;
+            let mut saw_comma = false;
+            while self.eat(Symbol::Comma) {
+                saw_comma = true;
             }
-            if !comma || self.at(Symbol::CloseParen) {
+            if !saw_comma || self.at(Symbol::CloseParen) {
                 break;
             }
         }
@@ -40,7 +40,7 @@ impl Parser<'_> {
     fn column_definition(&mut self) -> ParseResult<ColumnDefinition> {
         let name = self.identifier()?;
         let type_name = self.type_name()?;
-        let is_static = self.take_if(Keyword::Static);
+        let is_static = self.eat(Keyword::Static);
         let mask = if self.at(Keyword::Masked) { Some(self.column_mask()?) } else { None };
         Ok(ColumnDefinition { name, type_name, is_static, mask, primary_key: false })
     }
@@ -48,15 +48,15 @@ impl Parser<'_> {
     fn column_mask(&mut self) -> ParseResult<ColumnMask> {
         let position = self.expect(Keyword::Masked)?.position;
         self.expect(Keyword::With)?;
-        if self.at(Keyword::Default) && !self.at_ahead(1, Symbol::OpenParen) {
-            self.take();
+        if self.at(Keyword::Default) && !self.nth_at(1, Symbol::OpenParen) {
+            self.advance();
             return Ok(ColumnMask { function: None, arguments: Vec::new(), position });
         }
         let function = Some(self.function_name()?);
         if !self.at(Symbol::OpenParen) {
-            return self.no_viable();
+            return self.no_viable_alternative();
         }
-        let arguments = self.bracketed(Symbol::CloseParen)?;
+        let arguments = self.bracketed_terms(Symbol::CloseParen)?;
         Ok(ColumnMask { function, arguments, position })
     }
 
@@ -65,7 +65,7 @@ impl Parser<'_> {
         let position = self.position();
         self.expect_all(&[Keyword::Primary, Keyword::Key])?;
         self.expect(Symbol::OpenParen)?;
-        let partition = if self.take_if(Symbol::OpenParen) {
+        let partition = if self.eat(Symbol::OpenParen) {
             let partition = self.comma_separated(Self::identifier)?;
             self.expect(Symbol::CloseParen)?;
             partition
@@ -73,7 +73,7 @@ impl Parser<'_> {
             vec![self.identifier()?]
         };
         let mut clustering = Vec::new();
-        while self.take_if(Symbol::Comma) {
+        while self.eat(Symbol::Comma) {
             clustering.push(self.identifier()?);
         }
         self.expect(Symbol::CloseParen)?;
@@ -89,41 +89,41 @@ impl Parser<'_> {
             TokenKind::Keyword(Keyword::Add) => self.add_columns()?,
             TokenKind::Keyword(Keyword::Drop) => self.drop_columns()?,
             TokenKind::Keyword(Keyword::Rename) => {
-                self.take();
+                self.advance();
                 let if_exists = self.if_exists()?;
                 TableAlteration::Rename { if_exists, renames: self.renames()? }
             }
             TokenKind::Keyword(Keyword::With) => {
-                self.take();
+                self.advance();
                 TableAlteration::Properties(self.properties()?)
             }
-            _ => return self.no_viable(),
+            _ => return self.no_viable_alternative(),
         };
         Ok(AlterTable { if_exists, table, alteration })
     }
 
     fn alter_column(&mut self) -> ParseResult<TableAlteration> {
-        self.take();
+        self.advance();
         let if_exists = self.if_exists()?;
         let column = self.column()?;
         if self.at(Keyword::Type) && !if_exists {
-            self.take();
+            self.advance();
             return Ok(TableAlteration::ColumnType { column, type_name: self.type_name()? });
         }
-        let mask = if self.take_phrase(&[Keyword::Drop, Keyword::Masked])? {
+        let mask = if self.eat_keywords(&[Keyword::Drop, Keyword::Masked])? {
             None
         } else if self.at(Keyword::Masked) {
             Some(self.column_mask()?)
         } else {
-            return self.no_viable();
+            return self.no_viable_alternative();
         };
         Ok(TableAlteration::Mask { if_exists, column, mask })
     }
 
     fn add_columns(&mut self) -> ParseResult<TableAlteration> {
-        self.take();
+        self.advance();
         let if_not_exists = self.if_not_exists()?;
-        let columns = if self.take_if(Symbol::OpenParen) {
+        let columns = if self.eat(Symbol::OpenParen) {
             let columns = self.comma_separated(Self::column_definition)?;
             self.expect(Symbol::CloseParen)?;
             columns
@@ -134,32 +134,32 @@ impl Parser<'_> {
     }
 
     fn drop_columns(&mut self) -> ParseResult<TableAlteration> {
-        self.take();
-        if self.at(Keyword::Compact) && self.at_ahead(1, Keyword::Storage) {
+        self.advance();
+        if self.at(Keyword::Compact) && self.nth_at(1, Keyword::Storage) {
             self.expect_all(&[Keyword::Compact, Keyword::Storage])?;
             return Ok(TableAlteration::DropCompactStorage);
         }
         let if_exists = self.if_exists()?;
-        let columns = if self.take_if(Symbol::OpenParen) {
+        let columns = if self.eat(Symbol::OpenParen) {
             let columns = self.comma_separated(Self::identifier)?;
             self.expect(Symbol::CloseParen)?;
             columns
         } else {
             vec![self.identifier()?]
         };
-        let timestamp = if self.take_phrase(&[Keyword::Using, Keyword::Timestamp])? {
-            Some(self.long()?)
+        let timestamp = if self.eat_keywords(&[Keyword::Using, Keyword::Timestamp])? {
+            Some(self.timestamp_literal()?)
         } else {
             None
         };
         Ok(TableAlteration::Drop { if_exists, columns, timestamp })
     }
 
-    fn long(&mut self) -> ParseResult<i64> {
+    fn timestamp_literal(&mut self) -> ParseResult<i64> {
         let token = self.expect(TokenKind::Integer)?;
         let source = token.source(self.input());
         match source.parse() {
-            Ok(long) => Ok(long),
+            Ok(timestamp) => Ok(timestamp),
             Err(_) => {
                 let message =
                     format!("{} {source} is out of range for a timestamp", token.position);

@@ -24,7 +24,7 @@ impl Parser<'_> {
                 TokenKind::Symbol(Symbol::Plus) => ArithmeticOperator::Add,
                 TokenKind::Symbol(Symbol::Minus) => ArithmeticOperator::Subtract,
                 kind if may_follow_term(kind) => return Ok(None),
-                _ => return parser.no_viable(),
+                _ => return parser.no_viable_alternative(),
             };
             if stop_before_column && operator == ArithmeticOperator::Add && parser.column_follows()
             {
@@ -41,7 +41,7 @@ impl Parser<'_> {
         operator: ArithmeticOperator,
         operand: fn(&mut Self) -> ParseResult<T>,
     ) -> ParseResult<ArithmeticStep<T>> {
-        let position = self.take().position;
+        let position = self.advance().position;
         Ok(ArithmeticStep { operator, operand: operand(self)?, position })
     }
 
@@ -52,7 +52,7 @@ impl Parser<'_> {
         wrap: fn(Arithmetic<T>) -> T,
     ) -> ParseResult<T> {
         let (first, rest) =
-            self.chained(operand, |parser| match multiplicative(parser.peek().kind) {
+            self.chained(operand, |parser| match multiplicative_operator(parser.peek().kind) {
                 Some(operator) => parser.arithmetic_step(operator, operand).map(Some),
                 None => Ok(None),
             })?;
@@ -62,8 +62,8 @@ impl Parser<'_> {
     /// Returns whether the next operator is followed by a column rather than a function call.
     fn column_follows(&mut self) -> bool {
         Self::is_column(self.peek_at(1).kind)
-            && !self.at_ahead(2, Symbol::OpenParen)
-            && !self.at_ahead(2, Symbol::Dot)
+            && !self.nth_at(2, Symbol::OpenParen)
+            && !self.nth_at(2, Symbol::Dot)
     }
 
     fn product(&mut self) -> ParseResult<Term> {
@@ -74,7 +74,7 @@ impl Parser<'_> {
         if !self.at(Symbol::Minus) {
             return self.simple_term();
         }
-        let position = self.take().position;
+        let position = self.advance().position;
         Ok(Term::Negate(Box::new(Negate { operand: self.simple_term()?, position })))
     }
 
@@ -88,16 +88,16 @@ impl Parser<'_> {
         }
         match next.kind {
             TokenKind::Keyword(Keyword::Null) => {
-                self.take();
+                self.advance();
                 Ok(Term::Null(next.position))
             }
             TokenKind::Symbol(Symbol::OpenBracket) => {
-                let elements = self.bracketed(Symbol::CloseBracket)?;
+                let elements = self.bracketed_terms(Symbol::CloseBracket)?;
                 Ok(Term::List(Sequence { elements, position: next.position }))
             }
-            TokenKind::Symbol(Symbol::OpenBrace) => self.braced(),
-            TokenKind::Symbol(Symbol::OpenParen) => self.parenthesized(),
-            TokenKind::Keyword(Keyword::Cast) if self.at_ahead(1, Symbol::OpenParen) => self.cast(),
+            TokenKind::Symbol(Symbol::OpenBrace) => self.braced_literal(),
+            TokenKind::Symbol(Symbol::OpenParen) => self.parenthesized_term(),
+            TokenKind::Keyword(Keyword::Cast) if self.nth_at(1, Symbol::OpenParen) => self.cast(),
             _ => self.function_call().map(Box::new).map(Term::Function),
         }
     }
@@ -117,7 +117,7 @@ impl Parser<'_> {
             TokenKind::Hex => LiteralKind::Hex,
             _ => return None,
         };
-        self.take();
+        self.advance();
         let text = self.literal_text(&token, kind);
         Some(Literal { kind, text, position: token.position })
     }
@@ -140,12 +140,12 @@ impl Parser<'_> {
     /// Parses an optional `?` or `:name`.
     pub(super) fn marker(&mut self) -> ParseResult<Option<BindMarker>> {
         let position = self.position();
-        if self.take_if(Symbol::Question) {
-            return Ok(Some(BindMarker { index: self.next_marker(), name: None, position }));
+        if self.eat(Symbol::Question) {
+            return Ok(Some(BindMarker { index: self.next_marker_index(), name: None, position }));
         }
-        if self.take_if(Symbol::Colon) {
+        if self.eat(Symbol::Colon) {
             let name = Some(self.identifier()?);
-            return Ok(Some(BindMarker { index: self.next_marker(), name, position }));
+            return Ok(Some(BindMarker { index: self.next_marker_index(), name, position }));
         }
         Ok(None)
     }
@@ -160,13 +160,13 @@ impl Parser<'_> {
         {
             return Ok(Term::Literal(literal));
         }
-        self.no_viable()
+        self.no_viable_alternative()
     }
 
     /// Parses a possibly empty list of terms, starting at the opening bracket.
-    pub(super) fn bracketed(&mut self, close: Symbol) -> ParseResult<Vec<Term>> {
-        self.take();
-        if self.take_if(close) {
+    pub(super) fn bracketed_terms(&mut self, close: Symbol) -> ParseResult<Vec<Term>> {
+        self.advance();
+        if self.eat(close) {
             return Ok(Vec::new());
         }
         let elements = self.comma_separated(Self::term)?;
@@ -175,29 +175,29 @@ impl Parser<'_> {
     }
 
     /// Parses a set, map or UDT literal.
-    fn braced(&mut self) -> ParseResult<Term> {
+    fn braced_literal(&mut self) -> ParseResult<Term> {
         if Self::is_identifier(self.peek_at(1).kind) {
             match self.peek_at(2).kind {
                 TokenKind::Symbol(Symbol::Colon) => return self.udt_literal(),
                 TokenKind::Symbol(Symbol::OpenParen | Symbol::Dot) => {}
-                _ => return self.no_viable_at(2),
+                _ => return self.no_viable_alternative_at(2),
             }
         }
-        let position = self.take().position;
-        if self.take_if(Symbol::CloseBrace) {
+        let position = self.advance().position;
+        if self.eat(Symbol::CloseBrace) {
             return Ok(Term::Set(Sequence { elements: Vec::new(), position }));
         }
         let first = self.term()?;
-        if !self.take_if(Symbol::Colon) {
+        if !self.eat(Symbol::Colon) {
             let mut elements = vec![first];
-            while self.take_if(Symbol::Comma) {
+            while self.eat(Symbol::Comma) {
                 elements.push(self.term()?);
             }
             self.expect(Symbol::CloseBrace)?;
             return Ok(Term::Set(Sequence { elements, position }));
         }
         let mut entries = vec![(first, self.term()?)];
-        while self.take_if(Symbol::Comma) {
+        while self.eat(Symbol::Comma) {
             entries.push(self.map_entry()?);
         }
         self.expect(Symbol::CloseBrace)?;
@@ -212,7 +212,7 @@ impl Parser<'_> {
     }
 
     fn udt_literal(&mut self) -> ParseResult<Term> {
-        let position = self.take().position;
+        let position = self.advance().position;
         let fields = self.comma_separated(|parser| {
             let field = parser.identifier()?;
             parser.expect(Symbol::Colon)?;
@@ -223,7 +223,7 @@ impl Parser<'_> {
     }
 
     /// Parses a tuple or a type hint.
-    fn parenthesized(&mut self) -> ParseResult<Term> {
+    fn parenthesized_term(&mut self) -> ParseResult<Term> {
         let position = self.position();
         let checkpoint = self.checkpoint();
         if let Some(type_name) = self.parenthesized_type() {
@@ -238,10 +238,10 @@ impl Parser<'_> {
             self.restore(checkpoint);
         }
         if Self::is_identifier(self.peek_at(1).kind)
-            && !self.at_ahead(2, Symbol::OpenParen)
-            && !self.at_ahead(2, Symbol::Dot)
+            && !self.nth_at(2, Symbol::OpenParen)
+            && !self.nth_at(2, Symbol::Dot)
         {
-            return self.no_viable_at(2);
+            return self.no_viable_alternative_at(2);
         }
         Ok(Term::Tuple(self.tuple()?))
     }
@@ -250,12 +250,12 @@ impl Parser<'_> {
     fn begins_simple_term(&mut self) -> bool {
         match self.peek().kind {
             TokenKind::Keyword(Keyword::Null) => true,
-            TokenKind::Keyword(Keyword::Cast) => self.at_ahead(1, Symbol::OpenParen),
+            TokenKind::Keyword(Keyword::Cast) => self.nth_at(1, Symbol::OpenParen),
             // A named marker, unless the colon separates a map key from a function call.
             TokenKind::Symbol(Symbol::Colon) => {
                 Self::is_identifier(self.peek_at(1).kind)
-                    && !self.at_ahead(2, Symbol::OpenParen)
-                    && !self.at_ahead(2, Symbol::Dot)
+                    && !self.nth_at(2, Symbol::OpenParen)
+                    && !self.nth_at(2, Symbol::Dot)
             }
             TokenKind::Symbol(symbol) => matches!(
                 symbol,
@@ -274,7 +274,7 @@ impl Parser<'_> {
     }
 
     fn cast(&mut self) -> ParseResult<Term> {
-        let position = self.take().position;
+        let position = self.advance().position;
         self.expect(Symbol::OpenParen)?;
         let term = self.nested(Self::simple_term)?;
         self.expect(Keyword::As)?;
@@ -287,19 +287,19 @@ impl Parser<'_> {
     /// `Err` with the distance of the token that rules out a call.
     pub(super) fn function_name_length(&mut self) -> Result<usize, usize> {
         let next = self.peek().kind;
-        if self.at_ahead(1, Symbol::OpenParen) && Self::is_function_name(next) {
+        if self.nth_at(1, Symbol::OpenParen) && Self::is_function_name(next) {
             return Ok(1);
         }
         if !Self::is_identifier(next) {
             return Err(0);
         }
-        if !self.at_ahead(1, Symbol::Dot) {
+        if !self.nth_at(1, Symbol::Dot) {
             return Err(1);
         }
         if !Self::is_function_name(self.peek_at(2).kind) {
             return Err(2);
         }
-        if self.at_ahead(3, Symbol::OpenParen) { Ok(3) } else { Err(3) }
+        if self.nth_at(3, Symbol::OpenParen) { Ok(3) } else { Err(3) }
     }
 
     /// Consumes a function name of `length` tokens, as returned by [`Self::function_name_length`].
@@ -308,23 +308,23 @@ impl Parser<'_> {
             return QualifiedName { keyspace: None, name: self.take_name() };
         }
         let keyspace = Some(self.take_name());
-        self.take();
+        self.advance();
         QualifiedName { keyspace, name: self.take_name() }
     }
 
     fn function_call(&mut self) -> ParseResult<FunctionCall> {
         let length = match self.function_name_length() {
             Ok(length) => length,
-            Err(distance) => return self.no_viable_at(distance),
+            Err(distance) => return self.no_viable_alternative_at(distance),
         };
         let name = self.take_function_name(length);
-        let arguments = self.bracketed(Symbol::CloseParen)?;
+        let arguments = self.bracketed_terms(Symbol::CloseParen)?;
         Ok(FunctionCall { name, arguments })
     }
 }
 
 /// Returns the operator for `kind` if it is multiplicative.
-fn multiplicative(kind: TokenKind) -> Option<ArithmeticOperator> {
+fn multiplicative_operator(kind: TokenKind) -> Option<ArithmeticOperator> {
     match kind {
         TokenKind::Symbol(Symbol::Star) => Some(ArithmeticOperator::Multiply),
         TokenKind::Symbol(Symbol::Slash) => Some(ArithmeticOperator::Divide),

@@ -13,22 +13,24 @@ impl Parser<'_> {
     fn type_name_inner(&mut self) -> ParseResult<TypeName> {
         let next = self.peek();
         let position = next.position;
-        let angle = self.at_ahead(1, Symbol::Less);
+        let has_type_arguments = self.nth_at(1, Symbol::Less);
         let kind = match next.kind {
             TokenKind::String => {
-                self.take();
+                self.advance();
                 TypeKind::Custom(next.text(self.input()))
             }
-            TokenKind::Keyword(keyword) if angle => match self.parameterized(keyword)? {
-                Some(kind) => kind,
-                None => self.user_type()?,
-            },
+            TokenKind::Keyword(keyword) if has_type_arguments => {
+                match self.parameterized_type(keyword)? {
+                    Some(kind) => kind,
+                    None => self.user_type()?,
+                }
+            }
             TokenKind::Keyword(keyword) => match keyword.class() {
-                KeywordClass::Type(native) if !self.at_ahead(1, Symbol::Dot) => {
+                KeywordClass::Type(native) if !self.nth_at(1, Symbol::Dot) => {
                     if !self.may_follow_type() {
-                        return self.no_viable_at(1);
+                        return self.no_viable_alternative_at(1);
                     }
-                    self.take();
+                    self.advance();
                     TypeKind::Native(native)
                 }
                 _ => self.user_type()?,
@@ -66,7 +68,7 @@ impl Parser<'_> {
     }
 
     /// Parses a parameterized type if `keyword`, the next token, names one.
-    fn parameterized(&mut self, keyword: Keyword) -> ParseResult<Option<TypeKind>> {
+    fn parameterized_type(&mut self, keyword: Keyword) -> ParseResult<Option<TypeKind>> {
         let is_parameterized = matches!(
             keyword,
             Keyword::List
@@ -79,7 +81,7 @@ impl Parser<'_> {
         if !is_parameterized {
             return Ok(None);
         }
-        self.take();
+        self.advance();
         self.expect(Symbol::Less)?;
         if keyword == Keyword::Tuple {
             let components = self.comma_separated(Self::type_name)?;
@@ -136,10 +138,10 @@ impl Parser<'_> {
         if let TokenKind::Keyword(keyword) = self.peek().kind
             && let KeywordClass::Type(native) = keyword.class()
         {
-            self.take();
+            self.advance();
             return Ok(native);
         }
-        self.no_viable()
+        self.no_viable_alternative()
     }
 
     /// Parses `(type)` if it is next, and otherwise consumes nothing.
@@ -147,17 +149,17 @@ impl Parser<'_> {
     /// Types contain no parentheses, so no token is examined by more than one attempt, however
     /// deeply parentheses are nested.
     pub(super) fn parenthesized_type(&mut self) -> Option<TypeName> {
-        let inside = self.peek_at(1).kind;
-        let may_be_type = inside == TokenKind::String
-            || Self::is_identifier(inside)
-            || inside == TokenKind::Keyword(Keyword::Set);
+        let first_kind = self.peek_at(1).kind;
+        let may_be_type = first_kind == TokenKind::String
+            || Self::is_identifier(first_kind)
+            || first_kind == TokenKind::Keyword(Keyword::Set);
         if !may_be_type {
             return None;
         }
         let checkpoint = self.checkpoint();
-        self.take();
+        self.advance();
         if let Ok(type_name) = self.type_name()
-            && self.take_if(Symbol::CloseParen)
+            && self.eat(Symbol::CloseParen)
         {
             return Some(type_name);
         }

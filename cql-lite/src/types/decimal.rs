@@ -113,13 +113,13 @@ impl Decimal {
         if bits == 0 {
             return 1;
         }
-        let min_digits = digits_at_least(bits);
+        let min_digits = min_decimal_digits(bits);
         let has_extra_digit = self.unscaled.magnitude() >= power_of_ten(min_digits).magnitude();
         if has_extra_digit { min_digits + 1 } else { min_digits }
     }
 
     /// Returns the value without trailing zeros. Zero gets scale 0.
-    pub fn stripped(&self) -> Decimal {
+    pub fn strip_trailing_zeros(&self) -> Decimal {
         if self.is_zero() {
             return Decimal::zero();
         }
@@ -128,13 +128,13 @@ impl Decimal {
         // Halve the step, so that many zeros take only a few divisions.
         let mut step = 1usize << 14;
         while step > 0 {
-            let divisor_fits = digits_at_least(unscaled.bits()) >= step;
-            let lowered = scale.checked_sub(step as i32);
-            if let (true, Some(lowered)) = (divisor_fits, lowered) {
+            let divisor_fits = min_decimal_digits(unscaled.bits()) >= step;
+            let reduced_scale = scale.checked_sub(step as i32);
+            if let (true, Some(reduced_scale)) = (divisor_fits, reduced_scale) {
                 let divisor = power_of_ten(step);
                 if (&unscaled % &divisor).sign() == Sign::NoSign {
                     unscaled /= divisor;
-                    scale = lowered;
+                    scale = reduced_scale;
                     continue;
                 }
             }
@@ -152,7 +152,7 @@ impl Decimal {
         let excess_digits = digits - precision;
         let unscaled = divide_half_up(&self.unscaled, &power_of_ten(excess_digits));
         match self.scale.checked_sub(excess_digits as i32) {
-            // A carry can add a digit (999 rounds to 100 tens), so round again.
+            // A carry can add a digit (999 rounded to two digits is 100E+1), so round again.
             Some(scale) => Decimal { unscaled, scale }.rounded(precision.max(1)),
             None => self.clone(),
         }
@@ -178,12 +178,16 @@ impl Decimal {
 
     /// Compares by value: 1.0 equals 1.00.
     pub fn compare(&self, other: &Decimal) -> Ordering {
-        let signs = self.unscaled.sign().cmp(&other.unscaled.sign());
-        if signs != Ordering::Equal || self.is_zero() {
-            return signs;
+        let sign_order = self.unscaled.sign().cmp(&other.unscaled.sign());
+        if sign_order != Ordering::Equal || self.is_zero() {
+            return sign_order;
         }
-        let magnitudes = self.compare_magnitude(other);
-        if self.unscaled.sign() == Sign::Minus { magnitudes.reverse() } else { magnitudes }
+        let magnitude_order = self.compare_magnitude(other);
+        if self.unscaled.sign() == Sign::Minus {
+            magnitude_order.reverse()
+        } else {
+            magnitude_order
+        }
     }
 
     fn compare_magnitude(&self, other: &Decimal) -> Ordering {
@@ -192,15 +196,15 @@ impl Decimal {
         }
         // The bit length gives each exponent to within one digit, without a division.
         let approx_exponent = |number: &Decimal| {
-            digits_at_least(number.unscaled.bits()) as i64 - i64::from(number.scale)
+            min_decimal_digits(number.unscaled.bits()) as i64 - i64::from(number.scale)
         };
         if approx_exponent(self).abs_diff(approx_exponent(other)) > 1 {
             return approx_exponent(self).cmp(&approx_exponent(other));
         }
         let exponent = |number: &Decimal| number.precision() as i64 - i64::from(number.scale);
-        let exponents = exponent(self).cmp(&exponent(other));
-        if exponents != Ordering::Equal {
-            return exponents;
+        let exponent_order = exponent(self).cmp(&exponent(other));
+        if exponent_order != Ordering::Equal {
+            return exponent_order;
         }
         // With equal exponents, the scale difference is bounded by the number of digits.
         let scale_diff = i64::from(self.scale) - i64::from(other.scale);
@@ -224,7 +228,7 @@ impl Decimal {
             return self.to_string();
         }
         if self.scale > 0 {
-            return format!("{sign}{}", with_point(&digits, zeros));
+            return format!("{sign}{}", insert_decimal_point(&digits, zeros));
         }
         let padding = if self.is_zero() { 0 } else { zeros };
         format!("{sign}{digits}{}", "0".repeat(padding))
@@ -245,23 +249,23 @@ impl fmt::Display for Decimal {
             f.write_str("-")?;
         }
         let digits = self.unscaled.magnitude().to_string();
-        let adjusted = digits.len() as i64 - 1 - i64::from(self.scale);
+        let adjusted_exponent = digits.len() as i64 - 1 - i64::from(self.scale);
         if self.scale == 0 {
             return f.write_str(&digits);
         }
-        if self.scale > 0 && adjusted >= -6 {
-            return f.write_str(&with_point(&digits, self.scale as usize));
+        if self.scale > 0 && adjusted_exponent >= -6 {
+            return f.write_str(&insert_decimal_point(&digits, self.scale as usize));
         }
         let (first, rest) = digits.split_at(1);
         let point = if rest.is_empty() { "" } else { "." };
         write!(f, "{first}{point}{rest}")?;
-        if adjusted != 0 { write!(f, "E{adjusted:+}") } else { Ok(()) }
+        if adjusted_exponent != 0 { write!(f, "E{adjusted_exponent:+}") } else { Ok(()) }
     }
 }
 
 /// Inserts a decimal point before the last `places` digits, padding with leading zeros if
 /// necessary.
-fn with_point(digits: &str, places: usize) -> String {
+fn insert_decimal_point(digits: &str, places: usize) -> String {
     if digits.len() > places {
         let (integer_part, fraction) = digits.split_at(digits.len() - places);
         format!("{integer_part}.{fraction}")
@@ -281,8 +285,8 @@ fn parse_exponent(text: &str) -> Option<i64> {
 
 /// Parses an unsigned integer of at most [`NUMBER_DIGITS_MAX`] digits.
 pub(super) fn parse_digits(digits: &str) -> Option<BigInt> {
-    let plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    if !plain || digits.len() > NUMBER_DIGITS_MAX {
+    let all_digits = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+    if !all_digits || digits.len() > NUMBER_DIGITS_MAX {
         return None;
     }
     digits.parse().ok()
@@ -295,7 +299,7 @@ pub(super) fn power_of_ten(exponent: usize) -> BigInt {
 
 /// Returns a lower bound on the decimal digits of a `bits`-bit number. The exact count is this or
 /// one more.
-pub(super) fn digits_at_least(bits: u64) -> usize {
+pub(super) fn min_decimal_digits(bits: u64) -> usize {
     // log10(2) as a fraction of 2^30, rounded down.
     const LOG10_2: u128 = 0x1344_1350;
     1 + ((u128::from(bits.saturating_sub(1)) * LOG10_2) >> 30) as usize
@@ -304,8 +308,8 @@ pub(super) fn digits_at_least(bits: u64) -> usize {
 /// Divides, rounding half away from zero.
 fn divide_half_up(dividend: &BigInt, divisor: &BigInt) -> BigInt {
     let quotient = dividend / divisor;
-    let twice: BigInt = (dividend - &quotient * divisor) * 2;
-    if twice.magnitude() < divisor.magnitude() {
+    let doubled_remainder: BigInt = (dividend - &quotient * divisor) * 2;
+    if doubled_remainder.magnitude() < divisor.magnitude() {
         return quotient;
     }
     if (dividend.sign() == Sign::Minus) == (divisor.sign() == Sign::Minus) {
@@ -383,15 +387,15 @@ mod tests {
         for digits in 1..80 {
             let nines = decimal(&"9".repeat(digits));
             assert_eq!(nines.precision(), digits);
-            let one = decimal(&format!("1{}", "0".repeat(digits)));
-            assert_eq!(one.precision(), digits + 1);
+            let power_of_ten = decimal(&format!("1{}", "0".repeat(digits)));
+            assert_eq!(power_of_ten.precision(), digits + 1);
             assert_eq!(
-                one.stripped(),
+                power_of_ten.strip_trailing_zeros(),
                 Decimal { unscaled: BigInt::from(1), scale: -(digits as i32) }
             );
         }
-        assert_eq!(decimal("1.2300").stripped(), decimal("1.23"));
-        assert_eq!(decimal("0.000").stripped(), Decimal::zero());
+        assert_eq!(decimal("1.2300").strip_trailing_zeros(), decimal("1.23"));
+        assert_eq!(decimal("0.000").strip_trailing_zeros(), Decimal::zero());
     }
 
     #[test]

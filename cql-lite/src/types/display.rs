@@ -7,62 +7,62 @@ use std::fmt;
 impl fmt::Display for CqlType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CqlType::Frozen(inner) => nested(inner, f),
-            CqlType::Tuple(_) => nested(self, f),
-            other => bare(other, f),
+            CqlType::Frozen(inner) => write_frozen(inner, f),
+            CqlType::Tuple(_) => write_frozen(self, f),
+            other => write_unfrozen(other, f),
         }
     }
 }
 
 /// Formats a type in a position where it is implicitly frozen.
-fn nested(ty: &CqlType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+fn write_frozen(ty: &CqlType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match ty {
-        CqlType::Frozen(inner) => nested(inner, f),
+        CqlType::Frozen(inner) => write_frozen(inner, f),
         CqlType::List(_)
         | CqlType::Set(_)
         | CqlType::Map(..)
         | CqlType::Udt(_)
         | CqlType::Tuple(_) => {
             f.write_str("frozen<")?;
-            bare(ty, f)?;
+            write_unfrozen(ty, f)?;
             f.write_str(">")
         }
-        other => bare(other, f),
+        other => write_unfrozen(other, f),
     }
 }
 
-fn bare(ty: &CqlType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+fn write_unfrozen(ty: &CqlType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match ty {
-        CqlType::List(element) => parameters("list", &[element], f),
-        CqlType::Set(element) => parameters("set", &[element], f),
-        CqlType::Map(key, value) => parameters("map", &[key, value], f),
+        CqlType::List(element) => write_parameterized("list", &[element], f),
+        CqlType::Set(element) => write_parameterized("set", &[element], f),
+        CqlType::Map(key, value) => write_parameterized("map", &[key, value], f),
         CqlType::Tuple(components) => {
-            parameters("tuple", &components.iter().collect::<Vec<_>>(), f)
+            write_parameterized("tuple", &components.iter().collect::<Vec<_>>(), f)
         }
         CqlType::Vector(element, dimension) => {
             f.write_str("vector<")?;
-            nested(element, f)?;
+            write_frozen(element, f)?;
             write!(f, ", {dimension}>")
         }
         CqlType::Udt(udt) => f.write_str(&maybe_quote_type(&udt.name)),
-        CqlType::Frozen(inner) => nested(inner, f),
+        CqlType::Frozen(inner) => write_frozen(inner, f),
         CqlType::Custom(class) => write!(f, "'{class}'"),
-        plain => f.write_str(plain_name(plain)),
+        native => f.write_str(native_name(native)),
     }
 }
 
-fn parameters(name: &str, types: &[&CqlType], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+fn write_parameterized(name: &str, types: &[&CqlType], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     write!(f, "{name}<")?;
     for (index, ty) in types.iter().enumerate() {
         if index > 0 {
             f.write_str(", ")?;
         }
-        nested(ty, f)?;
+        write_frozen(ty, f)?;
     }
     f.write_str(">")
 }
 
-fn plain_name(ty: &CqlType) -> &'static str {
+fn native_name(ty: &CqlType) -> &'static str {
     match ty {
         CqlType::Ascii => "ascii",
         CqlType::Bigint => "bigint",
@@ -89,7 +89,7 @@ fn plain_name(ty: &CqlType) -> &'static str {
 }
 
 /// Looks up a native type by case-insensitive name. `varchar` maps to `text`.
-pub(super) fn plain_type(name: &str) -> Option<CqlType> {
+pub(super) fn parse_native_type(name: &str) -> Option<CqlType> {
     Some(match name.to_ascii_lowercase().as_str() {
         "ascii" => CqlType::Ascii,
         "bigint" => CqlType::Bigint,
@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(explicit.canonical(), list(list(CqlType::Int)));
         let frozen_int = CqlType::Frozen(Box::new(CqlType::Int));
         assert_eq!(frozen_int.canonical(), CqlType::Int);
-        let twice = CqlType::Frozen(Box::new(list(CqlType::Int).frozen()));
-        assert_eq!(twice.canonical(), list(CqlType::Int).frozen());
+        let doubly_frozen = CqlType::Frozen(Box::new(list(CqlType::Int).frozen()));
+        assert_eq!(doubly_frozen.canonical(), list(CqlType::Int).frozen());
     }
 }

@@ -1,7 +1,7 @@
 //! The `duration` type. Months, days and nanoseconds are stored separately because months and days
 //! vary in length.
 //!
-//! Serialized form: three signed [vints](super::frames) for months, days and nanoseconds, which
+//! Serialized form: three signed [vints](super::serialization) for months, days and nanoseconds, which
 //! must not have different signs.
 
 use std::fmt;
@@ -10,7 +10,7 @@ use helenus_platform::codec::Reader;
 
 use super::calendar::{CivilDate, DAY_MILLIS};
 use super::error::{Result, ValueError};
-use super::frames::vint;
+use super::serialization::vint;
 
 const MICRO: i64 = 1_000;
 const MILLI: i64 = 1_000 * MICRO;
@@ -46,14 +46,14 @@ impl Duration {
         if !reader.is_empty() {
             return Err(ValueError::invalid("Unexpected extraneous bytes after duration value"));
         }
-        let int = |value: i64, unit: &str| {
+        let to_i32 = |value: i64, unit: &str| {
             i32::try_from(value).map_err(|_| {
                 let message =
                     format!("The duration {unit} must be a 32 bits integer but was: {value}");
                 ValueError::invalid(message)
             })
         };
-        let (months, days) = (int(months, "months")?, int(days, "days")?);
+        let (months, days) = (to_i32(months, "months")?, to_i32(days, "days")?);
         Duration::new(months, days, nanoseconds)
     }
 
@@ -79,10 +79,10 @@ impl Duration {
         out
     }
 
-    /// Adds this duration to the timestamp `millis`, or subtracts it if `backwards`. Fractions of a
-    /// millisecond are truncated. Returns `None` on overflow.
-    pub fn shift(self, millis: i64, backwards: bool) -> Option<i64> {
-        let sign = if backwards { -1 } else { 1 };
+    /// Adds this duration to the timestamp `millis`, or subtracts it if `subtract` is set.
+    /// Fractions of a millisecond are truncated. Returns `None` on overflow.
+    pub fn shift(self, millis: i64, subtract: bool) -> Option<i64> {
+        let sign = if subtract { -1 } else { 1 };
         let mut shifted = millis;
         if self.months != 0 {
             let (day, time) = (millis.div_euclid(DAY_MILLIS), millis.rem_euclid(DAY_MILLIS));
@@ -112,10 +112,10 @@ impl Duration {
         };
         let mut builder = DurationBuilder::default();
         let parsed = match source.strip_prefix('P') {
-            None => builder.standard(source)?,
-            Some(iso) if iso.ends_with('W') => builder.weeks(iso)?,
-            Some(iso) if iso.contains('-') => builder.alternative(iso)?,
-            Some(iso) => builder.designators(iso)?,
+            None => builder.parse_standard(source)?,
+            Some(iso) if iso.ends_with('W') => builder.parse_iso_weeks(iso)?,
+            Some(iso) if iso.contains('-') => builder.parse_iso_alternative(iso)?,
+            Some(iso) => builder.parse_iso_designators(iso)?,
         };
         if parsed.is_none() {
             let message = format!("Unable to convert '{source}' to a duration");
@@ -191,12 +191,12 @@ impl DurationBuilder {
     }
 
     /// Parses a sequence of numbers with unit suffixes.
-    fn standard(&mut self, source: &str) -> Result<Option<()>> {
+    fn parse_standard(&mut self, source: &str) -> Result<Option<()>> {
         let mut rest = source;
         while !rest.is_empty() {
-            let Some((number, after)) = number(rest) else { return Ok(None) };
-            let length = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
-            let (symbol, next) = after.split_at(length);
+            let Some((number, suffix)) = split_number(rest) else { return Ok(None) };
+            let length = suffix.find(|c: char| c.is_ascii_digit()).unwrap_or(suffix.len());
+            let (symbol, next) = suffix.split_at(length);
             let symbol = symbol.to_lowercase().replace('µ', "u");
             let Some(unit) = UNITS.iter().position(|unit| unit.0 == symbol) else {
                 return Ok(None);
@@ -208,25 +208,25 @@ impl DurationBuilder {
     }
 
     /// Parses `7W`, after the `P`.
-    fn weeks(&mut self, iso: &str) -> Result<Option<()>> {
-        match number(iso) {
+    fn parse_iso_weeks(&mut self, iso: &str) -> Result<Option<()>> {
+        match split_number(iso) {
             Some((weeks, "W")) => self.add(weeks, 2).map(Some),
             _ => Ok(None),
         }
     }
 
     /// Parses `1Y2M3DT4H5M6S`, after the `P`. Every component is optional.
-    fn designators(&mut self, iso: &str) -> Result<Option<()>> {
+    fn parse_iso_designators(&mut self, iso: &str) -> Result<Option<()>> {
         let (date, time) = iso.split_once('T').unwrap_or((iso, ""));
         let date_units = [('Y', 0), ('M', 1), ('D', 3)];
         let time_units = [('H', 4), ('M', 5), ('S', 6)];
         for (mut rest, units) in [(date, date_units), (time, time_units)] {
             for (designator, unit) in units {
-                if let Some((number, after)) = number(rest)
-                    && let Some(after) = after.strip_prefix(designator)
+                if let Some((number, suffix)) = split_number(rest)
+                    && let Some(suffix) = suffix.strip_prefix(designator)
                 {
                     self.add(number, unit)?;
-                    rest = after;
+                    rest = suffix;
                 }
             }
             if !rest.is_empty() {
@@ -237,7 +237,7 @@ impl DurationBuilder {
     }
 
     /// Parses `0001-02-03T04:05:06`, after the `P`.
-    fn alternative(&mut self, iso: &str) -> Result<Option<()>> {
+    fn parse_iso_alternative(&mut self, iso: &str) -> Result<Option<()>> {
         const FIELDS: [(usize, Option<char>, usize); 6] = [
             (4, Some('-'), 0),
             (2, Some('-'), 1),
@@ -248,25 +248,25 @@ impl DurationBuilder {
         ];
         let mut rest = iso;
         for (width, separator, unit) in FIELDS {
-            let Some((digits, after)) = rest.split_at_checked(width) else { return Ok(None) };
-            let Some((value, "")) = number(digits) else { return Ok(None) };
-            let after = match separator {
-                Some(separator) => after.strip_prefix(separator),
-                None => after.is_empty().then_some(after),
+            let Some((digits, suffix)) = rest.split_at_checked(width) else { return Ok(None) };
+            let Some((value, "")) = split_number(digits) else { return Ok(None) };
+            let suffix = match separator {
+                Some(separator) => suffix.strip_prefix(separator),
+                None => suffix.is_empty().then_some(suffix),
             };
-            let Some(after) = after else { return Ok(None) };
+            let Some(suffix) = suffix else { return Ok(None) };
             self.add(value, unit)?;
-            rest = after;
+            rest = suffix;
         }
         Ok(Some(()))
     }
 }
 
 /// Splits `text` into its leading number and the rest.
-fn number(text: &str) -> Option<(i64, &str)> {
+fn split_number(text: &str) -> Option<(i64, &str)> {
     let length = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (digits, after) = text.split_at_checked(length)?;
-    Some((digits.parse().ok()?, after))
+    let (digits, rest) = text.split_at_checked(length)?;
+    Some((digits.parse().ok()?, rest))
 }
 
 impl fmt::Display for Duration {
@@ -328,10 +328,10 @@ mod tests {
             let expected = format!("Unable to convert '{source}' to a duration");
             assert_eq!(Duration::parse(text).unwrap_err().message, expected);
         }
-        let order = Duration::parse("1d1y").unwrap_err().message;
-        assert_eq!(order, "Invalid duration. The days should be after years");
-        let twice = Duration::parse("1d2d").unwrap_err().message;
-        assert_eq!(twice, "Invalid duration. The days are specified multiple times");
+        let out_of_order = Duration::parse("1d1y").unwrap_err().message;
+        assert_eq!(out_of_order, "Invalid duration. The days should be after years");
+        let repeated_unit = Duration::parse("1d2d").unwrap_err().message;
+        assert_eq!(repeated_unit, "Invalid duration. The days are specified multiple times");
         assert!(Duration::parse("178956971y").is_err());
         assert!(Duration::parse("9223372036854775808ns").is_err());
     }

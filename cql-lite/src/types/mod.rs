@@ -19,13 +19,13 @@ mod display;
 pub mod duration;
 pub mod error;
 mod fixed;
-pub mod frames;
 pub mod functions;
 pub mod key;
 pub mod names;
 pub mod normalize;
 pub mod order;
 pub mod partition_key;
+pub mod serialization;
 pub mod text;
 pub mod validate;
 pub mod value;
@@ -128,16 +128,16 @@ impl CqlType {
     pub fn canonical(self) -> CqlType {
         match self {
             CqlType::Frozen(inner) => inner.frozen(),
-            other => other.map_nested(),
+            other => other.canonicalize_children(),
         }
     }
 
     /// Returns the frozen form of this type. Only collections and UDTs are wrapped.
     pub fn frozen(self) -> CqlType {
-        let bare = self.into_unfrozen().map_nested();
-        match bare {
+        let unfrozen = self.into_unfrozen().canonicalize_children();
+        match unfrozen {
             CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..) | CqlType::Udt(_) => {
-                CqlType::Frozen(Box::new(bare))
+                CqlType::Frozen(Box::new(unfrozen))
             }
             other => other,
         }
@@ -161,17 +161,19 @@ impl CqlType {
     }
 
     /// Canonicalizes the children, which never have a `Frozen` wrapper.
-    fn map_nested(self) -> CqlType {
-        let bare = |ty: CqlType| ty.into_unfrozen().map_nested();
+    fn canonicalize_children(self) -> CqlType {
+        let canonicalize = |ty: CqlType| ty.into_unfrozen().canonicalize_children();
         match self {
-            CqlType::List(element) => CqlType::List(Box::new(bare(*element))),
-            CqlType::Set(element) => CqlType::Set(Box::new(bare(*element))),
-            CqlType::Map(key, value) => CqlType::Map(Box::new(bare(*key)), Box::new(bare(*value))),
+            CqlType::List(element) => CqlType::List(Box::new(canonicalize(*element))),
+            CqlType::Set(element) => CqlType::Set(Box::new(canonicalize(*element))),
+            CqlType::Map(key, value) => {
+                CqlType::Map(Box::new(canonicalize(*key)), Box::new(canonicalize(*value)))
+            }
             CqlType::Tuple(components) => {
-                CqlType::Tuple(components.into_iter().map(bare).collect())
+                CqlType::Tuple(components.into_iter().map(canonicalize).collect())
             }
             CqlType::Vector(element, dimension) => {
-                CqlType::Vector(Box::new(bare(*element)), dimension)
+                CqlType::Vector(Box::new(canonicalize(*element)), dimension)
             }
             other => other,
         }
@@ -248,9 +250,9 @@ impl CqlType {
         })
     }
 
-    /// Returns whether `test` holds for this type or any nested type, including UDT fields.
-    pub fn any(&self, test: &dyn Fn(&CqlType) -> bool) -> bool {
-        test(self) || self.children().iter().any(|child| child.any(test))
+    /// Returns whether `predicate` holds for this type or any nested type, including UDT fields.
+    pub fn any(&self, predicate: &dyn Fn(&CqlType) -> bool) -> bool {
+        predicate(self) || self.children().iter().any(|child| child.any(predicate))
     }
 
     /// Returns the directly nested types, in order.

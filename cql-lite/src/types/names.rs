@@ -1,7 +1,7 @@
 //! CQL identifiers: quoting rules and the names of native types.
 
 use super::CqlType;
-use super::display::plain_type;
+use super::display::parse_native_type;
 
 /// Keywords that must be quoted when used as identifiers. Sorted.
 pub const RESERVED_WORDS: &[&str] = &[
@@ -72,9 +72,9 @@ pub const RESERVED_WORDS: &[&str] = &[
 /// Returns whether `name` must be quoted to parse back as itself.
 pub fn needs_quotes(name: &str) -> bool {
     let mut bytes = name.bytes();
-    let plain = bytes.next().is_some_and(|first| first.is_ascii_lowercase())
+    let is_lowercase_identifier = bytes.next().is_some_and(|first| first.is_ascii_lowercase())
         && bytes.all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
-    !plain || RESERVED_WORDS.binary_search(&name).is_ok()
+    !is_lowercase_identifier || RESERVED_WORDS.binary_search(&name).is_ok()
 }
 
 /// Formats `name` as a CQL identifier, quoting it only if necessary.
@@ -89,15 +89,15 @@ pub const RESERVED_TYPE_NAMES: &[&str] =
 
 /// Formats a UDT name, also quoting it if it would parse as another type.
 pub fn maybe_quote_type(name: &str) -> String {
-    let is_reserved = RESERVED_TYPE_NAMES.contains(&name) || plain_type(name).is_some();
+    let is_reserved = RESERVED_TYPE_NAMES.contains(&name) || parse_native_type(name).is_some();
     if is_reserved { format!("\"{name}\"") } else { maybe_quote(name) }
 }
 
 impl CqlType {
     /// Looks up a native type by case-insensitive name. `varchar` is an alias of `text`.
     /// Collections, tuples and UDTs cannot be looked up by name alone.
-    pub fn plain(name: &str) -> Option<CqlType> {
-        plain_type(name)
+    pub fn from_native_name(name: &str) -> Option<CqlType> {
+        parse_native_type(name)
     }
 }
 

@@ -9,7 +9,7 @@ use std::cmp::Ordering;
 use num_bigint::BigInt;
 
 use super::decimal::Decimal;
-use super::{CqlType, fixed, frames};
+use super::{CqlType, fixed, serialization};
 
 /// Compares two serialized values of type `ty`.
 pub fn compare(ty: &CqlType, a: &[u8], b: &[u8]) -> Ordering {
@@ -28,7 +28,7 @@ pub fn compare_nullable(ty: &CqlType, a: Option<&[u8]>, b: Option<&[u8]>) -> Ord
     }
 }
 
-/// Whether two serialized values are equal in CQL: 1.0 equals 1.00.
+/// Returns whether two serialized values are equal in CQL: 1.0 equals 1.00.
 pub fn equal(ty: &CqlType, a: &[u8], b: &[u8]) -> bool {
     a == b || compare(ty, a, b) == Ordering::Equal
 }
@@ -49,30 +49,34 @@ fn compare_non_empty(ty: &CqlType, a: &[u8], b: &[u8]) -> Option<Ordering> {
         CqlType::Uuid => compare_uuid(&fixed::to_uuid(a)?, &fixed::to_uuid(b)?),
         CqlType::Timeuuid => compare_timeuuid(&fixed::to_uuid(a)?, &fixed::to_uuid(b)?),
         CqlType::List(element) => {
-            let (a, b) = (frames::list_elements(a).ok()?, frames::list_elements(b).ok()?);
+            let (a, b) =
+                (serialization::list_elements(a).ok()?, serialization::list_elements(b).ok()?);
             compare_elements(&[element], a, b)
         }
         CqlType::Set(element) => {
-            let (a, b) = (frames::set_elements(a).ok()?, frames::set_elements(b).ok()?);
+            let (a, b) =
+                (serialization::set_elements(a).ok()?, serialization::set_elements(b).ok()?);
             compare_elements(&[element], a, b)
         }
         CqlType::Map(key, value) => {
-            let (a, b) = (frames::map_elements(a).ok()?, frames::map_elements(b).ok()?);
+            let (a, b) =
+                (serialization::map_elements(a).ok()?, serialization::map_elements(b).ok()?);
             compare_elements(&[key, value], a, b)
         }
         CqlType::Tuple(types) => {
-            let a = frames::tuple_components(a, types.len()).ok()?;
-            let b = frames::tuple_components(b, types.len()).ok()?;
+            let a = serialization::tuple_components(a, types.len()).ok()?;
+            let b = serialization::tuple_components(b, types.len()).ok()?;
             compare_components(types.iter(), a, b)
         }
         CqlType::Udt(udt) => {
             let types = udt.fields.iter().map(|(_, ty)| ty);
-            let (a, b) = (frames::udt_fields(a, udt).ok()?, frames::udt_fields(b, udt).ok()?);
+            let (a, b) =
+                (serialization::udt_fields(a, udt).ok()?, serialization::udt_fields(b, udt).ok()?);
             compare_components(types, a, b)
         }
         CqlType::Vector(element, dimension) => {
-            let a = frames::vector_elements(a, element, *dimension).ok()?;
-            let b = frames::vector_elements(b, element, *dimension).ok()?;
+            let a = serialization::vector_elements(a, element, *dimension).ok()?;
+            let b = serialization::vector_elements(b, element, *dimension).ok()?;
             let pairs = a.into_iter().zip(b);
             pairs
                 .map(|(a, b)| compare(element, a, b))
@@ -96,13 +100,13 @@ fn java_order(a: f64, b: f64) -> Ordering {
 /// Compares element by element. On a tie, the shorter collection sorts first.
 fn compare_elements(
     types: &[&CqlType],
-    a: frames::Elements<'_>,
-    b: frames::Elements<'_>,
+    a: serialization::Elements<'_>,
+    b: serialization::Elements<'_>,
 ) -> Ordering {
-    let lengths = a.remaining().cmp(&b.remaining());
+    let length_order = a.remaining().cmp(&b.remaining());
     let pairs = a.map_while(Result::ok).zip(b.map_while(Result::ok));
-    let mut ordered = types.iter().cycle().zip(pairs).map(|(ty, (a, b))| compare(ty, a, b));
-    ordered.find(|order| order.is_ne()).unwrap_or(lengths)
+    let mut orderings = types.iter().cycle().zip(pairs).map(|(ty, (a, b))| compare(ty, a, b));
+    orderings.find(|order| order.is_ne()).unwrap_or(length_order)
 }
 
 fn compare_components<'a>(
@@ -110,18 +114,18 @@ fn compare_components<'a>(
     a: Vec<Option<&[u8]>>,
     b: Vec<Option<&[u8]>>,
 ) -> Ordering {
-    let mut ordered =
+    let mut orderings =
         types.zip(a.into_iter().zip(b)).map(|(ty, (a, b))| compare_nullable(ty, a, b));
-    ordered.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
+    orderings.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
 }
 
 /// Compares by version, then by time (version 1) or the first half (other versions), then by the
 /// second half.
 fn compare_uuid(a: &[u8; 16], b: &[u8; 16]) -> Ordering {
     let version = |uuid: &[u8; 16]| uuid[6] >> 4;
-    let versions = version(a).cmp(&version(b));
-    if versions.is_ne() || version(a) != 1 {
-        return versions.then_with(|| a.cmp(b));
+    let version_order = version(a).cmp(&version(b));
+    if version_order.is_ne() || version(a) != 1 {
+        return version_order.then_with(|| a.cmp(b));
     }
     uuid_time(a).cmp(&uuid_time(b)).then_with(|| a[8..].cmp(&b[8..]))
 }
@@ -136,6 +140,6 @@ fn compare_timeuuid(a: &[u8; 16], b: &[u8; 16]) -> Ordering {
 /// least significant, it consists of bytes 6–7 without the version, 4–5 and 0–3.
 pub(super) fn uuid_time(uuid: &[u8; 16]) -> u64 {
     let order = [6usize, 7, 4, 5, 0, 1, 2, 3];
-    let bits = order.iter().fold(0u64, |bits, at| bits << 8 | u64::from(uuid[*at]));
+    let bits = order.iter().fold(0u64, |bits, index| bits << 8 | u64::from(uuid[*index]));
     bits & 0x0fff_ffff_ffff_ffff
 }

@@ -26,7 +26,7 @@ pub enum PartitionKeyError {
 pub fn compose(components: &[&[u8]]) -> Result<Vec<u8>, PartitionKeyError> {
     let composed_length = match components {
         [single] => single.len(),
-        several => several.iter().map(|component| component.len() + 3).sum(),
+        composite => composite.iter().map(|component| component.len() + 3).sum(),
     };
     if composed_length > PARTITION_KEY_BYTES_MAX {
         return Err(PartitionKeyError::TooLong(composed_length));
@@ -53,11 +53,11 @@ pub fn split(key: &[u8], columns: usize) -> Result<Vec<&[u8]>, PartitionKeyError
     let mut rest = key;
     while components.len() < columns {
         let malformed = PartitionKeyError::Malformed { columns, offset: key.len() - rest.len() };
-        let Some(([high, low], after)) = rest.split_first_chunk::<2>() else {
+        let Some(([high, low], after_length)) = rest.split_first_chunk::<2>() else {
             return Err(malformed);
         };
         let length = usize::from(*high) << 8 | usize::from(*low);
-        let Some((component, [0, next @ ..])) = after.split_at_checked(length) else {
+        let Some((component, [0, next @ ..])) = after_length.split_at_checked(length) else {
             return Err(malformed);
         };
         components.push(component);
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_composite_keys_are_framed() {
+    fn only_composite_keys_are_length_prefixed() {
         assert_eq!(compose(&[b"abc"]), Ok(b"abc".to_vec()));
         assert_eq!(compose(&[b"ab", b""]), Ok(b"\x00\x02ab\x00\x00\x00\x00".to_vec()));
         assert_eq!(split(b"\x00\x02ab\x00\x00\x00\x00", 2), Ok(vec![&b"ab"[..], &b""[..]]));

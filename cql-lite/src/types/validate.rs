@@ -5,7 +5,7 @@ use super::CqlType;
 use super::decimal::NUMBER_BYTES_MAX;
 use super::duration::Duration;
 use super::error::{Result, ValueError};
-use super::frames;
+use super::serialization;
 
 /// Checks that `bytes` is a valid value of type `ty`.
 ///
@@ -13,22 +13,22 @@ use super::frames;
 /// function.
 pub fn validate(ty: &CqlType, bytes: &[u8]) -> Result<()> {
     match ty {
-        CqlType::List(element) => each(frames::list_elements(bytes)?, element),
-        CqlType::Set(element) => each(frames::set_elements(bytes)?, element),
+        CqlType::List(element) => validate_elements(serialization::list_elements(bytes)?, element),
+        CqlType::Set(element) => validate_elements(serialization::set_elements(bytes)?, element),
         CqlType::Map(key, value) => {
             let mut types = [&**key, value].into_iter().cycle();
-            frames::map_elements(bytes)?
+            serialization::map_elements(bytes)?
                 .try_for_each(|element| validate(types.next().unwrap_or(key), element?))
         }
         CqlType::Tuple(types) => {
-            components(types.iter(), frames::tuple_components(bytes, types.len())?)
+            validate_components(types.iter(), serialization::tuple_components(bytes, types.len())?)
         }
         CqlType::Udt(udt) => {
             let types = udt.fields.iter().map(|(_, ty)| ty);
-            components(types, frames::udt_fields(bytes, udt)?)
+            validate_components(types, serialization::udt_fields(bytes, udt)?)
         }
         CqlType::Vector(element, dimension) => {
-            let elements = frames::vector_elements(bytes, element, *dimension)?;
+            let elements = serialization::vector_elements(bytes, element, *dimension)?;
             elements.into_iter().try_for_each(|bytes| validate(element, bytes))
         }
         CqlType::Frozen(inner) => validate(inner, bytes),
@@ -36,12 +36,12 @@ pub fn validate(ty: &CqlType, bytes: &[u8]) -> Result<()> {
     }
 }
 
-fn each(elements: frames::Elements<'_>, ty: &CqlType) -> Result<()> {
+fn validate_elements(elements: serialization::Elements<'_>, ty: &CqlType) -> Result<()> {
     let mut elements = elements;
     elements.try_for_each(|element| validate(ty, element?))
 }
 
-fn components<'a>(
+fn validate_components<'a>(
     types: impl Iterator<Item = &'a CqlType>,
     components: Vec<Option<&[u8]>>,
 ) -> Result<()> {
@@ -53,7 +53,7 @@ fn components<'a>(
 
 fn validate_scalar(ty: &CqlType, bytes: &[u8]) -> Result<()> {
     let length = bytes.len();
-    let one_of = |allowed: &[usize], expected: &str| {
+    let check_length = |allowed: &[usize], expected: &str| {
         if allowed.contains(&length) {
             return Ok(());
         }
@@ -65,17 +65,17 @@ fn validate_scalar(ty: &CqlType, bytes: &[u8]) -> Result<()> {
             Ok(_) => Ok(()),
             Err(_) => Err(ValueError::invalid("String didn't validate.")),
         },
-        CqlType::Boolean => one_of(&[0, 1], "1 or 0 byte value"),
-        CqlType::Tinyint => one_of(&[1], "1 byte for a tinyint"),
-        CqlType::Smallint => one_of(&[2], "2 bytes for a smallint"),
-        CqlType::Int => one_of(&[0, 4], "4 or 0 byte int"),
-        CqlType::Bigint => one_of(&[0, 8], "8 or 0 byte long"),
-        CqlType::Counter => one_of(&[0, 8], "8 or 0 byte long"),
-        CqlType::Float => one_of(&[0, 4], "4 or 0 byte value for a float"),
-        CqlType::Double => one_of(&[0, 8], "8 or 0 byte value for a double"),
-        CqlType::Date => one_of(&[4], "4 byte long for date"),
-        CqlType::Time => one_of(&[8], "8 byte long for time"),
-        CqlType::Timestamp => one_of(&[0, 8], "8 or 0 byte long for date"),
+        CqlType::Boolean => check_length(&[0, 1], "1 or 0 byte value"),
+        CqlType::Tinyint => check_length(&[1], "1 byte for a tinyint"),
+        CqlType::Smallint => check_length(&[2], "2 bytes for a smallint"),
+        CqlType::Int => check_length(&[0, 4], "4 or 0 byte int"),
+        CqlType::Bigint => check_length(&[0, 8], "8 or 0 byte long"),
+        CqlType::Counter => check_length(&[0, 8], "8 or 0 byte long"),
+        CqlType::Float => check_length(&[0, 4], "4 or 0 byte value for a float"),
+        CqlType::Double => check_length(&[0, 8], "8 or 0 byte value for a double"),
+        CqlType::Date => check_length(&[4], "4 byte long for date"),
+        CqlType::Time => check_length(&[8], "8 byte long for time"),
+        CqlType::Timestamp => check_length(&[0, 8], "8 or 0 byte long for date"),
         CqlType::Decimal | CqlType::Varint if length > NUMBER_BYTES_MAX => {
             let message =
                 format!("A {ty} of {length} bytes is longer than maximum of {NUMBER_BYTES_MAX}");

@@ -7,7 +7,7 @@ use num_bigint::BigInt;
 use super::decimal::Decimal;
 use super::duration::Duration;
 use super::error::{Result, ValueError};
-use super::{CqlType, fixed, frames, normalize, validate};
+use super::{CqlType, fixed, normalize, serialization, validate};
 
 /// A decoded value. Null columns, tuple components and UDT fields are represented by `Option`.
 #[derive(Clone, Debug, PartialEq)]
@@ -81,32 +81,36 @@ pub(super) fn decode_result(ty: &CqlType, bytes: &[u8]) -> Result<Value> {
     let nullable = |ty: &CqlType, bytes: Option<&[u8]>| {
         bytes.map_or(Ok(Value::Null), |bytes| decode_result(ty, bytes))
     };
-    let all = |element: &CqlType, elements: frames::Elements<'_>| {
+    let decode_elements = |element: &CqlType, elements: serialization::Elements<'_>| {
         elements
-            .nullable()?
+            .collect_nullable()?
             .into_iter()
             .map(|bytes| nullable(element, bytes))
             .collect::<Result<Vec<_>>>()
     };
     Ok(match ty {
-        CqlType::List(element) => Value::List(all(element, frames::list_elements(bytes)?)?),
-        CqlType::Set(element) => Value::Set(all(element, frames::set_elements(bytes)?)?),
+        CqlType::List(element) => {
+            Value::List(decode_elements(element, serialization::list_elements(bytes)?)?)
+        }
+        CqlType::Set(element) => {
+            Value::Set(decode_elements(element, serialization::set_elements(bytes)?)?)
+        }
         CqlType::Map(key, value) => {
-            let elements = frames::map_elements(bytes)?.nullable()?;
+            let elements = serialization::map_elements(bytes)?.collect_nullable()?;
             let entries = elements.as_chunks().0.iter();
             let decoded = entries.map(|&[k, v]| Ok((nullable(key, k)?, nullable(value, v)?)));
             Value::Map(decoded.collect::<Result<_>>()?)
         }
         CqlType::Tuple(types) => {
-            let components = frames::tuple_components(bytes, types.len())?;
+            let components = serialization::tuple_components(bytes, types.len())?;
             Value::Tuple(decode_components(types.iter(), components)?)
         }
         CqlType::Udt(udt) => {
             let types = udt.fields.iter().map(|(_, ty)| ty);
-            Value::Udt(decode_components(types, frames::udt_fields(bytes, udt)?)?)
+            Value::Udt(decode_components(types, serialization::udt_fields(bytes, udt)?)?)
         }
         CqlType::Vector(element, dimension) => {
-            let elements = frames::vector_elements(bytes, element, *dimension)?.into_iter();
+            let elements = serialization::vector_elements(bytes, element, *dimension)?.into_iter();
             let decoded = elements.map(|bytes| decode_result(element, bytes));
             Value::Vector(decoded.collect::<Result<_>>()?)
         }
@@ -174,7 +178,7 @@ pub fn encode(value: &Value, ty: &CqlType) -> Result<Vec<u8>> {
             Ok(normalize::normalize(ty, &bytes)?.into_owned())
         }
         (Value::Map(entries), CqlType::Map(key, value)) => {
-            let mut builder = frames::CollectionBuilder::new();
+            let mut builder = serialization::CollectionBuilder::new();
             for (k, v) in entries {
                 builder.entry(&encode(k, key)?, &encode(v, value)?);
             }
@@ -191,7 +195,7 @@ pub fn encode(value: &Value, ty: &CqlType) -> Result<Vec<u8>> {
         {
             let mut out = Vec::new();
             for value in elements {
-                frames::put_vector_element(&mut out, element, &encode(value, element)?);
+                serialization::put_vector_element(&mut out, element, &encode(value, element)?);
             }
             Ok(out)
         }
@@ -206,7 +210,7 @@ pub fn encode(value: &Value, ty: &CqlType) -> Result<Vec<u8>> {
 }
 
 fn encode_elements(elements: &[Value], ty: &CqlType) -> Result<Vec<u8>> {
-    let mut builder = frames::CollectionBuilder::new();
+    let mut builder = serialization::CollectionBuilder::new();
     for element in elements {
         builder.element(&encode(element, ty)?);
     }
@@ -220,7 +224,7 @@ fn encode_components<'a>(
     let mut out = Vec::new();
     for (value, ty) in values.iter().zip(types) {
         let bytes = value.as_ref().map(|value| encode(value, ty)).transpose()?;
-        frames::put_framed(&mut out, bytes.as_deref());
+        serialization::put_length_prefixed(&mut out, bytes.as_deref());
     }
     Ok(out)
 }

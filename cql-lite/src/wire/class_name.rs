@@ -9,7 +9,7 @@ use crate::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
 const PACKAGE: &str = "org.apache.cassandra.db.marshal.";
 
 /// Class names of native types, without the package.
-const PLAIN: &[(&str, CqlType)] = &[
+const NATIVE_CLASSES: &[(&str, CqlType)] = &[
     ("AsciiType", CqlType::Ascii),
     ("LongType", CqlType::Bigint),
     ("BytesType", CqlType::Blob),
@@ -46,23 +46,25 @@ fn print_into(ty: &CqlType, out: &mut String) {
         return;
     }
     out.push_str(PACKAGE);
-    let mut nested = |class: &str, parts: &[&CqlType]| {
+    let mut print_parameterized = |class: &str, parameters: &[&CqlType]| {
         out.push_str(class);
         out.push('(');
-        for (index, part) in parts.iter().enumerate() {
+        for (index, parameter) in parameters.iter().enumerate() {
             if index > 0 {
                 out.push(',');
             }
-            print_into(part, out);
+            print_into(parameter, out);
         }
         out.push(')');
     };
     match ty {
-        CqlType::List(element) => nested("ListType", &[element]),
-        CqlType::Set(element) => nested("SetType", &[element]),
-        CqlType::Map(key, value) => nested("MapType", &[key, value]),
-        CqlType::Frozen(inner) => nested("FrozenType", &[inner]),
-        CqlType::Tuple(components) => nested("TupleType", &components.iter().collect::<Vec<_>>()),
+        CqlType::List(element) => print_parameterized("ListType", &[element]),
+        CqlType::Set(element) => print_parameterized("SetType", &[element]),
+        CqlType::Map(key, value) => print_parameterized("MapType", &[key, value]),
+        CqlType::Frozen(inner) => print_parameterized("FrozenType", &[inner]),
+        CqlType::Tuple(components) => {
+            print_parameterized("TupleType", &components.iter().collect::<Vec<_>>())
+        }
         CqlType::Vector(element, dimension) => {
             out.push_str("VectorType(");
             print_into(element, out);
@@ -82,8 +84,8 @@ fn print_into(ty: &CqlType, out: &mut String) {
             }
             out.push(')');
         }
-        plain => {
-            let class = PLAIN.iter().find(|(_, ty)| ty == plain).map(|(class, _)| *class);
+        native => {
+            let class = NATIVE_CLASSES.iter().find(|(_, ty)| ty == native).map(|(class, _)| *class);
             out.push_str(class.unwrap_or("BytesType"));
         }
     }
@@ -99,7 +101,7 @@ fn push_hex(name: &str, out: &mut String) {
 /// parses as the type that it wraps.
 pub fn parse(name: &str) -> Option<CqlType> {
     let mut parser = Parser { rest: name };
-    let ty = parser.ty(NESTING_DEPTH_MAX)?;
+    let ty = parser.parse_type(NESTING_DEPTH_MAX)?;
     parser.rest.trim().is_empty().then_some(ty)
 }
 
@@ -108,52 +110,52 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    fn ty(&mut self, depth: usize) -> Option<CqlType> {
+    fn parse_type(&mut self, depth: usize) -> Option<CqlType> {
         let depth = depth.checked_sub(1)?;
         let name = self.word();
         let class = name.strip_prefix(PACKAGE).unwrap_or(name);
-        if let Some((_, ty)) = PLAIN.iter().find(|(known, _)| *known == class) {
+        if let Some((_, ty)) = NATIVE_CLASSES.iter().find(|(known, _)| *known == class) {
             return Some(ty.clone());
         }
-        self.token('(')?;
+        self.expect_char('(')?;
         let ty = match class {
-            "ListType" => CqlType::List(Box::new(self.ty(depth)?)),
-            "SetType" => CqlType::Set(Box::new(self.ty(depth)?)),
-            "FrozenType" => CqlType::Frozen(Box::new(self.ty(depth)?)),
-            "ReversedType" => self.ty(depth)?,
+            "ListType" => CqlType::List(Box::new(self.parse_type(depth)?)),
+            "SetType" => CqlType::Set(Box::new(self.parse_type(depth)?)),
+            "FrozenType" => CqlType::Frozen(Box::new(self.parse_type(depth)?)),
+            "ReversedType" => self.parse_type(depth)?,
             "MapType" => {
-                let key = self.ty(depth)?;
-                self.token(',')?;
-                CqlType::Map(Box::new(key), Box::new(self.ty(depth)?))
+                let key = self.parse_type(depth)?;
+                self.expect_char(',')?;
+                CqlType::Map(Box::new(key), Box::new(self.parse_type(depth)?))
             }
             "VectorType" => {
-                let element = self.ty(depth)?;
-                self.token(',')?;
+                let element = self.parse_type(depth)?;
+                self.expect_char(',')?;
                 CqlType::Vector(Box::new(element), self.word().parse().ok()?)
             }
             "TupleType" => {
-                let mut components = vec![self.ty(depth)?];
-                while self.token(',').is_some() {
-                    components.push(self.ty(depth)?);
+                let mut components = vec![self.parse_type(depth)?];
+                while self.expect_char(',').is_some() {
+                    components.push(self.parse_type(depth)?);
                 }
                 CqlType::Tuple(components)
             }
             "UserType" => self.udt(depth)?,
             _ => return None,
         };
-        self.token(')')?;
+        self.expect_char(')')?;
         Some(ty)
     }
 
     fn udt(&mut self, depth: usize) -> Option<CqlType> {
         let keyspace = self.word().to_owned();
-        self.token(',')?;
+        self.expect_char(',')?;
         let name = from_hex(self.word())?;
         let mut fields = Vec::new();
-        while self.token(',').is_some() {
+        while self.expect_char(',').is_some() {
             let field = from_hex(self.word())?;
-            self.token(':')?;
-            fields.push((field, self.ty(depth)?));
+            self.expect_char(':')?;
+            fields.push((field, self.parse_type(depth)?));
         }
         Some(CqlType::Udt(Arc::new(UdtType { keyspace, name, fields })))
     }
@@ -166,8 +168,8 @@ impl<'a> Parser<'a> {
         word
     }
 
-    fn token(&mut self, token: char) -> Option<()> {
-        self.rest = self.rest.trim_start().strip_prefix(token)?;
+    fn expect_char(&mut self, expect_char: char) -> Option<()> {
+        self.rest = self.rest.trim_start().strip_prefix(expect_char)?;
         Some(())
     }
 }

@@ -23,7 +23,7 @@ pub struct ClientCodec {
     compression: Option<Compression>,
     /// Whether READY or AUTHENTICATE has arrived, which activates the STARTUP options.
     negotiated: bool,
-    raw: BytesMut,
+    input_buffer: BytesMut,
     envelopes: BytesMut,
     scratch: Vec<u8>,
 }
@@ -40,7 +40,7 @@ impl ClientCodec {
             version,
             compression,
             negotiated: false,
-            raw: BytesMut::new(),
+            input_buffer: BytesMut::new(),
             envelopes: BytesMut::new(),
             scratch: Vec::new(),
         }
@@ -65,7 +65,7 @@ impl ClientCodec {
         options
     }
 
-    fn segments(&self) -> Option<SegmentMode> {
+    fn segment_mode(&self) -> Option<SegmentMode> {
         let mode = match self.compression {
             Some(Compression::Lz4) => SegmentMode::Lz4,
             Some(Compression::Snappy) | None => SegmentMode::Plain,
@@ -83,7 +83,7 @@ impl ClientCodec {
         if tracing {
             set_frame_flags(&mut frame, start, flags::TRACING);
         }
-        if let Some(mode) = self.segments() {
+        if let Some(mode) = self.segment_mode() {
             wrap_envelopes(&frame, mode, out);
             return;
         }
@@ -95,14 +95,18 @@ impl ClientCodec {
 
     /// Returns the buffer to which received bytes must be appended.
     pub fn input(&mut self) -> &mut BytesMut {
-        &mut self.raw
+        &mut self.input_buffer
     }
 
     /// Decodes the next response and its stream id, or returns `None` if it is incomplete. The
     /// connection must be closed after an error.
     pub fn decode(&mut self) -> Result<Option<(i16, ResponseBody)>> {
         let Some(header) = self.next_header()? else { return Ok(None) };
-        let frames = if self.segments().is_some() { &mut self.envelopes } else { &mut self.raw };
+        let frames = if self.segment_mode().is_some() {
+            &mut self.envelopes
+        } else {
+            &mut self.input_buffer
+        };
         let frame = frames.split_to(header.frame_bytes());
         let body = frame.get(HEADER_BYTES..).unwrap_or_default();
         let version = ProtocolVersion::from_number(header.version).ok_or_else(|| {
@@ -136,7 +140,8 @@ impl ClientCodec {
     /// Returns the header of the next frame once the whole frame has been received.
     fn next_header(&mut self) -> Result<Option<FrameHeader>> {
         loop {
-            let frames = if self.segments().is_some() { &self.envelopes } else { &self.raw };
+            let frames =
+                if self.segment_mode().is_some() { &self.envelopes } else { &self.input_buffer };
             if let Some(header) = FrameHeader::parse(frames) {
                 if header.body_bytes as usize > RESPONSE_BYTES_MAX {
                     let length = header.body_bytes;
@@ -148,11 +153,11 @@ impl ClientCodec {
                     return Ok(Some(header));
                 }
             }
-            let Some(mode) = self.segments() else { return Ok(None) };
-            let Some(segment) = Segment::parse(&self.raw, mode)? else { return Ok(None) };
+            let Some(mode) = self.segment_mode() else { return Ok(None) };
+            let Some(segment) = Segment::parse(&self.input_buffer, mode)? else { return Ok(None) };
             segment.append_payload(&mut self.envelopes)?;
             let bytes = segment.wire_bytes;
-            self.raw.advance(bytes);
+            self.input_buffer.advance(bytes);
         }
     }
 }

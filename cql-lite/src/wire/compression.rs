@@ -67,11 +67,11 @@ pub fn decompress_body(
         return Ok(());
     }
     out.resize(length, 0);
-    let written = match compression {
+    let decompressed_len = match compression {
         Compression::Lz4 => lz4_flex::block::decompress_into(block, out).ok(),
         Compression::Snappy => snap::raw::Decoder::new().decompress(block, out).ok(),
     };
-    if written == Some(length) {
+    if decompressed_len == Some(length) {
         return Ok(());
     }
     out.clear();
@@ -111,7 +111,7 @@ mod tests {
     use crate::wire::frame::{Direction, FrameHeader, Opcode, begin_frame};
     use crate::wire::version::ProtocolVersion;
 
-    const BOTH: [Compression; 2] = [Compression::Lz4, Compression::Snappy];
+    const ALGORITHMS: [Compression; 2] = [Compression::Lz4, Compression::Snappy];
 
     fn frame(compression: Compression, body: &[u8]) -> BytesMut {
         let mut out = BytesMut::from(&b"earlier"[..]);
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn long_bodies_round_trip() {
         let body = b"all work and no play ".repeat(100);
-        for compression in BOTH {
+        for compression in ALGORITHMS {
             let wire = frame(compression, &body);
             let header = FrameHeader::parse(&wire).unwrap();
             assert_eq!(header.flags, flags::COMPRESSED);
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn maximum_compression_ratio_is_accepted() {
-        for compression in BOTH {
+        for compression in ALGORITHMS {
             let body = vec![7; 1 << 20];
             let wire = frame(compression, &body);
             let mut out = Vec::new();
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn short_bodies_are_not_compressed() {
-        for compression in BOTH {
+        for compression in ALGORITHMS {
             let wire = frame(compression, &[0; 100]);
             assert_eq!(FrameHeader::parse(&wire).unwrap().flags, 0);
         }

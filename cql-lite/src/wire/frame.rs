@@ -217,7 +217,7 @@ pub fn begin_frame(
 /// Fills in the length of the frame at `out[start..]`.
 pub fn end_frame(out: &mut BytesMut, start: usize) {
     let body_bytes = out.len().saturating_sub(start + HEADER_BYTES);
-    // Bodies stay far below 4 GiB, because every writer of large bodies enforces a limit.
+    // Bodies stay far below 4 GiB, because all code that writes large bodies enforces a size limit.
     debug_assert!(u32::try_from(body_bytes).is_ok());
     patch_u32(out, start + LENGTH_OFFSET, body_bytes as u32);
 }

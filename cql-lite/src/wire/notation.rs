@@ -161,27 +161,27 @@ pub trait PutNotation: Put {
 
 impl<P: Put + ?Sized> PutNotation for P {}
 
-/// The longest prefix of `text` that has at most `max` bytes.
+/// Returns the longest prefix of `text` that has at most `max` bytes.
 fn truncate(text: &str, max: usize) -> &str {
     text.get(..text.floor_char_boundary(max)).unwrap_or(text)
 }
 
-/// Overwrites the four existing bytes at `at`.
-pub(super) fn patch_u32(out: &mut BytesMut, at: usize, value: u32) {
-    debug_assert!(at + 4 <= out.len());
-    if let Some(target) = out.get_mut(at..at + 4) {
+/// Overwrites the four existing bytes at `offset`.
+pub(super) fn patch_u32(out: &mut BytesMut, offset: usize, value: u32) {
+    debug_assert!(offset + 4 <= out.len());
+    if let Some(target) = out.get_mut(offset..offset + 4) {
         target.copy_from_slice(&value.to_be_bytes());
     }
 }
 
-/// Inserts `bytes` at `at`, shifting the following bytes.
-pub(super) fn insert(out: &mut BytesMut, at: usize, bytes: &[u8]) {
+/// Inserts `bytes` at `offset`, shifting the following bytes.
+pub(super) fn insert(out: &mut BytesMut, offset: usize, bytes: &[u8]) {
     let end = out.len();
-    debug_assert!(at <= end);
+    debug_assert!(offset <= end);
     out.put_bytes(bytes);
-    if at < end {
-        out.copy_within(at..end, at + bytes.len());
-        if let Some(target) = out.get_mut(at..at + bytes.len()) {
+    if offset < end {
+        out.copy_within(offset..end, offset + bytes.len());
+        if let Some(target) = out.get_mut(offset..offset + bytes.len()) {
             target.copy_from_slice(bytes);
         }
     }

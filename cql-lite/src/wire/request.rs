@@ -126,7 +126,7 @@ impl Default for QueryOptions<'_> {
 }
 
 /// Query parameter flags. They are a byte before v5 and an int from v5.
-mod option {
+mod query_flag {
     pub(super) const VALUES: u32 = 0x0001;
     pub(super) const SKIP_METADATA: u32 = 0x0002;
     pub(super) const PAGE_SIZE: u32 = 0x0004;
@@ -192,7 +192,7 @@ impl<'a> BatchStatements<'a> {
         self.count == 0
     }
 
-    /// The statements, in order.
+    /// Iterates over the statements in order.
     pub fn iter(&self) -> impl Iterator<Item = BatchStatement<'a>> + use<'a> {
         let mut reader = Reader::new(self.bytes);
         let version = self.version;
@@ -363,27 +363,27 @@ impl<'a> QueryOptions<'a> {
     fn read(reader: &mut Reader<'a>, version: ProtocolVersion) -> Result<Self> {
         let consistency = Consistency::decode(reader.u16_be()?)?;
         let (flags, known) = if version >= ProtocolVersion::V5 {
-            (reader.u32_be()?, option::KNOWN_V5)
+            (reader.u32_be()?, query_flag::KNOWN_V5)
         } else {
-            (reader.u8()?.into(), option::KNOWN_V4)
+            (reader.u8()?.into(), query_flag::KNOWN_V4)
         };
         check_flags(flags, known)?;
-        let has = |bit: u32| flags & bit != 0;
+        let has_flag = |bit: u32| flags & bit != 0;
         let mut options = QueryOptions { consistency, ..QueryOptions::default() };
-        if has(option::VALUES) {
-            options.values = Values::read(reader, version, has(option::VALUE_NAMES))?;
+        if has_flag(query_flag::VALUES) {
+            options.values = Values::read(reader, version, has_flag(query_flag::VALUE_NAMES))?;
         }
-        options.skip_metadata = has(option::SKIP_METADATA);
-        if has(option::PAGE_SIZE) {
+        options.skip_metadata = has_flag(query_flag::SKIP_METADATA);
+        if has_flag(query_flag::PAGE_SIZE) {
             options.page_size = Some(reader.i32_be()?);
         }
-        if has(option::PAGING_STATE) {
+        if has_flag(query_flag::PAGING_STATE) {
             options.paging_state = reader.bytes_or_null()?;
         }
-        if has(option::SERIAL_CONSISTENCY) {
+        if has_flag(query_flag::SERIAL_CONSISTENCY) {
             options.serial_consistency = Some(Consistency::decode(reader.u16_be()?)?);
         }
-        if has(option::TIMESTAMP) {
+        if has_flag(query_flag::TIMESTAMP) {
             let timestamp = reader.i64_be()?;
             if timestamp == i64::MIN {
                 return Err(WireError::malformed(format!(
@@ -394,10 +394,10 @@ impl<'a> QueryOptions<'a> {
             }
             options.timestamp = Some(timestamp);
         }
-        if has(option::KEYSPACE) {
+        if has_flag(query_flag::KEYSPACE) {
             options.keyspace = Some(reader.string()?);
         }
-        if has(option::NOW_IN_SECONDS) {
+        if has_flag(query_flag::NOW_IN_SECONDS) {
             options.now_in_seconds = Some(reader.i32_be()?);
         }
         Ok(options)
@@ -405,15 +405,15 @@ impl<'a> QueryOptions<'a> {
 
     fn flags(&self) -> u32 {
         let bit = |present: bool, bit: u32| if present { bit } else { 0 };
-        bit(!self.values.is_empty(), option::VALUES)
-            | bit(!self.values.is_empty() && self.values.is_named(), option::VALUE_NAMES)
-            | bit(self.skip_metadata, option::SKIP_METADATA)
-            | bit(self.page_size.is_some(), option::PAGE_SIZE)
-            | bit(self.paging_state.is_some(), option::PAGING_STATE)
-            | bit(self.serial_consistency.is_some(), option::SERIAL_CONSISTENCY)
-            | bit(self.timestamp.is_some(), option::TIMESTAMP)
-            | bit(self.keyspace.is_some(), option::KEYSPACE)
-            | bit(self.now_in_seconds.is_some(), option::NOW_IN_SECONDS)
+        bit(!self.values.is_empty(), query_flag::VALUES)
+            | bit(!self.values.is_empty() && self.values.is_named(), query_flag::VALUE_NAMES)
+            | bit(self.skip_metadata, query_flag::SKIP_METADATA)
+            | bit(self.page_size.is_some(), query_flag::PAGE_SIZE)
+            | bit(self.paging_state.is_some(), query_flag::PAGING_STATE)
+            | bit(self.serial_consistency.is_some(), query_flag::SERIAL_CONSISTENCY)
+            | bit(self.timestamp.is_some(), query_flag::TIMESTAMP)
+            | bit(self.keyspace.is_some(), query_flag::KEYSPACE)
+            | bit(self.now_in_seconds.is_some(), query_flag::NOW_IN_SECONDS)
     }
 
     fn put(&self, version: ProtocolVersion, out: &mut impl Put) {
@@ -422,7 +422,7 @@ impl<'a> QueryOptions<'a> {
         if v5 {
             out.put_u32_be(self.flags());
         } else {
-            out.put_u8((self.flags() & option::KNOWN_V4) as u8);
+            out.put_u8((self.flags() & query_flag::KNOWN_V4) as u8);
         }
         if !self.values.is_empty() {
             self.values.put(out);

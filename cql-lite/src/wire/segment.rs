@@ -138,8 +138,8 @@ fn little_endian(bytes: &[u8]) -> u64 {
 pub fn wrap_envelopes(envelopes: &[u8], mode: SegmentMode, out: &mut BytesMut) {
     let mut rest = envelopes;
     while !rest.is_empty() {
-        let fitting = fitting_bytes(rest);
-        if let Some((group, tail)) = rest.split_at_checked(fitting).filter(|_| fitting > 0) {
+        let group_len = fitting_prefix_len(rest);
+        if let Some((group, tail)) = rest.split_at_checked(group_len).filter(|_| group_len > 0) {
             put_segment(group, true, mode, out);
             rest = tail;
             continue;
@@ -155,16 +155,16 @@ pub fn wrap_envelopes(envelopes: &[u8], mode: SegmentMode, out: &mut BytesMut) {
 
 /// Returns the size of the leading envelopes that fit into one segment; zero if the first is too
 /// large.
-fn fitting_bytes(envelopes: &[u8]) -> usize {
-    let mut fitting = 0;
-    while let Some(rest) = envelopes.get(fitting..).filter(|rest| !rest.is_empty()) {
-        let next = fitting + first_envelope_bytes(rest);
+fn fitting_prefix_len(envelopes: &[u8]) -> usize {
+    let mut prefix_len = 0;
+    while let Some(rest) = envelopes.get(prefix_len..).filter(|rest| !rest.is_empty()) {
+        let next = prefix_len + first_envelope_bytes(rest);
         if next > PAYLOAD_BYTES_MAX {
             break;
         }
-        fitting = next;
+        prefix_len = next;
     }
-    fitting
+    prefix_len
 }
 
 fn first_envelope_bytes(envelopes: &[u8]) -> usize {
@@ -175,30 +175,34 @@ fn first_envelope_bytes(envelopes: &[u8]) -> usize {
 
 fn put_segment(payload: &[u8], self_contained: bool, mode: SegmentMode, out: &mut BytesMut) {
     debug_assert!(payload.len() <= PAYLOAD_BYTES_MAX);
-    let contained = u64::from(self_contained);
+    let self_contained_bit = u64::from(self_contained);
     let length = payload.len() as u64;
     match mode {
-        SegmentMode::Plain => put_parts(length | contained << 17, mode, payload, out),
+        SegmentMode::Plain => {
+            put_header_and_payload(length | self_contained_bit << 17, mode, payload, out)
+        }
         SegmentMode::Lz4 => {
             let compressed = (payload.len() >= COMPRESS_BYTES_MIN)
                 .then(|| lz4_flex::block::compress(payload))
                 .filter(|compressed| compressed.len() < payload.len());
             match compressed {
                 Some(compressed) => {
-                    let bits = compressed.len() as u64 | length << 17 | contained << 34;
-                    put_parts(bits, mode, &compressed, out);
+                    let bits = compressed.len() as u64 | length << 17 | self_contained_bit << 34;
+                    put_header_and_payload(bits, mode, &compressed, out);
                 }
-                None => put_parts(length | contained << 34, mode, payload, out),
+                None => {
+                    put_header_and_payload(length | self_contained_bit << 34, mode, payload, out)
+                }
             }
         }
     }
 }
 
-fn put_parts(bits: u64, mode: SegmentMode, stored: &[u8], out: &mut BytesMut) {
+fn put_header_and_payload(header_bits: u64, mode: SegmentMode, stored: &[u8], out: &mut BytesMut) {
     out.reserve(mode.header_bytes() + CRC24_BYTES + stored.len() + TRAILER_BYTES);
     let start = out.len();
     for index in 0..mode.header_bytes() {
-        out.put_u8((bits >> (8 * index)) as u8);
+        out.put_u8((header_bits >> (8 * index)) as u8);
     }
     let checksum = crc24(out.get(start..).unwrap_or_default());
     for shift in [0, 8, 16] {
@@ -229,14 +233,14 @@ mod tests {
 
     fn unwrap_all(mut wire: &[u8], mode: SegmentMode) -> (BytesMut, Vec<bool>) {
         let mut payload = BytesMut::new();
-        let mut contained = Vec::new();
+        let mut self_contained_flags = Vec::new();
         while !wire.is_empty() {
             let segment = Segment::parse(wire, mode).unwrap().unwrap();
             segment.append_payload(&mut payload).unwrap();
-            contained.push(segment.self_contained);
+            self_contained_flags.push(segment.self_contained);
             wire = &wire[segment.wire_bytes..];
         }
-        (payload, contained)
+        (payload, self_contained_flags)
     }
 
     #[test]
@@ -246,9 +250,9 @@ mod tests {
         for mode in MODES {
             let mut wire = BytesMut::new();
             wrap_envelopes(&plain, mode, &mut wire);
-            let (payload, contained) = unwrap_all(&wire, mode);
+            let (payload, self_contained_flags) = unwrap_all(&wire, mode);
             assert_eq!(payload, plain);
-            assert_eq!(contained, [true, true, false, false, false, false, true]);
+            assert_eq!(self_contained_flags, [true, true, false, false, false, false, true]);
         }
     }
 
@@ -258,10 +262,10 @@ mod tests {
         for mode in MODES {
             let mut wire = BytesMut::new();
             wrap_envelopes(&plain, mode, &mut wire);
-            for cut in 0..wire.len() {
-                assert_eq!(Segment::parse(&wire[..cut], mode), Ok(None));
-                let missing = bytes_missing(&wire[..cut], mode);
-                assert!(missing > 0 && cut + missing <= wire.len());
+            for len in 0..wire.len() {
+                assert_eq!(Segment::parse(&wire[..len], mode), Ok(None));
+                let missing = bytes_missing(&wire[..len], mode);
+                assert!(missing > 0 && len + missing <= wire.len());
             }
             assert_eq!(bytes_missing(&wire, mode), 0);
         }
@@ -284,13 +288,13 @@ mod tests {
     #[test]
     fn wrong_uncompressed_length_is_rejected() {
         let block = lz4_flex::block::compress(&[7; 1000]);
-        for claimed in [1_u64, 999, 1001, PAYLOAD_BYTES_MAX as u64] {
+        for declared_len in [1_u64, 999, 1001, PAYLOAD_BYTES_MAX as u64] {
             let mut wire = BytesMut::new();
-            let bits = block.len() as u64 | claimed << 17 | 1 << 34;
-            put_parts(bits, SegmentMode::Lz4, &block, &mut wire);
+            let bits = block.len() as u64 | declared_len << 17 | 1 << 34;
+            put_header_and_payload(bits, SegmentMode::Lz4, &block, &mut wire);
             let segment = Segment::parse(&wire, SegmentMode::Lz4).unwrap().unwrap();
             let mut out = BytesMut::from(&b"before"[..]);
-            assert!(segment.append_payload(&mut out).is_err(), "{claimed}");
+            assert!(segment.append_payload(&mut out).is_err(), "{declared_len}");
             assert_eq!(&out[..], b"before");
         }
     }
@@ -315,8 +319,8 @@ mod tests {
             (SegmentMode::Lz4, &long, compressed),
         ] {
             let wire = from_hex(wire);
-            let (payload, contained) = unwrap_all(&wire, mode);
-            assert_eq!((&payload[..], contained), (&envelope[..], vec![true]));
+            let (payload, self_contained_flags) = unwrap_all(&wire, mode);
+            assert_eq!((&payload[..], self_contained_flags), (&envelope[..], vec![true]));
             let mut encoded = BytesMut::new();
             wrap_envelopes(envelope, mode, &mut encoded);
             // Compressor output may differ, but headers and uncompressed payloads must match.

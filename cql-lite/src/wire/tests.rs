@@ -18,8 +18,8 @@ fn assert_request_round_trips(request: &Request<'_>, version: ProtocolVersion) {
     let decoded = decode_request(version, flags::TRACING, request.opcode(), &body).unwrap();
     assert_eq!(&decoded.request, request);
     assert!(decoded.tracing);
-    for cut in 0..body.len() {
-        let _ = decode_request(version, 0, request.opcode(), &body[..cut]);
+    for len in 0..body.len() {
+        let _ = decode_request(version, 0, request.opcode(), &body[..len]);
     }
 }
 
@@ -28,8 +28,8 @@ fn assert_response_round_trips(response: &Response, version: ProtocolVersion) {
     response.encode_body(version, &mut body);
     let decoded = decode_response(version, 0, response.opcode(), &body).unwrap();
     assert_eq!(&decoded.response, response, "{version}");
-    for cut in 0..body.len() {
-        assert!(decode_response(version, 0, response.opcode(), &body[..cut]).is_err());
+    for len in 0..body.len() {
+        assert!(decode_response(version, 0, response.opcode(), &body[..len]).is_err());
     }
 }
 
@@ -47,7 +47,7 @@ fn requests_round_trip() {
     batch.push(&BatchStatement { source: prepared, values: Values::EMPTY }).unwrap();
     for version in ProtocolVersion::ALL {
         let v5 = version == ProtocolVersion::V5;
-        let full = QueryOptions {
+        let all_options = QueryOptions {
             consistency: Consistency::LocalQuorum,
             values: named.values(),
             skip_metadata: true,
@@ -62,13 +62,13 @@ fn requests_round_trip() {
         let requests = [
             Request::Startup(vec![("CQL_VERSION", "3.0.0"), ("COMPRESSION", "lz4")]),
             Request::Options,
-            Request::Query(Query { text: "SELECT 1", options: full }),
+            Request::Query(Query { text: "SELECT 1", options: all_options }),
             Request::Query(Query { text: "", options: QueryOptions::default() }),
             Request::Prepare(Prepare { text: "SELECT ?", keyspace: v5.then_some("ks") }),
             Request::Execute(Execute {
                 id: b"id",
                 result_metadata_id: metadata_id,
-                options: QueryOptions { values: positional.values(), ..full },
+                options: QueryOptions { values: positional.values(), ..all_options },
             }),
             Request::Register(vec![EventKind::SchemaChange, EventKind::StatusChange]),
             Request::Batch(Batch {
@@ -101,7 +101,7 @@ fn batch_is_decoded_in_place() {
     }
     let statements = builder.statements(ProtocolVersion::V4);
     assert_eq!(statements.len(), 3);
-    assert!(statements.iter().all(|read| read == statement));
+    assert!(statements.iter().all(|decoded| decoded == statement));
 }
 
 #[test]
@@ -152,14 +152,14 @@ fn rows(version: ProtocolVersion, skip: bool, id: Option<&[u8]>, state: Option<&
 fn streamed_rows_round_trip() {
     for version in ProtocolVersion::ALL {
         for state in [None, Some(&b"paging state"[..])] {
-            let full = rows(version, false, None, state);
-            assert_eq!(full.metadata.columns.as_ref().unwrap()[1].name, "v");
+            let with_metadata = rows(version, false, None, state);
+            assert_eq!(with_metadata.metadata.columns.as_ref().unwrap()[1].name, "v");
             let skipped = rows(version, true, None, state);
             assert_eq!(skipped.metadata.columns, None);
             let changed = rows(version, true, Some(b"id"), state);
-            assert_eq!(changed.metadata.columns, full.metadata.columns);
+            assert_eq!(changed.metadata.columns, with_metadata.metadata.columns);
             assert_eq!(changed.metadata.new_metadata_id.as_deref(), Some(&b"id"[..]));
-            for rows in [full, skipped, changed] {
+            for rows in [with_metadata, skipped, changed] {
                 assert_eq!(rows.metadata.paging_state.as_deref(), state);
                 assert_eq!(rows.len(), 3);
                 assert_eq!(rows.iter().nth(1).unwrap(), [Some(&[0, 0, 0, 1][..]), None]);
@@ -184,7 +184,7 @@ fn responses(version: ProtocolVersion) -> Vec<Response> {
         arguments: vec!["int".to_owned()],
         ..change.clone()
     };
-    let mut all = vec![
+    let mut responses = vec![
         Response::Ready,
         Response::Authenticate("org.apache.cassandra.auth.PasswordAuthenticator".to_owned()),
         Response::Supported(vec![("COMPRESSION".to_owned(), vec!["lz4".to_owned()])]),
@@ -212,13 +212,13 @@ fn responses(version: ProtocolVersion) -> Vec<Response> {
         })),
     ];
     if version > ProtocolVersion::V3 {
-        all.push(Response::Event(Event::Schema(function)));
+        responses.push(Response::Event(Event::Schema(function)));
     }
-    all
+    responses
 }
 
 fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
-    let progress = ResponseCounts { consistency: Consistency::Quorum, received: 1, block_for: 2 };
+    let counts = ResponseCounts { consistency: Consistency::Quorum, received: 1, block_for: 2 };
     let v5 = version == ProtocolVersion::V5;
     let mut kinds = vec![
         ErrorKind::Server,
@@ -229,16 +229,16 @@ fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
         ErrorKind::Bootstrapping,
         ErrorKind::Truncate,
         ErrorKind::WriteTimeout {
-            counts: progress,
+            counts: counts,
             write_type: WriteType::BatchLog,
             contentions: None,
         },
         ErrorKind::WriteTimeout {
-            counts: progress,
+            counts: counts,
             write_type: WriteType::Cas,
             contentions: v5.then_some(3),
         },
-        ErrorKind::ReadTimeout { counts: progress, data_present: true },
+        ErrorKind::ReadTimeout { counts: counts, data_present: true },
         ErrorKind::Syntax,
         ErrorKind::Unauthorized,
         ErrorKind::Invalid,
@@ -252,11 +252,11 @@ fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
         let text = || "x".to_owned();
         kinds.extend([
             ErrorKind::ReadFailure {
-                counts: progress,
+                counts: counts,
                 failures: failures.clone(),
                 data_present: false,
             },
-            ErrorKind::WriteFailure { counts: progress, failures, write_type: WriteType::Simple },
+            ErrorKind::WriteFailure { counts: counts, failures, write_type: WriteType::Simple },
             ErrorKind::FunctionFailure {
                 keyspace: text(),
                 function: text(),
@@ -266,7 +266,7 @@ fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
         ]);
     }
     if v5 {
-        kinds.push(ErrorKind::CasWriteUnknown { counts: progress });
+        kinds.push(ErrorKind::CasWriteUnknown { counts: counts });
     }
     kinds
 }
@@ -278,27 +278,27 @@ fn responses_round_trip() {
             assert_response_round_trips(&response, version);
         }
         for kind in errors(version) {
-            assert_response_round_trips(&Response::Error(ErrorBody::new(kind, "why")), version);
+            assert_response_round_trips(&Response::Error(ErrorBody::new(kind, "message")), version);
         }
     }
 }
 
 #[test]
 fn errors_are_downgraded_for_older_versions() {
-    let progress = ResponseCounts { consistency: Consistency::One, received: 0, block_for: 1 };
+    let counts = ResponseCounts { consistency: Consistency::One, received: 0, block_for: 1 };
     let round_trip = |kind: ErrorKind, version| {
         let mut body = BytesMut::new();
-        Response::Error(ErrorBody::new(kind, "why")).encode_body(version, &mut body);
+        Response::Error(ErrorBody::new(kind, "message")).encode_body(version, &mut body);
         match decode_response(version, 0, Opcode::Error, &body).unwrap().response {
             Response::Error(error) => (error.kind.code(), error.message),
             other => panic!("{other:?}"),
         }
     };
-    let cas = ErrorKind::CasWriteUnknown { counts: progress };
-    assert_eq!(round_trip(cas, ProtocolVersion::V4), (0x1100, "why".to_owned()));
+    let cas = ErrorKind::CasWriteUnknown { counts: counts };
+    assert_eq!(round_trip(cas, ProtocolVersion::V4), (0x1100, "message".to_owned()));
     let failures = Failures::default();
-    let read = ErrorKind::ReadFailure { counts: progress, failures, data_present: false };
-    assert_eq!(round_trip(read, ProtocolVersion::V3), (0x1200, "why".to_owned()));
+    let read = ErrorKind::ReadFailure { counts: counts, failures, data_present: false };
+    assert_eq!(round_trip(read, ProtocolVersion::V3), (0x1200, "message".to_owned()));
     assert_eq!(round_trip(ErrorKind::CdcWriteFailure, ProtocolVersion::V3).0, 0x2200);
 }
 
@@ -319,17 +319,17 @@ proptest! {
     #[test]
     fn corrupted_messages_do_not_panic(
         version in version(),
-        which in any::<proptest::sample::Index>(),
-        at in any::<proptest::sample::Index>(),
-        with in any::<u8>(),
+        response_index in any::<proptest::sample::Index>(),
+        byte_index in any::<proptest::sample::Index>(),
+        replacement in any::<u8>(),
     ) {
-        let all = responses(version);
-        let response = which.get(&all);
+        let candidates = responses(version);
+        let response = response_index.get(&candidates);
         let mut body = BytesMut::new();
         response.encode_body(version, &mut body);
         if !body.is_empty() {
-            let at = at.index(body.len());
-            body[at] = with;
+            let offset = byte_index.index(body.len());
+            body[offset] = replacement;
         }
         let _ = decode_response(version, 0, response.opcode(), &body);
         let _ = decode_request(version, 0, Opcode::Execute, &body);

@@ -175,8 +175,8 @@ mod tests {
                 let mut reader = Reader::new(&wire);
                 assert_eq!(read_type(&mut reader).unwrap(), ty, "{version}");
                 assert!(reader.is_empty());
-                for cut in 0..wire.len() {
-                    assert!(read_type(&mut Reader::new(&wire[..cut])).is_err());
+                for len in 0..wire.len() {
+                    assert!(read_type(&mut Reader::new(&wire[..len])).is_err());
                 }
             }
         }

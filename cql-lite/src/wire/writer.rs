@@ -28,7 +28,7 @@ struct State {
     start: usize,
     rows: Option<RowsEncoder>,
     /// Offset of the current row's first cell.
-    row_at: usize,
+    row_offset: usize,
     warnings: Vec<String>,
     tracing_id: Option<[u8; 16]>,
     keyspace: Option<String>,
@@ -41,7 +41,7 @@ impl State {
             stream,
             start,
             rows: None,
-            row_at: HEADER_BYTES,
+            row_offset: HEADER_BYTES,
             warnings: Vec::new(),
             tracing_id: None,
             keyspace: None,
@@ -97,13 +97,13 @@ impl<'a> ResponseWriter<'a> {
 
     /// Writes a VOID result.
     pub fn void(&mut self) {
-        self.restart(Opcode::Result);
+        self.reset_body(Opcode::Result);
         self.out.put_u32_be(result_kind::VOID);
     }
 
     /// Writes a SET_KEYSPACE result.
     pub fn set_keyspace(&mut self, keyspace: &str) {
-        self.restart(Opcode::Result);
+        self.reset_body(Opcode::Result);
         self.out.put_u32_be(result_kind::SET_KEYSPACE);
         self.out.put_string(keyspace);
         self.state.keyspace = Some(keyspace.to_owned());
@@ -111,27 +111,27 @@ impl<'a> ResponseWriter<'a> {
 
     /// Writes a SCHEMA_CHANGE result.
     pub fn schema_change(&mut self, change: &SchemaChange) {
-        self.restart(Opcode::Result);
+        self.reset_body(Opcode::Result);
         self.out.put_u32_be(result_kind::SCHEMA_CHANGE);
         change.put(self.state.version, self.out);
     }
 
     /// Writes a PREPARED result.
     pub fn prepared(&mut self, prepared: &Prepared) {
-        self.restart(Opcode::Result);
+        self.reset_body(Opcode::Result);
         self.out.put_u32_be(result_kind::PREPARED);
         prepared.put(self.state.version, self.out);
     }
 
     /// Replaces the body with an error.
     pub fn error(&mut self, error: &ErrorBody) {
-        self.restart(Opcode::Error);
+        self.reset_body(Opcode::Error);
         error.put(self.state.version, self.out);
     }
 
     /// Replaces the body with `response`.
     pub fn response(&mut self, response: &Response) {
-        self.restart(response.opcode());
+        self.reset_body(response.opcode());
         response.encode_body(self.state.version, self.out);
     }
 
@@ -151,11 +151,11 @@ impl<'a> ResponseWriter<'a> {
         new_metadata_id: Option<&[u8]>,
     ) {
         debug_assert_eq!(columns.version(), self.state.version);
-        self.restart(Opcode::Result);
+        self.reset_body(Opcode::Result);
         let start = self.state.start;
         let rows = RowsEncoder::begin(self.out, start, columns, skip_metadata, new_metadata_id);
         self.state.rows = Some(rows);
-        self.state.row_at = self.out.len() - start;
+        self.state.row_offset = self.out.len() - start;
     }
 
     /// Appends a cell to the current row; `None` is null.
@@ -180,12 +180,12 @@ impl<'a> ResponseWriter<'a> {
         if let Some(rows) = &mut self.state.rows {
             rows.end_row();
         }
-        self.state.row_at = self.out.len() - self.state.start;
+        self.state.row_offset = self.out.len() - self.state.start;
     }
 
     /// Discards the cells of the incomplete row.
     pub fn discard_row(&mut self) {
-        self.out.truncate(self.state.start + self.state.row_at);
+        self.out.truncate(self.state.start + self.state.row_offset);
     }
 
     /// Returns the number of completed rows.
@@ -201,12 +201,12 @@ impl<'a> ResponseWriter<'a> {
         }
     }
 
-    /// Moves the partial response to its own buffer and restores the original one. This writer must
-    /// not be written to afterwards.
+    /// Moves the partial response to its own buffer and removes it from the output buffer. This
+    /// writer must not be written to afterwards.
     pub fn detach(&mut self) -> DetachedResponse {
         // Copy, because a split-off slice would keep the whole buffer alive.
-        let written = self.out.get(self.state.start..).unwrap_or_default();
-        let out = BytesMut::from(written);
+        let partial_frame = self.out.get(self.state.start..).unwrap_or_default();
+        let out = BytesMut::from(partial_frame);
         self.out.truncate(self.state.start);
         let placeholder = State::new(self.state.version, self.state.stream, self.out.len());
         let mut state = std::mem::replace(&mut self.state, placeholder);
@@ -220,7 +220,7 @@ impl<'a> ResponseWriter<'a> {
     }
 
     /// Removes the response from the buffer.
-    pub fn abandon(self) {
+    pub fn discard(self) {
         self.out.truncate(self.state.start);
     }
 
@@ -230,7 +230,7 @@ impl<'a> ResponseWriter<'a> {
     }
 
     /// Discards the body and sets a new opcode.
-    fn restart(&mut self, opcode: Opcode) {
+    fn reset_body(&mut self, opcode: Opcode) {
         debug_assert!(self.out.len() >= self.state.start + HEADER_BYTES);
         self.out.truncate(self.state.start + HEADER_BYTES);
         set_frame_opcode(self.out, self.state.start, opcode);
@@ -268,9 +268,9 @@ impl DetachedResponse {
     }
 
     /// Resumes writing the response.
-    pub fn with<T>(&mut self, write: impl FnOnce(&mut ResponseWriter<'_>) -> T) -> T {
-        let fresh = State::new(self.state.version, self.state.stream, 0);
-        let state = std::mem::replace(&mut self.state, fresh);
+    pub fn with_writer<T>(&mut self, write: impl FnOnce(&mut ResponseWriter<'_>) -> T) -> T {
+        let placeholder = State::new(self.state.version, self.state.stream, 0);
+        let state = std::mem::replace(&mut self.state, placeholder);
         let mut writer = ResponseWriter { out: &mut self.out, state };
         let result = write(&mut writer);
         self.state = writer.state;
@@ -278,7 +278,7 @@ impl DetachedResponse {
     }
 
     /// Returns the buffer's capacity, which may exceed its length.
-    pub fn buffer_bytes(&self) -> usize {
+    pub fn capacity(&self) -> usize {
         self.out.capacity()
     }
 
@@ -299,18 +299,18 @@ impl DetachedResponse {
 /// Inserts the body prefix (§2.2: tracing id, then warnings) and fills in the length.
 fn finish(out: &mut BytesMut, state: State) -> FinishedResponse {
     let mut prefix = Vec::new();
-    let mut bits = 0;
+    let mut frame_flags = 0;
     if let Some(id) = state.tracing_id {
         prefix.put_bytes(&id);
-        bits |= flags::TRACING;
+        frame_flags |= flags::TRACING;
     }
     if !state.warnings.is_empty() {
         prefix.put_string_list(&state.warnings);
-        bits |= flags::WARNING;
+        frame_flags |= flags::WARNING;
     }
-    if bits != 0 {
+    if frame_flags != 0 {
         insert(out, state.start + HEADER_BYTES, &prefix);
-        set_frame_flags(out, state.start, bits);
+        set_frame_flags(out, state.start, frame_flags);
     }
     end_frame(out, state.start);
     FinishedResponse { keyspace: state.keyspace, start: state.start }
@@ -350,7 +350,7 @@ mod tests {
             // Detach the response and continue writing it.
             let mut detached = writer.detach();
             assert!(writer.is_empty());
-            detached.with(|writer| {
+            detached.with_writer(|writer| {
                 writer.cell_with(|out| out.put_bytes(b"two"));
                 writer.end_row();
                 writer.warn("careful");
@@ -363,8 +363,8 @@ mod tests {
             assert_eq!(&out[..], b"before");
             let body = decode(&bytes, version);
             assert_eq!(body.tracing_id, Some([7; 16]));
-            let warned = version >= ProtocolVersion::V4;
-            assert_eq!(body.warnings.len(), usize::from(warned));
+            let supports_warnings = version >= ProtocolVersion::V4;
+            assert_eq!(body.warnings.len(), usize::from(supports_warnings));
             match body.response {
                 Response::Result(ResultBody::Rows(rows)) => {
                     let cells: Vec<_> = rows.iter().map(|row| row[0].unwrap().to_vec()).collect();
@@ -392,8 +392,8 @@ mod tests {
     fn forwarded_response_replaces_local_warnings() {
         let version = ProtocolVersion::V5;
         let mut upstream = DetachedResponse::new(version, 9);
-        upstream.with(|writer| {
-            writer.warn("theirs");
+        upstream.with_writer(|writer| {
+            writer.warn("upstream warning");
             writer.begin_rows(&columns(version), false, None);
             writer.cell(Some(b"one"));
             writer.end_row();
@@ -402,7 +402,7 @@ mod tests {
         let upstream_frame = upstream.finish().0;
         let mut out = BytesMut::new();
         let mut writer = ResponseWriter::new(&mut out, version, 9);
-        writer.warn("ours");
+        writer.warn("local warning");
         writer.forward(decode(&upstream_frame, version));
         writer.finish();
         assert_eq!(out, upstream_frame);

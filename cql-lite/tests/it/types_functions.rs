@@ -119,12 +119,15 @@ fn operators_match_java_semantics() {
 #[test]
 fn operator_errors_name_the_operation() {
     use CqlType::*;
-    let zero = operate('/', (Int, "1"), (Bigint, "0")).unwrap_err();
-    assert_eq!(zero, "the operation 'int / bigint' failed: / by zero");
-    let precise = operate('+', (Date, "2024-01-01"), (Duration, "1h")).unwrap_err();
-    assert!(precise.ends_with("The duration must have a day precision. Was: 1h"), "{precise}");
-    let huge = operate('+', (Decimal, "1e2000000000"), (Decimal, "1")).unwrap_err();
-    assert!(huge.contains("too many digits"), "{huge}");
+    let division_error = operate('/', (Int, "1"), (Bigint, "0")).unwrap_err();
+    assert_eq!(division_error, "the operation 'int / bigint' failed: / by zero");
+    let precision_error = operate('+', (Date, "2024-01-01"), (Duration, "1h")).unwrap_err();
+    assert!(
+        precision_error.ends_with("The duration must have a day precision. Was: 1h"),
+        "{precision_error}"
+    );
+    let overflow_error = operate('+', (Decimal, "1e2000000000"), (Decimal, "1")).unwrap_err();
+    assert!(overflow_error.contains("too many digits"), "{overflow_error}");
     assert!(operate('*', (Decimal, "1e2000000000"), (Decimal, "1e2000000000")).is_err());
     assert!(operate('+', (Double, "NaN"), (Decimal, "1")).unwrap_err().contains("A NaN cannot"));
 }
@@ -179,10 +182,10 @@ fn time_functions() {
 #[test]
 fn min_and_max_timeuuid_enclose_their_millisecond() {
     for millis in [-12_219_292_800_000, -1, 0, 1, 1_700_000_000_123] {
-        let inside = timeuuid_at(millis * 10_000 + 5_000, [0xff; 8]);
+        let mid_millisecond = timeuuid_at(millis * 10_000 + 5_000, [0xff; 8]);
         let order = |a: &[u8; 16], b: &[u8; 16]| compare(&CqlType::Timeuuid, a, b);
-        assert!(order(&min_timeuuid(millis), &inside).is_lt());
-        assert!(order(&inside, &max_timeuuid(millis)).is_lt());
+        assert!(order(&min_timeuuid(millis), &mid_millisecond).is_lt());
+        assert!(order(&mid_millisecond, &max_timeuuid(millis)).is_lt());
         assert!(order(&max_timeuuid(millis), &min_timeuuid(millis + 1)).is_lt());
         assert_eq!(timeuuid_millis(&max_timeuuid(millis)), millis);
     }
@@ -192,15 +195,15 @@ fn min_and_max_timeuuid_enclose_their_millisecond() {
 fn floor_function() {
     use CqlType::*;
     let floor = |ty: CqlType, value, duration| call("floor", &[(ty, value), (Duration, duration)]);
-    let at = "2024-05-17T10:29:31.123Z";
-    assert_eq!(floor(Timestamp, at, "1h").as_deref(), Ok("'2024-05-17T10:00:00.000Z'"));
-    assert_eq!(floor(Timestamp, at, "1mo").as_deref(), Ok("'2024-05-01T00:00:00.000Z'"));
-    assert_eq!(floor(Timestamp, at, "1y").as_deref(), Ok("'2024-01-01T00:00:00.000Z'"));
+    let timestamp = "2024-05-17T10:29:31.123Z";
+    assert_eq!(floor(Timestamp, timestamp, "1h").as_deref(), Ok("'2024-05-17T10:00:00.000Z'"));
+    assert_eq!(floor(Timestamp, timestamp, "1mo").as_deref(), Ok("'2024-05-01T00:00:00.000Z'"));
+    assert_eq!(floor(Timestamp, timestamp, "1y").as_deref(), Ok("'2024-01-01T00:00:00.000Z'"));
     assert_eq!(floor(Date, "2024-05-17", "1w").as_deref(), Ok("'2024-05-16'"));
     assert_eq!(floor(Time, "10:29:31", "10m").as_deref(), Ok("'10:20:00.000000000'"));
-    let start = [(Timestamp, at), (Duration, "2mo"), (Timestamp, "2024-01-15")];
+    let start = [(Timestamp, timestamp), (Duration, "2mo"), (Timestamp, "2024-01-15")];
     assert_eq!(call("floor", &start).as_deref(), Ok("'2024-05-15T00:00:00.000Z'"));
-    let negative = floor(Timestamp, at, "-1h").unwrap_err();
+    let negative = floor(Timestamp, timestamp, "-1h").unwrap_err();
     assert_eq!(negative, "Negative durations are not supported by the floor function");
     assert!(floor(Timestamp, "1960-01-01", "1h").unwrap_err().contains("starting time"));
     assert!(floor(Date, "2024-05-17", "1h").unwrap_err().contains("below 1 day"));
@@ -243,10 +246,10 @@ fn blob_conversions_preserve_bytes() {
     assert_eq!(call("int_as_blob", &[(Int, "1")]).as_deref(), Ok("0x00000001"));
     assert_eq!(call("blobasbigint", &[(Blob, "0000000000000001")]).as_deref(), Ok("1"));
     assert_eq!(call("textasblob", &[(Text, "a")]).as_deref(), Ok("0x61"));
-    let short = call("blob_as_int", &[(Blob, "01")]).unwrap_err();
+    let length_error = call("blob_as_int", &[(Blob, "01")]).unwrap_err();
     let expected = "In call to function system.blob_as_int, value 0x01 is not a valid binary \
                     representation for type int";
-    assert_eq!(short, expected);
+    assert_eq!(length_error, expected);
 }
 
 #[test]
@@ -270,8 +273,8 @@ fn collection_functions() {
 fn json_and_similarity() {
     let json = resolve("tojson", &[typed(CqlType::Int)], None).unwrap().unwrap();
     assert_eq!(run(&json, &["5"]).as_deref(), Ok("'5'"));
-    let any = Argument { kind: ArgumentKind::Untyped, text: "?".to_owned() };
-    let inverse = resolve("from_json", &[any], Some(&CqlType::Int)).unwrap().unwrap();
+    let marker = Argument { kind: ArgumentKind::Untyped, text: "?".to_owned() };
+    let inverse = resolve("from_json", &[marker], Some(&CqlType::Int)).unwrap().unwrap();
     assert_eq!(run(&inverse, &["5"]).as_deref(), Ok("5"));
     assert!(
         run(&inverse, &["[]"]).unwrap_err().starts_with("execution of 'system.from_json[text]'")
@@ -279,24 +282,30 @@ fn json_and_similarity() {
     let vector = CqlType::Vector(Box::new(CqlType::Float), 2);
     let function = resolve("similarity_cosine", &[typed(vector.clone()), typed(vector)], None);
     let function = function.unwrap().unwrap();
-    let one = [0x3f, 0x80, 0, 0, 0, 0, 0, 0];
-    let same = function.call(&[Some(&one), Some(&one)], &FixedEnvironment).unwrap().unwrap();
-    assert_eq!(same, [0x3f, 0x80, 0, 0]);
-    assert!(function.call(&[Some(&[0; 8]), Some(&one)], &FixedEnvironment).is_err());
+    let unit_vector = [0x3f, 0x80, 0, 0, 0, 0, 0, 0];
+    let similarity = function
+        .call(&[Some(&unit_vector), Some(&unit_vector)], &FixedEnvironment)
+        .unwrap()
+        .unwrap();
+    assert_eq!(similarity, [0x3f, 0x80, 0, 0]);
+    assert!(function.call(&[Some(&[0; 8]), Some(&unit_vector)], &FixedEnvironment).is_err());
 }
 
 #[test]
 fn overload_resolution_matches_cassandra() {
     assert!(resolve("nope", &[], None).unwrap().is_none());
     let error = |name, arguments: &[Argument]| resolve(name, arguments, None).unwrap_err().message;
-    let none = error("totimestamp", &[typed(CqlType::Text)]);
-    assert!(none.starts_with("Invalid call to function totimestamp, none of its type"), "{none}");
-    assert!(none.contains("system.totimestamp : (timeuuid) -> timestamp"), "{none}");
+    let no_match = error("totimestamp", &[typed(CqlType::Text)]);
+    assert!(
+        no_match.starts_with("Invalid call to function totimestamp, none of its type"),
+        "{no_match}"
+    );
+    assert!(no_match.contains("system.totimestamp : (timeuuid) -> timestamp"), "{no_match}");
     let marker = Argument { kind: ArgumentKind::Untyped, text: "?".to_owned() };
     let ambiguous = error("todate", std::slice::from_ref(&marker));
     assert!(ambiguous.starts_with("Ambiguous call to function todate"), "{ambiguous}");
-    let number = error("uuid", std::slice::from_ref(&marker));
-    assert!(number.ends_with("system.uuid: 0 required but 1 provided"), "{number}");
+    let arity_error = error("uuid", std::slice::from_ref(&marker));
+    assert!(arity_error.ends_with("system.uuid: 0 required but 1 provided"), "{arity_error}");
     let constant =
         Argument { kind: ArgumentKind::Constant(LiteralKind::Integer), text: "5".into() };
     let abs = resolve("abs", &[constant], None).unwrap().unwrap();
@@ -307,7 +316,7 @@ fn overload_resolution_matches_cassandra() {
 
 fn aggregate(aggregation: Aggregation, ty: &CqlType, values: &[&str]) -> String {
     let function = AggregateFunction::new(aggregation, Some(ty)).unwrap();
-    let mut state = function.start();
+    let mut state = function.accumulator();
     state.add(None).unwrap();
     for text in values {
         state.add(Some(&parse(ty, text).unwrap())).unwrap();
@@ -335,7 +344,7 @@ fn aggregates_match_cassandra() {
     assert_eq!(aggregate(Sum, &DecimalType, &["1.10", "2"]), "3.10");
     assert_eq!(aggregate(Avg, &DecimalType, &["1.0", "2.0"]), "1.5");
     assert_eq!(aggregate(Sum, &Int, &["", "4"]), "4");
-    let mut rows = AggregateFunction::new(Count, None).unwrap().start();
+    let mut rows = AggregateFunction::new(Count, None).unwrap().accumulator();
     rows.add(None).unwrap();
     assert_eq!(rows.result().unwrap().unwrap(), [0, 0, 0, 0, 0, 0, 0, 1]);
     assert!(AggregateFunction::new(Sum, Some(&Text)).is_none());
@@ -347,6 +356,6 @@ fn constants_with_too_many_digits_are_rejected() {
     let digits = "9".repeat(200_000);
     assert!(encode_constant(LiteralKind::Integer, &digits, &CqlType::Varint).is_err());
     assert!(Decimal::parse(&digits).is_none());
-    let long = validate(&CqlType::Varint, &[1; 8_193]).unwrap_err().message;
-    assert_eq!(long, "A varint of 8193 bytes is longer than maximum of 8192");
+    let length_error = validate(&CqlType::Varint, &[1; 8_193]).unwrap_err().message;
+    assert_eq!(length_error, "A varint of 8193 bytes is longer than maximum of 8192");
 }

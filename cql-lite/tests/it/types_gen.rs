@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use cql_lite::types::frames;
-use cql_lite::types::frames::{CollectionBuilder, put_framed, put_vector_element};
+use cql_lite::types::serialization;
+use cql_lite::types::serialization::{CollectionBuilder, put_length_prefixed, put_vector_element};
 use cql_lite::types::{CqlType, UdtType, normalize};
 use proptest::prelude::*;
 
@@ -99,13 +99,13 @@ fn raw_value(ty: &CqlType) -> BoxedStrategy<Vec<u8>> {
 
 /// Generates tuple or UDT components, some null and some omitted at the end.
 fn components<'a>(types: impl Iterator<Item = &'a CqlType>) -> BoxedStrategy<Vec<u8>> {
-    let each: Vec<_> = types.map(|ty| prop::option::weighted(0.7, raw_value(ty))).collect();
-    let count = each.len();
-    (each, 0..=count)
+    let strategies: Vec<_> = types.map(|ty| prop::option::weighted(0.7, raw_value(ty))).collect();
+    let count = strategies.len();
+    (strategies, 0..=count)
         .prop_map(|(components, present)| {
             let mut out = Vec::new();
             for component in components.iter().take(present) {
-                put_framed(&mut out, component.as_deref());
+                put_length_prefixed(&mut out, component.as_deref());
             }
             out
         })
@@ -132,11 +132,11 @@ fn bytes_of(alphabet: &'static [u8], length: std::ops::Range<usize>) -> BoxedStr
 }
 
 fn native_value(ty: &CqlType) -> BoxedStrategy<Vec<u8>> {
-    const EDGES: &[u8] = &[0x00, 0x01, 0x7f, 0x80, 0xff];
-    let edges = |length: usize| bytes_of(EDGES, length..length + 1);
+    const EDGE_BYTES: &[u8] = &[0x00, 0x01, 0x7f, 0x80, 0xff];
+    let edges = |length: usize| bytes_of(EDGE_BYTES, length..length + 1);
     match ty {
         CqlType::Ascii | CqlType::Text => bytes_of(&[0, 1, b'a', b'b', 0x7f], 0..5),
-        CqlType::Blob => bytes_of(EDGES, 0..5),
+        CqlType::Blob => bytes_of(EDGE_BYTES, 0..5),
         CqlType::Boolean => bytes_of(&[0, 1, 2, 0xff], 1..2),
         CqlType::Tinyint => edges(1),
         CqlType::Smallint => edges(2),
@@ -146,13 +146,14 @@ fn native_value(ty: &CqlType) -> BoxedStrategy<Vec<u8>> {
             floats(&[0, 0x8000_0000, 0x7fc0_0000, 0xffc0_0001, 0x3f80_0000], edges(4))
         }
         CqlType::Double => {
-            let zeros = [0u64, 1 << 63, 0x7ff8 << 48, 0xfff8 << 48 | 7, 0x7ff << 52];
-            let special_bits = prop::sample::select(zeros.to_vec());
+            let special_values = [0u64, 1 << 63, 0x7ff8 << 48, 0xfff8 << 48 | 7, 0x7ff << 52];
+            let special_bits = prop::sample::select(special_values.to_vec());
             prop_oneof![special_bits.prop_map(|bits| bits.to_be_bytes().to_vec()), edges(8)].boxed()
         }
         CqlType::Inet => prop_oneof![edges(4), edges(16)].boxed(),
         CqlType::Varint => {
-            prop_oneof![8 => bytes_of(EDGES, 1..5), 1 => bytes_of(EDGES, 100..130)].boxed()
+            prop_oneof![8 => bytes_of(EDGE_BYTES, 1..5), 1 => bytes_of(EDGE_BYTES, 100..130)]
+                .boxed()
         }
         CqlType::Decimal => decimals(),
         CqlType::Uuid => uuids(&[0x00, 0x10, 0x40, 0x70, 0xf0]),
@@ -198,7 +199,7 @@ pub(crate) fn alternate_encoding(ty: &CqlType, bytes: &[u8]) -> Vec<u8> {
     if bytes.is_empty() {
         return Vec::new();
     }
-    let each = |elements: frames::Elements<'_>, types: &[&CqlType]| {
+    let reencode_elements = |elements: serialization::Elements<'_>, types: &[&CqlType]| {
         let types = types.iter().cycle();
         types.zip(elements).map(|(ty, e)| alternate_encoding(ty, e.unwrap())).collect::<Vec<_>>()
     };
@@ -206,27 +207,28 @@ pub(crate) fn alternate_encoding(ty: &CqlType, bytes: &[u8]) -> Vec<u8> {
         CqlType::Frozen(inner) => alternate_encoding(inner, bytes),
         CqlType::List(ty) | CqlType::Set(ty) => {
             let mut builder = CollectionBuilder::new();
-            let elements = each(frames::list_elements(bytes).unwrap(), &[ty]);
+            let elements = reencode_elements(serialization::list_elements(bytes).unwrap(), &[ty]);
             elements.iter().for_each(|element| builder.element(element));
             builder.finish()
         }
         CqlType::Map(key, value) => {
             let mut builder = CollectionBuilder::new();
-            let elements = each(frames::map_elements(bytes).unwrap(), &[key, value]);
+            let elements =
+                reencode_elements(serialization::map_elements(bytes).unwrap(), &[key, value]);
             elements.chunks(2).for_each(|entry| builder.entry(&entry[0], &entry[1]));
             builder.finish()
         }
         CqlType::Tuple(types) => {
-            let components = frames::tuple_components(bytes, types.len()).unwrap();
+            let components = serialization::tuple_components(bytes, types.len()).unwrap();
             alternate_components(types.iter(), components)
         }
         CqlType::Udt(udt) => {
-            let fields = frames::udt_fields(bytes, udt).unwrap();
+            let fields = serialization::udt_fields(bytes, udt).unwrap();
             alternate_components(udt.fields.iter().map(|(_, ty)| ty), fields)
         }
         CqlType::Vector(ty, dimension) => {
             let mut out = Vec::new();
-            for element in frames::vector_elements(bytes, ty, *dimension).unwrap() {
+            for element in serialization::vector_elements(bytes, ty, *dimension).unwrap() {
                 put_vector_element(&mut out, ty, &alternate_encoding(ty, element));
             }
             out
@@ -242,7 +244,10 @@ fn alternate_components<'a>(
 ) -> Vec<u8> {
     let mut out = Vec::new();
     for (ty, component) in types.zip(components) {
-        put_framed(&mut out, component.map(|bytes| alternate_encoding(ty, bytes)).as_deref());
+        put_length_prefixed(
+            &mut out,
+            component.map(|bytes| alternate_encoding(ty, bytes)).as_deref(),
+        );
     }
     out
 }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use cql_lite::types::key::clustering::{self, AFTER, BEFORE, ClusteringReader, KeyColumn, ROW};
 use cql_lite::types::key::{
-    KeySource, decode_component, encode_component, needs_original_key, path,
+    KeyReader, decode_component, encode_component, needs_original_key, path,
 };
 use cql_lite::types::order::compare_nullable;
 use cql_lite::types::{CqlType, compare, validate};
@@ -20,7 +20,7 @@ fn component(ty: &CqlType, value: Option<&[u8]>, descending: bool) -> Vec<u8> {
 
 fn decoded(ty: &CqlType, key: &[u8], descending: bool) -> (Option<Vec<u8>>, usize) {
     let mut out = Vec::new();
-    let mut source = KeySource::new(key, descending);
+    let mut source = KeyReader::new(key, descending);
     let present = decode_component(ty, &mut source, &mut out).unwrap();
     (present.then_some(out), key.len() - source.rest().len())
 }
@@ -32,9 +32,9 @@ fn apply_direction(order: Ordering, descending: bool) -> Ordering {
 /// Generates a type and two nullable values of it.
 fn pair() -> impl Strategy<Value = (CqlType, Option<Vec<u8>>, Option<Vec<u8>>)> {
     key_type().prop_flat_map(|ty| {
-        let one = prop::option::weighted(0.95, value(&ty));
-        let other = prop::option::weighted(0.95, value(&ty));
-        (Just(ty), one, other)
+        let first = prop::option::weighted(0.95, value(&ty));
+        let second = prop::option::weighted(0.95, value(&ty));
+        (Just(ty), first, second)
     })
 }
 
@@ -86,10 +86,10 @@ proptest! {
     #[test]
     fn decoding_yields_canonical_form((ty, a, _) in pair(), descending: bool, tail: u8) {
         let key = component(&ty, a.as_deref(), descending);
-        let mut followed = key.clone();
-        followed.push(tail);
-        let (canonical, read) = decoded(&ty, &followed, descending);
-        prop_assert_eq!(read, key.len());
+        let mut with_tail = key.clone();
+        with_tail.push(tail);
+        let (canonical, consumed) = decoded(&ty, &with_tail, descending);
+        prop_assert_eq!(consumed, key.len());
         prop_assert_eq!(canonical.is_some(), a.is_some());
         if let (Some(bytes), Some(canonical)) = (a, canonical) {
             prop_assert!(validate(&ty, &canonical).is_ok());
@@ -114,9 +114,9 @@ proptest! {
         let prefix = clustering::prefix(&columns, &b[..prefix_len]).unwrap();
         let before = clustering::before(prefix.clone());
         let after = clustering::after(prefix);
-        let side = compare_first(prefix_len);
-        prop_assert_eq!(row.cmp(&before), side.then(Ordering::Greater));
-        prop_assert_eq!(row.cmp(&after), side.then(Ordering::Less));
+        let prefix_order = compare_first(prefix_len);
+        prop_assert_eq!(row.cmp(&before), prefix_order.then(Ordering::Greater));
+        prop_assert_eq!(row.cmp(&after), prefix_order.then(Ordering::Less));
     }
 
     #[test]
@@ -124,17 +124,17 @@ proptest! {
         let columns = key_columns(&columns);
         let row = clustering::row(&columns, &slices(&a)).unwrap();
         let original_key = clustering::original_key(&columns, &slices(&a));
-        let split = clustering::split_row(&columns, &row, original_key.as_deref()).unwrap();
+        let split = clustering::decode_row(&columns, &row, original_key.as_deref()).unwrap();
         prop_assert_eq!(&split, &a);
         let prefix = clustering::prefix(&columns, &slices(&a)[..prefix_len]).unwrap();
         let prefix = clustering::before(prefix);
         let mut reader = ClusteringReader::new(&prefix, None).unwrap();
-        let mut read = 0;
+        let mut columns_read = 0;
         while !reader.at_end() {
-            reader.next(columns[read], &mut Vec::new()).unwrap();
-            read += 1;
+            reader.next(columns[columns_read], &mut Vec::new()).unwrap();
+            columns_read += 1;
         }
-        prop_assert_eq!(read, prefix_len);
+        prop_assert_eq!(columns_read, prefix_len);
         prop_assert_eq!(reader.terminator().unwrap(), BEFORE);
     }
 
@@ -152,14 +152,14 @@ proptest! {
     fn corrupt_keys_do_not_panic(
         ty in key_type(),
         bytes in prop::collection::vec(any::<u8>(), 0..40),
-        marked: bool,
+        valid_marker: bool,
     ) {
         let mut key = bytes;
-        if marked && !key.is_empty() {
+        if valid_marker && !key.is_empty() {
             key[0] = 0x30;
         }
         let mut out = Vec::new();
-        let _ = decode_component(&ty, &mut KeySource::new(&key, false), &mut out);
+        let _ = decode_component(&ty, &mut KeyReader::new(&key, false), &mut out);
         let _ = validate(&ty, &key);
         let mut encoded = Vec::new();
         let _ = encode_component(&ty, Some(&key), false, &mut encoded);
@@ -219,7 +219,7 @@ fn decoded_decimals_can_be_reencoded() {
         longest.resize(8_192, 0x7f);
         let key = component(&CqlType::Decimal, Some(&longest), false);
         let mut round_tripped = Vec::new();
-        decode_component(&CqlType::Decimal, &mut KeySource::new(&key, false), &mut round_tripped)
+        decode_component(&CqlType::Decimal, &mut KeyReader::new(&key, false), &mut round_tripped)
             .unwrap();
         assert!(
             validate(&CqlType::Decimal, &round_tripped).is_ok(),

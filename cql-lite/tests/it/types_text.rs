@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use cql_lite::ast::LiteralKind;
 use cql_lite::types::text::json::{from_json, key_to_identifier, parse_json, to_json};
-use cql_lite::types::text::{accepts_constant, cast_text, encode_constant, exact_type, to_literal};
+use cql_lite::types::text::{
+    accepts_constant, cast_text, encode_constant, infer_constant_type, to_literal,
+};
 use cql_lite::types::{CqlType, UdtType, Value, decode, encode};
 use proptest::prelude::*;
 
@@ -96,7 +98,7 @@ fn constants_infer_smallest_type() {
         (String, "é", CqlType::Text),
     ];
     for (kind, text, ty) in cases {
-        assert_eq!(exact_type(kind, text), ty, "{text}");
+        assert_eq!(infer_constant_type(kind, text), ty, "{text}");
     }
 }
 
@@ -122,8 +124,8 @@ fn literals_and_json_of_nested_values() {
     assert_eq!(to_json(&map, Some(&bytes)).unwrap(), r#"{"1": [1.0, null]}"#);
 
     let tuple = CqlType::Tuple(vec![CqlType::Date, CqlType::Blob, CqlType::Boolean]);
-    let parts = vec![Some(Value::Date(1 << 31)), Some(Value::Blob(vec![0xab])), None];
-    let bytes = encode(&Value::Tuple(parts), &tuple).unwrap();
+    let components = vec![Some(Value::Date(1 << 31)), Some(Value::Blob(vec![0xab])), None];
+    let bytes = encode(&Value::Tuple(components), &tuple).unwrap();
     assert_eq!(to_literal(&tuple, Some(&bytes)).unwrap(), "('1970-01-01', 0xab, null)");
     assert_eq!(to_json(&tuple, Some(&bytes)).unwrap(), r#"["1970-01-01", "0xab", null]"#);
     assert_eq!(to_literal(&tuple, None).unwrap(), "null");
@@ -167,7 +169,7 @@ fn mismatched_json_fails_with_cassandra_messages() {
 
 #[test]
 fn malformed_and_deeply_nested_json_is_rejected() {
-    let broken = [
+    let malformed = [
         "",
         "{",
         "[1,]",
@@ -184,7 +186,7 @@ fn malformed_and_deeply_nested_json_is_rejected() {
         "[] []",
         "\"\n\"",
     ];
-    for text in broken {
+    for text in malformed {
         assert!(parse_json(text).is_err(), "{text}");
     }
     assert!(parse_json(&"[".repeat(1_000_000)).is_err());

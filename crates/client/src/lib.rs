@@ -250,8 +250,9 @@ impl Connection {
 
     /// Reads from the socket once, without decoding.
     pub fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
-        let read = ready!(self.stream.poll_read(context, self.codec.input(), READ_BYTES_MAX))?;
-        Poll::Ready(if read == 0 { Err(ClientError::Closed) } else { Ok(()) })
+        let bytes_read =
+            ready!(self.stream.poll_read(context, self.codec.input(), READ_BYTES_MAX))?;
+        Poll::Ready(if bytes_read == 0 { Err(ClientError::Closed) } else { Ok(()) })
     }
 }
 

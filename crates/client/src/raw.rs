@@ -40,9 +40,9 @@ impl Stream for BlockingStream {
         max: usize,
     ) -> Poll<io::Result<usize>> {
         self.scratch.resize(max.min(READ_BYTES_MAX), 0);
-        let read = (&*self.socket).read(&mut self.scratch)?;
-        buffer.extend_from_slice(&self.scratch[..read]);
-        Poll::Ready(Ok(read))
+        let bytes_read = (&*self.socket).read(&mut self.scratch)?;
+        buffer.extend_from_slice(&self.scratch[..bytes_read]);
+        Poll::Ready(Ok(bytes_read))
     }
 
     fn poll_write(&mut self, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
@@ -55,7 +55,7 @@ impl Stream for BlockingStream {
 }
 
 /// Runs a future whose only I/O is on a [`BlockingStream`].
-fn complete<T>(future: impl Future<Output = T>) -> T {
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => output,
         Poll::Pending => unreachable!("a blocking stream is always ready"),
@@ -71,7 +71,7 @@ pub struct RawClient {
 
 /// The result of reading from the connection.
 #[derive(Debug, PartialEq)]
-pub enum Received {
+pub enum ReceiveOutcome {
     /// A response and its stream id.
     Response(i16, Response),
     /// The node has closed the connection.
@@ -99,7 +99,7 @@ impl RawClient {
         lz4: bool,
     ) -> Result<Self> {
         let mut client = Self::try_connect(address, ClientCodec::new(version, lz4))?;
-        complete(client.connection.handshake(&ConnectOptions::default()))?;
+        block_on(client.connection.handshake(&ConnectOptions::default()))?;
         Ok(client)
     }
 
@@ -113,7 +113,7 @@ impl RawClient {
         let mut client = Self::connect(address, ProtocolVersion::V4, false);
         let startup = Vec::from_iter(driver.map(|name| ("DRIVER_NAME", name)));
         let options = ConnectOptions { startup, ..ConnectOptions::default() };
-        complete(client.connection.handshake(&options)).unwrap();
+        block_on(client.connection.handshake(&options)).unwrap();
         client
     }
 
@@ -128,7 +128,7 @@ impl RawClient {
     }
 
     /// Returns the segment mode used after `STARTUP`, if any.
-    pub fn segments(&self) -> Option<SegmentMode> {
+    pub fn segment_mode(&self) -> Option<SegmentMode> {
         let compressed = self.connection.codec.compression().is_some();
         let mode = if compressed { SegmentMode::Lz4 } else { SegmentMode::Plain };
         self.version().has_segments().then_some(mode)
@@ -136,7 +136,7 @@ impl RawClient {
 
     /// Returns whether frame bodies may be compressed.
     pub fn compresses_bodies(&self) -> bool {
-        self.connection.codec.compression().is_some() && self.segments().is_none()
+        self.connection.codec.compression().is_some() && self.segment_mode().is_none()
     }
 
     /// Sends a request without waiting for its response.
@@ -156,8 +156,8 @@ impl RawClient {
 
     /// Sends a frame, wrapped in valid segments if the version uses them.
     pub fn send_frame(&mut self, frame: &[u8]) {
-        match self.segments() {
-            Some(mode) => self.send_raw(&segments(frame, mode)),
+        match self.segment_mode() {
+            Some(mode) => self.send_raw(&encode_segments(frame, mode)),
             None => self.send_raw(frame),
         }
     }
@@ -169,20 +169,20 @@ impl RawClient {
     }
 
     /// Reads the next response.
-    pub fn receive(&mut self) -> Received {
-        match complete(self.connection.receive()) {
-            Ok((stream_id, body)) => Received::Response(stream_id, body.response),
+    pub fn receive(&mut self) -> ReceiveOutcome {
+        match block_on(self.connection.receive()) {
+            Ok((stream_id, body)) => ReceiveOutcome::Response(stream_id, body.response),
             Err(ClientError::Closed) => {
                 // Versions 1 and 2 are rejected in their own frame format, which is not decoded.
-                let rest = self.connection.codec.input();
+                let unread = self.connection.codec.input();
                 assert!(
-                    matches!(rest.first(), None | Some(0x81 | 0x82)),
+                    matches!(unread.first(), None | Some(0x81 | 0x82)),
                     "connection closed in the middle of a response"
                 );
-                Received::Closed
+                ReceiveOutcome::Closed
             }
             Err(ClientError::Io(error)) if error.kind() == ErrorKind::ConnectionReset => {
-                Received::Closed
+                ReceiveOutcome::Closed
             }
             Err(error) => panic!("no response: {error}"),
         }
@@ -191,7 +191,7 @@ impl RawClient {
     /// Waits for a response, then passes the stream id of each buffered response to `on_response`.
     /// All of them must be results.
     pub fn receive_results(&mut self, mut on_response: impl FnMut(i16)) {
-        let mut next = Some(complete(self.connection.receive()).unwrap());
+        let mut next = Some(block_on(self.connection.receive()).unwrap());
         while let Some((stream_id, body)) = next {
             assert!(matches!(body.response, Response::Result(_)), "{body:?}");
             on_response(stream_id);
@@ -202,7 +202,7 @@ impl RawClient {
     /// Reads the next response, which must be an error.
     pub fn receive_error(&mut self) -> ErrorBody {
         match self.receive() {
-            Received::Response(_, Response::Error(error)) => error,
+            ReceiveOutcome::Response(_, Response::Error(error)) => error,
             other => panic!("expected an error, got {other:?}"),
         }
     }
@@ -210,9 +210,9 @@ impl RawClient {
     /// Sends a request and returns its response, which may be an `ERROR`.
     pub fn try_request(&mut self, request: &Request<'_>) -> Result<ResponseBody> {
         self.connection.queue_with_id(STREAM_ID, request, false);
-        let flushed = complete(self.connection.flush());
+        let flushed = block_on(self.connection.flush());
         // A node that rejects a large request may respond and close before the write completes.
-        match complete(self.connection.receive()) {
+        match block_on(self.connection.receive()) {
             Ok((STREAM_ID, body)) => Ok(body),
             Ok((_, body)) => Err(ClientError::Unexpected(body.response.opcode())),
             Err(error) => flushed.and(Err(error)),
@@ -258,7 +258,7 @@ impl RawClient {
 
     /// Prepares a statement.
     pub fn prepare(&mut self, text: &str) -> Prepared {
-        complete(self.connection.prepare(text)).unwrap_or_else(|error| panic!("{text}: {error:?}"))
+        block_on(self.connection.prepare(text)).unwrap_or_else(|error| panic!("{text}: {error:?}"))
     }
 
     /// Executes a prepared statement.
@@ -267,7 +267,7 @@ impl RawClient {
         statement: &Prepared,
         values: &[BoundValue<'_>],
     ) -> Result<Response> {
-        let values = positional(values.iter().copied());
+        let values = positional_values(values.iter().copied());
         let options = QueryOptions { values: values.values(), ..QueryOptions::default() };
         Ok(self.try_request(&execute_request(statement, options))?.response)
     }
@@ -284,7 +284,7 @@ impl RawClient {
     }
 }
 
-fn positional<'a>(values: impl Iterator<Item = BoundValue<'a>>) -> ValuesBuilder {
+fn positional_values<'a>(values: impl Iterator<Item = BoundValue<'a>>) -> ValuesBuilder {
     let mut builder = ValuesBuilder::positional();
     values.for_each(|value| builder.push(value).unwrap());
     builder
@@ -297,19 +297,19 @@ pub fn encode_v4(stream_id: i16, request: &Request<'_>, out: &mut BytesMut) {
 
 /// Appends an `EXECUTE` that skips result metadata, as an uncompressed protocol v4 frame.
 pub fn execute_v4(stream_id: i16, statement: &Prepared, values: &[&[u8]], out: &mut BytesMut) {
-    let values = positional(values.iter().map(|value| BoundValue::Bytes(value)));
+    let values = positional_values(values.iter().map(|value| BoundValue::Bytes(value)));
     let options =
         QueryOptions { values: values.values(), skip_metadata: true, ..QueryOptions::default() };
     encode_v4(stream_id, &execute_request(statement, options), out);
 }
 
 /// Builds a frame with an arbitrary header and body.
-pub fn frame(version: u8, flags: u8, stream: i16, opcode: u8, body: &[u8]) -> Vec<u8> {
-    frame_with_length(version, flags, stream, opcode, body.len() as u32, body)
+pub fn encode_frame(version: u8, flags: u8, stream: i16, opcode: u8, body: &[u8]) -> Vec<u8> {
+    encode_frame_with_length(version, flags, stream, opcode, body.len() as u32, body)
 }
 
 /// Builds a frame whose declared body length may be wrong.
-pub fn frame_with_length(
+pub fn encode_frame_with_length(
     version: u8,
     flags: u8,
     stream: i16,
@@ -329,32 +329,34 @@ pub fn frame_with_length(
 const SEGMENT_BYTES_MAX: usize = (1 << 17) - 1;
 
 /// Wraps arbitrary bytes in uncompressed segments.
-pub fn segments(bytes: &[u8], mode: SegmentMode) -> Vec<u8> {
+pub fn encode_segments(bytes: &[u8], mode: SegmentMode) -> Vec<u8> {
     let self_contained = bytes.len() <= SEGMENT_BYTES_MAX;
-    let parts = bytes.chunks(SEGMENT_BYTES_MAX);
-    parts.flat_map(|part| segment(part, part.len(), 0, self_contained, mode)).collect()
+    let chunks = bytes.chunks(SEGMENT_BYTES_MAX);
+    chunks.flat_map(|chunk| encode_segment(chunk, chunk.len(), 0, self_contained, mode)).collect()
 }
 
 /// Builds a segment with valid checksums and arbitrary header fields. `uncompressed_len` applies
 /// only to the compressed mode, where zero means "not compressed".
-pub fn segment(
-    stored: &[u8],
+pub fn encode_segment(
+    payload: &[u8],
     length: usize,
     uncompressed_len: usize,
     self_contained: bool,
     mode: SegmentMode,
 ) -> Vec<u8> {
-    let contained = u64::from(self_contained);
+    let self_contained_bit = u64::from(self_contained);
     let (bits, header_bytes) = match mode {
-        SegmentMode::Plain => (length as u64 | contained << 17, 3),
-        SegmentMode::Lz4 => (length as u64 | (uncompressed_len as u64) << 17 | contained << 34, 5),
+        SegmentMode::Plain => (length as u64 | self_contained_bit << 17, 3),
+        SegmentMode::Lz4 => {
+            (length as u64 | (uncompressed_len as u64) << 17 | self_contained_bit << 34, 5)
+        }
     };
     let mut out = bits.to_le_bytes()[..header_bytes].to_vec();
-    let check = crc24(&out);
-    out.extend(&check.to_le_bytes()[..3]);
-    out.extend(stored);
+    let header_crc = crc24(&out);
+    out.extend(&header_crc.to_le_bytes()[..3]);
+    out.extend(payload);
     let mut crc = Crc32::salted(0xFA2D_55CA);
-    crc.update(stored);
+    crc.update(payload);
     out.extend(crc.finish().to_le_bytes());
     out
 }

@@ -56,9 +56,9 @@ pub enum WaitReason {
 impl std::fmt::Display for WaitReason {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            WaitReason::SeedMajority { reachable, total: all } => write!(
+            WaitReason::SeedMajority { reachable, total: total } => write!(
                 formatter,
-                "{reachable} of {all} seeds are reachable, but initializing a cluster \
+                "{reachable} of {total} seeds are reachable, but initializing a cluster \
                  requires a majority: start more seeds"
             ),
             WaitReason::Initializer(seed) => write!(
@@ -70,9 +70,9 @@ impl std::fmt::Display for WaitReason {
                 "a starting seed belongs to a different cluster than the other seeds: \
                  list the seeds of one cluster only",
             ),
-            WaitReason::UnresolvedSeeds { resolved, total: all } => write!(
+            WaitReason::UnresolvedSeeds { resolved, total: total } => write!(
                 formatter,
-                "resolved the addresses of {resolved} of {all} seeds, but initializing a \
+                "resolved the addresses of {resolved} of {total} seeds, but initializing a \
                  cluster requires all of them"
             ),
         }
@@ -86,12 +86,12 @@ pub fn decide(local: SocketAddr, seeds: &[SocketAddr], report: &ShadowReport) ->
         let responses = report.responses.iter().filter(|response| response.in_shadow == in_shadow);
         responses.filter_map(|response| response.cluster_id).collect()
     };
-    let (serving, all) = (cluster_ids(false), &cluster_ids(true) | &cluster_ids(false));
-    let mut clusters = all.iter().copied();
+    let (serving_ids, seed_count) = (cluster_ids(false), &cluster_ids(true) | &cluster_ids(false));
+    let mut clusters = seed_count.iter().copied();
     match (clusters.next(), clusters.next()) {
-        (Some(first), Some(other)) if serving.len() > 1 => {
+        (Some(first), Some(second)) if serving_ids.len() > 1 => {
             return InitDecision::Abort(format!(
-                "the seeds belong to different clusters, {first} and {other}: list the \
+                "the seeds belong to different clusters, {first} and {second}: list the \
                  seeds of one cluster only"
             ));
         }
@@ -108,22 +108,22 @@ pub fn decide(local: SocketAddr, seeds: &[SocketAddr], report: &ShadowReport) ->
         }
         (None, _) => {}
     }
-    let mut all = seeds.to_vec();
-    all.sort_unstable();
-    all.dedup();
+    let mut seed_count = seeds.to_vec();
+    seed_count.sort_unstable();
+    seed_count.dedup();
     // A node with no configured seeds is its own only seed.
-    let initializer = all.first().copied().unwrap_or(local);
-    let is_seed = all.is_empty() || all.contains(&local);
+    let initializer = seed_count.first().copied().unwrap_or(local);
+    let is_seed = seed_count.is_empty() || seed_count.contains(&local);
     let responded = |seed: &&SocketAddr| {
         **seed != local && report.responses.iter().any(|response| response.address == **seed)
     };
-    let reachable = all.iter().filter(responded).count() + usize::from(is_seed);
-    let all = all.len().max(1);
+    let reachable = seed_count.iter().filter(responded).count() + usize::from(is_seed);
+    let seed_count = seed_count.len().max(1);
     if initializer != local {
         return InitDecision::Wait(WaitReason::Initializer(initializer));
     }
-    if 2 * reachable <= all {
-        return InitDecision::Wait(WaitReason::SeedMajority { reachable, total: all });
+    if 2 * reachable <= seed_count {
+        return InitDecision::Wait(WaitReason::SeedMajority { reachable, total: seed_count });
     }
     InitDecision::Initialize
 }
@@ -148,9 +148,9 @@ mod tests {
         clusters: &[Option<u128>],
         can_reach: impl Fn(usize) -> bool,
     ) -> ShadowReport {
-        let others =
+        let peers =
             clusters.iter().enumerate().filter(|(node, _)| *node != local && can_reach(*node));
-        let responses: Vec<SeedResponse> = others
+        let responses: Vec<SeedResponse> = peers
             .map(|(node, cluster)| SeedResponse {
                 address: address(node),
                 host: HostId::from_u128(node as u128),
@@ -158,9 +158,10 @@ mod tests {
                 in_shadow: cluster.is_none(),
             })
             .collect();
-        let cluster_ids: Vec<ClusterId> = responses.iter().filter_map(|a| a.cluster_id).collect();
+        let cluster_ids: Vec<ClusterId> =
+            responses.iter().filter_map(|response| response.cluster_id).collect();
         let foreign_ids = cluster_ids.iter().filter(|id| Some(*id) != cluster_ids.first());
-        let conflicts = foreign_ids.map(|id| Conflict::Cluster { other: *id }).collect();
+        let conflicts = foreign_ids.map(|id| Conflict::Cluster { conflicting_id: *id }).collect();
         let (cluster_id, complete) = (cluster_ids.first().copied(), !cluster_ids.is_empty());
         let seeds = clusters.len() - 1;
         ShadowReport { responses, seeds, cluster_id, complete, known_generation: None, conflicts }
@@ -170,15 +171,15 @@ mod tests {
         if len == 0 {
             return vec![Vec::new()];
         }
-        let mut all = Vec::new();
-        for shorter in permutations(len - 1) {
-            for at in 0..len {
-                let mut order = shorter.clone();
-                order.insert(at, len - 1);
-                all.push(order);
+        let mut orders = Vec::new();
+        for prefix in permutations(len - 1) {
+            for index in 0..len {
+                let mut order = prefix.clone();
+                order.insert(index, len - 1);
+                orders.push(order);
             }
         }
-        all
+        orders
     }
 
     #[test]
@@ -187,17 +188,18 @@ mod tests {
             for order in permutations(count) {
                 let mut clusters = vec![None; count];
                 let mut initialized = 0;
-                for up in 1..=count {
-                    let up = &order[..up];
+                for started_nodes in 1..=count {
+                    let started_nodes = &order[..started_nodes];
                     // Let every running node decide until a fixed point is reached.
                     for _ in 0..=count {
-                        for node in up
+                        for node in started_nodes
                             .iter()
                             .copied()
                             .filter(|node| clusters[*node].is_none())
                             .collect::<Vec<_>>()
                         {
-                            let report = report(node, &clusters, |other| up.contains(&other));
+                            let report =
+                                report(node, &clusters, |peer| started_nodes.contains(&peer));
                             match decide(address(node), &seeds(count), &report) {
                                 InitDecision::Initialize => {
                                     initialized += 1;
@@ -229,7 +231,7 @@ mod tests {
                 let node = usize::try_from(random.below(count as u64)).unwrap();
                 // Reachability may be asymmetric.
                 let reachable: Vec<bool> = (0..count).map(|_| random.next_bool(0.5)).collect();
-                let report = report(node, &clusters, |other| reachable[other]);
+                let report = report(node, &clusters, |peer| reachable[peer]);
                 if clusters[node].is_some() {
                     continue;
                 }
@@ -253,36 +255,40 @@ mod tests {
         let no_responses = report(0, &[None], |_| true);
         assert_eq!(decide(address(0), &seeds(1), &no_responses), InitDecision::Initialize);
         assert_eq!(decide(address(0), &[], &no_responses), InitDecision::Initialize);
-        let empty = report(7, &[None, None, None], |_| true);
+        let empty_seeds = report(7, &[None, None, None], |_| true);
         let expected = InitDecision::Wait(WaitReason::Initializer(address(0)));
-        assert_eq!(decide(address(7), &seeds(3), &empty), expected);
+        assert_eq!(decide(address(7), &seeds(3), &empty_seeds), expected);
     }
 
     #[test]
     fn minority_waits_and_reports_reason() {
-        let alone = report(0, &[None; 3], |_| false);
-        let InitDecision::Wait(reason) = decide(address(0), &seeds(3), &alone) else { panic!() };
+        let isolated_report = report(0, &[None; 3], |_| false);
+        let InitDecision::Wait(reason) = decide(address(0), &seeds(3), &isolated_report) else {
+            panic!()
+        };
         assert_eq!(reason, WaitReason::SeedMajority { reachable: 1, total: 3 });
         assert!(reason.to_string().contains("1 of 3 seeds"));
-        let half = report(0, &[None; 4], |other| other == 1);
-        assert!(matches!(decide(address(0), &seeds(4), &half), InitDecision::Wait(_)));
+        let half_reachable = report(0, &[None; 4], |peer| peer == 1);
+        assert!(matches!(decide(address(0), &seeds(4), &half_reachable), InitDecision::Wait(_)));
     }
 
     #[test]
     fn joins_existing_cluster_and_aborts_on_conflicting_clusters() {
-        let one = report(0, &[None, Some(9), None], |_| true);
+        let one_cluster = report(0, &[None, Some(9), None], |_| true);
         let expected =
             InitDecision::Join { cluster_id: ClusterId::from_u128(9), seeds: vec![address(1)] };
-        assert_eq!(decide(address(0), &seeds(3), &one), expected);
-        let two = report(0, &[None, Some(9), Some(8)], |_| true);
-        let InitDecision::Abort(reason) = decide(address(0), &seeds(3), &two) else { panic!() };
+        assert_eq!(decide(address(0), &seeds(3), &one_cluster), expected);
+        let two_clusters = report(0, &[None, Some(9), Some(8)], |_| true);
+        let InitDecision::Abort(reason) = decide(address(0), &seeds(3), &two_clusters) else {
+            panic!()
+        };
         assert!(reason.contains("different clusters"), "{reason}");
         // A seed that is still starting may itself be misconfigured.
-        let mut starting = two;
-        for at in 0..2 {
-            starting.responses[at].in_shadow = true;
+        let mut starting_seeds = two_clusters;
+        for index in 0..2 {
+            starting_seeds.responses[index].in_shadow = true;
             assert_eq!(
-                decide(address(0), &seeds(3), &starting),
+                decide(address(0), &seeds(3), &starting_seeds),
                 InitDecision::Wait(WaitReason::ConflictingClusters)
             );
         }

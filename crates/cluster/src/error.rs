@@ -138,7 +138,7 @@ impl MetadataError {
             | Self::Join { .. }
             | Self::Membership(MembershipError::LastVoter) => true,
             Self::Log(error) => matches!(**error, MetadataLogError::DiskFull { .. }),
-            Self::Applier(error) => error.is_overload(),
+            Self::Applier(error) => error.is_overloaded(),
             _ => false,
         }
     }

@@ -12,14 +12,14 @@ use crate::members::{Member, MemberState};
 use crate::state::ClusterState;
 
 /// Returns `SimpleStrategy` replication options.
-pub fn simple(factor: usize) -> BTreeMap<String, String> {
+pub fn simple_strategy(factor: usize) -> BTreeMap<String, String> {
     let class = "org.apache.cassandra.locator.SimpleStrategy".to_owned();
     let factor = ("replication_factor".to_owned(), factor.to_string());
     BTreeMap::from([("class".to_owned(), class), factor])
 }
 
 /// Returns `NetworkTopologyStrategy` replication options.
-pub fn topology(factors: &[(&str, usize)]) -> BTreeMap<String, String> {
+pub fn network_topology_strategy(factors: &[(&str, usize)]) -> BTreeMap<String, String> {
     let class = "org.apache.cassandra.locator.NetworkTopologyStrategy".to_owned();
     let mut options = BTreeMap::from([("class".to_owned(), class)]);
     options.extend(factors.iter().map(|(name, factor)| (name.to_string(), factor.to_string())));
@@ -56,20 +56,21 @@ pub fn state(options: &BTreeMap<String, String>, members: Vec<Member>) -> Cluste
 }
 
 /// Returns a cluster with one member per entry of `data_centers`, whose keyspace is changing its
-/// replication from `before` to `after`.
+/// replication from `old_options` to `new_options`.
 pub fn altered_state(
     data_centers: &[&str],
-    before: &BTreeMap<String, String>,
-    after: &BTreeMap<String, String>,
+    old_options: &BTreeMap<String, String>,
+    new_options: &BTreeMap<String, String>,
 ) -> ClusterState {
-    let members = (1..).zip(data_centers).map(|(at, name)| member(at, name, MemberState::Normal));
-    let state = state(before, members.collect());
+    let members =
+        (1..).zip(data_centers).map(|(number, name)| member(number, name, MemberState::Normal));
+    let state = state(old_options, members.collect());
     let keyspace = state.schema.keyspace("ks").unwrap();
     let definition = KeyspaceDefinition {
         id: keyspace.id,
         name: keyspace.name.clone(),
         kind: keyspace.kind,
-        options: KeyspaceOptions { replication: after.clone(), durable_writes: true },
+        options: KeyspaceOptions { replication: new_options.clone(), durable_writes: true },
     };
     let change = Change::Schema(helenus_schema::Change::PutKeyspace(definition));
     state.with_changes(state.epoch + 1, ProposalId([2; 16]), &[change]).unwrap()

@@ -100,7 +100,7 @@ enum Input {
     },
     Announce(Announcement, Sender<Result<(), helenus_gossip::Error>>),
     /// Starts an immediate exchange with these peers.
-    Greet(Vec<SocketAddr>),
+    GossipWith(Vec<SocketAddr>),
     /// Signals pending application states or removed members.
     Wake,
     Stop(Sender<()>),
@@ -207,11 +207,12 @@ impl GossipService {
             removed: Mutex::default(),
         });
         let (runtime, internode) = (options.runtime.clone(), options.internode.clone());
-        let machine = new_state_machine(&options, options.config.clone(), 1, Vec::new(), &[])?;
+        let machine_and_interval =
+            new_state_machine(&options, options.config.clone(), 1, Vec::new(), &[])?;
         let task = GossipTask {
             shared: shared.clone(),
-            interval: machine.1,
-            machine: machine.0,
+            interval: machine_and_interval.1,
+            machine: machine_and_interval.0,
             next_tick: Duration::ZERO,
             is_announced: false,
             shadow_reply: None,
@@ -266,17 +267,17 @@ impl GossipService {
     ///
     /// Fails if an application state or the generation is invalid.
     pub async fn announce(&self, announcement: Announcement) -> Result<(), helenus_gossip::Error> {
-        let (reply, mut done) = channel::bounded(1);
+        let (reply, mut response) = channel::bounded(1);
         drop(self.inbox.send(Input::Announce(announcement, reply)).await);
         // If the service has stopped, the node is shutting down and there is nothing to announce.
-        done.recv().await.unwrap_or(Ok(()))
+        response.recv().await.unwrap_or(Ok(()))
     }
 
     /// Starts an immediate exchange with `peers`, so that both sides mark each other up at the same
     /// time.
-    pub fn greet(&self, peers: Vec<SocketAddr>) {
+    pub fn gossip_with(&self, peers: Vec<SocketAddr>) {
         // If the queue is full, regular rounds reach these peers later.
-        drop(self.inbox.try_send(Input::Greet(peers)));
+        drop(self.inbox.try_send(Input::GossipWith(peers)));
     }
 
     /// Sets a local application state. It is published once the node has announced itself.
@@ -321,17 +322,17 @@ impl GossipService {
     /// Announces shutdown to all peers and stops the task. Call this before closing internode
     /// messaging.
     pub async fn stop(&self) {
-        let (reply, mut done) = channel::bounded(1);
+        let (reply, mut stopped) = channel::bounded(1);
         if self.inbox.send(Input::Stop(reply)).await.is_err() {
             return;
         }
-        done.recv().await;
+        stopped.recv().await;
         // Best effort: give the queued shutdown messages a moment to be sent.
-        let step = Duration::from_millis(5);
+        let poll_interval = Duration::from_millis(5);
         let mut waited = Duration::ZERO;
         while self.internode.queued_bytes() > 0 && waited < SHUTDOWN_FLUSH_TIMEOUT {
-            self.runtime.sleep(step).await;
-            waited += step;
+            self.runtime.sleep(poll_interval).await;
+            waited += poll_interval;
         }
     }
 }
@@ -384,12 +385,12 @@ impl GossipTask {
                     let mut next = Some(first);
                     for _ in 0..BATCH_MAX {
                         let Some(input) = next.take() else { break };
-                        if let Input::Stop(done) = input {
-                            return self.stop(&done);
+                        if let Input::Stop(reply) = input {
+                            return self.stop(&reply);
                         }
                         self.handle_input(input);
-                        if let Poll::Ready(more) = inputs.try_recv() {
-                            next = more;
+                        if let Poll::Ready(queued_input) = inputs.try_recv() {
+                            next = queued_input;
                         }
                     }
                     next.into_iter().for_each(|input| self.handle_input(input));
@@ -427,7 +428,7 @@ impl GossipTask {
                 };
                 match new_state_machine(&self.options, config, generation, Vec::new(), &seeds) {
                     Ok(machine) => {
-                        self.replace(machine);
+                        self.replace_state_machine(machine);
                         self.shadow_reply = Some(reply);
                     }
                     Err(error) => tracing::error!(%error, "failed to start shadow round"),
@@ -436,16 +437,16 @@ impl GossipTask {
             Input::Announce(announcement, reply) => {
                 drop(reply.try_send(self.announce(announcement)))
             }
-            Input::Greet(peers) => {
+            Input::GossipWith(peers) => {
                 let now = self.now();
                 self.machine.gossip_with(now, &peers);
             }
             Input::Wake => {}
-            Input::Stop(done) => self.stop(&done),
+            Input::Stop(reply) => self.stop(&reply),
         }
     }
 
-    fn replace(&mut self, (machine, interval): (Gossiper, Duration)) {
+    fn replace_state_machine(&mut self, (machine, interval): (Gossiper, Duration)) {
         (self.machine, self.interval) = (machine, interval);
         self.next_tick = self.now();
     }
@@ -454,22 +455,23 @@ impl GossipTask {
     fn announce(&mut self, announcement: Announcement) -> Result<(), helenus_gossip::Error> {
         let Announcement { cluster_id, generation, seeds, values } = announcement;
         let config = Config { cluster_id: Some(cluster_id), ..self.options.config.clone() };
-        let mut next = new_state_machine(&self.options, config, generation, values, &seeds)?;
-        next.0.announce(cluster_id, Generation(generation))?;
-        self.replace(next);
+        let mut machine_and_interval =
+            new_state_machine(&self.options, config, generation, values, &seeds)?;
+        machine_and_interval.0.announce(cluster_id, Generation(generation))?;
+        self.replace_state_machine(machine_and_interval);
         self.is_announced = true;
         self.tick();
         self.machine.gossip_with(self.now(), &seeds);
         Ok(())
     }
 
-    fn stop(&mut self, done: &Sender<()>) {
+    fn stop(&mut self, reply: &Sender<()>) {
         if let Err(error) = self.machine.stop(self.now()) {
             tracing::debug!(%error, "failed to announce shutdown");
         }
-        self.send();
+        self.send_messages();
         // The caller may have stopped waiting.
-        let _ = done.try_send(());
+        let _ = reply.try_send(());
     }
 
     /// Applies pending local updates, handles events, sends messages and publishes the view.
@@ -481,7 +483,7 @@ impl GossipTask {
         for event in self.machine.take_events() {
             self.handle_event(event);
         }
-        self.send();
+        self.send_messages();
         let view = self.machine.view();
         if !self.shared.view.load().ptr_eq(&view) {
             // Publish heartbeats first, so that no node appears up with a stale heartbeat age.
@@ -535,9 +537,11 @@ impl GossipTask {
                 self.shared.changed.notify_all();
             }
             Event::ClusterNameMismatch { address, name } => self.log_name_mismatch(address, &name),
-            Event::Up(host) => tracing::info!(peer = %self.describe(host), %host, "node is up"),
+            Event::Up(host) => {
+                tracing::info!(peer = %self.describe_peer(host), %host, "node is up")
+            }
             Event::Down(host) => {
-                let (peer, view) = (self.describe(host), self.machine.view());
+                let (peer, view) = (self.describe_peer(host), self.machine.view());
                 match view.get(host).and_then(|node| node.status) {
                     Some(Status::Left | Status::Removed) => {
                         tracing::info!(%peer, %host, "node has left the cluster");
@@ -550,7 +554,7 @@ impl GossipTask {
     }
 
     /// Returns the node's address for log messages.
-    fn describe(&mut self, host: HostId) -> String {
+    fn describe_peer(&mut self, host: HostId) -> String {
         let address_in = |view: &GossipView| view.get(host)?.address;
         // A removal erases the address, but the published view still has it.
         let address =
@@ -581,7 +585,7 @@ impl GossipTask {
         self.shared.changed.notify_all();
     }
 
-    fn send(&mut self) {
+    fn send_messages(&mut self) {
         for (address, message) in self.machine.take_outputs() {
             let mut bytes = Vec::new();
             message.encode(&mut bytes);

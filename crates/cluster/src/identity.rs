@@ -145,8 +145,8 @@ impl Identity {
         self.gossip_generation
     }
 
-    /// Starts a counter generation that no copy of this directory can have used. Only this method
-    /// advances it to the current time in seconds; otherwise it grows by one.
+    /// Starts a counter generation that no copy of this directory can have used, by advancing it to
+    /// at least the current time in seconds. Every other update increments it by one.
     pub fn renew_counter_generation(&mut self, micros: i64) {
         let seconds = u32::try_from(micros / 1_000_000).unwrap_or(0);
         self.counter_generation = seconds.max(self.counter_generation.saturating_add(1));
@@ -159,21 +159,21 @@ impl Identity {
     /// Fails on I/O errors and if the file is corrupt or too new. The file is never replaced.
     pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = dir.join(FILE_NAME);
-        let io = |reason| {
+        let io_error = |operation| {
             let path = path.clone();
-            move |source| IdentityError::Io { operation: reason, path, source }
+            move |source| IdentityError::Io { operation: operation, path, source }
         };
-        if !disk.exists(&path).map_err(io("checking for"))? {
+        if !disk.exists(&path).map_err(io_error("checking for"))? {
             return Ok(None);
         }
-        let file = disk.open(&path).map_err(io("opening"))?;
-        let len = file.len().map_err(io("reading the size of"))?;
-        let corrupt = |reason| IdentityError::Corrupt { path: path.clone(), reason };
+        let file = disk.open(&path).map_err(io_error("opening"))?;
+        let len = file.len().map_err(io_error("reading the size of"))?;
+        let corrupt = |operation| IdentityError::Corrupt { path: path.clone(), reason: operation };
         if len > FILE_BYTES_MAX {
             return Err(corrupt("file too large"));
         }
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
-        file.read_exact_at(0, &mut bytes).map_err(io("reading"))?;
+        file.read_exact_at(0, &mut bytes).map_err(io_error("reading"))?;
         let Some((body, checksum)) = bytes.split_last_chunk::<4>() else {
             return Err(corrupt("file truncated"));
         };
@@ -191,8 +191,10 @@ impl Identity {
 
     fn decode(body: &[u8]) -> Result<Result<Self, u16>, CodecError> {
         let mut reader = Reader::new(body);
-        let error =
-            |reader: &Reader<'_>, what| CodecError { offset: reader.position(), expected: what };
+        let error = |reader: &Reader<'_>, expected| CodecError {
+            offset: reader.position(),
+            expected: expected,
+        };
         if reader.bytes(4)? != MAGIC {
             return Err(error(&reader, "bad magic number"));
         }
@@ -238,18 +240,18 @@ impl Identity {
     pub fn store(&self, disk: &dyn Disk, dir: &Path) -> Result<(), IdentityError> {
         let path = dir.join(FILE_NAME);
         let temporary = dir.join(format!("{FILE_NAME}.tmp"));
-        let io = |operation| {
+        let io_error = |operation| {
             let path = path.clone();
             move |source| IdentityError::Io { operation, path, source }
         };
-        if disk.exists(&temporary).map_err(io("checking for the temporary file of"))? {
-            disk.remove(&temporary).map_err(io("removing the temporary file of"))?;
+        if disk.exists(&temporary).map_err(io_error("checking for the temporary file of"))? {
+            disk.remove(&temporary).map_err(io_error("removing the temporary file of"))?;
         }
-        let file = disk.create(&temporary).map_err(io("creating"))?;
-        file.write_all_at(0, &self.encode()).map_err(io("writing"))?;
-        file.sync_data().map_err(io("syncing"))?;
-        disk.rename(&temporary, &path).map_err(io("renaming to"))?;
-        disk.sync_dir(dir).map_err(io("syncing the directory of"))
+        let file = disk.create(&temporary).map_err(io_error("creating"))?;
+        file.write_all_at(0, &self.encode()).map_err(io_error("writing"))?;
+        file.sync_data().map_err(io_error("syncing"))?;
+        disk.rename(&temporary, &path).map_err(io_error("renaming to"))?;
+        disk.sync_dir(dir).map_err(io_error("syncing the directory of"))
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -299,10 +301,10 @@ impl IdentityFile {
     /// Returns [`IdentityError::Io`] if a disk operation fails.
     pub fn update(&self, change: impl FnOnce(&mut Identity)) -> Result<(), IdentityError> {
         let mut identity = self.lock();
-        let mut next = identity.clone();
-        change(&mut next);
-        next.store(self.disk.as_ref(), &self.dir)?;
-        *identity = next;
+        let mut updated = identity.clone();
+        change(&mut updated);
+        updated.store(self.disk.as_ref(), &self.dir)?;
+        *identity = updated;
         Ok(())
     }
 

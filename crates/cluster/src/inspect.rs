@@ -55,7 +55,7 @@ pub fn metadata(
         let (base, bytes) = (contents.base, state.len());
         emit(&format!("  state at epoch {base}, term {term}, {bytes} bytes"));
         describe_config(config, emit);
-        describe(snapshot_changes(state), emit);
+        describe_changes(snapshot_changes(state), emit);
         return Ok(());
     }
     for entry in &contents.entries {
@@ -65,12 +65,12 @@ pub fn metadata(
         if entry.payload.is_empty() {
             emit("    no-op (start of a leader's term)");
         } else {
-            describe(decode_payload(&entry.payload).map(|(_, changes)| changes), emit);
+            describe_changes(decode_payload(&entry.payload).map(|(_, changes)| changes), emit);
         }
     }
     let voted_for = contents.vote.voted_for.map_or("none".to_owned(), |host| host.to_string());
     emit(&format!("  voted for {voted_for} in term {}", contents.vote.term));
-    emit(&format!("  committed up to epoch {}", contents.commit));
+    emit(&format!("  committed up to epoch {}", contents.commit_index));
     Ok(())
 }
 
@@ -83,7 +83,7 @@ fn describe_config(config: &Config, emit: &mut dyn FnMut(&str)) {
     }
 }
 
-fn describe(changes: Result<Vec<Change>, StateError>, emit: &mut dyn FnMut(&str)) {
+fn describe_changes(changes: Result<Vec<Change>, StateError>, emit: &mut dyn FnMut(&str)) {
     match changes {
         Ok(changes) => changes.iter().for_each(|change| describe_change(change, emit)),
         Err(error) => emit(&format!("    unreadable: {error}")),
@@ -100,16 +100,18 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
         Change::ReplicationChangeComplete { keyspace } => {
             emit(&format!("    keyspace {keyspace:?} completed its replication change"));
         }
-        Change::TransitionComplete { start_epoch: since } => {
-            emit(&format!("    ownership transition from epoch {since} complete"));
+        Change::TransitionComplete { start_epoch: start_epoch } => {
+            emit(&format!("    ownership transition from epoch {start_epoch} complete"));
         }
         Change::PutMember(member) => {
             let (host, state, voter) = (member.host_id, member.state, member.voter);
             let voter = if voter { ", voter" } else { "" };
             let (dc, rack, tokens) = (&member.data_center, &member.rack, member.tokens.len());
             emit(&format!("    member {host} {state}{voter}, {dc} {rack}, {tokens} tokens"));
-            let (node, cql) = (member.internode_address, member.cql_address);
-            emit(&format!("      internode address {node}, CQL address {cql}"));
+            let (internode_address, cql_address) = (member.internode_address, member.cql_address);
+            emit(&format!(
+                "      internode address {internode_address}, CQL address {cql_address}"
+            ));
         }
     }
 }

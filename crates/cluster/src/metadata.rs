@@ -1,5 +1,5 @@
-//! Cluster metadata on one node: the replicated state and the machinery that changes it (decision
-//! D6).
+//! Node-local cluster metadata service: holds the replicated state and commits changes to it
+//! (design decision D6).
 //!
 //! A change planned against a state can be committed only as the entry directly after that state. A
 //! single-node cluster commits by syncing its log; with more members, the same log is replicated by
@@ -65,8 +65,8 @@ const INBOX_CAPACITY: usize = 1024;
 
 /// Applies the side effects of a change after it commits and before it becomes visible.
 pub trait Applier: Send + Sync {
-    /// Prepares for `changes`, which were planned against `_before`. Runs before the proposal on
-    /// the proposing node, and before [`Applier::apply`] on the others. Blocks on disk I/O.
+    /// Prepares for `changes`, which were planned against `_old_state`. Runs before the proposal on
+    /// the proposing node, and before [`Applier::apply`] on other nodes. Blocks on disk I/O.
     ///
     /// # Errors
     ///
@@ -74,13 +74,14 @@ pub trait Applier: Send + Sync {
     /// regardless.
     fn prepare(
         &self,
-        _before: &ClusterState,
+        _old_state: &ClusterState,
         _changes: &[helenus_schema::Change],
     ) -> Result<(), ClientError> {
         Ok(())
     }
 
-    /// Applies the transition from `before` to `after`. Runs on a worker and blocks on disk I/O.
+    /// Applies the transition from `old_state` to `new_state`. Runs on a worker and blocks on disk
+    /// I/O.
     ///
     /// # Errors
     ///
@@ -88,8 +89,8 @@ pub trait Applier: Send + Sync {
     /// not proceed as if it had been applied.
     fn apply(
         &self,
-        before: &ClusterState,
-        after: &ClusterState,
+        old_state: &ClusterState,
+        new_state: &ClusterState,
         changes: &[helenus_schema::Change],
     ) -> Result<(), ClientError>;
 
@@ -99,7 +100,7 @@ pub trait Applier: Send + Sync {
     }
 
     /// Called after the new state is published and before its waiters are woken. Must not block.
-    fn on_published(&self, _before: &ClusterState, _after: &ClusterState) {}
+    fn on_published(&self, _old_state: &ClusterState, _new_state: &ClusterState) {}
 }
 
 /// The node services and settings that [`Metadata`] needs to participate in the Raft group.
@@ -119,7 +120,7 @@ pub struct MetadataContext {
     /// voter flag are assigned by the cluster and ignored here.
     pub local_member: Member,
     /// Raft timeouts.
-    pub timing: RaftTimeouts,
+    pub raft_timeouts: RaftTimeouts,
 }
 
 /// A node's handle to the cluster metadata; see the module documentation.
@@ -164,7 +165,7 @@ struct Inner {
     /// Members whose current address differs from the one in the cluster state.
     address_overrides: Mutex<BTreeMap<HostId, SocketAddr>>,
     /// Taken by `start`.
-    opened: Mutex<Option<(MetadataLog, Recovered)>>,
+    recovered_log: Mutex<Option<(MetadataLog, Recovered)>>,
     apply_queue: Mutex<VecDeque<ApplyTask>>,
     apply_signal: Signal,
     /// Held while an entry is applied.
@@ -245,20 +246,20 @@ impl Metadata {
         Self::open(disk, clock, dir, cluster_id, host_id, 0)
     }
 
-    /// Opens the metadata in `dir`, whose log must extend at least to epoch `committed`.
+    /// Opens the metadata in `dir`, whose log must extend at least to `committed_epoch`.
     ///
     /// # Errors
     ///
-    /// Fails, naming the file, if one is corrupt or has an unsupported format version.
+    /// Fails if a file is corrupt or has an unsupported format version. The error names the file.
     pub fn open(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
         dir: &Path,
         cluster_id: ClusterId,
         host_id: HostId,
-        committed: u64,
+        committed_epoch: u64,
     ) -> Result<Self> {
-        let (log, mut recovered) = MetadataLog::open(disk, dir, cluster_id, committed)?;
+        let (log, mut recovered) = MetadataLog::open(disk, dir, cluster_id, committed_epoch)?;
         let (log_path, snapshot_path) = log.paths();
         let with_path =
             |path: &Path, source| MetadataError::Replay { path: path.to_owned(), source };
@@ -269,10 +270,10 @@ impl Metadata {
         };
         let voters = &recovered.log.config().voters;
         if voters.len() == 1 && voters.contains(&host_id) {
-            recovered.commit = recovered.log.last_index();
+            recovered.commit_index = recovered.log.last_index();
         }
         for entry in recovered.log.entries_from(state.epoch + 1) {
-            if entry.index > recovered.commit {
+            if entry.index > recovered.commit_index {
                 break;
             }
             state = state.apply_entry(entry).map_err(|error| with_path(&log_path, error))?.0;
@@ -298,7 +299,7 @@ impl Metadata {
                 ack_timeouts: AtomicU64::new(0),
                 schema_changed_at: AtomicU64::new(0),
                 address_overrides: Mutex::default(),
-                opened: Mutex::new(Some((log, recovered))),
+                recovered_log: Mutex::new(Some((log, recovered))),
                 apply_queue: Mutex::default(),
                 apply_signal: Signal::new(),
                 apply_lock: Mutex::new(()),
@@ -335,7 +336,7 @@ impl Metadata {
     /// Starts participating in the Raft group, which enables changes. Call at most once.
     pub fn start(&self, context: MetadataContext) {
         let inner = &self.inner;
-        let Some((log, recovered)) = inner.opened.lock().take() else { return };
+        let Some((log, recovered)) = inner.recovered_log.lock().take() else { return };
         let (sender, inbox) = channel::bounded(INBOX_CAPACITY);
         if inner.context.set((context.clone(), sender.clone())).is_err() {
             return;
@@ -354,11 +355,11 @@ impl Metadata {
     pub async fn stop(&self) {
         self.inner.stop();
         loop {
-            let seen = self.inner.changed.epoch();
+            let seen_version = self.inner.changed.version();
             if self.inner.live_tasks.load(Ordering::SeqCst) == 0 {
                 return;
             }
-            self.inner.changed.wait_past(seen).await;
+            self.inner.changed.changed_since(seen_version).await;
         }
     }
 
@@ -458,7 +459,7 @@ impl Metadata {
 
     /// Runs `action` on the latest state while no change can be applied.
     pub fn with_apply_paused<T>(&self, action: impl FnOnce(&ClusterState) -> T) -> T {
-        let _applying = self.inner.apply_lock.lock();
+        let _apply_guard = self.inner.apply_lock.lock();
         action(&self.state())
     }
 
@@ -549,7 +550,7 @@ impl Metadata {
     pub fn is_schema_behind(&self, epoch: u64) -> bool {
         let inner = &self.inner;
         let changed_at = Duration::from_millis(inner.schema_changed_at.load(Ordering::Relaxed));
-        epoch < inner.state.load().schema.version
+        epoch < inner.state.load().schema.epoch
             && inner.clock.monotonic() > changed_at + AGREEMENT_TIMEOUT
     }
 
@@ -666,8 +667,8 @@ impl Inner {
     }
 
     fn has_left(&self) -> bool {
-        let reported = self.removal_reported.load(Ordering::SeqCst);
-        reported || self.state.load().members.has_left(&self.host_id)
+        let removal_reported = self.removal_reported.load(Ordering::SeqCst);
+        removal_reported || self.state.load().members.has_left(&self.host_id)
     }
 
     /// Checks whether `reply` reports that this node has left. Once the removal takes effect, the
@@ -685,7 +686,7 @@ impl Inner {
     async fn wait_for_epoch(&self, epoch: u64, timeout: Duration) -> u64 {
         let deadline = self.clock.monotonic() + timeout;
         loop {
-            let seen = self.changed.epoch();
+            let seen_version = self.changed.version();
             let now = self.clock.monotonic();
             let applied = self.state.load().epoch;
             let should_stop = self.is_stopping() || self.failure.get().is_some() || now >= deadline;
@@ -693,7 +694,7 @@ impl Inner {
                 return applied;
             }
             let Ok((context, _)) = self.context() else { return applied };
-            let changed = self.changed.wait_past(seen);
+            let changed = self.changed.changed_since(seen_version);
             context.runtime.timeout(deadline - now, changed).await;
         }
     }
@@ -726,14 +727,14 @@ impl Inner {
     }
 
     /// Returns the member's address for log messages, or its host id if the address is unknown.
-    fn describe(&self, host: &HostId) -> String {
+    fn describe_peer(&self, host: &HostId) -> String {
         self.address_of(host).map_or_else(|| host.to_string(), |to| to.address.to_string())
     }
 
     fn address_of(&self, host: &HostId) -> Option<MemberAddress> {
-        let overridden = self.address_overrides.lock().get(host).copied();
-        let committed = || self.state.load().members.get(host).map(|m| m.internode_address);
-        let address = overridden.or_else(committed)?;
+        let override_address = self.address_overrides.lock().get(host).copied();
+        let committed_address = || self.state.load().members.get(host).map(|m| m.internode_address);
+        let address = override_address.or_else(committed_address)?;
         Some(MemberAddress { host_id: Some(*host), address })
     }
 }

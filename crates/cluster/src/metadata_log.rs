@@ -6,15 +6,15 @@
 //!
 //! # Durability
 //!
-//! Records are written in one piece and synced, followed by a synced marker. Only then does the
-//! member act on them or respond. The marker distinguishes a torn record, which was never
+//! Records are appended in a single write and synced, followed by a synced marker. Only then does
+//! the member act on them or respond. The marker distinguishes a torn record, which was never
 //! acknowledged and is dropped, from a corrupt one, which is reported with its file and offset. It
 //! also stores the commit index; a sole voter treats all entries as committed. Files are created
 //! atomically by rename.
 //!
-//! Recovery exposes what it reads to peers, so it first makes that durable by rewriting the last
-//! marker and everything after it. A failed sync in the previous process may have lost those bytes,
-//! even though reads still return them and a second sync would succeed.
+//! Recovered records become visible to peers, so recovery first makes them durable by rewriting the
+//! last marker and everything after it. A failed sync in the previous process may have lost those
+//! bytes, even though reads still return them and a second sync would succeed.
 #![deny(clippy::indexing_slicing)]
 
 mod format;
@@ -122,7 +122,7 @@ pub struct Recovered {
     /// The latest term and vote.
     pub vote: HardState,
     /// The highest index known to be committed.
-    pub commit: u64,
+    pub commit_index: u64,
 }
 
 /// An open metadata log. Writes block on disk I/O, so call them from a worker.
@@ -133,19 +133,22 @@ pub struct MetadataLog {
     cluster_id: ClusterId,
     salt: u32,
     // Updated by writes.
-    base: u64,
+    base_index: u64,
     file: Arc<dyn File>,
     path: PathBuf,
-    end: u64,
+    end_offset: u64,
     failed: bool,
 }
 
-fn io(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> MetadataLogError {
+fn io_error(
+    operation: &'static str,
+    path: &Path,
+) -> impl FnOnce(std::io::Error) -> MetadataLogError {
     let path = path.to_path_buf();
     move |source| MetadataLogError::Io { operation, path, source }
 }
 
-/// Like [`io`], for operations that have no effect if the disk is full.
+/// Like [`io_error`], for operations that have no effect if the disk is full.
 fn io_or_disk_full(
     operation: &'static str,
     path: &Path,
@@ -167,8 +170,8 @@ fn snapshot_name(base: u64) -> String {
     format!("snapshot-{base:016x}")
 }
 
-fn parse_base(name: &str, kind: &str) -> Option<u64> {
-    let digits = name.strip_prefix(kind)?;
+fn parse_base(name: &str, prefix: &str) -> Option<u64> {
+    let digits = name.strip_prefix(prefix)?;
     (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok())?
 }
 
@@ -200,81 +203,91 @@ impl MetadataLog {
         }
     }
 
-    /// Opens the log in `dir`, which must extend at least to index `committed`.
+    /// Opens the log in `dir`, which must extend at least to `committed_index`.
     ///
     /// # Errors
     ///
-    /// Fails, naming the file and leaving it untouched, if one is corrupt, has an unsupported
-    /// format version or belongs to another cluster.
+    /// Fails if a file is corrupt, has an unsupported format version or belongs to another cluster.
+    /// The error names the file, which is left untouched.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
         cluster_id: ClusterId,
-        committed: u64,
+        committed_index: u64,
     ) -> Result<(Self, Recovered)> {
         let names = list_file_names(disk.as_ref(), dir)?;
-        let newest = names.iter().filter_map(|name| parse_base(name, "snapshot-")).max();
-        let base = newest.unwrap_or(0);
+        let newest_snapshot = names.iter().filter_map(|name| parse_base(name, "snapshot-")).max();
+        let base = newest_snapshot.unwrap_or(0);
         let path = dir.join(log_name(base));
-        if !disk.exists(&path).map_err(io("checking for", &path))? {
+        if !disk.exists(&path).map_err(io_error("checking for", &path))? {
             let reason = "the file that holds the schema is missing";
             // If a log with a nonzero base exists, the missing file is its snapshot.
             let newest_log = names.iter().filter_map(|name| parse_base(name, "log-")).max();
-            let missing = newest_log.filter(|_| newest.is_none());
-            let path = missing.map_or(path, |base| dir.join(snapshot_name(base)));
+            let missing_snapshot = newest_log.filter(|_| newest_snapshot.is_none());
+            let path = missing_snapshot.map_or(path, |base| dir.join(snapshot_name(base)));
             return Err(MetadataLogError::Corrupt { path, offset: 0, reason });
         }
-        let snapshot = match newest {
+        let snapshot = match newest_snapshot {
             Some(_) => Some(read_snapshot(disk.as_ref(), dir, &cluster_id, base)?),
             None => None,
         };
         let bytes = read_file(disk.as_ref(), &path)?;
         let config =
-            snapshot.as_ref().map_or_else(Arc::default, |last_index| last_index.config.clone());
-        let scan = FileScanner { path: &path, cluster_id: &cluster_id, index: base };
-        let ScannedLog { log: entries, vote, commit, end, is_marked, durable_end } =
-            scan.read_log(&bytes, config)?;
+            snapshot.as_ref().map_or_else(Arc::default, |snapshot| snapshot.config.clone());
+        let scanner = FileScanner { path: &path, cluster_id: &cluster_id, index: base };
+        let ScannedLog {
+            log: entries,
+            vote,
+            commit_index: commit,
+            end_offset: end,
+            ends_with_marker: is_marked,
+            durable_end,
+        } = scanner.read_log(&bytes, config)?;
         let last_index = entries.last_index();
-        if last_index < committed {
-            return Err(MetadataLogError::Truncated { path, last_index, committed });
+        if last_index < committed_index {
+            return Err(MetadataLogError::Truncated {
+                path,
+                last_index,
+                committed: committed_index,
+            });
         }
-        let commit = commit.max(committed);
-        let file = disk.open_write(&path).map_err(io("opening", &path))?;
-        file.set_len(end).map_err(io("truncating the torn tail of", &path))?;
+        let commit = commit.max(committed_index);
+        let file = disk.open_write(&path).map_err(io_error("opening", &path))?;
+        file.set_len(end).map_err(io_error("truncating the torn tail of", &path))?;
         // The last marker and everything after it may exist only in the page cache. After a failed
         // sync, another sync would succeed without writing them.
         let unsynced_tail = bytes.get(durable_end as usize..end as usize).unwrap_or_default();
         file.write_all_at(durable_end, unsynced_tail)
-            .map_err(io("rewriting the tail of", &path))?;
-        file.sync_data().map_err(io("syncing", &path))?;
+            .map_err(io_error("rewriting the tail of", &path))?;
+        file.sync_data().map_err(io_error("syncing", &path))?;
         let mut log = Self {
             disk,
             dir: dir.to_path_buf(),
             cluster_id,
             salt: cluster_salt(&cluster_id),
-            base,
+            base_index: base,
             file,
             path,
-            end,
+            end_offset: end,
             failed: false,
         };
         if !is_marked {
             log.write_marker(commit)?;
         }
         log.remove_obsolete_files(&names)?;
-        Ok((log, Recovered { snapshot, log: entries, vote, commit }))
+        Ok((log, Recovered { snapshot, log: entries, vote, commit_index: commit }))
     }
 
     /// Returns the paths of the current log file and of the snapshot that it follows.
     #[must_use]
     pub fn paths(&self) -> (PathBuf, PathBuf) {
-        (self.path.clone(), self.dir.join(snapshot_name(self.base)))
+        (self.path.clone(), self.dir.join(snapshot_name(self.base_index)))
     }
 
     /// Returns whether the log is large enough that [`Self::replace`] should be called.
     #[must_use]
     pub fn needs_compaction(&self) -> bool {
-        self.end > LOG_BYTES_BEFORE_SNAPSHOT
+        self.end_offset > LOG_BYTES_BEFORE_SNAPSHOT
     }
 
     /// Durably writes a vote and entries. Call [`Self::write_marker`] next.
@@ -304,7 +317,7 @@ impl MetadataLog {
     ///
     /// See [`Self::save`].
     pub fn write_marker(&mut self, commit: u64) -> Result<()> {
-        self.write(&encode_marker(commit, self.end, self.salt))
+        self.write(&encode_marker(commit, self.end_offset, self.salt))
     }
 
     /// Replaces the log with `snapshot` and the `entries` that follow it.
@@ -322,7 +335,7 @@ impl MetadataLog {
         if self.failed {
             return Err(MetadataLogError::Failed);
         }
-        if snapshot.index == self.base {
+        if snapshot.index == self.base_index {
             return Ok(());
         }
         let result = self.try_replace(snapshot, vote, entries, commit);
@@ -342,11 +355,11 @@ impl MetadataLog {
         // it.
         let bytes = encode_log_file(&self.cluster_id, (base, snapshot.term), vote, entries, commit);
         write_atomically(disk.as_ref(), &self.dir, &log_name(base), &bytes)?;
-        let state = encode_snapshot_file(snapshot, &self.cluster_id);
-        write_atomically(disk.as_ref(), &self.dir, &snapshot_name(base), &state)?;
+        let snapshot_bytes = encode_snapshot_file(snapshot, &self.cluster_id);
+        write_atomically(disk.as_ref(), &self.dir, &snapshot_name(base), &snapshot_bytes)?;
         let path = self.dir.join(log_name(base));
-        self.file = disk.open_write(&path).map_err(io("opening", &path))?;
-        (self.path, self.base, self.end) = (path, base, bytes.len() as u64);
+        self.file = disk.open_write(&path).map_err(io_error("opening", &path))?;
+        (self.path, self.base_index, self.end_offset) = (path, base, bytes.len() as u64);
         self.remove_obsolete_files(&list_file_names(disk.as_ref(), &self.dir)?)
     }
 
@@ -360,18 +373,18 @@ impl MetadataLog {
     }
 
     fn try_write(&mut self, bytes: &[u8]) -> Result<()> {
-        if let Err(error) = self.file.write_all_at(self.end, bytes) {
+        if let Err(error) = self.file.write_all_at(self.end_offset, bytes) {
             // The write may have been partial.
-            self.file.set_len(self.end).map_err(io("truncating", &self.path))?;
+            self.file.set_len(self.end_offset).map_err(io_error("truncating", &self.path))?;
             return Err(io_or_disk_full("writing", &self.path)(error));
         }
         #[cfg(feature = "fault-injection")]
         if helenus_common::fault_injection::InjectedFault::MetadataAckBeforeSync.is_active() {
-            self.end += bytes.len() as u64;
+            self.end_offset += bytes.len() as u64;
             return Ok(());
         }
-        self.file.sync_data().map_err(io("syncing", &self.path))?;
-        self.end += bytes.len() as u64;
+        self.file.sync_data().map_err(io_error("syncing", &self.path))?;
+        self.end_offset += bytes.len() as u64;
         Ok(())
     }
 
@@ -379,9 +392,9 @@ impl MetadataLog {
     fn remove_obsolete_files(&self, names: &[String]) -> Result<()> {
         for name in names {
             let base = parse_base(name, "log-").or_else(|| parse_base(name, "snapshot-"));
-            if name.ends_with(".tmp") || base.is_some_and(|base| base != self.base) {
+            if name.ends_with(".tmp") || base.is_some_and(|base| base != self.base_index) {
                 let path = self.dir.join(name);
-                self.disk.remove(&path).map_err(io("removing", &path))?;
+                self.disk.remove(&path).map_err(io_error("removing", &path))?;
             }
         }
         Ok(())
@@ -411,16 +424,16 @@ fn encode_log_file(
 }
 
 fn list_file_names(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>> {
-    let entries = disk.list(dir).map_err(io("listing", dir))?;
+    let entries = disk.list(dir).map_err(io_error("listing", dir))?;
     Ok(entries.into_iter().map(|entry| entry.name).collect())
 }
 
 fn write_atomically(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     let path = dir.join(name);
     let temporary = dir.join(format!("{name}.tmp"));
-    for old in [&temporary, &path] {
-        if disk.exists(old).map_err(io("checking for", old))? {
-            disk.remove(old).map_err(io("removing", old))?;
+    for stale_path in [&temporary, &path] {
+        if disk.exists(stale_path).map_err(io_error("checking for", stale_path))? {
+            disk.remove(stale_path).map_err(io_error("removing", stale_path))?;
         }
     }
     let file = disk.create(&temporary).map_err(io_or_disk_full("creating", &temporary))?;
@@ -430,20 +443,20 @@ fn write_atomically(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Re
         drop(disk.remove(&temporary));
         return Err(io_or_disk_full("writing", &temporary)(error));
     }
-    file.sync_data().map_err(io("syncing", &temporary))?;
-    disk.rename(&temporary, &path).map_err(io("renaming to", &path))?;
-    disk.sync_dir(dir).map_err(io("syncing", dir))
+    file.sync_data().map_err(io_error("syncing", &temporary))?;
+    disk.rename(&temporary, &path).map_err(io_error("renaming to", &path))?;
+    disk.sync_dir(dir).map_err(io_error("syncing", dir))
 }
 
 fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
-    let file = disk.open(path).map_err(io("opening", path))?;
-    let len = file.len().map_err(io("reading the size of", path))?;
+    let file = disk.open(path).map_err(io_error("opening", path))?;
+    let len = file.len().map_err(io_error("reading the size of", path))?;
     if len > FILE_BYTES_MAX {
         let reason = "file too large";
         return Err(MetadataLogError::Corrupt { path: path.to_path_buf(), offset: len, reason });
     }
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
-    file.read_exact_at(0, &mut bytes).map_err(io("reading", path))?;
+    file.read_exact_at(0, &mut bytes).map_err(io_error("reading", path))?;
     Ok(bytes)
 }
 
@@ -471,7 +484,7 @@ pub struct FileContents {
     /// The latest term and vote, for a log file.
     pub vote: HardState,
     /// The highest index known to be committed, for a log file.
-    pub commit: u64,
+    pub commit_index: u64,
 }
 
 /// Reads a log or snapshot file without modifying it.
@@ -481,25 +494,32 @@ pub struct FileContents {
 /// See [`MetadataLog::open`].
 pub fn read(disk: &dyn Disk, path: &Path) -> Result<FileContents> {
     let bytes = read_file(disk, path)?;
-    let truncated = |_| {
+    let truncated_error = |_| {
         let reason = "truncated header";
         MetadataLogError::Corrupt { path: path.to_path_buf(), offset: 0, reason }
     };
     let mut reader = Reader::new(&bytes);
-    let is_snapshot = reader.bytes(4).map_err(truncated)? == SNAPSHOT_MAGIC;
-    reader.skip(4).map_err(truncated)?;
-    let cluster_id = ClusterId(reader.array().map_err(truncated)?);
-    let base = reader.u64_le().map_err(truncated)?;
-    let scan = FileScanner { path, cluster_id: &cluster_id, index: base };
+    let is_snapshot = reader.bytes(4).map_err(truncated_error)? == SNAPSHOT_MAGIC;
+    reader.skip(4).map_err(truncated_error)?;
+    let cluster_id = ClusterId(reader.array().map_err(truncated_error)?);
+    let base = reader.u64_le().map_err(truncated_error)?;
+    let scanner = FileScanner { path, cluster_id: &cluster_id, index: base };
     if is_snapshot {
-        let snapshot = Some(scan.read_snapshot(&bytes)?);
+        let snapshot = Some(scanner.read_snapshot(&bytes)?);
         let (entries, vote, commit) = (Vec::new(), HardState::default(), base);
-        return Ok(FileContents { cluster_id, base, snapshot, entries, vote, commit });
+        return Ok(FileContents {
+            cluster_id,
+            base,
+            snapshot,
+            entries,
+            vote,
+            commit_index: commit,
+        });
     }
-    let scanned = scan.read_log(&bytes, Arc::new(Config::default()))?;
+    let scanned = scanner.read_log(&bytes, Arc::new(Config::default()))?;
     let entries = scanned.log.entries_from(base + 1).to_vec();
-    let (vote, commit) = (scanned.vote, scanned.commit);
-    Ok(FileContents { cluster_id, base, snapshot: None, entries, vote, commit })
+    let (vote, commit) = (scanned.vote, scanned.commit_index);
+    Ok(FileContents { cluster_id, base, snapshot: None, entries, vote, commit_index: commit })
 }
 
 #[cfg(test)]

@@ -37,12 +37,13 @@ pub struct ClusterState {
     pub ring: Arc<Ring>,
     /// The ring after all bootstraps and decommissions complete.
     pub pending_ring: Arc<Ring>,
-    /// The feature level that nodes write at. Every member supports it.
+    /// The feature level that determines the disk and wire formats that nodes write. Every member
+    /// supports it.
     pub feature_level: u32,
     /// The epoch of the last change to current or pending replica placement.
     pub ring_epoch: u64,
-    /// The epoch of the last ownership change. Reads placed at an earlier epoch may target former
-    /// replicas.
+    /// The epoch of the last ownership change. Reads whose replicas were selected at an earlier
+    /// epoch may target former replicas.
     pub ownership_epoch: u64,
     /// The ownership transition in progress, until enough previous replicas have observed the
     /// change.
@@ -53,7 +54,7 @@ pub struct ClusterState {
     /// The ring epoch for which each member has completed streaming.
     pub streamed_epochs: Arc<BTreeMap<HostId, u64>>,
     /// The epoch of each table's last truncation.
-    truncated: Arc<BTreeMap<TableId, u64>>,
+    truncation_epochs: Arc<BTreeMap<TableId, u64>>,
     /// Oldest first.
     recent_proposals: Arc<VecDeque<(u64, ProposalId)>>,
 }
@@ -79,7 +80,7 @@ impl ClusterState {
             transition: None,
             previous_replication: Arc::default(),
             streamed_epochs: Arc::default(),
-            truncated: Arc::default(),
+            truncation_epochs: Arc::default(),
             recent_proposals: Arc::default(),
         })
     }
@@ -88,7 +89,7 @@ impl ClusterState {
     /// last schema or placement change. Later entries may not reach a peer while there is no
     /// leader, and must not delay requests.
     pub fn required_epoch(&self) -> u64 {
-        self.schema.version.max(self.ring_epoch).max(self.ownership_epoch)
+        self.schema.epoch.max(self.ring_epoch).max(self.ownership_epoch)
     }
 
     /// Returns whether `host` has reported that it finished streaming for the current ring and, if
@@ -99,12 +100,12 @@ impl ClusterState {
 
     /// Returns the epoch of the table's last truncation, or 0 if it was never truncated.
     pub fn truncated_at(&self, table: TableId) -> u64 {
-        self.truncated.get(&table).copied().unwrap_or(0)
+        self.truncation_epochs.get(&table).copied().unwrap_or(0)
     }
 
     /// Iterates over the truncated tables and the epoch of each one's last truncation.
     pub fn truncations(&self) -> impl Iterator<Item = (TableId, u64)> + '_ {
-        self.truncated.iter().map(|(table, epoch)| (*table, *epoch))
+        self.truncation_epochs.iter().map(|(table, epoch)| (*table, *epoch))
     }
 
     /// Returns the epoch at which a proposal committed, if it is recent.
@@ -139,109 +140,113 @@ impl ClusterState {
         id: ProposalId,
         changes: &[Change],
     ) -> Result<ClusterState, StateError> {
-        let mut after = self.apply_changes(epoch, changes)?;
+        let mut new_state = self.apply_changes(epoch, changes)?;
         let mut recent_proposals = VecDeque::clone(&self.recent_proposals);
         recent_proposals.push_back((epoch, id));
         while recent_proposals.len() > RECENT_PROPOSALS_MAX {
             recent_proposals.pop_front();
         }
-        after.recent_proposals = Arc::new(recent_proposals);
-        Ok(after)
+        new_state.recent_proposals = Arc::new(recent_proposals);
+        Ok(new_state)
     }
 
     fn apply_changes(&self, epoch: u64, changes: &[Change]) -> Result<ClusterState, StateError> {
-        let mut after = ClusterState { epoch, ..self.clone() };
-        let schema = schema_changes(changes);
-        if !schema.is_empty() {
-            after.schema = Arc::new(self.schema.apply_all(&schema, epoch)?);
+        let mut new_state = ClusterState { epoch, ..self.clone() };
+        let schema_delta = schema_changes(changes);
+        if !schema_delta.is_empty() {
+            new_state.schema = Arc::new(self.schema.apply_all(&schema_delta, epoch)?);
         }
-        let mut truncated = BTreeMap::clone(&self.truncated);
-        for change in &schema {
+        let mut truncation_epochs = BTreeMap::clone(&self.truncation_epochs);
+        for change in &schema_delta {
             if let helenus_schema::Change::Truncate { table } = change {
-                truncated.insert(*table, epoch);
+                truncation_epochs.insert(*table, epoch);
             }
         }
-        truncated.retain(|table, _| after.schema.table_by_id(*table).is_some());
-        after.truncated = Arc::new(truncated);
-        self.track_replication_changes(&mut after, &schema);
-        let (mut members, mut completed) = (None, BTreeMap::new());
+        truncation_epochs.retain(|table, _| new_state.schema.table_by_id(*table).is_some());
+        new_state.truncation_epochs = Arc::new(truncation_epochs);
+        self.track_replication_changes(&mut new_state, &schema_delta);
+        let (mut members, mut completed_keyspaces) = (None, BTreeMap::new());
         for change in changes {
             match change {
                 Change::StreamingComplete { host, ring_epoch } => {
-                    let mut streamed_epochs = BTreeMap::clone(&after.streamed_epochs);
+                    let mut streamed_epochs = BTreeMap::clone(&new_state.streamed_epochs);
                     streamed_epochs.insert(*host, *ring_epoch);
-                    after.streamed_epochs = Arc::new(streamed_epochs);
+                    new_state.streamed_epochs = Arc::new(streamed_epochs);
                 }
                 Change::ReplicationChangeComplete { keyspace } => {
-                    let mut previous_replication = BTreeMap::clone(&after.previous_replication);
-                    if let Some(before) = previous_replication.remove(keyspace) {
-                        completed.insert(*keyspace, before);
-                        after.ring_epoch = epoch;
+                    let mut previous_replication = BTreeMap::clone(&new_state.previous_replication);
+                    if let Some(old_replication) = previous_replication.remove(keyspace) {
+                        completed_keyspaces.insert(*keyspace, old_replication);
+                        new_state.ring_epoch = epoch;
                     }
-                    after.previous_replication = Arc::new(previous_replication);
+                    new_state.previous_replication = Arc::new(previous_replication);
                 }
                 Change::PutMember(member) => {
                     let current = members.take().unwrap_or_else(|| Members::clone(&self.members));
                     members = Some(current.with_member(member.clone()));
                 }
                 Change::FeatureLevel(level) => {
-                    after.feature_level = after.feature_level.max(*level);
+                    new_state.feature_level = new_state.feature_level.max(*level);
                 }
-                Change::TransitionComplete { start_epoch: since } => {
-                    after.transition.take_if(|transition| transition.start_epoch == *since);
+                Change::TransitionComplete { start_epoch: start_epoch } => {
+                    new_state
+                        .transition
+                        .take_if(|transition| transition.start_epoch == *start_epoch);
                 }
                 Change::Schema(_) => {}
             }
         }
         if let Some(members) = members {
-            after.set_members(members)?;
-            if after.ring != self.ring || after.pending_ring != self.pending_ring {
-                after.ring_epoch = epoch;
+            new_state.set_members(members)?;
+            if new_state.ring != self.ring || new_state.pending_ring != self.pending_ring {
+                new_state.ring_epoch = epoch;
             }
-            let mut streamed_epochs = BTreeMap::clone(&after.streamed_epochs);
-            streamed_epochs.retain(|host, _| !after.members.has_left(host));
-            after.streamed_epochs = Arc::new(streamed_epochs);
+            let mut streamed_epochs = BTreeMap::clone(&new_state.streamed_epochs);
+            streamed_epochs.retain(|host, _| !new_state.members.has_left(host));
+            new_state.streamed_epochs = Arc::new(streamed_epochs);
         }
-        self.update_transition(&mut after, completed)?;
-        Ok(after)
+        self.update_transition(&mut new_state, completed_keyspaces)?;
+        Ok(new_state)
     }
 
-    /// Starts or extends an ownership transition if replicas changed. `completed` holds the
-    /// previous options of the keyspaces whose replication change just completed.
+    /// Starts or extends an ownership transition if replicas changed. `completed_keyspaces` holds
+    /// the previous options of the keyspaces whose replication change just completed.
     fn update_transition(
         &self,
-        after: &mut ClusterState,
-        completed: BTreeMap<KeyspaceId, Replication>,
+        new_state: &mut ClusterState,
+        completed_keyspaces: BTreeMap<KeyspaceId, Replication>,
     ) -> Result<(), StateError> {
         let owners = |ring: &Ring| -> BTreeSet<HostId> {
             ring.members().iter().map(|member| member.host_id).collect()
         };
-        let before = owners(&self.ring);
-        let owners_changed = !before.is_empty() && before != owners(&after.ring);
+        let old_owners = owners(&self.ring);
+        let owners_changed = !old_owners.is_empty() && old_owners != owners(&new_state.ring);
         // An unfinished transition keeps its original ring.
-        let ongoing = after.transition.take().map(|ongoing| OwnershipTransition::clone(&ongoing));
+        let ongoing =
+            new_state.transition.take().map(|ongoing| OwnershipTransition::clone(&ongoing));
         let mut transition = match ongoing {
             Some(ongoing) => ongoing,
-            None if !owners_changed && completed.is_empty() => return Ok(()),
+            None if !owners_changed && completed_keyspaces.is_empty() => return Ok(()),
             None => {
                 let replications = BTreeMap::new();
                 OwnershipTransition {
-                    start_epoch: after.epoch,
+                    start_epoch: new_state.epoch,
                     ring: self.ring.clone(),
                     replications,
                 }
             }
         };
-        if owners_changed || !completed.is_empty() {
-            (after.ownership_epoch, transition.start_epoch) = (after.epoch, after.epoch);
+        if owners_changed || !completed_keyspaces.is_empty() {
+            (new_state.ownership_epoch, transition.start_epoch) =
+                (new_state.epoch, new_state.epoch);
         }
-        for (keyspace, replication) in completed {
+        for (keyspace, replication) in completed_keyspaces {
             transition.replications.entry(keyspace).or_insert(replication);
         }
         // Omit members that have left.
-        let ring = after.members.ring_for_hosts(&transition.owners());
+        let ring = new_state.members.ring_for_hosts(&transition.owners());
         transition.ring = Arc::new(ring?);
-        after.transition = Some(Arc::new(transition));
+        new_state.transition = Some(Arc::new(transition));
         Ok(())
     }
 
@@ -265,26 +270,26 @@ impl ClusterState {
     /// Records the previous replication options of altered keyspaces in a multi-node cluster.
     fn track_replication_changes(
         &self,
-        after: &mut ClusterState,
+        new_state: &mut ClusterState,
         changes: &[helenus_schema::Change],
     ) {
         let mut previous_replication = BTreeMap::clone(&self.previous_replication);
         for change in changes {
-            let helenus_schema::Change::PutKeyspace(put) = change else { continue };
-            let Some(before) = self.schema.keyspace(&put.name) else { continue };
-            let (old, new) = (&before.options.replication, &put.options.replication);
+            let helenus_schema::Change::PutKeyspace(new_keyspace) = change else { continue };
+            let Some(old_keyspace) = self.schema.keyspace(&new_keyspace.name) else { continue };
+            let (old, new) = (&old_keyspace.options.replication, &new_keyspace.options.replication);
             // System keyspaces store no data.
-            let is_user = before.kind == helenus_schema::KeyspaceKind::User;
+            let is_user = old_keyspace.kind == helenus_schema::KeyspaceKind::User;
             if is_user && old != new && self.members.active().count() > 1 {
                 // An unfinished replication change keeps its original options.
-                previous_replication.entry(before.id).or_insert_with(|| old.clone());
-                after.ring_epoch = after.epoch;
+                previous_replication.entry(old_keyspace.id).or_insert_with(|| old.clone());
+                new_state.ring_epoch = new_state.epoch;
             }
         }
-        let ids = after.schema.keyspaces().values().map(|keyspace| keyspace.id);
+        let ids = new_state.schema.keyspaces().values().map(|keyspace| keyspace.id);
         let ids: BTreeSet<KeyspaceId> = ids.collect();
         previous_replication.retain(|keyspace, _| ids.contains(keyspace));
-        after.previous_replication = Arc::new(previous_replication);
+        new_state.previous_replication = Arc::new(previous_replication);
     }
 
     fn set_members(&mut self, members: Members) -> Result<(), StateError> {
@@ -308,11 +313,11 @@ impl ClusterState {
         Ok(state)
     }
 
-    /// Returns the net table changes from `before` to this state, for a node that skipped the
+    /// Returns the net table changes from `old_state` to this state, for a node that skipped the
     /// entries in between.
-    pub fn schema_changes_since(&self, before: &ClusterState) -> Vec<helenus_schema::Change> {
+    pub fn schema_changes_since(&self, old_state: &ClusterState) -> Vec<helenus_schema::Change> {
         let is_stored = |table: &&Arc<Table>| table.source == TableSource::Stored;
-        let dropped = before.schema.tables().values().filter(is_stored);
+        let dropped = old_state.schema.tables().values().filter(is_stored);
         let dropped = dropped.filter(|table| self.schema.table_by_id(table.id).is_none());
         let mut changes: Vec<helenus_schema::Change> = dropped
             .map(|table| helenus_schema::Change::DropTable {
@@ -322,12 +327,12 @@ impl ClusterState {
             })
             .collect();
         for table in self.schema.tables().values().filter(is_stored) {
-            let existing = before.schema.table_by_id(table.id);
+            let existing = old_state.schema.table_by_id(table.id);
             if existing.is_none_or(|existing| existing != table) {
                 changes.push(helenus_schema::Change::PutTable(table.clone()));
             }
-            let truncated = self.truncated_at(table.id);
-            if existing.is_some() && truncated > before.epoch {
+            let truncation_epoch = self.truncated_at(table.id);
+            if existing.is_some() && truncation_epoch > old_state.epoch {
                 changes.push(helenus_schema::Change::Truncate { table: table.id });
             }
         }
@@ -348,11 +353,11 @@ impl ClusterState {
     /// ```
     pub fn encode(&self) -> Bytes {
         let mut bytes = vec![STATE_VERSION];
-        bytes.put_u64_le(self.schema.version);
+        bytes.put_u64_le(self.schema.epoch);
         bytes.put_u32_le(self.schema.next_keyspace_id().0);
         bytes.put_u32_le(self.schema.next_table_id().0);
-        bytes.put_varint(self.truncated.len() as u64);
-        for (table, epoch) in self.truncated.iter() {
+        bytes.put_varint(self.truncation_epochs.len() as u64);
+        for (table, epoch) in self.truncation_epochs.iter() {
             bytes.put_varint(u64::from(table.0));
             bytes.put_u64_le(*epoch);
         }
@@ -389,11 +394,11 @@ impl ClusterState {
             ClusterState::empty()?.apply_changes(encoded.schema_version, &encoded.changes)?;
         let schema = Schema::clone(&state.schema);
         let mut schema = schema.with_next_ids(encoded.next_keyspace_id, encoded.next_table_id);
-        schema.version = encoded.schema_version;
+        schema.epoch = encoded.schema_version;
         state.schema = Arc::new(schema);
         state.epoch = epoch;
-        (state.truncated, state.recent_proposals) =
-            (Arc::new(encoded.truncated), Arc::new(encoded.recent_proposals));
+        (state.truncation_epochs, state.recent_proposals) =
+            (Arc::new(encoded.truncation_epochs), Arc::new(encoded.recent_proposals));
         (state.previous_replication, state.streamed_epochs) =
             (Arc::new(encoded.previous_replication), Arc::new(encoded.streamed_epochs));
         (state.ring_epoch, state.ownership_epoch) = (encoded.ring_epoch, encoded.ownership_epoch);
@@ -423,7 +428,7 @@ struct EncodedState {
     schema_version: u64,
     next_keyspace_id: u32,
     next_table_id: u32,
-    truncated: BTreeMap<TableId, u64>,
+    truncation_epochs: BTreeMap<TableId, u64>,
     recent_proposals: VecDeque<(u64, ProposalId)>,
     ring_epoch: u64,
     previous_replication: BTreeMap<KeyspaceId, Replication>,
@@ -445,10 +450,10 @@ impl EncodedState {
         if count > TABLES_MAX {
             return Err(error.into());
         }
-        let mut truncated = BTreeMap::new();
+        let mut truncation_epochs = BTreeMap::new();
         for _ in 0..count {
             let table = u32::try_from(reader.varint()?).map_err(|_| reader.error("table id"))?;
-            truncated.insert(TableId(table), reader.u64_le()?);
+            truncation_epochs.insert(TableId(table), reader.u64_le()?);
         }
         let error = reader.error("number of proposals");
         let count = reader.varint()?;
@@ -470,7 +475,7 @@ impl EncodedState {
             schema_version,
             next_keyspace_id,
             next_table_id,
-            truncated,
+            truncation_epochs,
             recent_proposals,
             ring_epoch,
             previous_replication,

@@ -107,7 +107,7 @@ pub(super) struct Request {
     pub(super) from: HostId,
     /// The sender's current address, which may be newer than the one in the log.
     pub(super) from_address: SocketAddr,
-    /// All zeros addresses any node.
+    /// The receiver's host id, or `HostId::NIL` for any node at the address.
     pub(super) to: HostId,
     pub(super) body: RequestBody,
 }
@@ -218,9 +218,9 @@ impl Response {
                 out.put_u8(2);
                 out.put_u64_le(*index);
             }
-            Response::Conflict(last) => {
+            Response::Conflict(last_index) => {
                 out.put_u8(3);
-                out.put_u64_le(*last);
+                out.put_u64_le(*last_index);
             }
             Response::NotLeader(leader) => {
                 out.put_u8(4);

@@ -22,7 +22,7 @@ pub use policies::{CommitFailurePolicy, DiskFailurePolicy};
 pub use seed::Seed;
 pub use units::{parse_duration, parse_size};
 
-use crate::suggest::distance;
+use crate::suggest::edit_distance;
 
 /// Commit log sync mode, which determines when a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,10 +200,10 @@ impl Config {
     /// # Errors
     ///
     /// Returns a message that names the conflicting keys.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         let describe = |name: &str| {
             let key = keys().find(|key| key.name == name);
-            format!("{name} ({})", key.map(|key| key.show(self)).unwrap_or_default())
+            format!("{name} ({})", key.map(|key| key.format_value(self)).unwrap_or_default())
         };
         if self.memtable_flush_bytes > self.memtable_total_bytes {
             let [flush, total] = ["memtable.flush_size", "memtable.heap_space"].map(describe);
@@ -226,8 +226,8 @@ impl Config {
                  the larger of {frame} and {connection}"
             ));
         }
-        seed::check(self)?;
-        guardrail_key::check(&self.guardrails)
+        seed::validate(self)?;
+        guardrail_key::validate(&self.guardrails)
     }
 
     /// Applies a `--set key=value` option.
@@ -254,11 +254,12 @@ impl Config {
         variables: impl Iterator<Item = (String, String)>,
     ) -> Result<(), ConfigError> {
         for (variable, value) in variables {
-            let Some(rest) = variable.strip_prefix("HELENUS_") else { continue };
+            let Some(suffix) = variable.strip_prefix("HELENUS_") else { continue };
             let variable_suffix = |key: &Key| key.name.replace('.', "_").to_uppercase();
             let location = format!("environment variable {variable}");
-            let Some(key) = keys().find(|key| variable_suffix(key) == rest) else {
-                let nearest = keys().map(variable_suffix).min_by_key(|name| distance(name, rest));
+            let Some(key) = keys().find(|key| variable_suffix(key) == suffix) else {
+                let nearest =
+                    keys().map(variable_suffix).min_by_key(|name| edit_distance(name, suffix));
                 let nearest = nearest.unwrap_or_default();
                 let message = format!("unknown key; the closest match is HELENUS_{nearest}");
                 return Err(ConfigError { location, message });
@@ -270,7 +271,7 @@ impl Config {
 
     /// Returns every key with its formatted value.
     pub fn settings(&self) -> impl Iterator<Item = (&'static str, String)> + '_ {
-        keys().map(|key| (key.name, key.show(self)))
+        keys().map(|key| (key.name, key.format_value(self)))
     }
 }
 
@@ -290,21 +291,24 @@ mod tests {
         assert!(error.contains("--set: unknown key 'memtable.flush_siz'"), "{error}");
         assert!(error.ends_with("the closest match is 'memtable.flush_size'"), "{error}");
         config.set_option("memtable.heap_space=1MiB").unwrap();
-        assert!(config.check().unwrap_err().contains("(32MiB) exceeds"));
+        assert!(config.validate().unwrap_err().contains("(32MiB) exceeds"));
         config.set_option("memtable.flush_size=1MiB").unwrap();
-        config.check().unwrap();
+        config.validate().unwrap();
         config.set_option("limits.max_frame_size=200MiB").unwrap();
-        config.check().unwrap();
+        config.validate().unwrap();
         config.set_option("limits.max_frame_size=256MiB").unwrap();
         assert_eq!(
-            config.check().unwrap_err(),
+            config.validate().unwrap_err(),
             "limits.bytes_in_flight (512MiB) must be at least 513MiB: 16KiB for each of \
-             limits.max_concurrent_connections (16384), plus the larger of limits.max_frame_size (256MiB) \
+             limits.max_concurrent_connections (16384), plus the larger of \
+             limits.max_frame_size (256MiB) \
              and limits.bytes_in_flight_per_connection (32MiB)"
         );
         config.set_option("limits.max_frame_size=16MiB").unwrap();
         config.set_option("limits.max_concurrent_connections=100_000").unwrap();
-        assert!(config.check().unwrap_err().contains("limits.max_concurrent_connections (100000)"));
+        assert!(
+            config.validate().unwrap_err().contains("limits.max_concurrent_connections (100000)")
+        );
         let variables = [("HELENUS_CACHE_FILE_CACHE_SIZE", "77"), ("PATH", "x")];
         let variables = variables.map(|(k, v)| (k.to_string(), v.to_string()));
         config.set_environment(variables.into_iter()).unwrap();

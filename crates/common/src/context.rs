@@ -15,7 +15,7 @@ pub struct RequestContext {
     /// When the request times out, on this node's monotonic clock.
     ///
     /// A client request starts without a deadline (`Duration::MAX`), because each of its phases has
-    /// a timeout of its own. The coordinator applies those with [`Self::until`].
+    /// a timeout of its own. The coordinator applies those with [`Self::with_deadline`].
     pub deadline: Duration,
     /// When this node received the request, in microseconds since the Unix epoch.
     pub timestamp_micros: i64,
@@ -33,7 +33,7 @@ impl RequestContext {
 
     /// Returns the context for a phase of the request that must end by `deadline`.
     #[must_use]
-    pub fn until(&self, deadline: Duration) -> RequestContext {
+    pub fn with_deadline(&self, deadline: Duration) -> RequestContext {
         RequestContext { deadline: self.deadline.min(deadline), ..self.clone() }
     }
 

@@ -64,7 +64,7 @@ impl Error {
     }
 
     /// Returns whether this is an Overloaded error, so that a retry may succeed under less load.
-    pub fn is_overload(&self) -> bool {
+    pub fn is_overloaded(&self) -> bool {
         matches!(*self.kind, ErrorKind::Overloaded)
     }
 
@@ -114,7 +114,7 @@ impl From<helenus_storage::Error> for Error {
         let message = error.to_string();
         match error.kind() {
             Kind::TooLarge => Error::invalid(message),
-            Kind::Full | Kind::Overloaded => Error::overloaded(message),
+            Kind::MemtableFull | Kind::Overloaded => Error::overloaded(message),
             Kind::DiskFull => Error::server(format!(
                 "the disk is full: writes are rejected until space is freed, reads are \
                  still served: {message}"

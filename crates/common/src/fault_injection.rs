@@ -36,7 +36,7 @@ thread_local! {
 
 impl InjectedFault {
     /// Calls `run` with this fault enabled on the current thread.
-    pub fn during<T>(self, run: impl FnOnce() -> T) -> T {
+    pub fn scope<T>(self, run: impl FnOnce() -> T) -> T {
         struct Restore(Option<InjectedFault>);
         impl Drop for Restore {
             fn drop(&mut self) {

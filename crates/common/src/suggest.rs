@@ -1,16 +1,16 @@
 //! Spelling suggestions for unknown names.
 
 /// Returns the case-insensitive edit distance, counting an adjacent transposition as one edit.
-pub fn distance(a: &str, b: &str) -> usize {
+pub fn edit_distance(a: &str, b: &str) -> usize {
     strsim::osa_distance(&a.to_lowercase(), &b.to_lowercase())
 }
 
 /// Returns the candidate closest to `name`, if it is close enough to be a likely typo.
-pub fn nearest<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest_match<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let length = name.chars().count();
     let max_distance = if length <= 2 { 1 } else { (length / 3).clamp(1, 3) };
     let matches = candidates.filter(|candidate| *candidate != name);
-    let matches = matches.map(|candidate| (distance(name, candidate), candidate));
+    let matches = matches.map(|candidate| (edit_distance(name, candidate), candidate));
     matches
         .filter(|(distance, candidate)| {
             *distance <= max_distance && *distance < candidate.chars().count()
@@ -25,12 +25,12 @@ mod tests {
 
     #[test]
     fn suggests_only_close_matches() {
-        assert_eq!(distance("kitten", "sitting"), 3);
-        assert_eq!(distance("FORM", "from"), 1);
+        assert_eq!(edit_distance("kitten", "sitting"), 3);
+        assert_eq!(edit_distance("FORM", "from"), 1);
         let tables = ["users", "orders", "user_events"];
-        assert_eq!(nearest("usres", tables.into_iter()), Some("users"));
-        assert_eq!(nearest("oders", tables.into_iter()), Some("orders"));
-        assert_eq!(nearest("zebra", tables.into_iter()), None);
-        assert_eq!(nearest("x", ["y"].into_iter()), None);
+        assert_eq!(closest_match("usres", tables.into_iter()), Some("users"));
+        assert_eq!(closest_match("oders", tables.into_iter()), Some("orders"));
+        assert_eq!(closest_match("zebra", tables.into_iter()), None);
+        assert_eq!(closest_match("x", ["y"].into_iter()), None);
     }
 }

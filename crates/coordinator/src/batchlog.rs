@@ -74,8 +74,9 @@ impl Batchlog<'_> {
         }
         let write = || batchlog::store(self.replica, &payload);
         let deadline = self.clock.monotonic() + self.timeout;
-        let stored = self.write_queue.retry(payload.len(), deadline, ReplicaError::is_full, write);
-        self.replica.wait_until_logged(stored.await?).await?;
+        let store_future =
+            self.write_queue.retry(payload.len(), deadline, ReplicaError::is_memtable_full, write);
+        self.replica.wait_until_logged(store_future.await?).await?;
         Ok(LoggedBatch { id, replicas: nodes.iter().filter(|n| n.is_self).cloned().collect() })
     }
 
@@ -98,26 +99,26 @@ impl Batchlog<'_> {
             candidates.by_ref().take(2).map(|node| (send(&node), node)).collect();
         let mut block_for = requests.len();
         let mut stored = Vec::with_capacity(block_for);
-        let mut rejected = 0;
+        let mut rejections = 0;
         for (response, node) in requests {
             match response.await {
                 Ok(_) => stored.push(node),
                 Err(RequestError::Failed(failure)) if failure.code >= Failure::FIRST_VERB_CODE => {
-                    rejected += 1
+                    rejections += 1
                 }
                 Err(_) => {}
             }
         }
         // Treat a peer that rejects the batch (full disk, for example) as down and try the next.
-        while rejected > 0 {
+        while rejections > 0 {
             match candidates.next() {
                 Some(node) if send(&node).await.is_ok() => {
                     stored.push(node);
-                    rejected -= 1;
+                    rejections -= 1;
                 }
                 Some(_) => {}
                 None => {
-                    block_for = (block_for - rejected).max(1);
+                    block_for = (block_for - rejections).max(1);
                     break;
                 }
             }

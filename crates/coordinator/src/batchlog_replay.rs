@@ -94,19 +94,21 @@ impl BatchlogReplayer {
             Ok(batch) if state.epoch < batch.write_epoch => return Ok(false),
             Ok(batch) => {
                 let created_at = batch.created_micros;
-                let remaining = replayable_mutations(&state, &batch, clock.wall_micros());
-                if let Some(remaining) = &remaining {
-                    let records: Vec<&[u8]> = remaining.iter().map(Vec::as_slice).collect();
+                let mutations = replayable_mutations(&state, &batch, clock.wall_micros());
+                if let Some(mutations) = &mutations {
+                    let records: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
                     replay_mutations(&self.coordinator, &records, state.epoch, created_at).await?;
                 } else {
                     tracing::warn!(created_at, "dropping logged batch older than gc_grace_seconds");
                 }
-                remaining.is_some()
+                mutations.is_some()
             }
         };
-        // On a full disk the removal fails and the batch is replayed again, which is idempotent.
-        remove(replica, id, clock.wall_micros())?;
-        Ok(is_replayed)
+        // If the removal fails, the batch is replayed again, which is idempotent.
+        match remove(replica, id, clock.wall_micros()) {
+            Err(error) if !error.is_memtable_full() => Err(error.into()),
+            _ => Ok(is_replayed),
+        }
     }
 }
 
@@ -119,18 +121,20 @@ fn replayable_mutations(
     batch: &Batch<'_>,
     now_micros: i64,
 ) -> Option<Vec<Vec<u8>>> {
-    let graces = SchemaGcGrace(state.schema.clone());
-    let graces = batch.records.iter().filter_map(|record| graces.smallest_grace_seconds(record));
+    let gc_grace = SchemaGcGrace(state.schema.clone());
+    let gc_grace =
+        batch.records.iter().filter_map(|record| gc_grace.smallest_grace_seconds(record));
     let age_seconds = now_micros.saturating_sub(batch.created_micros) / 1_000_000;
-    if graces.min().is_some_and(|grace| age_seconds >= grace) {
+    if gc_grace.min().is_some_and(|grace| age_seconds >= grace) {
         return None;
     }
     let is_excluded = |table| {
         let is_dropped = state.schema.table_by_id(table).is_none();
         is_dropped || state.truncated_at(table) > batch.write_epoch
     };
-    let remaining = |record: &&[u8]| MutationRef::parse(record).ok()?.without(is_excluded).ok()?;
-    Some(batch.records.iter().filter_map(remaining).collect())
+    let filter_record =
+        |record: &&[u8]| MutationRef::parse(record).ok()?.without_tables(is_excluded).ok()?;
+    Some(batch.records.iter().filter_map(filter_record).collect())
 }
 
 /// Writes mutations at ANY, so each reaches a replica or is hinted.
@@ -144,8 +148,12 @@ async fn replay_mutations(
         return Ok(());
     }
     let (consistency, kind) = (Consistency::Any, WriteType::UnloggedBatch);
-    let options =
-        WriteOptions { consistency, kind, created_micros: Some(created_micros), deferred: false };
+    let options = WriteOptions {
+        consistency,
+        write_type: kind,
+        created_micros: Some(created_micros),
+        deferred: false,
+    };
     let context = RequestContext::new(created_micros);
     match coordinator.write(&context, records, write_epoch, options)? {
         WriteStart::Local(_) => Ok(()),
@@ -164,33 +172,38 @@ mod tests {
     #[test]
     fn replay_skips_dropped_tables_and_expired_batches() {
         use helenus_cluster::change::Change;
-        use helenus_cluster::fixtures::{simple, state};
+        use helenus_cluster::fixtures::{simple_strategy, state};
         use helenus_schema::fixtures::sample_table;
-        let empty = state(&simple(1), Vec::new());
+        let empty = state(&simple_strategy(1), Vec::new());
         let table = |id, gc_grace_seconds| {
             let mut table = helenus_schema::Table { id, name: id.0.to_string(), ..sample_table() };
             table.options.gc_grace_seconds = gc_grace_seconds;
             Change::Schema(helenus_schema::Change::PutTable(Arc::new(table)))
         };
-        let first = empty.schema.next_table_id();
-        let (short, long, dropped) = (first, TableId(first.0 + 1), TableId(first.0 + 2));
+        let first_id = empty.schema.next_table_id();
+        let (short_grace_table, long_grace_table, dropped_table) =
+            (first_id, TableId(first_id.0 + 1), TableId(first_id.0 + 2));
         let state = empty
-            .with_changes(2, ProposalId([2; 16]), &[table(short, 60), table(long, 3600)])
+            .with_changes(
+                2,
+                ProposalId([2; 16]),
+                &[table(short_grace_table, 60), table(long_grace_table, 3600)],
+            )
             .unwrap();
         let mut mutation =
             MutationBuilder::new(KeyspaceId(3), PartitionKeyRef { token: Token(1), key: b"key" });
-        for table in [short, long, dropped] {
+        for table in [short_grace_table, long_grace_table, dropped_table] {
             mutation.table(table).partition_deletion(Deletion::new(1, 1));
         }
         let record = mutation.finish().unwrap();
         let batch = Batch { created_micros: 0, write_epoch: 2, records: vec![&record] };
-        let remaining = |seconds: i64| {
-            let remaining = replayable_mutations(&state, &batch, seconds * 1_000_000)?;
-            let tables = MutationRef::parse(&remaining[0]).unwrap();
+        let replayed = |seconds: i64| {
+            let replayed = replayable_mutations(&state, &batch, seconds * 1_000_000)?;
+            let tables = MutationRef::parse(&replayed[0]).unwrap();
             let tables: Vec<TableId> = tables.tables().map(|t| t.unwrap().table()).collect();
             Some(tables)
         };
-        assert_eq!(remaining(59), Some(vec![short, long]));
-        assert_eq!(remaining(60), None);
+        assert_eq!(replayed(59), Some(vec![short_grace_table, long_grace_table]));
+        assert_eq!(replayed(60), None);
     }
 }

@@ -81,17 +81,17 @@ impl ConditionalRequest {
     /// Returns the request and its placement epoch.
     fn decode(payload: &Bytes) -> std::result::Result<(ConditionalRequest, u64), CodecError> {
         let mut reader = Reader::new(payload);
-        let invalid = reader.error("conditional request version 1");
+        let invalid_request = reader.error("conditional request version 1");
         if reader.u8()? != VERSION {
-            return Err(invalid);
+            return Err(invalid_request);
         }
         let placement_epoch = reader.u64_le()?;
         let keyspace = KeyspaceId(reader.u32_le()?);
         let token = Token(reader.i64_le()?);
-        let protocol = ProtocolVersion::from_number(reader.u8()?).ok_or(invalid)?;
-        let opcode = Opcode::from_byte(reader.u8()?).ok_or(invalid)?;
-        let name_bytes = reader.u16_le()?.into();
-        let name = std::str::from_utf8(reader.bytes(name_bytes)?).map_err(|_| invalid)?;
+        let protocol = ProtocolVersion::from_number(reader.u8()?).ok_or(invalid_request)?;
+        let opcode = Opcode::from_byte(reader.u8()?).ok_or(invalid_request)?;
+        let name_len = reader.u16_le()?.into();
+        let name = std::str::from_utf8(reader.bytes(name_len)?).map_err(|_| invalid_request)?;
         let session_keyspace = name.to_owned();
         let body = payload.slice(payload.len() - reader.remaining()..);
         let request =
@@ -150,7 +150,8 @@ impl Coordinator {
         if let Some((keyspace, key)) = selection.partitions().next() {
             let state = self.metadata.state();
             let placement = self.locator.placement(&state, keyspace)?;
-            // Each evaluation of such a key yields a different one, usually on a different node.
+            // Each evaluation of a nondeterministic key yields a different partition, usually on a
+            // different node.
             if !placement.is_local_only() && !request.is_key_deterministic(key)? {
                 return Err(Error::unsupported(
                     "In a multi-node cluster, a conditional update whose partition key is computed \
@@ -184,17 +185,17 @@ impl Coordinator {
         request: &dyn ForwardableCas,
     ) -> Result<ConditionalRequest> {
         // Check before encoding, since a batch can repeat one long prepared statement.
-        let max = self.peers().map_or(0, |peers| peers.internode.limits().message_bytes_max);
+        let max_bytes = self.peers().map_or(0, |peers| peers.internode.limits().message_bytes_max);
         let bytes = request.text_bytes();
-        if bytes > max {
+        if bytes > max_bytes {
             return Err(Error::invalid(format!(
                 "Cannot forward conditional updates of {bytes} bytes to the partition's replica: \
-                 the limit is {max} bytes"
+                 the limit is {max_bytes} bytes"
             )));
         }
         let (protocol, opcode, body) = request.encode()?;
-        // Every statement resolved its table in this keyspace, whichever one was current when it
-        // was prepared.
+        // The session keyspace can be the partition's keyspace: every statement targets it,
+        // regardless of which keyspace was current when the statement was prepared.
         let (session_keyspace, body) = (keyspace_name(state, keyspace)?, body.into());
         Ok(ConditionalRequest { keyspace, token, protocol, opcode, session_keyspace, body })
     }
@@ -218,7 +219,7 @@ impl Coordinator {
                     return decode_forwarded_response(&response, request.protocol)
                         .ok_or_else(malformed);
                 }
-                Err(error) if is_outdated(&error) => {}
+                Err(error) if is_stale_metadata(&error) => {}
                 Err(error) => return Err(to_client_error(&error, serial_consistency)),
             }
             // The two nodes disagree on the metadata epoch.
@@ -294,15 +295,15 @@ impl Coordinator {
         let malformed = |error: CodecError| Failure::new(failure::MALFORMED, error.to_string());
         let (request, placement_epoch) =
             ConditionalRequest::decode(&message.payload).map_err(malformed)?;
-        let remaining = message.deadline.saturating_sub(self.clock.monotonic());
+        let time_remaining = message.deadline.saturating_sub(self.clock.monotonic());
         // Use only half the remaining time, so that the sender can still retry.
-        self.replica.catch_up(placement_epoch, remaining / 2).await?;
+        self.replica.catch_up(placement_epoch, time_remaining / 2).await?;
         let placement = self.locator.placement(&self.metadata.state(), request.keyspace);
         if placement.is_ok_and(|placement| placement.is_sole_replica(request.token)) {
             return Ok(request);
         }
-        let changed = self.metadata.ring_epoch();
-        Err(ReplicaError::StaleRing { planned: placement_epoch, changed }.into())
+        let ring_epoch = self.metadata.ring_epoch();
+        Err(ReplicaError::StaleRing { placement_epoch: placement_epoch, ring_epoch }.into())
     }
 }
 
@@ -316,10 +317,10 @@ fn decode_forwarded_response(response: &[u8], version: ProtocolVersion) -> Optio
     decode_response(version, header.flags, Opcode::from_byte(header.opcode)?, body).ok()
 }
 
-/// Returns whether the request must be replanned with newer metadata.
-fn is_outdated(error: &RequestError) -> bool {
-    let is_outdated = |code| matches!(code, failure::STALE_RING | failure::EPOCH_BEHIND);
-    matches!(error, RequestError::Failed(failed) if is_outdated(failed.code))
+/// Returns whether the request failed on stale metadata and must be replanned.
+fn is_stale_metadata(error: &RequestError) -> bool {
+    let is_stale_code = |code| matches!(code, failure::STALE_RING | failure::EPOCH_BEHIND);
+    matches!(error, RequestError::Failed(remote_failure) if is_stale_code(remote_failure.code))
 }
 
 /// Builds the error for a request that may have been applied.
@@ -347,7 +348,7 @@ fn to_client_error(error: &RequestError, serial_consistency: Consistency) -> Err
         RequestError::Unreachable { sent: false, .. } | RequestError::QueueFull => {
             unavailable(serial_consistency, &reason)
         }
-        RequestError::Failed(failed) => match failed.code {
+        RequestError::Failed(remote_failure) => match remote_failure.code {
             failure::STARTING | failure::STOPPING | Failure::NOT_A_MEMBER => {
                 unavailable(serial_consistency, &reason)
             }
@@ -396,7 +397,7 @@ mod tests {
 
     #[test]
     fn unavailable_is_reported_only_if_request_never_started() {
-        let failed = |code| RequestError::Failed(Failure::new(code, "why"));
+        let failed = |code| RequestError::Failed(Failure::new(code, "reason"));
         let unreachable = |sent| RequestError::Unreachable { reason: "gone".into(), sent };
         let kind = |error| *to_client_error(&error, Consistency::Serial).kind;
         for error in [failed(failure::STOPPING), unreachable(false), RequestError::QueueFull] {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use cql_lite::wire::{Consistency, ErrorKind};
 
-use super::placement::{NodeNumber, Placement, Replicas, ReplicationFactors};
+use super::placement::{NodeIndex, Placement, Replicas, ReplicationFactors};
 use helenus_common::error::{Error, Result};
 
 /// Replica responses required to satisfy a consistency level.
@@ -59,8 +59,8 @@ impl Placement {
             Consistency::LocalQuorum | Consistency::LocalSerial => {
                 match factors {
                     ReplicationFactors::PerDataCenter(factors) => {
-                        let local = factors.get(&self.local_data_center).copied();
-                        BlockFor::LocalDc(quorum(local.unwrap_or(0)))
+                        let local_factor = factors.get(&self.local_data_center).copied();
+                        BlockFor::LocalDc(quorum(local_factor.unwrap_or(0)))
                     }
                     // `SimpleStrategy` ignores data centers.
                     ReplicationFactors::Global(_) => BlockFor::Any(quorum(factor)),
@@ -69,8 +69,10 @@ impl Placement {
             Consistency::EachQuorum => match factors {
                 ReplicationFactors::Global(factor) => BlockFor::Any(quorum(*factor)),
                 ReplicationFactors::PerDataCenter(factors) => {
-                    let each = factors.iter().filter(|(_, factor)| **factor > 0);
-                    BlockFor::EachDc(each.map(|(name, f)| (name.clone(), quorum(*f))).collect())
+                    let replicated_dcs = factors.iter().filter(|(_, factor)| **factor > 0);
+                    BlockFor::EachDc(
+                        replicated_dcs.map(|(name, f)| (name.clone(), quorum(*f))).collect(),
+                    )
                 }
             },
         }
@@ -88,32 +90,37 @@ impl Placement {
         &self,
         consistency: Consistency,
         replicas: &Replicas,
-        contacted: &[NodeNumber],
+        contacted: &[NodeIndex],
     ) -> BlockFor {
         let mut block_for =
             self.add_pending_replicas(self.block_for(consistency), &replicas.pending);
         let is_readable =
             |factors: &&ReplicationFactors| self.is_readable_locally(factors, consistency);
-        if let Some(before) = self.previous_factors.as_ref().filter(is_readable) {
-            let before = self
-                .add_pending_replicas(self.block_for_with(before, consistency), &replicas.added);
-            block_for = self.combine(block_for, before, replicas);
+        if let Some(previous_factors) = self.previous_factors.as_ref().filter(is_readable) {
+            let previous_block_for = self.add_pending_replicas(
+                self.block_for_with(previous_factors, consistency),
+                &replicas.added,
+            );
+            block_for = self.combine(block_for, previous_block_for, replicas);
         }
         let is_quorum = matches!(
             consistency,
             Consistency::Quorum | Consistency::LocalQuorum | Consistency::EachQuorum
         );
-        let next = self.next_factors.as_ref().unwrap_or(&self.factors);
+        let next_factors = self.next_factors.as_ref().unwrap_or(&self.factors);
         let is_changing = self.next_factors.is_some() || !replicas.outgoing.is_empty();
-        if is_quorum && is_changing && is_readable(&next) {
-            // Only outgoing replicas that are contacted can respond in place of a remaining one.
+        if is_quorum && is_changing && is_readable(&next_factors) {
+            // An acknowledgement from an outgoing replica does not count toward the new quorum, so
+            // require one more for each that is contacted.
             let outgoing =
                 replicas.outgoing.iter().copied().filter(|number| contacted.contains(number));
-            let outgoing: Vec<NodeNumber> = outgoing.collect();
-            let next = self.add_pending_replicas(self.block_for_with(next, consistency), &outgoing);
-            // A level that the new replication cannot meet is rejected only once that takes effect.
-            let next = self.cap_to_replicas(next, replicas);
-            block_for = self.combine(block_for, next, replicas);
+            let outgoing: Vec<NodeIndex> = outgoing.collect();
+            let next_block_for = self
+                .add_pending_replicas(self.block_for_with(next_factors, consistency), &outgoing);
+            // If the new replication cannot meet the consistency level, writes are rejected only
+            // once it takes effect.
+            let next_block_for = self.cap_to_replicas(next_block_for, replicas);
+            block_for = self.combine(block_for, next_block_for, replicas);
         }
         block_for
     }
@@ -121,8 +128,8 @@ impl Placement {
     /// Caps the requirement at the number of natural and pending replicas.
     fn cap_to_replicas(&self, block_for: BlockFor, replicas: &Replicas) -> BlockFor {
         let write_targets = || {
-            let all = replicas.natural.iter().chain(&replicas.pending);
-            all.filter_map(|number| self.node(*number))
+            let targets = replicas.natural.iter().chain(&replicas.pending);
+            targets.filter_map(|number| self.node(*number))
         };
         match block_for {
             BlockFor::Any(count) => BlockFor::Any(count.min(write_targets().count())),
@@ -155,8 +162,9 @@ impl Placement {
     fn combine(&self, first: BlockFor, second: BlockFor, replicas: &Replicas) -> BlockFor {
         let write_targets = || replicas.natural.iter().chain(&replicas.pending);
         let is_local =
-            |number: &&NodeNumber| self.node(**number).is_some_and(|node| node.is_local_dc);
-        let (local, all) = (write_targets().filter(is_local).count(), write_targets().count());
+            |number: &&NodeIndex| self.node(**number).is_some_and(|node| node.is_local_dc);
+        let (local_count, total_count) =
+            (write_targets().filter(is_local).count(), write_targets().count());
         match (first, second) {
             (BlockFor::Any(first), BlockFor::Any(second)) => BlockFor::Any(first.max(second)),
             (BlockFor::LocalDc(first), BlockFor::LocalDc(second)) => {
@@ -174,34 +182,34 @@ impl Placement {
             (BlockFor::LocalDc(first), BlockFor::Any(second))
             | (BlockFor::Any(second), BlockFor::LocalDc(first)) => {
                 let (local_required, any_required) =
-                    (first.max(second), second.max(all - local + first));
-                match local_required <= local
-                    && local - local_required >= all.saturating_sub(any_required)
+                    (first.max(second), second.max(total_count - local_count + first));
+                match local_required <= local_count
+                    && local_count - local_required >= total_count.saturating_sub(any_required)
                 {
                     true => BlockFor::LocalDc(local_required),
                     false => BlockFor::Any(any_required),
                 }
             }
-            (BlockFor::EachDc(each), BlockFor::Any(any))
-            | (BlockFor::Any(any), BlockFor::EachDc(each)) => {
-                if any <= each.values().sum() {
-                    return BlockFor::EachDc(each);
+            (BlockFor::EachDc(per_dc), BlockFor::Any(any_required))
+            | (BlockFor::Any(any_required), BlockFor::EachDc(per_dc)) => {
+                if any_required <= per_dc.values().sum() {
+                    return BlockFor::EachDc(per_dc);
                 }
                 let available = |name: &str| {
                     let nodes = write_targets().filter_map(|number| self.node(*number));
                     nodes.filter(|node| node.data_center == name).count()
                 };
                 let required_totals =
-                    each.iter().map(|(name, count)| all - available(name) + count);
-                BlockFor::Any(required_totals.fold(any, usize::max))
+                    per_dc.iter().map(|(name, count)| total_count - available(name) + count);
+                BlockFor::Any(required_totals.fold(any_required, usize::max))
             }
-            // These count differently, so require all replicas.
+            // Neither requirement can be expressed in terms of the other, so require all replicas.
             (BlockFor::LocalDc(_), BlockFor::EachDc(_))
-            | (BlockFor::EachDc(_), BlockFor::LocalDc(_)) => BlockFor::Any(all),
+            | (BlockFor::EachDc(_), BlockFor::LocalDc(_)) => BlockFor::Any(total_count),
         }
     }
 
-    fn add_pending_replicas(&self, block_for: BlockFor, extra_replicas: &[NodeNumber]) -> BlockFor {
+    fn add_pending_replicas(&self, block_for: BlockFor, extra_replicas: &[NodeIndex]) -> BlockFor {
         let pending = extra_replicas.iter().filter_map(|number| self.node(*number));
         match block_for {
             BlockFor::Any(count) => BlockFor::Any(count + extra_replicas.len()),
@@ -220,12 +228,12 @@ impl Placement {
     }
 
     /// Returns whether `nodes` satisfy the requirement.
-    pub fn is_satisfied(&self, block_for: &BlockFor, nodes: &[NodeNumber]) -> bool {
+    pub fn is_satisfied(&self, block_for: &BlockFor, nodes: &[NodeIndex]) -> bool {
         self.shortfall(block_for, nodes).is_none()
     }
 
     /// Returns how many of `nodes` count toward the requirement.
-    pub fn count_toward(&self, block_for: &BlockFor, nodes: &[NodeNumber]) -> usize {
+    pub fn count_toward(&self, block_for: &BlockFor, nodes: &[NodeIndex]) -> usize {
         let nodes = || nodes.iter().filter_map(|number| self.node(*number));
         match block_for {
             BlockFor::Any(_) => nodes().count(),
@@ -242,7 +250,7 @@ impl Placement {
     fn shortfall<'n>(
         &self,
         block_for: &'n BlockFor,
-        nodes: &[NodeNumber],
+        nodes: &[NodeIndex],
     ) -> Option<(usize, usize, Option<&'n str>)> {
         let nodes = || nodes.iter().filter_map(|number| self.node(*number));
         match block_for {
@@ -270,7 +278,7 @@ impl Placement {
         &self,
         consistency: Consistency,
         block_for: &BlockFor,
-        alive: &[NodeNumber],
+        alive: &[NodeIndex],
     ) -> Result<()> {
         let Some((required, alive, data_center)) = self.shortfall(block_for, alive) else {
             return Ok(());
@@ -289,7 +297,7 @@ impl Placement {
 mod tests {
     use super::*;
     use crate::placement::tests::placement;
-    use helenus_cluster::fixtures::{simple, topology};
+    use helenus_cluster::fixtures::{network_topology_strategy, simple_strategy};
 
     fn total(options: &BTreeMap<String, String>, consistency: Consistency) -> usize {
         placement(options, &["a", "a", "a", "b", "b", "b"]).block_for(consistency).total()
@@ -298,8 +306,8 @@ mod tests {
     #[test]
     fn block_for_matches_cassandra() {
         use Consistency as C;
-        let simple = simple(3);
-        let multi_dc = topology(&[("a", 3), ("b", 2)]);
+        let simple = simple_strategy(3);
+        let multi_dc = network_topology_strategy(&[("a", 3), ("b", 2)]);
         for (consistency, simple_expected, multi_dc_expected) in [
             (C::Any, 1, 1),
             (C::One, 1, 1),
@@ -318,9 +326,11 @@ mod tests {
 
     #[test]
     fn only_eligible_replicas_satisfy_consistency_level() {
-        let placement =
-            placement(&topology(&[("a", 3), ("b", 3)]), &["a", "a", "a", "b", "b", "b"]);
-        let nodes_in = |data_center: &str| -> Vec<NodeNumber> {
+        let placement = placement(
+            &network_topology_strategy(&[("a", 3), ("b", 3)]),
+            &["a", "a", "a", "b", "b", "b"],
+        );
+        let nodes_in = |data_center: &str| -> Vec<NodeIndex> {
             (0..6).filter(|n| placement.node(*n).unwrap().data_center == data_center).collect()
         };
         let (local, remote) = (nodes_in("a"), nodes_in("b"));
@@ -335,10 +345,13 @@ mod tests {
         assert!(placement.is_satisfied(&block_for, &local[..2]));
         // The count reported to clients includes only eligible replicas.
         assert_eq!(placement.count_toward(&block_for, &[&local[..1], &remote].concat()), 1);
-        let each = placement.block_for(Consistency::EachQuorum);
-        assert!(!placement.is_satisfied(&each, &[local.as_slice(), &remote[..1]].concat()));
-        assert_eq!(placement.count_toward(&each, &[local.as_slice(), &remote[..1]].concat()), 3);
-        assert!(placement.is_satisfied(&each, &[&local[..2], &remote[..2]].concat()));
+        let each_quorum = placement.block_for(Consistency::EachQuorum);
+        assert!(!placement.is_satisfied(&each_quorum, &[local.as_slice(), &remote[..1]].concat()));
+        assert_eq!(
+            placement.count_toward(&each_quorum, &[local.as_slice(), &remote[..1]].concat()),
+            3
+        );
+        assert!(placement.is_satisfied(&each_quorum, &[&local[..2], &remote[..2]].concat()));
         assert!(placement.is_satisfied(
             &placement.block_for(Consistency::Quorum),
             &[&local[..2], &remote[..2]].concat()
@@ -347,7 +360,7 @@ mod tests {
 
     #[test]
     fn write_blocks_for_each_pending_replica() {
-        let placement = placement(&simple(3), &["a", "a", "a", "a"]);
+        let placement = placement(&simple_strategy(3), &["a", "a", "a", "a"]);
         let replicas = Replicas { natural: vec![0, 1, 2], pending: vec![3], ..Replicas::default() };
         assert_eq!(placement.block_for_write(Consistency::Quorum, &replicas, &[]).total(), 3);
         assert_eq!(placement.block_for_write(Consistency::One, &replicas, &[]).total(), 2);

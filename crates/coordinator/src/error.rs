@@ -41,7 +41,7 @@ pub enum CoordinatorError {
 }
 
 impl CoordinatorError {
-    /// Returns whether the operation may succeed later, without a restart or repair.
+    /// Returns whether the operation may succeed later, without a restart or operator intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Standalone | Self::Stopping => false,

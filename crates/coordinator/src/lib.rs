@@ -32,11 +32,10 @@ pub use counters::{CounterLeader, CounterUpdate, LocalCounterId, unassigned_coun
 pub use error::CoordinatorError;
 pub use locator::ReplicaLocator;
 pub use placement::{
-    NodeNumber, PlacedRange, Placement, PlacementProvider, ReplicaNode, Replicas,
-    ReplicationFactors,
+    NodeIndex, PlacedRange, Placement, PlacementProvider, ReplicaNode, Replicas, ReplicationFactors,
 };
 pub use requests::{Coordinator, CoordinatorServices, Peers};
 pub use selection::{PartitionRows, ReadSelection, RowSelection, SelectedRows};
-pub use timestamps::Timestamps;
-pub use update::{PendingUpdate, Update, UpdateParams, UpdateStart, Updated};
+pub use timestamps::TimestampGenerator;
+pub use update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart};
 pub use write::{ReplicatedWrite, WriteOptions, WriteStart};

@@ -8,7 +8,7 @@ use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
 use helenus_storage::model::KeyspaceId;
 
-use crate::placement::{NodeNumber, Placement, PlacementProvider};
+use crate::placement::{NodeIndex, Placement, PlacementProvider};
 use crate::quorums;
 
 /// Combines replica placement with peer liveness.
@@ -60,12 +60,12 @@ impl ReplicaLocator {
     }
 
     /// Returns whether the member is considered up.
-    fn is_up(&self, placement: &Placement, number: NodeNumber) -> bool {
+    fn is_up(&self, placement: &Placement, number: NodeIndex) -> bool {
         placement.node(number).is_some_and(|node| self.is_member_up(&node.host_id))
     }
 
     /// Returns the live subset of `numbers`.
-    pub(crate) fn alive(&self, placement: &Placement, numbers: &[NodeNumber]) -> Vec<NodeNumber> {
+    pub(crate) fn alive(&self, placement: &Placement, numbers: &[NodeIndex]) -> Vec<NodeIndex> {
         numbers.iter().copied().filter(|number| self.is_up(placement, *number)).collect()
     }
 }

@@ -68,11 +68,11 @@ impl PartitionLocks {
             for index in indexes {
                 let Some(stripe) = stripes.get(index) else { continue };
                 loop {
-                    let epoch = stripe.released.epoch();
+                    let version = stripe.released.version();
                     if !stripe.is_locked.swap(true, Ordering::Acquire) {
                         break;
                     }
-                    stripe.released.wait_past(epoch).await;
+                    stripe.released.changed_since(version).await;
                 }
                 guard.acquired.insert(index);
             }

@@ -40,33 +40,33 @@ pub struct ReplicaNode {
 }
 
 /// An index into [`Placement::nodes`].
-pub type NodeNumber = u16;
+pub type NodeIndex = u16;
 
 /// The replicas of one token range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Replicas {
     /// Current replicas, primary first.
-    pub natural: Vec<NodeNumber>,
+    pub natural: Vec<NodeIndex>,
     /// Replicas that receive writes but serve no reads: future replicas that are still streaming,
     /// and those in `former`.
-    pub pending: Vec<NodeNumber>,
-    /// The subset of `pending` that replicated the range before the ownership transition and will
-    /// not again.
-    pub former: Vec<NodeNumber>,
+    pub pending: Vec<NodeIndex>,
+    /// The subset of `pending` that replicated the range before the ownership transition but no
+    /// longer does.
+    pub former: Vec<NodeIndex>,
     /// During the transition after a replication change: write targets that were not replicas
     /// before.
-    pub added: Vec<NodeNumber>,
+    pub added: Vec<NodeIndex>,
     /// While the replica set shrinks or replication changes: write targets that will not be
     /// replicas afterwards.
-    pub outgoing: Vec<NodeNumber>,
+    pub outgoing: Vec<NodeIndex>,
     /// The subset of `natural` that must first stream from peers, because too many of the remaining
     /// replicas may have missed a write (`quorums.rs`).
-    pub catching_up: Vec<NodeNumber>,
+    pub catching_up: Vec<NodeIndex>,
 }
 
 impl Replicas {
     /// Returns the replicas that must stream the range.
-    pub fn receiving(&self) -> impl Iterator<Item = NodeNumber> + '_ {
+    pub fn streaming_targets(&self) -> impl Iterator<Item = NodeIndex> + '_ {
         let pending = self.pending.iter().filter(|number| !self.former.contains(number));
         pending.chain(&self.catching_up).copied()
     }
@@ -119,7 +119,7 @@ pub struct Placement {
     pub local_data_center: String,
     /// Last token of each range, ascending. The first range also covers tokens above the last
     /// entry.
-    ends: Vec<i64>,
+    end_tokens: Vec<i64>,
     replicas: Vec<Arc<Replicas>>,
     /// Whether this node is the only replica of every range.
     is_local_only: bool,
@@ -146,44 +146,45 @@ impl Placement {
             }
             KeyspaceKind::System | KeyspaceKind::Virtual => Strategy::Local,
         };
-        let next = parse_strategy(&keyspace.options.replication);
+        let next_strategy = parse_strategy(&keyspace.options.replication);
         // While a replication change is pending, the old strategy still determines the natural
         // replicas.
         let strategy = state
             .previous_replication
             .get(&keyspace.id)
-            .map_or_else(|| next.clone(), parse_strategy);
+            .map_or_else(|| next_strategy.clone(), parse_strategy);
         let nodes = nodes(state, local_host);
-        let local = state.members.get(local_host);
-        let before = state.transition.as_ref().map(|transition| {
+        let local_member = state.members.get(local_host);
+        let previous = state.transition.as_ref().map(|transition| {
             let replication = transition.replications.get(&keyspace.id);
             (transition.ring.clone(), replication.map_or_else(|| strategy.clone(), parse_strategy))
         });
-        let previous_factors = before.as_ref().filter(|(_, before)| *before != strategy);
+        let previous_factors = previous.as_ref().filter(|(_, previous)| *previous != strategy);
         let factors = ReplicationFactors::from_strategy(&strategy, &state.ring);
-        let next_factors = ReplicationFactors::from_strategy(&next, &state.pending_ring);
+        let next_factors = ReplicationFactors::from_strategy(&next_strategy, &state.pending_ring);
         let mut placement = Placement {
             epoch: state.epoch,
             previous_factors: previous_factors
-                .map(|(ring, before)| ReplicationFactors::from_strategy(before, ring)),
+                .map(|(ring, previous)| ReplicationFactors::from_strategy(previous, ring)),
             next_factors: (next_factors != factors).then_some(next_factors),
             factors,
-            local_data_center: local.map_or_else(String::new, |node| node.data_center.clone()),
-            ends: Vec::new(),
+            local_data_center: local_member
+                .map_or_else(String::new, |node| node.data_center.clone()),
+            end_tokens: Vec::new(),
             replicas: Vec::new(),
-            is_local_only: strategy == Strategy::Local && next == Strategy::Local,
+            is_local_only: strategy == Strategy::Local && next_strategy == Strategy::Local,
             nodes,
         };
-        if strategy == Strategy::Local && next == Strategy::Local {
+        if strategy == Strategy::Local && next_strategy == Strategy::Local {
             let local_number = placement.nodes.iter().position(|node| node.is_self);
             let natural =
                 local_number.and_then(|index| u16::try_from(index).ok()).into_iter().collect();
-            placement.ends.push(i64::MAX);
+            placement.end_tokens.push(i64::MAX);
             placement.replicas.push(Arc::new(Replicas { natural, ..Replicas::default() }));
             return placement;
         }
-        placement.compute_ranges(state, &strategy, &next, before);
-        let local_number = placement.local_number();
+        placement.compute_ranges(state, &strategy, &next_strategy, previous);
+        let local_number = placement.local_index();
         let is_sole_local = |replicas: &Arc<Replicas>| {
             replicas.pending.is_empty() && replicas.natural.iter().copied().eq(local_number)
         };
@@ -199,32 +200,36 @@ impl Placement {
         state: &ClusterState,
         current: &Strategy,
         next: &Strategy,
-        before: Option<(Arc<Ring>, Strategy)>,
+        previous_layout: Option<(Arc<Ring>, Strategy)>,
     ) {
-        let before = before.map(|(ring, strategy)| ReplicaMap::new(ring, &strategy, None));
+        let previous_layout =
+            previous_layout.map(|(ring, strategy)| ReplicaMap::new(ring, &strategy, None));
         let current = ReplicaMap::new(state.ring.clone(), current, None);
         let next = ReplicaMap::new(state.pending_ring.clone(), next, None);
-        let numbers = |ring: &Ring, members: &[MemberIndex]| -> Vec<NodeNumber> {
+        let to_node_indexes = |ring: &Ring, members: &[MemberIndex]| -> Vec<NodeIndex> {
             let number = |index: &MemberIndex| {
                 let host_id = ring.member(*index)?.host_id;
                 let index = self.nodes.binary_search_by_key(&host_id, |node| node.host_id).ok()?;
-                NodeNumber::try_from(index).ok()
+                NodeIndex::try_from(index).ok()
             };
             members.iter().filter_map(number).collect()
         };
         let mut ends: Vec<i64> = state.ring.ranges().map(|range| range.end).collect();
         ends.extend(state.pending_ring.ranges().map(|range| range.end));
-        ends.extend(before.iter().flat_map(|map| map.ring().ranges().map(|range| range.end)));
+        ends.extend(
+            previous_layout.iter().flat_map(|map| map.ring().ranges().map(|range| range.end)),
+        );
         ends.sort_unstable();
         ends.dedup();
         let mut interned: BTreeMap<Replicas, Arc<Replicas>> = BTreeMap::new();
         let mut replicas = Vec::with_capacity(ends.len());
         for end in &ends {
-            let natural = numbers(&state.ring, current.replicas(*end));
-            let future = numbers(&state.pending_ring, next.replicas(*end));
-            let mut pending = future.clone();
+            let natural = to_node_indexes(&state.ring, current.replicas(*end));
+            let future_replicas = to_node_indexes(&state.pending_ring, next.replicas(*end));
+            let mut pending = future_replicas.clone();
             pending.retain(|number| !natural.contains(number));
-            let previous = before.as_ref().map(|map| numbers(map.ring(), map.replicas(*end)));
+            let previous =
+                previous_layout.as_ref().map(|map| to_node_indexes(map.ring(), map.replicas(*end)));
             let previous = previous.unwrap_or_default();
             let mut former = previous.clone();
             former.retain(|number| !natural.contains(number) && !pending.contains(number));
@@ -234,15 +239,16 @@ impl Placement {
             if self.previous_factors.is_some() {
                 added.extend(write_targets().filter(|number| !previous.contains(number)));
             }
-            if self.next_factors.is_some() || future != natural {
+            if self.next_factors.is_some() || future_replicas != natural {
                 let next = self.next_factors.as_ref().unwrap_or(&self.factors);
                 let (current, future_nodes) =
-                    (self.resolve_nodes(&natural), self.resolve_nodes(&future));
+                    (self.resolve_nodes(&natural), self.resolve_nodes(&future_replicas));
                 let stale = stale_replicas((&self.factors, &current), (next, &future_nodes));
                 if self.next_factors.is_some() || !stale.is_empty() {
-                    outgoing.extend(write_targets().filter(|number| !future.contains(number)));
+                    outgoing
+                        .extend(write_targets().filter(|number| !future_replicas.contains(number)));
                 }
-                let is_stale = |number: &&NodeNumber| {
+                let is_stale = |number: &&NodeIndex| {
                     let node = self.node(**number);
                     node.is_some_and(|node| stale.iter().any(|other| other.host_id == node.host_id))
                 };
@@ -254,14 +260,14 @@ impl Placement {
                 interned.entry(range_replicas.clone()).or_insert_with(|| Arc::new(range_replicas));
             replicas.push(shared.clone());
         }
-        (self.ends, self.replicas) = (ends, replicas);
+        (self.end_tokens, self.replicas) = (ends, replicas);
     }
 
     /// Returns the replicas of `token`.
     pub fn replicas(&self, token: i64) -> &Arc<Replicas> {
         static EMPTY: std::sync::LazyLock<Arc<Replicas>> = std::sync::LazyLock::new(Arc::default);
-        let index = self.ends.partition_point(|end| *end < token);
-        let index = if index == self.ends.len() { 0 } else { index };
+        let index = self.end_tokens.partition_point(|end| *end < token);
+        let index = if index == self.end_tokens.len() { 0 } else { index };
         self.replicas.get(index).unwrap_or(&EMPTY)
     }
 
@@ -275,27 +281,27 @@ impl Placement {
         let replicas = || self.replicas(token.0);
         self.is_local_only
             || (replicas().pending.is_empty()
-                && replicas().natural.iter().copied().eq(self.local_number()))
+                && replicas().natural.iter().copied().eq(self.local_index()))
     }
 
-    /// Returns the member with the given number.
-    pub fn node(&self, number: NodeNumber) -> Option<&ReplicaNode> {
+    /// Returns the member at the given index.
+    pub fn node(&self, number: NodeIndex) -> Option<&ReplicaNode> {
         self.nodes.get(usize::from(number))
     }
 
-    /// Returns the members with the given numbers.
-    pub fn resolve_nodes(&self, numbers: &[NodeNumber]) -> Vec<&ReplicaNode> {
+    /// Returns the members at the given indexes.
+    pub fn resolve_nodes(&self, numbers: &[NodeIndex]) -> Vec<&ReplicaNode> {
         numbers.iter().filter_map(|number| self.node(*number)).collect()
     }
 
-    /// Returns this node's number, if it is a member.
-    pub fn local_number(&self) -> Option<NodeNumber> {
+    /// Returns this node's index, if it is a member.
+    pub fn local_index(&self) -> Option<NodeIndex> {
         self.nodes.iter().position(|node| node.is_self).and_then(|index| u16::try_from(index).ok())
     }
 
     /// Returns the last token of each range. Replicas are constant between consecutive tokens.
-    pub fn ends(&self) -> impl Iterator<Item = i64> + '_ {
-        self.ends.iter().copied()
+    pub fn end_tokens(&self) -> impl Iterator<Item = i64> + '_ {
+        self.end_tokens.iter().copied()
     }
 
     /// Returns all ranges in token order, merging adjacent ones with the same replicas. The
@@ -303,9 +309,9 @@ impl Placement {
     pub fn ranges(&self) -> Vec<PlacedRange> {
         let mut ranges: Vec<PlacedRange> = Vec::new();
         let mut start = None;
-        let wraps = self.replicas.first().map(|replicas| (None, replicas));
-        let ends = self.ends.iter().map(|end| Some(*end)).zip(&self.replicas);
-        for (end, replicas) in ends.chain(wraps) {
+        let wraparound = self.replicas.first().map(|replicas| (None, replicas));
+        let ends = self.end_tokens.iter().map(|end| Some(*end)).zip(&self.replicas);
+        for (end, replicas) in ends.chain(wraparound) {
             match ranges.last_mut() {
                 Some(last) if last.replicas == *replicas => last.end = end,
                 _ => ranges.push(PlacedRange { start, end, replicas: replicas.clone() }),
@@ -378,16 +384,16 @@ impl PlacementProvider {
         if cache.epoch == state.epoch {
             return cache;
         }
-        let same_members = cache.source_state.as_ref().is_some_and(|before| {
-            Arc::ptr_eq(&before.members, &state.members) || before.members == state.members
+        let same_members = cache.source_state.as_ref().is_some_and(|cached| {
+            Arc::ptr_eq(&cached.members, &state.members) || cached.members == state.members
         });
         let mut by_keyspace = BTreeMap::new();
         for keyspace in state.schema.keyspaces().values() {
-            let before = cache.by_keyspace.get(&keyspace.id).filter(|_| same_members);
+            let cached = cache.by_keyspace.get(&keyspace.id).filter(|_| same_members);
             let old_keyspace = cache
                 .source_state
                 .as_ref()
-                .and_then(|old_keyspace| old_keyspace.schema.keyspace(&keyspace.name));
+                .and_then(|old_state| old_state.schema.keyspace(&keyspace.name));
             let previous_replication =
                 |state: &ClusterState| state.previous_replication.get(&keyspace.id).cloned();
             let transition = |state: &ClusterState| state.transition.clone();
@@ -396,8 +402,8 @@ impl PlacementProvider {
                 && cache.source_state.as_deref().and_then(transition) == transition(state)
                 && cache.source_state.as_deref().and_then(previous_replication)
                     == previous_replication(state);
-            let placement = match before.filter(|_| is_unchanged) {
-                Some(before) => Placement { epoch: state.epoch, ..Placement::clone(before) },
+            let placement = match cached.filter(|_| is_unchanged) {
+                Some(cached) => Placement { epoch: state.epoch, ..Placement::clone(cached) },
                 None => Placement::new(state, keyspace, &self.local_host),
             };
             by_keyspace.insert(keyspace.id, Arc::new(placement));
@@ -417,7 +423,7 @@ pub(super) mod tests {
     use super::*;
     use helenus_cluster::change::Change;
     use helenus_cluster::change::ProposalId;
-    use helenus_cluster::fixtures::{member, simple, state, topology};
+    use helenus_cluster::fixtures::{member, network_topology_strategy, simple_strategy, state};
     use helenus_cluster::members::MemberState;
 
     fn placement_for(state: &ClusterState, local_host: u8) -> Placement {
@@ -435,29 +441,29 @@ pub(super) mod tests {
 
     #[test]
     fn single_node_is_sole_replica_unless_replicated_elsewhere() {
-        assert!(placement(&simple(1), &["a"]).is_local_only());
-        assert!(placement(&simple(3), &["a"]).is_local_only());
-        assert!(placement(&topology(&[("a", 1)]), &["a"]).is_local_only());
-        assert!(!placement(&topology(&[("b", 1)]), &["a"]).is_local_only());
-        assert!(!placement(&simple(1), &["a", "a"]).is_local_only());
+        assert!(placement(&simple_strategy(1), &["a"]).is_local_only());
+        assert!(placement(&simple_strategy(3), &["a"]).is_local_only());
+        assert!(placement(&network_topology_strategy(&[("a", 1)]), &["a"]).is_local_only());
+        assert!(!placement(&network_topology_strategy(&[("b", 1)]), &["a"]).is_local_only());
+        assert!(!placement(&simple_strategy(1), &["a", "a"]).is_local_only());
     }
 
     #[test]
     fn joining_node_is_pending_only_for_its_future_ranges() {
         let (normal, joining) = (MemberState::Normal, MemberState::Joining);
         let members = vec![member(1, "a", normal), member(2, "a", normal), member(3, "a", joining)];
-        let placement = placement_for(&state(&simple(1), members.clone()), 1);
-        let mut seen = 0;
+        let placement = placement_for(&state(&simple_strategy(1), members.clone()), 1);
+        let mut pending_ranges = 0;
         for range in placement.ranges() {
             assert_eq!(range.replicas.natural.len(), 1);
             assert!(range.replicas.natural[0] < 2);
-            seen += range.replicas.pending.len();
+            pending_ranges += range.replicas.pending.len();
             assert!(range.replicas.pending.iter().all(|number| *number == 2));
         }
-        assert_eq!(seen, 4, "the joining node has four pending ranges");
+        assert_eq!(pending_ranges, 4, "the joining node has four pending ranges");
         // Every range that the node ends up owning was pending.
         let joined = members.into_iter().map(|m| Member { state: normal, ..m }).collect();
-        let after = placement_for(&state(&simple(1), joined), 1);
+        let after = placement_for(&state(&simple_strategy(1), joined), 1);
         for token in [i64::MIN, -5, 3_000, 3_001, 2_500, i64::MAX / 5 + 2_999, i64::MAX] {
             let (before, after) = (placement.replicas(token), after.replicas(token));
             let receiver = before.pending.first().or(before.natural.first());
@@ -467,7 +473,7 @@ pub(super) mod tests {
 
     #[test]
     fn ranges_cover_all_tokens_once_and_in_order() {
-        let placement = placement(&simple(2), &["a", "a", "a"]);
+        let placement = placement(&simple_strategy(2), &["a", "a", "a"]);
         let ranges = placement.ranges();
         assert_eq!((ranges[0].start, ranges.last().unwrap().end), (None, None));
         assert!(
@@ -485,14 +491,16 @@ pub(super) mod tests {
     #[test]
     fn cache_returns_placement_of_requested_state() {
         let placements = PlacementProvider::new(HostId([1; 16]));
-        let one = Arc::new(state(&simple(1), vec![member(1, "a", MemberState::Normal)]));
-        let ks = one.schema.keyspace("ks").unwrap().id;
-        assert!(placements.get(&one, ks).unwrap().is_local_only());
-        let more = Change::PutMember(member(2, "a", MemberState::Normal));
-        let two = Arc::new(one.with_changes(2, ProposalId([2; 16]), &[more]).unwrap());
-        assert!(!placements.get(&two, ks).unwrap().is_local_only());
-        assert!(placements.get(&one, ks).unwrap().is_local_only());
-        assert_eq!(placements.get(&two, ks).unwrap().epoch, 2);
-        assert!(placements.get(&two, KeyspaceId(99)).is_none());
+        let one_node =
+            Arc::new(state(&simple_strategy(1), vec![member(1, "a", MemberState::Normal)]));
+        let ks = one_node.schema.keyspace("ks").unwrap().id;
+        assert!(placements.get(&one_node, ks).unwrap().is_local_only());
+        let add_node = Change::PutMember(member(2, "a", MemberState::Normal));
+        let two_nodes =
+            Arc::new(one_node.with_changes(2, ProposalId([2; 16]), &[add_node]).unwrap());
+        assert!(!placements.get(&two_nodes, ks).unwrap().is_local_only());
+        assert!(placements.get(&one_node, ks).unwrap().is_local_only());
+        assert_eq!(placements.get(&two_nodes, ks).unwrap().epoch, 2);
+        assert!(placements.get(&two_nodes, KeyspaceId(99)).is_none());
     }
 }

@@ -17,16 +17,16 @@ fn quorums<'a>(
     (factors, replicas): (&ReplicationFactors, &[&'a ReplicaNode]),
     data_center: &str,
 ) -> (Quorum<'a>, Option<Quorum<'a>>) {
-    let all = (quorum(factors.total()), replicas.to_vec());
+    let global = (quorum(factors.total()), replicas.to_vec());
     let local = match factors {
-        ReplicationFactors::Global(_) => Some(all.clone()),
+        ReplicationFactors::Global(_) => Some(global.clone()),
         ReplicationFactors::PerDataCenter(factors) => {
             let factor = factors.get(data_center).copied().filter(|factor| *factor > 0);
             let local = replicas.iter().copied().filter(|node| node.data_center == data_center);
             factor.map(|factor| (quorum(factor), local.collect()))
         }
     };
-    (all, local)
+    (global, local)
 }
 
 /// Returns the replicas that survive a topology or replication change but must first stream from
@@ -42,23 +42,24 @@ pub fn stale_replicas<'a>(
         nodes.iter().any(|candidate| candidate.host_id == node.host_id)
     };
     // In the worst case, every removed replica was among those that have the write.
-    let is_enough = |(write_quorum, write_nodes): &Quorum<'_>,
-                     (read_quorum, read_nodes): &Quorum<'_>| {
-        let new = read_nodes.iter().filter(|node| !contains(before.1, node)).count();
+    let preserves_quorum = |(write_quorum, write_nodes): &Quorum<'_>,
+                            (read_quorum, read_nodes): &Quorum<'_>| {
+        let added = read_nodes.iter().filter(|node| !contains(before.1, node)).count();
         let removed = write_nodes.iter().filter(|node| !contains(read_nodes, node)).count();
-        write_quorum + new >= read_quorum + removed
+        write_quorum + added >= read_quorum + removed
     };
     let all = before.1.iter().chain(after.1);
     let data_centers: BTreeSet<&str> = all.map(|node| node.data_center.as_str()).collect();
     let needs_catch_up = |data_center: &&str| {
         let ((all, local), (all_after, local_after)) =
             (quorums(before, data_center), quorums(after, data_center));
-        let is_local_enough = match (&local, &local_after) {
-            (Some(local), Some(local_after)) => is_enough(local, local_after),
-            // No write before, or no read after, can use this consistency level.
+        let preserves_local_quorum = match (&local, &local_after) {
+            (Some(local), Some(local_after)) => preserves_quorum(local, local_after),
+            // The local quorum is unusable before or after the change, so there is nothing to
+            // preserve.
             _ => true,
         };
-        !is_enough(&all, &all_after) || !is_local_enough
+        !preserves_quorum(&all, &all_after) || !preserves_local_quorum
     };
     let data_centers: BTreeSet<&str> = data_centers.into_iter().filter(needs_catch_up).collect();
     let is_stale = |node: &&&ReplicaNode| {
@@ -84,12 +85,12 @@ pub(super) fn check_majorities(
     placement: &Placement,
     is_available: impl Fn(&HostId) -> bool,
 ) -> Result<()> {
-    let check = |owners: &[&ReplicaNode], consistency| {
+    let check = |replicas: &[&ReplicaNode], consistency| {
         let (alive, required) = (
-            owners.iter().filter(|node| is_available(&node.host_id)).count(),
-            owners.len() / 2 + 1,
+            replicas.iter().filter(|node| is_available(&node.host_id)).count(),
+            replicas.len() / 2 + 1,
         );
-        if owners.is_empty() || alive >= required {
+        if replicas.is_empty() || alive >= required {
             return Ok(());
         }
         let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
@@ -98,15 +99,15 @@ pub(super) fn check_majorities(
         Err(Error::new(kind, format!("Cannot achieve consistency level {}", consistency.name())))
     };
     placement.ranges().iter().try_for_each(|range| {
-        let owners = placement.resolve_nodes(&range.replicas.natural);
-        check(&owners, Consistency::Quorum)?;
+        let replicas = placement.resolve_nodes(&range.replicas.natural);
+        check(&replicas, Consistency::Quorum)?;
         if let ReplicationFactors::Global(_) = placement.factors {
             return Ok(());
         }
         let data_centers: BTreeSet<&str> =
-            owners.iter().map(|node| node.data_center.as_str()).collect();
+            replicas.iter().map(|node| node.data_center.as_str()).collect();
         data_centers.into_iter().try_for_each(|data_center| {
-            let local = owners.iter().copied().filter(|node| node.data_center == data_center);
+            let local = replicas.iter().copied().filter(|node| node.data_center == data_center);
             check(&local.collect::<Vec<_>>(), Consistency::EachQuorum)
         })
     })
@@ -115,7 +116,7 @@ pub(super) fn check_majorities(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use helenus_cluster::fixtures::{altered_state, simple, topology};
+    use helenus_cluster::fixtures::{altered_state, network_topology_strategy, simple_strategy};
 
     type Replication = std::collections::BTreeMap<String, String>;
 
@@ -140,26 +141,42 @@ mod tests {
         for (before, after, expected) in
             [(3, 2, true), (3, 1, true), (2, 1, false), (5, 4, true), (4, 3, false), (1, 3, false)]
         {
-            let actual = needs_catch_up(&single_dc, &simple(before), &simple(after));
+            let actual =
+                needs_catch_up(&single_dc, &simple_strategy(before), &simple_strategy(after));
             assert_eq!(actual, expected, "{before} to {after}");
         }
-        let both = topology(&[("a", 3), ("b", 3)]);
+        let both_dcs = network_topology_strategy(&[("a", 3), ("b", 3)]);
         let data_centers = ["a", "a", "a", "b", "b", "b"];
-        assert!(needs_catch_up(&data_centers, &both, &topology(&[("a", 3)])));
-        assert!(needs_catch_up(&data_centers, &both, &topology(&[("a", 1), ("b", 3)])));
+        assert!(needs_catch_up(&data_centers, &both_dcs, &network_topology_strategy(&[("a", 3)])));
+        assert!(needs_catch_up(
+            &data_centers,
+            &both_dcs,
+            &network_topology_strategy(&[("a", 1), ("b", 3)])
+        ));
         // Replicas in the other data center are unaffected.
-        let fewer = altered_placement(&data_centers, &both, &topology(&[("a", 3), ("b", 2)]));
-        let catching_up =
-            fewer.ranges().into_iter().flat_map(|range| range.replicas.catching_up.clone());
+        let reduced_placement = altered_placement(
+            &data_centers,
+            &both_dcs,
+            &network_topology_strategy(&[("a", 3), ("b", 2)]),
+        );
+        let catching_up = reduced_placement
+            .ranges()
+            .into_iter()
+            .flat_map(|range| range.replicas.catching_up.clone());
         assert_eq!(catching_up.collect::<BTreeSet<_>>(), BTreeSet::from([3, 4, 5]));
-        assert!(!needs_catch_up(&data_centers, &topology(&[("a", 3)]), &both));
-        assert!(!needs_catch_up(&single_dc, &simple(3), &topology(&[("a", 3)])));
+        assert!(!needs_catch_up(&data_centers, &network_topology_strategy(&[("a", 3)]), &both_dcs));
+        assert!(!needs_catch_up(
+            &single_dc,
+            &simple_strategy(3),
+            &network_topology_strategy(&[("a", 3)])
+        ));
     }
 
     #[test]
     fn writes_reach_quorum_of_pending_replication() {
         let block_for = |before, after, consistency| {
-            let placement = altered_placement(&["a"; 5], &simple(before), &simple(after));
+            let placement =
+                altered_placement(&["a"; 5], &simple_strategy(before), &simple_strategy(after));
             let replicas = placement.replicas(7);
             placement.block_for_write(consistency, replicas, &replicas.natural).total()
         };
@@ -168,13 +185,13 @@ mod tests {
         assert_eq!(block_for(3, 3, Consistency::Quorum), 2);
         assert_eq!(block_for(3, 1, Consistency::One), 1);
         // Capped at the replica count when the new replication factor cannot reach a quorum.
-        let placement = altered_placement(&["a"; 2], &simple(2), &simple(5));
+        let placement = altered_placement(&["a"; 2], &simple_strategy(2), &simple_strategy(5));
         let replicas = placement.replicas(7);
         let block_for = placement.block_for_write(Consistency::Quorum, replicas, &replicas.natural);
         assert_eq!(block_for.total(), 2);
         // Same nodes, one of which is alone in its data center.
-        let after = topology(&[("a", 2), ("b", 1)]);
-        let placement = altered_placement(&["b", "a", "a"], &simple(3), &after);
+        let after = network_topology_strategy(&[("a", 2), ("b", 1)]);
+        let placement = altered_placement(&["b", "a", "a"], &simple_strategy(3), &after);
         let replicas = placement.replicas(7);
         let block_for =
             placement.block_for_write(Consistency::LocalQuorum, replicas, &replicas.natural);
@@ -184,9 +201,12 @@ mod tests {
         );
         // An outgoing replica that is down is not contacted, so it cannot stand in for a remaining
         // one.
-        let placement = altered_placement(&["a"; 5], &simple(3), &simple(1));
+        let placement = altered_placement(&["a"; 5], &simple_strategy(3), &simple_strategy(1));
         let replicas = placement.replicas(7);
-        let up = [&replicas.catching_up[..], &replicas.outgoing[..1]].concat();
-        assert_eq!(placement.block_for_write(Consistency::Quorum, replicas, &up).total(), 2);
+        let live_replicas = [&replicas.catching_up[..], &replicas.outgoing[..1]].concat();
+        assert_eq!(
+            placement.block_for_write(Consistency::Quorum, replicas, &live_replicas).total(),
+            2
+        );
     }
 }

@@ -16,7 +16,7 @@ use super::hints::Hints;
 use super::locator::ReplicaLocator;
 use super::locks::PartitionLocks;
 use super::read::ReadServices;
-use super::timestamps::Timestamps;
+use super::timestamps::TimestampGenerator;
 use super::write::SlowForwarders;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::transport::Liveness;
@@ -53,7 +53,7 @@ pub struct CoordinatorServices {
     /// Thread pools for reads that are long or need disk I/O.
     pub workers: Arc<Workers>,
     /// Generates the timestamps of conditional updates.
-    pub timestamps: Arc<Timestamps>,
+    pub timestamps: Arc<TimestampGenerator>,
     /// The id of this node's counter shards.
     pub counter_id: Arc<LocalCounterId>,
     /// This node's internode address, reported as the failed replica when a local read fails.
@@ -71,18 +71,18 @@ pub struct Coordinator {
     pub(super) random: Arc<dyn Random>,
     pub(super) timeouts: Timeouts,
     pub(super) workers: Arc<Workers>,
-    pub(super) timestamps: Arc<Timestamps>,
+    pub(super) timestamps: Arc<TimestampGenerator>,
     /// The id of this node's counter shards.
     pub counter_id: Arc<LocalCounterId>,
     pub(super) address: SocketAddr,
     pub(super) locks: PartitionLocks,
     /// Replica placement and liveness.
     pub locator: Arc<ReplicaLocator>,
-    pub(super) late_forwarders: Arc<SlowForwarders>,
+    pub(super) slow_forwarders: Arc<SlowForwarders>,
     /// Client writes that wait for memtable space.
     pub write_queue: WriteWaitQueue,
     /// Whether a replicated write has a local commit log record whose write-out is still deferred.
-    pub(super) has_deferred: AtomicBool,
+    pub(super) has_deferred_writes: AtomicBool,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
     pub(super) is_closed: AtomicBool,
     /// `None` on a standalone node.
@@ -117,9 +117,9 @@ impl Coordinator {
             address: services.address,
             locks: PartitionLocks::new(),
             locator,
-            late_forwarders: Arc::default(),
+            slow_forwarders: Arc::default(),
             write_queue,
-            has_deferred: AtomicBool::new(false),
+            has_deferred_writes: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             peers,
         }

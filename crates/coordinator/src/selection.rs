@@ -94,14 +94,14 @@ pub struct RowSelection {
 
 impl RowSelection {
     /// Selects the row at `position`.
-    pub fn row(&mut self, position: &[u8]) {
-        if !self.rows.iter().any(|other| other == position) {
+    pub fn select_row(&mut self, position: &[u8]) {
+        if !self.rows.iter().any(|selected| selected == position) {
             self.rows.push(position.to_vec());
         }
     }
 
     /// Selects the first row. Ignored if specific rows are selected.
-    pub fn first_row(&mut self) {
+    pub fn select_first_row(&mut self) {
         self.first_row = true;
     }
 
@@ -115,7 +115,7 @@ impl RowSelection {
     ) -> ReadCommand {
         self.rows.sort_unstable();
         let mut slices: Vec<PositionRange> = self.rows.iter().map(|row| row_range(row)).collect();
-        let mut command = ReadCommand::new(table, Partitions::One(key), now_seconds);
+        let mut command = ReadCommand::new(table, Partitions::Single(key), now_seconds);
         if slices.is_empty() && self.first_row {
             slices.push(PositionRange::full());
             command.rows_per_partition_max = 1;

@@ -7,18 +7,18 @@ use helenus_platform::clock::Clock;
 
 /// Generates strictly increasing timestamps from the wall clock, in microseconds, even if the clock
 /// steps back.
-pub struct Timestamps {
+pub struct TimestampGenerator {
     clock: Arc<dyn Clock>,
     last: AtomicI64,
 }
 
-impl std::fmt::Debug for Timestamps {
+impl std::fmt::Debug for TimestampGenerator {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Timestamps").field("last", &self.last()).finish()
+        formatter.debug_struct("TimestampGenerator").field("last", &self.last()).finish()
     }
 }
 
-impl Timestamps {
+impl TimestampGenerator {
     /// Creates a generator that starts above `floor`, the highest timestamp that a previous run may
     /// have issued.
     pub fn new(clock: Arc<dyn Clock>, floor: i64) -> Self {
@@ -28,11 +28,12 @@ impl Timestamps {
     /// Returns the next timestamp.
     pub fn next(&self) -> i64 {
         let now = self.clock.wall_micros();
-        let above = |last: i64| now.max(last.saturating_add(1));
-        let previous =
-            self.last.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(above(last)));
+        let next_after = |last: i64| now.max(last.saturating_add(1));
+        let previous = self
+            .last
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next_after(last)));
         match previous {
-            Ok(last) | Err(last) => above(last),
+            Ok(last) | Err(last) => next_after(last),
         }
     }
 
@@ -50,7 +51,7 @@ mod tests {
     #[test]
     fn timestamps_increase_despite_clock_steps() {
         let clock = Arc::new(ManualClock::new(1_000));
-        let timestamps = Timestamps::new(clock.clone(), 5_000);
+        let timestamps = TimestampGenerator::new(clock.clone(), 5_000);
         assert_eq!((timestamps.next(), timestamps.next()), (5_001, 5_002));
         clock.set_wall_micros(9_000);
         assert_eq!((timestamps.next(), timestamps.next()), (9_000, 9_001));

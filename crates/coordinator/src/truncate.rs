@@ -28,10 +28,11 @@ impl Coordinator {
         table: &Table,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
     ) -> Result<ChangeOutcome> {
-        let before = self.metadata.state();
-        if let Some(keyspace) = before.schema.keyspace(&table.keyspace) {
-            self.locator
-                .check_majorities(&before, keyspace.id, |host| self.locator.is_member_up(host))?;
+        let previous_state = self.metadata.state();
+        if let Some(keyspace) = previous_state.schema.keyspace(&table.keyspace) {
+            self.locator.check_majorities(&previous_state, keyspace.id, |host| {
+                self.locator.is_member_up(host)
+            })?;
         }
         let changed = self.metadata.change_with_timeout(self.timeouts.truncate, plan).await;
         let changed = changed.map_err(to_truncate_error)?;
@@ -40,13 +41,14 @@ impl Coordinator {
         };
         let has_applied =
             |host: &HostId| !changed.lagging.contains(host) && !changed.down.contains(host);
-        let mut confirmed = self.locator.check_majorities(&changed.state, keyspace.id, has_applied);
-        if let Some(before) = changed.state.before_transition() {
+        let mut confirmation =
+            self.locator.check_majorities(&changed.state, keyspace.id, has_applied);
+        if let Some(previous_state) = changed.state.before_transition() {
             // Nodes that have not seen the ownership change still read from the previous replicas.
-            let placement = Placement::new(&before, keyspace, &self.metadata.host_id());
-            confirmed = confirmed.and(quorums::check_majorities(&placement, has_applied));
+            let placement = Placement::new(&previous_state, keyspace, &self.metadata.host_id());
+            confirmation = confirmation.and(quorums::check_majorities(&placement, has_applied));
         }
-        if confirmed.is_err() {
+        if confirmation.is_err() {
             let unconfirmed = changed.lagging.iter().chain(&changed.down);
             let unconfirmed = unconfirmed.map(HostId::to_string);
             return Err(to_truncate_error(Error::server(format!(

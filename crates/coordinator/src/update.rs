@@ -20,7 +20,7 @@ use crate::write::{WriteOptions, WriteStart};
 
 /// A function from stored rows to mutations.
 pub trait Update: Send + 'static {
-    /// A by-product for the caller, such as whether a condition held.
+    /// An additional result for the caller, such as whether a condition held.
     type Output: Send + 'static;
 
     /// Returns the encoded mutations to write with `timestamp`, possibly none.
@@ -49,7 +49,7 @@ pub struct UpdateParams {
 }
 
 /// A read-before-write request that has been started.
-pub enum UpdateStart<U: Update, T = Updated<U>> {
+pub enum UpdateStart<U: Update, T = UpdateOutcome<U>> {
     /// The mutations were submitted without waiting.
     Ready(T),
     /// Nothing is written until the request is completed.
@@ -57,14 +57,15 @@ pub enum UpdateStart<U: Update, T = Updated<U>> {
 }
 
 /// An update that has been evaluated and whose mutations were submitted.
-pub struct Updated<U: Update> {
+pub struct UpdateOutcome<U: Update> {
     /// The update function.
     pub update: U,
     /// The rows that it was applied to.
     pub rows: SelectedRows,
     /// Its output.
     pub output: U::Output,
-    /// The write. Without mutations, it is the commit log position of `rows`.
+    /// The result of starting the write. If there were no mutations, it holds the newest commit log
+    /// position that the reads observed.
     pub write: Result<WriteStart>,
 }
 
@@ -77,7 +78,7 @@ pub struct PendingUpdate<U: Update> {
     locks: Option<PartitionGuard>,
     /// The partitions that have not been read yet.
     selection: ReadSelection,
-    current: Option<(Read, PartitionRows)>,
+    current_read: Option<(Read, PartitionRows)>,
     rows: SelectedRows,
     /// The status with which the update left the fast path.
     status: Poll<ReadStatus>,
@@ -93,7 +94,7 @@ impl Coordinator {
     ///
     /// # Errors
     ///
-    /// Fails, with nothing written, if the read or `update` does.
+    /// Fails, with nothing written, if the read or `update` fails.
     pub fn update<U: Update>(
         self: &Arc<Self>,
         context: &RequestContext,
@@ -109,7 +110,7 @@ impl Coordinator {
             epoch: self.metadata.epoch(),
             locks: self.locks.try_lock(selection.lock_keys()),
             selection,
-            current: None,
+            current_read: None,
             rows: SelectedRows::default(),
             status: Poll::Pending,
             result: None,
@@ -118,7 +119,7 @@ impl Coordinator {
             pending.status = pending.read_and_write(self, context, budget)?;
         }
         match is_finished(&pending.status) {
-            true => pending.into_updated().map(UpdateStart::Ready),
+            true => pending.into_outcome().map(UpdateStart::Ready),
             false => Ok(UpdateStart::Deferred(Box::new(pending))),
         }
     }
@@ -134,20 +135,20 @@ impl<U: Update> PendingUpdate<U> {
     ///
     /// # Errors
     ///
-    /// Fails, with nothing written, if the read or the update function does.
+    /// Fails, with nothing written, if the read or the update function fails.
     pub async fn complete(
         mut self: Box<Self>,
         coordinator: &Arc<Coordinator>,
         context: &RequestContext,
         monitor: &mut impl RequestMonitor,
-    ) -> Result<Updated<U>> {
+    ) -> Result<UpdateOutcome<U>> {
         if self.locks.is_none() {
             context.trace_event(|| "Waiting for a partition lock".to_owned());
             let lock = coordinator.locks.lock(self.selection.lock_keys());
             self.locks = Some(lock.await);
         }
         let status = std::mem::replace(&mut self.status, Poll::Pending);
-        coordinator.complete_read(context, self, status, monitor).await?.into_updated()
+        coordinator.complete_read(context, self, status, monitor).await?.into_outcome()
     }
 
     /// Advances the reads without blocking. After the last one, submits the mutations.
@@ -159,7 +160,7 @@ impl<U: Update> PendingUpdate<U> {
     ) -> Result<Poll<ReadStatus>> {
         let UpdateParams { consistency, write_type, now_seconds, tombstones_max, .. } = self.params;
         loop {
-            if let Some((read, rows)) = &mut self.current {
+            if let Some((read, rows)) = &mut self.current_read {
                 match read.try_read(coordinator, rows, budget)? {
                     Poll::Ready(ReadStatus::Done | ReadStatus::Stopped) => {}
                     Poll::Ready(ReadStatus::TombstoneLimit) => {
@@ -168,9 +169,9 @@ impl<U: Update> PendingUpdate<U> {
                     status => return Ok(status),
                 }
             }
-            if let Some((read, rows)) = self.current.take() {
+            if let Some((read, rows)) = self.current_read.take() {
                 let position = read.newest_position();
-                if let ReadCommand { table, partitions: Partitions::One(key), .. } =
+                if let ReadCommand { table, partitions: Partitions::Single(key), .. } =
                     read.into_command()
                 {
                     self.rows.insert(table, key, rows, position);
@@ -189,18 +190,19 @@ impl<U: Update> PendingUpdate<U> {
                     let params = ReadParams {
                         consistency,
                         speculative_retry: &table.options.speculative_retry,
-                        after: None,
-                        rows: u64::MAX,
-                        by_page: false,
+                        resume_point: None,
+                        rows_hint: u64::MAX,
+                        yield_per_page: false,
                         deferred: false,
                     };
                     coordinator.read(context, keyspace, command, params)?
                 }
             };
-            self.current = Some((read, PartitionRows::default()));
+            self.current_read = Some((read, PartitionRows::default()));
         }
         let timestamp = match write_type {
-            // Assigned under the locks, so that a later conditional write always has a larger one.
+            // Assigned under the locks, so that a later conditional write always has a larger
+            // timestamp.
             WriteType::Cas => coordinator.timestamps.next(),
             _ => self.params.timestamp,
         };
@@ -217,15 +219,15 @@ impl<U: Update> PendingUpdate<U> {
         Ok(Poll::Ready(ReadStatus::Done))
     }
 
-    fn into_updated(self) -> Result<Updated<U>> {
+    fn into_outcome(self) -> Result<UpdateOutcome<U>> {
         let (output, write) = self.result.ok_or_else(|| Error::server("update has no result"))?;
-        Ok(Updated { update: self.update, rows: self.rows, output, write })
+        Ok(UpdateOutcome { update: self.update, rows: self.rows, output, write })
     }
 }
 
 impl<U: Update, M> ReadTask<M> for Box<PendingUpdate<U>> {
     fn read(&mut self) -> Option<&mut Read> {
-        self.current.as_mut().map(|(read, _)| read)
+        self.current_read.as_mut().map(|(read, _)| read)
     }
 
     fn advance(

@@ -26,7 +26,7 @@ use super::batchlog::Batchlog;
 use super::error::CoordinatorError;
 use super::hints::Hints;
 use super::locks::PartitionGuard;
-use super::placement::{NodeNumber, Placement, Replicas};
+use super::placement::{NodeIndex, Placement, Replicas};
 use super::requests::{Coordinator, Peers};
 use helenus_cluster::state::ClusterState;
 use helenus_common::context::RequestContext;
@@ -55,7 +55,7 @@ pub struct WriteOptions {
     /// Consistency level.
     pub consistency: Consistency,
     /// Write type reported in errors.
-    pub kind: WriteType,
+    pub write_type: WriteType,
     /// Creation time in microseconds since the Unix epoch, or `None` for now. Hints inherit it.
     pub created_micros: Option<i64>,
     /// Whether the caller batches I/O at the end of its connection turn. It must then call
@@ -65,14 +65,18 @@ pub struct WriteOptions {
 }
 
 impl WriteOptions {
-    /// Returns the options for a write of `mutations` mutations that is not deferred. A batch that
+    /// Returns the options for a non-deferred write of `mutation_count` mutations. A batch that
     /// reduces to one mutation is a simple write.
-    pub fn new(consistency: Consistency, kind: WriteType, mutations: usize) -> WriteOptions {
-        let kind = match kind {
-            WriteType::Batch | WriteType::UnloggedBatch if mutations <= 1 => WriteType::Simple,
-            kind => kind,
+    pub fn new(
+        consistency: Consistency,
+        write_type: WriteType,
+        mutation_count: usize,
+    ) -> WriteOptions {
+        let write_type = match write_type {
+            WriteType::Batch | WriteType::UnloggedBatch if mutation_count <= 1 => WriteType::Simple,
+            write_type => write_type,
         };
-        WriteOptions { consistency, kind, created_micros: None, deferred: false }
+        WriteOptions { consistency, write_type, created_micros: None, deferred: false }
     }
 }
 
@@ -106,7 +110,7 @@ struct InFlightWrite {
     /// Metadata epoch at which the write was created.
     write_epoch: u64,
     /// Remaining replanning attempts.
-    attempts_left: u32,
+    attempts_remaining: u32,
     /// Whether the write does not depend on a prior read.
     is_blind: bool,
 }
@@ -154,7 +158,7 @@ impl InFlightWrite {
                     self.hints.wait_for_flush().await?;
                     return Ok(self.position);
                 }
-                ReplicationOutcome::Outdated => match self.replan().await? {
+                ReplicationOutcome::StalePlan => match self.replan().await? {
                     WriteStart::Local(position) => return Ok(Some(position)),
                     WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(retry))) => {
                         self = retry
@@ -169,11 +173,11 @@ impl InFlightWrite {
 
     fn wait_for_outcome(&self) -> impl Future<Output = ReplicationOutcome> + '_ {
         poll_fn(|context| {
-            let mut parts = self.handler.lock();
-            match self.handler.outcome(&parts.mutations) {
+            let mut state = self.handler.lock();
+            match self.handler.outcome(&state.mutations) {
                 Some(outcome) => Poll::Ready(outcome),
                 None => {
-                    parts.waker = Some(context.waker().clone());
+                    state.waker = Some(context.waker().clone());
                     Poll::Pending
                 }
             }
@@ -184,20 +188,21 @@ impl InFlightWrite {
     async fn replan(&self) -> Result<WriteStart> {
         let metadata = &self.coordinator.metadata;
         metadata.wait_for_epoch(self.placement_epoch + 1, CATCH_UP_TIMEOUT).await;
-        let (payloads, is_truncated, progress) = {
-            let parts = &self.handler.lock().mutations;
-            let payloads: Vec<Bytes> = parts.iter().map(|part| part.payload.clone()).collect();
-            let is_truncated = parts.iter().any(|part| part.is_truncated);
-            (payloads, is_truncated, self.handler.progress(parts))
+        let (payloads, is_truncated, counts) = {
+            let mutations = &self.handler.lock().mutations;
+            let payloads: Vec<Bytes> =
+                mutations.iter().map(|mutation| mutation.payload.clone()).collect();
+            let is_truncated = mutations.iter().any(|mutation| mutation.is_truncated);
+            (payloads, is_truncated, self.handler.response_counts(mutations))
         };
-        let kind = self.options.kind;
-        if self.attempts_left == 0 {
+        let kind = self.options.write_type;
+        if self.attempts_remaining == 0 {
             let reason = "the ring kept changing during the write";
-            return Err(indeterminate_error(reason, kind, progress));
+            return Err(indeterminate_error(reason, kind, counts));
         }
         if is_truncated && !self.is_blind {
             let reason = "a table was truncated while the write was in flight";
-            return Err(indeterminate_error(reason, kind, progress));
+            return Err(indeterminate_error(reason, kind, counts));
         }
         // The write is concurrent with or later than the truncation, so it can be ordered after it.
         let write_epoch = if is_truncated { metadata.epoch() } else { self.write_epoch };
@@ -214,9 +219,9 @@ impl InFlightWrite {
             )
         };
         let result = self.coordinator.await_memtable_space(&records, kind, write).await;
-        let mut result = result.map_err(|error| to_indeterminate(error, kind, progress))?;
+        let mut result = result.map_err(|error| to_indeterminate(error, kind, counts))?;
         if let WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(retry))) = &mut result {
-            retry.attempts_left = self.attempts_left - 1;
+            retry.attempts_remaining = self.attempts_remaining - 1;
             retry.is_blind = self.is_blind;
         }
         Ok(result)
@@ -263,7 +268,7 @@ impl Coordinator {
         }
         self.check_open()?;
         match self.try_write(context, records, write_epoch, options, &mut locks) {
-            Err(error) if error.is_overload() => {
+            Err(error) if error.is_overloaded() => {
                 Ok(self.write_with_backpressure(context, records, write_epoch, options, locks))
             }
             result => result,
@@ -308,30 +313,30 @@ impl Coordinator {
         locks: &mut Option<PartitionGuard>,
     ) -> Result<WriteStart> {
         let state = self.metadata.state();
-        let is_logged = options.kind == WriteType::Batch && records.len() > 1;
+        let is_logged = options.write_type == WriteType::Batch && records.len() > 1;
         if self.is_local_write(&state, records, options.consistency)? {
             let position = self.append(context, records, write_epoch, options.deferred)?;
-            if self.is_current(&state) {
+            if self.is_ring_unchanged(&state) {
                 return Ok(WriteStart::Local(position));
             }
             // The ring changed, so a new replica may have missed the write. From here on, no error
             // may claim that nothing was applied.
-            let (kind, progress) =
-                (options.kind, self.initial_progress(records, options.consistency));
+            let (kind, counts) =
+                (options.write_type, self.initial_response_counts(records, options.consistency));
             if kind == WriteType::Cas {
                 let reason = "the partition has moved to another node during the write";
-                return Err(indeterminate_error(reason, kind, progress));
+                return Err(indeterminate_error(reason, kind, counts));
             }
             if is_logged {
                 let write = self.write_logged(context, records, write_epoch, options, locks.take());
                 return Ok(WriteStart::Pending(ReplicatedWrite::from_future(async move {
-                    write.await.map_err(|error| to_indeterminate(error, kind, progress))
+                    write.await.map_err(|error| to_indeterminate(error, kind, counts))
                 })));
             }
             let retry = self.write_to_replicas(context, records, write_epoch, options);
-            return retry.map_err(|error| to_indeterminate(error, kind, progress));
+            return retry.map_err(|error| to_indeterminate(error, kind, counts));
         }
-        if options.kind == WriteType::Cas {
+        if options.write_type == WriteType::Cas {
             self.check_replicas(&state, records, options.consistency)?;
             // The condition was evaluated on a node that no longer owns the partition.
             return Err(Error::invalid(
@@ -377,32 +382,33 @@ impl Coordinator {
         async move {
             let (batchlog, state) = (coordinator.batchlog()?, coordinator.metadata.state());
             let records: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
-            let WriteOptions { consistency, kind, .. } = options;
+            let WriteOptions { consistency, write_type: kind, .. } = options;
             // Check availability first: a batch rejected as unavailable must never be replayed.
-            let progress = coordinator.check_replicas(&state, &records, consistency)?;
-            let logged =
+            let counts = coordinator.check_replicas(&state, &records, consistency)?;
+            let logged_batch =
                 batchlog.store(&context, &state, &records, write_epoch, consistency).await?;
             let write = || coordinator.write_to_replicas(&context, &records, write_epoch, options);
-            let written = coordinator.await_memtable_space(&records, kind, write).await;
+            let write_result = coordinator.await_memtable_space(&records, kind, write).await;
             drop(locks);
             // The batchlog replicas replay the batch regardless of any failure from here on.
-            let position = match written.map_err(|error| to_indeterminate(error, kind, progress))? {
-                WriteStart::Local(position) => Some(position),
-                WriteStart::Pending(write) => write.outcome().await?,
-            };
+            let position =
+                match write_result.map_err(|error| to_indeterminate(error, kind, counts))? {
+                    WriteStart::Local(position) => Some(position),
+                    WriteStart::Pending(write) => write.outcome().await?,
+                };
             if let Some(position) = position {
                 // Wait for the commit log before removing the entry: losing the local part to a
                 // power failure would leave the batch partially applied.
                 coordinator.replica.wait_until_logged(position).await?;
             }
-            batchlog.remove(logged);
+            batchlog.remove(logged_batch);
             Ok(position)
         }
     }
 
     /// Returns whether the ring is unchanged since `state`. Otherwise a new replica may have
     /// streamed from this node before the write landed.
-    fn is_current(&self, state: &ClusterState) -> bool {
+    fn is_ring_unchanged(&self, state: &ClusterState) -> bool {
         self.metadata.ring_epoch() <= state.epoch
     }
 
@@ -435,34 +441,35 @@ impl Coordinator {
     ) -> Result<WriteStart> {
         let state = self.metadata.state();
         let consistency = options.consistency;
-        let mut parts = Vec::with_capacity(records.len());
+        let mut mutations = Vec::with_capacity(records.len());
         let mut replica_sets: Vec<Arc<Replicas>> = Vec::with_capacity(records.len());
         let mut local_records: Vec<&[u8]> = Vec::new();
         for record in records {
             let plan = self.plan_write(&state, record, consistency)?;
             plan.ensure_available(consistency)?;
             let WritePlan { placement, replicas, mut alive, block_for } = plan;
-            let local = placement.local_number().filter(|local| alive.contains(local));
+            let local_index =
+                placement.local_index().filter(|local_index| alive.contains(local_index));
             // A counter leader must store its shard for later increments, even if it has since lost
             // the partition.
-            if local.is_some() || options.kind == WriteType::Counter {
+            if local_index.is_some() || options.write_type == WriteType::Counter {
                 local_records.push(record);
             }
-            alive.retain(|number| Some(*number) != local);
-            parts.push(MutationState {
+            alive.retain(|number| Some(*number) != local_index);
+            mutations.push(MutationState {
                 payload: mutation_message::encode(&MutationMessage {
                     placement_epoch: state.required_epoch(),
                     write_epoch,
                     mutation: record,
                 }),
                 block_for,
-                acked: local.into_iter().collect(),
+                acked: local_index.into_iter().collect(),
                 waiting: alive,
                 failures: Vec::new(),
                 hinted: false,
-                is_outdated: false,
+                is_plan_stale: false,
                 is_truncated: false,
-                state: MutationStatus::Pending,
+                status: MutationStatus::Pending,
                 placement,
             });
             replica_sets.push(replicas);
@@ -474,18 +481,22 @@ impl Coordinator {
             local_records => match self.write_locally(context, local_records, write_epoch, options)
             {
                 Ok(position) => Some(position),
-                Err(error) if try_skip_local_replica(&error, options.kind, &mut parts) => None,
+                Err(error)
+                    if try_skip_local_replica(&error, options.write_type, &mut mutations) =>
+                {
+                    None
+                }
                 Err(error) => return Err(error.into()),
             },
         };
-        if !self.is_current(&state) {
+        if !self.is_ring_unchanged(&state) {
             // Rewriting the local mutations is idempotent.
             let retry = self.write_to_replicas(context, records, write_epoch, options);
             return retry.map_err(|error| match position {
                 Some(_) => to_indeterminate(
                     error,
-                    options.kind,
-                    self.initial_progress(records, consistency),
+                    options.write_type,
+                    self.initial_response_counts(records, consistency),
                 ),
                 None => error,
             });
@@ -493,11 +504,11 @@ impl Coordinator {
         let handler = Arc::new(WriteResponseHandler {
             context: context.clone(),
             consistency,
-            kind: options.kind,
+            write_type: options.write_type,
             created_micros: options.created_micros.unwrap_or_else(|| self.clock.wall_micros()),
             hints: peers.hints.clone(),
             reads: peers.reads.clone(),
-            progress: Mutex::new(HandlerState { mutations: parts, waker: None }),
+            state: Mutex::new(HandlerState { mutations: mutations, waker: None }),
         });
         self.hint_down_replicas(&handler, &replica_sets);
         self.send(peers, &handler, options);
@@ -510,8 +521,8 @@ impl Coordinator {
             options,
             placement_epoch: state.epoch,
             write_epoch,
-            attempts_left: REPLAN_ATTEMPTS_MAX,
-            // A read-before-write request has already left its turn, so a deferred write is blind.
+            attempts_remaining: REPLAN_ATTEMPTS_MAX,
+            // Only blind writes may be deferred, so a deferred write is known to be blind.
             is_blind: options.deferred,
         };
         Ok(WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(Box::new(in_flight)))))
@@ -541,11 +552,11 @@ impl Coordinator {
         write_epoch: u64,
         options: WriteOptions,
     ) -> std::result::Result<LogPosition, ReplicaError> {
-        let result = self.append(context, records, write_epoch, options.deferred)?;
+        let position = self.append(context, records, write_epoch, options.deferred)?;
         if options.deferred {
-            self.has_deferred.store(true, Ordering::SeqCst);
+            self.has_deferred_writes.store(true, Ordering::SeqCst);
         }
-        Ok(result)
+        Ok(position)
     }
 
     /// Flushes the outbound requests and commit log records of [`WriteOptions::deferred`] writes,
@@ -554,8 +565,8 @@ impl Coordinator {
         if let Some(peers) = self.peers() {
             peers.internode.flush();
         }
-        if self.has_deferred.load(Ordering::Relaxed)
-            && self.has_deferred.swap(false, Ordering::SeqCst)
+        if self.has_deferred_writes.load(Ordering::Relaxed)
+            && self.has_deferred_writes.swap(false, Ordering::SeqCst)
         {
             // Write out all deferred records, including those of other turns.
             self.replica.submit(LogPosition(u64::MAX));
@@ -571,34 +582,37 @@ impl Coordinator {
 
     /// Stores hints for replicas that are not contacted.
     fn hint_down_replicas(&self, handler: &WriteResponseHandler, replica_sets: &[Arc<Replicas>]) {
-        let mut parts = handler.lock();
-        for (part, replicas) in parts.mutations.iter_mut().zip(replica_sets) {
+        let mut state = handler.lock();
+        for (mutation, replicas) in state.mutations.iter_mut().zip(replica_sets) {
             for number in replicas.natural.iter().chain(&replicas.pending) {
-                if !part.waiting.contains(number) && !part.acked.contains(number) {
-                    handler.store_hint(part, *number);
+                if !mutation.waiting.contains(number) && !mutation.acked.contains(number) {
+                    handler.store_hint(mutation, *number);
                 }
             }
-            part.update_status();
+            mutation.update_status();
         }
     }
 
     fn send(&self, peers: &Peers, handler: &Arc<WriteResponseHandler>, options: WriteOptions) {
         let internode = &peers.internode;
         let context = &handler.context;
-        let deadline = context.deadline.min(internode.deadline(self.write_timeout(options.kind)));
+        let deadline =
+            context.deadline.min(internode.deadline(self.write_timeout(options.write_type)));
         // Copy and unlock: responses may arrive before the last request is sent.
-        let parts = handler.lock();
-        let requests: Vec<(usize, Arc<Placement>, Vec<NodeNumber>, Bytes)> = (parts
+        let state = handler.lock();
+        let requests: Vec<(usize, Arc<Placement>, Vec<NodeIndex>, Bytes)> = (state
             .mutations
             .iter())
         .enumerate()
-        .map(|(index, p)| (index, p.placement.clone(), p.waiting.clone(), p.payload.clone()))
+        .map(|(index, mutation)| {
+            (index, mutation.placement.clone(), mutation.waiting.clone(), mutation.payload.clone())
+        })
         .collect();
-        drop(parts);
+        drop(state);
         let cross_dc = CrossDcSender {
             internode,
             random: &*self.random,
-            slow: &self.late_forwarders,
+            slow_forwarders: &self.slow_forwarders,
             handler,
             now: self.clock.monotonic(),
             deadline,
@@ -626,7 +640,7 @@ impl Coordinator {
                 let request = request.clone();
                 let Some(tag) = encode_tag(index, number) else { continue };
                 let response_handler: Arc<dyn ResponseCallback> = handler.clone();
-                let sent = match options.deferred {
+                let result = match options.deferred {
                     true => {
                         internode.request_deferred(&node.target, request, response_handler, tag)
                     }
@@ -637,7 +651,7 @@ impl Coordinator {
                         tag,
                     ),
                 };
-                if let Err(error) = sent {
+                if let Err(error) = result {
                     handler.respond(tag, Err(error));
                 }
             }
@@ -664,7 +678,8 @@ impl Coordinator {
             let records: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
             let write =
                 || coordinator.try_write(&context, &records, write_epoch, options, &mut locks);
-            let result = coordinator.await_memtable_space(&records, options.kind, write).await;
+            let result =
+                coordinator.await_memtable_space(&records, options.write_type, write).await;
             drop(locks);
             match result? {
                 WriteStart::Local(position) => Ok(Some(position)),
@@ -682,30 +697,28 @@ impl Coordinator {
     ) -> Result<T> {
         let bytes = records.iter().map(|record| record.len()).sum();
         let deadline = self.clock.monotonic() + self.write_timeout(kind);
-        self.write_queue.retry(bytes, deadline, Error::is_overload, write).await
+        self.write_queue.retry(bytes, deadline, Error::is_overloaded, write).await
     }
 }
 
 /// Converts Unavailable into a write timeout for a write that may be partially applied.
-fn unavailable_to_timeout(error: Error, write_type: WriteType, progress: ResponseCounts) -> Error {
+fn unavailable_to_timeout(error: Error, write_type: WriteType, counts: ResponseCounts) -> Error {
     if !matches!(*error.kind, ErrorKind::Unavailable { .. }) {
         return error;
     }
-    let kind = ErrorKind::WriteTimeout { counts: progress, write_type, contentions: None };
+    let kind = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
     let reason = "but the write had already started when the ring changed and may take effect";
     Error::new(kind, format!("{}, {reason}", error.message))
 }
 
 /// Like `unavailable_to_timeout`, but also converts Overloaded. Clients retry that error, which
 /// would apply a non-idempotent write twice.
-pub(super) fn to_indeterminate(error: Error, kind: WriteType, progress: ResponseCounts) -> Error {
-    match error.is_overload() {
-        true => indeterminate_error(
-            "memtable space is exhausted until a flush completes",
-            kind,
-            progress,
-        ),
-        false => unavailable_to_timeout(error, kind, progress),
+pub(super) fn to_indeterminate(error: Error, kind: WriteType, counts: ResponseCounts) -> Error {
+    match error.is_overloaded() {
+        true => {
+            indeterminate_error("memtable space is exhausted until a flush completes", kind, counts)
+        }
+        false => unavailable_to_timeout(error, kind, counts),
     }
 }
 
@@ -713,9 +726,9 @@ pub(super) fn to_indeterminate(error: Error, kind: WriteType, progress: Response
 pub(super) fn indeterminate_error(
     reason: &str,
     write_type: WriteType,
-    progress: ResponseCounts,
+    counts: ResponseCounts,
 ) -> Error {
-    let kind = ErrorKind::WriteTimeout { counts: progress, write_type, contentions: None };
+    let kind = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
     Error::new(kind, format!("the write had already started and may take effect: {reason}"))
 }
 
@@ -726,16 +739,17 @@ pub(super) fn indeterminate_error(
 fn try_skip_local_replica(
     error: &ReplicaError,
     kind: WriteType,
-    parts: &mut [MutationState],
+    mutations: &mut [MutationState],
 ) -> bool {
     // A counter leader must store its own shard.
     let is_skippable = error.is_disk_full() && kind != WriteType::Counter;
-    let has_enough_replicas =
-        |part: &MutationState| part.placement.is_satisfied(&part.block_for, &part.waiting);
-    if !is_skippable || !parts.iter().all(has_enough_replicas) {
+    let has_enough_replicas = |mutation: &MutationState| {
+        mutation.placement.is_satisfied(&mutation.block_for, &mutation.waiting)
+    };
+    if !is_skippable || !mutations.iter().all(has_enough_replicas) {
         return false;
     }
-    parts.iter_mut().for_each(MutationState::mark_local_failed);
+    mutations.iter_mut().for_each(MutationState::mark_local_failed);
     true
 }
 
@@ -746,26 +760,26 @@ mod tests {
     #[test]
     fn started_write_is_never_reported_as_unapplied() {
         let consistency = Consistency::Quorum;
-        let progress = ResponseCounts { consistency, received: 1, block_for: 3 };
+        let counts = ResponseCounts { consistency, received: 1, block_for: 3 };
         let unavailable = ErrorKind::Unavailable { consistency, required: 2, alive: 1 };
         let kind = WriteType::Counter;
         let timeout = ErrorKind::WriteTimeout {
-            counts: progress,
+            counts: counts,
             write_type: WriteType::Counter,
             contentions: None,
         };
         assert_eq!(
-            *unavailable_to_timeout(Error::new(unavailable, "few"), kind, progress).kind,
+            *unavailable_to_timeout(Error::new(unavailable, "too few replicas"), kind, counts).kind,
             timeout
         );
-        assert_eq!(*to_indeterminate(Error::overloaded("full"), kind, progress).kind, timeout);
+        assert_eq!(*to_indeterminate(Error::overloaded("full"), kind, counts).kind, timeout);
         // Other errors pass through.
         assert_eq!(
-            *unavailable_to_timeout(Error::overloaded("full"), kind, progress).kind,
+            *unavailable_to_timeout(Error::overloaded("full"), kind, counts).kind,
             ErrorKind::Overloaded
         );
         assert_eq!(
-            *to_indeterminate(Error::invalid("wrong"), kind, progress).kind,
+            *to_indeterminate(Error::invalid("wrong"), kind, counts).kind,
             ErrorKind::Invalid
         );
     }

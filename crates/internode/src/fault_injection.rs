@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use super::error::Failure;
 use super::handler::{HandlerOutcome, IncomingMessage, ResponseWriter};
 
-/// What happens to a message instead of being handled.
+/// A fault that is injected instead of handling a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VerbFault {
     /// The request never gets a response.

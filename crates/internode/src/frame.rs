@@ -105,10 +105,10 @@ impl FrameWriter {
 
     /// Completes the message, closing the frame if it is full.
     pub(super) fn end(&mut self) {
-        let body = self
+        let body_len = self
             .open_frame
             .map_or(0, |open_frame| self.bytes.len() - open_frame - FRAME_HEADER_BYTES);
-        if body >= FRAME_BYTES_TARGET {
+        if body_len >= FRAME_BYTES_TARGET {
             self.finish();
         }
     }
@@ -175,23 +175,29 @@ pub(super) enum Decoded {
     /// More input is needed to complete the header, or the body of a verified header.
     Incomplete {
         /// Bytes needed before decoding can proceed.
-        bytes: usize,
+        missing_bytes: usize,
         /// Memory required by the whole frame; 0 until the header is known.
-        frame: usize,
+        frame_bytes: usize,
     },
 }
 
 /// Consumes the next frame from `input`, rejecting bodies longer than `max`.
 pub(super) fn next_frame(input: &mut BytesMut, max: usize) -> Result<Decoded, FrameError> {
-    let Some(head) = input.get(..FRAME_HEADER_BYTES) else {
-        return Ok(Decoded::Incomplete { bytes: FRAME_HEADER_BYTES - input.len(), frame: 0 });
+    let Some(header_bytes) = input.get(..FRAME_HEADER_BYTES) else {
+        return Ok(Decoded::Incomplete {
+            missing_bytes: FRAME_HEADER_BYTES - input.len(),
+            frame_bytes: 0,
+        });
     };
-    let header = Header::parse(head).map_err(|_| FrameError::Header)?;
-    header.check(max)?;
+    let header = Header::parse(header_bytes).map_err(|_| FrameError::Header)?;
+    header.validate(max)?;
     let end = FRAME_HEADER_BYTES + header.stored_len;
     let Some(body) = input.get(FRAME_HEADER_BYTES..end) else {
         let decompressed_len = if header.is_compressed() { header.uncompressed_len } else { 0 };
-        return Ok(Decoded::Incomplete { bytes: end - input.len(), frame: end + decompressed_len });
+        return Ok(Decoded::Incomplete {
+            missing_bytes: end - input.len(),
+            frame_bytes: end + decompressed_len,
+        });
     };
     if crc32(body) != header.body_crc {
         return Err(FrameError::Body);
@@ -219,12 +225,12 @@ struct Header {
 }
 
 impl Header {
-    fn parse(head: &[u8]) -> Result<Header, CodecError> {
-        let mut reader = Reader::new(head);
+    fn parse(header_bytes: &[u8]) -> Result<Header, CodecError> {
+        let mut reader = Reader::new(header_bytes);
         let (stored_len, uncompressed_len) = (reader.u32_be()? as usize, reader.u32_be()? as usize);
         let (flags, body_crc) = (reader.u8()?, reader.u32_be()?);
-        let covered = head.get(..reader.position()).unwrap_or_default();
-        let is_checksum_valid = reader.u32_be()? == crc32(covered);
+        let checksummed_bytes = header_bytes.get(..reader.position()).unwrap_or_default();
+        let is_checksum_valid = reader.u32_be()? == crc32(checksummed_bytes);
         Ok(Header { stored_len, uncompressed_len, flags, body_crc, is_checksum_valid })
     }
 
@@ -232,7 +238,7 @@ impl Header {
         self.flags & FLAG_LZ4 != 0
     }
 
-    fn check(&self, max: usize) -> Result<(), FrameError> {
+    fn validate(&self, max: usize) -> Result<(), FrameError> {
         if !self.is_checksum_valid {
             return Err(FrameError::Header);
         }
@@ -309,17 +315,19 @@ mod tests {
                 corrupted[bit / 8] ^= 1 << (bit % 8);
                 assert!(next_frame(&mut corrupted, MAX).is_err(), "bit {bit}");
             }
-            for cut in 0..valid.len() {
-                let mut short = BytesMut::from(&valid[..cut]);
-                let next = next_frame(&mut short, MAX);
-                let Ok(Decoded::Incomplete { bytes, .. }) = next else { panic!("{next:?}") };
-                assert!(bytes <= valid.len() - cut && bytes > 0);
+            for truncated_len in 0..valid.len() {
+                let mut truncated = BytesMut::from(&valid[..truncated_len]);
+                let next = next_frame(&mut truncated, MAX);
+                let Ok(Decoded::Incomplete { missing_bytes: bytes, .. }) = next else {
+                    panic!("{next:?}")
+                };
+                assert!(bytes <= valid.len() - truncated_len && bytes > 0);
             }
         }
     }
 
     /// Builds a frame with valid checksums and arbitrary header fields.
-    fn forged(stored_len: u32, uncompressed_len: u32, flags: u8, body: &[u8]) -> BytesMut {
+    fn forge_frame(stored_len: u32, uncompressed_len: u32, flags: u8, body: &[u8]) -> BytesMut {
         let mut frame = BytesMut::new();
         frame.put_u32_be(stored_len);
         frame.put_u32_be(uncompressed_len);
@@ -335,7 +343,8 @@ mod tests {
     fn rejects_invalid_headers_before_allocating() {
         let body = [0_u8; 100];
         let decode_error = |stored_len, uncompressed_len, flags| {
-            next_frame(&mut forged(stored_len, uncompressed_len, flags, &body), 50_000).unwrap_err()
+            next_frame(&mut forge_frame(stored_len, uncompressed_len, flags, &body), 50_000)
+                .unwrap_err()
         };
         assert_eq!(
             decode_error(100, 60_000, 1),

@@ -53,7 +53,7 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// Returns the highest version in both ranges.
-    fn common(self, other: VersionRange) -> Option<u8> {
+    fn highest_common(self, other: VersionRange) -> Option<u8> {
         let highest = self.highest.min(other.highest);
         (highest >= self.lowest.max(other.lowest)).then_some(highest)
     }
@@ -82,7 +82,7 @@ pub struct Hello {
     /// Random id chosen at startup.
     pub instance: u64,
     /// The expected host id of the acceptor, if known.
-    pub expected: Option<HostId>,
+    pub expected_host_id: Option<HostId>,
     /// The [`Channel`](super::Channel) code.
     pub channel: u8,
     /// Whether the initiator offers LZ4 compression.
@@ -124,7 +124,7 @@ impl Handshake {
                 put_identity(&mut content, &hello.identity, hello.instance);
                 content.put_u8(if hello.lz4 { FLAG_LZ4 } else { 0 });
                 content.put_u8(hello.channel);
-                content.put_bytes(&hello.expected.unwrap_or(HostId::NIL).0);
+                content.put_bytes(&hello.expected_host_id.unwrap_or(HostId::NIL).0);
                 HELLO
             }
             Handshake::Welcome(welcome) => {
@@ -135,8 +135,8 @@ impl Handshake {
             }
             Handshake::Rejected(rejection) => {
                 content.put_u8(rejection.reason.map_or(0, |reason| reason as u8));
-                let cut = rejection.text.floor_char_boundary(TEXT_BYTES_MAX);
-                content.put_bytes(rejection.text.get(..cut).unwrap_or_default().as_bytes());
+                let text_len = rejection.text.floor_char_boundary(TEXT_BYTES_MAX);
+                content.put_bytes(rejection.text.get(..text_len).unwrap_or_default().as_bytes());
                 REJECTED
             }
         };
@@ -155,9 +155,9 @@ impl Handshake {
     /// Returns the offset of the first invalid byte. Invalid input may be detected before the
     /// message is complete.
     pub fn decode(input: &mut BytesMut) -> Result<Option<Handshake>, CodecError> {
-        let matched = MAGIC.iter().zip(input.iter()).take_while(|(a, b)| a == b).count();
-        if matched < MAGIC.len().min(input.len()) {
-            return Err(CodecError { offset: matched, expected: "HMNN" });
+        let matched_len = MAGIC.iter().zip(input.iter()).take_while(|(a, b)| a == b).count();
+        if matched_len < MAGIC.len().min(input.len()) {
+            return Err(CodecError { offset: matched_len, expected: "HMNN" });
         }
         let Some(prefix) = input.get(..PREFIX_BYTES) else { return Ok(None) };
         let mut reader = Reader::new(prefix);
@@ -167,9 +167,9 @@ impl Handshake {
             return Err(reader.error("a valid handshake length"));
         }
         let end = PREFIX_BYTES + length;
-        let Some(rest) = input.get(end..end + CRC_BYTES) else { return Ok(None) };
+        let Some(crc_bytes) = input.get(end..end + CRC_BYTES) else { return Ok(None) };
         let encoded = input.get(..end).unwrap_or_default();
-        if Reader::new(rest).u32_be()? != crc32(encoded) {
+        if Reader::new(crc_bytes).u32_be()? != crc32(encoded) {
             return Err(CodecError { offset: end, expected: "a matching handshake checksum" });
         }
         let handshake = parse(kind, encoded.get(PREFIX_BYTES..).unwrap_or_default());
@@ -233,7 +233,14 @@ fn parse(kind: u8, content: &[u8]) -> Result<Handshake, CodecError> {
             let (identity, instance) = read_identity(&mut reader)?;
             let (lz4, channel) = (reader.u8()? & FLAG_LZ4 != 0, reader.u8()?);
             let expected = HostId(reader.array()?).non_nil();
-            Ok(Handshake::Hello(Hello { versions, identity, instance, expected, channel, lz4 }))
+            Ok(Handshake::Hello(Hello {
+                versions,
+                identity,
+                instance,
+                expected_host_id: expected,
+                channel,
+                lz4,
+            }))
         }
         WELCOME => {
             let version = reader.u8()?;
@@ -263,9 +270,9 @@ pub(super) fn validate_hello(
     lz4: bool,
     hello: &Hello,
 ) -> Result<Welcome, Rejection> {
-    let theirs = hello.versions;
-    let Some(version) = SUPPORTED_VERSIONS.common(theirs) else {
-        let (older, newer) = if theirs.lowest > SUPPORTED_VERSIONS.highest {
+    let peer_cluster_id = hello.versions;
+    let Some(version) = SUPPORTED_VERSIONS.highest_common(peer_cluster_id) else {
+        let (older, newer) = if peer_cluster_id.lowest > SUPPORTED_VERSIONS.highest {
             ("this node", "the peer")
         } else {
             ("the peer", "this node")
@@ -275,8 +282,8 @@ pub(super) fn validate_hello(
             format!(
                 "peer supports internode protocol versions {} to {}, this node {} to {}: \
                  {newer} is too many releases ahead; upgrade {older} first",
-                theirs.lowest,
-                theirs.highest,
+                peer_cluster_id.lowest,
+                peer_cluster_id.highest,
                 SUPPORTED_VERSIONS.lowest,
                 SUPPORTED_VERSIONS.highest
             ),
@@ -289,19 +296,20 @@ pub(super) fn validate_hello(
             duplicate_host_id(identity.host_id)
         });
     }
-    if let (Some(theirs), Some(ours)) = (hello.identity.cluster_id, identity.cluster_id)
-        && theirs != ours
+    if let (Some(peer_cluster_id), Some(local_cluster_id)) =
+        (hello.identity.cluster_id, identity.cluster_id)
+        && peer_cluster_id != local_cluster_id
     {
         return Err(Rejection::new(
             RejectReason::ClusterMismatch,
             format!(
                 "peer belongs to cluster {}, this node to {}: remove the address from the \
                  seed list",
-                theirs, ours
+                peer_cluster_id, local_cluster_id
             ),
         ));
     }
-    if let Some(expected) = hello.expected
+    if let Some(expected) = hello.expected_host_id
         && expected != identity.host_id
     {
         return Err(Rejection::new(
@@ -330,12 +338,12 @@ pub(super) fn validate_welcome(hello: &Hello, welcome: &Welcome) -> Result<(), R
         versions,
         identity: welcome.identity,
         instance: welcome.instance,
-        expected: None,
+        expected_host_id: None,
         channel: hello.channel,
         lz4: welcome.lz4,
     };
     validate_hello(&hello.identity, hello.instance, hello.lz4, &as_hello)?;
-    match hello.expected {
+    match hello.expected_host_id {
         Some(expected) if expected != welcome.identity.host_id => Err(Rejection::new(
             RejectReason::HostIdMismatch,
             format!("expected host {} but connected to {}", expected, welcome.identity.host_id),
@@ -374,14 +382,19 @@ mod tests {
             versions,
             identity: identity_at("10.0.0.1:7000"),
             instance: 99,
-            expected: Some(HostId([2; 16])),
+            expected_host_id: Some(HostId([2; 16])),
             channel: 200,
             lz4: true,
         };
         let unjoined = NodeIdentity { cluster_id: None, ..identity_at("[2001:db8::1]:7001") };
         vec![
             Handshake::Hello(hello),
-            Handshake::Hello(Hello { identity: unjoined, expected: None, lz4: false, ..hello }),
+            Handshake::Hello(Hello {
+                identity: unjoined,
+                expected_host_id: None,
+                lz4: false,
+                ..hello
+            }),
             Handshake::Welcome(Welcome { version: 1, identity: unjoined, instance: 5, lz4: true }),
             Handshake::Rejected(Rejection::new(RejectReason::ClusterMismatch, "wrong cluster")),
         ]
@@ -437,13 +450,13 @@ mod tests {
         let [hello, ..] = &samples()[..] else { panic!() };
         hello.encode(&mut encoded);
         let content = &encoded[PREFIX_BYTES..encoded.len() - CRC_BYTES];
-        let mut longer = MAGIC.to_vec();
-        longer.put_u8(HELLO);
-        longer.put_u16_be(content.len() as u16 + 3);
-        longer.put_bytes(content);
-        longer.put_bytes(b"new");
-        longer.put_u32_be(crc32(&longer));
-        let decoded = Handshake::decode(&mut BytesMut::from(&longer[..])).unwrap();
+        let mut extended_hello = MAGIC.to_vec();
+        extended_hello.put_u8(HELLO);
+        extended_hello.put_u16_be(content.len() as u16 + 3);
+        extended_hello.put_bytes(content);
+        extended_hello.put_bytes(b"new");
+        extended_hello.put_u32_be(crc32(&extended_hello));
+        let decoded = Handshake::decode(&mut BytesMut::from(&extended_hello[..])).unwrap();
         assert_eq!(decoded.as_ref(), Some(hello));
     }
 
@@ -462,7 +475,7 @@ mod tests {
             versions: SUPPORTED_VERSIONS,
             identity,
             instance: 5,
-            expected: None,
+            expected_host_id: None,
             channel: 1,
             lz4: true,
         }
@@ -481,9 +494,9 @@ mod tests {
             reason(&Hello { instance: 7, ..hello(1, None) }),
             Err(RejectReason::SelfConnection)
         );
-        let targeted = Hello { expected: Some(HostId([3; 16])), ..hello(2, None) };
+        let targeted = Hello { expected_host_id: Some(HostId([3; 16])), ..hello(2, None) };
         assert_eq!(reason(&targeted), Err(RejectReason::HostIdMismatch));
-        let targeted = Hello { expected: Some(HostId([1; 16])), ..hello(2, None) };
+        let targeted = Hello { expected_host_id: Some(HostId([1; 16])), ..hello(2, None) };
         assert!(reason(&targeted).is_ok());
         assert_eq!(
             reason(&Hello { channel: 9, ..hello(2, None) }),
@@ -494,9 +507,9 @@ mod tests {
     #[test]
     fn negotiates_highest_common_version() {
         let versions = |lowest, highest| VersionRange { lowest, highest };
-        assert_eq!(versions(1, 3).common(versions(2, 5)), Some(3));
-        assert_eq!(versions(4, 4).common(versions(2, 5)), Some(4));
-        assert_eq!(versions(1, 3).common(versions(4, 5)), None);
+        assert_eq!(versions(1, 3).highest_common(versions(2, 5)), Some(3));
+        assert_eq!(versions(4, 4).highest_common(versions(2, 5)), Some(4));
+        assert_eq!(versions(1, 3).highest_common(versions(4, 5)), None);
         let newer = Hello { versions: versions(2, 4), ..hello(2, None) };
         let rejection = validate_hello(&identity(1, None), 7, true, &newer).unwrap_err();
         assert_eq!(rejection.reason, Some(RejectReason::VersionMismatch));
@@ -505,7 +518,7 @@ mod tests {
 
     #[test]
     fn initiator_validates_welcome() {
-        let sent_hello = Hello { expected: Some(HostId([2; 16])), ..hello(1, Some(9)) };
+        let sent_hello = Hello { expected_host_id: Some(HostId([2; 16])), ..hello(1, Some(9)) };
         let welcome_from = |id, cluster| Welcome {
             version: 1,
             identity: identity(id, cluster),

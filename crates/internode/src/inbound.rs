@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::codec::Put;
-use helenus_platform::held::HeldResponses;
+use helenus_platform::held_responses::HeldResponses;
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::net::Stream;
 use helenus_platform::runtime::BoxFuture;
@@ -48,17 +48,17 @@ const UNRESERVED_BYTES: usize = 192 << 10;
 const COMPLETION_QUEUE_CAPACITY: usize = 64;
 
 /// The outcome of a turn.
-enum Turn {
+enum TurnOutcome {
     /// More messages are ready.
     More,
-    /// `missing` more bytes are needed for a frame that requires `frame` bytes of memory.
-    NeedInput { missing: usize, frame: usize },
+    /// `missing_bytes` more bytes are needed for a frame that requires `frame_bytes` of memory.
+    NeedInput { missing_bytes: usize, frame_bytes: usize },
     /// A limit was reached; responses must drain first.
     Blocked,
 }
 
 /// A completed deferred request.
-struct Completed {
+struct CompletedRequest {
     id: Option<u64>,
     deadline: Duration,
     payload_bytes: usize,
@@ -74,16 +74,16 @@ pub(super) struct InboundConnection {
     /// The frame being processed and its arrival time.
     frame: Option<(MessageReader, Duration)>,
     out: FrameWriter,
-    /// Tagged with their request ids.
-    held: HeldResponses<u64>,
-    completion_rx: Receiver<Completed>,
+    /// Responses waiting for the commit log watermark, tagged with their request ids.
+    held_responses: HeldResponses<u64>,
+    completion_rx: Receiver<CompletedRequest>,
     /// Cloned for each deferred request.
-    completion_tx: Sender<Completed>,
-    pending: usize,
-    pending_bytes: usize,
-    /// Raised on drop to cancel deferred requests.
+    completion_tx: Sender<CompletedRequest>,
+    deferred_count: usize,
+    deferred_bytes: usize,
+    /// Triggered on drop to cancel deferred requests.
     closed: Arc<StopFlag>,
-    /// Covers a large frame until its messages are handled.
+    /// Memory reserved for a large frame until its messages are handled.
     frame_permit: MemoryPermit,
     /// Set while waiting for the rest of a large frame.
     frame_timer: Option<BoxFuture<'static, ()>>,
@@ -117,11 +117,11 @@ impl InboundConnection {
             input,
             frame: None,
             out: FrameWriter::new(lz4),
-            held: HeldResponses::default(),
+            held_responses: HeldResponses::default(),
             completion_rx,
             completion_tx,
-            pending: 0,
-            pending_bytes: 0,
+            deferred_count: 0,
+            deferred_bytes: 0,
             closed: Arc::default(),
             frame_permit: shared.receive_memory.empty_permit(),
             frame_timer: None,
@@ -142,12 +142,17 @@ impl InboundConnection {
         &self.registration.state
     }
 
-    fn count(&self, counter: &AtomicU64, totals: &[Arc<Counter>; 4], count: u64) {
-        counter.fetch_add(count, Ordering::Relaxed);
-        self.count_total(totals, count);
+    fn increment_counters(
+        &self,
+        counter: &AtomicU64,
+        totals: &[Arc<Counter>; 4],
+        increment_counters: u64,
+    ) {
+        counter.fetch_add(increment_counters, Ordering::Relaxed);
+        self.increment_channel_total(totals, increment_counters);
     }
 
-    fn count_total(&self, totals: &[Arc<Counter>; 4], count: u64) {
+    fn increment_channel_total(&self, totals: &[Arc<Counter>; 4], count: u64) {
         if let Some(total) = totals.get(self.state().peer.channel.index()) {
             total.add(count);
         }
@@ -156,20 +161,20 @@ impl InboundConnection {
     fn is_blocked(&self) -> bool {
         let limits = &self.shared.limits;
         self.drain_timer.is_some()
-            || self.pending >= limits.pending_max
-            || self.pending_bytes >= limits.response_buffer_bytes
-            || self.held.bytes() >= limits.response_buffer_bytes
+            || self.deferred_count >= limits.pending_max
+            || self.deferred_bytes >= limits.response_buffer_bytes
+            || self.held_responses.bytes() >= limits.response_buffer_bytes
             || self.out.len() >= limits.response_buffer_bytes
     }
 
     /// Handles up to one turn's worth of messages.
-    fn turn(&mut self) -> io::Result<Turn> {
+    fn run_turn(&mut self) -> io::Result<TurnOutcome> {
         let max = body_bytes_max(self.shared.limits.message_bytes_max);
         let mut handled = 0;
         while handled < self.shared.limits.turn_messages_max {
             if self.is_blocked() {
                 self.count_received(handled);
-                return Ok(Turn::Blocked);
+                return Ok(TurnOutcome::Blocked);
             }
             let Some((messages, received_at)) = &mut self.frame else {
                 match next_frame(&mut self.input, max).map_err(invalid_data)? {
@@ -178,9 +183,12 @@ impl InboundConnection {
                         self.frame = Some((MessageReader::new(body), self.shared.now()));
                         continue;
                     }
-                    Decoded::Incomplete { bytes, frame } => {
+                    Decoded::Incomplete { missing_bytes: bytes, frame_bytes: frame } => {
                         self.count_received(handled);
-                        return Ok(Turn::NeedInput { missing: bytes, frame });
+                        return Ok(TurnOutcome::NeedInput {
+                            missing_bytes: bytes,
+                            frame_bytes: frame,
+                        });
                     }
                 }
             };
@@ -191,7 +199,9 @@ impl InboundConnection {
                 self.frame_permit.shrink(0);
             }
             match message {
-                Some(Message::Request(head, payload)) => self.handle(&head, payload, received_at),
+                Some(Message::Request(header, payload)) => {
+                    self.handle(&header, payload, received_at)
+                }
                 Some(Message::Response(..) | Message::Fragment(..)) => {
                     return Err(invalid_data("unexpected response on an inbound connection"));
                 }
@@ -200,17 +210,24 @@ impl InboundConnection {
             handled += 1;
         }
         self.count_received(handled);
-        Ok(Turn::More)
+        Ok(TurnOutcome::More)
     }
 
     fn count_received(&self, messages: usize) {
-        self.count(&self.state().received, &self.shared.metrics.received, messages as u64);
+        self.increment_counters(
+            &self.state().received,
+            &self.shared.metrics.received,
+            messages as u64,
+        );
     }
 
     /// Returns the message's verb, or the failure to respond with if it cannot be dispatched.
-    fn validate(&self, head: &MessageHeader) -> Result<Verb, Failure> {
-        let Some(verb) = Verb::from_code(head.verb) else {
-            return Err(Failure::new(Failure::UNKNOWN_VERB, format!("unknown verb {}", head.verb)));
+    fn validate(&self, header: &MessageHeader) -> Result<Verb, Failure> {
+        let Some(verb) = Verb::from_code(header.verb) else {
+            return Err(Failure::new(
+                Failure::UNKNOWN_VERB,
+                format!("unknown verb {}", header.verb),
+            ));
         };
         let are_members = self.shared.is_member() && self.state().peer.cluster_id.is_some();
         if !are_members && !verb.is_allowed_before_membership() {
@@ -222,43 +239,42 @@ impl InboundConnection {
         Ok(verb)
     }
 
-    fn handle(&mut self, head: &MessageHeader, payload: Bytes, received_at: Duration) {
-        let deadline = received_at + head.remaining;
-        if head.remaining.is_zero() || deadline <= self.shared.now() {
-            if let Some(verb) = Verb::from_code(head.verb) {
+    fn handle(&mut self, header: &MessageHeader, payload: Bytes, received_at: Duration) {
+        let deadline = received_at + header.remaining;
+        if header.remaining.is_zero() || deadline <= self.shared.now() {
+            if let Some(verb) = Verb::from_code(header.verb) {
                 self.shared.metrics.record_drop(verb);
             }
-            return self.count_total(&self.shared.metrics.expired_before_handling, 1);
+            return self.increment_channel_total(&self.shared.metrics.expired_before_handling, 1);
         }
-        let verb = match self.validate(head) {
+        let verb = match self.validate(header) {
             Ok(Verb::Ping) => {
-                let mut clock = Vec::with_capacity(8);
-                clock.put_i64_be(self.shared.clock.wall_micros());
-                return self.write_response(head.id, Ok(&clock), None);
+                let mut wall_time = Vec::with_capacity(8);
+                wall_time.put_i64_be(self.shared.clock.wall_micros());
+                return self.write_response(header.id, Ok(&wall_time), None);
             }
             Ok(verb) => verb,
             Err(failure) => {
-                for relay in &head.relays {
+                for relay in &header.relays {
                     self.write_response(Some(relay.id), Err(&failure), None);
                 }
-                return self.write_response(head.id, Err(&failure), None);
+                return self.write_response(header.id, Err(&failure), None);
             }
         };
-        if !head.relays.is_empty() {
-            self.relay_request(verb, head, &payload, deadline);
+        if !header.relays.is_empty() {
+            self.relay_request(verb, header, &payload, deadline);
         }
         let payload_bytes = payload.len();
-        let (trace, is_request) = (head.trace, head.id.is_some());
+        let (trace, is_request) = (header.trace, header.id.is_some());
         let message = IncomingMessage { verb, payload, deadline, trace, is_request };
         let peer = &self.registration.state.peer;
-        let mut reply = ResponseWriter::new(self.out.begin(), head.id);
+        let mut reply = ResponseWriter::new(self.out.begin(), header.id);
         let handler = &*self.handler;
-        let received =
-            catch_unwind(AssertUnwindSafe(|| handler.receive(peer, message, &mut reply)));
-        match received {
+        let outcome = catch_unwind(AssertUnwindSafe(|| handler.receive(peer, message, &mut reply)));
+        match outcome {
             Ok(HandlerOutcome::Responded { hold_until }) if is_request => {
                 let start = reply.finish(self.shared.limits.reassembly_bytes_max);
-                self.finish_response(head.id, start, hold_until);
+                self.finish_response(header.id, start, hold_until);
             }
             Ok(HandlerOutcome::Responded { hold_until }) => {
                 reply.discard();
@@ -268,12 +284,12 @@ impl InboundConnection {
             Ok(HandlerOutcome::NoResponse) => reply.discard(),
             Ok(HandlerOutcome::Pending(future)) => {
                 reply.discard();
-                self.spawn_deferred(head.id, deadline, payload_bytes, future);
+                self.spawn_deferred(header.id, deadline, payload_bytes, future);
             }
             Err(_) => {
                 reply.fail(&record_panic(&self.shared, peer.address));
                 let start = reply.finish(self.shared.limits.reassembly_bytes_max);
-                self.finish_response(head.id, start, None);
+                self.finish_response(header.id, start, None);
             }
         }
     }
@@ -282,14 +298,14 @@ impl InboundConnection {
     fn relay_request(
         &mut self,
         verb: Verb,
-        head: &MessageHeader,
+        header: &MessageHeader,
         payload: &[u8],
         deadline: Duration,
     ) {
         // Copy the payload so that the slowest recipient does not pin the read buffer.
         let payload = Bytes::copy_from_slice(payload);
-        for relay in &head.relays {
-            let request = Request { verb, payload: payload.clone(), deadline, trace: head.trace };
+        for relay in &header.relays {
+            let request = Request { verb, payload: payload.clone(), deadline, trace: header.trace };
             let target = Target { address: relay.address, host_id: Some(relay.host_id) };
             let forwarded = self.shared.request(&target, request);
             let response = Box::pin(async move {
@@ -312,9 +328,9 @@ impl InboundConnection {
         payload_bytes: usize,
         future: BoxFuture<'static, Response>,
     ) {
-        self.pending += 1;
-        self.pending_bytes += payload_bytes;
-        self.state().pending.store(self.pending, Ordering::Relaxed);
+        self.deferred_count += 1;
+        self.deferred_bytes += payload_bytes;
+        self.state().pending.store(self.deferred_count, Ordering::Relaxed);
         let deferred = DeferredRequest {
             future,
             peer: self.state().peer.address,
@@ -325,8 +341,8 @@ impl InboundConnection {
         let completion_tx = self.completion_tx.clone();
         let task = async move {
             if let Some(response) = deferred.await {
-                // Sending fails only if the connection has closed, which makes the response moot.
-                let completed = Completed { id, deadline, payload_bytes, response };
+                // Sending fails only if the connection has closed, so the response is not needed.
+                let completed = CompletedRequest { id, deadline, payload_bytes, response };
                 let _ = completion_tx.send(completed).await;
             }
         };
@@ -335,7 +351,7 @@ impl InboundConnection {
 
     /// Holds, fragments or commits the response that starts at offset `start` of the output.
     fn finish_response(&mut self, id: Option<u64>, start: usize, hold_until: Option<u64>) {
-        self.count(&self.state().sent, &self.shared.metrics.sent, 1);
+        self.increment_counters(&self.state().sent, &self.shared.metrics.sent, 1);
         let (id, out) = (id.unwrap_or_default(), self.out.begin());
         let held_until = hold_until.filter(|until| *until > self.handler.watermark());
         let needs_fragmenting =
@@ -344,7 +360,7 @@ impl InboundConnection {
             _ if needs_fragmenting => {
                 for message in fragment::split(out, start, id) {
                     match held_until {
-                        Some(until) => self.held.push(&message, until, id),
+                        Some(until) => self.held_responses.push(&message, until, id),
                         None => {
                             self.out.begin().extend_from_slice(&message);
                             self.out.end();
@@ -353,7 +369,7 @@ impl InboundConnection {
                 }
             }
             Some(until) => {
-                self.held.push(out.get(start..).unwrap_or_default(), until, id);
+                self.held_responses.push(out.get(start..).unwrap_or_default(), until, id);
                 out.truncate(start);
             }
             None => self.out.end(),
@@ -381,19 +397,19 @@ impl InboundConnection {
     /// Writes the responses of completed deferred requests while there is capacity. Returns whether
     /// any may remain.
     fn poll_completions(&mut self, context: &mut Context<'_>) -> bool {
-        while self.pending > 0 {
+        while self.deferred_count > 0 {
             let limit = self.shared.limits.response_buffer_bytes;
-            if self.out.len() >= limit || self.held.bytes() >= limit {
+            if self.out.len() >= limit || self.held_responses.bytes() >= limit {
                 return true;
             }
             let Poll::Ready(Some(completed)) = self.completion_rx.poll_recv(context) else {
                 return false;
             };
-            self.pending -= 1;
-            self.pending_bytes -= completed.payload_bytes.min(self.pending_bytes);
-            self.state().pending.store(self.pending, Ordering::Relaxed);
+            self.deferred_count -= 1;
+            self.deferred_bytes -= completed.payload_bytes.min(self.deferred_bytes);
+            self.state().pending.store(self.deferred_count, Ordering::Relaxed);
             if completed.id.is_some() && completed.deadline <= self.shared.now() {
-                self.count_total(&self.shared.metrics.late_responses, 1);
+                self.increment_channel_total(&self.shared.metrics.late_responses, 1);
                 continue;
             }
             let Response { result, hold_until } = completed.response;
@@ -404,28 +420,28 @@ impl InboundConnection {
 
     /// Starts the turn's commit log write and releases responses up to the watermark. If any
     /// remain, `waker` is woken when the watermark advances.
-    fn release(&mut self, waker: &Waker) {
-        if self.held.is_empty() {
+    fn release_held_responses(&mut self, waker: &Waker) {
+        if self.held_responses.is_empty() {
             return;
         }
-        self.handler.write_out(self.held.max_position());
-        self.release_now();
-        if !self.held.is_empty() {
+        self.handler.write_out(self.held_responses.max_position());
+        self.release_up_to_watermark();
+        if !self.held_responses.is_empty() {
             let handler = self.handler.clone();
             handler.watermark_signal().register(&mut self.watermark_slot, waker);
-            self.release_now();
+            self.release_up_to_watermark();
         }
     }
 
-    fn release_now(&mut self) {
+    fn release_up_to_watermark(&mut self) {
         // Read the failure first: positions reached before the log failed are still valid.
         let failure = self.handler.failure();
-        self.held.release(self.handler.watermark(), |message, _| {
+        self.held_responses.release(self.handler.watermark(), |message, _| {
             self.out.begin().extend_from_slice(message);
             self.out.end();
         });
         if let Some(failure) = failure {
-            for id in self.held.discard_all() {
+            for id in self.held_responses.discard_all() {
                 put_failure(self.out.begin(), id, &failure);
                 self.out.end();
             }
@@ -441,7 +457,7 @@ impl InboundConnection {
                 Poll::Ready(Ok(sent)) => {
                     self.out.advance(sent);
                     let counter = &self.state().sent_bytes;
-                    self.count(counter, &self.shared.metrics.sent_bytes, sent as u64);
+                    self.increment_counters(counter, &self.shared.metrics.sent_bytes, sent as u64);
                 }
                 Poll::Ready(Err(error)) => return Err(error),
                 Poll::Pending => return Ok(false),
@@ -506,8 +522,8 @@ impl InboundConnection {
     /// Returns whether shutdown has begun and every accepted request has been responded to.
     fn is_drained(&self) -> bool {
         self.drain_timer.is_some()
-            && self.pending == 0
-            && self.held.is_empty()
+            && self.deferred_count == 0
+            && self.held_responses.is_empty()
             && self.out.len() == 0
     }
 
@@ -524,10 +540,10 @@ impl InboundConnection {
     fn read(
         &mut self,
         context: &mut Context<'_>,
-        missing: usize,
-        frame: usize,
+        missing_bytes: usize,
+        frame_bytes: usize,
     ) -> Poll<io::Result<bool>> {
-        if !self.poll_reserve(frame, context.waker()) {
+        if !self.poll_reserve(frame_bytes, context.waker()) {
             self.state().is_paused.store(true, Ordering::Relaxed);
             return Poll::Pending;
         }
@@ -542,12 +558,12 @@ impl InboundConnection {
             self.frame_timer = Some(timer);
         }
         // Do not read beyond the reserved memory.
-        let max = if is_large { missing } else { READ_BYTES.max(missing) };
-        let read = ready!(self.stream.poll_read(context, &mut self.input, max))?;
+        let max = if is_large { missing_bytes } else { READ_BYTES.max(missing_bytes) };
+        let bytes_read = ready!(self.stream.poll_read(context, &mut self.input, max))?;
         self.state().record_activity(self.shared.now());
         let counter = &self.state().received_bytes;
-        self.count(counter, &self.shared.metrics.received_bytes, read as u64);
-        Poll::Ready(Ok(read > 0))
+        self.increment_counters(counter, &self.shared.metrics.received_bytes, bytes_read as u64);
+        Poll::Ready(Ok(bytes_read > 0))
     }
 
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -555,21 +571,21 @@ impl InboundConnection {
             if self.should_close(context)? {
                 return self.stream.poll_shutdown(context);
             }
-            let turn = self.turn()?;
+            let turn = self.run_turn()?;
             let has_more_completions = self.poll_completions(context);
-            self.release(context.waker());
+            self.release_held_responses(context.waker());
             let is_written = self.write(context)?;
             if self.is_drained() {
                 return self.stream.poll_shutdown(context);
             }
             match turn {
                 _ if has_more_completions && is_written && !self.is_blocked() => {}
-                Turn::More => {}
-                Turn::Blocked if !self.is_blocked() => {}
+                TurnOutcome::More => {}
+                TurnOutcome::Blocked if !self.is_blocked() => {}
                 // Woken by the socket, the commit log, a completed request or the drain timer.
-                Turn::Blocked => return Poll::Pending,
-                Turn::NeedInput { missing, frame } => {
-                    if !ready!(self.read(context, missing, frame))? {
+                TurnOutcome::Blocked => return Poll::Pending,
+                TurnOutcome::NeedInput { missing_bytes, frame_bytes: frame } => {
+                    if !ready!(self.read(context, missing_bytes, frame))? {
                         return Poll::Ready(Ok(()));
                     }
                 }

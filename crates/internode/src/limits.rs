@@ -13,7 +13,7 @@ pub struct Limits {
     /// Maximum bytes of fragmented responses being reassembled per connection. Also the maximum
     /// size of a single response.
     pub reassembly_bytes_max: usize,
-    /// Payload size from which a message uses the large channel.
+    /// Minimum payload size for which a message uses the large channel.
     pub large_bytes: usize,
     /// Maximum queued bytes per connection. A single message may exceed it if the queue is empty.
     pub queue_bytes: usize,

@@ -30,7 +30,7 @@ pub(super) async fn accept(
         let Some(permit) = PendingHandshake::admit(&shared.registry, shared.limits.handshakes_max)
         else {
             shared.metrics.rejected.increment();
-            if let Some(suppressed) = shared.admit_log_message() {
+            if let Some(suppressed) = shared.check_log_rate_limit() {
                 tracing::warn!(
                     %remote, suppressed,
                     "rejected internode connection: too many pending handshakes; restrict \
@@ -58,7 +58,7 @@ async fn serve(
         Ok(hello) => hello,
         Err(error) => {
             shared.metrics.rejected.increment();
-            if let Some(suppressed) = shared.admit_log_message() {
+            if let Some(suppressed) = shared.check_log_rate_limit() {
                 tracing::warn!(
                     %remote, suppressed, %error,
                     "rejected internode connection: invalid handshake; restrict the \
@@ -153,24 +153,24 @@ fn admit(
 }
 
 fn log_rejection(shared: &Shared, remote: SocketAddr, hello: &Hello, rejection: &Rejection) {
-    let node = hello.identity.address;
+    let peer_address = hello.identity.address;
     if rejection.reason.is_some_and(|reason| !reason.needs_operator_action()) {
-        tracing::debug!(%remote, peer = %node, "rejected inbound connection: {}", rejection.text);
-    } else if let Some(suppressed) = shared.admit_log_message() {
-        tracing::warn!(%remote, peer = %node, suppressed, "rejected inbound connection: {}", rejection.text);
+        tracing::debug!(%remote, peer = %peer_address, "rejected inbound connection: {}", rejection.text);
+    } else if let Some(suppressed) = shared.check_log_rate_limit() {
+        tracing::warn!(%remote, peer = %peer_address, suppressed, "rejected inbound connection: {}", rejection.text);
     }
 }
 
 fn log_disconnect(shared: &Shared, peer: &Peer, error: &io::Error) {
-    let (node, channel) = (peer.address, peer.channel.name());
+    let (peer_address, channel) = (peer.address, peer.channel.name());
     if error.kind() != io::ErrorKind::InvalidData {
-        tracing::debug!(peer = %node, channel, %error, "inbound connection closed");
+        tracing::debug!(peer = %peer_address, channel, %error, "inbound connection closed");
         return;
     }
     shared.metrics.corrupted.increment();
-    if let Some(suppressed) = shared.admit_log_message() {
+    if let Some(suppressed) = shared.check_log_rate_limit() {
         tracing::warn!(
-            peer = %node, channel, suppressed,
+            peer = %peer_address, channel, suppressed,
             "closed inbound connection: {error}; if this recurs, check the network and \
              the peer's memory"
         );

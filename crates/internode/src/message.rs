@@ -100,30 +100,30 @@ pub(super) enum Message {
 
 /// Appends a request or a one-way message.
 pub(super) fn put_request(out: &mut BytesMut, header: &MessageHeader, payload: &[u8]) {
-    let start = begin(out, if header.id.is_some() { REQUEST } else { ONE_WAY });
+    let start = begin_message(out, if header.id.is_some() { REQUEST } else { ONE_WAY });
     out.put_u8(header.verb);
     let has_relays = header.id.is_some() && !header.relays.is_empty();
-    let trace = if header.trace.is_some() { FLAG_TRACE } else { 0 };
-    out.put_u8(trace | if has_relays { FLAG_RELAYS } else { 0 });
+    let trace_flag = if header.trace.is_some() { FLAG_TRACE } else { 0 };
+    out.put_u8(trace_flag | if has_relays { FLAG_RELAYS } else { 0 });
     // Round up: zero would mean that the message has expired.
     let millis = header.remaining.as_nanos().div_ceil(1_000_000);
     out.put_u32_be(u32::try_from(millis).unwrap_or(u32::MAX));
     if let Some(id) = header.id {
         out.put_u64_be(id);
     }
-    if let Some(trace) = &header.trace {
-        out.put_bytes(trace);
+    if let Some(trace_flag) = &header.trace {
+        out.put_bytes(trace_flag);
     }
     if has_relays {
         put_relays(out, &header.relays);
     }
     out.put_bytes(payload);
-    end(out, start);
+    end_message(out, start);
 }
 
 /// Starts a response and returns its offset. Append the payload, then call [`end_response`].
 pub(super) fn begin_response(out: &mut BytesMut, id: u64) -> usize {
-    let start = begin(out, RESPONSE);
+    let start = begin_message(out, RESPONSE);
     out.put_u64_be(id);
     start
 }
@@ -133,36 +133,36 @@ pub(super) const RESPONSE_HEADER_BYTES: usize = LENGTH_BYTES + 1 + 8;
 
 /// Completes the response that begins at `start`.
 pub(super) fn end_response(out: &mut BytesMut, start: usize) {
-    end(out, start);
+    end_message(out, start);
 }
 
 /// Appends one fragment of an oversized response.
 pub(super) fn put_response_fragment(out: &mut BytesMut, id: u64, fragment: &[u8], is_last: bool) {
-    let start = begin(out, if is_last { RESPONSE } else { FRAGMENT });
+    let start = begin_message(out, if is_last { RESPONSE } else { FRAGMENT });
     out.put_u64_be(id);
     out.put_bytes(fragment);
-    end(out, start);
+    end_message(out, start);
 }
 
 /// Appends a failure.
 pub(super) fn put_failure(out: &mut BytesMut, id: u64, failure: &Failure) {
-    let start = begin(out, FAILURE);
+    let start = begin_message(out, FAILURE);
     out.put_u64_be(id);
     out.put_u16_be(failure.code);
     let text = &failure.text;
-    let cut = text.floor_char_boundary(Failure::TEXT_BYTES_MAX);
-    out.put_bytes(text.get(..cut).unwrap_or_default().as_bytes());
-    end(out, start);
+    let truncated_len = text.floor_char_boundary(Failure::TEXT_BYTES_MAX);
+    out.put_bytes(text.get(..truncated_len).unwrap_or_default().as_bytes());
+    end_message(out, start);
 }
 
-fn begin(out: &mut BytesMut, kind: u8) -> usize {
+fn begin_message(out: &mut BytesMut, kind: u8) -> usize {
     let start = out.len();
     out.put_u32_be(0);
     out.put_u8(kind);
     start
 }
 
-fn end(out: &mut BytesMut, start: usize) {
+fn end_message(out: &mut BytesMut, start: usize) {
     let length = out.len().saturating_sub(start + LENGTH_BYTES);
     let mut bytes = Vec::with_capacity(LENGTH_BYTES);
     bytes.put_u32_be(u32::try_from(length).unwrap_or(u32::MAX));
@@ -278,7 +278,7 @@ mod tests {
         )
     }
 
-    fn put(out: &mut BytesMut, message: &Message) {
+    fn put_message(out: &mut BytesMut, message: &Message) {
         let start = out.len();
         match message {
             Message::Request(header, payload) => {
@@ -313,31 +313,35 @@ mod tests {
             Message::Response(11, Err(failure)),
         ];
         let mut body = BytesMut::new();
-        messages.iter().for_each(|message| put(&mut body, message));
+        messages.iter().for_each(|message| put_message(&mut body, message));
         let encoded = body.freeze();
         let mut reader = MessageReader::new(encoded.clone());
         for message in &messages {
             assert_eq!(reader.next().as_ref(), Ok(&Some(message.clone())));
         }
         assert_eq!(reader.next(), Ok(None));
-        for cut in 1..encoded.len() {
-            let mut reader = MessageReader::new(encoded.slice(..cut));
-            let last = loop {
+        for truncated_len in 1..encoded.len() {
+            let mut reader = MessageReader::new(encoded.slice(..truncated_len));
+            let final_result = loop {
                 match reader.next() {
                     Ok(Some(_)) => {}
                     other => break other,
                 }
             };
-            let is_clean_end = last == Ok(None);
-            assert_eq!(is_clean_end, is_message_boundary(&messages, cut), "cut at {cut}");
+            let is_clean_end = final_result == Ok(None);
+            assert_eq!(
+                is_clean_end,
+                is_message_boundary(&messages, truncated_len),
+                "truncated to {truncated_len} bytes"
+            );
         }
     }
 
-    fn is_message_boundary(messages: &[Message], cut: usize) -> bool {
+    fn is_message_boundary(messages: &[Message], truncated_len: usize) -> bool {
         let mut body = BytesMut::new();
         messages.iter().any(|message| {
-            put(&mut body, message);
-            body.len() == cut
+            put_message(&mut body, message);
+            body.len() == truncated_len
         })
     }
 
@@ -345,7 +349,7 @@ mod tests {
     fn deadline_rounds_up_to_milliseconds() {
         for (micros, millis) in [(1, 1), (1000, 1), (1001, 2)] {
             let mut out = BytesMut::new();
-            put(&mut out, &request(None, None, micros));
+            put_message(&mut out, &request(None, None, micros));
             let Ok(Some(Message::Request(header, _))) = MessageReader::new(out.freeze()).next()
             else {
                 panic!("no message")

@@ -26,12 +26,12 @@ pub struct InternodeMetrics {
     /// Messages rejected by a queue limit.
     pub(super) queue_full: PerChannel,
     /// One-way messages dropped because the connection failed.
-    pub(super) lost: PerChannel,
+    pub(super) dropped_on_disconnect: PerChannel,
     pub(super) timeouts: PerChannel,
     /// Outbound connections opened.
-    pub(super) opened: PerChannel,
+    pub(super) connections_opened: PerChannel,
     /// Outbound connections that were lost or could not be opened.
-    pub(super) failed: PerChannel,
+    pub(super) connections_failed: PerChannel,
     /// Requests from other data centers that this node forwarded within its own.
     pub(super) relayed: Arc<Counter>,
     /// Inbound connections rejected.
@@ -42,7 +42,7 @@ pub struct InternodeMetrics {
     pub(super) panics: Arc<Counter>,
     /// Messages dropped for any reason, in the order of [`Verb::ALL`].
     dropped_verbs: [Arc<Counter>; Verb::ALL.len()],
-    /// Time spent in outbound queues, in the same order.
+    /// Time spent in outbound queues, in the order of [`Verb::ALL`].
     queue_time: [Arc<LatencyHistogram>; Verb::ALL.len()],
 }
 
@@ -89,16 +89,16 @@ impl InternodeMetrics {
             expired_before_handling: dropped("expired_before_handling"),
             late_responses: dropped("late_response"),
             queue_full: dropped("queue_full"),
-            lost: dropped("no_connection"),
+            dropped_on_disconnect: dropped("no_connection"),
             timeouts: counter(
                 "helenus_internode_timeouts_total",
                 "Internode requests that timed out.",
             ),
-            opened: counter(
+            connections_opened: counter(
                 "helenus_internode_connections_opened_total",
                 "Outbound internode connections opened.",
             ),
-            failed: counter(
+            connections_failed: counter(
                 "helenus_internode_connections_failed_total",
                 "Outbound internode connections that were lost or could not be opened.",
             ),
@@ -151,12 +151,12 @@ impl InternodeMetrics {
     }
 
     /// Returns per-verb statistics since startup.
-    pub fn by_verb(&self) -> Vec<VerbStats> {
-        let all = Verb::ALL.into_iter().zip(&self.dropped_verbs).zip(&self.queue_time);
+    pub fn verb_stats(&self) -> Vec<VerbStats> {
+        let per_verb = Verb::ALL.into_iter().zip(&self.dropped_verbs).zip(&self.queue_time);
         let to_stats =
             |((verb, dropped), queue_time): ((Verb, &Arc<Counter>), &Arc<LatencyHistogram>)| {
                 VerbStats { verb, dropped: dropped.get(), queue_time: queue_time.snapshot() }
             };
-        all.map(to_stats).collect()
+        per_verb.map(to_stats).collect()
     }
 }

@@ -44,7 +44,7 @@ pub(super) struct OutgoingMessage {
 }
 
 impl OutgoingMessage {
-    fn cost(&self) -> usize {
+    fn accounted_bytes(&self) -> usize {
         self.payload.len() + MESSAGE_OVERHEAD
     }
 }
@@ -54,7 +54,7 @@ pub(super) struct ReplyTo {
     pub(super) callback: Option<Arc<dyn ResponseCallback>>,
     pub(super) tag: u32,
     /// Additional recipients that also respond.
-    pub(super) relayed: Option<RelayTargets>,
+    pub(super) relay_targets: Option<RelayTargets>,
 }
 
 enum LinkState {
@@ -69,10 +69,10 @@ enum LinkState {
     Removed,
 }
 
-struct State {
+struct OutboundState {
     link: LinkState,
     queue: VecDeque<OutgoingMessage>,
-    /// Cost of queued messages, including those being written.
+    /// Accounted size of queued messages, including those being written.
     queued_bytes: usize,
     writing_bytes: usize,
     pending: PendingRequests,
@@ -83,13 +83,13 @@ struct State {
     /// Set to make the task close the socket.
     abort_reason: Option<Arc<str>>,
     /// Failures since the last stable connection.
-    failures: u32,
+    failure_count: u32,
     retry_at: Duration,
     last_error: Arc<str>,
     /// Set if the last handshake was rejected by either side.
     rejection: Option<Rejection>,
     /// Time of the first send since anything was last received.
-    silent_since: Option<Duration>,
+    awaiting_response_since: Option<Duration>,
     is_probing: bool,
     last_used_at: Duration,
 }
@@ -112,7 +112,7 @@ pub(super) struct OutboundConnection {
     pub(super) shared: Arc<Shared>,
     /// Messages were queued without waking the connection task.
     needs_flush: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<OutboundState>,
     pub(super) counters: ConnectionCounters,
 }
 
@@ -143,7 +143,7 @@ pub(super) struct ConnectionSnapshot {
 
 impl OutboundConnection {
     pub(super) fn new(target: Target, channel: Channel, shared: Arc<Shared>) -> Arc<Self> {
-        let state = State {
+        let state = OutboundState {
             link: LinkState::Idle,
             queue: VecDeque::new(),
             queued_bytes: 0,
@@ -152,11 +152,11 @@ impl OutboundConnection {
             waker: None,
             is_blocked: false,
             abort_reason: None,
-            failures: 0,
+            failure_count: 0,
             retry_at: Duration::ZERO,
             last_error: Arc::from("not yet connected"),
             rejection: None,
-            silent_since: None,
+            awaiting_response_since: None,
             is_probing: false,
             last_used_at: shared.now(),
         };
@@ -165,17 +165,17 @@ impl OutboundConnection {
         Arc::new(OutboundConnection { target, channel, shared, needs_flush, state, counters })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, OutboundState> {
         self.state.lock()
     }
 
-    /// Enqueues a message, connecting if necessary. With `deferred`, the task is not woken until
-    /// [`OutboundConnection::flush`].
+    /// Enqueues a message, connecting if necessary. If `defer_flush` is set, the task is not woken
+    /// until [`OutboundConnection::flush`].
     pub(super) fn send(
         self: &Arc<Self>,
         mut message: OutgoingMessage,
         reply_to: Option<ReplyTo>,
-        deferred: bool,
+        defer_flush: bool,
     ) -> Result<(), EnqueueError> {
         let now = self.shared.now();
         let mut state = self.lock();
@@ -184,9 +184,9 @@ impl OutboundConnection {
         }
         self.check_admission(&state, &message, now).map_err(EnqueueError::Error)?;
         state.last_used_at = now;
-        let had_work = state.has_work();
-        let cost = message.cost();
-        if let Some(ReplyTo { callback, tag, relayed }) = reply_to {
+        let had_deadlines = state.has_deadlines();
+        let accounted_bytes = message.accounted_bytes();
+        if let Some(ReplyTo { callback, tag, relay_targets: relayed }) = reply_to {
             message.id = Some(state.pending.add(callback, tag, message.deadline));
             if let Some(RelayTargets { callback, nodes, deadline }) = relayed {
                 let relay = |(target, tag): (Target, u32)| {
@@ -199,14 +199,14 @@ impl OutboundConnection {
         }
         message.queued_at = now;
         state.queue.push_back(message);
-        state.queued_bytes += cost;
-        self.shared.queued_bytes.fetch_add(cost, Ordering::Relaxed);
+        state.queued_bytes += accounted_bytes;
+        self.shared.queued_bytes.fetch_add(accounted_bytes, Ordering::Relaxed);
         let should_connect = matches!(state.link, LinkState::Idle);
         if should_connect {
             state.link = LinkState::Connecting;
             state.abort_reason = None;
         }
-        let waker = match (state.is_blocked, deferred) {
+        let waker = match (state.is_blocked, defer_flush) {
             (true, _) => None,
             (false, true) => {
                 self.needs_flush.store(true, Ordering::SeqCst);
@@ -219,8 +219,8 @@ impl OutboundConnection {
         if let Some(waker) = waker {
             waker.wake();
         }
-        if !had_work {
-            self.shared.work.notify_all();
+        if !had_deadlines {
+            self.shared.sweep_signal.notify_all();
         }
         if should_connect {
             self.shared.spawn("internode", Box::pin(socket::run(self.clone())));
@@ -240,7 +240,7 @@ impl OutboundConnection {
 
     fn check_admission(
         &self,
-        state: &State,
+        state: &OutboundState,
         message: &OutgoingMessage,
         now: Duration,
     ) -> Result<(), RequestError> {
@@ -250,7 +250,7 @@ impl OutboundConnection {
         }
         let metrics = &self.shared.metrics;
         if message.deadline <= now {
-            self.count(&self.counters.dropped, &metrics.expired_before_sending, 1);
+            self.increment_counters(&self.counters.dropped, &metrics.expired_before_sending, 1);
             metrics.record_drop(message.verb);
             return Err(RequestError::Timeout);
         }
@@ -260,14 +260,14 @@ impl OutboundConnection {
                 sent: false,
             });
         }
-        let cost = message.cost();
-        let node_bytes = self.shared.queued_bytes.load(Ordering::Relaxed) + cost;
+        let accounted_bytes = message.accounted_bytes();
+        let node_bytes = self.shared.queued_bytes.load(Ordering::Relaxed) + accounted_bytes;
         let is_queue_empty = state.queued_bytes == 0;
-        if (state.queued_bytes + cost > limits.queue_bytes && !is_queue_empty)
+        if (state.queued_bytes + accounted_bytes > limits.queue_bytes && !is_queue_empty)
             || node_bytes > limits.node_queue_bytes
             || state.pending.len() >= limits.requests_max
         {
-            self.count(&self.counters.dropped, &metrics.queue_full, 1);
+            self.increment_counters(&self.counters.dropped, &metrics.queue_full, 1);
             metrics.record_drop(message.verb);
             return Err(RequestError::QueueFull);
         }
@@ -275,7 +275,7 @@ impl OutboundConnection {
     }
 
     /// Adds `count` to the per-connection counter and the node-wide total.
-    fn count(
+    fn increment_counters(
         &self,
         counter: &AtomicU64,
         totals: &[Arc<helenus_telemetry::Counter>; 4],
@@ -291,15 +291,15 @@ impl OutboundConnection {
 
     fn on_connected(&self, peer: Peer) {
         let since = self.shared.now();
-        self.count(&self.counters.opened, &self.shared.metrics.opened, 1);
+        self.increment_counters(&self.counters.opened, &self.shared.metrics.connections_opened, 1);
         let mut state = self.lock();
         state.link = LinkState::Up { peer, since };
         state.rejection = None;
-        (state.silent_since, state.is_probing) = (None, false);
+        (state.awaiting_response_since, state.is_probing) = (None, false);
     }
 
-    /// Moves up to one frame's worth of messages into `batch`, provided that the previous batch
-    /// `is_written`. `waker` is woken when more are queued.
+    /// Moves up to one frame's worth of messages into `batch` if the previous batch has been
+    /// written (`is_written`). `waker` is woken when more are queued.
     fn next_batch(
         &self,
         batch: &mut Vec<OutgoingMessage>,
@@ -307,24 +307,24 @@ impl OutboundConnection {
         waker: &Waker,
     ) -> NextAction {
         let now = self.shared.now();
-        let mut expired = 0;
+        let mut expired_count = 0;
         let mut state = self.lock();
         if let Some(reason) = state.abort_reason.take() {
             return NextAction::Abort(reason);
         }
         if is_written {
-            self.release(&mut state);
+            self.release_queue_capacity(&mut state);
             let mut bytes = 0;
             while bytes < FRAME_BYTES_TARGET {
                 let Some(message) = state.queue.pop_front() else { break };
-                state.writing_bytes += message.cost();
+                state.writing_bytes += message.accounted_bytes();
                 if message.deadline <= now {
                     // The sweep reports the timeout to the caller.
-                    expired += 1;
+                    expired_count += 1;
                     self.shared.metrics.record_drop(message.verb);
                     continue;
                 }
-                bytes += message.cost();
+                bytes += message.accounted_bytes();
                 let queue_time = now.saturating_sub(message.queued_at);
                 self.shared.metrics.record_queue_time(message.verb, queue_time);
                 if let Some(id) = message.id {
@@ -334,9 +334,9 @@ impl OutboundConnection {
                 batch.push(message);
             }
             if !batch.is_empty() {
-                state.silent_since.get_or_insert(now);
-            } else if expired > 0 {
-                self.release(&mut state);
+                state.awaiting_response_since.get_or_insert(now);
+            } else if expired_count > 0 {
+                self.release_queue_capacity(&mut state);
             }
         }
         state.is_blocked = !is_written;
@@ -345,12 +345,16 @@ impl OutboundConnection {
         }
         drop(state);
         let metrics = &self.shared.metrics;
-        self.count(&self.counters.dropped, &metrics.expired_before_sending, expired);
+        self.increment_counters(
+            &self.counters.dropped,
+            &metrics.expired_before_sending,
+            expired_count,
+        );
         NextAction::Batch
     }
 
     /// Releases the queue capacity of messages that have been written.
-    fn release(&self, state: &mut State) {
+    fn release_queue_capacity(&self, state: &mut OutboundState) {
         let bytes = std::mem::take(&mut state.writing_bytes);
         state.queued_bytes -= bytes.min(state.queued_bytes);
         self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -360,7 +364,7 @@ impl OutboundConnection {
     /// `requests`.
     fn on_responses(&self, response_ids: &[u64], requests: &mut Vec<Option<PendingRequest>>) {
         let mut state = self.lock();
-        (state.silent_since, state.is_probing) = (None, false);
+        (state.awaiting_response_since, state.is_probing) = (None, false);
         requests.extend(response_ids.iter().map(|id| state.pending.take(*id)));
     }
 
@@ -370,7 +374,7 @@ impl OutboundConnection {
         let is_idle = state.queue.is_empty() && state.pending.len() == 0;
         if is_idle {
             state.link = LinkState::Idle;
-            (state.waker, state.silent_since) = (None, None);
+            (state.waker, state.awaiting_response_since) = (None, None);
         }
         is_idle
     }
@@ -381,47 +385,53 @@ impl OutboundConnection {
     }
 
     /// Handles a lost or failed connection: drops the queue and fails in-flight requests.
-    fn on_disconnected(&self, end: &CloseReason) {
+    fn on_disconnected(&self, close_reason: &CloseReason) {
         let now = self.shared.now();
-        let (failed, lost, reason) = {
+        let (failed_requests, dropped_count, reason) = {
             let mut state = self.lock();
             let was_stable = matches!(state.link, LinkState::Up { since, .. }
                 if now.saturating_sub(since) >= self.shared.limits.backoff_max);
             let was_up = matches!(state.link, LinkState::Up { .. });
             if was_stable {
-                state.failures = 0;
+                state.failure_count = 0;
             }
             // Reconnect immediately to a peer that may have restarted; back off from one that is
             // down.
-            state.retry_at = if was_stable || (was_up && state.failures == 0) {
+            state.retry_at = if was_stable || (was_up && state.failure_count == 0) {
                 now
             } else {
-                now + self.backoff(state.failures)
+                now + self.backoff(state.failure_count)
             };
-            state.failures = state.failures.saturating_add(1);
+            state.failure_count = state.failure_count.saturating_add(1);
             state.link = LinkState::Idle;
-            state.last_error = end.message();
-            state.rejection = match end {
+            state.last_error = close_reason.message();
+            state.rejection = match close_reason {
                 CloseReason::Rejected(rejection) => Some(rejection.clone()),
                 _ => None,
             };
             state.waker = None;
             state.is_blocked = false;
-            (state.silent_since, state.is_probing) = (None, false);
-            let one_way = state.queue.iter().filter(|message| message.id.is_none());
-            let lost = one_way.map(|message| self.shared.metrics.record_drop(message.verb)).count();
+            (state.awaiting_response_since, state.is_probing) = (None, false);
+            let one_way_messages = state.queue.iter().filter(|message| message.id.is_none());
+            let dropped_count = one_way_messages
+                .map(|message| self.shared.metrics.record_drop(message.verb))
+                .count();
             state.queue.clear();
             state.writing_bytes = state.queued_bytes;
-            self.release(&mut state);
-            (state.pending.take_all(), lost, state.last_error.clone())
+            self.release_queue_capacity(&mut state);
+            (state.pending.take_all(), dropped_count, state.last_error.clone())
         };
         let metrics = &self.shared.metrics;
-        self.count(&self.counters.dropped, &metrics.lost, lost as u64);
-        if let Some(counter) = metrics.failed.get(self.channel.index()) {
+        self.increment_counters(
+            &self.counters.dropped,
+            &metrics.dropped_on_disconnect,
+            dropped_count as u64,
+        );
+        if let Some(counter) = metrics.connections_failed.get(self.channel.index()) {
             counter.increment();
         }
-        for request in failed {
-            let error = match end {
+        for request in failed_requests {
+            let error = match close_reason {
                 CloseReason::Stopped => RequestError::Stopped,
                 _ => RequestError::Unreachable { reason: reason.clone(), sent: request.sent },
             };
@@ -443,10 +453,12 @@ impl OutboundConnection {
     /// do not reconnect in lockstep.
     fn backoff(&self, failures: u32) -> Duration {
         let limits = &self.shared.limits;
-        let doubled = limits.backoff_min.saturating_mul(1 << failures.min(16));
-        let capped = doubled.min(limits.backoff_max);
-        let nanos = u64::try_from(capped.as_nanos()).unwrap_or(u64::MAX) / 2;
-        Duration::from_nanos(nanos + self.shared.random.below(nanos.saturating_add(1)))
+        let exponential_delay = limits.backoff_min.saturating_mul(1 << failures.min(16));
+        let capped_delay = exponential_delay.min(limits.backoff_max);
+        let half_delay_nanos = u64::try_from(capped_delay.as_nanos()).unwrap_or(u64::MAX) / 2;
+        Duration::from_nanos(
+            half_delay_nanos + self.shared.random.below(half_delay_nanos.saturating_add(1)),
+        )
     }
 
     /// Allows an immediate reconnect, because the peer is known to be up.
@@ -469,15 +481,15 @@ impl OutboundConnection {
         }
     }
 
-    /// Marks the connection as removed if it is idle and unused since `before`. Returns whether it
-    /// did.
-    pub(super) fn try_remove(&self, before: Duration) -> bool {
+    /// Marks the connection as removed if it is idle and was last used at or before `cutoff`.
+    /// Returns whether it was removed.
+    pub(super) fn try_remove(&self, cutoff: Duration) -> bool {
         let mut state = self.lock();
-        let unused = matches!(state.link, LinkState::Idle) && state.last_used_at <= before;
-        if unused {
+        let is_unused = matches!(state.link, LinkState::Idle) && state.last_used_at <= cutoff;
+        if is_unused {
             state.link = LinkState::Removed;
         }
-        unused
+        is_unused
     }
 
     /// Expires overdue messages and returns whether any deadlines remain.
@@ -490,44 +502,53 @@ impl OutboundConnection {
         was_paused: bool,
         expired: &mut Vec<PendingRequest>,
     ) -> bool {
-        let before = expired.len();
-        let mut dropped = 0;
-        let (waker, has_work) = {
+        let initial_len = expired.len();
+        let mut dropped_count = 0;
+        let (waker, has_deadlines) = {
             let mut state = self.lock();
             state.pending.take_expired(now, expired);
             while state.queue.front().is_some_and(|message| message.deadline <= now) {
                 let Some(message) = state.queue.pop_front() else { break };
-                state.queued_bytes -= message.cost().min(state.queued_bytes);
-                self.shared.queued_bytes.fetch_sub(message.cost(), Ordering::Relaxed);
+                state.queued_bytes -= message.accounted_bytes().min(state.queued_bytes);
+                self.shared.queued_bytes.fetch_sub(message.accounted_bytes(), Ordering::Relaxed);
                 self.shared.metrics.record_drop(message.verb);
-                dropped += 1;
+                dropped_count += 1;
             }
             let waker = self.check_liveness(&mut state, now, was_paused);
-            (waker, state.has_work())
+            (waker, state.has_deadlines())
         };
         if let Some(waker) = waker {
             waker.wake();
         }
         let metrics = &self.shared.metrics;
-        self.count(&self.counters.dropped, &metrics.expired_before_sending, dropped);
+        self.increment_counters(
+            &self.counters.dropped,
+            &metrics.expired_before_sending,
+            dropped_count,
+        );
         let timeouts =
-            expired.iter().skip(before).filter(|request| request.callback.is_some()).count();
-        self.count(&self.counters.timeouts, &metrics.timeouts, timeouts as u64);
-        has_work
+            expired.iter().skip(initial_len).filter(|request| request.callback.is_some()).count();
+        self.increment_counters(&self.counters.timeouts, &metrics.timeouts, timeouts as u64);
+        has_deadlines
     }
 
-    fn check_liveness(&self, state: &mut State, now: Duration, was_paused: bool) -> Option<Waker> {
+    fn check_liveness(
+        &self,
+        state: &mut OutboundState,
+        now: Duration,
+        was_paused: bool,
+    ) -> Option<Waker> {
         let limits = &self.shared.limits;
-        if was_paused && state.silent_since.is_some() {
-            state.silent_since = Some(now);
+        if was_paused && state.awaiting_response_since.is_some() {
+            state.awaiting_response_since = Some(now);
         }
-        let silence = now.saturating_sub(state.silent_since?);
-        if silence >= limits.silence_timeout {
-            let reason = format!("no response for {} seconds", silence.as_secs());
+        let unresponsive_for = now.saturating_sub(state.awaiting_response_since?);
+        if unresponsive_for >= limits.silence_timeout {
+            let reason = format!("no response for {} seconds", unresponsive_for.as_secs());
             state.abort_reason = Some(Arc::from(reason));
             return state.waker.take();
         }
-        if silence < limits.probe_interval || state.is_probing {
+        if unresponsive_for < limits.probe_interval || state.is_probing {
             return None;
         }
         state.is_probing = true;
@@ -543,8 +564,8 @@ impl OutboundConnection {
             relays,
             queued_at: now,
         };
-        state.queued_bytes += probe.cost();
-        self.shared.queued_bytes.fetch_add(probe.cost(), Ordering::Relaxed);
+        state.queued_bytes += probe.accounted_bytes();
+        self.shared.queued_bytes.fetch_add(probe.accounted_bytes(), Ordering::Relaxed);
         state.queue.push_back(probe);
         if state.is_blocked { None } else { state.waker.take() }
     }
@@ -560,16 +581,17 @@ impl OutboundConnection {
             queued: state.queue.len(),
             queued_bytes: state.queued_bytes,
             pending: state.pending.len(),
-            last_error: (peer.is_none() && state.failures > 0).then(|| state.last_error.clone()),
+            last_error: (peer.is_none() && state.failure_count > 0)
+                .then(|| state.last_error.clone()),
             rejection: state.rejection.clone(),
             peer,
         }
     }
 }
 
-impl State {
-    /// Returns whether anything has a deadline.
-    fn has_work(&self) -> bool {
-        !self.queue.is_empty() || self.pending.len() > 0 || self.silent_since.is_some()
+impl OutboundState {
+    /// Returns whether a queued message, in-flight request or liveness check has a deadline.
+    fn has_deadlines(&self) -> bool {
+        !self.queue.is_empty() || self.pending.len() > 0 || self.awaiting_response_since.is_some()
     }
 }

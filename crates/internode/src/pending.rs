@@ -34,7 +34,7 @@ const STALE_MAX: usize = 1024;
 #[derive(Default)]
 pub(super) struct PendingRequests {
     slots: Vec<Slot>,
-    free: Vec<u32>,
+    free_slots: Vec<u32>,
     count: usize,
     deadlines: BTreeMap<u64, Vec<u64>>,
     /// Number of ids in `deadlines`.
@@ -57,7 +57,7 @@ impl PendingRequests {
         tag: u32,
         deadline: Duration,
     ) -> u64 {
-        let index = self.free.pop().unwrap_or_else(|| {
+        let index = self.free_slots.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
             u32::try_from(self.slots.len() - 1).unwrap_or(u32::MAX)
         });
@@ -94,7 +94,7 @@ impl PendingRequests {
         // The generation wraps after 2^32 uses of a slot; a response that late could be mismatched.
         slot.generation = slot.generation.wrapping_add(1);
         self.count -= 1;
-        self.free.push(index);
+        self.free_slots.push(index);
         slot.request.take()
     }
 
@@ -126,8 +126,8 @@ impl PendingRequests {
     }
 
     pub(super) fn take_all(&mut self) -> Vec<PendingRequest> {
-        let all = std::mem::take(self);
-        all.slots.into_iter().filter_map(|slot| slot.request).collect()
+        let requests = std::mem::take(self);
+        requests.slots.into_iter().filter_map(|slot| slot.request).collect()
     }
 
     fn prune_completed(&mut self) {

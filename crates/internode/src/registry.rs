@@ -19,7 +19,7 @@ pub(super) struct InboundState {
     instance: u64,
     /// Monotonic time of the last read.
     last_received_ms: AtomicU64,
-    /// Raised to close the connection.
+    /// Triggered to close the connection.
     pub(super) close: StopFlag,
     pub(super) received: AtomicU64,
     pub(super) received_bytes: AtomicU64,
@@ -87,20 +87,20 @@ impl InboundRegistry {
         self.connections.lock()
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<InboundState>> {
+    pub(super) fn connections(&self) -> Vec<Arc<InboundState>> {
         self.lock().values().cloned().collect()
     }
 
     /// Closes every connection that matches `predicate`.
-    pub(super) fn close(&self, predicate: impl Fn(&InboundState) -> bool) {
-        for state in self.all().iter().filter(|state| predicate(state)) {
+    pub(super) fn close_matching(&self, predicate: impl Fn(&InboundState) -> bool) {
+        for state in self.connections().iter().filter(|state| predicate(state)) {
             state.close.trigger();
         }
     }
 }
 
-/// Registers a connection from `peer` and closes those of the node's previous instances. If another
-/// instance is still live at a different address, that one wins.
+/// Registers a connection from `peer` and closes those of the node's previous instances. Rejects
+/// the connection if another instance is still live at a different address.
 pub(super) fn register(
     registry: &Arc<InboundRegistry>,
     limits: &Limits,
@@ -118,9 +118,11 @@ pub(super) fn register(
         .cloned()
         .collect();
     let conflict = other_instances.iter().find(|state| {
-        let moved =
+        let is_different_address =
             state.peer.address != peer.address || state.peer.remote.ip() != peer.remote.ip();
-        moved && !state.close.is_triggered() && state.idle_time(now) < limits.silence_timeout
+        is_different_address
+            && !state.close.is_triggered()
+            && state.idle_time(now) < limits.silence_timeout
     });
     if let Some(conflict) = conflict {
         return Err(host_id_in_use(&peer, conflict));

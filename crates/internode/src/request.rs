@@ -42,11 +42,11 @@ pub trait ResponseCallback: Send + Sync {
 /// Each recipient has its own request id, so the sender sees a separate response, timeout or
 /// connection failure for each. Recipients see an ordinary request, which is never forwarded again.
 pub struct RelayTargets {
-    /// Receives their responses.
+    /// Receives the responses of the additional recipients.
     pub callback: Arc<dyn ResponseCallback>,
     /// Each recipient and the tag for its response.
     pub nodes: Vec<(Target, u32)>,
-    /// The deadline for their responses. Must not be later than the request's.
+    /// The deadline for the recipients' responses. Must not be later than the request's deadline.
     pub deadline: Duration,
 }
 
@@ -57,14 +57,14 @@ impl std::fmt::Debug for RelayTargets {
 }
 
 #[derive(Default)]
-struct Slot {
+struct ResponseState {
     response: Option<Result<Bytes, RequestError>>,
     waker: Option<Waker>,
 }
 
 /// Receives a single response.
 #[derive(Default)]
-pub(super) struct ResponseSlot(Mutex<Slot>);
+pub(super) struct ResponseSlot(Mutex<ResponseState>);
 
 impl ResponseCallback for ResponseSlot {
     fn respond(&self, _tag: u32, response: Result<Bytes, RequestError>) {

@@ -96,7 +96,7 @@ impl Internode {
         callback: Arc<dyn ResponseCallback>,
         tag: u32,
     ) -> Result<(), RequestError> {
-        let reply_to = ReplyTo { callback: Some(callback), tag, relayed: None };
+        let reply_to = ReplyTo { callback: Some(callback), tag, relay_targets: None };
         self.shared.enqueue(target, request, Some(reply_to), false)
     }
 
@@ -115,7 +115,7 @@ impl Internode {
         callback: Arc<dyn ResponseCallback>,
         tag: u32,
     ) -> Result<(), RequestError> {
-        let reply_to = ReplyTo { callback: Some(callback), tag, relayed: None };
+        let reply_to = ReplyTo { callback: Some(callback), tag, relay_targets: None };
         self.shared.enqueue(target, request, Some(reply_to), true)
     }
 
@@ -134,10 +134,11 @@ impl Internode {
         request: Request,
         callback: Arc<dyn ResponseCallback>,
         tag: u32,
-        relayed: RelayTargets,
+        relay_targets: RelayTargets,
     ) -> Result<(), RequestError> {
-        debug_assert!((1..=RELAYS_MAX).contains(&relayed.nodes.len()), "{relayed:?}");
-        let reply_to = ReplyTo { callback: Some(callback), tag, relayed: Some(relayed) };
+        debug_assert!((1..=RELAYS_MAX).contains(&relay_targets.nodes.len()), "{relay_targets:?}");
+        let reply_to =
+            ReplyTo { callback: Some(callback), tag, relay_targets: Some(relay_targets) };
         self.shared.enqueue(target, request, Some(reply_to), true)
     }
 
@@ -175,7 +176,7 @@ impl Internode {
             for connection in self.shared.outbound_connections() {
                 connection.abort("this node joined a cluster");
             }
-            self.shared.registry.close(|_| true);
+            self.shared.registry.close_matching(|_| true);
         }
     }
 
@@ -188,7 +189,7 @@ impl Internode {
                 connection.abort("peer left the cluster");
             }
         }
-        self.shared.registry.close(|state| state.peer.host_id == host_id);
+        self.shared.registry.close_matching(|state| state.peer.host_id == host_id);
     }
 
     /// Returns the peer's details, such as its feature level, if an outbound connection to `target`
@@ -205,13 +206,13 @@ impl Internode {
     pub fn connections(&self) -> Vec<ConnectionInfo> {
         let connections = self.shared.outbound_connections();
         let outbound = connections.iter().map(|connection| status::outbound_info(connection));
-        let inbound = self.shared.registry.all();
+        let inbound = self.shared.registry.connections();
         outbound.chain(inbound.iter().map(|state| status::inbound_info(state))).collect()
     }
 
     /// Returns per-verb statistics since startup.
-    pub fn by_verb(&self) -> Vec<VerbStats> {
-        self.shared.metrics.by_verb()
+    pub fn verb_stats(&self) -> Vec<VerbStats> {
+        self.shared.metrics.verb_stats()
     }
 
     /// Returns the bytes queued on all outbound connections.
@@ -225,7 +226,7 @@ impl Internode {
     }
 
     /// Returns the memory reserved for large inbound frames.
-    pub fn receiving_bytes(&self) -> usize {
+    pub fn reserved_receive_bytes(&self) -> usize {
         self.shared.receive_memory.reserved()
     }
 
@@ -240,7 +241,7 @@ impl Internode {
         let mut slot = WaiterSlot::default();
         poll_fn(|context| {
             shared.tasks_done.register(&mut slot, context.waker());
-            if shared.tasks() == 0 {
+            if shared.task_count() == 0 {
                 return Poll::Ready(());
             }
             timeout.as_mut().poll(context)
@@ -252,7 +253,7 @@ impl Internode {
     /// Begins the shutdown like [`Self::close`], without waiting for it.
     pub fn stop(&self) {
         self.shared.stop.trigger();
-        self.shared.work.notify_all();
+        self.shared.sweep_signal.notify_all();
     }
 }
 
@@ -271,23 +272,23 @@ async fn sweep(shared: &Arc<Shared>) {
     let mut expired = Vec::new();
     let mut swept_at = shared.now();
     while !shared.stop.is_triggered() {
-        let epoch = shared.work.epoch();
+        let version = shared.sweep_signal.version();
         let now = shared.now();
         let was_paused = now.saturating_sub(swept_at) > shared.limits.probe_interval;
         swept_at = now;
-        let mut has_work = false;
+        let mut has_deadlines = false;
         for connection in shared.outbound_connections() {
             // The task that deferred a message may have died before flushing.
             connection.flush();
-            has_work |= connection.sweep(now, was_paused, &mut expired);
+            has_deadlines |= connection.sweep(now, was_paused, &mut expired);
             for request in expired.drain(..) {
                 connection.respond(request, Err(RequestError::Timeout));
             }
         }
-        if has_work {
+        if has_deadlines {
             shared.runtime.sleep(interval).await;
         } else {
-            shared.work.wait_past(epoch).await;
+            shared.sweep_signal.changed_since(version).await;
             swept_at = shared.now();
         }
     }

@@ -45,14 +45,14 @@ pub(super) struct Shared {
     pub(super) connections: RwLock<BTreeMap<(Target, Channel), Arc<OutboundConnection>>>,
     /// Bytes in all queues.
     pub(super) queued_bytes: AtomicUsize,
-    /// Some connection has queued messages without waking its task.
+    /// Set when a connection has queued messages without waking its task.
     pub(super) needs_flush: AtomicBool,
-    /// Notified when a connection acquires a deadline to sweep.
-    pub(super) work: Signal,
+    /// Wakes the sweep task when a connection gets its first deadline.
+    pub(super) sweep_signal: Signal,
     pub(super) registry: Arc<InboundRegistry>,
     pub(super) receive_memory: Arc<MemoryPool>,
     pub(super) stop: StopFlag,
-    tasks: AtomicUsize,
+    task_count: AtomicUsize,
     /// Notified when the last task has ended.
     pub(super) tasks_done: Signal,
     log_limiter: LogRateLimiter,
@@ -67,7 +67,7 @@ impl Shared {
     ) -> Self {
         let Platform { network, runtime, clock, random } = platform;
         // The pool must fit the largest frame, which would otherwise wait forever.
-        let frame_max = 2 * super::frame::body_bytes_max(limits.message_bytes_max) + 64;
+        let frame_bytes_max = 2 * super::frame::body_bytes_max(limits.message_bytes_max) + 64;
         Shared {
             instance: random.next_u64(),
             network,
@@ -76,16 +76,16 @@ impl Shared {
             random,
             is_member: AtomicBool::new(identity.cluster_id.is_some()),
             identity: Mutex::new(identity),
-            receive_memory: MemoryPool::new(limits.receive_bytes.max(frame_max)),
+            receive_memory: MemoryPool::new(limits.receive_bytes.max(frame_bytes_max)),
             limits,
             metrics,
             connections: RwLock::default(),
             queued_bytes: AtomicUsize::new(0),
             needs_flush: AtomicBool::new(false),
-            work: Signal::new(),
+            sweep_signal: Signal::new(),
             registry: Arc::default(),
             stop: StopFlag::default(),
-            tasks: AtomicUsize::new(0),
+            task_count: AtomicUsize::new(0),
             tasks_done: Signal::new(),
             log_limiter: LogRateLimiter::default(),
         }
@@ -101,9 +101,9 @@ impl Shared {
 
     /// Sets the cluster id and returns whether it changed.
     pub(super) fn set_cluster(&self, cluster_id: ClusterId) -> bool {
-        let before = self.lock_identity().cluster_id.replace(cluster_id);
+        let previous_id = self.lock_identity().cluster_id.replace(cluster_id);
         self.is_member.store(true, Ordering::SeqCst);
-        before != Some(cluster_id)
+        previous_id != Some(cluster_id)
     }
 
     pub(super) fn is_member(&self) -> bool {
@@ -114,24 +114,24 @@ impl Shared {
         self.identity.lock()
     }
 
-    pub(super) fn hello(&self, expected: Option<HostId>, channel: Channel) -> Hello {
+    pub(super) fn hello(&self, expected_host_id: Option<HostId>, channel: Channel) -> Hello {
         Hello {
             versions: SUPPORTED_VERSIONS,
             identity: self.identity(),
             instance: self.instance,
-            expected,
+            expected_host_id,
             channel: channel as u8,
             lz4: self.limits.compression,
         }
     }
 
-    /// Enqueues a message on its connection. With `deferred`, the caller must flush.
+    /// Enqueues a message on its connection. If `defer_flush` is set, the caller must flush.
     pub(super) fn enqueue(
         self: &Arc<Self>,
         target: &Target,
         request: Request,
         mut reply_to: Option<ReplyTo>,
-        deferred: bool,
+        defer_flush: bool,
     ) -> Result<(), RequestError> {
         if self.stop.is_triggered() {
             return Err(RequestError::Stopped);
@@ -145,7 +145,7 @@ impl Shared {
         let (id, relays, queued_at) = (None, Vec::new(), Duration::ZERO);
         let mut message = OutgoingMessage { verb, payload, deadline, trace, id, relays, queued_at };
         loop {
-            match self.connection(*target, channel).send(message, reply_to, deferred) {
+            match self.connection(*target, channel).send(message, reply_to, defer_flush) {
                 Ok(()) => return Ok(()),
                 Err(EnqueueError::Error(error)) => return Err(error),
                 Err(EnqueueError::Removed(returned)) => (message, reply_to) = *returned,
@@ -156,7 +156,7 @@ impl Shared {
     /// Enqueues a request and returns a future for its response.
     pub(super) fn request(self: &Arc<Self>, target: &Target, request: Request) -> ResponseFuture {
         let slot = Arc::new(ResponseSlot::default());
-        let reply_to = ReplyTo { callback: Some(slot.clone()), tag: 0, relayed: None };
+        let reply_to = ReplyTo { callback: Some(slot.clone()), tag: 0, relay_targets: None };
         let queued = self.enqueue(target, request, Some(reply_to), false);
         ResponseFuture(queued.map(|()| slot).map_err(Some))
     }
@@ -178,8 +178,8 @@ impl Shared {
         }
         let mut connections = connections.write();
         if connections.len() >= EVICTION_THRESHOLD {
-            let before = self.now().saturating_sub(self.limits.idle_timeout);
-            connections.retain(|_, connection| !connection.try_remove(before));
+            let cutoff = self.now().saturating_sub(self.limits.idle_timeout);
+            connections.retain(|_, connection| !connection.try_remove(cutoff));
         }
         match connections.entry(key) {
             Entry::Occupied(entry) => entry.get().clone(),
@@ -195,7 +195,7 @@ impl Shared {
 
     /// Rate-limits log messages that peers can trigger. Returns the number suppressed since the
     /// last one, or `None` to suppress this one.
-    pub(super) fn admit_log_message(&self) -> Option<u64> {
+    pub(super) fn check_log_rate_limit(&self) -> Option<u64> {
         self.log_limiter.admit(self.now())
     }
 
@@ -209,8 +209,8 @@ impl Shared {
         self.runtime.spawn(name, Box::pin(task));
     }
 
-    pub(super) fn tasks(&self) -> usize {
-        self.tasks.load(Ordering::SeqCst)
+    pub(super) fn task_count(&self) -> usize {
+        self.task_count.load(Ordering::SeqCst)
     }
 }
 
@@ -219,14 +219,14 @@ struct TaskGuard(Arc<Shared>);
 
 impl TaskGuard {
     fn new(shared: Arc<Shared>) -> Self {
-        shared.tasks.fetch_add(1, Ordering::SeqCst);
+        shared.task_count.fetch_add(1, Ordering::SeqCst);
         TaskGuard(shared)
     }
 }
 
 impl Drop for TaskGuard {
     fn drop(&mut self) {
-        if self.0.tasks.fetch_sub(1, Ordering::SeqCst) == 1 {
+        if self.0.task_count.fetch_sub(1, Ordering::SeqCst) == 1 {
             self.0.tasks_done.notify_all();
         }
     }

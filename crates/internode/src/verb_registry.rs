@@ -12,7 +12,7 @@ use super::handler::{
 use super::verb::Verb;
 
 /// One more than the highest verb code.
-const SLOTS: usize = 32;
+const HANDLER_SLOTS: usize = 32;
 
 type VerbHandler =
     Box<dyn Fn(&Peer, IncomingMessage, &mut ResponseWriter<'_>) -> HandlerOutcome + Send + Sync>;
@@ -42,7 +42,7 @@ pub trait CommitLog: Send + Sync {
 #[derive(Default)]
 pub struct VerbRegistry {
     /// Indexed by verb code.
-    handlers: [OnceLock<VerbHandler>; SLOTS],
+    handlers: [OnceLock<VerbHandler>; HANDLER_SLOTS],
     is_complete: AtomicBool,
     commit_log: OnceLock<Box<dyn CommitLog>>,
     /// Used until the commit log is set. No response is held before then, so no waiter ever
@@ -108,7 +108,8 @@ impl MessageHandler for VerbRegistry {
         if let Some(outcome) = crate::fault_injection::intercept(&message, reply) {
             return outcome;
         }
-        // Read this first, so that a verb registered in between is not reported as unknown.
+        // Load the flag before looking up the handler, so that a verb registered in between is not
+        // reported as unknown.
         let is_complete = self.is_complete.load(Ordering::Acquire);
         let verb = message.verb;
         if let Some(handler) = self.handler(verb) {

@@ -41,26 +41,27 @@ pub(super) struct EngineApplier {
 impl Applier for EngineApplier {
     fn prepare(&self, state: &ClusterState, changes: &[Change]) -> Result<()> {
         let Some(snapshots) = &self.auto_snapshots else { return Ok(()) };
-        let before = &state.schema;
+        let old_schema = &state.schema;
         for change in changes {
             let (operation, name, tables) = match change {
-                Change::Truncate { table } => match before.table_by_id(*table) {
+                Change::Truncate { table } => match old_schema.table_by_id(*table) {
                     Some(table) => ("truncated", table.name.as_str(), vec![table.clone()]),
                     None => continue,
                 },
                 Change::DropTable { name, id, .. } => {
-                    let table = before.table_by_id(*id).cloned();
+                    let table = old_schema.table_by_id(*id).cloned();
                     ("dropped", name.as_str(), table.into_iter().collect())
                 }
                 Change::DropKeyspace { name } => {
-                    let tables = before.keyspace(name).into_iter().flat_map(|k| k.tables.values());
+                    let tables =
+                        old_schema.keyspace(name).into_iter().flat_map(|k| k.tables.values());
                     ("dropped", name.as_str(), tables.cloned().collect())
                 }
                 _ => continue,
             };
-            let stored: Vec<Arc<Table>> =
+            let stored_tables: Vec<Arc<Table>> =
                 tables.into_iter().filter(|table| table.source == TableSource::Stored).collect();
-            snapshots.auto_snapshot(operation, state, name, &stored).map_err(|error| {
+            snapshots.auto_snapshot(operation, state, name, &stored_tables).map_err(|error| {
                 Error::server(format!(
                     "nothing was changed: the automatic snapshot (snapshot.auto_snapshot) failed: \
                  {error}; fix the cause (if the disk is full, free space with `helenus \
@@ -71,37 +72,47 @@ impl Applier for EngineApplier {
         Ok(())
     }
 
-    fn apply(&self, before: &ClusterState, after: &ClusterState, changes: &[Change]) -> Result<()> {
+    fn apply(
+        &self,
+        old_state: &ClusterState,
+        new_state: &ClusterState,
+        changes: &[Change],
+    ) -> Result<()> {
         // Truncate before recording the epoch, so that a node that crashes in between truncates
         // again on restart. Newly created tables have no rows to remove.
         let truncates_existing = |change: &&Change| match change {
-            Change::Truncate { table } => before.schema.table_by_id(*table).is_some(),
+            Change::Truncate { table } => old_state.schema.table_by_id(*table).is_some(),
             _ => false,
         };
         changes
             .iter()
             .filter(truncates_existing)
-            .try_for_each(|c| self.apply_one(before, after, c))?;
-        self.cleanup_regained_ranges(before, after)?;
+            .try_for_each(|c| self.apply_change(old_state, new_state, c))?;
+        self.cleanup_regained_ranges(old_state, new_state)?;
         // Record the epoch before creating tables. The metadata log then covers every table in the
         // engine, so a table missing from the schema must have been dropped.
-        let recorded = self.identity.update(|identity| identity.metadata_epoch = after.epoch);
+        let result = self.identity.update(|identity| identity.metadata_epoch = new_state.epoch);
         self.disk_full
-            .store(recorded.as_ref().is_err_and(IdentityError::is_disk_full), Ordering::SeqCst);
-        recorded.map_err(|error| apply_error("recording the metadata epoch", &error))?;
-        let mut rest = changes.iter().filter(|change| !truncates_existing(change));
-        rest.try_for_each(|change| self.apply_one(before, after, change))
+            .store(result.as_ref().is_err_and(IdentityError::is_disk_full), Ordering::SeqCst);
+        result.map_err(|error| apply_error("recording the metadata epoch", &error))?;
+        let mut other_changes = changes.iter().filter(|change| !truncates_existing(change));
+        other_changes.try_for_each(|change| self.apply_change(old_state, new_state, change))
     }
 
     fn is_disk_full(&self) -> bool {
         self.disk_full.load(Ordering::SeqCst)
     }
 
-    fn on_published(&self, before: &ClusterState, after: &ClusterState) {
-        if before.schema.tables().keys().any(|table| after.schema.table_by_id(*table).is_none()) {
-            self.latencies.retain(|table| after.schema.table_by_id(table).is_some());
+    fn on_published(&self, old_state: &ClusterState, new_state: &ClusterState) {
+        if old_state
+            .schema
+            .tables()
+            .keys()
+            .any(|table| new_state.schema.table_by_id(*table).is_none())
+        {
+            self.latencies.retain(|table| new_state.schema.table_by_id(table).is_some());
         }
-        for change in schema_events(&before.schema, &after.schema) {
+        for change in schema_events(&old_state.schema, &new_state.schema) {
             self.events.publish(Event::Schema(change));
         }
     }
@@ -118,36 +129,41 @@ impl EngineApplier {
     }
 
     /// Removes stale data from ranges that this node is about to replicate again.
-    fn cleanup_regained_ranges(&self, before: &ClusterState, after: &ClusterState) -> Result<()> {
+    fn cleanup_regained_ranges(
+        &self,
+        old_state: &ClusterState,
+        new_state: &ClusterState,
+    ) -> Result<()> {
         let local_id = self.identity.get().host_id;
-        let existed_before = |table: &Table| before.schema.table_by_id(table.id).is_some();
-        let stale = regained_table_ranges(Some(before), after, &local_id, existed_before);
-        if stale.iter().any(|(table, _)| table.counter) {
-            let renewed =
+        let existed_before = |table: &Table| old_state.schema.table_by_id(table.id).is_some();
+        let stale_ranges =
+            regained_table_ranges(Some(old_state), new_state, &local_id, existed_before);
+        if stale_ranges.iter().any(|(table, _)| table.counter) {
+            let result =
                 renew_counter_id(&self.identity, &self.counter_id, self.clock.wall_micros());
             self.disk_full
-                .store(renewed.as_ref().is_err_and(IdentityError::is_disk_full), Ordering::SeqCst);
-            renewed.map_err(|error| apply_error("renewing the counter id", &error))?;
+                .store(result.as_ref().is_err_and(IdentityError::is_disk_full), Ordering::SeqCst);
+            result.map_err(|error| apply_error("renewing the counter id", &error))?;
         }
-        cleanup_ranges(&self.engine, &stale)
+        cleanup_ranges(&self.engine, &stale_ranges)
             .map_err(|error| self.engine_error("cleaning up stale data in regained ranges", &error))
     }
 
-    fn apply_one(
+    fn apply_change(
         &self,
-        before: &ClusterState,
-        after: &ClusterState,
+        old_state: &ClusterState,
+        new_state: &ClusterState,
         change: &Change,
     ) -> Result<()> {
-        let truncated_at = |table| after.truncated_at(table);
-        let (before, after) = (&before.schema, &after.schema);
+        let truncated_at = |table| new_state.truncated_at(table);
+        let (old_schema, new_schema) = (&old_state.schema, &new_state.schema);
         match change {
             Change::PutTable(table) if table.source == TableSource::Stored => {
                 let options = table.engine_options();
-                let result = if before.table_by_id(table.id).is_some() {
+                let result = if old_schema.table_by_id(table.id).is_some() {
                     self.engine.alter_table(table.id, options)
                 } else {
-                    self.engine.create_table(table.id, keyspace_id(after, table), options)
+                    self.engine.create_table(table.id, keyspace_id(new_schema, table), options)
                 };
                 result.map_err(|e| {
                     self.engine_error(&format!("preparing storage for {}", table.name), &e)
@@ -158,7 +174,7 @@ impl EngineApplier {
                 .drop_table(*id)
                 .map_err(|e| self.engine_error(&format!("removing table {name}"), &e)),
             Change::DropKeyspace { name } => {
-                let tables = before.keyspace(name).into_iter().flat_map(|k| k.tables.values());
+                let tables = old_schema.keyspace(name).into_iter().flat_map(|k| k.tables.values());
                 for table in tables {
                     self.engine.drop_table(table.id).map_err(|e| {
                         self.engine_error(&format!("removing table {}", table.name), &e)
@@ -180,9 +196,9 @@ impl EngineApplier {
 pub(super) fn renew_counter_id(
     identity: &IdentityFile,
     counter_id: &LocalCounterId,
-    micros: i64,
+    now_micros: i64,
 ) -> std::result::Result<(), IdentityError> {
-    identity.update(|identity| identity.renew_counter_generation(micros))?;
+    identity.update(|identity| identity.renew_counter_generation(now_micros))?;
     counter_id.renew(identity.get().counter_generation);
     Ok(())
 }
@@ -193,34 +209,35 @@ type StaleRanges = (Arc<Table>, Vec<(Token, Token)>);
 /// Returns the ranges that the node regains ([`regained_ranges`]) and may hold stale data for, for each
 /// table accepted by `existed_before`.
 pub(super) fn regained_table_ranges(
-    before: Option<&ClusterState>,
-    after: &ClusterState,
+    old_state: Option<&ClusterState>,
+    new_state: &ClusterState,
     local_id: &HostId,
     existed_before: impl Fn(&Table) -> bool,
 ) -> Vec<StaleRanges> {
-    let mut stale = Vec::new();
-    for (keyspace, tokens) in regained_ranges(before, after, local_id) {
+    let mut stale_ranges = Vec::new();
+    for (keyspace, tokens) in regained_ranges(old_state, new_state, local_id) {
         let keyspace =
-            after.schema.keyspaces().values().filter(|candidate| candidate.id == keyspace);
+            new_state.schema.keyspaces().values().filter(|candidate| candidate.id == keyspace);
         let tables = keyspace.flat_map(|keyspace| keyspace.tables.values());
-        let stored =
+        let stored_tables =
             tables.filter(|table| table.source == TableSource::Stored && existed_before(table));
-        stale.extend(stored.map(|table| (table.clone(), tokens.clone())));
+        stale_ranges.extend(stored_tables.map(|table| (table.clone(), tokens.clone())));
     }
-    stale
+    stale_ranges
 }
 
 pub(super) fn cleanup_ranges(
     engine: &Engine,
-    stale: &[StaleRanges],
+    stale_ranges: &[StaleRanges],
 ) -> helenus_storage::Result<()> {
-    stale.iter().try_for_each(|(table, tokens)| engine.cleanup(table.id, tokens))
+    stale_ranges.iter().try_for_each(|(table, tokens)| engine.cleanup(table.id, tokens))
 }
 
 /// Returns every stored table of `schema`, in the form needed to open the engine.
 pub(super) fn engine_tables(schema: &Schema) -> Vec<(TableId, KeyspaceId, TableOptions)> {
-    let stored = schema.tables().values().filter(|table| table.source == TableSource::Stored);
-    stored.map(|t| (t.id, keyspace_id(schema, t), t.engine_options())).collect()
+    let stored_tables =
+        schema.tables().values().filter(|table| table.source == TableSource::Stored);
+    stored_tables.map(|t| (t.id, keyspace_id(schema, t), t.engine_options())).collect()
 }
 
 fn keyspace_id(schema: &Schema, table: &Table) -> KeyspaceId {

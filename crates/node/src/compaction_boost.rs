@@ -28,7 +28,7 @@ impl CompactionPriorityBoost {
     }
 
     /// Claims an offered job and cancels the request. A caller that stays idle must request again.
-    pub(super) fn take(&self) -> Option<Job> {
+    pub(super) fn take_job(&self) -> Option<Job> {
         let mut state = self.state();
         state.is_requested = false;
         state.jobs.pop()

@@ -16,21 +16,21 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct FailureState {
     /// The reason the process must exit.
-    fatal: OnceLock<String>,
+    fatal_reason: OnceLock<String>,
     /// The reason the node stopped serving requests.
-    stopped: OnceLock<String>,
+    stop_reason: OnceLock<String>,
     changed: Signal,
 }
 
 impl FailureState {
     /// Returns the reason the process must exit, if any.
-    pub(super) fn fatal(&self) -> Option<&str> {
-        self.fatal.get().map(String::as_str)
+    pub(super) fn fatal_reason(&self) -> Option<&str> {
+        self.fatal_reason.get().map(String::as_str)
     }
 
     /// Returns the disk failure that stopped the node from serving requests, if any.
-    pub(super) fn stopped(&self) -> Option<&str> {
-        self.stopped.get().map(String::as_str)
+    pub(super) fn stop_reason(&self) -> Option<&str> {
+        self.stop_reason.get().map(String::as_str)
     }
 
     /// Signaled when a fatal failure is recorded.
@@ -52,7 +52,7 @@ enum FailureAction {
 pub(super) struct DiskFailureWatcher {
     pub(super) engine: Engine,
     pub(super) config: Arc<Config>,
-    pub(super) faults: Arc<FailureState>,
+    pub(super) failure_state: Arc<FailureState>,
     pub(super) membership: Arc<Membership>,
 }
 
@@ -69,10 +69,10 @@ impl DiskFailureWatcher {
     /// Polls for disk failures until a policy is triggered or the node stops.
     async fn run(self, tasks: TaskTracker) {
         while !tasks.is_stopping() {
-            match self.disk_failure() {
+            match self.required_action() {
                 Some((FailureAction::Die, reason)) => {
-                    drop(self.faults.fatal.set(reason));
-                    self.faults.changed.notify_all();
+                    drop(self.failure_state.fatal_reason.set(reason));
+                    self.failure_state.changed.notify_all();
                     return;
                 }
                 Some((FailureAction::Stop, reason)) => {
@@ -80,7 +80,7 @@ impl DiskFailureWatcher {
                         "disk failure policy triggered; not serving requests until \
                          restart: {reason}"
                     );
-                    drop(self.faults.stopped.set(reason));
+                    drop(self.failure_state.stop_reason.set(reason));
                     self.engine.drain();
                     self.membership.stop_messaging().await;
                     return;
@@ -92,7 +92,7 @@ impl DiskFailureWatcher {
     }
 
     /// Returns the most severe action required by the current failures, with its reason.
-    fn disk_failure(&self) -> Option<(FailureAction, String)> {
+    fn required_action(&self) -> Option<(FailureAction, String)> {
         let (config, engine) = (&self.config, &self.engine);
         let commit_action = match config.commit_failure_policy {
             CommitFailurePolicy::StopCommit => None,
@@ -105,12 +105,13 @@ impl DiskFailureWatcher {
             DiskFailurePolicy::StopParanoid => Some(FailureAction::Stop),
             DiskFailurePolicy::Die => Some(FailureAction::Die),
         };
-        let commit = commit_action.and_then(|action| Some((action, engine.failure()?.to_string())));
+        let commit_failure =
+            commit_action.and_then(|action| Some((action, engine.failure()?.to_string())));
         let corruptions = engine.corrupt_sstables().into_iter().filter_map(|corruption| {
             let (table, file) = (&corruption.table_name, corruption.path.display());
             let reason = format!("table {table}: {file}: {}", corruption.cause);
             Some((corruption_action(corruption.kind)?, reason))
         });
-        commit.into_iter().chain(corruptions).max_by_key(|(action, _)| *action)
+        commit_failure.into_iter().chain(corruptions).max_by_key(|(action, _)| *action)
     }
 }

@@ -19,9 +19,9 @@ pub(super) struct ApplicationState {
 
 /// Returns the schema version at the given metadata epoch, or `None` if the epoch is outside the
 /// range that the local schema covers.
-pub(super) fn schema_version_at(state: &ClusterState, metadata_version: u64) -> Option<String> {
-    let epochs = state.schema.version..=state.epoch;
-    epochs.contains(&metadata_version).then(|| print_uuid(&state.schema.schema_version))
+pub(super) fn schema_version_at(state: &ClusterState, epoch: u64) -> Option<String> {
+    let epochs = state.schema.epoch..=state.epoch;
+    epochs.contains(&epoch).then(|| print_uuid(&state.schema.schema_version))
 }
 
 /// Returns all application states of `node`, in version order.
@@ -38,7 +38,7 @@ pub(super) fn application_states(
         let value: &[u8] = &entry.value;
         match entry.key {
             StateKey::STATUS => {
-                let status = status(node, state, value, is_stopping);
+                let status = format_status(node, state, value, is_stopping);
                 add("STATUS", status.clone());
                 add("STATUS_WITH_PORT", status);
             }
@@ -58,28 +58,29 @@ pub(super) fn application_states(
                     add("NATIVE_ADDRESS_AND_PORT", address.to_string());
                 }
             }
-            StateKey::LOAD => add("LOAD", number(value, |bytes| format!("{bytes}.0"))),
+            StateKey::LOAD => add("LOAD", format_number(value, |bytes| format!("{bytes}.0"))),
             StateKey::METADATA_EPOCH => {
-                let schema =
-                    decode_u64(value).and_then(|version| schema_version_at(state, version));
+                let schema = decode_u64(value).and_then(|epoch| schema_version_at(state, epoch));
                 add("SCHEMA", schema.unwrap_or_default());
-                add("METADATA_VERSION", number(value, |version| version.to_string()));
+                add("METADATA_VERSION", format_number(value, |epoch| epoch.to_string()));
             }
-            StateKey::REQUIRED_EPOCH => add("NEEDED_VERSION", number(value, |at| at.to_string())),
+            StateKey::REQUIRED_EPOCH => {
+                add("NEEDED_VERSION", format_number(value, |epoch| epoch.to_string()))
+            }
             StateKey::FEATURE_LEVEL => {
-                add("FEATURE_LEVEL", number(value, |level| level.to_string()))
+                add("FEATURE_LEVEL", format_number(value, |level| level.to_string()))
             }
             StateKey::SHUTDOWN => add("STOPPING", "true".to_owned()),
             StateKey::DATA_CENTER | StateKey::RACK | StateKey::RELEASE_VERSION => {
-                add(text_name(entry), String::from_utf8_lossy(value).into_owned());
+                add(text_state_name(entry), String::from_utf8_lossy(value).into_owned());
             }
-            StateKey(other) => add(&format!("KEY_{other}"), hex(value)),
+            StateKey(key) => add(&format!("KEY_{key}"), hex(value)),
         }
     }
     states
 }
 
-fn text_name(entry: &VersionedValue) -> &'static str {
+fn text_state_name(entry: &VersionedValue) -> &'static str {
     match entry.key {
         StateKey::DATA_CENTER => "DC",
         StateKey::RACK => "RACK",
@@ -87,12 +88,17 @@ fn text_name(entry: &VersionedValue) -> &'static str {
     }
 }
 
-fn number(value: &[u8], format: impl Fn(u64) -> String) -> String {
+fn format_number(value: &[u8], format: impl Fn(u64) -> String) -> String {
     decode_u64(value).map(format).unwrap_or_default()
 }
 
 /// Formats the status and first token, such as `NORMAL,-9182736455463728190`.
-fn status(node: &EndpointView, state: &ClusterState, value: &[u8], is_stopping: bool) -> String {
+fn format_status(
+    node: &EndpointView,
+    state: &ClusterState,
+    value: &[u8],
+    is_stopping: bool,
+) -> String {
     if is_stopping {
         return "shutdown,true".to_owned();
     }

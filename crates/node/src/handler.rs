@@ -31,7 +31,8 @@ use helenus_query::{
 use helenus_replica::Workers;
 use helenus_telemetry::{LogRateLimiter, OperationType, RequestTables, Trace, Traces};
 use helenus_transport::{
-    Client, ConnectionContext, Handled, Handler, Position, ResponseReservation, overloaded,
+    Client, ConnectionContext, Handler, HandlerOutcome, Position, ResponseReservation,
+    overloaded_error,
 };
 
 use crate::serving::ServingStatus;
@@ -88,7 +89,7 @@ impl Handler for RequestHandler {
         context: &mut ConnectionContext<'_>,
         query: &Query<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         let trace = context.tracing.then(|| self.trace_query(context, out, query));
         let keyspace = query.options.keyspace.or(context.client.keyspace.as_deref());
         let schema = self.metadata().schema();
@@ -111,13 +112,13 @@ impl Handler for RequestHandler {
         context: &mut ConnectionContext<'_>,
         prepare: &Prepare<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         let trace = context.tracing.then(|| self.trace_prepare(context, out, prepare));
         let keyspace = prepare.keyspace.or(context.client.keyspace.as_deref());
         let handled = match self.prepare_and_cache(keyspace, prepare.text, trace.as_deref()) {
             Ok(cached) => {
                 out.prepared(&cached.prepare_response(context.client));
-                Handled::RESPONDED
+                HandlerOutcome::RESPONDED
             }
             Err(error) => self.reject(out, error),
         };
@@ -132,14 +133,14 @@ impl Handler for RequestHandler {
         context: &mut ConnectionContext<'_>,
         execute: &Execute<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         let mut options = execute.options;
         let prepared =
             match self.lookup_statement(context.client, execute.id, options.skip_metadata) {
                 Ok(prepared) => prepared,
                 Err(error) => {
                     out.error(&error);
-                    return Handled::RESPONDED;
+                    return HandlerOutcome::RESPONDED;
                 }
             };
         let trace = context.tracing.then(|| self.trace_execute(context, out, execute, &prepared));
@@ -165,7 +166,7 @@ impl Handler for RequestHandler {
         context: &mut ConnectionContext<'_>,
         batch: &Batch<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         let keyspace = batch.options.keyspace.or(context.client.keyspace.as_deref());
         let schema = self.metadata().schema();
         let mut statements = Vec::with_capacity(batch.statements.len());
@@ -180,14 +181,14 @@ impl Handler for RequestHandler {
                 Ok(prepared) => statements.push((prepared, statement.values)),
                 Err(error) => {
                     out.error(&error);
-                    return Handled::RESPONDED;
+                    return HandlerOutcome::RESPONDED;
                 }
             }
         }
         if !self.shared.status.is_serving() {
             return self.reject(out, self.shared.status.not_serving_error());
         }
-        context.work = OperationType::Write;
+        context.operation_type = OperationType::Write;
         context.tables = RequestTables::from_ids(
             statements.iter().filter_map(|(statement, _)| statement.table()),
         );
@@ -266,11 +267,11 @@ impl RequestHandler {
         params: StatementParams<'_>,
         trace: Option<&Arc<Trace>>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         if !self.shared.status.is_serving() {
             return self.reject(out, self.shared.status.not_serving_error());
         }
-        context.work = prepared.work();
+        context.operation_type = prepared.operation_type();
         context.tables = prepared.tables();
         let StatementParams { options, keyspace, metadata_id } = params;
         let is_long = options.paging_state.is_some() && options.page_size >= Some(LONG_PAGE_ROWS);
@@ -283,27 +284,27 @@ impl RequestHandler {
         })
     }
 
-    /// Runs `execute` inline, and defers what it cannot complete. `summary` identifies a deferred
-    /// request in the slow query log and the running requests table.
-    fn run(
+    /// Runs `execute` inline, and defers the request if it cannot complete. `summary` identifies a
+    /// deferred request in the slow query log and the running requests table.
+    fn run<F>(
         &self,
         connection: &mut ConnectionContext<'_>,
         summary: Option<RequestSummary<'_>>,
         trace: Option<&Arc<Trace>>,
         out: &mut ResponseWriter<'_>,
-        execute: impl FnOnce(&RequestContext, &mut Budget, &mut ResponseWriter<'_>) -> Result<Execution>,
-    ) -> Handled {
+        execute: F,
+    ) -> HandlerOutcome where F: FnOnce(&RequestContext, &mut Budget, &mut ResponseWriter<'_>) -> Result<Execution> {
         let context = RequestContext {
             origin: Some(connection.client.address),
             trace: trace.cloned(),
             ..RequestContext::new(self.services().clock.wall_micros())
         };
         // If the previous request was rejected for lack of memory, any large one will be too. Limit
-        // the budget so that it fails before doing much work. It is enough for any response that is
-        // still allowed.
+        // the budget so that such a request fails before doing much work. The small budget still
+        // suffices for any response that would be admitted.
         let is_starved = connection.memory.is_some_and(|memory| memory.is_starved());
         // While the compute pool has a queue, send scans there instead of delaying cheap requests
-        // on this thread. The same goes for requests that are known to be long.
+        // on this thread. Requests that are known to be long are sent there too.
         let use_small_budget = is_starved
             || summary.is_some_and(|summary| summary.is_long)
             || self.workers().compute().pending() > 0;
@@ -313,13 +314,13 @@ impl RequestHandler {
         let execution = execute(&context, &mut budget, out);
         connection.budget.spend(1 + units.saturating_sub(budget.units));
         match execution {
-            Ok(Execution::Complete { hold }) => {
-                Handled::Responded { hold_until: hold.map(|position| position.0) }
+            Ok(Execution::Complete { hold_until: hold }) => {
+                HandlerOutcome::Responded { hold_until: hold.map(|position| position.0) }
             }
             Ok(Execution::Deferred(deferred)) if is_starved && deferred.has_exhausted_budget() => {
                 connection.memory.inspect(|memory| memory.record_rejection());
-                out.error(&overloaded());
-                Handled::RESPONDED
+                out.error(&overloaded_error());
+                HandlerOutcome::RESPONDED
             }
             Ok(Execution::Deferred(deferred)) => {
                 self.defer(connection, summary, context, deferred, out)
@@ -339,28 +340,28 @@ impl RequestHandler {
         context: RequestContext,
         deferred: Deferred,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
-        let mut reserved = connection.memory.map(|memory| memory.reserve());
-        let try_reserve = |reserved: &mut ResponseReservation| {
-            reserved.try_grow(out.body_bytes())
-                && reserved.try_resize_working(deferred.buffered_bytes())
+    ) -> HandlerOutcome {
+        let mut reservation = connection.memory.map(|memory| memory.reserve());
+        let try_reserve = |reservation: &mut ResponseReservation| {
+            reservation.try_grow(out.body_bytes())
+                && reservation.try_resize_working(deferred.buffered_bytes())
         };
-        if !reserved.as_mut().is_none_or(try_reserve) {
+        if !reservation.as_mut().is_none_or(try_reserve) {
             // Only read results can be too large, so no write has been applied.
-            out.error(&overloaded());
-            return Handled::RESPONDED;
+            out.error(&overloaded_error());
+            return HandlerOutcome::RESPONDED;
         }
         let now = self.services().clock.monotonic();
         let timer =
             summary.and_then(|summary| self.start_slow_query_timer(connection, &summary, now));
         let mut pending = PendingResponse::new(out.detach());
-        pending.reserved = reserved;
+        pending.reservation = reservation;
         pending.ticket = summary.map(|RequestSummary { prepared, extra_statements, .. }| {
-            let from = (connection.client.address, connection.stream);
-            self.shared.state.running.register(from, prepared.clone(), extra_statements, now)
+            let origin = (connection.client.address, connection.stream);
+            self.shared.state.running.register(origin, prepared.clone(), extra_statements, now)
         });
         let handler = self.clone();
-        Handled::Pending(Box::pin(async move {
+        HandlerOutcome::Pending(Box::pin(async move {
             let response = handler.complete(deferred, &context, pending).await;
             if let Some(timer) = &timer {
                 handler.log_if_slow(timer);
@@ -398,13 +399,13 @@ impl RequestHandler {
     ) -> Result<CachedStatement> {
         let schema = self.metadata().schema();
         let prepared = prepare_statement(&schema, keyspace, text, trace)?;
-        Ok(self.shared.state.statements.put(prepared, schema.version))
+        Ok(self.shared.state.statements.put(prepared, schema.epoch))
     }
 
-    fn reject(&self, out: &mut ResponseWriter<'_>, error: Error) -> Handled {
+    fn reject(&self, out: &mut ResponseWriter<'_>, error: Error) -> HandlerOutcome {
         self.shared.state.rejections.record(&error);
         out.error(&ErrorBody::from(error));
-        Handled::RESPONDED
+        HandlerOutcome::RESPONDED
     }
 
     pub(crate) fn services(&self) -> &Arc<Services> {

@@ -9,7 +9,7 @@
 //! engine/     the storage engine's own directory    storage/
 //! ```
 //!
-//! [`Node`] constructs the services below in order. Each holds only the services above it.
+//! [`Node`] constructs the services below in order. Each depends only on those listed before it.
 //!
 //! | Service | Responsibility |
 //! | --- | --- |
@@ -55,7 +55,7 @@ use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 
-pub use cluster::{MembershipError, ShutdownReason};
+pub use cluster::{MembershipCommandError, ShutdownReason};
 pub use handler::RequestHandler;
 pub use maintenance::MaintenanceError;
 pub use node::Node;

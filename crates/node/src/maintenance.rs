@@ -58,7 +58,8 @@ pub(crate) struct StorageMaintenance {
     /// Number of compaction threads.
     pub(crate) compactors: usize,
     pub(crate) boost: CompactionPriorityBoost,
-    /// Notified when a flush, compaction or verification worker ends a job or finds none.
+    /// Notified when a flush, compaction or verification worker finishes a job or finds none to
+    /// run.
     progress: Signal,
     /// Keeps the data directory locked while any worker runs.
     store: Arc<LocalStore>,
@@ -82,7 +83,7 @@ impl StorageMaintenance {
         self.engine().set_compaction_rate(config.compaction_bytes_per_second);
         for _ in 0..self.compactors {
             let this = self.clone();
-            let work = async move { this.catch_up_with_compactions().await };
+            let work = async move { this.run_boosted_compactions().await };
             self.tasks.spawn_worker("helenus-compact-boost", work);
         }
         let worker = |kind| {
@@ -115,12 +116,12 @@ impl StorageMaintenance {
     /// Flushes all previous writes to `table`, or to all tables if `None`.
     pub(crate) async fn flush(&self, table: Option<TableId>) -> Result<()> {
         let engine = self.engine();
-        let failures = engine.metrics().flush_failures.get();
-        let Some(position) = unless_dropped(engine.flush(table))? else { return Ok(()) };
+        let failures_before = engine.metrics().flush_failures.get();
+        let Some(position) = ignore_dropped_table(engine.flush(table))? else { return Ok(()) };
         self.wait_until(JobKind::Flush, || match engine.is_flushed(table, position) {
             false
                 if engine.failure().is_none()
-                    && engine.metrics().flush_failures.get() > failures =>
+                    && engine.metrics().flush_failures.get() > failures_before =>
             {
                 Err(MaintenanceError::FlushFailed)
             }
@@ -133,9 +134,9 @@ impl StorageMaintenance {
     pub(crate) async fn compact(&self, table: TableId, tokens: Option<(i64, i64)>) -> Result<()> {
         let engine = self.engine();
         self.await_compactions(|| {
-            unless_dropped(match tokens {
+            ignore_dropped_table(match tokens {
                 None => engine.compact(table),
-                Some((after, to)) => engine.compact_tokens(table, Token(after), Token(to)),
+                Some((start, end)) => engine.compact_tokens(table, Token(start), Token(end)),
             })?;
             Ok(vec![table])
         })
@@ -150,16 +151,18 @@ impl StorageMaintenance {
     /// Calls `submit` and waits for the compactions of the tables that it returns.
     async fn await_compactions(&self, submit: impl FnOnce() -> Result<Vec<TableId>>) -> Result<()> {
         let engine = self.engine();
-        let before = engine.aborted_compactions();
+        let old_counts = engine.aborted_compactions();
         let tables = submit()?;
         self.wait_until(JobKind::Compaction, || {
             let is_done = !tables.iter().any(|table| engine.is_compacting(*table));
-            let now = engine.aborted_compactions();
-            for (before, now) in tables.iter().filter_map(|id| before.get(id).zip(now.get(id))) {
-                if now.failed > before.failed {
+            let new_counts = engine.aborted_compactions();
+            for (old_counts, new_counts) in
+                tables.iter().filter_map(|id| old_counts.get(id).zip(new_counts.get(id)))
+            {
+                if new_counts.failed > old_counts.failed {
                     return Err(MaintenanceError::CompactionFailed);
                 }
-                if now.stopped > before.stopped {
+                if new_counts.stopped > old_counts.stopped {
                     return Err(MaintenanceError::CompactionStopped);
                 }
             }
@@ -170,15 +173,16 @@ impl StorageMaintenance {
 
     /// Verifies the SSTables of `table` in full. The engine records the corrupt ones.
     pub(crate) async fn verify(&self, table: TableId) -> Result<()> {
-        unless_dropped(self.engine().verify(table))?;
+        ignore_dropped_table(self.engine().verify(table))?;
         self.wait_until(JobKind::Verification, || Ok(!self.engine().is_verifying(table))).await
     }
 
     /// Waits until jobs of `kind` have made `is_done` true.
     async fn wait_until(&self, kind: JobKind, is_done: impl Fn() -> Result<bool>) -> Result<()> {
-        let work = self.engine().work_signal(kind);
+        let work_signal = self.engine().work_signal(kind);
         loop {
-            let signals = [(&self.progress, self.progress.epoch()), (work, work.epoch())];
+            let signals =
+                [(&self.progress, self.progress.version()), (work_signal, work_signal.version())];
             if is_done()? {
                 return Ok(());
             }
@@ -201,19 +205,20 @@ impl StorageMaintenance {
 
     /// Runs compactions at request thread priority while compaction is behind, so that an
     /// overloaded node slows down instead of filling its disk.
-    async fn catch_up_with_compactions(&self) {
+    async fn run_boosted_compactions(&self) {
         let (engine, runtime) = (self.engine(), self.tasks.runtime());
         let signal = engine.work_signal(JobKind::Compaction);
         let (mut last_error, boost) = ((None, Duration::ZERO), &self.boost);
         loop {
-            let epoch = signal.epoch();
+            let epoch = signal.version();
             if self.tasks.is_stopping() {
                 return;
             }
-            let boosted = boost.take();
-            let is_behind = boosted.is_none() && engine.has_compaction_backlog();
-            let due = if is_behind { engine.next_job(JobKind::Compaction) } else { boosted };
-            if let Some(job) = due {
+            let boosted_job = boost.take_job();
+            let is_behind = boosted_job.is_none() && engine.has_compaction_backlog();
+            let next_job =
+                if is_behind { engine.next_job(JobKind::Compaction) } else { boosted_job };
+            if let Some(job) = next_job {
                 self.run_job(JobKind::Compaction, job, &mut last_error, None).await;
                 self.progress.notify_all();
                 continue;
@@ -221,7 +226,7 @@ impl StorageMaintenance {
             if is_behind {
                 boost.request_job();
             }
-            runtime.timeout(COMPACTION_CHECK_INTERVAL, signal.wait_past(epoch)).await;
+            runtime.timeout(COMPACTION_CHECK_INTERVAL, signal.changed_since(epoch)).await;
         }
     }
 
@@ -231,7 +236,7 @@ impl StorageMaintenance {
         let signal = engine.work_signal(kind);
         let mut last_error = (None, Duration::ZERO);
         loop {
-            let mut epoch = signal.epoch();
+            let mut epoch = signal.version();
             if self.tasks.is_stopping() {
                 return;
             }
@@ -251,8 +256,8 @@ impl StorageMaintenance {
             }
             let timeout = (kind == JobKind::Compaction).then_some(COMPACTION_CHECK_INTERVAL);
             match timeout {
-                Some(timeout) => _ = runtime.timeout(timeout, signal.wait_past(epoch)).await,
-                None => signal.wait_past(epoch).await,
+                Some(timeout) => _ = runtime.timeout(timeout, signal.changed_since(epoch)).await,
+                None => signal.changed_since(epoch).await,
             }
         }
     }
@@ -269,28 +274,28 @@ impl StorageMaintenance {
         let runtime = self.tasks.runtime();
         let signal = self.engine().work_signal(kind);
         loop {
-            let epoch = signal.epoch();
+            let epoch = signal.version();
             if self.tasks.is_stopping() {
                 return epoch;
             }
             match job.step(&mut Budget::new(STEP_UNITS)) {
                 Ok(JobStep::Again) => {
                     if let Some(boost) = boost_queue {
-                        let Some(retained) = boost.offer(job) else {
+                        let Some(returned_job) = boost.offer(job) else {
                             signal.notify_all();
                             return epoch;
                         };
-                        job = retained;
+                        job = returned_job;
                     }
                     yield_now().await;
                 }
                 Ok(JobStep::Done) => {
-                    self.log_done(kind);
+                    self.log_job_completion(kind);
                     return epoch;
                 }
-                Ok(JobStep::WaitUntil(at)) => {
-                    let delay = at.saturating_sub(self.store.clock.monotonic());
-                    runtime.timeout(delay, signal.wait_past(epoch)).await;
+                Ok(JobStep::WaitUntil(deadline)) => {
+                    let delay = deadline.saturating_sub(self.store.clock.monotonic());
+                    runtime.timeout(delay, signal.changed_since(epoch)).await;
                 }
                 Err(error) => {
                     // Normalize disk-full errors, since each attempt names a different file.
@@ -314,7 +319,7 @@ impl StorageMaintenance {
         }
     }
 
-    fn log_done(&self, kind: JobKind) {
+    fn log_job_completion(&self, kind: JobKind) {
         let metrics = self.engine().metrics();
         match kind {
             JobKind::LogSync | JobKind::Verification => {}
@@ -336,13 +341,13 @@ impl StorageMaintenance {
         let (mut is_failing, mut disk_monitor) = (false, DiskFullMonitor::default());
         while !self.tasks.is_stopping() {
             disk_monitor.poll(self.engine(), self.store.clock.monotonic());
-            let renewed = self.store.renew_timestamp_ceiling();
-            if let Err(error) = &renewed
+            let result = self.store.renew_timestamp_ceiling();
+            if let Err(error) = &result
                 && !is_failing
             {
                 tracing::warn!(%error, "failed to persist the timestamp ceiling");
             }
-            is_failing = renewed.is_err();
+            is_failing = result.is_err();
             self.tasks.sleep(CEILING_CHECK_INTERVAL).await;
         }
     }
@@ -393,7 +398,7 @@ fn log_job_error(kind: JobKind, error: &helenus_storage::Error) {
 
 /// Maps the engine's "no such table" to `None`: the table was dropped after the caller resolved
 /// its name, which leaves nothing to do.
-fn unless_dropped<T>(result: helenus_storage::Result<T>) -> Result<Option<T>> {
+fn ignore_dropped_table<T>(result: helenus_storage::Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => Ok(Some(result?)),

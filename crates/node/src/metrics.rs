@@ -17,7 +17,7 @@ use helenus_coordinator::hints::{HintBacklog, HintStats};
 use helenus_internode::{Channel, ConnectionInfo, Direction};
 use helenus_platform::net::Network;
 use helenus_platform::runtime::Runtime;
-use helenus_telemetry::{Kind, Labels, MetricsEndpoint, Registry};
+use helenus_telemetry::{Labels, MetricKind, MetricsEndpoint, Registry};
 use helenus_topology::StreamingStats;
 use parking_lot::Mutex;
 
@@ -32,7 +32,7 @@ fn unlabeled(value: f64) -> Vec<(Labels, f64)> {
 pub(crate) struct MetricsService {
     registry: Arc<Registry>,
     /// Taken by the first call to `start`. A node that never listens registers nothing.
-    unregistered: Mutex<Option<NodeMetrics>>,
+    pending_metrics: Mutex<Option<NodeMetrics>>,
     /// The endpoint is disabled if the port is 0.
     address: SocketAddr,
     runtime: Arc<dyn Runtime>,
@@ -47,23 +47,24 @@ impl MetricsService {
         runtime: Arc<dyn Runtime>,
     ) -> MetricsService {
         let address = SocketAddr::new(config.metrics_address, config.metrics_port);
-        let unregistered = Mutex::new(Some(metrics));
-        MetricsService { registry, unregistered, address, runtime, endpoint: Mutex::default() }
+        let pending_metrics = Mutex::new(Some(metrics));
+        MetricsService { registry, pending_metrics, address, runtime, endpoint: Mutex::default() }
     }
 
     /// Starts the metrics and readiness endpoint on the first call, which may be long before the
     /// node serves clients.
     pub(crate) async fn start(&self, network: &dyn Network) {
-        let Some(metrics) = self.unregistered.lock().take() else { return };
+        let Some(metrics) = self.pending_metrics.lock().take() else { return };
         metrics.register(&self.registry);
         let address = self.address;
         if address.port() == 0 {
             return;
         }
         let readiness = metrics.admin.readiness.clone();
-        let ready = Box::new(move || readiness.check().map_err(|reason| reason.to_string()));
+        let readiness_check =
+            Box::new(move || readiness.check().map_err(|reason| reason.to_string()));
         let (runtime, registry) = (self.runtime.clone(), self.registry.clone());
-        match MetricsEndpoint::start(network, runtime, address, registry, ready).await {
+        match MetricsEndpoint::start(network, runtime, address, registry, readiness_check).await {
             Ok(endpoint) => *self.endpoint.lock() = Some(endpoint),
             // The port may be taken by another node on this machine, which must not prevent startup.
             Err(error) => tracing::warn!(%address, %error, "failed to start metrics endpoint"),
@@ -92,7 +93,7 @@ impl NodeMetrics {
         registry.callback(
             "helenus_prepared_statements",
             "Prepared statements in the cache.",
-            Kind::Gauge,
+            MetricKind::Gauge,
             move || unlabeled(requests.statements.len() as f64),
         );
         let requests = self.requests.clone();
@@ -100,28 +101,28 @@ impl NodeMetrics {
             "helenus_request_failures_total",
             "Requests that failed to reach their consistency level, by error and \
              consistency level.",
-            Kind::Counter,
+            MetricKind::Counter,
             move || requests.rejections.samples(),
         );
         let admin = self.admin.clone();
         registry.callback(
             "helenus_ready",
             "1 if the node serves clients as a member of its cluster.",
-            Kind::Gauge,
+            MetricKind::Gauge,
             move || unlabeled(f64::from(admin.readiness.check().is_ok())),
         );
         let admin = self.admin.clone();
         registry.callback(
             "helenus_writes_waiting_bytes",
             "Bytes of client writes waiting for memtable space.",
-            Kind::Gauge,
+            MetricKind::Gauge,
             move || unlabeled(admin.coordinator.write_queue.bytes() as f64),
         );
         let admin = self.admin.clone();
         registry.callback(
             "helenus_pending_tasks",
             "Pending tasks by pool, as in `helenus tpstats`.",
-            Kind::Gauge,
+            MetricKind::Gauge,
             move || {
                 let pools = admin.pool_stats().pools.into_iter();
                 pools.map(|row| (vec![("pool", row.pool)], row.pending as f64)).collect()
@@ -134,9 +135,10 @@ impl NodeMetrics {
             self.admin.store.engine.metrics().all().into_iter().enumerate()
         {
             let engine = self.admin.store.engine.clone();
-            let kind = if name.ends_with("_now") { Kind::Gauge } else { Kind::Counter };
+            let kind = if name.ends_with("_now") { MetricKind::Gauge } else { MetricKind::Counter };
             registry.callback(metric_name(name, kind), help, kind, move || {
-                unlabeled(engine.metrics().all().get(index).map_or(0, |(_, _, value)| *value) as f64)
+                let value = engine.metrics().all().get(index).map_or(0, |(_, _, value)| *value);
+unlabeled(value as f64)
             });
         }
     }
@@ -147,7 +149,7 @@ impl NodeMetrics {
         registry.callback(
             "helenus_members",
             "Cluster members by state and liveness, as seen by this node.",
-            Kind::Gauge,
+            MetricKind::Gauge,
             move || {
                 let mut counts: BTreeMap<(String, bool), u64> = BTreeMap::new();
                 for member in admin.store.metadata.state().members.active() {
@@ -163,7 +165,7 @@ impl NodeMetrics {
         registry.callback(
             "helenus_gossip_phi",
             "Failure detector phi value per peer. A peer is convicted at 4.",
-            Kind::Gauge,
+            MetricKind::Gauge,
             move || {
                 let Some(gossip) = admin.membership.gossip() else { return Vec::new() };
                 let gossip = gossip.reader();
@@ -197,7 +199,7 @@ impl NodeMetrics {
         ];
         for (name, help, read) in counters {
             let admin = self.admin.clone();
-            registry.callback(name, help, Kind::Counter, move || {
+            registry.callback(name, help, MetricKind::Counter, move || {
                 admin
                     .membership
                     .gossip()
@@ -208,14 +210,14 @@ impl NodeMetrics {
         registry.callback(
             "helenus_clock_skew_seconds",
             "Offset of a peer's clock from the local clock; positive if the peer is ahead.",
-            Kind::Gauge,
+            MetricKind::Gauge,
             move || {
                 let skews = admin.clock_skews.all();
                 let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
                 skews.iter().map(|(id, micros)| (labels(id), *micros as f64 / 1e6)).collect()
             },
         );
-        let stats: [MetricDef<Metadata, u64>; 4] = [
+        let definitions: [MetricDef<Metadata, u64>; 4] = [
             (
                 "helenus_metadata_epoch",
                 "The metadata epoch that this node has applied.",
@@ -233,35 +235,35 @@ impl NodeMetrics {
                 |metadata| u64::from(metadata.raft_status().leader.is_some()),
             ),
         ];
-        for (name, help, read) in stats {
+        for (name, help, read) in definitions {
             let admin = self.admin.clone();
-            registry.callback(name, help, Kind::Gauge, move || {
+            registry.callback(name, help, MetricKind::Gauge, move || {
                 unlabeled(read(&admin.store.metadata) as f64)
             });
         }
-        type Definition = (Kind, &'static str, &'static str, fn(&MetadataStats) -> u64);
-        let stats: [Definition; 3] = [
+        type Definition = (MetricKind, &'static str, &'static str, fn(&MetadataStats) -> u64);
+        let definitions: [Definition; 3] = [
             (
-                Kind::Gauge,
+                MetricKind::Gauge,
                 "helenus_metadata_queue_length",
                 "Messages, proposals and queries queued for the local metadata Raft task.",
-                |stats| stats.pending as u64,
+                |definitions| definitions.pending as u64,
             ),
             (
-                Kind::Counter,
+                MetricKind::Counter,
                 "helenus_metadata_commit_timeouts_total",
                 "Proposals by this node that were not committed in time: DDL, TRUNCATE \
-                 and membership changes. The last are retried.",
-                |stats| stats.commit_timeouts,
+                 and membership changes. Membership changes are retried.",
+                |definitions| definitions.commit_timeouts,
             ),
             (
-                Kind::Counter,
+                MetricKind::Counter,
                 "helenus_metadata_apply_timeouts_total",
                 "Times a live member did not apply a committed proposal in time.",
-                |stats| stats.ack_timeouts,
+                |definitions| definitions.ack_timeouts,
             ),
         ];
-        for (kind, name, help, read) in stats {
+        for (kind, name, help, read) in definitions {
             let admin = self.admin.clone();
             registry.callback(name, help, kind, move || {
                 unlabeled(read(&admin.store.metadata.stats()) as f64)
@@ -270,23 +272,28 @@ impl NodeMetrics {
     }
 
     fn register_connections(&self, registry: &Registry) {
-        let by_channel = |direction, (name, help, read): MetricDef<ConnectionInfo, usize>| {
-            let admin = self.admin.clone();
-            registry.callback(name, help, Kind::Gauge, move || {
-                let connections = admin
-                    .membership
-                    .internode()
-                    .map_or_else(Vec::new, |internode| internode.connections());
-                let sample = |channel: Channel| {
-                    let is_match = |connection: &&ConnectionInfo| {
-                        (connection.direction, connection.channel) == (direction, channel)
+        let register_per_channel =
+            |direction, (name, help, definition): MetricDef<ConnectionInfo, usize>| {
+                let admin = self.admin.clone();
+                registry.callback(name, help, MetricKind::Gauge, move || {
+                    let connections = admin
+                        .membership
+                        .internode()
+                        .map_or_else(Vec::new, |internode| internode.connections());
+                    let sample = |channel: Channel| {
+                        let is_match = |connection: &&ConnectionInfo| {
+                            (connection.direction, connection.channel) == (direction, channel)
+                        };
+                        let labels = vec![("channel", channel.name().to_owned())];
+                        (
+                            labels,
+                            connections.iter().filter(is_match).map(definition).sum::<usize>()
+                                as f64,
+                        )
                     };
-                    let labels = vec![("channel", channel.name().to_owned())];
-                    (labels, connections.iter().filter(is_match).map(read).sum::<usize>() as f64)
-                };
-                Channel::ALL.map(sample).into()
-            });
-        };
+                    Channel::ALL.map(sample).into()
+                });
+            };
         let outbound: [MetricDef<ConnectionInfo, usize>; 3] = [
             ("helenus_internode_queue_bytes", "Bytes queued for sending to peers.", |connection| {
                 connection.queued_bytes
@@ -302,8 +309,10 @@ impl NodeMetrics {
                 |connection| connection.pending,
             ),
         ];
-        outbound.into_iter().for_each(|read| by_channel(Direction::Outbound, read));
-        by_channel(
+        outbound
+            .into_iter()
+            .for_each(|definition| register_per_channel(Direction::Outbound, definition));
+        register_per_channel(
             Direction::Inbound,
             (
                 "helenus_internode_requests_deferred",
@@ -315,21 +324,25 @@ impl NodeMetrics {
         registry.callback(
             "helenus_internode_reconnects_total",
             "Outbound connections that were re-established.",
-            Kind::Counter,
+            MetricKind::Counter,
             move || {
                 let connections = admin
                     .membership
                     .internode()
                     .map_or_else(Vec::new, |internode| internode.connections());
-                let mut peers: BTreeMap<String, u64> = BTreeMap::new();
+                let mut reconnects_by_peer: BTreeMap<String, u64> = BTreeMap::new();
                 for connection in connections
                     .iter()
                     .filter(|connection| connection.direction == Direction::Outbound)
                 {
-                    let count = peers.entry(connection.address.to_string()).or_default();
+                    let count =
+                        reconnects_by_peer.entry(connection.address.to_string()).or_default();
                     *count += connection.opened.saturating_sub(1);
                 }
-                peers.into_iter().map(|(peer, n)| (vec![("peer", peer)], n as f64)).collect()
+                reconnects_by_peer
+                    .into_iter()
+                    .map(|(peer, n)| (vec![("peer", peer)], n as f64))
+                    .collect()
             },
         );
     }
@@ -340,51 +353,53 @@ impl NodeMetrics {
             (
                 "helenus_hints_stored_total",
                 "Hints stored for replicas that missed a write.",
-                |counts| &counts.accepted,
+                |backlog| &backlog.accepted,
             ),
             (
                 "helenus_hints_rejected_total",
                 "Hints not stored because the hint window has passed, a limit was reached \
                  or hinted handoff is disabled.",
-                |counts| &counts.rejected,
+                |backlog| &backlog.rejected,
             ),
-            ("helenus_hints_delivered_total", "Hints acknowledged by their targets.", |counts| {
-                &counts.delivered
+            ("helenus_hints_delivered_total", "Hints acknowledged by their targets.", |backlog| {
+                &backlog.delivered
             }),
             (
                 "helenus_hints_failed_batches_total",
                 "Hint batches that were not acknowledged and will be retried.",
-                |counts| &counts.failed_batches,
+                |backlog| &backlog.failed_batches,
             ),
             (
                 "helenus_hints_expired_total",
                 "Hints discarded because they expired or their tables were dropped.",
-                |counts| &counts.expired,
+                |backlog| &backlog.expired,
             ),
         ];
         for (name, help, read) in counters {
             let admin = self.admin.clone();
-            registry.callback(name, help, Kind::Counter, move || {
+            registry.callback(name, help, MetricKind::Counter, move || {
                 admin.hints().map_or_else(Vec::new, |hints| {
                     unlabeled(read(hints.stats()).load(Relaxed) as f64)
                 })
             });
         }
         let gauges: [MetricDef<HintBacklog, u64>; 3] = [
-            ("helenus_hints_files", "Hint files per target.", |stored| stored.files),
-            ("helenus_hints_bytes", "Bytes of hints on disk per target.", |stored| stored.bytes),
+            ("helenus_hints_files", "Hint files per target.", |backlogs| backlogs.files),
+            ("helenus_hints_bytes", "Bytes of hints on disk per target.", |backlogs| {
+                backlogs.bytes
+            }),
             (
                 "helenus_hints_pending_bytes",
                 "Bytes of hints not yet written to disk per target.",
-                |stored| stored.pending_bytes,
+                |backlogs| backlogs.pending_bytes,
             ),
         ];
         for (name, help, read) in gauges {
             let admin = self.admin.clone();
-            registry.callback(name, help, Kind::Gauge, move || {
-                let stored = admin.hints().map(|hints| hints.backlog()).unwrap_or_default();
+            registry.callback(name, help, MetricKind::Gauge, move || {
+                let backlogs = admin.hints().map(|hints| hints.backlog()).unwrap_or_default();
                 let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
-                stored.iter().map(|(id, counts)| (labels(id), read(counts) as f64)).collect()
+                backlogs.iter().map(|(id, backlog)| (labels(id), read(backlog) as f64)).collect()
             });
         }
     }
@@ -395,27 +410,27 @@ impl NodeMetrics {
             (
                 "helenus_stream_sessions_started_total",
                 "Inbound stream sessions started, including retries.",
-                |counts| &counts.started,
+                |counts| &counts.sessions_started,
             ),
             (
                 "helenus_stream_sessions_completed_total",
                 "Inbound stream sessions completed.",
-                |counts| &counts.finished,
+                |counts| &counts.sessions_completed,
             ),
             (
                 "helenus_stream_sessions_ranges_received_total",
                 "Per-table ranges received by streaming.",
-                |counts| &counts.parts,
+                |counts| &counts.ranges_received,
             ),
             (
                 "helenus_stream_sessions_received_bytes_total",
                 "Bytes received by streaming.",
-                |counts| &counts.bytes,
+                |counts| &counts.bytes_received,
             ),
         ];
         for (name, help, read) in counters {
             let admin = self.admin.clone();
-            registry.callback(name, help, Kind::Counter, move || {
+            registry.callback(name, help, MetricKind::Counter, move || {
                 let counts = admin
                     .replication
                     .as_ref()
@@ -427,10 +442,10 @@ impl NodeMetrics {
         registry.callback(
             "helenus_stream_sessions_ranges_remaining",
             "Per-table ranges that remain to be streamed to this node.",
-            Kind::Gauge,
+            MetricKind::Gauge,
             move || {
                 let progress = admin.stream_progress().unwrap_or_default();
-                unlabeled(progress.parts.saturating_sub(progress.done) as f64)
+                unlabeled(progress.ranges_total.saturating_sub(progress.ranges_completed) as f64)
             },
         );
     }
@@ -438,8 +453,8 @@ impl NodeMetrics {
 
 /// Converts an engine metric name to its Prometheus name. Leaks the string, so call it once per
 /// metric.
-fn metric_name(name: &str, kind: Kind) -> &'static str {
-    let suffix = if kind == Kind::Counter { "_total" } else { "" };
+fn metric_name(name: &str, kind: MetricKind) -> &'static str {
+    let suffix = if kind == MetricKind::Counter { "_total" } else { "" };
     let name = name.strip_suffix("_now").unwrap_or(name);
     Box::leak(format!("helenus_engine_{name}{suffix}").into_boxed_str())
 }

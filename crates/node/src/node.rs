@@ -12,7 +12,7 @@ use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
 use helenus_common::config::Config;
 use helenus_coordinator::hints::Hints;
-use helenus_coordinator::{Coordinator, CoordinatorServices, ReplicaLocator, Timestamps};
+use helenus_coordinator::{Coordinator, CoordinatorServices, ReplicaLocator, TimestampGenerator};
 use helenus_internode::Internode;
 use helenus_platform::net::Network;
 use helenus_platform::runtime::BoxFuture;
@@ -26,8 +26,8 @@ use crate::Platform;
 use crate::admin::AdminService;
 use crate::applier::EngineApplier;
 use crate::cluster::{
-    Addresses, ClockSkews, ClusterWatcher, Membership, MembershipError, Messaging, ShutdownReason,
-    open_member,
+    Addresses, ClockSkews, ClusterWatcher, Membership, MembershipCommandError, Messaging,
+    ShutdownReason, open_member,
 };
 use crate::failure_policy::{DiskFailureWatcher, FailureState};
 use crate::handler::{RequestHandler, RequestState, StatementCache};
@@ -55,7 +55,7 @@ pub(crate) struct NodeServices {
     config: Arc<Config>,
     tasks: TaskTracker,
     is_closing: AtomicBool,
-    pub(crate) faults: Arc<FailureState>,
+    pub(crate) failure_state: Arc<FailureState>,
     pub(crate) maintenance: Arc<StorageMaintenance>,
     membership: Arc<Membership>,
     /// `None` on a standalone node.
@@ -86,7 +86,7 @@ impl Node {
     pub fn open(platform: Platform, config: Config) -> Result<Node, OpenError> {
         let addresses = Addresses::from_config(&config, None);
         let store = open_standalone(&platform, &config, &addresses)
-            .and_then(|(locked, directory)| LocalStore::open(&platform, &config, locked, directory))
+            .and_then(|(lock, directory)| LocalStore::open(&platform, &config, lock, directory))
             .map_err(|error| explain_write_denied(&config.data_dir, error))?;
         let node = Node::new(platform, config, addresses, store, None, Arc::default())?;
         node.start_local_services();
@@ -125,19 +125,19 @@ impl Node {
     ) -> BoxFuture<'static, Result<Node, OpenError>> {
         Box::pin(async move {
             let dir = config.data_dir.clone();
-            let explain = |error| explain_write_denied(&dir, error);
+            let explain_error = |error| explain_write_denied(&dir, error);
             let registry = Arc::<Registry>::default();
-            let opened = open_member(&platform, &network, &config, &registry).await;
-            let (store, addresses, cluster) = opened.map_err(explain)?;
+            let open_result = open_member(&platform, &network, &config, &registry).await;
+            let (store, addresses, cluster) = open_result.map_err(explain_error)?;
             let (messaging, seeds) = cluster.unzip();
             let node = Node::new(platform, config, addresses, store.clone(), messaging, registry)
                 .inspect_err(|_| store.close_after_failed_start())
-                .map_err(explain)?;
+                .map_err(explain_error)?;
             if let Err(error) = node.start_services(seeds.unwrap_or_default()).await {
                 if let Err(error) = node.close().await {
                     tracing::warn!(%error, "clean shutdown failed");
                 }
-                return Err(explain(error));
+                return Err(explain_error(error));
             }
             let shared = &node.shared;
             shared.metrics.start(network.as_ref()).await;
@@ -162,7 +162,7 @@ impl Node {
     ) -> Result<Node, OpenError> {
         let config = Arc::new(config);
         let tasks = TaskTracker::new(platform.runtime.clone());
-        let faults = Arc::<FailureState>::default();
+        let failure_state = Arc::<FailureState>::default();
         let maintenance = StorageMaintenance::new(store.clone(), &config, tasks.clone());
         let membership =
             Arc::new(Membership::new(store.metadata.clone(), addresses, messaging, tasks.clone()));
@@ -170,7 +170,7 @@ impl Node {
 
         let traces = Arc::new(Traces::new(platform.clock.clone()));
         let liveness = membership.gossip().map(|gossip| gossip.liveness());
-        let local = CoordinatorServices {
+        let coordinator_services = CoordinatorServices {
             replica: LocalReplica::new(store.engine.clone(), store.metadata.clone()),
             locator: ReplicaLocator::new(store.metadata.host_id(), liveness),
             clock: platform.clock.clone(),
@@ -182,10 +182,16 @@ impl Node {
             address: addresses.internode,
         };
         let (coordinator, replication) = match membership.messaging() {
-            None => (Arc::new(Coordinator::new(local, config.timeouts, None)), None),
+            None => (Arc::new(Coordinator::new(coordinator_services, config.timeouts, None)), None),
             Some(messaging) => {
                 let replication = Replication::new(
-                    &platform, &config, &store, messaging, &registry, local, &traces,
+                    &platform,
+                    &config,
+                    &store,
+                    messaging,
+                    &registry,
+                    coordinator_services,
+                    &traces,
                 )?;
                 (replication.coordinator.clone(), Some(Arc::new(replication)))
             }
@@ -227,7 +233,7 @@ impl Node {
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),
             gossip,
-            faults: faults.clone(),
+            failure_state: failure_state.clone(),
         };
         let handler = RequestHandler::new(
             services,
@@ -241,7 +247,7 @@ impl Node {
         let readiness = Arc::new(Readiness::new(
             store.engine.clone(),
             membership.clone(),
-            faults.clone(),
+            failure_state.clone(),
             tasks.clone(),
             config.cluster_name.clone(),
         ));
@@ -265,14 +271,15 @@ impl Node {
             metrics: server_metrics,
             registry: registry.clone(),
         };
-        let sources = NodeMetrics { admin: admin.clone(), requests };
-        let metrics = MetricsService::new(registry, sources, &config, platform.runtime.clone());
+        let metric_sources = NodeMetrics { admin: admin.clone(), requests };
+        let metrics =
+            MetricsService::new(registry, metric_sources, &config, platform.runtime.clone());
         let services = NodeServices {
             platform,
             config,
             tasks,
             is_closing: AtomicBool::new(false),
-            faults,
+            failure_state,
             maintenance,
             membership,
             replication,
@@ -340,13 +347,13 @@ impl Node {
             transport: membership.transport(),
             liveness: membership.liveness.clone(),
             local_member: local_member(config, &self.identity(), &membership.addresses),
-            timing: RaftTimeouts::default(),
+            raft_timeouts: RaftTimeouts::default(),
         });
         self.shared.maintenance.start(config);
         let watcher = DiskFailureWatcher {
             engine: store.engine.clone(),
             config: config.clone(),
-            faults: self.shared.faults.clone(),
+            failure_state: self.shared.failure_state.clone(),
             membership: membership.clone(),
         };
         watcher.start(&self.shared.tasks);
@@ -374,8 +381,11 @@ impl Node {
     /// Completes when the node must shut down: it was decommissioned or removed, or its disk
     /// failed.
     pub async fn await_shutdown_reason(&self) -> ShutdownReason {
-        let faults = &self.shared.faults;
-        self.shared.membership.await_shutdown_reason(faults.changed(), || faults.fatal()).await
+        let failure_state = &self.shared.failure_state;
+        self.shared
+            .membership
+            .await_shutdown_reason(failure_state.changed(), || failure_state.fatal_reason())
+            .await
     }
 
     /// Announces shutdown through gossip and closes all internode connections. Call this after
@@ -406,7 +416,8 @@ impl Node {
     pub async fn close(&self) -> Result<(), OpenError> {
         let shared = &self.shared;
         self.stop_messaging().await;
-        // Stop this before the flush task, which an in-flight schema change may be waiting for.
+        // Stop the metadata service before the flush task, which an in-flight schema change may be
+        // waiting for.
         shared.store.metadata.stop().await;
         if shared.is_closing.swap(true, Ordering::SeqCst) {
             shared.tasks.wait_idle().await;
@@ -432,7 +443,7 @@ impl Node {
     ///
     /// Fails if there is no other normal node or, unless `force` is set, if fewer nodes would
     /// remain than a keyspace's replication factor.
-    pub async fn decommission(&self, force: bool) -> Result<(), MembershipError> {
+    pub async fn decommission(&self, force: bool) -> Result<(), MembershipCommandError> {
         self.shared.membership.decommission(force).await
     }
 
@@ -442,7 +453,7 @@ impl Node {
     /// # Errors
     ///
     /// Fails if the member is unknown, is up or owns ranges.
-    pub async fn remove_node(&self, name: &str) -> Result<(), MembershipError> {
+    pub async fn remove_node(&self, name: &str) -> Result<(), MembershipCommandError> {
         self.shared.membership.remove_node(name).await
     }
 
@@ -506,7 +517,7 @@ impl Node {
 
     /// Returns the generator of server-side write timestamps.
     #[must_use]
-    pub fn timestamps(&self) -> &Timestamps {
+    pub fn timestamps(&self) -> &TimestampGenerator {
         &self.shared.store.timestamps
     }
 

@@ -90,15 +90,19 @@ pub(super) fn explain_write_denied(dir: &Path, error: OpenError) -> OpenError {
         OpenError::Engine(engine) => engine.source().and_then(|cause| cause.downcast_ref()),
         _ => None,
     };
-    let denied = [std::io::ErrorKind::PermissionDenied, std::io::ErrorKind::ReadOnlyFilesystem];
-    if cause.is_some_and(|cause: &std::io::Error| denied.contains(&cause.kind())) {
+    let write_denied_kinds =
+        [std::io::ErrorKind::PermissionDenied, std::io::ErrorKind::ReadOnlyFilesystem];
+    if cause.is_some_and(|cause: &std::io::Error| write_denied_kinds.contains(&cause.kind())) {
         let dir = dir.display().to_string();
         return OpenError::NotWritable { dir, source: Box::new(error) };
     }
     error
 }
 
-pub(super) fn io(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> OpenError {
+pub(super) fn io_error(
+    operation: &'static str,
+    path: &Path,
+) -> impl FnOnce(std::io::Error) -> OpenError {
     let path = path.display().to_string();
     move |source| OpenError::Io { operation, path, source }
 }
@@ -120,9 +124,9 @@ pub(super) struct DirectoryState {
 /// the directory along with the synced files in it.
 fn create_dir_durably(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !disk.exists(dir).unwrap_or(true);
-    let missing: Vec<&Path> = dir.ancestors().take_while(is_missing).collect();
+    let missing_dirs: Vec<&Path> = dir.ancestors().take_while(is_missing).collect();
     disk.create_dir_all(dir)?;
-    for parent in missing.iter().rev().filter_map(|dir| dir.parent()) {
+    for parent in missing_dirs.iter().rev().filter_map(|dir| dir.parent()) {
         let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
         disk.sync_dir(parent)?;
     }
@@ -136,7 +140,7 @@ pub(super) fn lock_directory(
 ) -> Result<(LockedDirectory, Option<Identity>), OpenError> {
     let started_at = platform.clock.monotonic();
     let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
-    create_dir_durably(disk, dir).map_err(io("cannot create", dir))?;
+    create_dir_durably(disk, dir).map_err(io_error("cannot create", dir))?;
     let lock = disk.lock(&dir.join("LOCK"), "helenus").map_err(OpenError::Locked)?;
     let identity = Identity::load(disk, dir).map_err(OpenError::Identity)?;
     Ok((LockedDirectory { lock, started_at }, identity))
@@ -161,21 +165,26 @@ pub(super) fn read_metadata(
 
 /// Prepares a directory without an identity by recreating an empty metadata directory. Fails if it
 /// contains anything but leftovers of an interrupted initialization.
-pub(super) fn prepare_empty(platform: &Platform, config: &Config) -> Result<(), OpenError> {
+pub(super) fn prepare_empty_directory(
+    platform: &Platform,
+    config: &Config,
+) -> Result<(), OpenError> {
     let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
-    let entries = disk.list(dir).map_err(io("cannot list", dir))?;
-    if let Some(other) = entries.iter().find(|e| !INIT_LEFTOVERS.contains(&e.name.as_str())) {
-        let (path, entry) = (dir.display().to_string(), other.name.clone());
+    let entries = disk.list(dir).map_err(io_error("cannot list", dir))?;
+    if let Some(unexpected_entry) =
+        entries.iter().find(|e| !INIT_LEFTOVERS.contains(&e.name.as_str()))
+    {
+        let (path, entry) = (dir.display().to_string(), unexpected_entry.name.clone());
         return Err(OpenError::NotADataDirectory { path, entry });
     }
     let metadata_dir = dir.join("metadata");
     if entries.iter().any(|entry| entry.name == "metadata") {
-        disk.remove_dir_all(&metadata_dir).map_err(io("cannot remove", &metadata_dir))?;
+        disk.remove_dir_all(&metadata_dir).map_err(io_error("cannot remove", &metadata_dir))?;
     }
-    disk.create_dir_all(&metadata_dir).map_err(io("cannot create", &metadata_dir))
+    disk.create_dir_all(&metadata_dir).map_err(io_error("cannot create", &metadata_dir))
 }
 
-/// Initializes a single-node cluster in a directory prepared by `prepare_empty`.
+/// Initializes a single-node cluster in a directory prepared by `prepare_empty_directory`.
 pub(super) fn init_cluster(
     platform: &Platform,
     config: &Config,
@@ -203,9 +212,9 @@ pub(super) fn commit_identity(
     metadata: Metadata,
 ) -> Result<DirectoryState, OpenError> {
     let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
-    disk.sync_dir(dir).map_err(io("cannot sync", dir))?;
+    disk.sync_dir(dir).map_err(io_error("cannot sync", dir))?;
     identity.store(disk, dir).map_err(OpenError::Identity)?;
-    pending_join::remove(disk, dir).map_err(io("cannot clean up", dir))?;
+    pending_join::remove(disk, dir).map_err(io_error("cannot clean up", dir))?;
     Ok(DirectoryState { identity, metadata })
 }
 
@@ -215,15 +224,15 @@ pub(super) fn open_standalone(
     config: &Config,
     addresses: &Addresses,
 ) -> Result<(LockedDirectory, DirectoryState), OpenError> {
-    let (locked, identity) = lock_directory(platform, config)?;
+    let (lock, identity) = lock_directory(platform, config)?;
     let directory = match identity {
         Some(identity) => read_metadata(platform, config, identity)?,
         None => {
-            prepare_empty(platform, config)?;
+            prepare_empty_directory(platform, config)?;
             init_cluster(platform, config, addresses, None)?
         }
     };
-    Ok((locked, directory))
+    Ok((lock, directory))
 }
 
 /// Returns the member record that this node proposes to the cluster.

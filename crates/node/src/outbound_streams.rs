@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 /// Bytes streamed to each peer. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct OutboundStreams {
-    total: Arc<Counter>,
+    total_bytes: Arc<Counter>,
     /// Bounded by the number of members seen since startup.
     by_host: Arc<Mutex<BTreeMap<HostId, StreamProgress>>>,
 }
@@ -20,13 +20,13 @@ pub(super) struct OutboundStreams {
 /// Bytes streamed to one peer since the last ring change, including retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct StreamProgress {
-    ring_version: u64,
+    ring_epoch: u64,
     bytes: u64,
 }
 
 impl OutboundStreams {
     pub(super) fn new(total: Arc<Counter>) -> OutboundStreams {
-        OutboundStreams { total, by_host: Arc::default() }
+        OutboundStreams { total_bytes: total, by_host: Arc::default() }
     }
 
     /// Counts the size of a streaming response once it is available.
@@ -34,10 +34,10 @@ impl OutboundStreams {
         &self,
         host: HostId,
         metadata: &Arc<Metadata>,
-        received: HandlerOutcome,
+        outcome: HandlerOutcome,
         reply: &ResponseWriter<'_>,
     ) -> HandlerOutcome {
-        match received {
+        match outcome {
             HandlerOutcome::Pending(response) => {
                 let (streams, metadata) = (self.clone(), metadata.clone());
                 HandlerOutcome::Pending(Box::pin(async move {
@@ -54,20 +54,20 @@ impl OutboundStreams {
         }
     }
 
-    fn add(&self, host: HostId, ring_version: u64, bytes: usize) {
-        self.total.add(bytes as u64);
+    fn add(&self, host: HostId, ring_epoch: u64, bytes: usize) {
+        self.total_bytes.add(bytes as u64);
         let mut by_host = self.by_host.lock();
         let progress = by_host.entry(host).or_default();
-        if progress.ring_version < ring_version {
-            *progress = StreamProgress { ring_version, bytes: 0 };
+        if progress.ring_epoch < ring_epoch {
+            *progress = StreamProgress { ring_epoch, bytes: 0 };
         }
         progress.bytes += bytes as u64;
     }
 
-    /// Returns the bytes streamed to each peer for `ring_version`.
-    pub(super) fn since(&self, ring_version: u64) -> Vec<(HostId, u64)> {
+    /// Returns the bytes streamed to each peer during `ring_epoch`.
+    pub(super) fn bytes_by_peer(&self, ring_epoch: u64) -> Vec<(HostId, u64)> {
         let by_host = self.by_host.lock();
-        let progress = by_host.iter().filter(|(_, progress)| progress.ring_version == ring_version);
+        let progress = by_host.iter().filter(|(_, progress)| progress.ring_epoch == ring_epoch);
         progress.map(|(host, progress)| (*host, progress.bytes)).collect()
     }
 }
@@ -82,8 +82,11 @@ mod tests {
         streams.add(HostId([1; 16]), 5, 100);
         streams.add(HostId([2; 16]), 5, 1);
         streams.add(HostId([1; 16]), 5, 10);
-        assert_eq!(streams.since(5), [(HostId([1; 16]), 110), (HostId([2; 16]), 1)]);
+        assert_eq!(streams.bytes_by_peer(5), [(HostId([1; 16]), 110), (HostId([2; 16]), 1)]);
         streams.add(HostId([1; 16]), 8, 7);
-        assert_eq!((streams.since(8), streams.total.get()), (vec![(HostId([1; 16]), 7)], 118));
+        assert_eq!(
+            (streams.bytes_by_peer(8), streams.total_bytes.get()),
+            (vec![(HostId([1; 16]), 7)], 118)
+        );
     }
 }

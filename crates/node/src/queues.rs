@@ -41,7 +41,7 @@ pub(crate) fn queue_usage(
     }));
     let Some(internode) = internode else { return queues };
     let (mut outbound, limits) = (internode.connections(), internode.limits());
-    outbound.retain(|view| view.direction == Direction::Outbound);
+    outbound.retain(|connection| connection.direction == Direction::Outbound);
     queues.push(QueueUsage {
         name: "outbound internode bytes queued",
         size: internode.queued_bytes(),
@@ -49,7 +49,7 @@ pub(crate) fn queue_usage(
     });
     queues.push(QueueUsage {
         name: "in-flight requests on one connection",
-        size: outbound.iter().map(|view| view.pending).max().unwrap_or(0),
+        size: outbound.iter().map(|connection| connection.pending).max().unwrap_or(0),
         // A forwarded request awaits several responses.
         limit: limits.requests_max + RELAYS_MAX + 1,
     });

@@ -40,7 +40,7 @@ pub enum NotReady {
 pub(crate) struct Readiness {
     engine: Engine,
     membership: Arc<Membership>,
-    faults: Arc<FailureState>,
+    failure_state: Arc<FailureState>,
     tasks: TaskTracker,
     cluster_name: String,
     is_starting: AtomicBool,
@@ -51,12 +51,20 @@ impl Readiness {
     pub(crate) fn new(
         engine: Engine,
         membership: Arc<Membership>,
-        faults: Arc<FailureState>,
+        failure_state: Arc<FailureState>,
         tasks: TaskTracker,
         cluster_name: String,
     ) -> Readiness {
         let (is_starting, is_listening) = (AtomicBool::new(true), AtomicBool::new(false));
-        Readiness { engine, membership, faults, tasks, cluster_name, is_starting, is_listening }
+        Readiness {
+            engine,
+            membership,
+            failure_state,
+            tasks,
+            cluster_name,
+            is_starting,
+            is_listening,
+        }
     }
 
     /// Returns whether the node is still joining or catching up. Only read-only admin commands are
@@ -94,7 +102,7 @@ impl Readiness {
             Some(MemberState::Left) => return Err(NotReady::Left),
             Some(MemberState::Normal) => {}
         }
-        if let Some(reason) = self.faults.stopped() {
+        if let Some(reason) = self.failure_state.stop_reason() {
             return Err(NotReady::DiskFailed(reason.to_owned()));
         }
         if self.engine.is_drained() {

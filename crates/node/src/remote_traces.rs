@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cql_lite::types::frames::put_framed;
 use cql_lite::types::functions::time::timeuuid_at;
+use cql_lite::types::serialization::put_length_prefixed;
 use cql_lite::types::text::print_uuid;
 use cql_lite::wire::Consistency;
 use helenus_common::HostId;
@@ -30,7 +30,8 @@ const VERSION: u8 = 1;
 const KEYSPACE: &str = "system_traces";
 /// Limit on the remote rows of one query. One node's events of a trace take under 150 KiB.
 const FETCHED_BYTES_MAX: usize = 4 << 20;
-/// Wait for a replica's events. Drivers allow about two seconds for fetching a whole trace.
+/// Timeout for fetching a replica's events. Drivers allow about two seconds for fetching a whole
+/// trace.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns a version 1 UUID that identifies `host_id` as the trace's coordinator.
@@ -50,29 +51,29 @@ pub(super) fn fetch(
     keys: &[PartitionKey],
 ) -> Option<RemoteRows> {
     let peers = coordinator.peers().filter(|_| table.keyspace == KEYSPACE)?.clone();
-    let (state, local) = (metadata.state(), metadata.host_id());
+    let (state, local_id) = (metadata.state(), metadata.host_id());
     let ids: Vec<[u8; 16]> = keys.iter().filter_map(|key| (*key.key).try_into().ok()).collect();
     // Several host ids may share a suffix, so every match counts as the coordinator.
-    let coordinates = |host: HostId, id: &[u8; 16]| host.0.last_chunk::<4>() == id.last_chunk();
-    let has_events = table.name == "events";
-    let has_rows = move |host, id: &[u8; 16]| has_events || coordinates(host, id);
+    let is_coordinator = |host: HostId, id: &[u8; 16]| host.0.last_chunk::<4>() == id.last_chunk();
+    let is_events_table = table.name == "events";
+    let has_rows = move |host, id: &[u8; 16]| is_events_table || is_coordinator(host, id);
     let mut members: Vec<_> = state.members.active().cloned().collect();
-    members.retain(|m| m.host_id != local && ids.iter().any(|id| has_rows(m.host_id, id)));
+    members.retain(|m| m.host_id != local_id && ids.iter().any(|id| has_rows(m.host_id, id)));
     if members.is_empty() {
         return None;
     }
     let deadline = peers.internode.deadline(coordinator.timeouts().read);
     let table = Arc::clone(table);
     Some(Box::pin(async move {
-        let (mut rows, mut fetched_bytes, mut failed) = (Vec::new(), 0, Vec::new());
+        let (mut rows, mut fetched_bytes, mut failed_hosts) = (Vec::new(), 0, Vec::new());
         for id in ids {
             let payload = Bytes::from([[VERSION].as_slice(), &id, table.name.as_bytes()].concat());
             let mut requests = Vec::new();
             for member in members.iter().filter(|member| has_rows(member.host_id, &id)) {
                 let (host, address) = (member.host_id, member.internode_address);
-                let deadline = match coordinates(host, &id) {
+                let deadline = match is_coordinator(host, &id) {
                     true => deadline,
-                    false if failed.contains(&host) => continue,
+                    false if failed_hosts.contains(&host) => continue,
                     false => deadline.min(peers.internode.deadline(REPLICA_TIMEOUT)),
                 };
                 let (verb, payload) = (Verb::TraceRead, payload.clone());
@@ -89,7 +90,7 @@ pub(super) fn fetch(
                 };
                 let response = match response {
                     Ok(response) => response,
-                    Err(cause) if coordinates(host, &id) => {
+                    Err(cause) if is_coordinator(host, &id) => {
                         let (id, consistency) = (print_uuid(&id), Consistency::One);
                         return Err(Error::new(
                             ErrorKind::Unavailable { consistency, required: 1, alive: 0 },
@@ -99,7 +100,7 @@ pub(super) fn fetch(
                         ));
                     }
                     Err(_) => {
-                        failed.push(host);
+                        failed_hosts.push(host);
                         continue;
                     }
                 };
@@ -149,16 +150,19 @@ fn local_rows(
 fn encode_rows(rows: &[VirtualRow]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for cell in rows.iter().flatten() {
-        put_framed(&mut bytes, cell.as_deref());
+        put_length_prefixed(&mut bytes, cell.as_deref());
     }
     bytes
 }
 
-fn decode_rows(bytes: &[u8], columns: usize) -> std::result::Result<Vec<VirtualRow>, CodecError> {
+fn decode_rows(
+    bytes: &[u8],
+    column_count: usize,
+) -> std::result::Result<Vec<VirtualRow>, CodecError> {
     let (mut reader, mut rows) = (Reader::new(bytes), Vec::new());
     while !reader.is_empty() {
-        let mut row = Vec::with_capacity(columns);
-        for _ in 0..columns {
+        let mut row = Vec::with_capacity(column_count);
+        for _ in 0..column_count {
             row.push(match usize::try_from(reader.i32_be()?) {
                 Ok(length) => Some(reader.bytes(length)?.to_vec()),
                 Err(_) => None,

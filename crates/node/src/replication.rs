@@ -27,7 +27,7 @@ pub(crate) struct Replication {
     pub(crate) range_movements: Arc<RangeMovementDriver>,
     pub(crate) outbound_streams: OutboundStreams,
     replica: Arc<ReplicaVerbHandler>,
-    counters: Arc<CounterLeader>,
+    counter_leader: Arc<CounterLeader>,
     batchlog_replayer: BatchlogReplayer,
 }
 
@@ -39,7 +39,7 @@ impl Replication {
         store: &Arc<LocalStore>,
         messaging: &Messaging,
         registry: &Registry,
-        local: CoordinatorServices,
+        services: CoordinatorServices,
         traces: &Arc<Traces>,
     ) -> Result<Replication, OpenError> {
         let (internode, liveness) = (&messaging.internode, messaging.gossip.liveness());
@@ -57,13 +57,13 @@ impl Replication {
             metadata: store.metadata.clone(),
             liveness: liveness.clone(),
             internode: internode.clone(),
-            locator: local.locator.clone(),
-            replica: local.replica.clone(),
+            locator: services.locator.clone(),
+            replica: services.replica.clone(),
         };
         let host_id = store.metadata.host_id();
         let hints = Arc::new(Hints::new(hint_store, downtime, host_id, hints_context));
         let reads = Arc::new(ReadServices {
-            replica: local.replica.clone(),
+            replica: services.replica.clone(),
             internode: internode.clone(),
             clock: clock.clone(),
             runtime: runtime.clone(),
@@ -72,7 +72,7 @@ impl Replication {
             metrics: ReadMetrics::new(registry),
         });
         let peers = Peers { internode: internode.clone(), liveness, reads, hints: hints.clone() };
-        let coordinator = Arc::new(Coordinator::new(local, config.timeouts, Some(peers)));
+        let coordinator = Arc::new(Coordinator::new(services, config.timeouts, Some(peers)));
         let range_movements = RangeMovementDriver::new(
             coordinator.clone(),
             runtime.clone(),
@@ -93,7 +93,7 @@ impl Replication {
                 runtime.clone(),
                 traces.clone(),
             ),
-            counters: Arc::new(CounterLeader {
+            counter_leader: Arc::new(CounterLeader {
                 tombstones_max: config.guardrails.tombstone.fail(),
                 coordinator: Arc::downgrade(&coordinator),
                 clock: clock.clone(),
@@ -107,13 +107,13 @@ impl Replication {
     /// Starts serving the replica verbs and spawns the background tasks. Called once.
     pub(crate) fn start(self: &Arc<Self>, tasks: &TaskTracker, verbs: &VerbRegistry) {
         self.replica.register_verbs(verbs);
-        self.counters.register_verbs(verbs);
+        self.counter_leader.register_verbs(verbs);
         self.hints.register_verbs(verbs);
         let (replica, streams) = (self.replica.clone(), self.outbound_streams.clone());
         let metadata = self.coordinator.metadata.clone();
         verbs.register(Verb::StreamRange, move |from, message, reply| {
-            let received = replica.read(from, &message, reply);
-            streams.record(from.host_id, &metadata, received, reply)
+            let outcome = replica.read(from, &message, reply);
+            streams.record(from.host_id, &metadata, outcome, reply)
         });
         tasks.spawn_worker("helenus-hints", self.hints.clone().run());
         tasks.spawn_worker("helenus-stream", self.range_movements.clone().run());

@@ -8,12 +8,12 @@ use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
 use helenus_schema::Schema;
 
 /// Returns the events between two schemas, in dependency order.
-pub(super) fn schema_events(before: &Schema, after: &Schema) -> Vec<SchemaChange> {
+pub(super) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<SchemaChange> {
     let mut events = Vec::new();
-    if before.schema_version == after.schema_version {
+    if old_schema.schema_version == new_schema.schema_version {
         return events;
     }
-    let (old_keyspaces, new_keyspaces) = (before.keyspaces(), after.keyspaces());
+    let (old_keyspaces, new_keyspaces) = (old_schema.keyspaces(), new_schema.keyspaces());
     for name in old_keyspaces.keys().filter(|name| !new_keyspaces.contains_key(*name)) {
         events.push(SchemaChange::keyspace(SchemaChangeKind::Dropped, name));
     }
@@ -34,19 +34,20 @@ pub(super) fn schema_events(before: &Schema, after: &Schema) -> Vec<SchemaChange
             Some(_) => {}
         }
         let (no_tables, no_types) = (BTreeMap::new(), BTreeMap::new());
-        let tables = old.map_or(&no_tables, |old| &old.tables);
-        let types = old.map_or(&no_types, |old| &old.types);
+        let old_tables = old.map_or(&no_tables, |old| &old.tables);
+        let old_types = old.map_or(&no_types, |old| &old.types);
         // Tables depend on types, so types are created first and dropped last.
-        let type_events = diff_objects(SchemaTarget::Type, name, types, &new.types, |_, _| true);
+        let type_events =
+            diff_objects(SchemaTarget::Type, name, old_types, &new.types, |_, _| true);
         let table_events =
-            diff_objects(SchemaTarget::Table, name, tables, &new.tables, |old, new| {
+            diff_objects(SchemaTarget::Table, name, old_tables, &new.tables, |old, new| {
                 old.id == new.id
             });
-        let (dropped_types, new_types): (Vec<_>, Vec<_>) =
+        let (type_drop_events, other_type_events): (Vec<_>, Vec<_>) =
             type_events.into_iter().partition(|event| event.change == SchemaChangeKind::Dropped);
-        events.extend(new_types);
+        events.extend(other_type_events);
         events.extend(table_events);
-        events.extend(dropped_types);
+        events.extend(type_drop_events);
     }
     events
 }

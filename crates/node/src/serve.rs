@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use helenus_common::config::Config;
 use helenus_platform::net::Network;
-use helenus_telemetry::{Kind, Registry};
+use helenus_telemetry::{MetricKind, Registry};
 use helenus_transport::{Clients, EventHub, Limits, Server, ServerMetrics, Services};
 
 use crate::Platform;
@@ -56,8 +56,8 @@ impl ClientServer {
             statement_bytes_max: config.statement_bytes_max,
             bytes_in_flight_max: config.bytes_in_flight_max,
             connection_bytes_in_flight_max: config.connection_bytes_in_flight_max,
-            node_pending_max: config.requests_max,
-            pending_max: config.connection_requests_max,
+            node_deferred_max: config.requests_max,
+            deferred_max: config.connection_requests_max,
             startup_timeout: config.startup_timeout,
             stall_timeout: config.stall_timeout,
             ..Limits::default()
@@ -67,7 +67,7 @@ impl ClientServer {
         self.registry.callback(
             "helenus_connection_memory_bytes",
             "Memory used by client connections beyond their reserved share.",
-            Kind::Gauge,
+            MetricKind::Gauge,
             move || vec![(Vec::new(), gauge_memory.reserved() as f64)],
         );
         let services = Services {

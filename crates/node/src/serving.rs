@@ -14,7 +14,7 @@ pub(crate) struct ServingStatus {
     pub(crate) engine: Engine,
     pub(crate) metadata: Arc<Metadata>,
     pub(crate) gossip: Option<GossipReader>,
-    pub(crate) faults: Arc<FailureState>,
+    pub(crate) failure_state: Arc<FailureState>,
 }
 
 impl ServingStatus {
@@ -36,7 +36,7 @@ impl ServingStatus {
 
     /// Returns the error for a node that is not serving. Its kind makes drivers try another node.
     pub(crate) fn not_serving_error(&self) -> Error {
-        let message = match (self.engine.is_drained(), self.faults.stopped()) {
+        let message = match (self.engine.is_drained(), self.failure_state.stop_reason()) {
             (false, _) => {
                 "The node's disk is full and it cannot apply schema changes: it serves no \
                  requests until space is freed"

@@ -6,7 +6,7 @@ use std::time::Duration;
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::{Config, DurabilityMode};
-use helenus_coordinator::{LocalCounterId, Timestamps};
+use helenus_coordinator::{LocalCounterId, TimestampGenerator};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::DiskLock;
 use helenus_replica::{Workers, batchlog};
@@ -22,8 +22,8 @@ use crate::snapshots::Snapshots;
 
 /// Maximum number of tasks queued per worker pool before new ones are rejected.
 pub(super) const POOL_QUEUE_CAPACITY: usize = 4096;
-/// Distance of the timestamp ceiling from the latest timestamp, and the margin at which it is
-/// renewed.
+/// Distance by which the timestamp ceiling is set ahead of the latest timestamp. It is renewed once
+/// less than `CEILING_RENEW_MARGIN_MICROS` remains.
 const CEILING_AHEAD_MICROS: i64 = 5_000_000;
 const CEILING_RENEW_MARGIN_MICROS: i64 = 2_500_000;
 
@@ -35,7 +35,7 @@ pub(crate) struct LocalStore {
     /// The id of this node's counter shards. Its generation is stored in the identity.
     pub(crate) counter_id: Arc<LocalCounterId>,
     /// Generates write timestamps above the previous run's ceiling, which is stored in the identity.
-    pub(crate) timestamps: Arc<Timestamps>,
+    pub(crate) timestamps: Arc<TimestampGenerator>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) workers: Arc<Workers>,
     pub(crate) clock: Arc<dyn Clock>,
@@ -50,7 +50,7 @@ impl LocalStore {
     pub(crate) fn open(
         platform: &Platform,
         config: &Config,
-        locked: LockedDirectory,
+        locked_dir: LockedDirectory,
         directory: DirectoryState,
     ) -> Result<Arc<LocalStore>, OpenError> {
         let (disk, dir) = (platform.disk.clone(), config.data_dir.clone());
@@ -63,31 +63,32 @@ impl LocalStore {
             identity.counter_generation = identity.counter_generation.saturating_add(1);
         }
         identity.stopped_cleanly = false;
-        let applied = std::mem::replace(&mut identity.metadata_epoch, metadata.epoch());
+        let applied_epoch = std::mem::replace(&mut identity.metadata_epoch, metadata.epoch());
         // Keep the old epoch until pending truncations and range cleanups have been applied.
-        let has_pending_cleanup =
-            has_unapplied_ring_change || metadata.state().truncations().any(|(_, at)| at > applied);
+        let has_pending_cleanup = has_unapplied_ring_change
+            || metadata.state().truncations().any(|(_, epoch)| epoch > applied_epoch);
         if has_pending_cleanup {
-            identity.metadata_epoch = applied;
+            identity.metadata_epoch = applied_epoch;
         }
         let now = platform.clock.wall_micros();
         identity.next_generation(now);
         if config.seeds.is_empty() && metadata.state().members.active().count() == 1 {
-            // No peer can know a later generation. With peers, this is recorded after the shadow
-            // round.
+            // No peer can have seen a later generation. A node with peers records the announced
+            // generation after the shadow round instead.
             identity.announced_generation = identity.gossip_generation;
         }
-        let floor = identity.timestamp_ceiling;
-        identity.timestamp_ceiling = initial_ceiling(floor, now);
+        let previous_ceiling = identity.timestamp_ceiling;
+        identity.timestamp_ceiling = initial_ceiling(previous_ceiling, now);
         identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
 
-        let engine = open_engine(platform, config, &identity, &metadata, applied)?;
+        let engine = open_engine(platform, config, &identity, &metadata, applied_epoch)?;
         if has_pending_cleanup {
             identity.metadata_epoch = metadata.epoch();
             identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
         }
         let metadata = Arc::new(metadata);
         let metrics = engine.metrics();
+        let elapsed = platform.clock.monotonic().saturating_sub(locked_dir.started_at);
         tracing::info!(
             dir = %dir.display(),
             host_id = %identity.host_id,
@@ -95,7 +96,7 @@ impl LocalStore {
             stopped_cleanly,
             replayed_records = metrics.replayed_records.get(),
             orphans_removed = metrics.orphans_removed.get(),
-            took_ms = platform.clock.monotonic().saturating_sub(locked.started_at).as_secs_f64() * 1000.0,
+            took_ms = elapsed.as_secs_f64() * 1000.0,
             "opened the data directory"
         );
 
@@ -112,23 +113,23 @@ impl LocalStore {
             identity: identity.clone(),
             dir,
         });
-        snapshots.remove_unfinished();
+        snapshots.remove_incomplete();
         Ok(Arc::new(LocalStore {
             engine,
             metadata,
             identity,
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
-            timestamps: Arc::new(Timestamps::new(platform.clock.clone(), floor)),
+            timestamps: Arc::new(TimestampGenerator::new(platform.clock.clone(), previous_ceiling)),
             snapshots,
             workers,
             clock: platform.clock.clone(),
-            opened_at: locked.started_at,
-            lock: Mutex::new(Some(locked.lock)),
+            opened_at: locked_dir.started_at,
+            lock: Mutex::new(Some(locked_dir.lock)),
         }))
     }
 
     /// Returns the total SSTable size in bytes.
-    pub(crate) fn load(&self) -> u64 {
+    pub(crate) fn load_bytes(&self) -> u64 {
         let engine = &self.engine;
         let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
         stats.map(|stats| stats.sstable_bytes).sum()
@@ -143,22 +144,24 @@ impl LocalStore {
     /// Durably raises the upper bound for generated timestamps if they are close to it. Blocks on
     /// disk I/O.
     pub(crate) fn renew_timestamp_ceiling(&self) -> Result<(), IdentityError> {
-        let last = self.timestamps.last();
-        if self.identity.get().timestamp_ceiling.saturating_sub(last) >= CEILING_RENEW_MARGIN_MICROS
+        let last_timestamp = self.timestamps.last();
+        if self.identity.get().timestamp_ceiling.saturating_sub(last_timestamp)
+            >= CEILING_RENEW_MARGIN_MICROS
         {
             return Ok(());
         }
-        self.identity.update(|identity| identity.timestamp_ceiling = last + CEILING_AHEAD_MICROS)
+        self.identity
+            .update(|identity| identity.timestamp_ceiling = last_timestamp + CEILING_AHEAD_MICROS)
     }
 
     /// Syncs the commit log and records a clean shutdown. All background tasks must have exited.
     pub(crate) fn close(&self) -> Result<(), OpenError> {
         let result = self.engine.close().map_err(OpenError::Engine).and_then(|()| {
-            let stopped = self.identity.update(|identity| {
+            let update_result = self.identity.update(|identity| {
                 identity.timestamp_ceiling = self.timestamps.last();
                 identity.stopped_cleanly = true;
             });
-            stopped.map_err(OpenError::Identity)
+            update_result.map_err(OpenError::Identity)
         });
         self.workers.close();
         result
@@ -182,31 +185,31 @@ impl LocalStore {
 ///
 /// It exceeds the previous run's ceiling by only one second, so that a crash loop does not push
 /// timestamps far into the future.
-fn initial_ceiling(floor: i64, now: i64) -> i64 {
-    now.saturating_add(CEILING_AHEAD_MICROS).max(floor.saturating_add(1_000_000))
+fn initial_ceiling(previous_ceiling: i64, now: i64) -> i64 {
+    now.saturating_add(CEILING_AHEAD_MICROS).max(previous_ceiling.saturating_add(1_000_000))
 }
 
 fn engine_error(error: helenus_storage::Error) -> OpenError {
-    let is_log = match error.location() {
+    let is_commit_log = match error.location() {
         ErrorLocation::File { path, .. } => {
             path.parent().is_some_and(|dir| dir.ends_with("engine/log"))
         }
         _ => false,
     };
-    if is_log && error.kind() == ErrorKind::Corrupt {
+    if is_commit_log && error.kind() == ErrorKind::Corrupt {
         return OpenError::CommitLogCorrupt(error);
     }
     OpenError::Engine(error)
 }
 
-/// Opens the engine for the current schema and redoes the truncations and cleanups after epoch
-/// `applied`.
+/// Opens the engine for the current schema and redoes the truncations and cleanups after
+/// `applied_epoch`.
 fn open_engine(
     platform: &Platform,
     config: &Config,
     identity: &Identity,
     metadata: &Metadata,
-    applied: u64,
+    applied_epoch: u64,
 ) -> Result<Engine, OpenError> {
     let options = engine_options(platform, config, identity);
     let mut tables = engine_tables(&metadata.schema());
@@ -214,20 +217,21 @@ fn open_engine(
     let (disk, clock, random) =
         (platform.disk.clone(), platform.clock.clone(), platform.random.clone());
     let engine = Engine::open(options, disk, clock, random, &tables).map_err(engine_error)?;
-    for (table, version) in metadata.state().truncations() {
+    for (table, epoch) in metadata.state().truncations() {
         // Skip tables that have since been dropped.
         if tables.iter().any(|(id, ..)| *id == table) {
-            match version > applied {
+            match epoch > applied_epoch {
                 // The node stopped, or ran out of disk space, before applying the truncation.
-                true => engine.truncate(table, version).map_err(engine_error)?,
-                false => engine.restore_truncation_time(table, version).map_err(engine_error)?,
+                true => engine.truncate(table, epoch).map_err(engine_error)?,
+                false => engine.restore_truncation_time(table, epoch).map_err(engine_error)?,
             }
         }
     }
-    if metadata.ring_epoch() > applied {
+    if metadata.ring_epoch() > applied_epoch {
         // The node may have stopped before cleaning up regained ranges.
-        let stale = regained_table_ranges(None, &metadata.state(), &identity.host_id, |_| true);
-        cleanup_ranges(&engine, &stale).map_err(engine_error)?;
+        let stale_ranges =
+            regained_table_ranges(None, &metadata.state(), &identity.host_id, |_| true);
+        cleanup_ranges(&engine, &stale_ranges).map_err(engine_error)?;
     }
     for corruption in engine.log_corruption() {
         tracing::error!(%corruption, "commit_log.skip_corrupt: acknowledged writes may be lost");
@@ -261,7 +265,7 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
         memtable_total_bytes_max: config.memtable_total_bytes,
         block_cache_bytes: config.block_cache_bytes,
         skip_corrupt_log: config.skip_corrupt_log,
-        fork: platform.runtime.clone(),
+        executor: platform.runtime.clone(),
         // The epoch in IDENTITY proves that the metadata log is complete, so a table missing from
         // the schema was dropped, perhaps just before a crash.
         drop_unlisted_tables: true,

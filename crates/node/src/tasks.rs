@@ -16,23 +16,23 @@ use helenus_platform::signal::Signal;
 #[derive(Clone)]
 pub(crate) struct TaskTracker {
     runtime: Arc<dyn Runtime>,
-    state: Arc<State>,
+    state: Arc<TrackerState>,
 }
 
 #[derive(Default)]
-struct State {
-    /// At epoch 0 until shutdown starts.
+struct TrackerState {
+    /// Notified when shutdown starts, and never before.
     stopped: Signal,
-    running: AtomicUsize,
+    running_count: AtomicUsize,
     finished: Signal,
 }
 
 /// Counts a task as running until dropped, including on panic.
-struct TaskGuard(Arc<State>);
+struct TaskGuard(Arc<TrackerState>);
 
 impl Drop for TaskGuard {
     fn drop(&mut self) {
-        self.0.running.fetch_sub(1, Ordering::SeqCst);
+        self.0.running_count.fetch_sub(1, Ordering::SeqCst);
         self.0.finished.notify_all();
     }
 }
@@ -74,7 +74,7 @@ impl TaskTracker {
     }
 
     fn track(&self, task: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
-        self.state.running.fetch_add(1, Ordering::SeqCst);
+        self.state.running_count.fetch_add(1, Ordering::SeqCst);
         let guard = TaskGuard(self.state.clone());
         Box::pin(async move {
             task.await;
@@ -82,23 +82,23 @@ impl TaskTracker {
         })
     }
 
-    /// Asks all tasks to exit.
+    /// Signals all tasks to exit.
     pub(crate) fn stop(&self) {
         self.state.stopped.notify_all();
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.state.stopped.epoch() > 0
+        self.state.stopped.version() > 0
     }
 
     /// Waits until every task has exited.
     pub(crate) async fn wait_idle(&self) {
         loop {
-            let epoch = self.state.finished.epoch();
-            if self.state.running.load(Ordering::SeqCst) == 0 {
+            let epoch = self.state.finished.version();
+            if self.state.running_count.load(Ordering::SeqCst) == 0 {
                 return;
             }
-            self.state.finished.wait_past(epoch).await;
+            self.state.finished.changed_since(epoch).await;
         }
     }
 
@@ -114,12 +114,12 @@ impl TaskTracker {
         timeout: Duration,
         signals: [(&Signal, u64); N],
     ) -> bool {
-        let (mut stopped, mut signaled) = (self.state.stopped.wait_past(0), wait_any(signals));
-        let either = poll_fn(|context| match Pin::new(&mut stopped).poll(context) {
+        let (mut stopped, mut signaled) = (self.state.stopped.changed_since(0), wait_any(signals));
+        let stopped_or_signaled = poll_fn(|context| match Pin::new(&mut stopped).poll(context) {
             Poll::Ready(()) => Poll::Ready(()),
             Poll::Pending => Pin::new(&mut signaled).poll(context),
         });
-        self.runtime.timeout(timeout, either).await.is_some()
+        self.runtime.timeout(timeout, stopped_or_signaled).await.is_some()
     }
 }
 
@@ -127,7 +127,7 @@ impl TaskTracker {
 pub(crate) fn wait_any<const N: usize>(
     signals: [(&Signal, u64); N],
 ) -> impl Future<Output = ()> + Unpin + Send {
-    let mut waits = signals.map(|(signal, epoch)| signal.wait_past(epoch));
+    let mut waits = signals.map(|(signal, epoch)| signal.changed_since(epoch));
     poll_fn(move |context| {
         let is_signaled = waits.iter_mut().any(|wait| Pin::new(wait).poll(context).is_ready());
         if is_signaled { Poll::Ready(()) } else { Poll::Pending }

@@ -127,17 +127,17 @@ pub(super) fn run_with(
     };
     let mut response = cql_lite::wire::DetachedResponse::new(ProtocolVersion::V5, 0);
     let mut budget = Budget::UNLIMITED;
-    let execution = response.with(|out| execute(&request, &prepared, &mut budget, out))?;
+    let execution = response.with_writer(|out| execute(&request, &prepared, &mut budget, out))?;
     let mut pending = crate::handler::PendingResponse::new(response);
     let (hold, mut pending) = match execution {
-        Execution::Complete { hold } => (Ok(hold), pending),
+        Execution::Complete { hold_until: hold } => (Ok(hold), pending),
         Execution::Deferred(deferred) => wait_for(async move {
             (deferred.complete(&services, &context, &mut pending).await, pending)
         }),
     };
     // Connections do this at the end of each turn.
     hold?.into_iter().for_each(|position| node.engine().submit_deferred_writes(position));
-    let (out, _) = pending.response().with(|out| out.detach()).finish();
+    let (out, _) = pending.response().with_writer(|out| out.detach()).finish();
     let body = &out[HEADER_BYTES..];
     let opcode = cql_lite::wire::Opcode::Result;
     match decode_response(ProtocolVersion::V5, out[1], opcode, body).unwrap().response {
@@ -154,7 +154,7 @@ fn row_count(node: &Node, table: &str) -> usize {
 }
 
 /// Creates keyspace `k` with tables `t` and `u`, each holding ten rows.
-fn fill(node: &Node) {
+fn create_test_tables(node: &Node) {
     let options = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
     run(node, &format!("CREATE KEYSPACE k WITH replication = {options}")).unwrap();
     for table in ["t", "u"] {
@@ -171,78 +171,87 @@ fn table_directories(fixture: &Fixture) -> Vec<u32> {
     entries.iter().map(|entry| u32::from_str_radix(&entry.name, 16).unwrap()).collect()
 }
 
-/// Runs a statement on a populated node once for each of its disk calls, cutting power at that
-/// call, then calls `check`.
-fn with_power_cut_at_each_call(cql: &str, mut check: impl FnMut(&Fixture, u64)) {
+/// Runs a statement on a populated node once for each of its I/O operations, simulating a power
+/// loss at that operation, then calls `check`.
+fn with_power_loss_at_each_io_op(cql: &str, mut check: impl FnMut(&Fixture, u64)) {
     let setup = || {
         let fixture = Fixture::new();
         let node = fixture.open().unwrap();
-        fill(&node);
+        create_test_tables(&node);
         fixture.close(node);
         let node = fixture.open().unwrap();
         (fixture, node)
     };
     let calls = {
         let (fixture, node) = setup();
-        let before = fixture.disk.calls();
+        let calls_before = fixture.disk.io_ops();
         run(&node, cql).unwrap();
-        fixture.disk.calls() - before
+        fixture.disk.io_ops() - calls_before
     };
     for call in 1..=calls {
         let (fixture, node) = setup();
-        fixture.disk.cut_at_call(fixture.disk.calls() + call);
+        fixture.disk.crash_at_io_op(fixture.disk.io_ops() + call);
         drop(run(&node, cql));
         drop(node);
         fixture.runtime.kill();
-        fixture.disk.power_cut(Default::default());
+        fixture.disk.power_loss(Default::default());
         check(&fixture, call);
     }
 }
 
 #[test]
 fn interrupted_drop_is_completed_on_restart() {
-    let (mut dropped, mut unchanged) = (0, 0);
-    with_power_cut_at_each_call("DROP TABLE k.t", |fixture, call| {
-        let node = fixture.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
-        assert_eq!(row_count(&node, "u"), 10, "cut at call {call}");
+    let (mut dropped_count, mut unchanged_count) = (0, 0);
+    with_power_loss_at_each_io_op("DROP TABLE k.t", |fixture, call| {
+        let node =
+            fixture.open().unwrap_or_else(|error| panic!("power loss at I/O op {call}: {error}"));
+        assert_eq!(row_count(&node, "u"), 10, "power loss at I/O op {call}");
         if node.metadata().schema().table("k", "t").is_some() {
-            unchanged += 1;
-            assert_eq!(row_count(&node, "t"), 10, "cut at call {call}");
+            unchanged_count += 1;
+            assert_eq!(row_count(&node, "t"), 10, "power loss at I/O op {call}");
         } else {
-            dropped += 1;
+            dropped_count += 1;
         }
         let engine_tables: Vec<u32> = node.engine().tables().iter().map(|table| table.0).collect();
-        assert_eq!(table_directories(fixture), engine_tables, "cut at call {call}");
+        assert_eq!(table_directories(fixture), engine_tables, "power loss at I/O op {call}");
         fixture.close(node);
     });
-    assert!(dropped > 2 && unchanged > 0, "{dropped} dropped, {unchanged} unchanged");
+    assert!(
+        dropped_count > 2 && unchanged_count > 0,
+        "{dropped_count} dropped, {unchanged_count} unchanged"
+    );
 }
 
 #[test]
 fn interrupted_truncate_is_completed_on_restart() {
-    let (mut truncated, mut unchanged) = (0, 0);
-    with_power_cut_at_each_call("TRUNCATE k.t", |fixture, call| {
+    let (mut truncated_count, mut unchanged_count) = (0, 0);
+    with_power_loss_at_each_io_op("TRUNCATE k.t", |fixture, call| {
         for _ in 0..2 {
-            let node = fixture.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
+            let node = fixture
+                .open()
+                .unwrap_or_else(|error| panic!("power loss at I/O op {call}: {error}"));
             let is_truncated = node.metadata().state().truncations().next().is_some();
-            *if is_truncated { &mut truncated } else { &mut unchanged } += 1;
+            *if is_truncated { &mut truncated_count } else { &mut unchanged_count } += 1;
             let rows = if is_truncated { 0 } else { 10 };
-            assert_eq!(row_count(&node, "t"), rows, "cut at call {call}");
+            assert_eq!(row_count(&node, "t"), rows, "power loss at I/O op {call}");
             run(&node, "INSERT INTO k.t (k) VALUES (1000)").unwrap();
             run(&node, "DELETE FROM k.t WHERE k = 1000").unwrap();
             fixture.close(node);
         }
     });
-    assert!(truncated > 4 && unchanged > 2, "{truncated} truncated, {unchanged} unchanged");
+    assert!(
+        truncated_count > 4 && unchanged_count > 2,
+        "{truncated_count} truncated, {unchanged_count} unchanged"
+    );
 }
 
 #[test]
 fn truncated_metadata_log_does_not_drop_tables() {
     let fixture = Fixture::new();
     let node = fixture.open().unwrap();
-    fill(&node);
+    create_test_tables(&node);
     fixture.close(node);
-    let before = table_directories(&fixture);
+    let directories_before = table_directories(&fixture);
     let path = Path::new("/data/metadata/log-0000000000000000");
     let file = fixture.disk.open_write(path).unwrap();
     let mut original = vec![0; file.len().unwrap() as usize];
@@ -251,7 +260,7 @@ fn truncated_metadata_log_does_not_drop_tables() {
         file.set_len(length as u64).unwrap();
         let message = fixture.open().unwrap_err().to_string();
         assert!(message.contains("log-0000000000000000 ends at epoch"), "{message}");
-        assert_eq!(table_directories(&fixture), before);
+        assert_eq!(table_directories(&fixture), directories_before);
     }
     file.write_all_at(0, &original).unwrap();
     let node = fixture.open().unwrap();
@@ -262,16 +271,16 @@ fn truncated_metadata_log_does_not_drop_tables() {
 fn close_unlocks_directory_while_handles_remain() {
     let fixture = Fixture::new();
     let node = fixture.open().unwrap();
-    fill(&node);
+    create_test_tables(&node);
     for _ in 0..3 {
         let (handle, engine) = (node.clone(), node.engine().clone());
         fixture.runtime.block_on(100_000, async move { handle.close().await }).unwrap().unwrap();
         assert!(run(&node, "INSERT INTO k.t (k) VALUES (11)").is_err());
         assert!(engine.truncate(helenus_storage::model::TableId(1), 1).is_err());
     }
-    let next = fixture.open().unwrap();
+    let reopened = fixture.open().unwrap();
     assert!(matches!(fixture.open(), Err(OpenError::Locked(_))));
-    assert_eq!(row_count(&next, "t"), 10);
+    assert_eq!(row_count(&reopened, "t"), 10);
     // Dropping the old node must not release the new node's lock.
     drop(node);
     assert!(matches!(fixture.open(), Err(OpenError::Locked(_))));
@@ -350,15 +359,16 @@ fn initialization_survives_power_loss_at_any_point() {
     let calls = {
         let fixture = Fixture::new();
         fixture.open().unwrap();
-        fixture.disk.calls()
+        fixture.disk.io_ops()
     };
     for call in 1..calls {
         let fixture = Fixture::new();
-        fixture.disk.cut_at_call(call);
+        fixture.disk.crash_at_io_op(call);
         drop(fixture.open());
         fixture.runtime.kill();
-        fixture.disk.power_cut(Default::default());
-        let node = fixture.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
+        fixture.disk.power_loss(Default::default());
+        let node =
+            fixture.open().unwrap_or_else(|error| panic!("power loss at I/O op {call}: {error}"));
         fixture.close(node);
     }
 }

@@ -61,13 +61,13 @@ impl VirtualTableProvider for NodeVirtualTables {
         table: &Table,
         keys: Option<&[PartitionKey]>,
     ) -> Result<Vec<VirtualRow>> {
-        let names: Option<Vec<&[u8]>> = keys.map(|keys| keys.iter().map(|k| &*k.key).collect());
-        let key_filter = names.as_deref();
+        let key_bytes: Option<Vec<&[u8]>> = keys.map(|keys| keys.iter().map(|k| &*k.key).collect());
+        let key_filter = key_bytes.as_deref();
         if let Some(rows) = schema_rows::rows(schema, &table.keyspace, &table.name, key_filter) {
             return Ok(rows);
         }
         Ok(match (table.keyspace.as_str(), table.name.as_str()) {
-            ("system", "local") => vec![self.local(schema)],
+            ("system", "local") => vec![self.local_row(schema)],
             ("system", "peers") => self.peers(schema),
             ("system", "peers_v2") => self.peers_v2(schema),
             ("system", "size_estimates") => self.size_estimates(schema, &[None], key_filter),
@@ -105,7 +105,7 @@ impl VirtualTableProvider for NodeVirtualTables {
             }
             ("system_views", "queries") => self.queries(),
             ("system_views", "system_properties") => system_properties(),
-            ("system_views", "helenus") => self.helenus(),
+            ("system_views", "helenus") => self.helenus_rows(),
             ("system_views", "gossip_info") => self.gossip_info(table),
             _ => Vec::new(),
         })
@@ -126,7 +126,7 @@ impl NodeVirtualTables {
         self.identity.get()
     }
 
-    fn local(&self, schema: &Schema) -> Vec<Cell> {
+    fn local_row(&self, schema: &Schema) -> Vec<Cell> {
         let config = &self.config;
         let identity = self.identity();
         let (clients, internode) = (self.addresses.clients, self.addresses.internode);
@@ -167,7 +167,7 @@ impl NodeVirtualTables {
     }
 
     /// Returns Helenus-specific state that has no Cassandra table.
-    fn helenus(&self) -> Vec<Vec<Cell>> {
+    fn helenus_rows(&self) -> Vec<Vec<Cell>> {
         let state = self.metadata.state();
         let leader = self.metadata.raft_status().leader;
         let voters = state.members.raft_config().voters.len();

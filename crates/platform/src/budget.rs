@@ -3,7 +3,7 @@
 /// The work that a connection's turn or a storage call may do before it must yield.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// Remaining units. Visiting a row or cell costs one, as do each 64 bytes.
+    /// Remaining units. Visiting a row or cell costs one unit, plus one unit per 64 bytes.
     pub units: u64,
 }
 

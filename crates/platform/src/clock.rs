@@ -36,8 +36,8 @@ impl Default for RealClock {
 impl Clock for RealClock {
     fn wall_micros(&self) -> i64 {
         match SystemTime::now().duration_since(UNIX_EPOCH) {
-            Ok(since) => i64::try_from(since.as_micros()).unwrap_or(i64::MAX),
-            Err(before) => -i64::try_from(before.duration().as_micros()).unwrap_or(i64::MAX),
+            Ok(elapsed) => i64::try_from(elapsed.as_micros()).unwrap_or(i64::MAX),
+            Err(error) => -i64::try_from(error.duration().as_micros()).unwrap_or(i64::MAX),
         }
     }
 
@@ -61,9 +61,9 @@ impl ManualClock {
     }
 
     /// Advances both wall-clock and monotonic time.
-    pub fn advance(&self, by: Duration) {
-        let nanos = u64::try_from(by.as_nanos()).unwrap_or(u64::MAX);
-        let micros = i64::try_from(by.as_micros()).unwrap_or(i64::MAX);
+    pub fn advance(&self, duration: Duration) {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        let micros = i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
         self.monotonic_nanos.fetch_add(nanos, Ordering::SeqCst);
         self.wall_micros.fetch_add(micros, Ordering::SeqCst);
     }

@@ -35,7 +35,7 @@ impl std::error::Error for CodecError {}
 /// After an error, the position is the start of the failed item.
 #[derive(Debug, Clone)]
 pub struct Reader<'a> {
-    all: &'a [u8],
+    input: &'a [u8],
     rest: &'a [u8],
 }
 
@@ -60,14 +60,14 @@ impl<'a> Reader<'a> {
     #[inline]
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> Self {
-        Reader { all: bytes, rest: bytes }
+        Reader { input: bytes, rest: bytes }
     }
 
     /// Returns the number of bytes read.
     #[inline]
     #[must_use]
     pub fn position(&self) -> usize {
-        self.all.len() - self.rest.len()
+        self.input.len() - self.rest.len()
     }
 
     /// Returns the number of unread bytes.
@@ -193,14 +193,14 @@ impl<'a> Reader<'a> {
     /// Reads a byte string with a varint length prefix. Fails if the length exceeds `max`.
     #[inline]
     pub fn bytes_varint(&mut self, max: usize) -> Result<&'a [u8], CodecError> {
-        let before = self.rest;
+        let saved_rest = self.rest;
         let length = self.varint()?;
         let result = match usize::try_from(length) {
             Ok(length) if length <= max => self.bytes(length),
-            _ => Err(self.error("length of bytes")),
+            _ => Err(self.error("byte string length")),
         };
         result.map_err(|error| {
-            self.rest = before;
+            self.rest = saved_rest;
             CodecError { offset: self.position(), ..error }
         })
     }
@@ -282,7 +282,7 @@ pub trait Put {
     /// Appends a zigzag-encoded varint.
     #[inline]
     fn put_zigzag(&mut self, value: i64) {
-        self.put_varint(zigzag_raw(value));
+        self.put_varint(zigzag_encode(value));
     }
 
     /// Appends a byte string with a varint length prefix.
@@ -307,7 +307,7 @@ impl Put for BytesMut {
     }
 }
 
-fn zigzag_raw(value: i64) -> u64 {
+fn zigzag_encode(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)) as u64
 }
 
@@ -323,7 +323,7 @@ pub fn varint_len(value: u64) -> usize {
 #[inline]
 #[must_use]
 pub fn zigzag_len(value: i64) -> usize {
-    varint_len(zigzag_raw(value))
+    varint_len(zigzag_encode(value))
 }
 
 #[cfg(test)]
@@ -352,8 +352,8 @@ mod tests {
             out.put_varint(value);
             assert_eq!(out.len(), varint_len(value), "{value}");
             assert_eq!(Reader::new(&out).varint(), Ok(value));
-            for cut in 0..out.len() {
-                assert!(Reader::new(&out[..cut]).varint().is_err());
+            for len in 0..out.len() {
+                assert!(Reader::new(&out[..len]).varint().is_err());
             }
         }
     }
@@ -375,14 +375,14 @@ mod tests {
 
     #[test]
     fn varint_over_64_bits_is_rejected() {
-        let mut eleven = [0xffu8; 11];
-        eleven[10] = 0;
-        assert!(Reader::new(&eleven).varint().is_err());
-        let mut over = [0xffu8; 10];
-        over[9] = 2;
-        assert!(Reader::new(&over).varint().is_err());
-        over[9] = 1;
-        assert_eq!(Reader::new(&over).varint(), Ok(u64::MAX));
+        let mut too_long = [0xffu8; 11];
+        too_long[10] = 0;
+        assert!(Reader::new(&too_long).varint().is_err());
+        let mut ten_bytes = [0xffu8; 10];
+        ten_bytes[9] = 2;
+        assert!(Reader::new(&ten_bytes).varint().is_err());
+        ten_bytes[9] = 1;
+        assert_eq!(Reader::new(&ten_bytes).varint(), Ok(u64::MAX));
         assert_eq!(Reader::new(&[0x80, 0x00]).varint(), Ok(0));
     }
 
@@ -406,7 +406,7 @@ mod tests {
         let mut reader = Reader::new(&[5, 1, 2]);
         assert_eq!(reader.bytes_varint(100).unwrap_err().offset, 0);
         assert_eq!(reader.position(), 0);
-        assert_eq!(reader.bytes_varint(4).unwrap_err().expected, "length of bytes");
+        assert_eq!(reader.bytes_varint(4).unwrap_err().expected, "byte string length");
         assert!(reader.bytes(4).is_err());
         assert_eq!(reader.bytes(3), Ok(&[5u8, 1, 2][..]));
         assert!(reader.skip(1).is_err());

@@ -13,18 +13,18 @@ struct YieldPolicy {
     /// Run time earned, as a percentage of the time yielded.
     run_percent: u32,
     /// Earned run time that may accumulate before the thread stops yielding.
-    credit: Duration,
+    max_credit: Duration,
 }
 
-const WORKER_POLICY: YieldPolicy = YieldPolicy { run_percent: 25, credit: Duration::ZERO };
+const WORKER_POLICY: YieldPolicy = YieldPolicy { run_percent: 25, max_credit: Duration::ZERO };
 const TASK_POLICY: YieldPolicy =
-    YieldPolicy { run_percent: 1_000, credit: Duration::from_millis(20) };
+    YieldPolicy { run_percent: 1_000, max_credit: Duration::from_millis(20) };
 /// Cap on one measured yield, since the whole process may have been paused.
 const YIELD_TIME_MAX: Duration = Duration::from_millis(16);
 
 thread_local! {
     /// The time at which the thread has used up its earned run time.
-    static REPAID_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+    static CREDIT_EXPIRES_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 /// Yields to threads waiting for this core, for at most 80% of the caller's time. Workers call this
@@ -44,13 +44,13 @@ pub(crate) fn yield_cpu_sparingly() {
     reason = "CPU time is always real, and no result depends on it"
 )]
 fn yield_with_policy(policy: &YieldPolicy) {
-    let before = Instant::now();
-    let repaid_at = REPAID_AT.get().unwrap_or(before);
-    if repaid_at > before + policy.credit {
+    let yield_start = Instant::now();
+    let credit_expires_at = CREDIT_EXPIRES_AT.get().unwrap_or(yield_start);
+    if credit_expires_at > yield_start + policy.max_credit {
         return;
     }
     std::thread::yield_now();
-    let after = Instant::now();
-    let run_time = (after - before).min(YIELD_TIME_MAX) * policy.run_percent / 100;
-    REPAID_AT.set(Some(repaid_at.max(after) + run_time));
+    let yield_end = Instant::now();
+    let run_time = (yield_end - yield_start).min(YIELD_TIME_MAX) * policy.run_percent / 100;
+    CREDIT_EXPIRES_AT.set(Some(credit_expires_at.max(yield_end) + run_time));
 }

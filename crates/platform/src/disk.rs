@@ -2,8 +2,8 @@
 //!
 //! Every implementation guarantees only the following:
 //! - Written bytes are immediately visible to reads and survive a process crash. They survive a
-//!   power cut only after [`File::sync_data`] returns.
-//! - A created, renamed, linked or removed name survives a power cut only after [`Disk::sync_dir`]
+//!   power loss only after [`File::sync_data`] returns.
+//! - A created, renamed, linked or removed name survives a power loss only after [`Disk::sync_dir`]
 //!   on its directory returns.
 //! - After a failed `sync_data`, the bytes written since the last successful sync are undefined.
 //!   Syncing again does not recover them.
@@ -20,7 +20,7 @@ mod real;
 mod tree;
 
 #[cfg(feature = "simulation")]
-pub use faulty::{FaultyDisk, PowerCutOptions};
+pub use faulty::{FaultyDisk, PowerLossOptions};
 pub use memory::MemoryDisk;
 pub use real::RealDisk;
 
@@ -85,11 +85,11 @@ pub trait File: Send + Sync {
 
     /// Fills `out`, or fails with `UnexpectedEof`.
     fn read_exact_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let mut done = 0;
-        while let Some(rest) = out.get_mut(done..).filter(|rest| !rest.is_empty()) {
-            match self.read_at(offset + done as u64, rest) {
+        let mut filled = 0;
+        while let Some(rest) = out.get_mut(filled..).filter(|rest| !rest.is_empty()) {
+            match self.read_at(offset + filled as u64, rest) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                Ok(n) => done += n,
+                Ok(n) => filled += n,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }

@@ -29,8 +29,10 @@ pub fn bucket_index(value: u64) -> usize {
 /// Returns the largest value in `bucket`.
 #[must_use]
 pub fn bucket_upper_bound(bucket: usize) -> u64 {
-    let Some(above) = bucket.checked_sub(LINEAR_BUCKETS as usize) else { return bucket as u64 };
-    let (power, quarter) = (above / 4 + 3, above as u64 % 4);
+    let Some(log_bucket) = bucket.checked_sub(LINEAR_BUCKETS as usize) else {
+        return bucket as u64;
+    };
+    let (power, quarter) = (log_bucket / 4 + 3, log_bucket as u64 % 4);
     ((5 + quarter) << (power - 2)) - 1
 }
 
@@ -97,7 +99,7 @@ impl BucketCounts {
     pub fn min(&self) -> u64 {
         let first = self.buckets.iter().position(|count| *count > 0);
         first.map_or(0, |bucket| {
-            bucket.checked_sub(1).map_or(0, |before| bucket_upper_bound(before) + 1)
+            bucket.checked_sub(1).map_or(0, |previous| bucket_upper_bound(previous) + 1)
         })
     }
 
@@ -182,7 +184,7 @@ pub struct DecayingHistogram {
     weights: Histogram,
 }
 
-fn minute_of(now: Duration) -> u64 {
+fn minute_index(now: Duration) -> u64 {
     now.as_secs() / SECONDS_PER_MINUTE
 }
 
@@ -192,14 +194,14 @@ impl DecayingHistogram {
     #[must_use]
     pub fn new(now: Duration) -> DecayingHistogram {
         let weights = Histogram::default();
-        DecayingHistogram { created_at: now, minute: AtomicU64::new(minute_of(now)), weights }
+        DecayingHistogram { created_at: now, minute: AtomicU64::new(minute_index(now)), weights }
     }
 
     /// Records `value`. When sampling, `weight` is the number of values that it represents.
     #[inline]
     pub fn record(&self, value: u64, weight: u32, now: Duration) {
-        if minute_of(now) > self.minute.load(Ordering::Relaxed) {
-            self.decay(minute_of(now));
+        if minute_index(now) > self.minute.load(Ordering::Relaxed) {
+            self.decay(minute_index(now));
         }
         self.weights.record(value, UNIT_WEIGHT * u64::from(weight));
     }
@@ -213,8 +215,8 @@ impl DecayingHistogram {
     #[cold]
     fn decay(&self, minute: u64) {
         // Only the thread that advances the minute decays the counts.
-        let before = self.minute.fetch_max(minute, Ordering::Relaxed);
-        let halvings = u32::try_from(minute.saturating_sub(before)).unwrap_or(u32::MAX);
+        let previous_minute = self.minute.fetch_max(minute, Ordering::Relaxed);
+        let halvings = u32::try_from(minute.saturating_sub(previous_minute)).unwrap_or(u32::MAX);
         if halvings > 0 {
             self.weights.halve(halvings);
         }
@@ -223,7 +225,7 @@ impl DecayingHistogram {
     /// Returns the current distribution and rate.
     #[must_use]
     pub fn snapshot(&self, now: Duration) -> DecayedSnapshot {
-        self.decay(minute_of(now));
+        self.decay(minute_index(now));
         let weights = self.weights.snapshot();
         // Avoid extrapolating from less than a second.
         let seconds = self.weighted_seconds(now).max(1.0);
@@ -233,7 +235,7 @@ impl DecayingHistogram {
 
     /// Returns the observation time, decayed in the same way as the samples.
     fn weighted_seconds(&self, now: Duration) -> f64 {
-        let mut minute = minute_of(now);
+        let mut minute = minute_index(now);
         let mut end = now.as_secs_f64();
         let (mut seconds, mut weight) = (0.0, 1.0);
         while weight * UNIT_WEIGHT as f64 >= 1.0 {
@@ -241,7 +243,7 @@ impl DecayingHistogram {
             seconds += weight * (end - start.max(self.created_at.as_secs_f64())).max(0.0);
             (end, weight) = (start, weight / 2.0);
             match minute.checked_sub(1) {
-                Some(before) => minute = before,
+                Some(previous_minute) => minute = previous_minute,
                 None => break,
             }
         }
@@ -310,7 +312,7 @@ mod tests {
         (1200..1500).for_each(|second| histogram.record(50, 1, seconds(second)));
         let weights = histogram.snapshot(seconds(1500)).weights;
         assert_eq!((weights.quantile(0.5), weights.min()), (55, 5));
-        let later = histogram.snapshot(seconds(1500 + 60 * 20));
-        assert_eq!((later.weights.max(), later.per_second), (0, 0.0));
+        let decayed_snapshot = histogram.snapshot(seconds(1500 + 60 * 20));
+        assert_eq!((decayed_snapshot.weights.max(), decayed_snapshot.per_second), (0, 0.0));
     }
 }

@@ -46,7 +46,7 @@ impl MemoryPool {
         MemoryPermit { pool: self.clone(), bytes: 0 }
     }
 
-    /// Returns a permit for `bytes`, or `None` if the pool has too little left.
+    /// Returns a permit for `bytes`, or `None` if the pool has insufficient capacity.
     pub fn try_acquire(self: &Arc<Self>, bytes: usize) -> Option<MemoryPermit> {
         self.try_reserve(bytes).then(|| MemoryPermit { pool: self.clone(), bytes })
     }
@@ -92,9 +92,10 @@ impl MemoryPool {
     }
 
     fn release(&self, bytes: usize) {
-        let after = self.reserved.0.fetch_sub(bytes, Ordering::SeqCst).saturating_sub(bytes);
+        let reserved_bytes =
+            self.reserved.0.fetch_sub(bytes, Ordering::SeqCst).saturating_sub(bytes);
         if self.is_exhausted()
-            && after <= self.resume_threshold
+            && reserved_bytes <= self.resume_threshold
             && self.exhausted.0.swap(false, Ordering::SeqCst)
         {
             self.freed.notify_all();
@@ -117,7 +118,7 @@ impl MemoryPermit {
         self.bytes
     }
 
-    /// Grows the permit to at least `bytes`. Returns `false` if the pool has too little left.
+    /// Grows the permit to at least `bytes`. Returns `false` if the pool has insufficient capacity.
     #[inline]
     #[must_use]
     pub fn try_grow(&mut self, bytes: usize) -> bool {
@@ -127,7 +128,8 @@ impl MemoryPermit {
         self.bytes >= bytes
     }
 
-    /// Grows the permit to at least `bytes`, even beyond the limit. For memory already in use.
+    /// Grows the permit to at least `bytes`, even beyond the limit. Use this to account for memory
+    /// that is already allocated.
     #[inline]
     pub fn force_grow(&mut self, bytes: usize) {
         if !self.try_grow(bytes) {
@@ -164,9 +166,9 @@ mod tests {
         assert_eq!((first.bytes(), pool.reserved()), (60, 60));
         let mut second = pool.empty_permit();
         assert!(!second.try_grow(41) && pool.try_acquire(usize::MAX).is_none());
-        let epoch = pool.freed().epoch();
+        let version = pool.freed().version();
         first.shrink(59);
-        assert_eq!(pool.freed().epoch(), epoch + 1);
+        assert_eq!(pool.freed().version(), version + 1);
         assert!(second.try_grow(41));
         second.force_grow(50);
         assert_eq!(pool.reserved(), 109);

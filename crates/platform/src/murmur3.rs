@@ -53,7 +53,8 @@ fn hash(key: &[u8]) -> i64 {
     fmix(h1).wrapping_add(fmix(h2)) as i64
 }
 
-/// Little-endian, but each byte sign-extended before it is shifted and xored in.
+/// Reads `bytes` as a little-endian integer, sign-extending each byte before it is shifted and
+/// XORed in.
 fn signed_tail(bytes: &[u8]) -> u64 {
     bytes
         .iter()

@@ -61,7 +61,7 @@ impl Shared {
 
     async fn run_worker(&self) {
         loop {
-            let epoch = self.not_empty.epoch();
+            let version = self.not_empty.version();
             let (job, closed) = {
                 let mut queue = self.lock();
                 let job = queue.pending.pop_front();
@@ -76,7 +76,7 @@ impl Shared {
                     self.completed.fetch_add(1, Ordering::Relaxed);
                 }
                 None if closed => return,
-                None => self.not_empty.wait_past(epoch).await,
+                None => self.not_empty.changed_since(version).await,
             }
         }
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 
-use crate::fork::ForkJoin;
+use crate::fork_join::ForkJoin;
 
 pub use real::{Interrupts, TokioRuntime, block_on, shutdown_signal};
 #[cfg(feature = "simulation")]

@@ -3,8 +3,8 @@
 //!
 //! To avoid lost wake-ups, a notifier updates its state and then calls [`Signal::notify_all`],
 //! while a waiter registers and then checks the state. Both use sequentially consistent operations
-//! on `epoch` and `waiter_count`, so either the notifier sees the waiter or the waiter sees the new
-//! state. Without waiters, a notification costs one atomic addition and one load.
+//! on `version` and `waiter_count`, so either the notifier sees the waiter or the waiter sees the
+//! new state. Without waiters, a notification costs one atomic addition and one load.
 //!
 //! The commit log notifies signals on the request path. That rules out the `event-listener` crate,
 //! which takes a lock on every notification and allocates for every polled waiter.
@@ -20,7 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 #[derive(Debug, Default)]
 pub struct Signal {
     /// Number of notifications so far.
-    epoch: AtomicU64,
+    version: AtomicU64,
     /// Number of registered waiters. Lets a notifier skip the lock.
     waiter_count: AtomicUsize,
     waiters: Mutex<Waiters>,
@@ -31,7 +31,7 @@ struct Waiters {
     /// Incremented whenever the list is drained, which invalidates older [`WaiterSlot`]s.
     generation: u64,
     slots: Vec<Option<Waker>>,
-    free: Vec<usize>,
+    free_indexes: Vec<usize>,
 }
 
 /// A waiter's position in a signal's list, which makes re-registration O(1). Use each slot with
@@ -40,26 +40,26 @@ struct Waiters {
 pub struct WaiterSlot(Option<(u64, usize)>);
 
 impl Signal {
-    /// Creates a signal at epoch 0.
+    /// Creates a signal at version 0.
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Returns the number of notifications so far. Read it before checking the guarded state.
-    pub fn epoch(&self) -> u64 {
-        self.epoch.load(Ordering::SeqCst)
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::SeqCst)
     }
 
-    /// Increments the epoch and wakes all registered waiters, which must then register again.
+    /// Increments the version and wakes all registered waiters, which must then register again.
     pub fn notify_all(&self) {
-        self.epoch.fetch_add(1, Ordering::SeqCst);
+        self.version.fetch_add(1, Ordering::SeqCst);
         if self.waiter_count.load(Ordering::SeqCst) == 0 {
             return;
         }
         let wakers = {
             let mut waiters = self.lock();
             waiters.generation += 1;
-            waiters.free.clear();
+            waiters.free_indexes.clear();
             self.waiter_count.store(0, Ordering::SeqCst);
             std::mem::take(&mut waiters.slots)
         };
@@ -82,7 +82,7 @@ impl Signal {
             }
             return;
         }
-        let index = match waiters.free.pop() {
+        let index = match waiters.free_indexes.pop() {
             Some(index) => index,
             None => {
                 waiters.slots.push(None);
@@ -105,7 +105,7 @@ impl Signal {
         if generation == waiters.generation
             && waiters.slots.get_mut(index).and_then(Option::take).is_some()
         {
-            waiters.free.push(index);
+            waiters.free_indexes.push(index);
             self.waiter_count.fetch_sub(1, Ordering::SeqCst);
         }
     }
@@ -116,9 +116,9 @@ impl Signal {
         self.register(&mut WaiterSlot::default(), waker);
     }
 
-    /// Waits until the signal's epoch exceeds `epoch`.
-    pub fn wait_past(&self, epoch: u64) -> WaitPast<'_> {
-        WaitPast { signal: self, epoch, slot: WaiterSlot::default() }
+    /// Waits until the signal's version exceeds `version`.
+    pub fn changed_since(&self, version: u64) -> Changed<'_> {
+        Changed { signal: self, version, slot: WaiterSlot::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiters> {
@@ -131,35 +131,35 @@ impl Signal {
 pub fn any_notified<const N: usize>(
     signals: [&Signal; N],
 ) -> impl Future<Output = ()> + Unpin + use<'_, N> {
-    let mut waits = signals.map(|signal| signal.wait_past(signal.epoch()));
+    let mut waits = signals.map(|signal| signal.changed_since(signal.version()));
     std::future::poll_fn(move |context| {
         let is_notified = waits.iter_mut().any(|wait| Pin::new(wait).poll(context).is_ready());
         if is_notified { Poll::Ready(()) } else { Poll::Pending }
     })
 }
 
-/// The future returned by [`Signal::wait_past`]. Dropping it unregisters the waiter.
+/// The future returned by [`Signal::changed_since`]. Dropping it unregisters the waiter.
 #[derive(Debug)]
-pub struct WaitPast<'a> {
+pub struct Changed<'a> {
     signal: &'a Signal,
-    epoch: u64,
+    version: u64,
     slot: WaiterSlot,
 }
 
-impl Future for WaitPast<'_> {
+impl Future for Changed<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        if this.signal.epoch() > this.epoch {
+        if this.signal.version() > this.version {
             return Poll::Ready(());
         }
         this.signal.register(&mut this.slot, context.waker());
-        if this.signal.epoch() > this.epoch { Poll::Ready(()) } else { Poll::Pending }
+        if this.signal.version() > this.version { Poll::Ready(()) } else { Poll::Pending }
     }
 }
 
-impl Drop for WaitPast<'_> {
+impl Drop for Changed<'_> {
     fn drop(&mut self) {
         self.signal.unregister(&mut self.slot);
     }
@@ -206,7 +206,7 @@ mod tests {
         let (count, waker) = counter();
         let mut context = Context::from_waker(&waker);
         for _ in 0..100 {
-            let mut wait = Box::pin(signal.wait_past(signal.epoch()));
+            let mut wait = Box::pin(signal.changed_since(signal.version()));
             assert!(wait.as_mut().poll(&mut context).is_pending());
         }
         assert_eq!(signal.waiter_count.load(Ordering::SeqCst), 0);
@@ -219,7 +219,7 @@ mod tests {
     fn stale_slot_does_not_affect_newer_waiter() {
         let signal = Signal::new();
         let (_, waker) = counter();
-        let (newer, newer_waker) = counter();
+        let (newer_count, newer_waker) = counter();
         let mut stale = WaiterSlot::default();
         signal.register(&mut stale, &waker);
         signal.notify_all();
@@ -227,16 +227,16 @@ mod tests {
         signal.register(&mut slot, &newer_waker);
         signal.unregister(&mut stale);
         signal.notify_all();
-        assert_eq!(newer.0.load(Ordering::SeqCst), 1);
+        assert_eq!(newer_count.0.load(Ordering::SeqCst), 1);
     }
 
     #[test]
-    fn wait_for_past_epoch_is_ready_immediately() {
+    fn wait_on_old_version_is_ready_immediately() {
         let signal = Signal::new();
-        let before = signal.epoch();
+        let old_version = signal.version();
         signal.notify_all();
         let (_, waker) = counter();
-        let mut wait = Box::pin(signal.wait_past(before));
+        let mut wait = Box::pin(signal.changed_since(old_version));
         assert!(wait.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
     }
 }

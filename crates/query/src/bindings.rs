@@ -39,16 +39,16 @@ impl<'a> Bindings<'a> {
     /// Looks up each marker's value by name. Markers with the same name share a value.
     fn by_name(values: &Values<'a>, markers: &[ColumnSpec]) -> Result<Bindings<'a>> {
         let mut bindings = Bindings::EMPTY;
-        let mut matched = 0;
+        let mut matched_count = 0;
         for marker in markers {
             let has_name = |(name, _): &(Option<&str>, _)| *name == Some(marker.name.as_str());
             if let Some((_, value)) = values.iter().find(has_name) {
                 bindings.push(value);
-                matched += 1;
+                matched_count += 1;
             }
         }
-        if matched != markers.len() {
-            return Err(count_mismatch(matched, markers.len()));
+        if matched_count != markers.len() {
+            return Err(count_mismatch(matched_count, markers.len()));
         }
         Ok(bindings)
     }
@@ -98,11 +98,11 @@ impl OwnedBindings {
 
 impl Bindings<'_> {
     pub(crate) fn to_owned(&self) -> OwnedBindings {
-        let owned = |value: BoundValue<'_>| match value {
+        let to_owned_value = |value: BoundValue<'_>| match value {
             BoundValue::Unset => None,
             BoundValue::Null => Some(None),
             BoundValue::Bytes(bytes) => Some(Some(bytes.to_vec())),
         };
-        OwnedBindings((0..self.count).map(|marker| owned(self.get(marker))).collect())
+        OwnedBindings((0..self.count).map(|marker| to_owned_value(self.get(marker))).collect())
     }
 }

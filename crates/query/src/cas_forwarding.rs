@@ -29,12 +29,12 @@ pub(crate) struct CasRequest<'a> {
     pub(crate) options: &'a QueryOptions<'a>,
     pub(crate) version: ProtocolVersion,
     /// Evaluates the statements' partition keys again and compares them with the given one.
-    pub(crate) has_key: &'a dyn Fn(&PartitionKey) -> Result<bool>,
+    pub(crate) matches_key: &'a dyn Fn(&PartitionKey) -> Result<bool>,
 }
 
 impl ForwardableCas for CasRequest<'_> {
     fn is_key_deterministic(&self, key: &PartitionKey) -> Result<bool> {
-        (self.has_key)(key)
+        (self.matches_key)(key)
     }
 
     fn serial_consistency(&self) -> Consistency {

@@ -23,16 +23,16 @@ use crate::services::Services;
 pub enum Execution {
     /// The response has been written.
     Complete {
-        /// Hold the response until the commit log's acknowledged position reaches this one. `None`
+        /// The commit log position that must be acknowledged before the response is sent. `None`
         /// sends it immediately.
-        hold: Option<LogPosition>,
+        hold_until: Option<LogPosition>,
     },
     /// The statement must wait. Detach the response and call [`Deferred::complete`].
     Deferred(Deferred),
 }
 
 impl Execution {
-    pub(crate) const COMPLETE: Execution = Execution::Complete { hold: None };
+    pub(crate) const COMPLETE: Execution = Execution::Complete { hold_until: None };
 
     pub(crate) fn deferred(work: RemainingWork) -> Execution {
         Execution::Deferred(Deferred(work))
@@ -42,7 +42,7 @@ impl Execution {
     /// the newest commit log position that its read-before-write observed.
     pub(crate) fn from_write(write: WriteStart, read_position: Option<LogPosition>) -> Execution {
         match write {
-            WriteStart::Local(position) => Execution::Complete { hold: Some(position) },
+            WriteStart::Local(position) => Execution::Complete { hold_until: Some(position) },
             WriteStart::Pending(write) => {
                 Execution::deferred(RemainingWork::Write(write, read_position))
             }
@@ -97,19 +97,19 @@ impl Deferred {
     /// Returns the memory that the statement holds, excluding its response.
     pub fn buffered_bytes(&self) -> usize {
         match &self.0 {
-            RemainingWork::Select(select, _) => select.sorted_bytes(),
+            RemainingWork::Select(select, _) => select.sort_buffer_bytes(),
             _ => 0,
         }
     }
 
-    /// Runs the statement to completion and returns the commit log position, if any, to hold the
-    /// response for.
+    /// Runs the statement to completion and returns the commit log position, if any, that must be
+    /// acknowledged before the response is sent.
     ///
     /// Dropping the future cancels the statement, except for mutations that were already submitted.
     ///
     /// # Errors
     ///
-    /// The caller must replace the response body with the returned error.
+    /// Returns the statement's error. The caller must replace the response body with it.
     pub async fn complete(
         self,
         services: &Arc<Services>,
@@ -126,18 +126,18 @@ impl Deferred {
                 (WriteStart::Pending(write), read_position)
             }
             RemainingWork::Update(update) => {
-                let updated = Box::pin(update.complete(coordinator, context, output)).await?;
+                let update_result = Box::pin(update.complete(coordinator, context, output)).await?;
                 let respond = |writer: &mut ResponseWriter<'_>| {
-                    Modification::respond(updated, context, writer)
+                    Modification::respond(update_result, context, writer)
                 };
-                output.response().with(respond)?
+                output.response().with_writer(respond)?
             }
             RemainingWork::CounterUpdate(update) => {
                 (Box::pin(update.complete(coordinator, context, output)).await?.write?, None)
             }
             RemainingWork::ForwardedCas(response) => {
                 let response = response.await?;
-                output.response().with(|writer| writer.forward(response));
+                output.response().with_writer(|writer| writer.forward(response));
                 return Ok(None);
             }
             RemainingWork::SchemaChange(change) => {

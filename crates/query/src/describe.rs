@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::ast::{Describe, DescribeTarget, QualifiedName};
-use cql_lite::types::frames::CollectionBuilder;
 use cql_lite::types::names::{maybe_quote, maybe_quote_type};
+use cql_lite::types::serialization::CollectionBuilder;
 use cql_lite::types::{CqlType, UdtType};
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ResponseWriter};
 
@@ -39,18 +39,19 @@ pub(super) fn execute(
     if describe.target == DescribeTarget::Cluster {
         return describe_cluster(services, schema, current_keyspace, writer);
     }
-    let (elements, listing) = elements(schema, current_keyspace, describe)?;
+    let (elements, is_listing) = describe_elements(schema, current_keyspace, describe)?;
     let mut names = vec!["keyspace_name", "type", "name"];
-    if !listing {
+    if !is_listing {
         names.push("create_statement");
     }
-    let specs: Vec<ColumnSpec> = names.iter().map(|name| spec(name, CqlType::Text)).collect();
+    let specs: Vec<ColumnSpec> =
+        names.iter().map(|name| column_spec(name, CqlType::Text)).collect();
     writer.begin_rows(&EncodedColumns::new(&specs, writer.version()), false, None);
     for element in elements {
         writer.cell(Some(element.keyspace.as_bytes()));
         writer.cell(Some(element.kind.as_bytes()));
         writer.cell(Some(element.name.as_bytes()));
-        if !listing {
+        if !is_listing {
             writer.cell(element.statement.as_deref().map(str::as_bytes));
         }
         writer.end_row();
@@ -59,7 +60,7 @@ pub(super) fn execute(
     Ok(())
 }
 
-fn spec(name: &str, ty: CqlType) -> ColumnSpec {
+fn column_spec(name: &str, ty: CqlType) -> ColumnSpec {
     ColumnSpec {
         keyspace: "system".to_owned(),
         table: "describe".to_owned(),
@@ -91,17 +92,18 @@ fn types_in_dependency_order(keyspace: &Keyspace) -> Vec<&Arc<UdtType>> {
     let mut emitted: BTreeSet<&str> = BTreeSet::new();
     let mut ordered = Vec::with_capacity(remaining.len());
     while !remaining.is_empty() {
-        let ready = |udt: &&Arc<UdtType>| {
-            keyspace.types.values().all(|other| {
-                emitted.contains(other.name.as_str())
+        let has_dependencies_emitted = |udt: &&Arc<UdtType>| {
+            keyspace.types.values().all(|dependency| {
+                emitted.contains(dependency.name.as_str())
                     || !udt
                         .fields
                         .iter()
-                        .any(|(_, ty)| ty.references_udt(&other.keyspace, &other.name))
+                        .any(|(_, ty)| ty.references_udt(&dependency.keyspace, &dependency.name))
             })
         };
-        // Type references cannot be cyclic; fall back to the first type regardless.
-        let index = remaining.iter().position(ready).unwrap_or(0);
+        // Type references cannot be cyclic, so a type is always found. The first one is only a
+        // fallback.
+        let index = remaining.iter().position(has_dependencies_emitted).unwrap_or(0);
         let udt = remaining.remove(index);
         emitted.insert(&udt.name);
         ordered.push(udt);
@@ -110,11 +112,11 @@ fn types_in_dependency_order(keyspace: &Keyspace) -> Vec<&Arc<UdtType>> {
 }
 
 /// Appends a keyspace and all of its types and tables.
-fn describe_keyspace(keyspace: &Keyspace, internals: bool, out: &mut Vec<Element>) {
+fn describe_keyspace(keyspace: &Keyspace, with_internals: bool, out: &mut Vec<Element>) {
     out.push(keyspace_element(keyspace, true));
     out.extend(types_in_dependency_order(keyspace).into_iter().map(|udt| type_element(udt, true)));
     for table in keyspace.tables.values() {
-        out.push(table_element(table, Some(table.create_statement(internals))));
+        out.push(table_element(table, Some(table.create_statement(with_internals))));
     }
 }
 
@@ -146,21 +148,21 @@ fn resolve_keyspace<'s>(
     current_keyspace: Option<&str>,
     name: &QualifiedName,
 ) -> Result<&'s Keyspace> {
-    let explicit = name.keyspace.as_ref().map(|keyspace| keyspace.as_str());
-    match explicit.or(current_keyspace) {
+    let explicit_keyspace = name.keyspace.as_ref().map(|keyspace| keyspace.as_str());
+    match explicit_keyspace.or(current_keyspace) {
         Some(keyspace) => find_keyspace(schema, keyspace),
         None => Err(Error::invalid("No keyspace specified and no current keyspace")),
     }
 }
 
 /// Returns the described elements, and whether the result is a name-only listing.
-fn elements(
+fn describe_elements(
     schema: &Schema,
     current_keyspace: Option<&str>,
     describe: &Describe,
 ) -> Result<(Vec<Element>, bool)> {
     let mut out = Vec::new();
-    let internals = describe.with_internals;
+    let with_internals = describe.with_internals;
     let keyspaces_in_scope = || -> Result<Vec<&Keyspace>> {
         match current_keyspace {
             Some(name) => Ok(vec![find_keyspace(schema, name)?]),
@@ -191,7 +193,7 @@ fn elements(
         DescribeTarget::Schema { full } => {
             for keyspace in schema.keyspaces().values() {
                 if *full || !is_system(keyspace) {
-                    describe_keyspace(keyspace, internals, &mut out);
+                    describe_keyspace(keyspace, with_internals, &mut out);
                 }
             }
         }
@@ -204,7 +206,7 @@ fn elements(
             if *only {
                 out.push(keyspace_element(keyspace, true));
             } else {
-                describe_keyspace(keyspace, internals, &mut out);
+                describe_keyspace(keyspace, with_internals, &mut out);
             }
         }
         DescribeTarget::Table(name) => {
@@ -212,7 +214,7 @@ fn elements(
             let table = keyspace.tables.get(name.name.as_str()).ok_or_else(|| {
                 not_found("Table", name, &format!("keyspace '{}'", keyspace.name))
             })?;
-            out.push(table_element(table, Some(table.create_statement(internals))));
+            out.push(table_element(table, Some(table.create_statement(with_internals))));
         }
         DescribeTarget::Type(name) => {
             let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
@@ -222,7 +224,7 @@ fn elements(
             out.push(type_element(udt, true));
         }
         DescribeTarget::Any(name) => {
-            describe_by_name(schema, current_keyspace, name, internals, &mut out)?
+            describe_by_name(schema, current_keyspace, name, with_internals, &mut out)?
         }
         unsupported => {
             return Err(unsupported_target_error(schema, current_keyspace, unsupported)?);
@@ -264,7 +266,7 @@ fn describe_by_name(
     schema: &Schema,
     current_keyspace: Option<&str>,
     name: &QualifiedName,
-    internals: bool,
+    with_internals: bool,
     out: &mut Vec<Element>,
 ) -> Result<()> {
     let object_name = name.name.as_str();
@@ -272,7 +274,7 @@ fn describe_by_name(
         Some(keyspace) => keyspace.as_str(),
         None => {
             if let Some(keyspace) = schema.keyspace(object_name) {
-                describe_keyspace(keyspace, internals, out);
+                describe_keyspace(keyspace, with_internals, out);
                 return Ok(());
             }
             current_keyspace.unwrap_or(object_name)
@@ -282,7 +284,7 @@ fn describe_by_name(
     let table = keyspace.tables.get(object_name).ok_or_else(|| {
         Error::invalid(format!("'{object_name}' not found in keyspace '{}'", keyspace.name))
     })?;
-    out.push(table_element(table, Some(table.create_statement(internals))));
+    out.push(table_element(table, Some(table.create_statement(with_internals))));
     Ok(())
 }
 
@@ -297,24 +299,24 @@ fn describe_cluster(
         .table("system", "local")
         .ok_or_else(|| Error::server("table system.local is missing"))?;
     let rows = services.virtual_tables.rows(schema, table, None)?;
-    let local = rows.first();
+    let local_row = rows.first();
     let value = |name: &str| -> Option<&[u8]> {
         let index = table.columns().position(|column| column.name == name)?;
-        local?.get(index)?.as_deref()
+        local_row?.get(index)?.as_deref()
     };
     let text = |name: &str| String::from_utf8_lossy(value(name).unwrap_or_default()).into_owned();
     let partitioner = text("partitioner");
     let short_name = partitioner.strip_prefix("org.apache.cassandra.dht.").unwrap_or(&partitioner);
     let mut specs = vec![
-        spec("cluster", CqlType::Text),
-        spec("partitioner", CqlType::Text),
-        spec("snitch", CqlType::Text),
+        column_spec("cluster", CqlType::Text),
+        column_spec("partitioner", CqlType::Text),
+        column_spec("snitch", CqlType::Text),
     ];
     let user_keyspace =
         current_keyspace.and_then(|name| schema.keyspace(name)).filter(|ks| !is_system(ks));
     if user_keyspace.is_some() {
         let nodes = Box::new(CqlType::List(Box::new(CqlType::Text)));
-        specs.push(spec("range_ownership", CqlType::Map(Box::new(CqlType::Text), nodes)));
+        specs.push(column_spec("range_ownership", CqlType::Map(Box::new(CqlType::Text), nodes)));
     }
     writer.begin_rows(&EncodedColumns::new(&specs, writer.version()), false, None);
     writer.cell(Some(text("cluster_name").as_bytes()));
@@ -333,10 +335,10 @@ fn range_ownership(services: &Services, keyspace: &Keyspace) -> Result<Vec<u8>> 
     let state = services.metadata.state();
     let placement = services.coordinator.locator.placement(&state, keyspace.id)?;
     // The keys are text, so they sort lexicographically.
-    let ends: BTreeMap<String, i64> =
+    let end_tokens: BTreeMap<String, i64> =
         state.ring.ranges().map(|range| (range.end.to_string(), range.end)).collect();
     let mut ranges = CollectionBuilder::new();
-    for (key, end) in ends {
+    for (key, end) in end_tokens {
         let mut addresses = CollectionBuilder::new();
         for node in
             placement.replicas(end).natural.iter().filter_map(|index| placement.node(*index))

@@ -30,10 +30,10 @@ pub fn execute(
 ) -> Result<Execution> {
     let Request { services, schema, options, .. } = *request;
     let bindings = Bindings::new(&options.values, &prepared.markers)?;
-    let source = ClientStatement::Single(prepared);
+    let client_statement = ClientStatement::Single(prepared);
     match &prepared.plan {
         Plan::Select(plan) => {
-            check_read(options.consistency)?;
+            check_read_consistency(options.consistency)?;
             let guardrails = &services.guardrails;
             if guardrails.checks_reads {
                 check_select(&guardrails.limits, plan, options.consistency, writer)?;
@@ -48,17 +48,17 @@ pub fn execute(
         }
         Plan::Modify(plan) => {
             let statements = [WriteStatement { plan, bindings }];
-            write(request, &statements, None, source, budget, writer)
+            start_write(request, &statements, None, client_statement, budget, writer)
         }
         Plan::Batch(batch) => {
-            let statement = |plan| WriteStatement { plan, bindings: bindings.clone() };
-            let statements: Vec<_> = batch.statements.iter().map(statement).collect();
+            let to_write_statement = |plan| WriteStatement { plan, bindings: bindings.clone() };
+            let statements: Vec<_> = batch.statements.iter().map(to_write_statement).collect();
             let timestamp = match &batch.timestamp {
                 Some(term) => modify::timestamp_value(term, &request.environment(&bindings))?,
                 None => None,
             };
             let batch = BatchOptions { kind: batch.kind, timestamp };
-            write(request, &statements, Some(batch), source, budget, writer)
+            start_write(request, &statements, Some(batch), client_statement, budget, writer)
         }
         Plan::Use(name) => {
             if schema.keyspace(name).is_none() {
@@ -94,19 +94,28 @@ pub fn execute_batch(
     budget: &mut Budget,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Execution> {
-    let mut planned = Vec::with_capacity(statements.len());
+    let mut write_statements = Vec::with_capacity(statements.len());
     for (prepared, values) in statements {
         let Plan::Modify(plan) = &prepared.plan else {
             return Err(Error::invalid(
                 "Invalid statement in batch: only UPDATE, INSERT and DELETE statements are allowed.",
             ));
         };
-        planned.push(WriteStatement { plan, bindings: Bindings::new(values, &prepared.markers)? });
+        write_statements
+            .push(WriteStatement { plan, bindings: Bindings::new(values, &prepared.markers)? });
     }
-    let plans: Vec<&ModifyPlan> = planned.iter().map(|statement| &**statement.plan).collect();
+    let plans: Vec<&ModifyPlan> =
+        write_statements.iter().map(|statement| &**statement.plan).collect();
     modify::check_batch(kind, &plans, false)?;
     let batch = BatchOptions { kind, timestamp: None };
-    write(request, &planned, Some(batch), ClientStatement::Batch(kind, statements), budget, writer)
+    start_write(
+        request,
+        &write_statements,
+        Some(batch),
+        ClientStatement::Batch(kind, statements),
+        budget,
+        writer,
+    )
 }
 
 #[derive(Clone, Copy)]
@@ -115,16 +124,16 @@ struct BatchOptions {
     timestamp: Option<i64>,
 }
 
-fn write(
+fn start_write(
     request: &Request<'_>,
     statements: &[WriteStatement<'_>],
     batch: Option<BatchOptions>,
-    source: ClientStatement<'_>,
+    client_statement: ClientStatement<'_>,
     budget: &mut Budget,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Execution> {
     let Request { services, options, context, .. } = *request;
-    check_write(statements, options)?;
+    check_write_consistency(statements, options)?;
     let timestamp = batch.and_then(|batch| batch.timestamp);
     if services.guardrails.checks_writes {
         let now = context.timestamp_micros;
@@ -132,22 +141,25 @@ fn write(
     }
     let timestamp = timestamp.or(options.timestamp).unwrap_or_else(|| services.timestamps.next());
     let batch = batch.map(|batch| batch.kind);
-    WriteRequest { request, statements, batch, timestamp, source }.start(budget, writer)
+    WriteRequest { request, statements, batch, timestamp, client_statement }.start(budget, writer)
 }
 
-fn check_read(consistency: Consistency) -> Result<()> {
+fn check_read_consistency(consistency: Consistency) -> Result<()> {
     if consistency == Consistency::Any {
         return Err(Error::invalid("ANY ConsistencyLevel is only supported for writes"));
     }
     Ok(())
 }
 
-fn check_write(statements: &[WriteStatement<'_>], options: &QueryOptions<'_>) -> Result<()> {
+fn check_write_consistency(
+    statements: &[WriteStatement<'_>],
+    options: &QueryOptions<'_>,
+) -> Result<()> {
     if options.consistency.is_serial() {
         return Err(Error::invalid("You must use conditional updates for serializable writes"));
     }
-    let counter = statements.iter().map(|s| &s.plan.table).find(|table| table.counter);
-    if let Some(table) = counter
+    let counter_table = statements.iter().map(|s| &s.plan.table).find(|table| table.counter);
+    if let Some(table) = counter_table
         && options.consistency == Consistency::Any
     {
         return Err(Error::invalid(format!(
@@ -155,8 +167,9 @@ fn check_write(statements: &[WriteStatement<'_>], options: &QueryOptions<'_>) ->
             table.name
         )));
     }
-    let conditional = statements.iter().any(|s| s.plan.is_conditional());
-    if conditional && options.serial_consistency.is_some_and(|consistency| !consistency.is_serial())
+    let is_conditional = statements.iter().any(|s| s.plan.is_conditional());
+    if is_conditional
+        && options.serial_consistency.is_some_and(|consistency| !consistency.is_serial())
     {
         return Err(Error::invalid(
             "Invalid consistency for conditional update. Must be one of SERIAL or LOCAL_SERIAL",

@@ -1,7 +1,5 @@
-//! CQL statement planning and execution.
-//!
 //! [`prepare`] parses, validates and plans a statement. [`execute`] starts a plan without blocking:
-//! it either writes the whole response or returns a [`Deferred`] remainder to await. All data is
+//! it either writes the whole response or returns a [`Deferred`] statement to await. All data is
 //! read and written through the coordinator.
 
 mod bindings;

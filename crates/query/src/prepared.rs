@@ -15,7 +15,7 @@ use helenus_telemetry::{OperationType, RequestTables, Trace};
 
 use super::ddl::{self, resolve_keyspace};
 use super::modify::{
-    ModifyPlan, attributes, check_batch, prepare_delete, prepare_insert, prepare_update,
+    ModifyPlan, check_batch, compile_attributes, prepare_delete, prepare_insert, prepare_update,
 };
 use super::select::{self, SelectPlan};
 use super::term::{Markers, Term, TermCompiler};
@@ -68,9 +68,9 @@ pub struct Prepared {
     pub(crate) plan: Plan,
     /// The schema version that the statement was planned against.
     schema_version: u64,
-    /// Ties paging states to this query.
+    /// A hash of the query text that binds paging states to this query.
     pub(crate) fingerprint: u64,
-    encoded: [OnceLock<EncodedColumns>; 3],
+    encoded_columns_by_version: [OnceLock<EncodedColumns>; 3],
 }
 
 impl Prepared {
@@ -83,11 +83,11 @@ impl Prepared {
         };
         let columns = self.columns.as_deref().unwrap_or_default();
         #[expect(clippy::indexing_slicing, reason = "one slot per protocol version")]
-        self.encoded[index].get_or_init(|| EncodedColumns::new(columns, version))
+        self.encoded_columns_by_version[index].get_or_init(|| EncodedColumns::new(columns, version))
     }
 
     /// Returns the operation class under which the statement's latency is recorded.
-    pub fn work(&self) -> OperationType {
+    pub fn operation_type(&self) -> OperationType {
         match &self.plan {
             Plan::Select(plan) if plan.table.source != TableSource::Stored => OperationType::Other,
             Plan::Select(plan) if plan.selects_keys() => OperationType::Read,
@@ -136,24 +136,24 @@ impl Prepared {
         Md5::digest([metadata_id(Some(&self.markers)), self.metadata_id].concat()).into()
     }
 
-    /// Whether ALTER TYPE can change the type of a bind marker.
+    /// Returns whether `ALTER TYPE` can change the type of a bind marker.
     pub fn has_udt_markers(&self) -> bool {
         self.markers.iter().any(|marker| has_udt(&marker.ty))
     }
 
     /// Returns whether the plan is valid for `schema`. If not, the text must be prepared again.
     pub fn is_current(&self, schema: &Schema) -> bool {
-        if self.schema_version == schema.version {
+        if self.schema_version == schema.epoch {
             return true;
         }
-        let same = |table: &Arc<Table>| {
+        let is_unchanged = |table: &Arc<Table>| {
             schema.table_by_id(table.id).is_some_and(|current| Arc::ptr_eq(current, table))
         };
         match &self.plan {
-            Plan::Select(plan) => same(&plan.table),
-            Plan::Modify(plan) => same(&plan.table),
-            Plan::Batch(batch) => batch.statements.iter().all(|plan| same(&plan.table)),
-            Plan::Truncate(table) => same(table),
+            Plan::Select(plan) => is_unchanged(&plan.table),
+            Plan::Modify(plan) => is_unchanged(&plan.table),
+            Plan::Batch(batch) => batch.statements.iter().all(|plan| is_unchanged(&plan.table)),
+            Plan::Truncate(table) => is_unchanged(table),
             Plan::Use(_) | Plan::Describe(_) | Plan::Ddl(_) => true,
         }
     }
@@ -204,27 +204,27 @@ pub fn prepare(
             let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name);
             let plan = select::prepare(&mut compiler, &table, &select, &shared_text)?;
             key_indexes = compiler.markers.key_indexes(&table);
-            markers = finish(compiler.markers)?;
-            has_changeable_columns =
-                select.selection == Selection::All || plan.columns.iter().any(|it| has_udt(&it.ty));
+            markers = marker_specs(compiler.markers)?;
+            has_changeable_columns = select.selection == Selection::All
+                || plan.columns.iter().any(|column| has_udt(&column.ty));
             columns = Some(plan.columns.clone());
             Plan::Select(Arc::new(plan))
         }
-        Statement::Insert(insert) => modify(
+        Statement::Insert(insert) => prepare_modification(
             schema,
             keyspace,
             &Modification::Insert(*insert),
             &mut markers,
             &mut key_indexes,
         )?,
-        Statement::Update(update) => modify(
+        Statement::Update(update) => prepare_modification(
             schema,
             keyspace,
             &Modification::Update(*update),
             &mut markers,
             &mut key_indexes,
         )?,
-        Statement::Delete(delete) => modify(
+        Statement::Delete(delete) => prepare_modification(
             schema,
             keyspace,
             &Modification::Delete(*delete),
@@ -240,7 +240,7 @@ pub fn prepare(
             Plan::Truncate(table)
         }
         Statement::Batch(batch) => {
-            batch_plan(schema, keyspace, batch, &mut markers, &mut key_indexes)?
+            prepare_batch(schema, keyspace, batch, &mut markers, &mut key_indexes)?
         }
         Statement::Describe(describe) => Plan::Describe(describe),
         ddl_statement => {
@@ -261,13 +261,13 @@ pub fn prepare(
         has_changeable_columns,
         columns,
         plan,
-        schema_version: schema.version,
+        schema_version: schema.epoch,
         fingerprint,
-        encoded: [const { OnceLock::new() }; 3],
+        encoded_columns_by_version: [const { OnceLock::new() }; 3],
     })
 }
 
-fn finish(markers: Markers) -> Result<Vec<ColumnSpec>> {
+fn marker_specs(markers: Markers) -> Result<Vec<ColumnSpec>> {
     markers.finish()
 }
 
@@ -280,8 +280,8 @@ fn metadata_id(columns: Option<&[ColumnSpec]>) -> [u8; 16] {
             true => class_name::print(&column.ty),
             false => column.ty.to_string(),
         };
-        for part in [&column.keyspace, &column.table, &column.name, &ty] {
-            digest.update(part.as_bytes());
+        for field in [&column.keyspace, &column.table, &column.name, &ty] {
+            digest.update(field.as_bytes());
             digest.update([0]);
         }
     }
@@ -308,7 +308,7 @@ pub(crate) fn find_table(
     }
 }
 
-fn modify(
+fn prepare_modification(
     schema: &Schema,
     keyspace: Option<&str>,
     statement: &Modification,
@@ -319,7 +319,7 @@ fn modify(
     let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name);
     let plan = plan_modification(&mut compiler, &table, statement)?;
     *key_indexes = compiler.markers.key_indexes(&table);
-    *markers = finish(compiler.markers)?;
+    *markers = marker_specs(compiler.markers)?;
     Ok(Plan::Modify(Arc::new(plan)))
 }
 
@@ -331,7 +331,7 @@ fn table_name(statement: &Modification) -> &ast::QualifiedName {
     }
 }
 
-fn batch_plan(
+fn prepare_batch(
     schema: &Schema,
     keyspace: Option<&str>,
     batch: ast::Batch,
@@ -349,7 +349,7 @@ fn batch_plan(
     }
     let mut compiler = TermCompiler::new(schema, "[batch]", "[batch]");
     compiler.markers = batch_markers;
-    let (timestamp, ttl) = attributes(&mut compiler, &batch.attributes)?;
+    let (timestamp, ttl) = compile_attributes(&mut compiler, &batch.attributes)?;
     if ttl.is_some() {
         return Err(Error::invalid("Global TTL on the BATCH statement is not supported."));
     }
@@ -360,8 +360,8 @@ fn batch_plan(
     };
     let plans: Vec<&ModifyPlan> = statements.iter().map(|plan| &**plan).collect();
     check_batch(kind, &plans, timestamp.is_some())?;
-    // Drivers take the routing keyspace from the markers, so all must belong to one table. The
-    // marker of the batch timestamp belongs to none.
+    // Drivers take the routing keyspace from the markers, so all markers must belong to one table.
+    // A marker for the batch timestamp belongs to no table.
     if let Some((first, rest)) = plans.split_first()
         && timestamp.as_ref().is_none_or(|term| term.marker().is_none())
         && rest.iter().all(|plan| plan.table.id == first.table.id)

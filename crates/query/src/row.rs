@@ -20,20 +20,20 @@ use super::restriction::ColumnRef;
 
 /// A static or regular column that a statement needs.
 #[derive(Debug, Clone)]
-struct Slot {
+struct ColumnSlot {
     id: ColumnId,
     ty: CqlType,
     /// Whether the statement selects the column's timestamps or TTLs.
-    info: bool,
+    needs_cell_metadata: bool,
 }
 
 /// The columns that a statement needs, in storage order.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RowShape {
-    key_columns: usize,
+pub(crate) struct RowProjection {
+    partition_key_len: usize,
     clustering: Vec<(CqlType, bool)>,
-    statics: Vec<Slot>,
-    regulars: Vec<Slot>,
+    statics: Vec<ColumnSlot>,
+    regulars: Vec<ColumnSlot>,
     /// Maps a column's index in the table to its slot, or to `usize::MAX` if it is not needed.
     static_slots: Vec<usize>,
     regular_slots: Vec<usize>,
@@ -41,35 +41,40 @@ pub(crate) struct RowShape {
     column_set: ColumnSet,
 }
 
-impl RowShape {
-    /// Creates the shape for `columns`. `info` lists those whose timestamps or TTLs are selected.
-    pub(crate) fn new(table: &Table, columns: &[ColumnRef], info: &[ColumnRef]) -> RowShape {
-        let pick = |kind: ColumnKind, list: &[Column]| {
+impl RowProjection {
+    /// Creates the projection for `columns`. `metadata_columns` lists those whose timestamps or
+    /// TTLs are selected.
+    pub(crate) fn new(
+        table: &Table,
+        columns: &[ColumnRef],
+        metadata_columns: &[ColumnRef],
+    ) -> RowProjection {
+        let build_slots = |kind: ColumnKind, list: &[Column]| {
             let is_needed = |index: usize| columns.contains(&ColumnRef { kind, index });
-            let mut chosen: Vec<(usize, &Column)> =
+            let mut selected: Vec<(usize, &Column)> =
                 list.iter().enumerate().filter(|(index, _)| is_needed(*index)).collect();
-            chosen.sort_by_key(|(_, column)| column.id);
+            selected.sort_by_key(|(_, column)| column.id);
             let mut slots = vec![usize::MAX; list.len()];
-            for (slot, (index, _)) in chosen.iter().enumerate() {
+            for (slot, (index, _)) in selected.iter().enumerate() {
                 if let Some(entry) = slots.get_mut(*index) {
                     *entry = slot;
                 }
             }
-            let slot = |(index, column): &(usize, &Column)| Slot {
+            let slot = |(index, column): &(usize, &Column)| ColumnSlot {
                 id: column.id,
                 ty: column.ty.clone(),
-                info: info.contains(&ColumnRef { kind, index: *index }),
+                needs_cell_metadata: metadata_columns.contains(&ColumnRef { kind, index: *index }),
             };
-            (chosen.iter().map(slot).collect::<Vec<Slot>>(), slots)
+            (selected.iter().map(slot).collect::<Vec<ColumnSlot>>(), slots)
         };
-        let (statics, static_slots) = pick(ColumnKind::Static, &table.statics);
-        let (regulars, regular_slots) = pick(ColumnKind::Regular, &table.regulars);
+        let (statics, static_slots) = build_slots(ColumnKind::Static, &table.statics);
+        let (regulars, regular_slots) = build_slots(ColumnKind::Regular, &table.regulars);
         let clustering = table.clustering.iter().map(|c| (c.ty.clone(), c.descending)).collect();
         let key_columns = table.partition_key.len();
         let column_set = ColumnSet::new(statics.iter().chain(&regulars).map(|slot| slot.id));
-        RowShape {
+        RowProjection {
             column_set,
-            key_columns,
+            partition_key_len: key_columns,
             clustering,
             statics,
             regulars,
@@ -104,25 +109,25 @@ enum ValueLocation {
 
 /// The write timestamp and expiry of a cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CellInfo {
+pub(crate) struct CellMetadata {
     /// The write timestamp, in microseconds.
     pub(crate) timestamp: i64,
     /// The expiry in seconds since the Unix epoch, or `i64::MAX` if the cell has no TTL.
     pub(crate) expiry: i64,
 }
 
-impl CellInfo {
+impl CellMetadata {
     /// Placeholder for a UDT field that has no cell.
-    pub(crate) const NONE: CellInfo = CellInfo { timestamp: i64::MIN, expiry: i64::MAX };
+    pub(crate) const NONE: CellMetadata = CellMetadata { timestamp: i64::MIN, expiry: i64::MAX };
 }
 
 /// The column values of one row or static row.
 #[derive(Debug, Clone, Default)]
-struct Cells {
+struct DecodedCells {
     locations: Vec<ValueLocation>,
     assembled: Vec<u8>,
     /// For each slot that needs them, one entry per cell or UDT field.
-    infos: Vec<Vec<CellInfo>>,
+    cell_metadata: Vec<Vec<CellMetadata>>,
     /// A copy of the encoded row, for a row that must outlive the sink callback.
     row_copy: Vec<u8>,
 }
@@ -131,19 +136,19 @@ struct Cells {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CurrentRow {
     key: Vec<u8>,
-    key_parts: Vec<(u32, u32)>,
+    key_components: Vec<(u32, u32)>,
     clustering: Vec<Option<(u32, u32)>>,
     clustering_bytes: Vec<u8>,
-    statics: Cells,
-    regulars: Cells,
+    statics: DecodedCells,
+    regulars: DecodedCells,
 }
 
 /// Buffers larger than this are not reused by the next statement.
-const SPARE_BYTES_MAX: usize = 16 << 10;
+const POOLED_BYTES_MAX: usize = 16 << 10;
 
 thread_local! {
     /// The buffers of the last statement that finished on this thread.
-    static SPARE: std::cell::Cell<CurrentRow> = std::cell::Cell::default();
+    static POOLED_ROW: std::cell::Cell<CurrentRow> = std::cell::Cell::default();
 }
 
 /// A [`CurrentRow`] whose buffers return to a thread-local pool on drop. Most statements read one
@@ -151,10 +156,10 @@ thread_local! {
 pub(crate) struct PooledRow(CurrentRow);
 
 impl PooledRow {
-    /// Returns an empty row, reusing this thread's spare buffers.
+    /// Returns an empty row, reusing this thread's pooled buffers.
     pub(crate) fn take() -> PooledRow {
         // The thread-local is unavailable during thread teardown.
-        PooledRow(SPARE.try_with(std::cell::Cell::take).unwrap_or_default())
+        PooledRow(POOLED_ROW.try_with(std::cell::Cell::take).unwrap_or_default())
     }
 }
 
@@ -175,15 +180,15 @@ impl DerefMut for PooledRow {
 impl Drop for PooledRow {
     fn drop(&mut self) {
         let mut row = std::mem::take(&mut self.0);
-        if row.capacity() <= SPARE_BYTES_MAX {
+        if row.capacity() <= POOLED_BYTES_MAX {
             row.reset();
             // The thread-local is unavailable during thread teardown.
-            let _ = SPARE.try_with(|spare| spare.set(row));
+            let _ = POOLED_ROW.try_with(|pooled| pooled.set(row));
         }
     }
 }
 
-fn range(start: usize, length: usize) -> (u32, u32) {
+fn span(start: usize, length: usize) -> (u32, u32) {
     // Rows and keys are far below 4 GiB: a mutation's size is bounded.
     (start as u32, length as u32)
 }
@@ -197,7 +202,7 @@ impl CurrentRow {
     /// Clears the row but retains its buffers.
     fn reset(&mut self) {
         self.key.clear();
-        self.key_parts.clear();
+        self.key_components.clear();
         self.clustering.clear();
         self.clustering_bytes.clear();
         self.statics.clear(0);
@@ -206,7 +211,7 @@ impl CurrentRow {
 
     /// Returns the approximate size of the buffers, in bytes.
     fn capacity(&self) -> usize {
-        let spans = self.key_parts.capacity() + self.clustering.capacity();
+        let spans = self.key_components.capacity() + self.clustering.capacity();
         let bytes = self.key.capacity() + self.clustering_bytes.capacity();
         bytes + spans * 8 + self.statics.capacity() + self.regulars.capacity()
     }
@@ -214,107 +219,118 @@ impl CurrentRow {
     /// Moves to a new partition.
     pub(crate) fn enter_partition(
         &mut self,
-        shape: &RowShape,
+        projection: &RowProjection,
         key: &PartitionKey,
         static_row: Option<RowRef<'_>>,
     ) -> Result<()> {
         self.key.clear();
         self.key.extend_from_slice(&key.key);
-        self.key_parts.clear();
-        if shape.key_columns == 1 {
-            self.key_parts.push(range(0, self.key.len()));
+        self.key_components.clear();
+        if projection.partition_key_len == 1 {
+            self.key_components.push(span(0, self.key.len()));
         } else {
-            let parts = partition_key::split(&self.key, shape.key_columns)
+            let components = partition_key::split(&self.key, projection.partition_key_len)
                 .map_err(|error| Error::server(error.to_string()))?;
             let base = self.key.as_ptr() as usize;
-            let span = |part: &&[u8]| range(part.as_ptr() as usize - base, part.len());
-            self.key_parts.extend(parts.iter().map(span));
+            let component_span =
+                |component: &&[u8]| span(component.as_ptr() as usize - base, component.len());
+            self.key_components.extend(components.iter().map(component_span));
         }
-        self.statics.clear(shape.statics.len());
+        self.statics.clear(projection.statics.len());
         if let Some(row) = static_row {
-            self.statics.read(&shape.statics, row)?;
+            self.statics.decode(&projection.statics, row)?;
             self.statics.row_copy.extend_from_slice(row.bytes());
         }
-        self.clear_row(shape);
+        self.clear_row(projection);
         Ok(())
     }
 
     /// Sets the clustering and regular columns to null.
-    pub(crate) fn clear_row(&mut self, shape: &RowShape) {
+    pub(crate) fn clear_row(&mut self, projection: &RowProjection) {
         self.clustering.clear();
-        self.clustering.resize(shape.clustering.len(), None);
+        self.clustering.resize(projection.clustering.len(), None);
         self.clustering_bytes.clear();
-        self.regulars.clear(shape.regulars.len());
+        self.regulars.clear(projection.regulars.len());
     }
 
     /// Decodes the next row of the partition.
     pub(crate) fn load_row(
         &mut self,
-        shape: &RowShape,
+        projection: &RowProjection,
         position: &[u8],
         row: RowRef<'_>,
     ) -> Result<()> {
         self.clustering.clear();
         self.clustering_bytes.clear();
-        if !shape.clustering.is_empty() {
+        if !projection.clustering.is_empty() {
             let mut reader = ClusteringReader::new(position, row.original_key())?;
-            for (ty, descending) in &shape.clustering {
+            for (ty, descending) in &projection.clustering {
                 let start = self.clustering_bytes.len();
                 let column = KeyColumn { ty, descending: *descending };
-                let present = reader.next(column, &mut self.clustering_bytes)?;
+                let is_present = reader.next(column, &mut self.clustering_bytes)?;
                 let length = self.clustering_bytes.len() - start;
-                self.clustering.push(present.then(|| range(start, length)));
+                self.clustering.push(is_present.then(|| span(start, length)));
             }
         }
-        self.regulars.clear(shape.regulars.len());
-        self.regulars.read(&shape.regulars, row)
+        self.regulars.clear(projection.regulars.len());
+        self.regulars.decode(&projection.regulars, row)
     }
 
     /// Returns a column's value. `row` must be the encoded row that was last loaded.
     #[inline]
     pub(crate) fn value<'a>(
         &'a self,
-        shape: &RowShape,
+        projection: &RowProjection,
         row: &'a [u8],
         column: ColumnRef,
     ) -> Option<&'a [u8]> {
         match column.kind {
             ColumnKind::PartitionKey => {
-                self.key_parts.get(column.index).map(|location| slice(&self.key, *location))
+                self.key_components.get(column.index).map(|location| slice(&self.key, *location))
             }
             ColumnKind::Clustering => {
                 let location = self.clustering.get(column.index).copied().flatten();
                 location.map(|location| slice(&self.clustering_bytes, location))
             }
-            ColumnKind::Static => self.statics.value(&self.statics.row_copy, shape.slot(column)),
-            ColumnKind::Regular => self.regulars.value(row, shape.slot(column)),
+            ColumnKind::Static => {
+                self.statics.value(&self.statics.row_copy, projection.slot(column))
+            }
+            ColumnKind::Regular => self.regulars.value(row, projection.slot(column)),
         }
     }
 
     /// Returns the timestamps and expiries of a column's cells.
-    pub(crate) fn infos(&self, shape: &RowShape, column: ColumnRef) -> &[CellInfo] {
+    pub(crate) fn cell_metadata(
+        &self,
+        projection: &RowProjection,
+        column: ColumnRef,
+    ) -> &[CellMetadata] {
         let cells = match column.kind {
             ColumnKind::Static => &self.statics,
             _ => &self.regulars,
         };
-        cells.infos.get(shape.slot(column)).map_or(&[], Vec::as_slice)
+        cells.cell_metadata.get(projection.slot(column)).map_or(&[], Vec::as_slice)
     }
 }
 
-impl Cells {
+impl DecodedCells {
     fn capacity(&self) -> usize {
-        let infos: usize = self.infos.iter().map(|infos| 24 + infos.capacity() * 16).sum();
+        let metadata_bytes: usize = self
+            .cell_metadata
+            .iter()
+            .map(|metadata_bytes| 24 + metadata_bytes.capacity() * 16)
+            .sum();
         self.locations.capacity() * 12
             + self.assembled.capacity()
             + self.row_copy.capacity()
-            + infos
+            + metadata_bytes
     }
 
     fn clear(&mut self, slots: usize) {
         self.locations.clear();
         self.locations.resize(slots, ValueLocation::Absent);
         self.assembled.clear();
-        self.infos.iter_mut().for_each(Vec::clear);
+        self.cell_metadata.iter_mut().for_each(Vec::clear);
         self.row_copy.clear();
     }
 
@@ -330,7 +346,7 @@ impl Cells {
     }
 
     /// Decodes a row. Cells and slots are both sorted by column id.
-    fn read(&mut self, slots: &[Slot], row: RowRef<'_>) -> Result<()> {
+    fn decode(&mut self, slots: &[ColumnSlot], row: RowRef<'_>) -> Result<()> {
         let base = row.bytes().as_ptr() as usize;
         let mut entries = row.entries().peekable();
         for (index, slot) in slots.iter().enumerate() {
@@ -348,30 +364,30 @@ impl Cells {
                 if cell.column != slot.id || cell.is_tombstone() {
                     continue;
                 }
-                if slot.info {
+                if slot.needs_cell_metadata {
                     if let (CqlType::Udt(_), Some(path)) = (&slot.ty, cell.path) {
-                        self.pad_infos(index, usize::from(path::decode_field(path)?));
+                        self.pad_metadata(index, usize::from(path::decode_field(path)?));
                     }
-                    self.record_info(index, &cell);
+                    self.record_metadata(index, &cell);
                 }
                 if slot.ty.is_multi_cell() {
-                    let building = collection.get_or_insert_with(|| {
+                    let assembler = collection.get_or_insert_with(|| {
                         CollectionAssembler::begin(&mut self.assembled, &slot.ty)
                     });
-                    building.push(&mut self.assembled, &slot.ty, &cell)?;
+                    assembler.push(&mut self.assembled, &slot.ty, &cell)?;
                 } else if cell.kind == CellKind::Counter {
                     let start = self.assembled.len();
                     self.assembled.put_i64_be(counter::total(cell.value)?);
                     self.set_location(index, ValueLocation::Assembled(start as u32, 8));
                 } else {
                     let start = cell.value.as_ptr() as usize - base;
-                    let (start, length) = range(start, cell.value.len());
+                    let (start, length) = span(start, cell.value.len());
                     self.set_location(index, ValueLocation::Row(start, length));
                 }
             }
             if let Some(collection) = collection {
-                if let (true, CqlType::Udt(udt)) = (slot.info, &slot.ty) {
-                    self.pad_infos(index, udt.fields.len());
+                if let (true, CqlType::Udt(udt)) = (slot.needs_cell_metadata, &slot.ty) {
+                    self.pad_metadata(index, udt.fields.len());
                 }
                 let (start, length) = collection.end(&mut self.assembled, &slot.ty);
                 self.set_location(index, ValueLocation::Assembled(start, length));
@@ -380,29 +396,29 @@ impl Cells {
         Ok(())
     }
 
-    fn set_location(&mut self, slot: usize, set_location: ValueLocation) {
+    fn set_location(&mut self, slot: usize, location: ValueLocation) {
         if let Some(target) = self.locations.get_mut(slot) {
-            *target = set_location;
+            *target = location;
         }
     }
 
-    fn record_info(&mut self, slot: usize, cell: &Cell<'_>) {
-        let info = CellInfo { timestamp: cell.timestamp, expiry: cell.expiry() };
-        self.infos_mut(slot).push(info);
+    fn record_metadata(&mut self, slot: usize, cell: &Cell<'_>) {
+        let info = CellMetadata { timestamp: cell.timestamp, expiry: cell.expiry() };
+        self.metadata_mut(slot).push(info);
     }
 
     /// Pads a slot to `count` entries with placeholders for missing UDT fields.
-    fn pad_infos(&mut self, slot: usize, count: usize) {
-        let infos = self.infos_mut(slot);
-        infos.resize(count.max(infos.len()), CellInfo::NONE);
+    fn pad_metadata(&mut self, slot: usize, count: usize) {
+        let metadata = self.metadata_mut(slot);
+        metadata.resize(count.max(metadata.len()), CellMetadata::NONE);
     }
 
-    fn infos_mut(&mut self, slot: usize) -> &mut Vec<CellInfo> {
-        if self.infos.len() <= slot {
-            self.infos.resize_with(slot + 1, Vec::new);
+    fn metadata_mut(&mut self, slot: usize) -> &mut Vec<CellMetadata> {
+        if self.cell_metadata.len() <= slot {
+            self.cell_metadata.resize_with(slot + 1, Vec::new);
         }
         #[expect(clippy::indexing_slicing, reason = "resized just above")]
-        &mut self.infos[slot]
+        &mut self.cell_metadata[slot]
     }
 }
 
@@ -457,7 +473,7 @@ impl CollectionAssembler {
         } else {
             patch_count(out, self.start, self.count);
         }
-        range(self.start, out.len() - self.start)
+        span(self.start, out.len() - self.start)
     }
 }
 

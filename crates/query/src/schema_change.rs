@@ -32,14 +32,14 @@ impl SchemaChange {
     ) -> Result<()> {
         let limits = &services.guardrails.limits;
         let uuid = services.random.uuid_v4();
-        let mut planned = DdlPlan::default();
+        let mut ddl_plan = DdlPlan::default();
         let plan = |state: &ClusterState| {
-            planned = match &self.prepared.plan {
+            ddl_plan = match &self.prepared.plan {
                 Plan::Truncate(table) => plan_truncation(state, table)?,
                 Plan::Ddl(statement) => {
-                    let owned = |(name, nodes): (&str, usize)| (name.to_owned(), nodes);
+                    let to_owned_entry = |(name, nodes): (&str, usize)| (name.to_owned(), nodes);
                     let datacenters: BTreeMap<String, usize> =
-                        state.ring.data_centers().into_iter().map(owned).collect();
+                        state.ring.data_centers().into_iter().map(to_owned_entry).collect();
                     let context = DdlContext {
                         keyspace: self.keyspace.as_deref(),
                         now: self.now,
@@ -51,22 +51,22 @@ impl SchemaChange {
                 }
                 _ => DdlPlan::default(),
             };
-            Ok(planned.changes.iter().cloned().map(Change::from).collect())
+            Ok(ddl_plan.changes.iter().cloned().map(Change::from).collect())
         };
-        let changed = match &self.prepared.plan {
+        let commit_result = match &self.prepared.plan {
             Plan::Truncate(table) => {
                 check_drop_table(limits)?;
                 services.coordinator.truncate(table, plan).await?
             }
             _ => services.metadata.change(plan).await?,
         };
-        response.with(|writer| {
-            match &planned.event {
+        response.with_writer(|writer| {
+            match &ddl_plan.event {
                 Some(change) => writer.schema_change(change),
                 None => writer.void(),
             }
-            planned.warnings.into_iter().for_each(|warning| writer.warn(warning));
-            for host in &changed.lagging {
+            ddl_plan.warnings.into_iter().for_each(|warning| writer.warn(warning));
+            for host in &commit_result.lagging {
                 writer.warn(format!(
                     "The schema change is committed, but host {host} has not acknowledged it yet"
                 ));

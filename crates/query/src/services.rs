@@ -6,7 +6,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 
 use helenus_cluster::metadata::Metadata;
-use helenus_coordinator::{Coordinator, Timestamps};
+use helenus_coordinator::{Coordinator, TimestampGenerator};
 
 use super::guardrails::Guardrails;
 use super::source::VirtualTableProvider;
@@ -24,7 +24,7 @@ pub struct Services {
     /// The source of randomness for UUIDs.
     pub random: Arc<dyn Random>,
     /// Generates timestamps for writes without a client timestamp.
-    pub timestamps: Arc<Timestamps>,
+    pub timestamps: Arc<TimestampGenerator>,
     /// The response size at which a page ends.
     pub page_bytes_max: usize,
     /// The configured guardrails.

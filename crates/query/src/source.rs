@@ -9,7 +9,7 @@ use std::sync::Arc;
 use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::key::clustering::{KeyColumn, original_key, row as row_position};
 use cql_lite::types::key::path;
-use cql_lite::types::{CqlType, frames, partition_key};
+use cql_lite::types::{CqlType, partition_key, serialization};
 use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::{
     Cell, ColumnId, Liveness, PartitionBound, PartitionKey, PositionRange, RowBuilder, RowRef,
@@ -65,18 +65,18 @@ pub(crate) struct VirtualTableRead {
     command: ReadCommand,
     partitions: BTreeMap<PartitionKey, VirtualPartition>,
     /// Resume after this partition or, if there is a position, after that row.
-    after: Option<(PartitionKey, Option<Slice>)>,
+    resume_after: Option<(PartitionKey, Option<Slice>)>,
 }
 
 impl VirtualTableRead {
-    /// Sorts a virtual table's rows. `after` is the end of the previous page.
+    /// Sorts a virtual table's rows. `resume_after` is the end of the previous page.
     pub(crate) fn new(
         table: &Table,
         command: ReadCommand,
         rows: Vec<VirtualRow>,
-        after: Option<(PartitionKey, Option<Slice>)>,
+        resume_after: Option<(PartitionKey, Option<Slice>)>,
     ) -> Result<VirtualTableRead> {
-        let mut read = VirtualTableRead { command, partitions: BTreeMap::new(), after };
+        let mut read = VirtualTableRead { command, partitions: BTreeMap::new(), resume_after };
         read.extend(table, rows)?;
         Ok(read)
     }
@@ -98,26 +98,28 @@ impl VirtualTableRead {
     pub(crate) fn read(&self, sink: &mut dyn Sink) -> Result<ReadStatus> {
         let command = &self.command;
         let selected: Vec<&PartitionKey> = match &command.partitions {
-            Partitions::One(key) => vec![key],
+            Partitions::Single(key) => vec![key],
             Partitions::Many(keys) => keys.iter().collect(),
             Partitions::Range { start, end } => {
-                let within = |key: &&PartitionKey| {
+                let is_in_range = |key: &&PartitionKey| {
                     start.is_before(key.as_ref()) && !PartitionBound::is_before(end, key.as_ref())
                 };
-                self.partitions.keys().filter(within).collect()
+                self.partitions.keys().filter(is_in_range).collect()
             }
         };
-        let mut resumed = self.after.as_ref();
-        let skip_to = resumed.and_then(|(key, _)| selected.iter().position(|other| *other == key));
-        for key in selected.into_iter().skip(skip_to.unwrap_or(0)) {
+        let mut resume_key = self.resume_after.as_ref();
+        let start_index = resume_key
+            .and_then(|(key, _)| selected.iter().position(|selected_key| *selected_key == key));
+        for key in selected.into_iter().skip(start_index.unwrap_or(0)) {
             let Some(partition) = self.partitions.get(key) else { continue };
-            let after = resumed
-                .take_if(|(resumed, _)| resumed == key)
+            let resume_position = resume_key
+                .take_if(|(resume_key, _)| resume_key == key)
                 .map(|(_, position)| position.as_ref());
-            match after {
+            match resume_position {
                 Some(None) => continue,
-                after => {
-                    if partition.read(key, command, after.flatten(), sink)? == Flow::Stop {
+                resume_position => {
+                    if partition.read(key, command, resume_position.flatten(), sink)? == Flow::Stop
+                    {
                         return Ok(ReadStatus::Stopped);
                     }
                 }
@@ -132,7 +134,7 @@ impl VirtualPartition {
         &self,
         key: &PartitionKey,
         command: &ReadCommand,
-        after: Option<&Slice>,
+        resume_position: Option<&Slice>,
         sink: &mut dyn Sink,
     ) -> Result<Flow> {
         let contains = |range: &PositionRange, position: &[u8]| range.contains(position);
@@ -144,13 +146,13 @@ impl VirtualPartition {
         if command.reversed {
             rows.reverse();
         }
-        if let Some(after) = after {
+        if let Some(resume_position) = resume_position {
             rows.retain(|(position, _)| {
-                let order = position.as_slice().cmp(after);
+                let order = position.as_slice().cmp(resume_position);
                 if command.reversed { order.is_lt() } else { order.is_gt() }
             });
         }
-        if rows.is_empty() && (self.static_row.is_none() || after.is_some()) {
+        if rows.is_empty() && (self.static_row.is_none() || resume_position.is_some()) {
             return Ok(Flow::Continue);
         }
         let static_row = self.static_row.as_ref().map(|row| RowRef::parse(row)).transpose()?;
@@ -175,14 +177,14 @@ type StorageRow = (PartitionKey, Vec<u8>, Option<Vec<u8>>, Vec<u8>);
 /// Converts column values to a partition key, position, static row and row.
 fn to_storage(table: &Table, values: &[Option<Vec<u8>>]) -> Result<StorageRow> {
     let mut values = values.iter().map(Option::as_deref);
-    let mut take = |columns: &[Column]| -> Vec<Option<&[u8]>> {
+    let mut take_values = |columns: &[Column]| -> Vec<Option<&[u8]>> {
         columns.iter().map(|_| values.next().flatten()).collect()
     };
     let key: Vec<&[u8]> =
-        take(&table.partition_key).into_iter().map(Option::unwrap_or_default).collect();
-    let clustering = take(&table.clustering);
-    let statics = take(&table.statics);
-    let regulars = take(&table.regulars);
+        take_values(&table.partition_key).into_iter().map(Option::unwrap_or_default).collect();
+    let clustering = take_values(&table.clustering);
+    let statics = take_values(&table.statics);
+    let regulars = take_values(&table.regulars);
     let key = partition_key::compose(&key).map_err(|error| Error::server(error.to_string()))?;
     let columns: Vec<KeyColumn<'_>> = table
         .clustering
@@ -221,24 +223,24 @@ fn put_elements(row: &mut RowBuilder, id: ColumnId, ty: &CqlType, value: &[u8]) 
     let cell = |value| Cell::live(id, 0, value);
     match ty {
         CqlType::Set(element) => {
-            for bytes in frames::set_elements(value)? {
+            for bytes in serialization::set_elements(value)? {
                 let bytes = bytes?;
                 row.cell(cell(&[]).with_path(&path::element(element, bytes)?));
             }
         }
         CqlType::Map(key, _) => {
-            for (k, v) in frames::map_entries(value)? {
+            for (k, v) in serialization::map_entries(value)? {
                 row.cell(cell(v).with_path(&path::element(key, k)?));
             }
         }
         CqlType::List(_) => {
-            for (index, bytes) in frames::list_elements(value)?.enumerate() {
+            for (index, bytes) in serialization::list_elements(value)?.enumerate() {
                 let uuid = timeuuid_at(index as i64, [0; 8]);
                 row.cell(cell(bytes?).with_path(&path::list(&uuid)?));
             }
         }
         CqlType::Udt(udt) => {
-            for (index, field) in frames::udt_fields(value, udt)?.into_iter().enumerate() {
+            for (index, field) in serialization::udt_fields(value, udt)?.into_iter().enumerate() {
                 let index = u16::try_from(index).unwrap_or(u16::MAX);
                 if let Some(bytes) = field {
                     row.cell(cell(bytes).with_path(&path::field(index)));

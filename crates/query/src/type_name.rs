@@ -13,7 +13,7 @@ use helenus_schema::Schema;
 const VECTOR_DIMENSIONS_MAX: i32 = 8192;
 
 /// Maximum number of component types in one type, with user-defined types fully expanded.
-const TYPE_PARTS_MAX: usize = 1 << 16;
+const TYPE_COMPONENTS_MAX: usize = 1 << 16;
 
 /// Resolves `name` for a statement on `keyspace`.
 pub(crate) fn resolve(schema: &Schema, keyspace: &str, name: &TypeName) -> Result<CqlType> {
@@ -24,8 +24,8 @@ pub(crate) fn resolve(schema: &Schema, keyspace: &str, name: &TypeName) -> Resul
 
 /// Rejects types that are too deep to traverse or too large to serialize.
 ///
-/// Size can grow exponentially: each of a few dozen types only needs two fields of the previous
-/// one.
+/// The size can grow exponentially: a chain of a few dozen types, each with two fields of the
+/// previous type, is enough to exceed the limit.
 pub(crate) fn check_size(ty: &CqlType) -> Result<()> {
     fn check(ty: &CqlType, depth: usize, remaining: &mut usize) -> Result<()> {
         if depth == 0 {
@@ -34,15 +34,17 @@ pub(crate) fn check_size(ty: &CqlType) -> Result<()> {
             )));
         }
         *remaining = remaining.checked_sub(1).ok_or_else(|| {
-            Error::invalid(format!("A type cannot have more than {TYPE_PARTS_MAX} parts"))
+            Error::invalid(format!(
+                "A type cannot have more than {TYPE_COMPONENTS_MAX} component types"
+            ))
         })?;
-        ty.children().into_iter().try_for_each(|part| check(part, depth - 1, remaining))
+        ty.children().into_iter().try_for_each(|child| check(child, depth - 1, remaining))
     }
-    check(ty, NESTING_DEPTH_MAX, &mut { TYPE_PARTS_MAX })
+    check(ty, NESTING_DEPTH_MAX, &mut { TYPE_COMPONENTS_MAX })
 }
 
 /// Returns whether `name` is a user-defined type that is not wrapped in `frozen<…>`.
-pub(crate) fn is_bare_user_type(name: &TypeName) -> bool {
+pub(crate) fn is_non_frozen_udt(name: &TypeName) -> bool {
     matches!(name.kind, TypeKind::User { .. })
 }
 
@@ -58,41 +60,47 @@ fn resolve_inner(
     name: &TypeName,
     frozen: bool,
 ) -> Result<CqlType> {
-    let part = |part: &TypeName, frozen| resolve_inner(schema, keyspace, part, frozen);
+    let resolve_nested =
+        |resolve_nested: &TypeName, frozen| resolve_inner(schema, keyspace, resolve_nested, frozen);
     match &name.kind {
         TypeKind::Native(native) => Ok(native_type(*native)),
         TypeKind::List(element) => {
-            check_collection_part(name, element, frozen)?;
-            Ok(CqlType::List(Box::new(part(element, frozen)?)))
+            check_collection_element(name, element, frozen)?;
+            Ok(CqlType::List(Box::new(resolve_nested(element, frozen)?)))
         }
         TypeKind::Set(element) => {
-            check_collection_part(name, element, frozen)?;
+            check_collection_element(name, element, frozen)?;
             if matches!(element.kind, TypeKind::Native(NativeType::Duration)) {
                 return Err(Error::invalid(format!(
                     "Durations are not allowed inside sets: {name}"
                 )));
             }
-            Ok(CqlType::Set(Box::new(part(element, frozen)?)))
+            Ok(CqlType::Set(Box::new(resolve_nested(element, frozen)?)))
         }
         TypeKind::Map(key, value) => {
-            check_collection_part(name, value, frozen)?;
+            check_collection_element(name, value, frozen)?;
             if matches!(key.kind, TypeKind::Native(NativeType::Duration)) {
                 return Err(Error::invalid(format!(
                     "Durations are not allowed as map keys: {name}"
                 )));
             }
-            check_collection_part(name, key, frozen)?;
-            Ok(CqlType::Map(Box::new(part(key, frozen)?), Box::new(part(value, frozen)?)))
+            check_collection_element(name, key, frozen)?;
+            Ok(CqlType::Map(
+                Box::new(resolve_nested(key, frozen)?),
+                Box::new(resolve_nested(value, frozen)?),
+            ))
         }
         TypeKind::Tuple(components) => {
             if components.iter().any(is_counter) {
                 return Err(Error::invalid("Counters are not allowed inside tuples"));
             }
-            let components = components.iter().map(|component| part(component, true));
+            let components = components.iter().map(|component| resolve_nested(component, true));
             Ok(CqlType::Tuple(components.collect::<Result<_>>()?))
         }
-        TypeKind::Vector(element, dimensions) => vector(part(element, true)?, *dimensions),
-        TypeKind::Frozen(inner) => Ok(CqlType::Frozen(Box::new(part(inner, true)?))),
+        TypeKind::Vector(element, dimensions) => {
+            vector(resolve_nested(element, true)?, *dimensions)
+        }
+        TypeKind::Frozen(inner) => Ok(CqlType::Frozen(Box::new(resolve_nested(inner, true)?))),
         TypeKind::User { keyspace: qualifier, name } => {
             user_type(schema, keyspace, qualifier.as_ref().map(|ks| ks.as_str()), name.as_str())
         }
@@ -125,10 +133,10 @@ fn custom_type(class: &str) -> Result<CqlType> {
         "TimestampType" => CqlType::Timestamp,
         "UTF8Type" => CqlType::Text,
         "UUIDType" => CqlType::Uuid,
-        short => {
-            let package = if short.contains('.') { "" } else { PACKAGE };
+        class_name => {
+            let package = if class_name.contains('.') { "" } else { PACKAGE };
             return Err(Error::config(format!(
-                "Custom type '{package}{short}' is not supported by Helenus"
+                "Custom type '{package}{class_name}' is not supported by Helenus"
             )));
         }
     })
@@ -170,8 +178,8 @@ fn user_type(
     }
 }
 
-fn check_collection_part(collection: &TypeName, part: &TypeName, frozen: bool) -> Result<()> {
-    if is_counter(part) {
+fn check_collection_element(collection: &TypeName, element: &TypeName, frozen: bool) -> Result<()> {
+    if is_counter(element) {
         return Err(Error::invalid(format!(
             "Counters are not allowed inside collections: {collection}"
         )));
@@ -179,7 +187,7 @@ fn check_collection_part(collection: &TypeName, part: &TypeName, frozen: bool) -
     if frozen {
         return Ok(());
     }
-    match part.kind {
+    match element.kind {
         TypeKind::List(_) | TypeKind::Set(_) | TypeKind::Map(..) => Err(Error::invalid(format!(
             "Non-frozen collections are not allowed inside collections: {collection}"
         ))),

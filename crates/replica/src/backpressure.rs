@@ -83,8 +83,8 @@ impl WriteWaitQueue {
             }
             // A retry replans and encodes the write, so skip it while it is certain to fail.
             loop {
-                let remaining = deadline.saturating_sub(self.clock.monotonic());
-                self.runtime.timeout(remaining, space_freed).await;
+                let time_remaining = deadline.saturating_sub(self.clock.monotonic());
+                self.runtime.timeout(time_remaining, space_freed).await;
                 space_freed = self.replica.space_freed();
                 if !self.replica.engine().is_memory_full() || is_expired() {
                     break;

@@ -71,7 +71,7 @@ pub fn encode(created_micros: i64, write_epoch: u64, records: &[&[u8]]) -> Vec<u
 
 /// Decodes a batchlog entry.
 pub fn decode(value: &[u8]) -> Result<Batch<'_>, ReplicaError> {
-    let read = || {
+    let parse = || {
         let mut reader = Reader::new(value);
         let bad_version = reader.error("batchlog entry version 2");
         if reader.u8()? != VERSION {
@@ -85,7 +85,7 @@ pub fn decode(value: &[u8]) -> Result<Batch<'_>, ReplicaError> {
         }
         Ok(Batch { created_micros, write_epoch, records })
     };
-    read().map_err(|error| ReplicaError::malformed("batchlog entry", error))
+    parse().map_err(|error| ReplicaError::malformed("batchlog entry", error))
 }
 
 /// Stores the batch in a `BatchStore` payload. The commit log write is deferred.
@@ -149,11 +149,11 @@ impl Sink for BatchCollector {
             Ok(Entry::Cell(cell)) if cell.column == COLUMN => Some(cell.value.to_vec()),
             _ => None,
         });
-        let is_old = |value: &Vec<u8>| {
+        let is_before_cutoff = |value: &Vec<u8>| {
             // Keep undecodable entries so that replay reports them.
             decode(value).map_or(true, |batch| batch.created_micros < self.before_micros)
         };
-        if let Some(value) = cells.last().filter(is_old) {
+        if let Some(value) = cells.last().filter(is_before_cutoff) {
             self.batches.push((key.key.to_vec(), value));
         }
         if self.batches.len() >= SCAN_BATCHES_MAX { Flow::Stop } else { Flow::Continue }
@@ -168,7 +168,8 @@ impl Sink for BatchCollector {
     }
 }
 
-/// Returns whether `host` is leaving and has already transferred its batches, so accepts no more.
+/// Returns whether `host` is leaving and has already transferred its batches, and therefore accepts
+/// no more.
 pub fn is_closed(state: &ClusterState, host: &HostId) -> bool {
     match state.members.get(host).map(|member| member.state) {
         Some(MemberState::Leaving) => state.has_finished_streaming(host),
@@ -187,8 +188,8 @@ pub fn stored_batches(
     now_micros: i64,
     before_micros: i64,
 ) -> Result<Vec<StoredBatch>, ReplicaError> {
-    let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-    let command = ReadCommand::new(TABLE, all, now_micros.div_euclid(1_000_000));
+    let full_range = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+    let command = ReadCommand::new(TABLE, full_range, now_micros.div_euclid(1_000_000));
     let mut collector = BatchCollector { before_micros, batches: Vec::new() };
     let (engine, mut cursor) = (replica.engine(), Cursor::new(&command));
     match engine.read_blocking(&command, &mut cursor, &mut collector).map_err(ReplicaError::Read)? {
@@ -205,28 +206,28 @@ mod tests {
     #[test]
     fn leaving_node_accepts_batches_until_transfer_completes() {
         use helenus_cluster::change::Change;
-        use helenus_cluster::fixtures::{member, simple, state};
+        use helenus_cluster::fixtures::{member, simple_strategy, state};
         let host = HostId([2; 16]);
         let cluster_with = |member_state| {
             state(
-                &simple(1),
+                &simple_strategy(1),
                 vec![member(1, "a", MemberState::Normal), member(2, "a", member_state)],
             )
         };
         assert!(!is_closed(&cluster_with(MemberState::Normal), &host));
         let leaving = cluster_with(MemberState::Leaving);
         assert!(!is_closed(&leaving, &host));
-        let received = |ring_version| {
-            let received = Change::StreamingComplete { host, ring_epoch: ring_version };
-            leaving.with_changes(leaving.epoch + 1, ProposalId([2; 16]), &[received]).unwrap()
+        let after_streaming = |ring_epoch| {
+            let change = Change::StreamingComplete { host, ring_epoch: ring_epoch };
+            leaving.with_changes(leaving.epoch + 1, ProposalId([2; 16]), &[change]).unwrap()
         };
-        assert!(is_closed(&received(leaving.ring_epoch), &host));
+        assert!(is_closed(&after_streaming(leaving.ring_epoch), &host));
         // A completion for an older ring does not count.
-        assert!(!is_closed(&received(leaving.ring_epoch - 1), &host));
+        assert!(!is_closed(&after_streaming(leaving.ring_epoch - 1), &host));
     }
 
-    fn batches(replica: &LocalReplica, before: i64) -> Vec<StoredBatch> {
-        stored_batches(replica, 5_000_000, before).unwrap()
+    fn batches(replica: &LocalReplica, before_micros: i64) -> Vec<StoredBatch> {
+        stored_batches(replica, 5_000_000, before_micros).unwrap()
     }
 
     #[test]
@@ -251,6 +252,6 @@ mod tests {
         }
         remove(&replica, &[9; ID_BYTES], 6_000_000).unwrap();
         assert!(batches(&replica, i64::MAX).is_empty());
-        assert!(remove(&replica, b"no id", 6_000_000).is_err());
+        assert!(remove(&replica, b"bad id", 6_000_000).is_err());
     }
 }

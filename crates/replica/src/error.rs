@@ -25,28 +25,32 @@ pub enum ReplicaError {
     #[error("the commit log has failed: {0}")]
     CommitLog(Arc<helenus_storage::Error>),
     /// A message or a batchlog entry cannot be decoded.
-    #[error("malformed {what}: {reason}")]
+    #[error("malformed {subject}: {reason}")]
     Malformed {
         /// The kind of message or entry.
-        what: &'static str,
+        subject: &'static str,
         /// The decoder's error.
         reason: String,
     },
     /// The sender planned the request on an outdated ring.
-    #[error("request was planned at epoch {planned}, but the ring changed at epoch {changed}")]
+    #[error(
+        "request was planned at epoch {placement_epoch}, but the ring changed at epoch {ring_epoch}"
+    )]
     StaleRing {
         /// The request's placement epoch.
-        planned: u64,
+        placement_epoch: u64,
         /// The epoch of the ring change.
-        changed: u64,
+        ring_epoch: u64,
     },
     /// This node did not reach the request's epoch in time.
-    #[error("replica is at metadata epoch {reached}, but the request requires epoch {required}")]
+    #[error(
+        "replica is at metadata epoch {current_epoch}, but the request requires epoch {required_epoch}"
+    )]
     EpochBehind {
         /// This node's epoch.
-        reached: u64,
+        current_epoch: u64,
         /// The request's placement epoch.
-        required: u64,
+        required_epoch: u64,
     },
     /// The table was truncated after the given epoch, at which the request was created.
     #[error("table was truncated after epoch {0}")]
@@ -71,19 +75,19 @@ pub enum ReplicaError {
 }
 
 impl ReplicaError {
-    /// Creates the error for a `what` that cannot be decoded.
-    pub fn malformed(what: &'static str, reason: impl std::fmt::Display) -> ReplicaError {
-        ReplicaError::Malformed { what, reason: reason.to_string() }
+    /// Creates the error for a message or entry that cannot be decoded. `subject` names its kind.
+    pub fn malformed(subject: &'static str, reason: impl std::fmt::Display) -> ReplicaError {
+        ReplicaError::Malformed { subject, reason: reason.to_string() }
     }
 
-    /// Returns whether the request may succeed on this node later, without a restart or repair. It
-    /// may have to be replanned on current metadata first.
+    /// Returns whether the request may succeed on this node later, without a restart or operator
+    /// intervention. It may have to be replanned on current metadata first.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Write(error) | Self::Read(error) => {
                 matches!(
                     error.kind(),
-                    ErrorKind::Full | ErrorKind::Overloaded | ErrorKind::DiskFull
+                    ErrorKind::MemtableFull | ErrorKind::Overloaded | ErrorKind::DiskFull
                 )
             }
             Self::Pool(error) => *error == PoolError::Full,
@@ -100,7 +104,7 @@ impl ReplicaError {
     }
 
     /// Returns whether the write may succeed once memtable space is available.
-    pub fn is_full(&self) -> bool {
+    pub fn is_memtable_full(&self) -> bool {
         matches!(self, Self::MemtablesFull)
     }
 
@@ -117,7 +121,7 @@ impl ReplicaError {
                 let is_file = matches!(error.location(), ErrorLocation::File { .. });
                 match error.kind() {
                     ErrorKind::NotFound if !is_file => failure::UNKNOWN_TABLE,
-                    ErrorKind::Full | ErrorKind::Overloaded => failure::OVERLOADED,
+                    ErrorKind::MemtableFull | ErrorKind::Overloaded => failure::OVERLOADED,
                     ErrorKind::Invalid => failure::MALFORMED,
                     // A write only decodes the sender's bytes, whereas a read decodes local files.
                     ErrorKind::Corrupt | ErrorKind::TooLarge if is_write => failure::MALFORMED,
@@ -131,7 +135,7 @@ impl ReplicaError {
             Self::StaleRing { .. } => failure::STALE_RING,
             Self::EpochBehind { .. } => failure::EPOCH_BEHIND,
             Self::Truncated(_) => failure::TRUNCATED,
-            Self::TooManyTombstones { .. } => failure::TOMBSTONES,
+            Self::TooManyTombstones { .. } => failure::TOO_MANY_TOMBSTONES,
             Self::CommitLog(_) | Self::DeadlineExceeded | Self::Pool(PoolError::Panicked) => {
                 failure::ENGINE
             }

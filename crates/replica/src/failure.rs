@@ -17,7 +17,7 @@ pub const UNKNOWN_TABLE: u16 = Failure::FIRST_VERB_CODE + 2;
 /// The memtables or a worker queue are full.
 pub const OVERLOADED: u16 = Failure::FIRST_VERB_CODE + 3;
 /// A read exceeded the tombstone limit.
-pub const TOMBSTONES: u16 = Failure::FIRST_VERB_CODE + 4;
+pub const TOO_MANY_TOMBSTONES: u16 = Failure::FIRST_VERB_CODE + 4;
 /// The storage engine failed, for example on a corrupt file or a full disk.
 pub const ENGINE: u16 = Failure::FIRST_VERB_CODE + 5;
 /// The sender has not seen the latest ring change that this node has applied.
@@ -37,14 +37,17 @@ pub type ReplicaFailure = (SocketAddr, u16);
 /// Maps a failure code to a native protocol failure reason.
 pub fn reason(code: u16) -> u16 {
     match code {
-        TOMBSTONES => failure_reason::READ_TOO_MANY_TOMBSTONES,
+        TOO_MANY_TOMBSTONES => failure_reason::READ_TOO_MANY_TOMBSTONES,
         UNKNOWN_TABLE => failure_reason::INCOMPATIBLE_SCHEMA,
         _ => failure_reason::UNKNOWN,
     }
 }
 
 /// Returns the per-replica failure reasons for the client, and Cassandra's error message.
-pub fn describe_failures(received: usize, failed: &[ReplicaFailure]) -> (Failures, String) {
+pub fn describe_failures(
+    received: usize,
+    failed_replicas: &[ReplicaFailure],
+) -> (Failures, String) {
     let name = |reason: u16| match reason {
         failure_reason::READ_TOO_MANY_TOMBSTONES => "READ_TOO_MANY_TOMBSTONES",
         failure_reason::TIMEOUT => "TIMEOUT",
@@ -52,17 +55,18 @@ pub fn describe_failures(received: usize, failed: &[ReplicaFailure]) -> (Failure
         failure_reason::READ_SIZE => "READ_SIZE",
         _ => "UNKNOWN",
     };
-    let details = failed.iter().map(|(address, code)| format!("{} from /{address}", name(*code)));
+    let details =
+        failed_replicas.iter().map(|(address, code)| format!("{} from /{address}", name(*code)));
     let details = details.collect::<Vec<_>>().join(", ");
-    let count = failed.len();
+    let count = failed_replicas.len();
     let message =
         format!("Operation failed - received {received} responses and {count} failures: {details}");
-    let reasons = failed.iter().map(|(address, code)| (address.ip(), *code)).collect();
+    let reasons = failed_replicas.iter().map(|(address, code)| (address.ip(), *code)).collect();
     (Failures { count: i32::try_from(count).unwrap_or(i32::MAX), reasons }, message)
 }
 
 /// Returns whether the sender must catch up with the replica's metadata and replan the request.
-pub fn is_outdated(failure: &Failure) -> bool {
+pub fn requires_replan(failure: &Failure) -> bool {
     matches!(failure.code, STALE_RING | TRUNCATED)
 }
 
@@ -84,11 +88,11 @@ mod tests {
     #[test]
     fn describes_failed_replicas_and_reasons() {
         let address = |text: &str| text.parse().unwrap();
-        let failed = [
+        let failed_replicas = [
             (address("10.0.0.2:7000"), failure_reason::UNKNOWN),
             (address("[fd00::3]:7000"), failure_reason::INCOMPATIBLE_SCHEMA),
         ];
-        let (failures, message) = describe_failures(1, &failed);
+        let (failures, message) = describe_failures(1, &failed_replicas);
         assert_eq!(
             message,
             "Operation failed - received 1 responses and 2 failures: UNKNOWN from /10.0.0.2:7000, \

@@ -1,7 +1,7 @@
 //! The replica role of a node: applies mutations to the local storage engine and serves reads from
 //! it.
 //!
-//! [`LocalReplica`] is the only way to a node's data. Every mutation goes through
+//! All access to a node's data goes through [`LocalReplica`]. Every mutation goes through
 //! [`LocalReplica::apply`], whose [`WriteOrigin`] selects the checks. [`ReplicaVerbHandler`] serves
 //! the requests of remote coordinators on top of it.
 

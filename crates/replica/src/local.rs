@@ -139,19 +139,20 @@ impl LocalReplica {
         let write = |mutations: &[&[u8]]| {
             self.engine.write_as_of(mutations, write_epoch, origin.is_deferred())
         };
-        let written = write(mutations).or_else(|error| {
+        let result = write(mutations).or_else(|error| {
             if error.kind() != ErrorKind::NotFound || !origin.skips_dropped_tables() {
                 return Err(error);
             }
             match self.without_dropped_tables(mutations).as_slice() {
                 [] => Err(error),
-                rest => write(&rest.iter().map(Vec::as_slice).collect::<Vec<_>>()),
+                remaining => write(&remaining.iter().map(Vec::as_slice).collect::<Vec<_>>()),
             }
         });
-        let WriteOutcome::Done { position } = written.map_err(ReplicaError::Write)? else {
+        let WriteOutcome::Done { position } = result.map_err(ReplicaError::Write)? else {
             return Err(ReplicaError::MemtablesFull);
         };
-        // If the ring changed during the write, a stream may already have passed this token.
+        // If the ring changed during the write, this token may already have been streamed to a new
+        // replica.
         self.check_ring(origin).inspect_err(|_| self.submit(position))?;
         if origin.reports_truncation() && self.is_truncated(mutations, write_epoch) {
             self.submit(position);
@@ -166,18 +167,22 @@ impl LocalReplica {
     /// to the old replicas.
     #[inline]
     fn check_ring(&self, origin: WriteOrigin) -> Result<(), ReplicaError> {
-        let Some(planned) = origin.placement_epoch() else { return Ok(()) };
+        let Some(placement_epoch) = origin.placement_epoch() else { return Ok(()) };
         match self.metadata.ring_epoch() {
-            changed if planned < changed => Err(ReplicaError::StaleRing { planned, changed }),
+            ring_epoch if placement_epoch < ring_epoch => {
+                Err(ReplicaError::StaleRing { placement_epoch, ring_epoch })
+            }
             _ => Ok(()),
         }
     }
 
     #[cold]
     fn without_dropped_tables(&self, mutations: &[&[u8]]) -> Vec<Vec<u8>> {
-        let known = self.engine.tables();
+        let known_tables = self.engine.tables();
         let parsed = mutations.iter().filter_map(|mutation| MutationRef::parse(mutation).ok());
-        parsed.filter_map(|m| m.without(|table| !known.contains(&table)).ok()?).collect()
+        parsed
+            .filter_map(|m| m.without_tables(|table| !known_tables.contains(&table)).ok()?)
+            .collect()
     }
 
     /// Returns whether any of the mutations' tables was truncated after `write_epoch`.
@@ -198,8 +203,8 @@ impl LocalReplica {
         self.engine.submit_deferred_writes(position);
     }
 
-    /// Returns a future that completes when a write that fails with
-    /// [`ReplicaError::MemtablesFull`] after this call is worth retrying.
+    /// Returns a future that completes when memtable space may have been freed. Create it before
+    /// the write, and await it if the write fails with [`ReplicaError::MemtablesFull`].
     pub fn space_freed(&self) -> impl Future<Output = ()> + Unpin + '_ {
         any_notified([self.engine.progress_signal(), self.engine.watermark_signal()])
     }
@@ -229,25 +234,31 @@ impl LocalReplica {
     ) -> Result<(), ReplicaError> {
         self.submit(position);
         loop {
-            let advanced = any_notified([self.engine.watermark_signal()]);
+            let watermark_advanced = any_notified([self.engine.watermark_signal()]);
             if watermark(&self.engine) >= position {
                 return Ok(());
             }
             if let Some(error) = self.engine.failure() {
                 return Err(ReplicaError::CommitLog(error));
             }
-            advanced.await;
+            watermark_advanced.await;
         }
     }
 
-    /// Waits until this node has reached metadata epoch `required`.
+    /// Waits until this node has reached metadata epoch `required_epoch`.
     ///
     /// # Errors
     ///
     /// Fails if `timeout` elapses first.
-    pub async fn catch_up(&self, required: u64, timeout: Duration) -> Result<(), ReplicaError> {
-        match self.metadata.wait_for_epoch(required, timeout).await {
-            reached if reached < required => Err(ReplicaError::EpochBehind { reached, required }),
+    pub async fn catch_up(
+        &self,
+        required_epoch: u64,
+        timeout: Duration,
+    ) -> Result<(), ReplicaError> {
+        match self.metadata.wait_for_epoch(required_epoch, timeout).await {
+            current_epoch if current_epoch < required_epoch => {
+                Err(ReplicaError::EpochBehind { current_epoch, required_epoch })
+            }
             _ => Ok(()),
         }
     }
@@ -292,18 +303,18 @@ impl LocalReplica {
         self.engine.read_replica(read, budget).map_err(ReplicaError::Read)
     }
 
-    /// Continues a page read that last returned `previous` for one round on a worker. Blocks on
-    /// disk I/O.
+    /// Runs one round of a page read on a worker. `previous_status` is the status that the read
+    /// last returned. Blocks on disk I/O.
     ///
     /// # Errors
     ///
-    /// Like [`LocalReplica::read_page`], and on I/O errors.
+    /// Fails like [`LocalReplica::read_page`], and on I/O errors.
     pub fn resume_page(
         &self,
         read: &mut ReplicaRead,
-        previous: ReadStatus,
+        previous_status: ReadStatus,
     ) -> Result<ReadStatus, ReplicaError> {
-        if let ReadStatus::NeedsBlocks(blocks) = previous {
+        if let ReadStatus::NeedsBlocks(blocks) = previous_status {
             self.engine.fetch_replica(blocks, read).map_err(ReplicaError::Read)?;
         }
         let run_slice = |units| self.read_page(read, &mut Budget::new(units));

@@ -63,8 +63,8 @@ mod tests {
         let payload = encode(&message);
         assert_eq!(decode(&payload).unwrap(), message);
         assert!(decode(&payload[..16]).is_err());
-        let mut newer = payload.to_vec();
-        newer[0] = 3;
-        assert!(decode(&newer).is_err());
+        let mut newer_version = payload.to_vec();
+        newer_version[0] = 3;
+        assert!(decode(&newer_version).is_err());
     }
 }

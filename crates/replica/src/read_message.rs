@@ -47,8 +47,8 @@ pub struct ReadRequest {
     /// Whether the replica must validate ownership, and reject the read if it changed after
     /// `placement_epoch`.
     ///
-    /// Continuations skip the check. Their replicas had all writes up to the start of the read, and
-    /// still do.
+    /// Continuations skip the check: their replicas already hold every write made before the read
+    /// started.
     pub is_initial: bool,
     /// Data or digest.
     pub kind: ReadKind,
@@ -87,7 +87,11 @@ impl ReadRequest {
         let version = reader.u8()?;
         if version != READ_MESSAGE_VERSION {
             return Err(Error::new(
-                if version > READ_MESSAGE_VERSION { ErrorKind::Newer } else { ErrorKind::Corrupt },
+                if version > READ_MESSAGE_VERSION {
+                    ErrorKind::NewerFormat
+                } else {
+                    ErrorKind::Corrupt
+                },
                 format!(
                     "unsupported read request version {version}, expected {READ_MESSAGE_VERSION}"
                 ),
@@ -161,8 +165,8 @@ mod tests {
 
     #[test]
     fn request_round_trips_with_clamped_page_size() {
-        let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-        let mut command = ReplicaCommand::new(ReadCommand::new(TableId(3), all, 5));
+        let full_range = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+        let mut command = ReplicaCommand::new(ReadCommand::new(TableId(3), full_range, 5));
         for (bytes_max, clamped) in [(usize::MAX, PAGE_BYTES_MAX), (77, 77)] {
             command.bytes_max = bytes_max;
             let continuation = ReadRequest::encode(9, false, ReadKind::Page, &command);
@@ -176,7 +180,7 @@ mod tests {
             assert!((0..payload.len()).all(|end| ReadRequest::decode(&payload[..end]).is_err()));
             let mut corrupted = payload.to_vec();
             corrupted[0] = 2;
-            assert_eq!(ReadRequest::decode(&corrupted).unwrap_err().kind(), ErrorKind::Newer);
+            assert_eq!(ReadRequest::decode(&corrupted).unwrap_err().kind(), ErrorKind::NewerFormat);
             (corrupted[0], corrupted[9]) = (1, 3);
             assert_eq!(ReadRequest::decode(&corrupted).unwrap_err().kind(), ErrorKind::Corrupt);
         }

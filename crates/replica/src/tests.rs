@@ -21,7 +21,7 @@ use crate::{LocalReplica, ReplicaError, WriteOrigin, WriteWaitQueue, failure};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(3);
 const TABLE: TableId = TableId(4);
-const DROPPED: TableId = TableId(5);
+const DROPPED_TABLE: TableId = TableId(5);
 
 pub(crate) struct Fixture {
     pub(crate) replica: LocalReplica,
@@ -66,20 +66,20 @@ fn origin_decides_ring_and_dropped_table_checks() {
     let apply = |tables: &[TableId], origin| {
         replica.apply(&[&mutation(1, tables)], epoch, origin).err().map(|error| error.code())
     };
-    let remote = |placement_epoch| {
+    let remote_origins = |placement_epoch| {
         [WriteOrigin::Peer { placement_epoch }, WriteOrigin::Hint { placement_epoch }]
     };
-    for origin in remote(epoch - 1) {
+    for origin in remote_origins(epoch - 1) {
         assert_eq!(apply(&[TABLE], origin), Some(failure::STALE_RING));
     }
-    for origin in remote(epoch) {
-        assert_eq!(apply(&[TABLE, DROPPED], origin), None);
-        assert_eq!(apply(&[DROPPED], origin), Some(failure::UNKNOWN_TABLE));
+    for origin in remote_origins(epoch) {
+        assert_eq!(apply(&[TABLE, DROPPED_TABLE], origin), None);
+        assert_eq!(apply(&[DROPPED_TABLE], origin), Some(failure::UNKNOWN_TABLE));
     }
     let coordinator = WriteOrigin::Coordinator { deferred: false };
     for origin in [coordinator, WriteOrigin::ReadRepair, WriteOrigin::Streaming] {
         assert_eq!(apply(&[TABLE], origin), None);
-        assert_eq!(apply(&[TABLE, DROPPED], origin), Some(failure::UNKNOWN_TABLE));
+        assert_eq!(apply(&[TABLE, DROPPED_TABLE], origin), Some(failure::UNKNOWN_TABLE));
     }
 }
 
@@ -97,7 +97,7 @@ fn waiting_write_fails_at_deadline_and_resumes_when_flush_ends() {
         let queue =
             WriteWaitQueue::for_peers(replica.clone(), clock.clone(), Arc::new(runtime.clone()));
         let retry = async move {
-            queue.retry(1, deadline, ReplicaError::is_full, || write(&replica, -1)).await
+            queue.retry(1, deadline, ReplicaError::is_memtable_full, || write(&replica, -1)).await
         };
         (runtime.block_on(100, retry).unwrap().is_ok(), clock.monotonic().as_secs())
     };

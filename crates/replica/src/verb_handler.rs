@@ -30,7 +30,7 @@ use crate::workers::Workers;
 use crate::{batchlog, mutation_message};
 
 /// Work budget for an inline read: tens of microseconds.
-const TURN_UNITS: u64 = 256;
+const INLINE_BUDGET_UNITS: u64 = 256;
 /// Pool queue length at which reads that need a worker are rejected. Each queued read may hold a
 /// page.
 const POOL_BACKLOG_MAX: usize = 256;
@@ -48,7 +48,7 @@ pub fn request_context(
         deadline: message.deadline,
         timestamp_micros: clock.wall_micros(),
         origin: Some(from.address),
-        trace: message.trace.map(|id| traces.join(id, from.address.ip())),
+        trace: message.trace.map(|id| traces.replica_trace(id, from.address.ip())),
     };
     context.trace_event(|| {
         format!("{} message received from /{}", message.verb.name().to_uppercase(), from.address)
@@ -97,7 +97,7 @@ impl ReplicaVerbHandler {
         verbs.register(Verb::BatchRemove, move |from, message, _| {
             let now = handler.clock.wall_micros();
             if let Err(error) = batchlog::remove(&handler.replica, &message.payload, now)
-                && !error.is_full()
+                && !error.is_memtable_full()
             {
                 let peer = from.address;
                 tracing::warn!(%peer, %error, "failed to remove completed batch from batchlog");
@@ -139,17 +139,20 @@ impl ReplicaVerbHandler {
         let metadata = self.replica.metadata();
         if message.verb == Verb::BatchStore {
             context.trace_event(|| "Appending to batchlog".to_owned());
-            let stored = batchlog::store(&self.replica, &message.payload);
+            let result = batchlog::store(&self.replica, &message.payload);
             // Check after storing, so that the batchlog transfer sees every acknowledged batch.
             let is_closed = batchlog::is_closed(&metadata.state(), &metadata.host_id());
-            return if is_closed { Err(ReplicaError::Leaving) } else { stored };
+            return if is_closed { Err(ReplicaError::Leaving) } else { result };
         }
         let decoded = mutation_message::decode(&message.payload)
             .map_err(|error| ReplicaError::malformed("mutation message", error))?;
-        let (placement_epoch, reached) = (decoded.placement_epoch, metadata.epoch());
-        if reached < placement_epoch {
-            // The missing epochs may create the table.
-            return Err(ReplicaError::EpochBehind { reached, required: placement_epoch });
+        let (placement_epoch, current_epoch) = (decoded.placement_epoch, metadata.epoch());
+        if current_epoch < placement_epoch {
+            // The table may have been created in an epoch that this node has not applied yet.
+            return Err(ReplicaError::EpochBehind {
+                current_epoch,
+                required_epoch: placement_epoch,
+            });
         }
         let origin = match message.verb {
             Verb::HintedMutation => WriteOrigin::Hint { placement_epoch },
@@ -168,12 +171,12 @@ impl ReplicaVerbHandler {
         message: &IncomingMessage,
         cause: ReplicaError,
     ) -> Result<LogPosition, ReplicaError> {
-        if let ReplicaError::EpochBehind { required, .. } = cause {
+        if let ReplicaError::EpochBehind { required_epoch: required, .. } = cause {
             self.catch_up(context, required).await?;
         }
         let write = || self.try_write(context, message);
         let bytes = message.payload.len();
-        self.write_queue.retry(bytes, context.deadline, ReplicaError::is_full, write).await
+        self.write_queue.retry(bytes, context.deadline, ReplicaError::is_memtable_full, write).await
     }
 
     /// Handles [`Verb::Read`] or [`Verb::StreamRange`].
@@ -195,14 +198,15 @@ impl ReplicaVerbHandler {
         let (read, status) = match self.validate(&request) {
             Ok(()) => {
                 let mut read = ReplicaRead::new(request.command);
-                let status = self.replica.read_page(&mut read, &mut Budget::new(TURN_UNITS));
+                let status =
+                    self.replica.read_page(&mut read, &mut Budget::new(INLINE_BUDGET_UNITS));
                 (read, status)
             }
-            Err(ReplicaError::EpochBehind { required, .. }) => {
+            Err(ReplicaError::EpochBehind { required_epoch: required, .. }) => {
                 let handler = self.clone();
                 return HandlerOutcome::Pending(Box::pin(async move {
-                    let caught_up = handler.catch_up(&context, required).await;
-                    if let Err(error) = caught_up.and_then(|()| handler.validate(&request)) {
+                    let catch_up_result = handler.catch_up(&context, required).await;
+                    if let Err(error) = catch_up_result.and_then(|()| handler.validate(&request)) {
                         return handler.deferred_response(&context, Err(error), Bytes::new());
                     }
                     let read = ReplicaRead::new(request.command);
@@ -226,13 +230,18 @@ impl ReplicaVerbHandler {
     /// Rejects a read planned before an ownership change, since the old replicas may lack newer
     /// writes, or before a truncation, since replicas that have not seen it still return the rows.
     fn validate(&self, request: &ReadRequest) -> Result<(), ReplicaError> {
-        let (state, planned) = (self.replica.metadata().state(), request.placement_epoch);
-        if planned > state.epoch {
-            Err(ReplicaError::EpochBehind { reached: state.epoch, required: planned })
-        } else if request.is_initial && planned < state.ownership_epoch {
-            Err(ReplicaError::StaleRing { planned, changed: state.ownership_epoch })
-        } else if request.is_initial && planned < state.truncated_at(request.command.read.table) {
-            Err(ReplicaError::Truncated(planned))
+        let (state, placement_epoch) = (self.replica.metadata().state(), request.placement_epoch);
+        if placement_epoch > state.epoch {
+            Err(ReplicaError::EpochBehind {
+                current_epoch: state.epoch,
+                required_epoch: placement_epoch,
+            })
+        } else if request.is_initial && placement_epoch < state.ownership_epoch {
+            Err(ReplicaError::StaleRing { placement_epoch, ring_epoch: state.ownership_epoch })
+        } else if request.is_initial
+            && placement_epoch < state.truncated_at(request.command.read.table)
+        {
+            Err(ReplicaError::Truncated(placement_epoch))
         } else {
             Ok(())
         }

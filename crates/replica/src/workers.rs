@@ -19,9 +19,9 @@ pub struct Workers {
 }
 
 impl Workers {
-    /// Creates both pools, each with `threads` threads and a queue of `waiting_max` tasks.
-    pub fn new(runtime: &dyn Runtime, threads: usize, waiting_max: usize) -> Workers {
-        let pool = |name| BlockingPool::new(runtime, name, threads, waiting_max);
+    /// Creates both pools, each with `threads` threads and a queue of `queue_capacity` tasks.
+    pub fn new(runtime: &dyn Runtime, threads: usize, queue_capacity: usize) -> Workers {
+        let pool = |name| BlockingPool::new(runtime, name, threads, queue_capacity);
         Workers { disk: pool("helenus-disk"), compute: pool("helenus-compute") }
     }
 

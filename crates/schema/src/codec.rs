@@ -37,7 +37,9 @@ use super::column::{Column, ColumnKind};
 use super::keyspace::{KeyspaceKind, KeyspaceOptions};
 use super::options::{Caching, ReadRepair, RowsCached, TableOptions};
 use super::table::{DroppedColumn, Table, TableSource};
-use super::type_codec::{count, cql_type, fit_size_limit, put_text, put_type, put_udt, text, udt};
+use super::type_codec::{
+    fit_size_limit, put_text, put_type, put_udt, read_count, read_text, read_type, read_udt,
+};
 
 /// The encoding version of a change.
 pub const VERSION: u8 = 1;
@@ -58,7 +60,7 @@ const CHANGE_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of a table extension's value.
 const EXTENSION_BYTES_MAX: usize = 1 << 20;
 
-type Decoded<T> = Result<T, CodecError>;
+type DecodeResult<T> = Result<T, CodecError>;
 
 impl Change {
     /// Returns whether the change's types are small enough to encode. Check this before any other
@@ -115,7 +117,7 @@ impl Change {
     }
 
     /// Decodes one change.
-    pub fn decode(reader: &mut Reader<'_>) -> Decoded<Change> {
+    pub fn decode(reader: &mut Reader<'_>) -> DecodeResult<Change> {
         let error = reader.error("schema change of a known version");
         if reader.u8()? != VERSION {
             return Err(error);
@@ -125,32 +127,34 @@ impl Change {
         let mut body = Reader::new(reader.bytes_varint(CHANGE_BYTES_MAX)?);
         let r = &mut body;
         let change = match tag {
-            PUT_KEYSPACE => Change::PutKeyspace(keyspace(r)?),
-            DROP_KEYSPACE => Change::DropKeyspace { name: text(r)? },
-            PUT_TABLE => Change::PutTable(Arc::new(table(r)?)),
-            DROP_TABLE => {
-                Change::DropTable { keyspace: text(r)?, name: text(r)?, id: TableId(id(r)?) }
-            }
-            PUT_TYPE => Change::PutType(Arc::new(udt(r)?)),
-            DROP_TYPE => Change::DropType { keyspace: text(r)?, name: text(r)? },
-            TRUNCATE => Change::Truncate { table: TableId(id(r)?) },
+            PUT_KEYSPACE => Change::PutKeyspace(read_keyspace(r)?),
+            DROP_KEYSPACE => Change::DropKeyspace { name: read_text(r)? },
+            PUT_TABLE => Change::PutTable(Arc::new(read_table(r)?)),
+            DROP_TABLE => Change::DropTable {
+                keyspace: read_text(r)?,
+                name: read_text(r)?,
+                id: TableId(read_id(r)?),
+            },
+            PUT_TYPE => Change::PutType(Arc::new(read_udt(r)?)),
+            DROP_TYPE => Change::DropType { keyspace: read_text(r)?, name: read_text(r)? },
+            TRUNCATE => Change::Truncate { table: TableId(read_id(r)?) },
             _ => return Err(error),
         };
         if body.is_empty() { Ok(change) } else { Err(body.error("end of schema change")) }
     }
 }
 
-fn id(reader: &mut Reader<'_>) -> Decoded<u32> {
+fn read_id(reader: &mut Reader<'_>) -> DecodeResult<u32> {
     let error = reader.error("32-bit id");
     u32::try_from(reader.varint()?).map_err(|_| error)
 }
 
-fn int(reader: &mut Reader<'_>) -> Decoded<i32> {
+fn read_i32(reader: &mut Reader<'_>) -> DecodeResult<i32> {
     let error = reader.error("32-bit integer");
     i32::try_from(reader.zigzag()?).map_err(|_| error)
 }
 
-fn boolean(reader: &mut Reader<'_>) -> Decoded<bool> {
+fn read_bool(reader: &mut Reader<'_>) -> DecodeResult<bool> {
     let error = reader.error("boolean");
     match reader.u8()? {
         0 => Ok(false),
@@ -167,9 +171,9 @@ fn put_map(out: &mut Vec<u8>, map: &BTreeMap<String, String>) {
     }
 }
 
-fn map(reader: &mut Reader<'_>) -> Decoded<BTreeMap<String, String>> {
-    let count = count(reader)?;
-    (0..count).map(|_| Ok((text(reader)?, text(reader)?))).collect()
+fn read_map(reader: &mut Reader<'_>) -> DecodeResult<BTreeMap<String, String>> {
+    let count = read_count(reader)?;
+    (0..count).map(|_| Ok((read_text(reader)?, read_text(reader)?))).collect()
 }
 
 fn put_keyspace(out: &mut Vec<u8>, definition: &KeyspaceDefinition) {
@@ -180,9 +184,9 @@ fn put_keyspace(out: &mut Vec<u8>, definition: &KeyspaceDefinition) {
     put_map(out, &definition.options.replication);
 }
 
-fn keyspace(reader: &mut Reader<'_>) -> Decoded<KeyspaceDefinition> {
-    let id = KeyspaceId(id(reader)?);
-    let name = text(reader)?;
+fn read_keyspace(reader: &mut Reader<'_>) -> DecodeResult<KeyspaceDefinition> {
+    let id = KeyspaceId(read_id(reader)?);
+    let name = read_text(reader)?;
     let error = reader.error("keyspace kind");
     let kind = match reader.u8()? {
         0 => KeyspaceKind::User,
@@ -190,8 +194,8 @@ fn keyspace(reader: &mut Reader<'_>) -> Decoded<KeyspaceDefinition> {
         2 => KeyspaceKind::Virtual,
         _ => return Err(error),
     };
-    let durable_writes = boolean(reader)?;
-    let options = KeyspaceOptions { replication: map(reader)?, durable_writes };
+    let durable_writes = read_bool(reader)?;
+    let options = KeyspaceOptions { replication: read_map(reader)?, durable_writes };
     Ok(KeyspaceDefinition { id, name, kind, options })
 }
 
@@ -213,24 +217,25 @@ fn put_table(out: &mut Vec<u8>, table: &Table) {
     }
 }
 
-fn table(reader: &mut Reader<'_>) -> Decoded<Table> {
-    let id = TableId(id(reader)?);
+fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
+    let id = TableId(read_id(reader)?);
     let error = reader.error("table uuid");
     let uuid = reader.bytes(16)?.try_into().map_err(|_| error)?;
-    let (keyspace, name) = (text(reader)?, text(reader)?);
+    let (keyspace, name) = (read_text(reader)?, read_text(reader)?);
     let error = reader.error("table flags");
     let flags = reader.u8()?;
     if flags & !(FLAG_COUNTER | FLAG_VIRTUAL) != 0 {
         return Err(error);
     }
-    let next_column_id = self::id(reader)?;
-    let column_count = count(reader)?;
-    let columns: Vec<Column> = (0..column_count).map(|_| column(reader)).collect::<Decoded<_>>()?;
-    let options = options(reader)?;
-    let dropped_count = count(reader)?;
+    let next_column_id = self::read_id(reader)?;
+    let column_count = read_count(reader)?;
+    let columns: Vec<Column> =
+        (0..column_count).map(|_| read_column(reader)).collect::<DecodeResult<_>>()?;
+    let options = read_options(reader)?;
+    let dropped_count = read_count(reader)?;
     let mut dropped = BTreeMap::new();
     for _ in 0..dropped_count {
-        let column = column(reader)?;
+        let column = read_column(reader)?;
         let dropped_at = reader.zigzag()?;
         dropped.insert(column.name.clone(), DroppedColumn { column, dropped_at });
     }
@@ -263,10 +268,10 @@ fn put_column(out: &mut Vec<u8>, column: &Column) {
     out.put_u8(u8::from(column.descending));
 }
 
-fn column(reader: &mut Reader<'_>) -> Decoded<Column> {
-    let id = ColumnId(id(reader)?);
-    let name = text(reader)?;
-    let ty = cql_type(reader)?;
+fn read_column(reader: &mut Reader<'_>) -> DecodeResult<Column> {
+    let id = ColumnId(read_id(reader)?);
+    let name = read_text(reader)?;
+    let ty = read_type(reader)?;
     let error = reader.error("column kind");
     let kind = match reader.u8()? {
         0 => ColumnKind::PartitionKey,
@@ -275,8 +280,8 @@ fn column(reader: &mut Reader<'_>) -> Decoded<Column> {
         3 => ColumnKind::Regular,
         _ => return Err(error),
     };
-    let position = self::id(reader)? as usize;
-    Ok(Column { id, name, ty, kind, position, descending: boolean(reader)? })
+    let position = self::read_id(reader)? as usize;
+    Ok(Column { id, name, ty, kind, position, descending: read_bool(reader)? })
 }
 
 fn put_options(out: &mut Vec<u8>, options: &TableOptions) {
@@ -310,31 +315,31 @@ fn put_options(out: &mut Vec<u8>, options: &TableOptions) {
     put_text(out, &options.speculative_retry);
 }
 
-fn options(r: &mut Reader<'_>) -> Decoded<TableOptions> {
+fn read_options(r: &mut Reader<'_>) -> DecodeResult<TableOptions> {
     Ok(TableOptions {
-        additional_write_policy: text(r)?,
-        allow_auto_snapshot: boolean(r)?,
+        additional_write_policy: read_text(r)?,
+        allow_auto_snapshot: read_bool(r)?,
         bloom_filter_fp_chance: f64::from_bits(r.u64_le()?),
-        caching: Caching { keys: boolean(r)?, rows: rows_cached(r)? },
-        cdc: boolean(r)?,
-        comment: text(r)?,
-        compaction: map(r)?,
-        compression: map(r)?,
-        memtable: text(r)?,
+        caching: Caching { keys: read_bool(r)?, rows: read_rows_cached(r)? },
+        cdc: read_bool(r)?,
+        comment: read_text(r)?,
+        compaction: read_map(r)?,
+        compression: read_map(r)?,
+        memtable: read_text(r)?,
         crc_check_chance: f64::from_bits(r.u64_le()?),
-        default_time_to_live: int(r)?,
-        extensions: extensions(r)?,
-        gc_grace_seconds: int(r)?,
-        incremental_backups: boolean(r)?,
-        max_index_interval: int(r)?,
-        memtable_flush_period_in_ms: int(r)?,
-        min_index_interval: int(r)?,
-        read_repair: if boolean(r)? { ReadRepair::None } else { ReadRepair::Blocking },
-        speculative_retry: text(r)?,
+        default_time_to_live: read_i32(r)?,
+        extensions: read_extensions(r)?,
+        gc_grace_seconds: read_i32(r)?,
+        incremental_backups: read_bool(r)?,
+        max_index_interval: read_i32(r)?,
+        memtable_flush_period_in_ms: read_i32(r)?,
+        min_index_interval: read_i32(r)?,
+        read_repair: if read_bool(r)? { ReadRepair::None } else { ReadRepair::Blocking },
+        speculative_retry: read_text(r)?,
     })
 }
 
-fn rows_cached(reader: &mut Reader<'_>) -> Decoded<RowsCached> {
+fn read_rows_cached(reader: &mut Reader<'_>) -> DecodeResult<RowsCached> {
     let error = reader.error("number of cached rows");
     match reader.varint()? {
         0 => Ok(RowsCached::None),
@@ -343,9 +348,9 @@ fn rows_cached(reader: &mut Reader<'_>) -> Decoded<RowsCached> {
     }
 }
 
-fn extensions(reader: &mut Reader<'_>) -> Decoded<BTreeMap<String, Vec<u8>>> {
-    let count = count(reader)?;
+fn read_extensions(reader: &mut Reader<'_>) -> DecodeResult<BTreeMap<String, Vec<u8>>> {
+    let count = read_count(reader)?;
     (0..count)
-        .map(|_| Ok((text(reader)?, reader.bytes_varint(EXTENSION_BYTES_MAX)?.to_vec())))
+        .map(|_| Ok((read_text(reader)?, reader.bytes_varint(EXTENSION_BYTES_MAX)?.to_vec())))
         .collect()
 }

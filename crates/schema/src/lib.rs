@@ -47,7 +47,7 @@ pub const FIRST_USER_TABLE_ID: u32 = 1024;
 #[derive(Debug, Clone)]
 pub struct Schema {
     /// The metadata epoch of this snapshot.
-    pub version: u64,
+    pub epoch: u64,
     /// A digest of all user-modifiable definitions, so that nodes with equal schemas agree on it.
     /// Exposed as `system.local.schema_version`.
     pub schema_version: [u8; 16],
@@ -67,7 +67,7 @@ impl Schema {
     /// Creates a schema without keyspaces.
     pub fn new() -> Schema {
         let mut schema = Schema {
-            version: 0,
+            epoch: 0,
             schema_version: [0; 16],
             keyspaces: BTreeMap::new(),
             tables: BTreeMap::new(),
@@ -138,21 +138,21 @@ impl Schema {
         self
     }
 
-    /// Returns the snapshot that results from applying the changes of the metadata entry at epoch
-    /// `version`.
-    pub fn apply_all(&self, changes: &[Change], version: u64) -> Result<Schema> {
+    /// Returns the snapshot that results from applying the changes of the metadata entry at
+    /// `epoch`.
+    pub fn apply_all(&self, changes: &[Change], epoch: u64) -> Result<Schema> {
         let mut next = self.clone();
         for change in changes {
-            next.apply_one(change)?;
+            next.apply_change(change)?;
         }
-        next.version = version;
+        next.epoch = epoch;
         next.refresh_schema_version();
         Ok(next)
     }
 
-    /// Returns the snapshot that results from applying one change, with the version incremented.
+    /// Returns the snapshot that results from applying one change, with the epoch incremented.
     pub fn apply(&self, change: &Change) -> Result<Schema> {
-        self.apply_all(std::slice::from_ref(change), self.version + 1)
+        self.apply_all(std::slice::from_ref(change), self.epoch + 1)
     }
 
     /// Returns a snapshot in which the keyspace is created or its options are replaced.
@@ -175,7 +175,7 @@ impl Schema {
         self.apply(&Change::PutType(udt))
     }
 
-    fn apply_one(&mut self, change: &Change) -> Result<()> {
+    fn apply_change(&mut self, change: &Change) -> Result<()> {
         match change {
             Change::PutKeyspace(definition) => self.put_keyspace(definition),
             Change::DropKeyspace { name } => {
@@ -226,7 +226,7 @@ impl Schema {
         keyspace.map(Arc::make_mut).ok_or_else(|| SchemaError::UnknownKeyspace(name.to_owned()))
     }
 
-    /// Returns the changes that rebuild this schema from that of a new node, in dependency order.
+    /// Returns the changes that rebuild this schema from the initial schema, in dependency order.
     pub fn as_changes(&self) -> Vec<Change> {
         let mut changes = Vec::new();
         for keyspace in self.keyspaces.values() {

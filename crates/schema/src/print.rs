@@ -11,16 +11,18 @@ use super::{
     Column, ColumnKind, DroppedColumn, Keyspace, KeyspaceKind, Table, TableOptions, TableSource,
 };
 
-const LOCATOR: &str = "org.apache.cassandra.locator.";
+const LOCATOR_PACKAGE: &str = "org.apache.cassandra.locator.";
 
 /// Quotes `text` as a string literal.
-fn literal(text: &str) -> String {
+fn string_literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
 fn map_literal(map: &BTreeMap<String, String>) -> String {
-    let entries: Vec<String> =
-        map.iter().map(|(name, value)| format!("{}: {}", literal(name), literal(value))).collect();
+    let entries: Vec<String> = map
+        .iter()
+        .map(|(name, value)| format!("{}: {}", string_literal(name), string_literal(value)))
+        .collect();
     format!("{{{}}}", entries.join(", "))
 }
 
@@ -36,11 +38,13 @@ impl Keyspace {
         }
         let mut options = self.options.replication.clone();
         let class = options.remove("class").unwrap_or_default();
-        let mut replication =
-            format!("{{'class': {}", literal(class.strip_prefix(LOCATOR).unwrap_or(&class)));
+        let mut replication = format!(
+            "{{'class': {}",
+            string_literal(class.strip_prefix(LOCATOR_PACKAGE).unwrap_or(&class))
+        );
         for (name, value) in &options {
             // Writing to a String cannot fail.
-            let _ = write!(replication, ", {}: {}", literal(name), literal(value));
+            let _ = write!(replication, ", {}: {}", string_literal(name), string_literal(value));
         }
         format!(
             "CREATE KEYSPACE {name} WITH replication = {replication}}}  AND durable_writes = {};",
@@ -67,26 +71,26 @@ fn column_definition(column: &Column) -> String {
 }
 
 impl Table {
-    /// Returns the `CREATE TABLE` statement. With `internals`, includes the table id and statements
-    /// that replay its column drops.
-    pub fn create_statement(&self, internals: bool) -> String {
+    /// Returns the `CREATE TABLE` statement. With `with_internals`, includes the table id and
+    /// statements that replay its column drops.
+    pub fn create_statement(&self, with_internals: bool) -> String {
         let name = format!("{}.{}", maybe_quote(&self.keyspace), maybe_quote(&self.name));
         // A key column may have been renamed to a dropped name, which cannot be declared twice.
         let is_listed = |dropped: &&DroppedColumn| {
-            internals && self.column(&dropped.column.name).is_none_or(|c| !c.kind.is_key())
+            with_internals && self.column(&dropped.column.name).is_none_or(|c| !c.kind.is_key())
         };
         let dropped: Vec<&DroppedColumn> = self.dropped.values().filter(is_listed).collect();
         let structure = format!("{name} (\n{}) WITH ", self.format_columns(&dropped));
         if self.source == TableSource::Virtual {
-            let comment = literal(&self.options.comment);
+            let comment = string_literal(&self.options.comment);
             return format!(
                 "/*\nWarning: Table {name} is a virtual table and cannot be recreated with CQL.\n\
                  Structure, for reference:\nVIRTUAL TABLE {structure}comment = {comment};\n*/"
             );
         }
-        let mut parts = Vec::new();
-        if internals {
-            parts.push(format!("ID = {}", print_uuid(&self.uuid)));
+        let mut clauses = Vec::new();
+        if with_internals {
+            clauses.push(format!("ID = {}", print_uuid(&self.uuid)));
         }
         if !self.clustering.is_empty() {
             let order = |column: &Column| {
@@ -94,10 +98,10 @@ impl Table {
                 format!("{} {direction}", maybe_quote(&column.name))
             };
             let order: Vec<String> = self.clustering.iter().map(order).collect();
-            parts.push(format!("CLUSTERING ORDER BY ({})", order.join(", ")));
+            clauses.push(format!("CLUSTERING ORDER BY ({})", order.join(", ")));
         }
-        parts.extend(self.options.format_options());
-        let mut script = vec![format!("CREATE TABLE {structure}{};", parts.join("\n    AND "))];
+        clauses.extend(self.options.format_options());
+        let mut script = vec![format!("CREATE TABLE {structure}{};", clauses.join("\n    AND "))];
         for DroppedColumn { column, dropped_at } in dropped {
             let quoted = maybe_quote(&column.name);
             script.push(format!("ALTER TABLE {name} DROP {quoted} USING TIMESTAMP {dropped_at};"));
@@ -110,30 +114,32 @@ impl Table {
 
     /// Formats one line per column. A single-column primary key is declared inline.
     fn format_columns(&self, dropped: &[&DroppedColumn]) -> String {
-        let single = self.partition_key.len() == 1 && self.clustering.is_empty();
+        let has_inline_key = self.partition_key.len() == 1 && self.clustering.is_empty();
         // Multi-cell columns come last.
-        let mut non_key: Vec<&Column> = self.statics.iter().chain(&self.regulars).collect();
-        non_key.sort_by_key(|column| {
+        let mut non_key_columns: Vec<&Column> = self.statics.iter().chain(&self.regulars).collect();
+        non_key_columns.sort_by_key(|column| {
             (column.kind != ColumnKind::Static, column.ty.is_multi_cell(), &column.name)
         });
-        non_key.retain(|column| dropped.iter().all(|dropped| dropped.column.id != column.id));
-        non_key.extend(dropped.iter().map(|dropped| &dropped.column));
+        non_key_columns
+            .retain(|column| dropped.iter().all(|dropped| dropped.column.id != column.id));
+        non_key_columns.extend(dropped.iter().map(|dropped| &dropped.column));
         let keys = self.partition_key.iter().chain(&self.clustering);
         let mut lines: Vec<String> = keys
-            .chain(non_key)
+            .chain(non_key_columns)
             .map(|column| {
-                let suffix = if single && column.kind.is_key() { " PRIMARY KEY" } else { "" };
+                let suffix =
+                    if has_inline_key && column.kind.is_key() { " PRIMARY KEY" } else { "" };
                 format!("    {}{suffix}", column_definition(column))
             })
             .collect();
-        if !single {
+        if !has_inline_key {
             let names = |columns: &[Column]| -> String {
                 let names: Vec<String> =
                     columns.iter().map(|column| maybe_quote(&column.name)).collect();
                 names.join(", ")
             };
             let partition = match self.partition_key.as_slice() {
-                [one] => maybe_quote(&one.name),
+                [column] => maybe_quote(&column.name),
                 components => format!("({})", names(components)),
             };
             let separator = if self.clustering.is_empty() { "" } else { ", " };
@@ -150,18 +156,18 @@ impl TableOptions {
         let extensions: Vec<String> = self
             .extensions
             .iter()
-            .map(|(name, value)| format!("{}: 0x{}", literal(name), hex(value)))
+            .map(|(name, value)| format!("{}: 0x{}", string_literal(name), hex(value)))
             .collect();
         vec![
-            format!("additional_write_policy = {}", literal(&self.additional_write_policy)),
+            format!("additional_write_policy = {}", string_literal(&self.additional_write_policy)),
             format!("allow_auto_snapshot = {}", self.allow_auto_snapshot),
             format!("bloom_filter_fp_chance = {}", java_double(self.bloom_filter_fp_chance)),
             format!("caching = {}", map_literal(&self.caching.as_map())),
             format!("cdc = {}", self.cdc),
-            format!("comment = {}", literal(&self.comment)),
+            format!("comment = {}", string_literal(&self.comment)),
             format!("compaction = {}", map_literal(&self.compaction)),
             format!("compression = {}", map_literal(&self.compression)),
-            format!("memtable = {}", literal(&self.memtable)),
+            format!("memtable = {}", string_literal(&self.memtable)),
             format!("crc_check_chance = {}", java_double(self.crc_check_chance)),
             format!("default_time_to_live = {}", self.default_time_to_live),
             format!("extensions = {{{}}}", extensions.join(", ")),
@@ -170,8 +176,8 @@ impl TableOptions {
             format!("max_index_interval = {}", self.max_index_interval),
             format!("memtable_flush_period_in_ms = {}", self.memtable_flush_period_in_ms),
             format!("min_index_interval = {}", self.min_index_interval),
-            format!("read_repair = {}", literal(self.read_repair.name())),
-            format!("speculative_retry = {}", literal(&self.speculative_retry)),
+            format!("read_repair = {}", string_literal(self.read_repair.name())),
+            format!("speculative_retry = {}", string_literal(&self.speculative_retry)),
         ]
     }
 }

@@ -50,11 +50,11 @@ fn corrupt_changes_do_not_panic() {
         assert!(Change::decode(&mut Reader::new(&bytes[..length])).is_err(), "{length}");
     }
     for offset in 0..bytes.len() {
-        let mut corrupt = bytes.clone();
-        corrupt[offset] ^= 0xff;
+        let mut corrupted_bytes = bytes.clone();
+        corrupted_bytes[offset] ^= 0xff;
         // Decoding may succeed, since checksums are verified elsewhere, but must not panic or
         // allocate excessively.
-        drop(Change::decode(&mut Reader::new(&corrupt)));
+        drop(Change::decode(&mut Reader::new(&corrupted_bytes)));
     }
 }
 
@@ -62,61 +62,61 @@ fn corrupt_changes_do_not_panic() {
 fn apply_creates_and_drops_objects() {
     let changes = sample_changes();
     let empty = Schema::new();
-    let full = empty.apply_all(&changes[..3], 3).unwrap();
-    assert_eq!(full.version, 3);
-    assert_ne!(full.schema_version, empty.schema_version);
-    assert_eq!(full.schema_version[6] >> 4, 3);
-    let table = full.table("ks", "t").unwrap();
-    assert_eq!(full.table_by_id(TableId(2000)).unwrap().name, "t");
-    assert_eq!(full.next_table_id(), TableId(2001));
-    assert_eq!(full.next_keyspace_id(), KeyspaceId(71));
+    let populated = empty.apply_all(&changes[..3], 3).unwrap();
+    assert_eq!(populated.epoch, 3);
+    assert_ne!(populated.schema_version, empty.schema_version);
+    assert_eq!(populated.schema_version[6] >> 4, 3);
+    let table = populated.table("ks", "t").unwrap();
+    assert_eq!(populated.table_by_id(TableId(2000)).unwrap().name, "t");
+    assert_eq!(populated.next_table_id(), TableId(2001));
+    assert_eq!(populated.next_keyspace_id(), KeyspaceId(71));
     let names: Vec<&str> = table.columns().map(|c| c.name.as_str()).collect();
     assert_eq!(names, ["k", "c1", "c2", "s", "a", "z"]);
     assert!(table.uses_type("ks", "address"));
 
-    let rebuilt = Schema::new().apply_all(&full.as_changes(), 9).unwrap();
-    assert_eq!(rebuilt.schema_version, full.schema_version);
+    let rebuilt = Schema::new().apply_all(&populated.as_changes(), 9).unwrap();
+    assert_eq!(rebuilt.schema_version, populated.schema_version);
 
-    let dropped = full.apply_all(&changes[4..], 4).unwrap();
-    assert!(dropped.keyspace("ks").is_none());
-    assert!(dropped.tables().is_empty());
-    assert_eq!(dropped.schema_version, empty.schema_version);
-    assert_eq!(dropped.next_table_id(), TableId(2001), "ids are never reused");
-    assert!(full.table("ks", "t").is_some(), "the older snapshot is unchanged");
+    let after_drop = populated.apply_all(&changes[4..], 4).unwrap();
+    assert!(after_drop.keyspace("ks").is_none());
+    assert!(after_drop.tables().is_empty());
+    assert_eq!(after_drop.schema_version, empty.schema_version);
+    assert_eq!(after_drop.next_table_id(), TableId(2001), "ids are never reused");
+    assert!(populated.table("ks", "t").is_some(), "the older snapshot is unchanged");
 }
 
 #[test]
 fn option_errors_match_cassandra() {
-    let with = |name: &str, value: &str| {
+    let with_option = |name: &str, value: &str| {
         let mut input = Properties::default();
         input.add(name, Property::Text(value.to_owned())).unwrap();
-        TableOptions::default().with(&input).map_err(|error| error.to_string())
+        TableOptions::default().with_properties(&input).map_err(|error| error.to_string())
     };
-    assert_eq!(with("gc_grace_seconds", "60").unwrap().gc_grace_seconds, 60);
-    assert_eq!(with("colour", "red").unwrap_err(), "Unknown property 'colour'");
+    assert_eq!(with_option("gc_grace_seconds", "60").unwrap().gc_grace_seconds, 60);
+    assert_eq!(with_option("colour", "red").unwrap_err(), "Unknown property 'colour'");
     assert_eq!(
-        with("gc_grace_seconds", "-1").unwrap_err(),
+        with_option("gc_grace_seconds", "-1").unwrap_err(),
         "gc_grace_seconds must be greater than or equal to 0 (got -1)"
     );
     assert_eq!(
-        with("gc_grace_seconds", "x").unwrap_err(),
+        with_option("gc_grace_seconds", "x").unwrap_err(),
         "Invalid integer value x for 'gc_grace_seconds'"
     );
     assert_eq!(
-        with("default_time_to_live", "630720001").unwrap_err(),
+        with_option("default_time_to_live", "630720001").unwrap_err(),
         "default_time_to_live must be less than or equal to 630720000 (got 630720001)"
     );
     assert_eq!(
-        with("compaction", "x").unwrap_err(),
+        with_option("compaction", "x").unwrap_err(),
         "Invalid value for property 'compaction'. It should be a map."
     );
     let mut input = Properties::default();
     let map = [("x".to_owned(), "0x0aFF".to_owned()), ("y".to_owned(), "0x".to_owned())];
     input.add("extensions", Property::Map(map.into())).unwrap();
-    let extensions = TableOptions::default().with(&input).unwrap().extensions;
+    let extensions = TableOptions::default().with_properties(&input).unwrap().extensions;
     assert_eq!(extensions["x"], [10, 255]);
     assert!(extensions["y"].is_empty());
-    assert_eq!(with("speculative_retry", "99PERCENTILE").unwrap().speculative_retry, "99p");
+    assert_eq!(with_option("speculative_retry", "99PERCENTILE").unwrap().speculative_retry, "99p");
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn ignored_options_produce_warnings() {
         for (name, value) in input {
             properties.add(name, value.clone()).unwrap();
         }
-        TableOptions::default().with(&properties).unwrap().warnings(&properties)
+        TableOptions::default().with_properties(&properties).unwrap().warnings(&properties)
     };
     let text = |value: &str| Property::Text(value.to_owned());
     let map = |pairs: &[(&str, &str)]| {
@@ -136,9 +136,9 @@ fn ignored_options_produce_warnings() {
     let zstd = warnings(&[("compression", map(&[("class", "ZstdCompressor")]))]);
     assert!(zstd.is_empty());
     assert!(warnings(&[("compression", map(&[("class", "NoopCompressor")]))]).is_empty());
-    let high = map(&[("class", "LZ4Compressor"), ("lz4_compressor_type", "high")]);
+    let lz4_high = map(&[("class", "LZ4Compressor"), ("lz4_compressor_type", "high")]);
     assert_eq!(
-        warnings(&[("compression", high), ("cdc", text("true")), ("comment", text("x"))]),
+        warnings(&[("compression", lz4_high), ("cdc", text("true")), ("comment", text("x"))]),
         ["These table options are kept but have no effect in this version of Helenus: cdc, \
           compression.lz4_compressor_type"]
     );

@@ -3,7 +3,7 @@
 //! A type is a tag byte followed by a tag-specific body:
 //!
 //! ```text
-//! 0..=19  a native type, in the order of `NATIVE`
+//! 0..=19  a native type, in the order of `NATIVE_TYPES`
 //! 32 list, 33 set, 39 frozen      type
 //! 34 map                          type (key), type (value)
 //! 35 tuple                        varint count, types
@@ -28,8 +28,8 @@ const TEXT_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of UDT fields or tuple components.
 const FIELDS_MAX: u64 = 32_768;
 
-/// The index is the tag, so only append.
-const NATIVE: [CqlType; 20] = [
+/// The native types. Each one's index is its encoded tag, so only append to this list.
+const NATIVE_TYPES: [CqlType; 20] = [
     CqlType::Ascii,
     CqlType::Bigint,
     CqlType::Blob,
@@ -63,28 +63,28 @@ const FROZEN: u8 = 39;
 const CUSTOM: u8 = 40;
 
 /// Maximum number of component types across all columns of a table.
-const PARTS_MAX: usize = 1 << 20;
+const COMPONENT_TYPES_MAX: usize = 1 << 20;
 
-type Decoded<T> = Result<T, CodecError>;
+type DecodeResult<T> = Result<T, CodecError>;
 
-/// Returns whether `types` fit within `PARTS_MAX` in total. Stops at the limit, since a table may
-/// have thousands of maximum-size columns.
+/// Returns whether `types` have at most `COMPONENT_TYPES_MAX` component types in total. Stops
+/// counting at the limit, since a table may have thousands of maximum-size columns.
 pub(super) fn fit_size_limit<'a>(types: impl Iterator<Item = &'a CqlType>) -> bool {
-    let mut remaining = PARTS_MAX;
+    let mut remaining = COMPONENT_TYPES_MAX;
     types.into_iter().all(|ty| fits_budget(ty, &mut remaining))
 }
 
 fn fits_budget(ty: &CqlType, remaining: &mut usize) -> bool {
     let Some(decremented) = remaining.checked_sub(1) else { return false };
     *remaining = decremented;
-    ty.children().into_iter().all(|part| fits_budget(part, remaining))
+    ty.children().into_iter().all(|child| fits_budget(child, remaining))
 }
 
 pub(super) fn put_text(out: &mut Vec<u8>, text: &str) {
     out.put_bytes_varint(text.as_bytes());
 }
 
-pub(super) fn text(reader: &mut Reader<'_>) -> Decoded<String> {
+pub(super) fn read_text(reader: &mut Reader<'_>) -> DecodeResult<String> {
     let error = reader.error("text");
     let bytes = reader.bytes_varint(TEXT_BYTES_MAX)?;
     String::from_utf8(bytes.to_vec()).map_err(|_| error)
@@ -92,7 +92,7 @@ pub(super) fn text(reader: &mut Reader<'_>) -> Decoded<String> {
 
 /// Decodes an item count. Each item takes at least one byte, so it cannot exceed the remaining
 /// input.
-pub(super) fn count(reader: &mut Reader<'_>) -> Decoded<usize> {
+pub(super) fn read_count(reader: &mut Reader<'_>) -> DecodeResult<usize> {
     let error = reader.error("count");
     let count = reader.varint()?;
     match usize::try_from(count) {
@@ -110,10 +110,10 @@ pub(super) fn put_type(out: &mut Vec<u8>, ty: &CqlType) {
             put_wrapped(out, MAP, key);
             put_type(out, value);
         }
-        CqlType::Tuple(parts) => {
+        CqlType::Tuple(components) => {
             out.put_u8(TUPLE);
-            out.put_varint(parts.len() as u64);
-            parts.iter().for_each(|part| put_type(out, part));
+            out.put_varint(components.len() as u64);
+            components.iter().for_each(|component| put_type(out, component));
         }
         CqlType::Udt(udt) => {
             out.put_u8(UDT);
@@ -128,7 +128,7 @@ pub(super) fn put_type(out: &mut Vec<u8>, ty: &CqlType) {
             put_text(out, class);
         }
         native => {
-            let tag = NATIVE.iter().position(|ty| ty == native);
+            let tag = NATIVE_TYPES.iter().position(|ty| ty == native);
             out.put_u8(tag.and_then(|tag| u8::try_from(tag).ok()).unwrap_or(EMPTY));
         }
     }
@@ -149,57 +149,58 @@ pub(super) fn put_udt(out: &mut Vec<u8>, udt: &UdtType) {
     }
 }
 
-pub(super) fn cql_type(reader: &mut Reader<'_>) -> Decoded<CqlType> {
-    type_at_depth(reader, 0)
+pub(super) fn read_type(reader: &mut Reader<'_>) -> DecodeResult<CqlType> {
+    read_type_at_depth(reader, 0)
 }
 
-pub(super) fn udt(reader: &mut Reader<'_>) -> Decoded<UdtType> {
-    udt_at_depth(reader, 0)
+pub(super) fn read_udt(reader: &mut Reader<'_>) -> DecodeResult<UdtType> {
+    read_udt_at_depth(reader, 0)
 }
 
-fn type_at_depth(reader: &mut Reader<'_>, depth: usize) -> Decoded<CqlType> {
+fn read_type_at_depth(reader: &mut Reader<'_>, depth: usize) -> DecodeResult<CqlType> {
     // A frozen wrapper and its inner type count as two levels here but one in CQL.
     if depth > 2 * NESTING_DEPTH_MAX {
         return Err(reader.error("type within the nesting limit"));
     }
     let error = reader.error("type tag");
     let tag = reader.u8()?;
-    if let Some(native) = NATIVE.get(usize::from(tag)) {
+    if let Some(native) = NATIVE_TYPES.get(usize::from(tag)) {
         return Ok(native.clone());
     }
-    let inner = |reader: &mut Reader<'_>| type_at_depth(reader, depth + 1).map(Box::new);
+    let read_inner = |reader: &mut Reader<'_>| read_type_at_depth(reader, depth + 1).map(Box::new);
     Ok(match tag {
-        LIST => CqlType::List(inner(reader)?),
-        SET => CqlType::Set(inner(reader)?),
-        FROZEN => CqlType::Frozen(inner(reader)?),
-        MAP => CqlType::Map(inner(reader)?, inner(reader)?),
+        LIST => CqlType::List(read_inner(reader)?),
+        SET => CqlType::Set(read_inner(reader)?),
+        FROZEN => CqlType::Frozen(read_inner(reader)?),
+        MAP => CqlType::Map(read_inner(reader)?, read_inner(reader)?),
         TUPLE => {
-            let count = fields_count(reader)?;
-            let parts = (0..count).map(|_| type_at_depth(reader, depth + 1));
-            CqlType::Tuple(parts.collect::<Decoded<_>>()?)
+            let count = read_field_count(reader)?;
+            let components = (0..count).map(|_| read_type_at_depth(reader, depth + 1));
+            CqlType::Tuple(components.collect::<DecodeResult<_>>()?)
         }
-        UDT => CqlType::Udt(Arc::new(udt_at_depth(reader, depth + 1)?)),
+        UDT => CqlType::Udt(Arc::new(read_udt_at_depth(reader, depth + 1)?)),
         VECTOR => {
-            let element = inner(reader)?;
+            let element = read_inner(reader)?;
             let dimensions = usize::try_from(reader.varint()?).map_err(|_| error)?;
             CqlType::Vector(element, dimensions)
         }
         EMPTY => CqlType::Empty,
-        CUSTOM => CqlType::Custom(text(reader)?),
+        CUSTOM => CqlType::Custom(read_text(reader)?),
         _ => return Err(error),
     })
 }
 
-fn udt_at_depth(reader: &mut Reader<'_>, depth: usize) -> Decoded<UdtType> {
-    let keyspace = text(reader)?;
-    let name = text(reader)?;
-    let count = fields_count(reader)?;
-    let fields = (0..count).map(|_| Ok((text(reader)?, type_at_depth(reader, depth + 1)?)));
-    Ok(UdtType { keyspace, name, fields: fields.collect::<Decoded<_>>()? })
+fn read_udt_at_depth(reader: &mut Reader<'_>, depth: usize) -> DecodeResult<UdtType> {
+    let keyspace = read_text(reader)?;
+    let name = read_text(reader)?;
+    let count = read_field_count(reader)?;
+    let fields =
+        (0..count).map(|_| Ok((read_text(reader)?, read_type_at_depth(reader, depth + 1)?)));
+    Ok(UdtType { keyspace, name, fields: fields.collect::<DecodeResult<_>>()? })
 }
 
-fn fields_count(reader: &mut Reader<'_>) -> Decoded<usize> {
+fn read_field_count(reader: &mut Reader<'_>) -> DecodeResult<usize> {
     let error = reader.error("number of fields");
-    let fields = count(reader)?;
-    if fields as u64 > FIELDS_MAX { Err(error) } else { Ok(fields) }
+    let field_count = read_count(reader)?;
+    if field_count as u64 > FIELDS_MAX { Err(error) } else { Ok(field_count) }
 }

@@ -21,9 +21,9 @@ use crate::{ReadinessCheck, Registry};
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 /// Time limit for reading a request and writing its response.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent connections. Excess ones are closed.
-const EXCHANGES_MAX: usize = 16;
+const CONNECTIONS_MAX: usize = 16;
 
 /// A running metrics endpoint. Dropping it stops the listener.
 pub struct MetricsEndpoint {
@@ -33,9 +33,9 @@ pub struct MetricsEndpoint {
 
 struct EndpointState {
     registry: Arc<Registry>,
-    ready: ReadinessCheck,
+    readiness_check: ReadinessCheck,
     runtime: Arc<dyn Runtime>,
-    exchanges: AtomicUsize,
+    open_connections: AtomicUsize,
     stop: StopFlag,
 }
 
@@ -49,24 +49,24 @@ impl std::fmt::Debug for MetricsEndpoint {
 }
 
 impl MetricsEndpoint {
-    /// Starts serving the metrics of `registry` and the `ready` check on `address`.
+    /// Starts serving the metrics of `registry` and the result of `readiness_check` on `address`.
     pub async fn start(
         network: &dyn Network,
         runtime: Arc<dyn Runtime>,
         address: SocketAddr,
         registry: Arc<Registry>,
-        ready: ReadinessCheck,
+        readiness_check: ReadinessCheck,
     ) -> io::Result<MetricsEndpoint> {
         let listener = network.bind(address).await?;
         let address = listener.local_addr()?;
         let shared = Arc::new(EndpointState {
             registry,
-            ready,
+            readiness_check,
             runtime: runtime.clone(),
-            exchanges: AtomicUsize::new(0),
+            open_connections: AtomicUsize::new(0),
             stop: StopFlag::default(),
         });
-        runtime.spawn("metrics", Box::pin(accept(listener, shared.clone())));
+        runtime.spawn("metrics", Box::pin(accept_loop(listener, shared.clone())));
         Ok(MetricsEndpoint { address, shared })
     }
 
@@ -82,28 +82,29 @@ impl Drop for MetricsEndpoint {
     }
 }
 
-async fn accept(listener: Box<dyn Listener>, shared: Arc<EndpointState>) {
+async fn accept_loop(listener: Box<dyn Listener>, shared: Arc<EndpointState>) {
     let on_accept = |stream, _| {
-        if let Some(exchange) = Exchange::begin(&shared) {
-            shared.runtime.spawn("metrics-exchange", Box::pin(exchange.run(stream)));
+        if let Some(connection) = HttpConnection::begin(&shared) {
+            shared.runtime.spawn("metrics-exchange", Box::pin(connection.run(stream)));
         }
     };
     accept_until(listener, "the metrics endpoint", &shared.stop, &*shared.runtime, on_accept).await;
 }
 
-/// One request and its response.
-struct Exchange {
+/// An accepted connection, which serves one request. Counts toward `CONNECTIONS_MAX` until dropped.
+struct HttpConnection {
     shared: Arc<EndpointState>,
 }
 
-impl Exchange {
+impl HttpConnection {
     fn begin(shared: &Arc<EndpointState>) -> Option<Self> {
-        let exchange = Exchange { shared: shared.clone() };
-        (shared.exchanges.fetch_add(1, Ordering::SeqCst) < EXCHANGES_MAX).then_some(exchange)
+        let connection = HttpConnection { shared: shared.clone() };
+        (shared.open_connections.fetch_add(1, Ordering::SeqCst) < CONNECTIONS_MAX)
+            .then_some(connection)
     }
 
     async fn run(self, mut stream: Box<dyn Stream>) {
-        let mut timeout = self.shared.runtime.sleep(EXCHANGE_TIMEOUT);
+        let mut timeout = self.shared.runtime.sleep(REQUEST_TIMEOUT);
         let serve = async {
             let request = read_request(&mut *stream).await?;
             let response = self.respond(request.as_ref());
@@ -122,7 +123,7 @@ impl Exchange {
     fn respond(&self, request: Option<&Request>) -> String {
         let (status, body) = match request.map(|request| (&*request.method, &*request.path)) {
             Some(("GET", "/metrics")) => ("200 OK", self.shared.registry.render()),
-            Some(("GET", "/ready")) => match (self.shared.ready)() {
+            Some(("GET", "/ready")) => match (self.shared.readiness_check)() {
                 Ok(message) => ("200 OK", message + "\n"),
                 Err(reason) => ("503 Service Unavailable", reason + "\n"),
             },
@@ -138,9 +139,9 @@ impl Exchange {
     }
 }
 
-impl Drop for Exchange {
+impl Drop for HttpConnection {
     fn drop(&mut self) {
-        self.shared.exchanges.fetch_sub(1, Ordering::SeqCst);
+        self.shared.open_connections.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -176,7 +177,7 @@ mod tests {
     use helenus_platform::net::MemoryNetwork;
     use helenus_platform::runtime::SimRuntime;
 
-    async fn exchange(network: &MemoryNetwork, address: SocketAddr, request: &[u8]) -> String {
+    async fn send_request(network: &MemoryNetwork, address: SocketAddr, request: &[u8]) -> String {
         let mut stream = network.connect(address).await.unwrap();
         write_all(&mut *stream, request).await.unwrap();
         let mut response = BytesMut::new();
@@ -187,12 +188,12 @@ mod tests {
     #[test]
     fn serves_only_metrics_and_readiness() {
         let runtime = SimRuntime::new(1, Arc::new(ManualClock::new(0)));
-        let inner: Arc<dyn Runtime> = Arc::new(runtime.clone());
+        let endpoint_runtime: Arc<dyn Runtime> = Arc::new(runtime.clone());
         let connect_error = runtime.clone().block_on(1_000_000, async move {
             let network = MemoryNetwork::new();
             let registry = Arc::new(Registry::new());
             registry.counter("helenus_x_total", "X.", vec![]).add(7);
-            let any = ([127, 0, 0, 1], 0).into();
+            let any_port = ([127, 0, 0, 1], 0).into();
             let calls = AtomicUsize::new(0);
             let ready: ReadinessCheck =
                 Box::new(move || match calls.fetch_add(1, Ordering::SeqCst) {
@@ -200,29 +201,32 @@ mod tests {
                     _ => Ok("ready".to_owned()),
                 });
             let endpoint =
-                MetricsEndpoint::start(&network, inner, any, registry, ready).await.unwrap();
+                MetricsEndpoint::start(&network, endpoint_runtime, any_port, registry, ready)
+                    .await
+                    .unwrap();
             let address = endpoint.address();
             let get = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n";
-            let response = exchange(&network, address, get).await;
+            let response = send_request(&network, address, get).await;
             let (head, body) = response.split_once("\r\n\r\n").unwrap();
             assert!(head.starts_with("HTTP/1.0 200 OK\r\n"));
             assert!(head.contains(&format!("Content-Length: {}", body.len())));
             assert!(body.contains("helenus_x_total 7\n"));
             let get = b"GET /ready HTTP/1.0\r\n\r\n";
-            let not_yet = exchange(&network, address, get).await;
-            assert!(not_yet.starts_with("HTTP/1.0 503"), "{not_yet}");
-            assert!(not_yet.ends_with("\r\n\r\nnot ready: joining\n"));
-            assert!(exchange(&network, address, get).await.starts_with("HTTP/1.0 200"));
-            let other = exchange(&network, address, b"GET / HTTP/1.0\r\n\r\n").await;
-            assert!(other.starts_with("HTTP/1.0 404"));
-            let other = exchange(&network, address, b"POST /metrics HTTP/1.0\r\n\r\n").await;
-            assert!(other.starts_with("HTTP/1.0 405"));
-            let other = exchange(&network, address, &[b'x'; REQUEST_BYTES_MAX]).await;
-            assert!(other.starts_with("HTTP/1.0 400"));
-            let other = exchange(&network, address, b"GET /metrics SMTP\r\n\r\n").await;
-            assert!(other.starts_with("HTTP/1.0 400"));
+            let not_ready = send_request(&network, address, get).await;
+            assert!(not_ready.starts_with("HTTP/1.0 503"), "{not_ready}");
+            assert!(not_ready.ends_with("\r\n\r\nnot ready: joining\n"));
+            assert!(send_request(&network, address, get).await.starts_with("HTTP/1.0 200"));
+            let malformed = send_request(&network, address, b"GET / HTTP/1.0\r\n\r\n").await;
+            assert!(malformed.starts_with("HTTP/1.0 404"));
+            let malformed =
+                send_request(&network, address, b"POST /metrics HTTP/1.0\r\n\r\n").await;
+            assert!(malformed.starts_with("HTTP/1.0 405"));
+            let malformed = send_request(&network, address, &[b'x'; REQUEST_BYTES_MAX]).await;
+            assert!(malformed.starts_with("HTTP/1.0 400"));
+            let malformed = send_request(&network, address, b"GET /metrics SMTP\r\n\r\n").await;
+            assert!(malformed.starts_with("HTTP/1.0 400"));
             // An incomplete request times out, and dropping the handle stops the endpoint.
-            assert_eq!(exchange(&network, address, b"GET").await, "");
+            assert_eq!(send_request(&network, address, b"GET").await, "");
             drop(endpoint);
             runtime.sleep(Duration::from_millis(1)).await;
             network.connect(address).await.err().map(|error| error.kind())

@@ -7,19 +7,19 @@
 mod endpoint;
 mod log_limiter;
 mod metric;
+mod operation_type;
 #[cfg(feature = "exporter")]
 mod prometheus;
 #[cfg_attr(not(feature = "exporter"), expect(dead_code, reason = "only the exporter reads it"))]
 mod registry;
-mod request_kind;
 mod table_latency;
 mod trace;
 
 pub use endpoint::MetricsEndpoint;
 pub use log_limiter::LogRateLimiter;
 pub use metric::{Counter, Gauge, LatencyHistogram};
-pub use registry::{Kind, Labels, Registry};
-pub use request_kind::OperationType;
+pub use operation_type::OperationType;
+pub use registry::{Labels, MetricKind, Registry};
 pub use table_latency::{RequestTables, TableLatencies, TableRecorder};
 pub use trace::{Trace, TraceEvent, TraceStart, Traces};
 

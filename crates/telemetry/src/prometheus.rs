@@ -12,7 +12,7 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, 
 use prometheus_client::metrics::MetricType;
 
 use crate::metric::LatencyHistogram;
-use crate::registry::{Kind, Registry, Source};
+use crate::registry::{MetricKind, Registry, Source};
 
 impl Registry {
     /// Returns all metrics in the Prometheus text format.
@@ -31,9 +31,9 @@ impl Collector for Registry {
         for (&name, family) in self.families.lock().iter() {
             let (name, metric_type) = match family.kind {
                 // The encoder appends the suffix.
-                Kind::Counter => (name.trim_end_matches("_total"), MetricType::Counter),
-                Kind::Gauge => (name, MetricType::Gauge),
-                Kind::Histogram => (name, MetricType::Histogram),
+                MetricKind::Counter => (name.trim_end_matches("_total"), MetricType::Counter),
+                MetricKind::Gauge => (name, MetricType::Gauge),
+                MetricKind::Histogram => (name, MetricType::Histogram),
             };
             let mut encoder = encoder.encode_descriptor(name, family.help, None, metric_type)?;
             for source in &family.sources {
@@ -44,7 +44,11 @@ impl Collector for Registry {
     }
 }
 
-fn encode_source(encoder: &mut MetricEncoder<'_>, kind: Kind, source: &Source) -> fmt::Result {
+fn encode_source(
+    encoder: &mut MetricEncoder<'_>,
+    kind: MetricKind,
+    source: &Source,
+) -> fmt::Result {
     match source {
         Source::Counter(labels, counter) => encoder
             .encode_family(labels)?
@@ -57,10 +61,12 @@ fn encode_source(encoder: &mut MetricEncoder<'_>, kind: Kind, source: &Source) -
             let mut encoder = encoder.encode_family(labels)?;
             // Whole numbers are written without a decimal point.
             match (kind, value.fract() == 0.0) {
-                (Kind::Counter, true) => {
+                (MetricKind::Counter, true) => {
                     encoder.encode_counter::<NoLabelSet, _, u64>(&(*value as u64), None)
                 }
-                (Kind::Counter, false) => encoder.encode_counter::<NoLabelSet, _, u64>(value, None),
+                (MetricKind::Counter, false) => {
+                    encoder.encode_counter::<NoLabelSet, _, u64>(value, None)
+                }
                 (_, true) => encoder.encode_gauge(&(*value as i64)),
                 (_, false) => encoder.encode_gauge(value),
             }
@@ -75,8 +81,8 @@ fn encode_histogram(mut encoder: MetricEncoder<'_>, histogram: &LatencyHistogram
     let mut buckets = Vec::new();
     let finite_bounds = (10..35).flat_map(|power| [2_u64 << (power - 1), 3 << (power - 1)]);
     for nanos in finite_bounds.chain([1 << 35]) {
-        let within = || bins.next_if(|(bucket, _)| bucket_upper_bound(*bucket) <= nanos);
-        let count: u64 = std::iter::from_fn(within).map(|(_, count)| count).sum();
+        let next_bin_in_bound = || bins.next_if(|(bucket, _)| bucket_upper_bound(*bucket) <= nanos);
+        let count: u64 = std::iter::from_fn(next_bin_in_bound).map(|(_, count)| count).sum();
         buckets.push((nanos as f64 / 1e9, count));
     }
     buckets.push((f64::INFINITY, bins.map(|(_, count)| count).sum()));
@@ -97,10 +103,11 @@ mod tests {
         registry.counter("helenus_b_total", "Requests.", vec![("kind", "a\"b\\".to_owned())]);
         requests.add(3);
         registry.gauge("helenus_a", "Things.", vec![]).set(-2);
-        registry.callback("helenus_c", "Computed.", Kind::Gauge, || {
+        registry.callback("helenus_c", "Computed.", MetricKind::Gauge, || {
             vec![(vec![("table", "t".to_owned())], 1.5), (vec![("table", "u".to_owned())], 2.0)]
         });
-        registry.callback("helenus_d_total", "Computed.", Kind::Counter, || vec![(vec![], 4.0)]);
+        registry
+            .callback("helenus_d_total", "Computed.", MetricKind::Counter, || vec![(vec![], 4.0)]);
         assert_eq!(
             registry.render(),
             "# HELP helenus_a Things.\n\

@@ -15,7 +15,7 @@ pub type Labels = Vec<(&'static str, String)>;
 
 /// The type of a metric family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum MetricKind {
     /// A monotonically increasing value.
     Counter,
     /// A value that can increase and decrease.
@@ -33,7 +33,7 @@ pub(crate) enum Source {
 
 pub(crate) struct Family {
     pub(crate) help: &'static str,
-    pub(crate) kind: Kind,
+    pub(crate) kind: MetricKind,
     pub(crate) sources: Vec<Source>,
 }
 
@@ -58,14 +58,14 @@ impl Registry {
     /// Registers and returns a counter.
     pub fn counter(&self, name: &'static str, help: &'static str, labels: Labels) -> Arc<Counter> {
         let counter = Arc::new(Counter::default());
-        self.add(name, help, Kind::Counter, Source::Counter(labels, counter.clone()));
+        self.add(name, help, MetricKind::Counter, Source::Counter(labels, counter.clone()));
         counter
     }
 
     /// Registers and returns a gauge.
     pub fn gauge(&self, name: &'static str, help: &'static str, labels: Labels) -> Arc<Gauge> {
         let gauge = Arc::new(Gauge::default());
-        self.add(name, help, Kind::Gauge, Source::Gauge(labels, gauge.clone()));
+        self.add(name, help, MetricKind::Gauge, Source::Gauge(labels, gauge.clone()));
         gauge
     }
 
@@ -77,7 +77,7 @@ impl Registry {
         labels: Labels,
     ) -> Arc<LatencyHistogram> {
         let histogram = Arc::new(LatencyHistogram::default());
-        self.add(name, help, Kind::Histogram, Source::Histogram(labels, histogram.clone()));
+        self.add(name, help, MetricKind::Histogram, Source::Histogram(labels, histogram.clone()));
         histogram
     }
 
@@ -86,15 +86,18 @@ impl Registry {
         &self,
         name: &'static str,
         help: &'static str,
-        kind: Kind,
+        kind: MetricKind,
         collect: impl Fn() -> Vec<(Labels, f64)> + Send + Sync + 'static,
     ) {
-        debug_assert_ne!(kind, Kind::Histogram);
+        debug_assert_ne!(kind, MetricKind::Histogram);
         self.add(name, help, kind, Source::Callback(Box::new(collect)));
     }
 
-    fn add(&self, name: &'static str, help: &'static str, kind: Kind, source: Source) {
-        debug_assert!(kind != Kind::Counter || name.ends_with("_total"), "{name} lacks `_total`");
+    fn add(&self, name: &'static str, help: &'static str, kind: MetricKind, source: Source) {
+        debug_assert!(
+            kind != MetricKind::Counter || name.ends_with("_total"),
+            "{name} lacks `_total`"
+        );
         let mut families = self.families.lock();
         let family = families.entry(name).or_insert(Family { help, kind, sources: Vec::new() });
         debug_assert_eq!(family.kind, kind, "{name} is registered with two types");

@@ -30,14 +30,14 @@ impl RequestTables {
     pub fn from_ids(tables: impl IntoIterator<Item = TableId>) -> RequestTables {
         let mut tables = tables.into_iter();
         let Some(first) = tables.next() else { return RequestTables::None };
-        let mut others: Vec<TableId> = tables.filter(|table| *table != first).collect();
-        if others.is_empty() {
+        let mut ids: Vec<TableId> = tables.filter(|table| *table != first).collect();
+        if ids.is_empty() {
             return RequestTables::One(first);
         }
-        others.push(first);
-        others.sort_unstable();
-        others.dedup();
-        RequestTables::Many(others.into())
+        ids.push(first);
+        ids.sort_unstable();
+        ids.dedup();
+        RequestTables::Many(ids.into())
     }
 
     fn as_slice(&self) -> &[TableId] {
@@ -57,7 +57,7 @@ struct Latency {
     elapsed: DecayingHistogram,
 }
 
-/// Indexed by [`RequestKind`] and allocated on first use.
+/// Indexed by [`OperationType`] and allocated on first use.
 type LatenciesByKind = [OnceLock<Box<Latency>>; 3];
 
 type TableMap = BTreeMap<TableId, Arc<LatenciesByKind>>;
@@ -105,27 +105,27 @@ impl TableRecorder {
         for table in tables.as_slice() {
             match cached.get(table) {
                 Some(latencies) => record(latencies, kind, elapsed, now),
-                None => record(&self.shared.add(*table), kind, elapsed, now),
+                None => record(&self.shared.get_or_insert(*table), kind, elapsed, now),
             }
         }
     }
 
     /// Drops the cached table map, which may be outdated, until it is needed again.
-    pub fn release(&mut self) {
+    pub fn release_cache(&mut self) {
         self.cached = None;
     }
 }
 
 impl TableLatencies {
     #[cold]
-    fn add(&self, table: TableId) -> Arc<LatenciesByKind> {
-        let mut added = Arc::default();
+    fn get_or_insert(&self, table: TableId) -> Arc<LatenciesByKind> {
+        let mut latencies = Arc::default();
         self.tables.rcu(|tables| {
             let mut tables = BTreeMap::clone(tables);
-            added = Arc::clone(tables.entry(table).or_default());
+            latencies = Arc::clone(tables.entry(table).or_default());
             tables
         });
-        added
+        latencies
     }
 
     /// Removes the tables for which `keep` returns false.
@@ -140,16 +140,16 @@ impl TableLatencies {
     /// Returns recent latencies of one request kind across all tables. A batch counts once per
     /// table.
     pub fn aggregate(&self, kind: OperationType, now: Duration) -> BucketCounts {
-        let mut all = BucketCounts::default();
+        let mut merged = BucketCounts::default();
         for latencies in self.tables.load().values() {
             let Some(latency) = latencies.get(kind as usize).and_then(OnceLock::get) else {
                 continue;
             };
             for (bucket, weight) in latency.elapsed.snapshot(now).weights.bins() {
-                all.add(bucket, weight);
+                merged.add(bucket, weight);
             }
         }
-        all
+        merged
     }
 
     /// Returns the total request count and recent latencies of one request kind on `table`.
@@ -170,9 +170,9 @@ impl TableLatencies {
 #[inline]
 fn record(latencies: &LatenciesByKind, kind: OperationType, elapsed: Duration, now: Duration) {
     let Some(latency) = latencies.get(kind as usize) else { return };
-    let new =
+    let new_latency =
         || Box::new(Latency { count: AtomicU64::new(0), elapsed: DecayingHistogram::new(now) });
-    let latency = latency.get_or_init(new);
+    let latency = latency.get_or_init(new_latency);
     latency.count.fetch_add(1, Ordering::Relaxed);
     latency.elapsed.record_duration(elapsed, 1, now);
 }
@@ -190,7 +190,7 @@ mod tests {
         let batch = RequestTables::from_ids([first, second, first, second]);
         assert_eq!(batch.as_slice(), [first, second]);
         assert!(
-            matches!(RequestTables::from_ids([first, first]), RequestTables::One(table) if table == first)
+            matches!(RequestTables::from_ids([first, first]), RequestTables::One(id) if id == first)
         );
         recorder.record(&batch, OperationType::Write, Duration::from_millis(2), now);
         recorder.record(
@@ -215,13 +215,13 @@ mod tests {
             (1, 0)
         );
         // Two writes, one of which counts for both tables.
-        let all = latencies.aggregate(OperationType::Write, now);
-        assert_eq!((all.quantile(0.6), all.max()), (median, stats.weights.max()));
+        let merged = latencies.aggregate(OperationType::Write, now);
+        assert_eq!((merged.quantile(0.6), merged.max()), (median, stats.weights.max()));
         assert_eq!(
             latencies.aggregate(OperationType::Write, now + Duration::from_secs(1200)).count(),
             0
         );
-        recorder.release();
+        recorder.release_cache();
         latencies.retain(|table| table == second);
         assert_eq!(
             (stats_for(second, OperationType::Write).0, stats_for(first, OperationType::Write).0),

@@ -8,8 +8,8 @@ use std::time::Duration;
 use helenus_platform::clock::Clock;
 use parking_lot::Mutex;
 
-/// Maximum number of traces kept as a coordinator, and again as a replica. The oldest is evicted
-/// first.
+/// Maximum number of traces retained for coordinated sessions. The same limit applies separately to
+/// replica traces. The oldest is evicted first.
 const SESSIONS_MAX: usize = 512;
 /// Maximum number of events per trace. Later ones are only counted.
 const EVENTS_MAX: usize = 128;
@@ -50,13 +50,13 @@ pub struct Trace {
     pub started_at: i64,
     started_monotonic: Duration,
     clock: Arc<dyn Clock>,
-    progress: Mutex<Progress>,
+    state: Mutex<TraceState>,
 }
 
 #[derive(Debug, Default)]
-struct Progress {
+struct TraceState {
     events: Vec<TraceEvent>,
-    dropped: u64,
+    dropped_events: u64,
     duration: Option<Duration>,
 }
 
@@ -70,26 +70,26 @@ impl Trace {
     /// Records an event at the current time.
     pub fn event(&self, activity: impl Into<String>) {
         let elapsed = self.clock.monotonic().saturating_sub(self.started_monotonic);
-        let mut progress = self.lock();
-        if progress.events.len() >= EVENTS_MAX {
-            progress.dropped += 1;
+        let mut state = self.lock();
+        if state.events.len() >= EVENTS_MAX {
+            state.dropped_events += 1;
             return;
         }
         let activity = truncated(activity.into());
         let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
-        progress.events.push(TraceEvent { elapsed, activity, thread });
+        state.events.push(TraceEvent { elapsed, activity, thread });
     }
 
     /// Completes the trace. Called when the response can be sent.
     pub fn finish(&self) {
         let elapsed = self.clock.monotonic().saturating_sub(self.started_monotonic);
-        let mut progress = self.lock();
-        if progress.dropped > 0 {
-            let activity = format!("{} more events were dropped", progress.dropped);
+        let mut state = self.lock();
+        if state.dropped_events > 0 {
+            let activity = format!("{} more events were dropped", state.dropped_events);
             let thread = String::new();
-            progress.events.push(TraceEvent { elapsed, activity, thread });
+            state.events.push(TraceEvent { elapsed, activity, thread });
         }
-        progress.duration = Some(elapsed);
+        state.duration = Some(elapsed);
     }
 
     /// Returns the events recorded so far.
@@ -102,8 +102,8 @@ impl Trace {
         self.lock().duration
     }
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, Progress> {
-        self.progress.lock()
+    fn lock(&self) -> parking_lot::MutexGuard<'_, TraceState> {
+        self.state.lock()
     }
 }
 
@@ -122,7 +122,7 @@ pub struct Traces {
     clock: Arc<dyn Clock>,
     sessions: Mutex<VecDeque<Arc<Trace>>>,
     /// This node's events for sessions that peers coordinate.
-    joined: Mutex<VecDeque<Arc<Trace>>>,
+    replica_traces: Mutex<VecDeque<Arc<Trace>>>,
 }
 
 impl std::fmt::Debug for Traces {
@@ -134,7 +134,7 @@ impl std::fmt::Debug for Traces {
 impl Traces {
     /// Creates an empty trace store.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Traces { clock, sessions: Mutex::default(), joined: Mutex::default() }
+        Traces { clock, sessions: Mutex::default(), replica_traces: Mutex::default() }
     }
 
     /// Starts a trace, which is immediately visible to readers.
@@ -146,16 +146,16 @@ impl Traces {
 
     /// Returns the trace that records this node's events for session `id`, on behalf of a request
     /// from `peer`. Elapsed times count from the session's first request to this node.
-    pub fn join(&self, id: [u8; 16], peer: IpAddr) -> Arc<Trace> {
+    pub fn replica_trace(&self, id: [u8; 16], peer: IpAddr) -> Arc<Trace> {
         let find = |traces: &VecDeque<Arc<Trace>>| {
             traces.iter().rev().find(|trace| trace.start.id == id).cloned()
         };
-        let coordinated = find(&self.sessions.lock());
-        let mut joined = self.joined.lock();
-        coordinated.or_else(|| find(&joined)).unwrap_or_else(|| {
+        let coordinator_trace = find(&self.sessions.lock());
+        let mut replica_traces = self.replica_traces.lock();
+        coordinator_trace.or_else(|| find(&replica_traces)).unwrap_or_else(|| {
             let parameters = BTreeMap::new();
             let start = TraceStart { id, command: "", request: "", parameters, client: peer };
-            self.insert(&mut joined, start)
+            self.insert(&mut replica_traces, start)
         })
     }
 
@@ -165,7 +165,7 @@ impl Traces {
             started_at: self.clock.wall_micros(),
             started_monotonic: self.clock.monotonic(),
             clock: self.clock.clone(),
-            progress: Mutex::default(),
+            state: Mutex::default(),
         });
         if traces.len() >= SESSIONS_MAX {
             traces.pop_front();
@@ -176,12 +176,12 @@ impl Traces {
 
     /// Returns the retained traces of sessions that peers coordinate, oldest first. Only their ids
     /// and events are meaningful.
-    pub fn joined(&self) -> Vec<Arc<Trace>> {
-        self.joined.lock().iter().cloned().collect()
+    pub fn replica_traces(&self) -> Vec<Arc<Trace>> {
+        self.replica_traces.lock().iter().cloned().collect()
     }
 
     /// Returns the retained traces of sessions that this node coordinates, oldest first.
-    pub fn all(&self) -> Vec<Arc<Trace>> {
+    pub fn sessions(&self) -> Vec<Arc<Trace>> {
         let sessions = self.sessions.lock();
         sessions.iter().cloned().collect()
     }
@@ -221,9 +221,12 @@ mod tests {
         for number in 0..SESSIONS_MAX {
             traces.begin(start(u8::try_from(number % 256).unwrap(), "x"));
         }
-        let all = traces.all();
-        assert_eq!(all.len(), SESSIONS_MAX);
-        assert!(!all.iter().any(|trace| Arc::ptr_eq(trace, &first)), "the oldest trace is evicted");
+        let sessions = traces.sessions();
+        assert_eq!(sessions.len(), SESSIONS_MAX);
+        assert!(
+            !sessions.iter().any(|trace| Arc::ptr_eq(trace, &first)),
+            "the oldest trace is evicted"
+        );
     }
 
     #[test]
@@ -240,11 +243,12 @@ mod tests {
     }
 
     #[test]
-    fn joined_traces_are_reused_bounded_and_not_listed_as_sessions() {
+    fn replica_traces_are_reused_bounded_and_not_listed_as_sessions() {
         let traces = Traces::new(Arc::new(helenus_platform::clock::ManualClock::new(0)));
-        let join = |id: usize| traces.join((id as u128).to_be_bytes(), [10, 0, 0, 1].into());
+        let join =
+            |id: usize| traces.replica_trace((id as u128).to_be_bytes(), [10, 0, 0, 1].into());
         assert!(Arc::ptr_eq(&join(0), &join(0)));
         (1..=SESSIONS_MAX).for_each(|id| drop(join(id)));
-        assert_eq!((traces.all().len(), traces.joined().len()), (0, SESSIONS_MAX));
+        assert_eq!((traces.sessions().len(), traces.replica_traces().len()), (0, SESSIONS_MAX));
     }
 }

@@ -10,7 +10,7 @@ use helenus_storage::model::{KeyspaceId, Token};
 use crate::error::{Result, TopologyError};
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::quorums::{quorum, stale_replicas};
-use helenus_coordinator::{NodeNumber, Placement, ReplicaNode, Replicas, ReplicationFactors};
+use helenus_coordinator::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_schema::{Keyspace, KeyspaceKind};
 
 /// The subset of a range's replicas being checked.
@@ -22,19 +22,19 @@ enum Scope {
     DataCenter,
 }
 
-/// Returns whether `available` of `all` replicas are enough to represent them.
+/// Returns whether `available` out of `total` replicas suffice to cover all acknowledged writes.
 ///
-/// A majority always is. If the rest were permanently replaced, any set that intersects every
-/// quorum (half of an even number) is too, as is any set within a data center: data held only by
-/// the replaced nodes is already lost.
-fn are_enough(
+/// A majority always suffices. If the other replicas were permanently replaced, so does any set
+/// that intersects every quorum (half of an even number), and any set within a data center: data
+/// held only by the replaced nodes is already lost.
+fn is_sufficient(
     available: usize,
-    all: usize,
+    total: usize,
     scope: Scope,
-    rest_replaced: impl FnOnce() -> bool,
+    others_replaced: impl FnOnce() -> bool,
 ) -> bool {
-    available > all / 2
-        || (scope == Scope::DataCenter || available + quorum(all) > all) && rest_replaced()
+    available > total / 2
+        || (scope == Scope::DataCenter || available + quorum(total) > total) && others_replaced()
 }
 
 /// Returns whether `node` is down and a live member has taken over its address, as happens when a
@@ -54,8 +54,8 @@ fn is_replaced(
 
 /// Checks that streaming a range from its live replicas cannot miss acknowledged writes.
 ///
-/// The live replicas must be enough globally. With per-data-center replication they must also be
-/// enough in the local data center and in each one that loses a replica.
+/// Enough replicas must be up cluster-wide. With per-data-center replication, enough must also be
+/// up in the local data center and in each one that loses a replica.
 ///
 /// # Errors
 ///
@@ -65,18 +65,19 @@ pub(crate) fn check_sources(
     replicas: &Replicas,
     is_up: impl Fn(&HostId) -> bool,
 ) -> Result<()> {
-    let check = |owners: &[&ReplicaNode], scope, location: &str| {
-        let (up, all) = (owners.iter().filter(|node| is_up(&node.host_id)).count(), owners.len());
-        let rest_replaced = || {
-            owners.iter().all(|node| is_up(&node.host_id) || is_replaced(placement, node, &is_up))
+    let check = |nodes: &[&ReplicaNode], scope, location: &str| {
+        let (alive, total) =
+            (nodes.iter().filter(|node| is_up(&node.host_id)).count(), nodes.len());
+        let others_replaced = || {
+            nodes.iter().all(|node| is_up(&node.host_id) || is_replaced(placement, node, &is_up))
         };
-        if all == 0 || are_enough(up, all, scope, rest_replaced) {
+        if total == 0 || is_sufficient(alive, total, scope, others_replaced) {
             return Ok(());
         }
-        Err(TopologyError::TooFewSources { up, all, location: location.to_owned() })
+        Err(TopologyError::TooFewSources { alive, total, location: location.to_owned() })
     };
-    let owners = placement.resolve_nodes(&replicas.natural);
-    check(&owners, Scope::All, "")?;
+    let nodes = placement.resolve_nodes(&replicas.natural);
+    check(&nodes, Scope::All, "")?;
     if let ReplicationFactors::Global(_) = placement.factors {
         return Ok(());
     }
@@ -85,7 +86,7 @@ pub(crate) fn check_sources(
         placement.resolve_nodes(&replicas.outgoing).iter().map(|node| node.data_center.as_str()),
     );
     data_centers.into_iter().try_for_each(|data_center| {
-        let local = owners.iter().copied().filter(|node| node.data_center == data_center);
+        let local = nodes.iter().copied().filter(|node| node.data_center == data_center);
         check(
             &local.collect::<Vec<_>>(),
             Scope::DataCenter,
@@ -96,10 +97,10 @@ pub(crate) fn check_sources(
 
 /// Returns whether every replica in `after` is either an up-to-date replica in `before` or has
 /// finished streaming the range.
-pub(crate) fn is_covered(
+pub(crate) fn new_replicas_have_data(
     before: &ClusterState,
     after: &ClusterState,
-    has_received: impl Fn(&HostId) -> bool,
+    has_streamed: impl Fn(&HostId) -> bool,
 ) -> bool {
     let local_host = HostId::NIL;
     after.schema.keyspaces().values().filter(|k| k.kind == KeyspaceKind::User).all(|keyspace| {
@@ -108,19 +109,19 @@ pub(crate) fn is_covered(
             Placement::new(before, old_keyspace, &local_host),
             Placement::new(after, keyspace, &local_host),
         );
-        old.ends().chain(new.ends()).all(|token| {
+        old.end_tokens().chain(new.end_tokens()).all(|token| {
             let replicas = old.replicas(token);
-            let (owners, new_owners) = (
+            let (old_nodes, new_nodes) = (
                 old.resolve_nodes(&replicas.natural),
                 new.resolve_nodes(&new.replicas(token).natural),
             );
-            let stale = stale_replicas((&old.factors, &owners), (&new.factors, &new_owners));
-            let receiving: Vec<NodeNumber> = replicas.receiving().collect();
-            let receiving = old.resolve_nodes(&receiving);
-            new_owners.iter().all(|replica| {
+            let stale = stale_replicas((&old.factors, &old_nodes), (&new.factors, &new_nodes));
+            let streaming_targets: Vec<NodeIndex> = replicas.streaming_targets().collect();
+            let streaming_targets = old.resolve_nodes(&streaming_targets);
+            new_nodes.iter().all(|replica| {
                 let is_replica = |node: &&ReplicaNode| node.host_id == replica.host_id;
-                owners.iter().any(is_replica) && !stale.iter().any(is_replica)
-                    || receiving.iter().any(is_replica) && has_received(&replica.host_id)
+                old_nodes.iter().any(is_replica) && !stale.iter().any(is_replica)
+                    || streaming_targets.iter().any(is_replica) && has_streamed(&replica.host_id)
             })
         })
     })
@@ -149,33 +150,34 @@ pub fn regained_ranges(
         let old = old_keyspace
             .map(|(before, old_keyspace)| Placement::new(before, old_keyspace, local_host));
         let new = Placement::new(after, keyspace, local_host);
-        let (old_number, new_number) =
-            (old.as_ref().and_then(Placement::local_number), new.local_number()?);
+        let (old_index, new_index) =
+            (old.as_ref().and_then(Placement::local_index), new.local_index()?);
         let is_new = |token: i64| {
             let (old, new) = (old.as_ref().map(|old| old.replicas(token)), new.replicas(token));
             let mut write_targets =
                 old.into_iter().flat_map(|old| old.natural.iter().chain(&old.pending));
-            new.pending.contains(&new_number)
-                && !new.former.contains(&new_number)
-                && !write_targets.any(|number| Some(*number) == old_number)
+            new.pending.contains(&new_index)
+                && !new.former.contains(&new_index)
+                && !write_targets.any(|number| Some(*number) == old_index)
         };
-        let before = old.iter().flat_map(Placement::ends);
-        let ends: BTreeSet<i64> = before.chain(new.ends()).chain([i64::MAX]).collect();
+        let old_end_tokens = old.iter().flat_map(Placement::end_tokens);
+        let ends: BTreeSet<i64> =
+            old_end_tokens.chain(new.end_tokens()).chain([i64::MAX]).collect();
         let mut tokens: Vec<(Token, Token)> = Vec::new();
-        let mut first = i64::MIN;
+        let mut start = i64::MIN;
         for end in ends {
             if is_new(end) {
-                tokens.push((Token(first), Token(end)));
+                tokens.push((Token(start), Token(end)));
             }
-            first = end.saturating_add(1);
+            start = end.saturating_add(1);
         }
         (!tokens.is_empty()).then_some((keyspace.id, tokens))
     });
     ranges.collect()
 }
 
-/// Returns whether enough previous replicas know the new owners that no read planned on the old
-/// ring can succeed.
+/// Returns whether enough previous replicas have observed the ownership change that no read planned
+/// on the old ring can succeed.
 ///
 /// This requires enough of each range's replicas (also in each affected data center, if replication
 /// is per data center) and all live former replicas. An unreachable former replica keeps serving
@@ -191,41 +193,46 @@ pub(crate) fn is_transition_complete(
     }
     let local_host = HostId::NIL;
     // A keyspace without tables is never read.
-    let is_read = |k: &&Arc<Keyspace>| k.kind == KeyspaceKind::User && !k.tables.is_empty();
-    state.schema.keyspaces().values().filter(is_read).all(|keyspace| {
+    let is_readable = |k: &&Arc<Keyspace>| k.kind == KeyspaceKind::User && !k.tables.is_empty();
+    state.schema.keyspaces().values().filter(is_readable).all(|keyspace| {
         let old = Placement::new(&before, keyspace, &local_host);
         let new = Placement::new(state, keyspace, &local_host);
-        let nodes = |numbers: &[NodeNumber]| old.resolve_nodes(numbers);
+        let nodes = |numbers: &[NodeIndex]| old.resolve_nodes(numbers);
         let enough_acknowledged = |nodes: &[&ReplicaNode], scope| {
             let unacknowledged = || nodes.iter().filter(|node| !has_acknowledged(&node.host_id));
-            let rest_replaced = || unacknowledged().all(|node| is_replaced(&new, node, &is_up));
-            are_enough(nodes.len() - unacknowledged().count(), nodes.len(), scope, rest_replaced)
+            let others_replaced = || unacknowledged().all(|node| is_replaced(&new, node, &is_up));
+            is_sufficient(
+                nodes.len() - unacknowledged().count(),
+                nodes.len(),
+                scope,
+                others_replaced,
+            )
         };
-        old.ends().chain(new.ends()).all(|token| {
+        old.end_tokens().chain(new.end_tokens()).all(|token| {
             let (old_replicas, new_replicas) = (old.replicas(token), new.replicas(token));
-            let sorted = |replicas: &Replicas| replicas.natural.iter().copied().collect();
-            let (old_set, new_set): (BTreeSet<NodeNumber>, BTreeSet<NodeNumber>) =
-                (sorted(old_replicas), sorted(new_replicas));
+            let replica_set = |replicas: &Replicas| replicas.natural.iter().copied().collect();
+            let (old_set, new_set): (BTreeSet<NodeIndex>, BTreeSet<NodeIndex>) =
+                (replica_set(old_replicas), replica_set(new_replicas));
             if old_set == new_set {
                 return true;
             }
-            let owners = nodes(&old_replicas.natural);
-            let changed: Vec<NodeNumber> =
+            let old_nodes = nodes(&old_replicas.natural);
+            let changed_replicas: Vec<NodeIndex> =
                 old_set.symmetric_difference(&new_set).copied().collect();
-            let changed = nodes(&changed);
+            let changed_replicas = nodes(&changed_replicas);
             let has_changed =
-                |data_center: &&str| changed.iter().any(|n| n.data_center == *data_center);
+                |data_center: &&str| changed_replicas.iter().any(|n| n.data_center == *data_center);
             let data_centers: BTreeSet<&str> = match &old.factors {
                 ReplicationFactors::Global(_) => BTreeSet::new(),
                 ReplicationFactors::PerDataCenter(_) => {
-                    let all = owners.iter().map(|node| node.data_center.as_str());
-                    all.filter(has_changed).collect()
+                    let data_center_names = old_nodes.iter().map(|node| node.data_center.as_str());
+                    data_center_names.filter(has_changed).collect()
                 }
             };
             let in_data_center = |data_center: &str| -> Vec<&ReplicaNode> {
-                owners.iter().copied().filter(|node| node.data_center == data_center).collect()
+                old_nodes.iter().copied().filter(|node| node.data_center == data_center).collect()
             };
-            enough_acknowledged(&owners, Scope::All)
+            enough_acknowledged(&old_nodes, Scope::All)
                 && data_centers.into_iter().all(|data_center| {
                     enough_acknowledged(&in_data_center(data_center), Scope::DataCenter)
                 })
@@ -241,7 +248,9 @@ mod tests {
     use super::*;
     use helenus_cluster::change::Change;
     use helenus_cluster::change::ProposalId;
-    use helenus_cluster::fixtures::{altered_state, member, simple, state, topology};
+    use helenus_cluster::fixtures::{
+        altered_state, member, network_topology_strategy, simple_strategy, state,
+    };
     use helenus_cluster::members::MemberState;
 
     type Replication = std::collections::BTreeMap<String, String>;
@@ -258,30 +267,33 @@ mod tests {
     #[test]
     fn regained_range_is_reported_once() {
         let member = |number, state| Change::PutMember(member(number, "a", state));
-        let with = |state: &ClusterState, change| {
+        let apply = |state: &ClusterState, change| {
             state.with_changes(state.epoch + 1, ProposalId([2; 16]), &[change])
         };
-        let all = (1..=3)
+        let members = (1..=3)
             .map(|number| helenus_cluster::fixtures::member(number, "a", MemberState::Normal));
-        let before = state(&simple(1), all.collect());
-        let after = with(&before, member(2, MemberState::Leaving)).unwrap();
-        let all: usize = [1, 2, 3]
+        let before = state(&simple_strategy(1), members.collect());
+        let after = apply(&before, member(2, MemberState::Leaving)).unwrap();
+        let regained_count: usize = [1, 2, 3]
             .map(|local_host| {
                 regained_ranges(Some(&before), &after, &HostId([local_host; 16])).len()
             })
             .iter()
             .sum();
-        assert!(all > 0 && regained_ranges(Some(&before), &after, &HostId([2; 16])).is_empty());
-        let again = with(&after, Change::FeatureLevel(7)).unwrap();
+        assert!(
+            regained_count > 0
+                && regained_ranges(Some(&before), &after, &HostId([2; 16])).is_empty()
+        );
+        let next_state = apply(&after, Change::FeatureLevel(7)).unwrap();
         assert!((1..=3).all(|local_host| {
-            regained_ranges(Some(&after), &again, &HostId([local_host; 16])).is_empty()
+            regained_ranges(Some(&after), &next_state, &HostId([local_host; 16])).is_empty()
         }));
         // After skipping epochs through a snapshot, the node keeps the data it has streamed.
-        let new_owners = after
+        let after_snapshot = after
             .with_changes(after.epoch + 9, ProposalId([2; 16]), &[Change::FeatureLevel(7)])
             .unwrap();
         assert!((1..=3).all(|local_host| {
-            regained_ranges(Some(&after), &new_owners, &HostId([local_host; 16])).is_empty()
+            regained_ranges(Some(&after), &after_snapshot, &HostId([local_host; 16])).is_empty()
         }));
         // Regained ranges previously belonged to the leaving node.
         let tokens = |local_host: u8| {
@@ -305,11 +317,11 @@ mod tests {
     #[test]
     fn streaming_requires_global_and_local_majority() {
         let data_centers = ["a", "a", "a", "b", "b", "b"];
-        let both = topology(&[("a", 3), ("b", 3)]);
-        let placement = altered_placement(&data_centers, &both, &both);
+        let both_dcs = network_topology_strategy(&[("a", 3), ("b", 3)]);
+        let placement = altered_placement(&data_centers, &both_dcs, &both_dcs);
         let replicas = placement.replicas(7);
-        let host = |number: &NodeNumber| placement.node(*number).unwrap().host_id;
-        let check = |up: &[NodeNumber]| {
+        let host = |number: &NodeIndex| placement.node(*number).unwrap().host_id;
+        let check = |up: &[NodeIndex]| {
             let up: Vec<HostId> = up.iter().map(host).collect();
             check_sources(&placement, replicas, |host| up.contains(host)).is_ok()
         };
@@ -322,15 +334,15 @@ mod tests {
     #[test]
     fn streaming_does_not_wait_for_replaced_node() {
         // The last node takes over the second node's address.
-        let can_stream = |before: &Replication, data_centers: &[&str], up: &[u8]| {
+        let can_stream = |replication: &Replication, data_centers: &[&str], up: &[u8]| {
             let mut members: Vec<_> = (1..)
                 .zip(data_centers)
-                .map(|(at, data_center)| member(at, data_center, MemberState::Normal))
+                .map(|(number, data_center)| member(number, data_center, MemberState::Normal))
                 .collect();
             let address = members[1].internode_address;
             members.last_mut().unwrap().internode_address = address;
             members.last_mut().unwrap().state = MemberState::Joining;
-            let state = state(before, members);
+            let state = state(replication, members);
             let placement =
                 Placement::new(&state, state.schema.keyspace("ks").unwrap(), &HostId([3; 16]));
             let is_up = |host: &HostId| up.contains(&host.0[0]);
@@ -338,11 +350,11 @@ mod tests {
             ranges.all(|range| check_sources(&placement, &range.replicas, is_up).is_ok())
         };
         let single_dc = ["a", "a", "a"];
-        assert!(can_stream(&simple(2), &single_dc, &[1, 3]));
-        assert!(!can_stream(&simple(1), &single_dc, &[1, 3]), "the only replica is lost");
-        assert!(!can_stream(&simple(2), &single_dc, &[1]), "the replacement is down too");
-        let each = topology(&[("a", 1), ("b", 1)]);
-        assert!(can_stream(&each, &["a", "b", "b"], &[1, 3]));
-        assert!(!can_stream(&each, &["a", "b", "b"], &[3]));
+        assert!(can_stream(&simple_strategy(2), &single_dc, &[1, 3]));
+        assert!(!can_stream(&simple_strategy(1), &single_dc, &[1, 3]), "the only replica is lost");
+        assert!(!can_stream(&simple_strategy(2), &single_dc, &[1]), "the replacement is down too");
+        let one_per_dc = network_topology_strategy(&[("a", 1), ("b", 1)]);
+        assert!(can_stream(&one_per_dc, &["a", "b", "b"], &[1, 3]));
+        assert!(!can_stream(&one_per_dc, &["a", "b", "b"], &[3]));
     }
 }

@@ -15,9 +15,9 @@ pub(crate) enum TopologyError {
     #[error("this node is stopping")]
     Stopping,
     #[error(
-        "cannot stream range: {up} of {all} replicas{location} are up, and a majority is required"
+        "cannot stream range: {alive} of {total} replicas{location} are up, and a majority is required"
     )]
-    TooFewSources { up: usize, all: usize, location: String },
+    TooFewSources { alive: usize, total: usize, location: String },
     #[error("failed to stream range from {peer}: {source}")]
     Fetch { peer: SocketAddr, source: RequestError },
     #[error("invalid streaming response from {peer}: {reason}")]
@@ -31,9 +31,11 @@ pub(crate) enum TopologyError {
 }
 
 impl TopologyError {
-    /// Returns whether the step may succeed later without a restart, an upgrade or a repair.
+    /// Returns whether the step may succeed later without a restart, an upgrade or operator
+    /// intervention.
     pub(crate) fn is_retryable(&self) -> bool {
-        // An unknown table is being dropped, and the next attempt no longer streams it.
+        // An unknown table error is retryable: the table is being dropped, so the next attempt
+        // skips it.
         match self {
             Self::TooFewSources { .. } => true,
             Self::Metadata(error) => error.is_retryable(),

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
     use cql_lite::wire::Consistency;
     use helenus_cluster::change::ProposalId;
-    use helenus_cluster::fixtures::{member, simple, state};
+    use helenus_cluster::fixtures::{member, simple_strategy, state};
     use helenus_cluster::members::{Member, MemberState};
     use helenus_coordinator::{Placement, PlacementProvider};
     use helenus_schema::fixtures::sample_table;
@@ -86,7 +86,7 @@ mod tests {
             member(number, "a", state)
         };
         let table = Change::Schema(helenus_schema::Change::PutTable(Arc::new(sample_table())));
-        let before = apply(&state(&simple(3), (1..=5).map(member).collect()), table);
+        let before = apply(&state(&simple_strategy(3), (1..=5).map(member).collect()), table);
         assert_eq!(before.transition, None);
         let joined = Member { state: MemberState::Normal, ..member(5) };
         let after = apply(&before, Change::PutMember(joined));
@@ -99,10 +99,10 @@ mod tests {
         let decoded = ClusterState::decode(&after.encode(), after.epoch).unwrap();
         assert_eq!(decoded.transition, after.transition);
         let (old, new) = (placement(&before), placement(&decoded));
-        let mut former = 0;
+        let mut former_count = 0;
         for token in TOKENS {
             let (old_replicas, new_replicas) = (old.replicas(token), new.replicas(token));
-            former += new_replicas.former.len();
+            former_count += new_replicas.former.len();
             assert!(
                 old_replicas
                     .natural
@@ -110,12 +110,12 @@ mod tests {
                     .all(|n| new_replicas.natural.contains(n) || new_replicas.former.contains(n))
             );
             assert_eq!(new_replicas.pending, new_replicas.former);
-            assert_eq!(new_replicas.receiving().count(), 0);
+            assert_eq!(new_replicas.streaming_targets().count(), 0);
             let block_for =
                 new.block_for_write(Consistency::Quorum, new_replicas, &new_replicas.natural);
             assert_eq!(block_for.total(), 2 + new_replicas.former.len());
         }
-        assert!(former > 0, "the new member took over no ranges");
+        assert!(former_count > 0, "the new member took over no ranges");
         let completed = apply(&after, Change::TransitionComplete { start_epoch: after.epoch });
         assert!(
             TOKENS.iter().all(|token| placement(&completed).replicas(*token).pending.is_empty())
@@ -145,13 +145,13 @@ mod tests {
     #[test]
     fn raised_replication_factor_blocks_for_all_until_transition_completes() {
         let members = (1..=3).map(|number| member(number, "a", MemberState::Normal)).collect();
-        let before = state(&simple(1), members);
+        let before = state(&simple_strategy(1), members);
         let keyspace = before.schema.keyspace("ks").unwrap();
         let raised = KeyspaceDefinition {
             id: keyspace.id,
             name: "ks".to_owned(),
             kind: keyspace.kind,
-            options: KeyspaceOptions { replication: simple(3), durable_writes: true },
+            options: KeyspaceOptions { replication: simple_strategy(3), durable_writes: true },
         };
         let pending = apply(&before, Change::Schema(helenus_schema::Change::PutKeyspace(raised)));
         let in_transition =

@@ -43,7 +43,7 @@ use crate::streaming::{RangeStreamer, StreamingProgress, StreamingStats, pending
 /// The delay after a transient failure doubles between these bounds.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
-/// Delay after a failure that needs an operator, who may fix it without restarting this node.
+/// Delay after a failure that requires operator action, which may resolve it without a restart.
 const PERMANENT_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Drives the range movements that involve this node.
@@ -77,7 +77,8 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Logs `error` unless it is a repetition, and returns the delay before the next attempt.
+    /// Logs `error` unless it repeats the previous one, and returns the delay before the next
+    /// attempt.
     pub(crate) fn on_failure(&mut self, error: &TopologyError, table: Option<&str>) -> Duration {
         let retry_in = match error.is_retryable() {
             true => (self.delay * 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
@@ -180,8 +181,8 @@ impl RangeMovementDriver {
             if is_leaving {
                 self.transfer_batchlog_and_hints().await?;
             }
-            let complete = Change::StreamingComplete { host, ring_epoch };
-            self.commit_if_ring_unchanged(ring_epoch, |_| Ok(vec![complete.clone()])).await?;
+            let completion = Change::StreamingComplete { host, ring_epoch };
+            self.commit_if_ring_unchanged(ring_epoch, |_| Ok(vec![completion.clone()])).await?;
             return Ok(Step::Progressed);
         }
         *self.streamer.progress.lock() = None;
@@ -217,9 +218,9 @@ impl RangeMovementDriver {
         let coordinator = &self.context.coordinator;
         // While this node still coordinates writes, some batches are always in flight, so use a
         // cutoff.
-        let before =
+        let cutoff_micros =
             if coordinator.is_closed() { i64::MAX } else { coordinator.clock.wall_micros() };
-        let count = coordinator.batchlog()?.transfer(before).await?;
+        let count = coordinator.batchlog()?.transfer(cutoff_micros).await?;
         if count > 0 {
             tracing::info!(count, "transferred batchlog to peers");
         }

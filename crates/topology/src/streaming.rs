@@ -32,18 +32,20 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Attempts per page before a transient failure ends the session.
 const PAGE_ATTEMPTS_MAX: u32 = 3;
 const PAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Detecting or quarantining a corrupt SSTable affects cleanup, but notifies no signal.
+const CORRUPTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Approximate size of each mutation built from a streamed page.
 const MUTATION_BYTES: usize = 256 << 10;
 
 /// Progress of this node's inbound streaming.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamingProgress {
-    /// Total number of parts. A part is one token range of one table.
-    pub parts: usize,
-    /// Parts received.
-    pub done: usize,
+    /// Total number of table ranges to stream. Each token range counts once per table.
+    pub ranges_total: usize,
+    /// Table ranges received so far.
+    pub ranges_completed: usize,
     /// Bytes received so far.
-    pub bytes: u64,
+    pub bytes_received: u64,
     /// Keyspace and table currently being streamed.
     pub table: Option<(String, String)>,
     /// Reason that streaming is stalled, if it is.
@@ -54,13 +56,13 @@ pub struct StreamingProgress {
 #[derive(Debug, Default)]
 pub struct StreamingStats {
     /// Stream sessions started, including retries.
-    pub started: AtomicU64,
+    pub sessions_started: AtomicU64,
     /// Stream sessions completed.
-    pub finished: AtomicU64,
+    pub sessions_completed: AtomicU64,
     /// Table ranges received.
-    pub parts: AtomicU64,
+    pub ranges_received: AtomicU64,
     /// Bytes received.
-    pub bytes: AtomicU64,
+    pub bytes_received: AtomicU64,
 }
 
 /// A range that this node must stream.
@@ -84,9 +86,9 @@ pub(crate) fn pending_ranges(
     let mut pending = Vec::new();
     for keyspace in state.schema.keyspaces().values().filter(|k| k.kind == KeyspaceKind::User) {
         let Ok(placement) = coordinator.locator.placement(state, keyspace.id) else { continue };
-        let Some(local) = placement.local_number() else { continue };
+        let Some(local_index) = placement.local_index() else { continue };
         for range in placement.ranges() {
-            if range.replicas.receiving().any(|number| number == local) {
+            if range.replicas.streaming_targets().any(|number| number == local_index) {
                 let (keyspace, placement) = (keyspace.clone(), placement.clone());
                 pending.push(PendingRange { keyspace, placement, range });
             }
@@ -123,18 +125,18 @@ impl RangeStreamer {
 
     /// Streams `pending` and waits until the data is durable.
     pub(crate) async fn stream(&self, pending: &[PendingRange]) -> Result<()> {
-        let parts = pending.iter().flat_map(PendingRange::tables).count();
+        let ranges_total = pending.iter().flat_map(PendingRange::tables).count();
         self.update_progress(|progress| {
-            *progress = StreamingProgress { parts, ..StreamingProgress::default() };
+            *progress = StreamingProgress { ranges_total, ..StreamingProgress::default() };
         });
-        tracing::info!(ranges = pending.len(), parts, "streaming pending ranges");
-        self.stats.started.fetch_add(1, Ordering::Relaxed);
+        tracing::info!(ranges = pending.len(), ranges_total, "streaming pending ranges");
+        self.stats.sessions_started.fetch_add(1, Ordering::Relaxed);
         if let Err(error) = self.run_session(pending).await {
             self.update_progress(|progress| progress.blocked_on = Some(error.to_string()));
             return Err(error);
         }
-        self.stats.finished.fetch_add(1, Ordering::Relaxed);
-        let bytes = self.progress.lock().as_ref().map(|progress| progress.bytes);
+        self.stats.sessions_completed.fetch_add(1, Ordering::Relaxed);
+        let bytes = self.progress.lock().as_ref().map(|progress| progress.bytes_received);
         tracing::info!(bytes, "streaming complete");
         Ok(())
     }
@@ -148,26 +150,27 @@ impl RangeStreamer {
         }
         let mut session =
             StreamSession { last_position: LogPosition::START, next_page_at: Duration::ZERO };
-        for part in pending {
-            let PendingRange { keyspace, placement, range } = part;
-            for table in part.tables() {
+        for pending_range in pending {
+            let PendingRange { keyspace, placement, range } = pending_range;
+            for table in pending_range.tables() {
                 let name = (keyspace.name.clone(), table.name.clone());
                 self.update_progress(|progress| progress.table = Some(name));
                 // Check the same sources that are streamed, even if liveness changes meanwhile.
                 let nodes = placement.nodes.iter().map(|node| node.host_id);
-                let up: BTreeSet<_> =
+                let live_hosts: BTreeSet<_> =
                     nodes.filter(|host| coordinator.locator.is_member_up(host)).collect();
-                check_sources(placement, &range.replicas, |host| up.contains(host))?;
+                check_sources(placement, &range.replicas, |host| live_hosts.contains(host))?;
                 for source in placement.resolve_nodes(&range.replicas.natural) {
-                    if !source.is_self && up.contains(&source.host_id) {
-                        self.stream_from(&mut session, source, part, table.id).await?;
+                    if !source.is_self && live_hosts.contains(&source.host_id) {
+                        self.stream_from(&mut session, source, pending_range, table.id).await?;
                     }
                 }
-                self.stats.parts.fetch_add(1, Ordering::Relaxed);
-                self.update_progress(|progress| progress.done += 1);
+                self.stats.ranges_received.fetch_add(1, Ordering::Relaxed);
+                self.update_progress(|progress| progress.ranges_completed += 1);
             }
         }
-        // The previous replicas will clean the data up, so wait for a sync in any commit log mode.
+        // The previous replicas will remove this data in cleanup, so wait for a sync regardless of
+        // the commit log mode.
         let durable = coordinator.replica.wait_until_durable(session.last_position);
         Ok(self.context.unless_stopped(durable).await??)
     }
@@ -185,7 +188,7 @@ impl RangeStreamer {
             if !is_pending {
                 return Ok(());
             }
-            self.context.unless_stopped(changed).await?;
+            self.context.wait(changed, Some(CORRUPTION_CHECK_INTERVAL)).await?;
         }
     }
 
@@ -193,11 +196,11 @@ impl RangeStreamer {
         &self,
         session: &mut StreamSession,
         source: &ReplicaNode,
-        part: &PendingRange,
+        pending_range: &PendingRange,
         table: TableId,
     ) -> Result<()> {
         let (clock, metadata) = (&self.context.coordinator.clock, self.context.metadata());
-        let (start, end) = part.range.bounds();
+        let (start, end) = pending_range.range.bounds();
         let now = clock.wall_micros().div_euclid(1_000_000);
         let read = ReadCommand::new(table, Partitions::Range { start, end }, now);
         let mut command = ReplicaCommand::new(read);
@@ -216,23 +219,30 @@ impl RangeStreamer {
                 continue;
             }
             let bytes = page.len() as u64;
-            self.stats.bytes.fetch_add(bytes, Ordering::Relaxed);
-            self.update_progress(|progress| progress.bytes += bytes);
-            let throttle = bytes as f64 / self.bytes_per_second.max(1) as f64;
+            self.stats.bytes_received.fetch_add(bytes, Ordering::Relaxed);
+            self.update_progress(|progress| progress.bytes_received += bytes);
+            let delay_seconds = bytes as f64 / self.bytes_per_second.max(1) as f64;
             session.next_page_at =
-                session.next_page_at.max(now) + Duration::from_secs_f64(throttle);
-            let from = command.from.as_ref();
-            let (mutations, next) =
-                page_mutations(page, &command.read, from, part.keyspace.id, MUTATION_BYTES)
-                    .map_err(|error| invalid_page(source, error))?;
+                session.next_page_at.max(now) + Duration::from_secs_f64(delay_seconds);
+            let from = command.resume_from.as_ref();
+            let (mutations, next_position) = page_mutations(
+                page,
+                &command.read,
+                from,
+                pending_range.keyspace.id,
+                MUTATION_BYTES,
+            )
+            .map_err(|error| invalid_page(source, error))?;
             for mutation in &mutations {
                 let position = self.apply(mutation, request_epoch).await?;
                 session.last_position = session.last_position.max(position);
             }
-            match next {
+            match next_position {
                 None => return Ok(()),
-                _ if next == command.from => return Err(invalid_page(source, "no progress")),
-                _ => command.from = next,
+                _ if next_position == command.resume_from => {
+                    return Err(invalid_page(source, "no progress"));
+                }
+                _ => command.resume_from = next_position,
             }
         }
     }
@@ -262,7 +272,9 @@ impl RangeStreamer {
         };
         match ReadResponse::decode(&response).map_err(|error| invalid_page(source, error))? {
             ReadResponse::Page(page) => Ok(page.to_vec()),
-            ReadResponse::Digest(_) => Err(invalid_page(source, "a digest instead of a page")),
+            ReadResponse::Digest(_) => {
+                Err(invalid_page(source, "expected a page, but received a digest"))
+            }
         }
     }
 

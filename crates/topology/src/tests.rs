@@ -19,7 +19,7 @@ use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::Timeouts;
 use helenus_coordinator::Coordinator;
-use helenus_coordinator::{CoordinatorServices, LocalCounterId, Timestamps};
+use helenus_coordinator::{CoordinatorServices, LocalCounterId, TimestampGenerator};
 use helenus_internode::RequestError;
 use helenus_replica::Workers;
 use helenus_storage::model::counter::CounterId;
@@ -46,7 +46,7 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>) {
         random,
         runtime: Arc::new(runtime.clone()),
         workers: Arc::new(Workers::new(&runtime, 1, 1)),
-        timestamps: Arc::new(Timestamps::new(clock.clone(), 0)),
+        timestamps: Arc::new(TimestampGenerator::new(clock.clone(), 0)),
         counter_id: Arc::new(LocalCounterId::new(CounterId { host: [1; 16], generation: 1 })),
         address: ([127, 0, 0, 1], 7000).into(),
     };
@@ -81,7 +81,7 @@ fn stop_interrupts_drain_at_any_point() {
 }
 
 #[test]
-fn transient_failures_back_off_exponentially_and_permanent_ones_at_once() {
+fn transient_failures_back_off_and_permanent_ones_use_fixed_delay() {
     let peer = ([10, 0, 0, 2], 7000).into();
     let transient = TopologyError::Fetch { peer, source: RequestError::Timeout };
     let mut backoff = Backoff::default();

@@ -33,7 +33,7 @@ pub(super) struct Admission {
     connections_max: usize,
     connections_per_address_max: usize,
     metrics: Arc<ServerMetrics>,
-    open: AtomicUsize,
+    open_connections: AtomicUsize,
     /// Empty if there is no per-address limit.
     by_address: Mutex<HashMap<IpAddr, usize>>,
     /// Notified when a connection closes.
@@ -53,20 +53,20 @@ impl Admission {
             connections_max: limits.connections_max,
             connections_per_address_max: limits.connections_per_address_max,
             metrics,
-            open: AtomicUsize::new(0),
+            open_connections: AtomicUsize::new(0),
             by_address: Mutex::default(),
             closed: Signal::new(),
         })
     }
 
     /// Returns the number of open connections.
-    pub(super) fn open(&self) -> usize {
-        self.open.load(Ordering::SeqCst)
+    pub(super) fn open_connections(&self) -> usize {
+        self.open_connections.load(Ordering::SeqCst)
     }
 
     pub(super) fn admit(self: &Arc<Self>, peer: SocketAddr) -> Result<ConnectionPermit, Rejection> {
-        if self.open.fetch_add(1, Ordering::SeqCst) >= self.connections_max {
-            self.open.fetch_sub(1, Ordering::SeqCst);
+        if self.open_connections.fetch_add(1, Ordering::SeqCst) >= self.connections_max {
+            self.open_connections.fetch_sub(1, Ordering::SeqCst);
             self.metrics.rejected.increment();
             return Err(Rejection::NodeLimit);
         }
@@ -106,7 +106,7 @@ impl Drop for ConnectionPermit {
             }
         }
         admission.metrics.connections.add(-1);
-        admission.open.fetch_sub(1, Ordering::SeqCst);
+        admission.open_connections.fetch_sub(1, Ordering::SeqCst);
         admission.closed.notify_all();
     }
 }
@@ -128,7 +128,7 @@ mod tests {
         // The same client, as an IPv4-mapped address.
         let second = admit("::ffff:10.0.0.1", 2).unwrap();
         assert_eq!(admit("10.0.0.1", 3).err(), Some(Rejection::AddressLimit));
-        assert_eq!(admission.open(), 2, "rejected connections are not counted");
+        assert_eq!(admission.open_connections(), 2, "rejected connections are not counted");
         let third = admit("10.0.0.2", 1).unwrap();
         let fourth = admit("10.0.0.3", 1).unwrap();
         assert_eq!(admit("10.0.0.4", 1).err(), Some(Rejection::NodeLimit));
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(metrics.accepted.get(), 5);
         assert_eq!((metrics.rejected.get(), metrics.rejected_by_address.get()), (1, 1));
         drop((first, third, fourth, fifth));
-        assert_eq!((admission.open(), metrics.connections.get()), (0, 0));
+        assert_eq!((admission.open_connections(), metrics.connections.get()), (0, 0));
         assert!(admission.lock().is_empty(), "closed connections leave no entries");
     }
 }

@@ -26,13 +26,13 @@ pub struct ClientState {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct ClientEntry {
     /// Written only by the owning connection.
     requests: AtomicU64,
     state: Mutex<ClientState>,
 }
 
-impl Entry {
+impl ClientEntry {
     fn lock(&self) -> MutexGuard<'_, ClientState> {
         self.state.lock()
     }
@@ -47,7 +47,7 @@ pub struct Clients {
 #[derive(Debug, Default)]
 struct Inner {
     next_id: u64,
-    entries: BTreeMap<u64, Arc<Entry>>,
+    entries: BTreeMap<u64, Arc<ClientEntry>>,
 }
 
 impl Clients {
@@ -57,9 +57,9 @@ impl Clients {
     }
 
     /// Returns all connected clients, oldest first.
-    pub fn all(&self) -> Vec<ClientState> {
-        let entries: Vec<Arc<Entry>> = self.lock().entries.values().cloned().collect();
-        let state = |entry: Arc<Entry>| ClientState {
+    pub fn snapshot(&self) -> Vec<ClientState> {
+        let entries: Vec<Arc<ClientEntry>> = self.lock().entries.values().cloned().collect();
+        let state = |entry: Arc<ClientEntry>| ClientState {
             requests: entry.requests.load(Ordering::Relaxed),
             ..entry.lock().clone()
         };
@@ -75,7 +75,7 @@ impl Clients {
             keyspace: None,
             requests: 0,
         };
-        let entry = Arc::new(Entry { requests: AtomicU64::new(0), state: Mutex::new(state) });
+        let entry = Arc::new(ClientEntry { requests: AtomicU64::new(0), state: Mutex::new(state) });
         let mut inner = self.lock();
         let id = inner.next_id;
         inner.next_id += 1;
@@ -93,7 +93,7 @@ impl Clients {
 pub(super) struct ClientRegistration {
     clients: Arc<Clients>,
     id: u64,
-    entry: Arc<Entry>,
+    entry: Arc<ClientEntry>,
 }
 
 impl ClientRegistration {
@@ -137,10 +137,10 @@ mod tests {
         second.count_request();
         second.set_ready(ProtocolVersion::V4, &Arc::from([("A".to_owned(), "b".to_owned())]));
         drop(first);
-        let all = clients.all();
+        let all = clients.snapshot();
         assert_eq!(all.len(), 1);
         assert_eq!((all[0].address.port(), all[0].requests, all[0].is_ready), (2, 2, true));
         drop(second);
-        assert!(clients.all().is_empty());
+        assert!(clients.snapshot().is_empty());
     }
 }

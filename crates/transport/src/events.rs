@@ -25,8 +25,8 @@ pub struct EventHub {
 #[derive(Debug, Default)]
 struct State {
     /// Sequence number of the next event.
-    next: u64,
-    /// The most recent events; the newest has sequence number `next - 1`.
+    next_sequence: u64,
+    /// The most recent events; the newest has sequence number `next_sequence - 1`.
     recent: VecDeque<Arc<Event>>,
 }
 
@@ -47,15 +47,15 @@ impl EventHub {
                 state.recent.pop_front();
             }
             state.recent.push_back(Arc::new(event));
-            state.next += 1;
+            state.next_sequence += 1;
         }
         self.signal.notify_all();
     }
 
     /// Subscribes to all future events.
     pub fn subscribe(self: &Arc<Self>) -> Subscription {
-        let next = self.lock().next;
-        Subscription { hub: self.clone(), next, slot: WaiterSlot::default() }
+        let next_sequence = self.lock().next_sequence;
+        Subscription { hub: self.clone(), next_sequence, slot: WaiterSlot::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -68,7 +68,7 @@ impl EventHub {
 pub struct Subscription {
     hub: Arc<EventHub>,
     /// Sequence number of the next event to deliver.
-    next: u64,
+    next_sequence: u64,
     slot: WaiterSlot,
 }
 
@@ -80,13 +80,13 @@ impl Subscription {
     /// Returns the next event, if any.
     pub fn try_next(&mut self) -> Result<Option<Arc<Event>>, Lagged> {
         let state = self.hub.lock();
-        let lag = state.next - self.next;
+        let lag = state.next_sequence - self.next_sequence;
         let Some(lag) = usize::try_from(lag).ok().filter(|n| *n <= state.recent.len()) else {
             return Err(Lagged);
         };
         let event = state.recent.get(state.recent.len() - lag).cloned();
         if event.is_some() {
-            self.next += 1;
+            self.next_sequence += 1;
         }
         Ok(event)
     }
@@ -116,31 +116,31 @@ mod tests {
     fn subscribers_receive_later_events_in_order() {
         let hub = EventHub::new();
         hub.publish(event(0));
-        let mut early = hub.subscribe();
+        let mut first_subscriber = hub.subscribe();
         hub.publish(event(1));
-        let mut late = hub.subscribe();
+        let mut second_subscriber = hub.subscribe();
         hub.publish(event(2));
         let drain = |subscription: &mut Subscription| {
             std::iter::from_fn(|| subscription.try_next().unwrap())
                 .map(|event| (*event).clone())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(drain(&mut early), [event(1), event(2)]);
-        assert_eq!(drain(&mut late), [event(2)]);
+        assert_eq!(drain(&mut first_subscriber), [event(1), event(2)]);
+        assert_eq!(drain(&mut second_subscriber), [event(2)]);
     }
 
     #[test]
     fn slow_subscriber_gets_lagged() {
         let hub = EventHub::new();
-        let mut slow = hub.subscribe();
+        let mut slow_subscriber = hub.subscribe();
         for number in 0..RETAINED_EVENTS {
             hub.publish(event(number));
         }
-        assert_eq!(slow.try_next().unwrap().as_deref(), Some(&event(0)));
+        assert_eq!(slow_subscriber.try_next().unwrap().as_deref(), Some(&event(0)));
         hub.publish(event(RETAINED_EVENTS));
-        assert!(slow.try_next().unwrap().is_some());
+        assert!(slow_subscriber.try_next().unwrap().is_some());
         hub.publish(event(RETAINED_EVENTS + 1));
         hub.publish(event(RETAINED_EVENTS + 2));
-        assert_eq!(slow.try_next(), Err(Lagged));
+        assert_eq!(slow_subscriber.try_next(), Err(Lagged));
     }
 }

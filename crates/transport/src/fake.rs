@@ -14,20 +14,20 @@ use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
-use super::handler::{ConnectionContext, DeferredResponse, Handled, Handler, Position};
+use super::handler::{ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position};
 use super::{Clients, EventHub, Limits, ServerMetrics, Services};
 use helenus_telemetry::Registry;
 
-/// Supports `void`, `hold N`, `rows N` (one row of N bytes), `use KS`, `work N`, `panic`, `silent`,
-/// `later` (a void response, completed by [`FakeHandler::finish_later`]), `later N` (a deferred
-/// row) and `later panic`.
+/// A scripted handler. Supports the statements `void`, `hold N`, `rows N` (one row of N bytes),
+/// `use KS`, `work N`, `panic`, `silent`, `later` (a deferred void response, completed by
+/// [`FakeHandler::complete_deferred`]), `later N` (a deferred row) and `later panic`.
 pub(super) struct FakeHandler {
     pub(super) watermark: AtomicU64,
     pub(super) signal: Signal,
     pub(super) failure: Mutex<Option<ErrorBody>>,
     pub(super) calls: AtomicUsize,
     pub(super) is_backlogged: AtomicBool,
-    gate: Mutex<Vec<Sender<()>>>,
+    completion_senders: Mutex<Vec<Sender<()>>>,
 }
 
 impl FakeHandler {
@@ -38,7 +38,7 @@ impl FakeHandler {
             failure: Mutex::new(None),
             calls: AtomicUsize::new(0),
             is_backlogged: AtomicBool::new(false),
-            gate: Mutex::new(Vec::new()),
+            completion_senders: Mutex::new(Vec::new()),
         })
     }
 
@@ -60,24 +60,24 @@ impl FakeHandler {
         }
     }
 
-    pub(super) fn advance(&self, watermark: u64) {
+    pub(super) fn advance_watermark(&self, watermark: u64) {
         self.watermark.store(watermark, Ordering::SeqCst);
         self.signal.notify_all();
     }
 
     /// Returns the number of in-flight `later` requests, excluding cancelled ones.
     pub(super) fn deferred_count(&self) -> usize {
-        self.gate.lock().iter().filter(|gate| !gate.is_closed()).count()
+        self.completion_senders.lock().iter().filter(|gate| !gate.is_closed()).count()
     }
 
     /// Completes the `index`-th unfinished `later` request.
-    pub(super) fn finish_later(&self, index: usize) {
-        self.gate.lock().remove(index).try_send(()).unwrap();
+    pub(super) fn complete_deferred(&self, index: usize) {
+        self.completion_senders.lock().remove(index).try_send(()).unwrap();
     }
 
-    fn wait(&self) -> Receiver<()> {
+    fn completion_receiver(&self) -> Receiver<()> {
         let (sender, receiver) = bounded(1);
-        self.gate.lock().push(sender);
+        self.completion_senders.lock().push(sender);
         receiver
     }
 
@@ -86,17 +86,17 @@ impl FakeHandler {
         context: &mut ConnectionContext<'_>,
         text: &str,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         self.calls.fetch_add(1, Ordering::SeqCst);
-        let (verb, rest) = text.split_once(' ').unwrap_or((text, ""));
-        let number = rest.parse().unwrap_or(0);
-        match verb {
+        let (command, argument) = text.split_once(' ').unwrap_or((text, ""));
+        let number = argument.parse().unwrap_or(0);
+        match command {
             "hold" => {
                 out.void();
-                return Handled::Responded { hold_until: Some(number) };
+                return HandlerOutcome::Responded { hold_until: Some(number) };
             }
             "rows" => put_row(out, number as usize),
-            "use" => out.set_keyspace(rest),
+            "use" => out.set_keyspace(argument),
             "work" => {
                 context.budget.spend(number);
                 out.void();
@@ -105,12 +105,12 @@ impl FakeHandler {
             "silent" => {}
             "later" => {
                 let mut response = out.detach();
-                let mut gate = self.wait();
-                let panics = rest == "panic";
-                return Handled::Pending(Box::pin(async move {
+                let mut gate = self.completion_receiver();
+                let panics = argument == "panic";
+                return HandlerOutcome::Pending(Box::pin(async move {
                     gate.recv().await;
                     assert!(!panics, "injected deferred panic");
-                    response.with(|out| match number {
+                    response.with_writer(|out| match number {
                         0 => out.void(),
                         bytes => put_row(out, bytes as usize),
                     });
@@ -119,7 +119,7 @@ impl FakeHandler {
             }
             _ => out.void(),
         }
-        Handled::RESPONDED
+        HandlerOutcome::RESPONDED
     }
 }
 
@@ -129,7 +129,7 @@ impl Handler for FakeHandler {
         context: &mut ConnectionContext<'_>,
         query: &Query<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         self.run(context, query.text, out)
     }
 
@@ -138,9 +138,9 @@ impl Handler for FakeHandler {
         _context: &mut ConnectionContext<'_>,
         prepare: &Prepare<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         out.prepared(&Prepared { id: prepare.text.as_bytes().to_vec(), ..Prepared::default() });
-        Handled::RESPONDED
+        HandlerOutcome::RESPONDED
     }
 
     fn execute(
@@ -148,7 +148,7 @@ impl Handler for FakeHandler {
         context: &mut ConnectionContext<'_>,
         execute: &Execute<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         self.run(context, std::str::from_utf8(execute.id).unwrap(), out)
     }
 
@@ -157,10 +157,10 @@ impl Handler for FakeHandler {
         _context: &mut ConnectionContext<'_>,
         batch: &Batch<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         assert_eq!(batch.statements.iter().count(), batch.statements.len());
         out.void();
-        Handled::RESPONDED
+        HandlerOutcome::RESPONDED
     }
 
     fn watermark(&self) -> Position {
@@ -200,7 +200,7 @@ fn put_row(out: &mut ResponseWriter<'_>, bytes: usize) {
 pub(super) const VOID: Response = Response::Result(ResultBody::Void);
 
 /// Returns the message of an error response.
-pub(super) fn message(response: &Response) -> &str {
+pub(super) fn error_message(response: &Response) -> &str {
     match response {
         Response::Error(error) => &error.message,
         other => panic!("{other:?}"),

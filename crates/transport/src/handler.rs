@@ -25,8 +25,8 @@ pub type Position = u64;
 
 /// Executes requests.
 ///
-/// Each method either writes one complete response to `out` and returns [`Handled::Responded`], or
-/// writes nothing (or detaches its output) and returns [`Handled::Pending`]. A panic fails only
+/// Each method either writes one complete response to `out` and returns [`HandlerOutcome::Responded`], or
+/// writes nothing (or detaches its output) and returns [`HandlerOutcome::Pending`]. A panic fails only
 /// that request, with a server error.
 pub trait Handler: Send + Sync {
     /// Executes a statement given as text.
@@ -35,7 +35,7 @@ pub trait Handler: Send + Sync {
         context: &mut ConnectionContext<'_>,
         query: &Query<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled;
+    ) -> HandlerOutcome;
 
     /// Prepares a statement.
     fn prepare(
@@ -43,7 +43,7 @@ pub trait Handler: Send + Sync {
         context: &mut ConnectionContext<'_>,
         prepare: &Prepare<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled;
+    ) -> HandlerOutcome;
 
     /// Executes a prepared statement.
     fn execute(
@@ -51,7 +51,7 @@ pub trait Handler: Send + Sync {
         context: &mut ConnectionContext<'_>,
         execute: &Execute<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled;
+    ) -> HandlerOutcome;
 
     /// Executes a batch.
     fn batch(
@@ -59,7 +59,7 @@ pub trait Handler: Send + Sync {
         context: &mut ConnectionContext<'_>,
         batch: &Batch<'_>,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled;
+    ) -> HandlerOutcome;
 
     /// Returns the commit log position up to which held responses may be sent.
     fn watermark(&self) -> Position;
@@ -88,7 +88,7 @@ pub trait Handler: Send + Sync {
 }
 
 /// The outcome of handling a request.
-pub enum Handled {
+pub enum HandlerOutcome {
     /// The response has been written.
     Responded {
         /// The watermark position required to send the response; `None` sends it immediately.
@@ -98,18 +98,18 @@ pub enum Handled {
     Pending(BoxFuture<'static, DeferredResponse>),
 }
 
-impl Handled {
+impl HandlerOutcome {
     /// The response has been written and can be sent immediately.
-    pub const RESPONDED: Handled = Handled::Responded { hold_until: None };
+    pub const RESPONDED: HandlerOutcome = HandlerOutcome::Responded { hold_until: None };
 }
 
-impl std::fmt::Debug for Handled {
+impl std::fmt::Debug for HandlerOutcome {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Handled::Responded { hold_until } => {
+            HandlerOutcome::Responded { hold_until } => {
                 formatter.debug_struct("Responded").field("hold_until", hold_until).finish()
             }
-            Handled::Pending(_) => formatter.write_str("Pending"),
+            HandlerOutcome::Pending(_) => formatter.write_str("Pending"),
         }
     }
 }
@@ -121,7 +121,7 @@ pub struct DeferredResponse {
     pub stream: i16,
     /// The encoded response frame.
     pub frame: BytesMut,
-    /// See [`Handled::Responded`].
+    /// See [`HandlerOutcome::Responded`].
     pub hold_until: Option<Position>,
     /// The connection's new keyspace, if the response sets one.
     pub keyspace: Option<String>,
@@ -130,7 +130,7 @@ pub struct DeferredResponse {
 }
 
 impl DeferredResponse {
-    /// Finishes `response`. See [`Handled::Responded`] for `hold_until`.
+    /// Finishes `response`. See [`HandlerOutcome::Responded`] for `hold_until`.
     pub fn new(response: DetachedResponse, hold_until: Option<Position>) -> Self {
         let stream = response.stream();
         let (frame, finished) = response.finish();
@@ -160,8 +160,8 @@ pub struct ConnectionContext<'a> {
     /// The memory account for deferred responses; `None` if the caller bounds memory itself.
     pub memory: Option<&'a Arc<ResponseMemory>>,
     /// The operation type, set by the handler for latency metrics.
-    pub work: OperationType,
-    /// The tables accessed, set by the handler together with `work`.
+    pub operation_type: OperationType,
+    /// The tables accessed, set by the handler together with `operation_type`.
     pub tables: RequestTables,
 }
 

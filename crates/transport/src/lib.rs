@@ -20,12 +20,12 @@ mod socket;
 mod tests;
 
 pub use clients::{ClientState, Clients};
-pub use connection::{CQL_VERSION, Connection, Services, Turn};
+pub use connection::{CQL_VERSION, Connection, Services, TurnOutcome};
 pub use events::{EventHub, Lagged, RETAINED_EVENTS, Subscription};
-pub use handler::{Client, ConnectionContext, DeferredResponse, Handled, Handler, Position};
+pub use handler::{Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position};
 pub use helenus_telemetry::{OperationType, RequestTables};
 pub use limits::Limits;
 pub use listener::Server;
-pub use memory::{ResponseMemory, ResponseReservation, overloaded};
+pub use memory::{ResponseMemory, ResponseReservation, overloaded_error};
 pub use metadata_refresh::{MetadataRefresh, PreparedVersions};
 pub use metrics::{RequestStats, ServerMetrics};

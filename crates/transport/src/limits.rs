@@ -15,21 +15,21 @@ pub struct Limits {
     pub first_frame_bytes_max: usize,
     /// Maximum length of a statement's text.
     pub statement_bytes_max: usize,
-    /// Total memory for all connections; see [`Memory`](super::Memory).
+    /// Total memory for all connections: their base allowances plus the shared pool.
     pub bytes_in_flight_max: usize,
     /// Maximum bytes of one connection's responses, both buffered and expected.
     pub connection_bytes_in_flight_max: usize,
     /// Initial estimate of the size of a connection's deferred responses.
     pub expected_response_bytes: usize,
     /// Node-wide limit on deferred requests. Beyond it, each connection may have only one.
-    pub node_pending_max: usize,
+    pub node_deferred_max: usize,
     /// Requests that a connection executes before yielding.
     pub turn_requests_max: usize,
-    /// Work units before yielding; see [`Budget`](helenus_platform::budget::Budget).
-    /// A unit takes 50 ns within a partition, and up to 200 ns in a scan of many small partitions.
-    pub turn_units: u64,
+    /// Work units per turn; see [`Budget`](helenus_platform::budget::Budget). A unit takes 50 ns
+    /// within a partition, and up to 200 ns in a scan of many small partitions.
+    pub turn_work_units: u64,
     /// Maximum deferred requests per connection.
-    pub pending_max: usize,
+    pub deferred_max: usize,
     /// Maximum bytes of responses held for the commit log.
     pub held_bytes_max: usize,
     /// Maximum bytes of unsent responses. The last response may exceed it.
@@ -54,10 +54,10 @@ impl Default for Limits {
             bytes_in_flight_max: 512 << 20,
             connection_bytes_in_flight_max: 32 << 20,
             expected_response_bytes: 16 << 10,
-            node_pending_max: 16_384,
+            node_deferred_max: 16_384,
             turn_requests_max: 64,
-            turn_units: 4000,
-            pending_max: 1024,
+            turn_work_units: 4000,
+            deferred_max: 1024,
             held_bytes_max: 4 << 20,
             output_bytes_max: 1 << 20,
             startup_timeout: Duration::from_secs(10),

@@ -13,7 +13,7 @@ use helenus_platform::stop::StopFlag;
 
 use super::admission::Admission;
 use super::connection::{Connection, Services};
-use super::socket::Socket;
+use super::socket::ConnectionTask;
 use helenus_telemetry::LogRateLimiter;
 
 /// A running native protocol server.
@@ -65,7 +65,7 @@ impl Server {
 
     /// Returns the number of open connections.
     pub fn connections(&self) -> usize {
-        self.shared.admission.open()
+        self.shared.admission.open_connections()
     }
 
     /// Stops accepting connections and waits up to the drain timeout for accepted requests to
@@ -111,7 +111,8 @@ fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Arc<Shared>) {
         }
     };
     let connection = Connection::new(shared.services.clone(), peer);
-    let socket = Socket::new(stream, connection, shared.runtime.clone(), shared.stop.clone());
+    let socket =
+        ConnectionTask::new(stream, connection, shared.runtime.clone(), shared.stop.clone());
     let task = async move {
         let result = socket.await;
         if let Err(error) = result {

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! A connection reserves memory beyond its base allowance from the shared pool, in fixed
-//! increments. A light connection thus never touches a shared counter and always makes progress,
-//! and a busy one touches it rarely. While the pool is exhausted, a connection that needs more
-//! waits or receives OVERLOADED.
+//! increments. A lightly loaded connection thus never touches a shared counter and always makes
+//! progress, and a busy one touches it rarely. While the pool is exhausted, a connection that needs
+//! more memory waits or receives OVERLOADED.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -23,13 +23,13 @@ use helenus_common::config::CONNECTION_BYTES;
 /// Memory that each connection may use without a reservation.
 pub(super) const BASE_BYTES: usize = CONNECTION_BYTES;
 /// Granularity of reservations from the shared pool.
-const STEP_BYTES: usize = 64 << 10;
+const RESERVATION_STEP_BYTES: usize = 64 << 10;
 /// Responses up to this size are never rejected, because they may acknowledge a write that cannot
 /// be undone. The limit can therefore be exceeded by this much per in-flight request.
 pub(super) const SMALL_RESPONSE_BYTES: usize = 4 << 10;
 
 /// Returns Cassandra's OVERLOADED error.
-pub fn overloaded() -> ErrorBody {
+pub fn overloaded_error() -> ErrorBody {
     let message = "Server is in overloaded state. Cannot accept more requests at this point";
     ErrorBody::new(ErrorKind::Overloaded, message)
 }
@@ -43,13 +43,13 @@ impl Limits {
     }
 }
 
-/// The memory of one connection's buffers: [`BASE_BYTES`] plus a multiple of [`STEP_BYTES`] from
+/// The memory of one connection's buffers: [`BASE_BYTES`] plus a multiple of [`RESERVATION_STEP_BYTES`] from
 /// the pool.
 #[derive(Debug)]
 pub(super) struct ConnectionReservation(MemoryPermit);
 
 fn shared_bytes_for(bytes: usize) -> usize {
-    bytes.saturating_sub(BASE_BYTES).next_multiple_of(STEP_BYTES)
+    bytes.saturating_sub(BASE_BYTES).next_multiple_of(RESERVATION_STEP_BYTES)
 }
 
 impl ConnectionReservation {
@@ -86,7 +86,7 @@ pub struct ResponseMemory {
     bytes: AtomicUsize,
     bytes_max: usize,
     /// Whether the last large response was rejected.
-    last_failed: AtomicBool,
+    was_last_rejected: AtomicBool,
     /// Whether a response was rejected since the connection last checked.
     has_rejection: AtomicBool,
 }
@@ -97,14 +97,14 @@ impl ResponseMemory {
             memory,
             bytes: AtomicUsize::new(0),
             bytes_max,
-            last_failed: AtomicBool::new(false),
+            was_last_rejected: AtomicBool::new(false),
             has_rejection: AtomicBool::new(false),
         })
     }
 
     /// Records that a response was rejected.
     pub fn record_rejection(&self) {
-        self.set_last_failed(true);
+        self.set_last_rejected(true);
         self.has_rejection.store(true, Ordering::Relaxed);
     }
 
@@ -117,12 +117,12 @@ impl ResponseMemory {
     /// Returns whether the last large response was rejected and memory is still low. If so,
     /// executing another large request is pointless.
     pub fn is_starved(&self) -> bool {
-        self.last_failed.load(Ordering::Relaxed) && self.memory.is_low()
+        self.was_last_rejected.load(Ordering::Relaxed) && self.memory.is_low()
     }
 
-    fn set_last_failed(&self, last_failed: bool) {
-        if self.last_failed.load(Ordering::Relaxed) != last_failed {
-            self.last_failed.store(last_failed, Ordering::Relaxed);
+    fn set_last_rejected(&self, is_rejected: bool) {
+        if self.was_last_rejected.load(Ordering::Relaxed) != is_rejected {
+            self.was_last_rejected.store(is_rejected, Ordering::Relaxed);
         }
     }
 
@@ -157,7 +157,7 @@ impl ResponseReservation {
         } else if account.bytes.load(Ordering::Relaxed) + additional <= account.bytes_max
             && self.permit.try_grow(total)
         {
-            account.set_last_failed(false);
+            account.set_last_rejected(false);
         } else {
             account.record_rejection();
             return false;
@@ -185,11 +185,11 @@ impl ResponseReservation {
     /// Returns whether the response is large while memory is low. It would be rejected on
     /// completion, so further work on it is wasted.
     pub fn cannot_be_satisfied(&self) -> bool {
-        let cannot_be_satisfied = self.bytes > SMALL_RESPONSE_BYTES && self.account.memory.is_low();
-        if cannot_be_satisfied {
+        let would_be_rejected = self.bytes > SMALL_RESPONSE_BYTES && self.account.memory.is_low();
+        if would_be_rejected {
             self.account.record_rejection();
         }
-        cannot_be_satisfied
+        would_be_rejected
     }
 
     /// Resizes the reservation to exactly `bytes` for the finished response. Fails like
@@ -225,7 +225,7 @@ mod tests {
     fn memory() -> Arc<MemoryPool> {
         Limits {
             connections_max: 10,
-            bytes_in_flight_max: 10 * BASE_BYTES + 10 * STEP_BYTES,
+            bytes_in_flight_max: 10 * BASE_BYTES + 10 * RESERVATION_STEP_BYTES,
             ..Limits::default()
         }
         .memory_pool()
@@ -238,9 +238,13 @@ mod tests {
         assert!(reservation.try_grow(BASE_BYTES));
         assert_eq!(memory.reserved(), 0);
         assert!(reservation.try_grow(BASE_BYTES + 1));
-        assert_eq!(memory.reserved(), STEP_BYTES);
+        assert_eq!(memory.reserved(), RESERVATION_STEP_BYTES);
         assert!(reservation.try_grow(100));
-        assert_eq!(memory.reserved(), STEP_BYTES, "the reservation persists until it is shrunk");
+        assert_eq!(
+            memory.reserved(),
+            RESERVATION_STEP_BYTES,
+            "the reservation persists until it is shrunk"
+        );
         reservation.shrink(BASE_BYTES);
         assert_eq!(memory.reserved(), 0);
     }
@@ -248,42 +252,49 @@ mod tests {
     #[test]
     fn exhausted_pool_rejects_and_release_wakes_waiters() {
         let memory = memory();
-        let (mut greedy, mut other) =
+        let (mut large_reservation, mut small_reservation) =
             (ConnectionReservation::new(&memory), ConnectionReservation::new(&memory));
-        assert!(greedy.try_grow(BASE_BYTES + 10 * STEP_BYTES));
+        assert!(large_reservation.try_grow(BASE_BYTES + 10 * RESERVATION_STEP_BYTES));
         assert!(!memory.is_low(), "no reservation has failed");
-        assert!(other.try_grow(BASE_BYTES));
-        assert!(!other.try_grow(BASE_BYTES + 1));
+        assert!(small_reservation.try_grow(BASE_BYTES));
+        assert!(!small_reservation.try_grow(BASE_BYTES + 1));
         assert!(memory.is_low());
-        let before = memory.freed().epoch();
-        greedy.shrink(BASE_BYTES + 9 * STEP_BYTES);
-        assert_eq!(memory.freed().epoch(), before, "nine of ten steps are still reserved");
+        let initial_version = memory.freed().version();
+        large_reservation.shrink(BASE_BYTES + 9 * RESERVATION_STEP_BYTES);
+        assert_eq!(
+            memory.freed().version(),
+            initial_version,
+            "nine of ten steps are still reserved"
+        );
         assert!(memory.is_low());
-        greedy.shrink(BASE_BYTES + 8 * STEP_BYTES);
-        assert_eq!(memory.freed().epoch(), before + 1);
+        large_reservation.shrink(BASE_BYTES + 8 * RESERVATION_STEP_BYTES);
+        assert_eq!(memory.freed().version(), initial_version + 1);
         assert!(!memory.is_low());
-        assert!(other.try_grow(BASE_BYTES + 1));
+        assert!(small_reservation.try_grow(BASE_BYTES + 1));
         // Memory already in use is counted even beyond the limit.
-        other.force_grow(BASE_BYTES + 5 * STEP_BYTES);
-        assert_eq!(memory.reserved(), 13 * STEP_BYTES);
-        drop((greedy, other));
+        small_reservation.force_grow(BASE_BYTES + 5 * RESERVATION_STEP_BYTES);
+        assert_eq!(memory.reserved(), 13 * RESERVATION_STEP_BYTES);
+        drop((large_reservation, small_reservation));
         assert_eq!(memory.reserved(), 0);
     }
 
     #[test]
     fn response_memory_is_bounded_except_for_small_responses() {
         let memory = memory();
-        let account = ResponseMemory::new(memory.clone(), 5 * STEP_BYTES);
+        let account = ResponseMemory::new(memory.clone(), 5 * RESERVATION_STEP_BYTES);
         let (mut first, mut second) = (account.reserve(), account.reserve());
-        assert!(first.try_grow(3 * STEP_BYTES));
-        assert!(second.try_grow(2 * STEP_BYTES));
-        assert!(!second.try_grow(2 * STEP_BYTES + 1), "the connection limit is five steps");
+        assert!(first.try_grow(3 * RESERVATION_STEP_BYTES));
+        assert!(second.try_grow(2 * RESERVATION_STEP_BYTES));
+        assert!(
+            !second.try_grow(2 * RESERVATION_STEP_BYTES + 1),
+            "the connection limit is five steps"
+        );
         assert!(account.reserve().try_grow(SMALL_RESPONSE_BYTES));
-        let other_account = ResponseMemory::new(memory.clone(), 5 * STEP_BYTES);
+        let other_account = ResponseMemory::new(memory.clone(), 5 * RESERVATION_STEP_BYTES);
         let mut third = other_account.reserve();
-        assert!(third.try_grow(5 * STEP_BYTES));
+        assert!(third.try_grow(5 * RESERVATION_STEP_BYTES));
         assert!(!first.cannot_be_satisfied(), "the pool has not rejected a reservation yet");
-        let third_account = ResponseMemory::new(memory.clone(), 5 * STEP_BYTES);
+        let third_account = ResponseMemory::new(memory.clone(), 5 * RESERVATION_STEP_BYTES);
         assert!(
             !third_account.reserve().try_grow(SMALL_RESPONSE_BYTES + 1),
             "the node limit is ten steps"
@@ -293,8 +304,8 @@ mod tests {
         assert!(first.cannot_be_satisfied() && !small.cannot_be_satisfied());
         assert!(account.is_starved() && third_account.is_starved() && !other_account.is_starved());
         drop(small);
-        assert!(third.try_resize(STEP_BYTES));
-        assert_eq!(memory.reserved(), 6 * STEP_BYTES, "the excess is released");
+        assert!(third.try_resize(RESERVATION_STEP_BYTES));
+        assert_eq!(memory.reserved(), 6 * RESERVATION_STEP_BYTES, "the excess is released");
         drop((first, second, third));
         assert_eq!(memory.reserved(), 0);
     }
@@ -309,11 +320,11 @@ mod tests {
                     for _ in 0..2_000 {
                         let mut reservation = ConnectionReservation::new(&memory);
                         loop {
-                            let epoch = memory.freed().epoch();
-                            if reservation.try_grow(BASE_BYTES + 4 * STEP_BYTES) {
+                            let version = memory.freed().version();
+                            if reservation.try_grow(BASE_BYTES + 4 * RESERVATION_STEP_BYTES) {
                                 break;
                             }
-                            block_on(memory.freed().wait_past(epoch));
+                            block_on(memory.freed().changed_since(version));
                         }
                     }
                 });
@@ -325,18 +336,18 @@ mod tests {
     #[test]
     fn working_memory_counts_only_toward_node_limit() {
         let memory = memory();
-        let account = ResponseMemory::new(memory.clone(), 5 * STEP_BYTES);
+        let account = ResponseMemory::new(memory.clone(), 5 * RESERVATION_STEP_BYTES);
         let mut reservation = account.reserve();
         assert!(
-            reservation.try_resize_working(8 * STEP_BYTES),
+            reservation.try_resize_working(8 * RESERVATION_STEP_BYTES),
             "the five-step connection limit does not apply"
         );
-        assert!(reservation.try_grow(STEP_BYTES));
-        assert_eq!(memory.reserved(), 9 * STEP_BYTES);
-        assert!(!account.reserve().try_resize_working(2 * STEP_BYTES));
+        assert!(reservation.try_grow(RESERVATION_STEP_BYTES));
+        assert_eq!(memory.reserved(), 9 * RESERVATION_STEP_BYTES);
+        assert!(!account.reserve().try_resize_working(2 * RESERVATION_STEP_BYTES));
         assert!(reservation.try_resize_working(0));
-        assert_eq!(memory.reserved(), STEP_BYTES);
-        assert!(reservation.try_resize_working(STEP_BYTES));
+        assert_eq!(memory.reserved(), RESERVATION_STEP_BYTES);
+        assert!(reservation.try_resize_working(RESERVATION_STEP_BYTES));
         drop(reservation);
         assert_eq!(memory.reserved(), 0);
     }

@@ -47,10 +47,10 @@ impl MetadataRefresh {
 
 /// The metadata version of each statement recently prepared on one connection.
 #[derive(Debug, Default)]
-pub struct PreparedVersions(Mutex<Generations>);
+pub struct PreparedVersions(Mutex<RotatingVersionMap>);
 
 #[derive(Debug, Default)]
-struct Generations {
+struct RotatingVersionMap {
     current: BTreeMap<[u8; 16], u64>,
     previous: BTreeMap<[u8; 16], u64>,
 }
@@ -58,17 +58,17 @@ struct Generations {
 impl PreparedVersions {
     /// Records a PREPARE, evicting the oldest statements if necessary.
     pub fn insert(&self, id: [u8; 16], version: u64) {
-        let mut generations = self.0.lock();
-        if generations.current.len() >= TRACKED_STATEMENTS {
-            generations.previous = std::mem::take(&mut generations.current);
+        let mut versions_by_id = self.0.lock();
+        if versions_by_id.current.len() >= TRACKED_STATEMENTS {
+            versions_by_id.previous = std::mem::take(&mut versions_by_id.current);
         }
-        generations.current.insert(id, version);
+        versions_by_id.current.insert(id, version);
     }
 
     /// Returns the version that the connection last prepared.
     pub fn get(&self, id: &[u8; 16]) -> Option<u64> {
-        let generations = self.0.lock();
-        generations.current.get(id).or_else(|| generations.previous.get(id)).copied()
+        let versions_by_id = self.0.lock();
+        versions_by_id.current.get(id).or_else(|| versions_by_id.previous.get(id)).copied()
     }
 }
 

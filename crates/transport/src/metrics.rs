@@ -20,9 +20,9 @@ pub(super) enum RequestKind {
 
 /// An in-flight request's metric labels and start time.
 #[derive(Debug, Clone)]
-pub(super) struct Timing {
+pub(super) struct RequestTiming {
     pub(super) kind: RequestKind,
-    pub(super) work: OperationType,
+    pub(super) operation_type: OperationType,
     pub(super) tables: RequestTables,
     pub(super) started_at: Duration,
 }
@@ -30,7 +30,7 @@ pub(super) struct Timing {
 /// Label values, in the order of [`RequestKind`].
 const KIND_LABELS: [&str; 4] = ["query", "prepare", "execute", "batch"];
 /// Label values, in the order of [`OperationType`].
-const WORK_LABELS: [&str; 4] = ["read", "range", "write", "other"];
+const OPERATION_LABELS: [&str; 4] = ["read", "range", "write", "other"];
 
 impl RequestKind {
     /// Returns `None` for opcodes that are not dispatched to the handler.
@@ -74,9 +74,10 @@ pub struct ServerMetrics {
     pub(super) errors: Arc<Counter>,
     /// Events sent to clients.
     pub(super) events: Arc<Counter>,
-    /// Time from reading a request until its response can be sent, by kind and work.
+    /// Time from reading a request until its response can be sent, by request kind and operation
+    /// type.
     latency: [[Arc<LatencyHistogram>; 4]; 4],
-    /// The same latency per table.
+    /// Request latency per table.
     pub(super) tables: Arc<TableLatencies>,
 }
 
@@ -106,11 +107,11 @@ impl ServerMetrics {
             )
         };
         let latency = KIND_LABELS.map(|kind| {
-            WORK_LABELS.map(|work| {
+            OPERATION_LABELS.map(|operation| {
                 registry.histogram(
                     "helenus_request_seconds",
                     "Time from reading a request until its response can be sent.",
-                    vec![("kind", kind.to_owned()), ("work", work.to_owned())],
+                    vec![("kind", kind.to_owned()), ("work", operation.to_owned())],
                 )
             })
         });
@@ -138,16 +139,18 @@ impl ServerMetrics {
 
     /// Records the latency of a request whose response can now be sent.
     #[inline]
-    pub(super) fn record_response(&self, timing: &Timing, now: Duration) {
-        let by_work = self.latency.get(timing.kind as usize);
-        if let Some(histogram) = by_work.and_then(|kinds| kinds.get(timing.work as usize)) {
+    pub(super) fn record_response(&self, timing: &RequestTiming, now: Duration) {
+        let by_operation = self.latency.get(timing.kind as usize);
+        if let Some(histogram) =
+            by_operation.and_then(|histograms| histograms.get(timing.operation_type as usize))
+        {
             histogram.record(now.saturating_sub(timing.started_at));
         }
     }
 
     /// Returns the number of completed requests of one operation type.
-    pub fn completed(&self, work: OperationType) -> u64 {
-        let histograms = self.latency.iter().filter_map(|kind| kind.get(work as usize));
+    pub fn completed(&self, operation_type: OperationType) -> u64 {
+        let histograms = self.latency.iter().filter_map(|kind| kind.get(operation_type as usize));
         histograms.map(|histogram| histogram.count()).sum()
     }
 

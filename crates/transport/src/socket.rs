@@ -16,13 +16,13 @@ use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_platform::signal::WaiterSlot;
 use helenus_platform::stop::StopFlag;
 
-use super::connection::{CompletedRequest, Connection, DeferredRequest, ReadCapacity, Turn};
+use super::connection::{CompletedRequest, Connection, DeferredRequest, ReadCapacity, TurnOutcome};
 
 /// Execute and read rounds per poll before yielding.
 const ROUNDS_MAX: usize = 4;
 
 /// The task that drives one connection.
-pub(super) struct Socket {
+pub(super) struct ConnectionTask {
     stream: Box<dyn Stream>,
     connection: Connection,
     runtime: Arc<dyn Runtime>,
@@ -30,7 +30,7 @@ pub(super) struct Socket {
     deferred: FuturesUnordered<DeferredRequest>,
     /// Completed requests waiting for output capacity.
     completed: VecDeque<CompletedRequest>,
-    /// Raised when the server stops.
+    /// Triggered when the server stops.
     server_stop: Arc<StopFlag>,
     stop_slot: WaiterSlot,
     /// The waker registered with `server_stop`.
@@ -46,7 +46,7 @@ pub(super) struct Socket {
 }
 
 /// A periodic check on a connection that holds memory. An idle connection frees its buffers, and a
-/// stalled one is closed if others need its memory.
+/// stalled one is closed if other connections need its memory.
 struct IdleCheck {
     /// Retained to wake the task at the deadline.
     _timer: BoxFuture<'static, ()>,
@@ -60,7 +60,7 @@ struct IdleCheck {
 /// A connection that is idle for this long frees its buffers.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Socket {
+impl ConnectionTask {
     pub(super) fn new(
         stream: Box<dyn Stream>,
         connection: Connection,
@@ -68,7 +68,7 @@ impl Socket {
         server_stop: Arc<StopFlag>,
     ) -> Self {
         let startup_timer = Some(runtime.sleep(connection.limits().startup_timeout));
-        Socket {
+        ConnectionTask {
             stream,
             connection,
             runtime,
@@ -96,12 +96,12 @@ impl Socket {
                 ));
             }
         }
-        // The flag is raised only once, so a registered waker stays registered until then.
-        let registered = self.stop_waker.as_ref().is_some_and(|w| w.will_wake(context.waker()));
-        if !registered {
+        // The flag is triggered only once, so a registered waker stays registered until then.
+        let is_registered = self.stop_waker.as_ref().is_some_and(|w| w.will_wake(context.waker()));
+        if !is_registered {
             self.stop_waker = Some(context.waker().clone());
         }
-        if registered && !self.server_stop.is_triggered() {
+        if is_registered && !self.server_stop.is_triggered() {
             // Fast path: avoids taking the lock.
         } else if self.server_stop.poll(&mut self.stop_slot, context.waker()) {
             self.connection.drain();
@@ -124,11 +124,11 @@ impl Socket {
     }
 
     fn start_deferred(&mut self, context: &mut Context<'_>) {
-        let started = self.connection.drain_new_deferred();
-        if started.len() == 0 {
+        let new_requests = self.connection.drain_new_deferred();
+        if new_requests.len() == 0 {
             return;
         }
-        self.deferred.extend(started);
+        self.deferred.extend(new_requests);
         self.poll_deferred(context);
     }
 
@@ -141,7 +141,7 @@ impl Socket {
             }
             match self.stream.poll_write(context, output) {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
-                Poll::Ready(Ok(sent)) => self.connection.sent(sent),
+                Poll::Ready(Ok(sent)) => self.connection.record_sent(sent),
                 Poll::Ready(Err(error)) => return Err(error),
                 Poll::Pending => return Ok(false),
             }
@@ -205,10 +205,10 @@ impl Socket {
             // With a full output, responses and events stay queued and no waker is registered for
             // them, so poll again once there is capacity.
             let was_output_full = !self.connection.can_accept_responses();
-            let turn = self.connection.turn();
+            let turn = self.connection.run_turn();
             self.start_deferred(context);
             self.connection.end_turn();
-            self.connection.release(context.waker());
+            self.connection.release_held_responses(context.waker());
             let all_sent = self.write(context)?;
             self.connection.record_write(all_sent);
             if self.connection.is_done() {
@@ -217,17 +217,17 @@ impl Socket {
             match turn {
                 _ if was_output_full && self.connection.can_accept_responses() => {}
                 // The write above may have unblocked the connection.
-                Turn::Blocked if self.connection.can_make_progress() => {}
-                Turn::Blocked if self.connection.poll_unblocked(context.waker()) => {}
-                Turn::Yield if all_sent || self.connection.can_make_progress() => break,
+                TurnOutcome::Blocked if self.connection.can_make_progress() => {}
+                TurnOutcome::Blocked if self.connection.poll_unblocked(context.waker()) => {}
+                TurnOutcome::Yield if all_sent || self.connection.can_make_progress() => break,
                 // Woken by the socket, a completed request, the commit log or freed memory.
-                Turn::Yield | Turn::Blocked | Turn::Closing => {
-                    self.is_paused = turn == Turn::Blocked;
+                TurnOutcome::Yield | TurnOutcome::Blocked | TurnOutcome::Closing => {
+                    self.is_paused = turn == TurnOutcome::Blocked;
                     self.arm_backoff_timer(context);
                     return Poll::Pending;
                 }
-                Turn::NeedInput(missing) => {
-                    let max = match self.connection.reserve_read(missing, context.waker()) {
+                TurnOutcome::NeedInput(missing_bytes) => {
+                    let max = match self.connection.reserve_read(missing_bytes, context.waker()) {
                         ReadCapacity::Bytes(max) => max,
                         ReadCapacity::Rejected => continue,
                         ReadCapacity::Exhausted => {
@@ -236,11 +236,11 @@ impl Socket {
                         }
                     };
                     let input = self.connection.input();
-                    let read = ready!(self.stream.poll_read(context, input, max))?;
-                    if read == 0 {
+                    let bytes_read = ready!(self.stream.poll_read(context, input, max))?;
+                    if bytes_read == 0 {
                         return Poll::Ready(Ok(()));
                     }
-                    self.connection.received(read);
+                    self.connection.record_received(bytes_read);
                 }
             }
         }
@@ -249,7 +249,7 @@ impl Socket {
     }
 }
 
-impl Future for Socket {
+impl Future for ConnectionTask {
     type Output = io::Result<()>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -261,7 +261,7 @@ impl Future for Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for ConnectionTask {
     fn drop(&mut self) {
         self.server_stop.unregister(&mut self.stop_slot);
     }

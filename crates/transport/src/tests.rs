@@ -16,7 +16,7 @@ use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::net::{MemoryNetwork, Network, TokioNetwork};
 use helenus_platform::runtime::{Runtime, SimRuntime, TokioRuntime};
 
-use super::fake::{FakeHandler, VOID, message};
+use super::fake::{FakeHandler, VOID, error_message};
 use super::*;
 use helenus_telemetry::Registry;
 
@@ -24,16 +24,24 @@ const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4A
 /// An upper bound on the polls of any test here.
 const POLLS_MAX: u64 = 1_000_000;
 
-struct Client(Connection);
+struct TestClient(Connection);
 
-impl Client {
-    async fn connect(network: &dyn Network, server: &Server, version: ProtocolVersion) -> Client {
-        Client::connect_with(network, server, ClientCodec::new(version, true)).await
+impl TestClient {
+    async fn connect(
+        network: &dyn Network,
+        server: &Server,
+        version: ProtocolVersion,
+    ) -> TestClient {
+        TestClient::connect_with(network, server, ClientCodec::new(version, true)).await
     }
 
-    async fn connect_with(network: &dyn Network, server: &Server, codec: ClientCodec) -> Client {
+    async fn connect_with(
+        network: &dyn Network,
+        server: &Server,
+        codec: ClientCodec,
+    ) -> TestClient {
         let stream = network.connect(server.address()).await.unwrap();
-        let mut client = Client(Connection::new(stream, codec));
+        let mut client = TestClient(Connection::new(stream, codec));
         client.send(0, &Request::Startup(client.0.codec().startup_options())).await;
         assert_eq!(client.receive().await.unwrap(), Some((0, Response::Ready)));
         client
@@ -108,19 +116,19 @@ fn concurrent_clients_are_served_deterministically() {
         simulate(seed, Limits::default(), |fixture| async move {
             let server = fixture.start().await;
             // Advance the commit log watermark with a delay.
-            let log = fixture.clone();
+            let log_fixture = fixture.clone();
             fixture.runtime.spawn(
                 "log",
                 Box::pin(async move {
                     for position in 1..=200 {
-                        log.runtime.sleep(Duration::from_micros(300)).await;
-                        log.handler.advance(position);
+                        log_fixture.runtime.sleep(Duration::from_micros(300)).await;
+                        log_fixture.handler.advance_watermark(position);
                     }
                 }),
             );
             let mut clients = Vec::new();
             for version in ProtocolVersion::ALL {
-                clients.push(Client::connect(&fixture.network, &server, version).await);
+                clients.push(TestClient::connect(&fixture.network, &server, version).await);
             }
             for stream in 0..100_i16 {
                 for client in &mut clients {
@@ -159,9 +167,9 @@ fn concurrent_clients_are_served_deterministically() {
 fn silent_connection_times_out() {
     let ((), _) = simulate(1, Limits::default(), |fixture| async move {
         let server = fixture.start().await;
-        let mut silent = fixture.network.connect(server.address()).await.unwrap();
+        let mut silent_stream = fixture.network.connect(server.address()).await.unwrap();
         let mut buffer = BytesMut::new();
-        let read = poll_fn(|context| silent.poll_read(context, &mut buffer, 100)).await;
+        let read = poll_fn(|context| silent_stream.poll_read(context, &mut buffer, 100)).await;
         assert_eq!(read.unwrap(), 0);
         let timeout = Limits::default().startup_timeout;
         assert!((timeout..timeout * 2).contains(&fixture.clock.monotonic()));
@@ -172,7 +180,7 @@ fn silent_connection_times_out() {
 fn disconnect_cancels_deferred_requests() {
     let ((), _) = simulate(1, Limits::default(), |fixture| async move {
         let server = fixture.start().await;
-        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
+        let mut client = TestClient::connect(&fixture.network, &server, ProtocolVersion::V4).await;
         for stream in 0..5 {
             client.query(stream, "later").await;
         }
@@ -189,7 +197,7 @@ fn disconnect_cancels_deferred_requests() {
 fn deferred_responses_reach_the_socket() {
     let ((), _) = simulate(1, Limits::default(), |fixture| async move {
         let server = fixture.start().await;
-        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V5).await;
+        let mut client = TestClient::connect(&fixture.network, &server, ProtocolVersion::V5).await;
         // Enough to queue many completed responses at once.
         for stream in 0..200 {
             client.query(stream, if stream == 9 { "later panic" } else { "later" }).await;
@@ -197,13 +205,13 @@ fn deferred_responses_reach_the_socket() {
         client.query(200, "void").await;
         assert_eq!(client.receive().await.unwrap(), Some((200, VOID)));
         for _ in 0..200 {
-            fixture.handler.finish_later(0);
+            fixture.handler.complete_deferred(0);
         }
         let mut streams = Vec::new();
         while streams.len() < 200 {
             let (stream, response) = client.receive().await.unwrap().unwrap();
             if stream == 9 {
-                assert_eq!(message(&response), "internal error: injected deferred panic");
+                assert_eq!(error_message(&response), "internal error: injected deferred panic");
             }
             streams.push(stream);
         }
@@ -219,15 +227,15 @@ fn queued_responses_are_sent_when_output_drains() {
     let limits = Limits { output_bytes_max: 1000, ..Limits::default() };
     let ((), _) = simulate(1, limits, |fixture| async move {
         let server = Arc::new(fixture.start().await);
-        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
+        let mut client = TestClient::connect(&fixture.network, &server, ProtocolVersion::V4).await;
         for stream in 0..4 {
             client.query(stream, "later 100000").await;
         }
         fixture.runtime.sleep(Duration::from_millis(1)).await;
-        let stopping = server.clone();
-        fixture.runtime.spawn("stop", Box::pin(async move { stopping.stop().await }));
+        let server_handle = server.clone();
+        fixture.runtime.spawn("stop", Box::pin(async move { server_handle.stop().await }));
         for _ in 0..4 {
-            fixture.handler.finish_later(0);
+            fixture.handler.complete_deferred(0);
         }
         for _ in 0..4 {
             fixture.runtime.sleep(Duration::from_millis(1)).await;
@@ -242,7 +250,7 @@ fn unread_responses_pause_reading() {
     let limits = Limits { output_bytes_max: 50_000, ..Limits::default() };
     let ((), _) = simulate(1, limits, |fixture| async move {
         let server = fixture.start().await;
-        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V3).await;
+        let mut client = TestClient::connect(&fixture.network, &server, ProtocolVersion::V3).await;
         let options = QueryOptions::default();
         for stream in 0..1000 {
             let query = Request::Query(Query { text: "rows 10000", options });
@@ -269,15 +277,15 @@ fn connections_beyond_limit_are_rejected() {
     let limits = Limits { connections_max: 2, ..Limits::default() };
     let ((), _) = simulate(1, limits, |fixture| async move {
         let server = fixture.start().await;
-        let first = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
-        let _second = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
+        let first = TestClient::connect(&fixture.network, &server, ProtocolVersion::V4).await;
+        let _second = TestClient::connect(&fixture.network, &server, ProtocolVersion::V4).await;
         let mut third = fixture.network.connect(server.address()).await.unwrap();
         let mut buffer = BytesMut::new();
         let read = poll_fn(|context| third.poll_read(context, &mut buffer, 100)).await;
         assert_eq!(read.unwrap(), 0);
         drop(first);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
-        Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
+        TestClient::connect(&fixture.network, &server, ProtocolVersion::V4).await;
     });
 }
 
@@ -285,18 +293,18 @@ fn connections_beyond_limit_are_rejected() {
 fn shutdown_completes_accepted_requests() {
     let ((), _) = simulate(1, Limits::default(), |fixture| async move {
         let server = Arc::new(fixture.start().await);
-        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
+        let mut client = TestClient::connect(&fixture.network, &server, ProtocolVersion::V4).await;
         client.query(1, "hold 1").await;
         client.query(2, "later").await;
         fixture.runtime.sleep(Duration::from_millis(1)).await;
-        let (stopping, background) = (server.clone(), fixture.clone());
-        fixture.runtime.spawn("stop", Box::pin(async move { stopping.stop().await }));
+        let (server_handle, log_fixture) = (server.clone(), fixture.clone());
+        fixture.runtime.spawn("stop", Box::pin(async move { server_handle.stop().await }));
         fixture.runtime.spawn(
             "log",
             Box::pin(async move {
-                background.runtime.sleep(Duration::from_millis(1)).await;
-                background.handler.advance(1);
-                background.handler.finish_later(0);
+                log_fixture.runtime.sleep(Duration::from_millis(1)).await;
+                log_fixture.handler.advance_watermark(1);
+                log_fixture.handler.complete_deferred(0);
             }),
         );
         let mut streams = Vec::new();
@@ -316,11 +324,11 @@ fn serves_requests_over_tcp() {
     let handler = FakeHandler::new();
     let clock = Arc::new(ManualClock::new(0));
     let services = handler.services(Limits::default(), clock, &Registry::new());
-    let inner: Arc<dyn Runtime> = runtime.clone();
+    let server_runtime: Arc<dyn Runtime> = runtime.clone();
     runtime.block_on(async move {
-        let server = Server::start(&TokioNetwork, inner, ADDRESS, services).await.unwrap();
+        let server = Server::start(&TokioNetwork, server_runtime, ADDRESS, services).await.unwrap();
         for version in ProtocolVersion::ALL {
-            let mut client = Client::connect(&TokioNetwork, &server, version).await;
+            let mut client = TestClient::connect(&TokioNetwork, &server, version).await;
             for round in 0..20 {
                 client.query(1, "rows 300000").await;
                 client.query(2, &format!("hold {}", round + 1)).await;
@@ -328,8 +336,8 @@ fn serves_requests_over_tcp() {
                 while handler.deferred_count() == 0 {
                     std::thread::yield_now();
                 }
-                handler.advance(round + 1);
-                handler.finish_later(0);
+                handler.advance_watermark(round + 1);
+                handler.complete_deferred(0);
                 let mut streams = Vec::new();
                 while streams.len() < 3 {
                     streams.push(client.receive().await.unwrap().unwrap().0);

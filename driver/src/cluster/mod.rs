@@ -150,14 +150,14 @@ fn driver_state(state: Option<&PagingState>) -> DriverState {
 
 fn into_page((result, state): (QueryResult, PagingStateResponse)) -> Result<Page> {
     let warnings = result.warnings().map(str::to_owned).collect();
-    let next = match state {
+    let next_state = match state {
         PagingStateResponse::HasMorePages { state } => {
             state.as_bytes_slice().map(|bytes| PagingState::from_bytes(bytes.clone()))
         }
         PagingStateResponse::NoMorePages => None,
     };
     if !result.is_rows() {
-        return Ok(Page { warnings, next, ..Page::default() });
+        return Ok(Page { warnings, paging_state: next_state, ..Page::default() });
     }
     let rows = result.into_rows_result().map_err(|error| {
         Error::with_source(
@@ -166,5 +166,5 @@ fn into_page((result, state): (QueryResult, PagingStateResponse)) -> Result<Page
             error,
         )
     })?;
-    Ok(Page { body: PageBody::Cluster(Box::new(rows)), warnings, next })
+    Ok(Page { body: PageBody::Cluster(Box::new(rows)), warnings, paging_state: next_state })
 }

@@ -49,7 +49,7 @@ pub(crate) struct Embedded {
     timer: Option<Arc<dyn Runtime>>,
     closed: AtomicBool,
     /// Set if the session opened the node and must close it.
-    owned: Option<OwnedNode>,
+    owned_node: Option<OwnedNode>,
 }
 
 /// A node that the session opened and is responsible for closing.
@@ -74,7 +74,7 @@ impl Embedded {
             metadata_refresh: Default::default(),
         };
         let client = ArcSwap::from_pointee(client);
-        Self { handler, client, timer, closed: AtomicBool::new(false), owned }
+        Self { handler, client, timer, closed: AtomicBool::new(false), owned_node: owned }
     }
 
     /// Wraps a node that the caller has opened and will close.
@@ -83,11 +83,11 @@ impl Embedded {
     }
 
     pub(crate) fn node(&self) -> Option<&Node> {
-        self.owned.as_ref().map(|owned| &owned.node)
+        self.owned_node.as_ref().map(|owned| &owned.node)
     }
 
     pub(crate) fn dir(&self) -> Option<&PathBuf> {
-        self.owned.as_ref()?.dir.as_ref()
+        self.owned_node.as_ref()?.dir.as_ref()
     }
 
     /// Executes an unprepared statement without values.
@@ -151,12 +151,12 @@ impl Embedded {
             }
             reply => reply?,
         };
-        let (reply, sent_columns) = reply;
-        into_page(reply, Some((prepared, &sent_columns)))
+        let (reply, request_columns) = reply;
+        into_page(reply, Some((prepared, &request_columns)))
     }
 
-    /// Returns the response and the result metadata that the request referred to. A concurrent
-    /// request may replace the statement's metadata before the response arrives.
+    /// Returns the response and the result metadata whose id was sent with the request. A
+    /// concurrent request may replace the statement's metadata before the response arrives.
     async fn try_execute(
         &self,
         prepared: &EmbeddedPrepared,
@@ -164,7 +164,7 @@ impl Embedded {
         resolved: &ResolvedOptions,
         state: Option<&PagingState>,
     ) -> Result<(Reply, Arc<ResultColumns>)> {
-        let result = prepared.result();
+        let result = prepared.result_columns();
         let skip_metadata = result.columns.is_some();
         let options = QueryOptions { values, skip_metadata, ..query_options(resolved, state) };
         let execute =
@@ -225,7 +225,7 @@ impl Embedded {
         if self.closed.swap(true, Ordering::SeqCst) {
             return Ok(());
         }
-        let Some(owned) = &self.owned else { return Ok(()) };
+        let Some(owned) = &self.owned_node else { return Ok(()) };
         if owned.runtime.is_worker() {
             // A waker dropped the last handle on one of the node's own threads, which cannot join
             // itself.
@@ -261,8 +261,8 @@ fn query_options<'a>(
     }
 }
 
-/// Converts a response to a page. If it carries no column metadata, uses the metadata that the
-/// request referred to.
+/// Converts a response to a page. If the response has no column metadata, uses the cached metadata
+/// whose id was sent with the request.
 fn into_page(reply: Reply, prepared: Option<(&EmbeddedPrepared, &ResultColumns)>) -> Result<Page> {
     let warnings = reply.warnings;
     let Response::Result(ResultBody::Rows(rows)) = reply.response else {
@@ -273,20 +273,20 @@ fn into_page(reply: Reply, prepared: Option<(&EmbeddedPrepared, &ResultColumns)>
         Some(columns) => {
             let columns = wire_columns(columns);
             if let (Some((prepared, _)), Some(id)) = (prepared, metadata.new_metadata_id) {
-                prepared.replace_result(id, columns.clone());
+                prepared.replace_result_columns(id, columns.clone());
             }
             columns
         }
         None => prepared
-            .and_then(|(_, sent_columns)| sent_columns.columns.clone())
+            .and_then(|(_, request_columns)| request_columns.columns.clone())
             .ok_or_else(|| request::malformed_response("rows without column metadata".into()))?,
     };
     if columns.len() != metadata.column_count {
-        let (described, count) = (columns.len(), metadata.column_count);
+        let (described_count, count) = (columns.len(), metadata.column_count);
         return Err(request::malformed_response(format!(
-            "rows have {count} columns but the metadata describes {described}"
+            "rows have {count} columns but the metadata describes {described_count}"
         )));
     }
     let next = metadata.paging_state.map(PagingState::from_bytes);
-    Ok(Page { body: PageBody::Cells { columns, count, cells }, warnings, next })
+    Ok(Page { body: PageBody::Cells { columns, count, cells }, warnings, paging_state: next })
 }

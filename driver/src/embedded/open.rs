@@ -9,7 +9,7 @@ use helenus_node::{Node, OpenError, Platform};
 use helenus_platform::channel::bounded;
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::{Disk, MemoryDisk, RealDisk};
-use helenus_platform::fork::{ForkJob, ForkJoin, Sequential};
+use helenus_platform::fork_join::{ForkJoin, SequentialExecutor, SteppedJob};
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{BoxFuture, Runtime, TokioRuntime};
 
@@ -122,11 +122,11 @@ struct TaskRuntime(Arc<TokioRuntime>);
 
 impl ForkJoin for TaskRuntime {
     fn parallelism(&self) -> usize {
-        Sequential.parallelism()
+        SequentialExecutor.parallelism()
     }
 
-    fn fork_join(&self, name: &'static str, pieces: Vec<ForkJob<'_>>) {
-        Sequential.fork_join(name, pieces);
+    fn fork_join(&self, name: &'static str, jobs: Vec<SteppedJob<'_>>) {
+        SequentialExecutor.fork_join(name, jobs);
     }
 }
 

@@ -15,7 +15,7 @@ pub(crate) struct EmbeddedPrepared {
     id: Vec<u8>,
     markers: Vec<ColumnSpec<'static>>,
     /// Replaced when a schema change alters the result metadata.
-    result: ArcSwap<ResultColumns>,
+    result_columns: ArcSwap<ResultColumns>,
 }
 
 /// The statement's most recent result metadata.
@@ -44,7 +44,7 @@ impl EmbeddedPrepared {
             keyspace,
             id: prepared.id,
             markers: prepared.bindings.into_iter().map(column).collect(),
-            result: ArcSwap::from_pointee(result),
+            result_columns: ArcSwap::from_pointee(result),
         }
     }
 
@@ -64,11 +64,15 @@ impl EmbeddedPrepared {
         &self.markers
     }
 
-    pub(super) fn result(&self) -> Arc<ResultColumns> {
-        self.result.load_full()
+    pub(super) fn result_columns(&self) -> Arc<ResultColumns> {
+        self.result_columns.load_full()
     }
 
-    pub(super) fn replace_result(&self, metadata_id: Vec<u8>, columns: Arc<[ColumnSpec<'static>]>) {
-        self.result.store(Arc::new(ResultColumns { metadata_id, columns: Some(columns) }));
+    pub(super) fn replace_result_columns(
+        &self,
+        metadata_id: Vec<u8>,
+        columns: Arc<[ColumnSpec<'static>]>,
+    ) {
+        self.result_columns.store(Arc::new(ResultColumns { metadata_id, columns: Some(columns) }));
     }
 }

@@ -13,7 +13,8 @@ use cql_lite::wire::{
 use helenus_platform::budget::Budget;
 use helenus_platform::runtime::BoxFuture;
 use helenus_transport::{
-    Client, ConnectionContext, DeferredResponse, Handled, Handler, OperationType, RequestTables,
+    Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, OperationType,
+    RequestTables,
 };
 
 use super::Embedded;
@@ -23,19 +24,20 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// The protocol version used between the session and the node.
 pub(super) const VERSION: ProtocolVersion = ProtocolVersion::V5;
-/// Work budget of a statement on the caller's thread, after which it continues in the background.
-const TURN_UNITS: u64 = 4_000;
+/// Work budget for a statement on the caller's thread. Once it is exhausted, the statement
+/// continues in the background.
+const INLINE_WORK_BUDGET: u64 = 4_000;
 /// Initial response buffer capacity, enough for a typical row without reallocation.
 const INITIAL_RESPONSE_CAPACITY: usize = 256;
 
 /// A call to a [`Handler`] method with its request already bound.
 pub(super) trait HandlerCall:
-    FnOnce(&dyn Handler, &mut ConnectionContext<'_>, &mut ResponseWriter<'_>) -> Handled
+    FnOnce(&dyn Handler, &mut ConnectionContext<'_>, &mut ResponseWriter<'_>) -> HandlerOutcome
 {
 }
 
 impl<C> HandlerCall for C where
-    C: FnOnce(&dyn Handler, &mut ConnectionContext<'_>, &mut ResponseWriter<'_>) -> Handled
+    C: FnOnce(&dyn Handler, &mut ConnectionContext<'_>, &mut ResponseWriter<'_>) -> HandlerOutcome
 {
 }
 
@@ -105,23 +107,23 @@ impl Embedded {
     fn dispatch(&self, handler: &dyn Handler, call: impl HandlerCall) -> Dispatch {
         let client = self.client.load();
         let mut frame = BytesMut::with_capacity(INITIAL_RESPONSE_CAPACITY);
-        let mut budget = Budget::new(TURN_UNITS);
+        let mut budget = Budget::new(INLINE_WORK_BUDGET);
         let mut context = ConnectionContext {
             client: &client,
             stream: 0,
             tracing: false,
             budget: &mut budget,
             memory: None,
-            work: OperationType::default(),
+            operation_type: OperationType::default(),
             tables: RequestTables::None,
         };
         let mut writer = ResponseWriter::new(&mut frame, VERSION, 0);
         match call(handler, &mut context, &mut writer) {
-            Handled::Responded { hold_until } => {
+            HandlerOutcome::Responded { hold_until } => {
                 let keyspace = writer.finish().keyspace;
                 Dispatch::Ready { frame, hold_until, keyspace }
             }
-            Handled::Pending(future) => {
+            HandlerOutcome::Pending(future) => {
                 handler.end_turn();
                 Dispatch::Pending(future)
             }

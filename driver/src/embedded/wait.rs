@@ -26,7 +26,7 @@ pub(super) struct CommitLogWait<'a> {
 enum Stage {
     /// Yields once before writing the log, so that concurrent requests join the same group commit.
     Batching,
-    WriteDue,
+    Yielded,
     WriteRequested,
 }
 
@@ -42,7 +42,7 @@ impl Future for CommitLogWait<'_> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         if this.stage == Stage::Batching && this.handler.watermark() < this.position {
-            this.stage = Stage::WriteDue;
+            this.stage = Stage::Yielded;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }

@@ -32,8 +32,11 @@ async fn server_errors_keep_code_and_message(session: Session) -> Result<()> {
     }
     let error = session.prepare("SELECT nothing FROM t").await.unwrap_err();
     assert_eq!((error.kind(), error.code()), (ErrorKind::Invalid, Some(0x2200)));
-    let exists = query_error(&session, "CREATE TABLE t (k int PRIMARY KEY)").await;
-    assert!(exists.message().contains("already existing table"), "{exists}");
+    let already_exists_error = query_error(&session, "CREATE TABLE t (k int PRIMARY KEY)").await;
+    assert!(
+        already_exists_error.message().contains("already existing table"),
+        "{already_exists_error}"
+    );
     Ok(())
 }
 
@@ -65,9 +68,9 @@ async fn wrong_row_type_is_a_mismatch(session: Session) -> Result<()> {
     // A null cannot deserialize into a non-optional type.
     assert_eq!(rows.one::<(i32, i32)>().map_err(kind).unwrap_err(), ErrorKind::Mismatch);
     assert_eq!(rows.one::<(i32, Option<i32>)>()?, (1, None));
-    let none = session.query("SELECT k, v FROM t WHERE k = 2", ()).await?;
-    assert_eq!(none.first::<(i32, Option<i32>)>()?, None);
-    let error = none.one::<(i32, Option<i32>)>().unwrap_err();
+    let empty_rows = session.query("SELECT k, v FROM t WHERE k = 2", ()).await?;
+    assert_eq!(empty_rows.first::<(i32, Option<i32>)>()?, None);
+    let error = empty_rows.one::<(i32, Option<i32>)>().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Mismatch);
     assert!(error.message().contains("found 0"), "{error}");
     Ok(())

@@ -25,15 +25,15 @@ impl Drop for TempDir {
 const KEYSPACE: &str = "CREATE KEYSPACE app WITH replication = \
                         {'class': 'SimpleStrategy', 'replication_factor': 1}";
 
-fn create(session: &Blocking) -> Result<()> {
+fn create_schema(session: &Blocking) -> Result<()> {
     session.query(KEYSPACE, ())?;
     session.query("CREATE TABLE app.t (k int PRIMARY KEY, v int)", ()).map(drop)
 }
 
 #[test]
 fn directory_reopens_after_close_or_drop() {
-    let dir = TempDir::new("again");
-    create(&Blocking::open(&dir.0).unwrap()).unwrap();
+    let dir = TempDir::new("reopen");
+    create_schema(&Blocking::open(&dir.0).unwrap()).unwrap();
     for round in 0..6 {
         let session = Blocking::open(&dir.0).unwrap();
         let insert = session.prepare("INSERT INTO app.t (k, v) VALUES (?, 1)").unwrap();
@@ -59,7 +59,7 @@ fn locked_directory_error_names_the_holder() {
 
 #[test]
 fn foreign_directory_is_rejected_and_untouched() {
-    let dir = TempDir::new("not-ours");
+    let dir = TempDir::new("foreign");
     std::fs::create_dir_all(&dir.0).unwrap();
     std::fs::write(dir.0.join("letters.txt"), "dear Cassandra").unwrap();
     let error = Blocking::open(&dir.0).unwrap_err();
@@ -79,7 +79,7 @@ fn foreign_directory_is_rejected_and_untouched() {
 fn acknowledged_writes_survive_a_crash() {
     let (dir, copy) = (TempDir::new("crash"), TempDir::new("crashed"));
     let session = Blocking::open(&dir.0).unwrap();
-    create(&session).unwrap();
+    create_schema(&session).unwrap();
     let insert = session.prepare("INSERT INTO app.t (k, v) VALUES (?, 1)").unwrap();
     for k in 0..500 {
         session.execute(&insert, (k,)).unwrap();
@@ -106,7 +106,7 @@ fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
 
 #[test]
 fn cancelled_open_releases_the_directory() {
-    let dir = TempDir::new("given-up");
+    let dir = TempDir::new("cancelled");
     for _ in 0..3 {
         let mut opening = Box::pin(Session::open(&dir.0));
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
@@ -119,7 +119,7 @@ fn cancelled_open_releases_the_directory() {
             Blocking::open(&dir.0).ok()
         })
         .unwrap();
-    create(&session).unwrap();
+    create_schema(&session).unwrap();
 }
 
 #[test]
@@ -155,9 +155,9 @@ fn unreachable_node_is_unavailable() {
 #[test]
 fn statement_from_the_other_backend_is_rejected() {
     helenus_driver::wait(async {
-        let (embedded, connected) = (crate::embedded().await, crate::connected().await);
+        let (embedded, cluster) = (crate::embedded().await, crate::connected().await);
         let statement = embedded.prepare("SELECT * FROM system.local").await.unwrap();
-        let error = connected.execute(&statement, ()).await.unwrap_err();
+        let error = cluster.execute(&statement, ()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
         // Another embedded node re-prepares the statement transparently.
         let other = crate::embedded().await;

@@ -18,7 +18,7 @@ use helenus_driver::{Result, Session};
 pub(crate) use backends::{connected, embedded};
 
 /// Runs `test` on a session whose default keyspace is private to the test.
-pub(crate) fn on<F: Future<Output = Result<()>>>(
+pub(crate) fn run_with_session<F: Future<Output = Result<()>>>(
     session: impl Future<Output = Session>,
     test: impl FnOnce(Session) -> F,
 ) {
@@ -33,10 +33,10 @@ pub(crate) fn on<F: Future<Output = Result<()>>>(
 macro_rules! both {
     ($($name:ident)*) => {
         mod on_embedded {
-            $(#[test] fn $name() { crate::on(crate::embedded(), super::$name); })*
+            $(#[test] fn $name() { crate::run_with_session(crate::embedded(), super::$name); })*
         }
         mod on_cluster {
-            $(#[test] fn $name() { crate::on(crate::connected(), super::$name); })*
+            $(#[test] fn $name() { crate::run_with_session(crate::connected(), super::$name); })*
         }
     };
 }

@@ -16,7 +16,7 @@ both! {
 
 const ROWS: i32 = 1_000;
 
-async fn fill(session: &Session) -> Result<()> {
+async fn populate(session: &Session) -> Result<()> {
     session.query("CREATE TABLE t (p int, c int, v text, PRIMARY KEY (p, c))", ()).await?;
     let insert = session.prepare("INSERT INTO t (p, c, v) VALUES (1, ?, ?)").await?;
     for c in 0..ROWS {
@@ -26,7 +26,7 @@ async fn fill(session: &Session) -> Result<()> {
 }
 
 async fn execute_collects_all_pages(session: Session) -> Result<()> {
-    fill(&session).await?;
+    populate(&session).await?;
     let select = session.prepare("SELECT c, v FROM t WHERE p = ?").await?.page_size(64);
     let rows = session.execute(&select, (1,)).await?;
     assert_eq!(rows.len(), 1_000);
@@ -40,7 +40,7 @@ async fn execute_collects_all_pages(session: Session) -> Result<()> {
 }
 
 async fn streams_yield_pages_and_rows(session: Session) -> Result<()> {
-    fill(&session).await?;
+    populate(&session).await?;
     let select = session.prepare("SELECT c FROM t WHERE p = 1").await?.page_size(300);
     let mut pages = session.stream(&select, ())?;
     let mut sizes = Vec::new();
@@ -62,7 +62,7 @@ async fn streams_yield_pages_and_rows(session: Session) -> Result<()> {
 }
 
 async fn stream_next_is_cancel_safe(session: Session) -> Result<()> {
-    fill(&session).await?;
+    populate(&session).await?;
     let select = session.prepare("SELECT c FROM t WHERE p = 1").await?.page_size(50);
     let mut rows = session.stream(&select, ())?.rows::<(i32,)>();
     let mut seen = Vec::new();
@@ -83,20 +83,20 @@ async fn stream_next_is_cancel_safe(session: Session) -> Result<()> {
 }
 
 async fn paging_state_resumes_the_query(session: Session) -> Result<()> {
-    fill(&session).await?;
+    populate(&session).await?;
     let select = session.prepare("SELECT c FROM t WHERE p = 1").await?.page_size(400);
     let mut state = None;
-    let mut seen = Vec::new();
+    let mut page_sizes = Vec::new();
     loop {
         let (page, next) = session.execute_page(&select, (), state).await?;
-        seen.push(page.len());
+        page_sizes.push(page.len());
         // Round-trip the state through bytes, as a stateless service would.
         state = next.map(|next| PagingState::from_bytes(next.as_bytes()));
         if state.is_none() {
             break;
         }
     }
-    assert_eq!(seen, [400, 400, 200]);
+    assert_eq!(page_sizes, [400, 400, 200]);
     let invalid_state = PagingState::from_bytes(&b"no paging state"[..]);
     let error = session.execute_page(&select, (), Some(invalid_state)).await.unwrap_err();
     assert_eq!(error.kind(), helenus_driver::ErrorKind::Invalid, "{error}");

@@ -29,9 +29,12 @@ async fn conditional_statements_report_applied(session: Session) -> Result<()> {
     let not_applied = session.execute(&update, (3, 1, 9)).await?;
     assert_eq!(not_applied.one::<(bool, Option<i32>)>()?, (false, Some(1)));
     assert!(session.execute(&update, (3, 1, 1)).await?.applied()?);
-    let plain = session.query("SELECT v FROM t", ()).await?;
-    assert_eq!(plain.applied().unwrap_err().kind(), helenus_driver::ErrorKind::Mismatch);
-    assert_eq!(plain.one::<(i32,)>()?, (3,));
+    let unconditional_result = session.query("SELECT v FROM t", ()).await?;
+    assert_eq!(
+        unconditional_result.applied().unwrap_err().kind(),
+        helenus_driver::ErrorKind::Mismatch
+    );
+    assert_eq!(unconditional_result.one::<(i32,)>()?, (3,));
     Ok(())
 }
 
@@ -67,8 +70,8 @@ async fn conditional_batch_reports_applied(session: Session) -> Result<()> {
 
 async fn statement_options_reach_the_node(session: Session) -> Result<()> {
     session.query("CREATE TABLE t (k int PRIMARY KEY, v int)", ()).await?;
-    let late = Statement::new("INSERT INTO t (k, v) VALUES (1, 1)").timestamp(2_000);
-    session.query(late.consistency(Consistency::One), ()).await?;
+    let newest_write = Statement::new("INSERT INTO t (k, v) VALUES (1, 1)").timestamp(2_000);
+    session.query(newest_write.consistency(Consistency::One), ()).await?;
     let insert = session.prepare("INSERT INTO t (k, v) VALUES (1, ?)").await?;
     session.execute(&insert.clone().timestamp(1_000), (0,)).await?;
     let batch = Batch::logged().add(&insert, (0,))?.timestamp(1_500);
@@ -103,19 +106,19 @@ async fn prepared_statement_tracks_schema_changes(session: Session) -> Result<()
 /// Embedded only, because only there can the test pause a request in flight.
 #[test]
 fn in_flight_request_keeps_its_result_metadata() {
-    crate::on(crate::embedded(), |session| async move {
+    crate::run_with_session(crate::embedded(), |session| async move {
         session.query("CREATE TABLE t (k int PRIMARY KEY, v int)", ()).await?;
         let insert = session.prepare("INSERT INTO t (k, v) VALUES (?, 7)").await?;
         for k in 0..5_000 {
             session.execute(&insert, (k,)).await?;
         }
         let select = session.prepare("SELECT * FROM t").await?;
-        let mut slow = pin!(session.execute(&select, ()));
-        assert!(slow.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        let mut paused_request = pin!(session.execute(&select, ()));
+        assert!(paused_request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         session.query("ALTER TABLE t ADD a text", ()).await?;
-        let (quick, _) = session.execute_page(&select.clone().page_size(1), (), None).await?;
-        assert_eq!(quick.columns().len(), 3);
-        let rows = slow.await?;
+        let (first_page, _) = session.execute_page(&select.clone().page_size(1), (), None).await?;
+        assert_eq!(first_page.columns().len(), 3);
+        let rows = paused_request.await?;
         assert_eq!(rows.len(), 5_000);
         assert!(rows.iter::<(i32, i32)>()?.all(|row| row.unwrap().1 == 7));
         Ok(())

@@ -20,7 +20,7 @@ both! {
     udts_map_to_structs
     rows_map_to_structs_by_name
     null_deletes_and_unset_preserves
-    counters_count
+    counter_increments_accumulate
     null_elements_deserialize_as_none
     rows_deserialize_as_dynamic_values
 }
@@ -160,11 +160,11 @@ async fn null_deletes_and_unset_preserves(session: Session) -> Result<()> {
     Ok(())
 }
 
-async fn counters_count(session: Session) -> Result<()> {
+async fn counter_increments_accumulate(session: Session) -> Result<()> {
     session.query("CREATE TABLE c (k int PRIMARY KEY, n counter)", ()).await?;
     let add = session.prepare("UPDATE c SET n = n + ? WHERE k = ?").await?;
-    for by in [5_i64, -2, 7] {
-        session.execute(&add, (Counter(by), 1)).await?;
+    for delta in [5_i64, -2, 7] {
+        session.execute(&add, (Counter(delta), 1)).await?;
     }
     let batch = helenus_driver::Batch::counter().add(&add, (Counter(90), 1))?;
     session.batch(&batch).await?;

@@ -22,7 +22,7 @@ const KEYSPACE: &str =
 const STATEMENTS_MAX: usize = 32;
 /// Tables are compared at this fixed time, one day after the start, so that nothing expires between
 /// two reads.
-const COMPARED_AT: i32 = (START_MICROS / 1_000_000) as i32 + 86_400;
+const COMPARISON_TIME_SECONDS: i32 = (START_MICROS / 1_000_000) as i32 + 86_400;
 
 type Cells = Vec<Vec<Option<Vec<u8>>>>;
 
@@ -87,15 +87,15 @@ fn check_statement(client: &mut TestClient<'_>, statement: &str, rows_per_page: 
     if !statement.starts_with("SELECT") && !statement.starts_with("DESC") {
         return;
     }
-    let (mut paged, mut state) = (Cells::new(), None);
-    while paged.len() <= unpaged.len() {
+    let (mut paged_rows, mut state) = (Cells::new(), None);
+    while paged_rows.len() <= unpaged.len() {
         // The system tables have hundreds of rows, and are computed for every page.
         let page_size = Some(rows_per_page.max(unpaged.len() as i32 / 8));
         let paging_state = state.as_deref();
         let options = QueryOptions { page_size, paging_state, ..QueryOptions::default() };
         match client.query(statement, options) {
             Response::Result(ResultBody::Rows(page)) => {
-                paged.extend(cells(&page, statement));
+                paged_rows.extend(cells(&page, statement));
                 state = page.metadata.paging_state;
             }
             Response::Error(error) if error.message.starts_with("Cannot page") => return,
@@ -105,14 +105,14 @@ fn check_statement(client: &mut TestClient<'_>, statement: &str, rows_per_page: 
             break;
         }
     }
-    if paged != unpaged {
+    if paged_rows != unpaged {
         // Ignore non-deterministic statements, which read the time, random values or node stats.
         let repeated = rows(client.query(statement, QueryOptions::default()));
         let is_deterministic =
             repeated.is_some_and(|repeated| cells(&repeated, statement) == unpaged);
         assert!(
             !is_deterministic,
-            "{statement}: unpaged {unpaged:?}, with page size {rows_per_page} {paged:?}"
+            "{statement}: unpaged {unpaged:?}, with page size {rows_per_page} {paged_rows:?}"
         );
     }
 }
@@ -127,7 +127,7 @@ fn rows(response: Response) -> Option<Rows> {
 /// Returns the cells of `rows`, checking that each is valid for its type.
 fn cells(rows: &Rows, statement: &str) -> Cells {
     let columns = rows.metadata.columns.as_deref().expect("metadata was not skipped");
-    let checked = |row: Vec<Option<&[u8]>>| {
+    let validate_row = |row: Vec<Option<&[u8]>>| {
         for (cell, column) in row.iter().zip(columns) {
             // Selected collections such as `ttl(m)` and `[a, b]` can contain nulls, as in Cassandra.
             if let Some(Err(error)) = cell.map(|cell| validate(&column.ty, cell))
@@ -138,7 +138,7 @@ fn cells(rows: &Rows, statement: &str) -> Cells {
         }
         row.into_iter().map(|cell| cell.map(<[u8]>::to_vec)).collect()
     };
-    rows.iter().map(checked).collect()
+    rows.iter().map(validate_row).collect()
 }
 
 /// Returns the statements printed by DESCRIBE SCHEMA.
@@ -155,7 +155,10 @@ fn read_user_tables(fixture: &Fixture) -> Vec<Result<Cells, String>> {
     tables
         .map(|table| {
             let select = format!("SELECT * FROM \"{}\".\"{}\"", table.keyspace, table.name);
-            let options = QueryOptions { now_in_seconds: Some(COMPARED_AT), ..Default::default() };
+            let options = QueryOptions {
+                now_in_seconds: Some(COMPARISON_TIME_SECONDS),
+                ..Default::default()
+            };
             match fixture.query(&select, options) {
                 Ok(response) => Ok(cells(&rows(response).unwrap(), &select)),
                 Err(error) if error.message.starts_with("Cannot achieve") => Err(error.message),

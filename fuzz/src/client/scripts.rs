@@ -25,7 +25,7 @@ const CASES: [&str; 12] = cases! {
 };
 
 /// Boundary values of the CQL types.
-const EXTREMES: &str = "0 -1 127 -128 32767 65536 2147483647 -2147483648 630720000 \
+const BOUNDARY_VALUES: &str = "0 -1 127 -128 32767 65536 2147483647 -2147483648 630720000 \
     9223372036854775807 -9223372036854775808 99999999999999999999999 1e308 1e-320 -0.0 1.00 \
     1e2147483647 1e-2147483647 NaN -Infinity '' 'é' '0' '-1' 'NaN' '9223372036854775807' 0x 0x80 \
     null [] {} () (null) [null] 2147483647mo -2147483647d 9223372036854775807ns \
@@ -50,9 +50,9 @@ fn words(line: &str) -> Vec<&str> {
     let (mut words, mut rest) = (Vec::new(), line);
     while let Some(first) = rest.chars().next() {
         let end = rest.find(|c| !in_word(c)).unwrap_or(rest.len()).max(first.len_utf8());
-        let (word, after) = rest.split_at(rest.len() - rest[end..].trim_start().len());
+        let (word, remainder) = rest.split_at(rest.len() - rest[end..].trim_start().len());
         words.push(word);
-        rest = after;
+        rest = remainder;
     }
     words
 }
@@ -103,19 +103,19 @@ pub fn mutate(data: &[u8], seed: u32) -> Option<Vec<u8>> {
 fn mutate_statement(rng: &Rng, line: &str, donor: &str) -> String {
     let (tokens, donor) = (words(line), words(donor));
     let index = rng.below(tokens.len() + 1);
-    let from = rng.below(donor.len());
+    let donor_start = rng.below(donor.len());
     let choose_from =
         |list: &'static str| rng.choose(&list.split(' ').collect::<Vec<_>>()).to_owned();
     let is_type =
         tokens.get(index).is_some_and(|word| TYPES.split(' ').any(|ty| ty == word.trim()));
-    let (new, replaced) = match rng.below(4) {
+    let (replacement, replaced_count) = match rng.below(4) {
         _ if is_type => (choose_from(TYPES), 1),
-        0 => (choose_from(EXTREMES), 1),
-        1 => (donor[from..].concat(), rng.below(2) * tokens.len()),
-        _ => (donor[from..].iter().take(rng.below(9)).copied().collect(), rng.below(5)),
+        0 => (choose_from(BOUNDARY_VALUES), 1),
+        1 => (donor[donor_start..].concat(), rng.below(2) * tokens.len()),
+        _ => (donor[donor_start..].iter().take(rng.below(9)).copied().collect(), rng.below(5)),
     };
-    let suffix = tokens.get(index + replaced..).unwrap_or_default();
-    format!("{} {} {}", tokens[..index].concat().trim_end(), new.trim(), suffix.concat())
+    let suffix = tokens.get(index + replaced_count..).unwrap_or_default();
+    format!("{} {} {}", tokens[..index].concat().trim_end(), replacement.trim(), suffix.concat())
 }
 
 /// Returns chunks of the conformance cases, each preceded by the statements that create and fill
@@ -125,12 +125,12 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for case_statements in CASES.map(statements) {
         for (number, chunk) in case_statements.chunks(CHUNK_LEN).enumerate() {
-            let mentioned: Vec<&str> =
+            let chunk_words: Vec<&str> =
                 chunk.iter().flat_map(|line| words(line)).map(str::trim).collect();
             let is_needed = |line: &&String| {
                 line.starts_with("CREATE TYPE")
                     || (line.starts_with("CREATE") || line.starts_with("INSERT"))
-                        && words(line).get(2).is_some_and(|name| mentioned.contains(&name.trim()))
+                        && words(line).get(2).is_some_and(|name| chunk_words.contains(&name.trim()))
             };
             let setup = case_statements[..number * CHUNK_LEN]
                 .iter()

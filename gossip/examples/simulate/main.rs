@@ -121,7 +121,7 @@ fn main() -> ExitCode {
                         ..Config::new("simulated")
                     };
                     let Arguments { nodes, seconds, loss, seed, .. } = args;
-                    let on_the_wire = false;
+                    let serialize = false;
                     print_row(
                         name,
                         &Plan {
@@ -131,7 +131,7 @@ fn main() -> ExitCode {
                             loss,
                             seed,
                             config,
-                            serialize: on_the_wire,
+                            serialize: serialize,
                         },
                     );
                 }
@@ -145,7 +145,7 @@ fn print_row(name: &str, plan: &Plan) {
     let clock = RealClock::new();
     let outcome = scenario::run(plan);
     let micros = clock.monotonic().as_micros() as f64 / outcome.rounds.max(1) as f64;
-    let Outcome { stats: seen, seconds_to_recover, .. } = &outcome;
+    let Outcome { stats: stats, seconds_to_recover, .. } = &outcome;
     let recovery = seconds_to_recover.iter().copied().fold(f64::NAN, f64::max);
     println!(
         "| {} | {} ms, {}, {} | {} | {} | {}{} | {:.1}{} | {:.1} | {:.1} | {} | {:.0} | {:016x} |",
@@ -153,10 +153,10 @@ fn print_row(name: &str, plan: &Plan) {
         plan.config.interval.as_millis(),
         plan.config.fan_out,
         plan.config.phi_threshold,
-        format_quantiles(&seen.rounds_to_propagate, &[0.5, 0.99, 1.0]),
-        format_quantiles(&seen.seconds_to_convict, &[0.5, 1.0]),
-        seen.false_convictions,
-        match seen.after_local_pause {
+        format_quantiles(&stats.rounds_to_propagate, &[0.5, 0.99, 1.0]),
+        format_quantiles(&stats.seconds_to_convict, &[0.5, 1.0]),
+        stats.false_convictions,
+        match stats.convictions_after_local_pause {
             0 => String::new(),
             count => format!(" and {count} after a local pause"),
         },
@@ -164,9 +164,9 @@ fn print_row(name: &str, plan: &Plan) {
         if recovery.is_nan() { String::new() } else { format!(", {recovery:.1}") },
         outcome.silence_max,
         outcome.bytes_per_second / 1000.0,
-        seen.message_bytes_max,
+        stats.message_bytes_max,
         micros,
-        seen.trace,
+        stats.trace,
     );
 }
 

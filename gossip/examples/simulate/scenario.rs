@@ -62,11 +62,11 @@ fn all_up(sim: &Simulation) -> bool {
 
 /// Runs the simulation described by `plan`.
 pub(crate) fn run(plan: &Plan) -> Outcome {
-    let slow = plan.scenario == Scenario::Delay;
+    let has_long_delays = plan.scenario == Scenario::Delay;
     let network = Network {
         loss: plan.loss,
-        delay: if slow { (1_000, 200_000) } else { (200, 5_000) },
-        slow: if slow { (0.01, 2 * SECOND) } else { (0.0, 0) },
+        delay: if has_long_delays { (1_000, 200_000) } else { (200, 5_000) },
+        latency_spikes: if has_long_delays { (0.01, 2 * SECOND) } else { (0.0, 0) },
     };
     let mut sim = Simulation::new(plan.nodes, plan.config.clone(), network, plan.seed);
     sim.serialize = plan.serialize;
@@ -81,13 +81,13 @@ pub(crate) fn run(plan: &Plan) -> Outcome {
     let SimStats { trace, up_pairs, .. } = sim.stats;
     sim.stats = SimStats { trace, up_pairs, ..SimStats::default() };
     let rounds_before: u64 = sim.counters().iter().map(|counters| counters.rounds).sum();
-    let begin = sim.now;
-    let end = begin + plan.seconds * SECOND;
+    let start = sim.now;
+    let end = start + plan.seconds * SECOND;
     let seconds_to_recover = match plan.scenario {
-        Scenario::Split => split(&mut sim, end),
-        Scenario::Restart => restart(&mut sim, end),
+        Scenario::Split => run_partitions(&mut sim, end),
+        Scenario::Restart => run_mass_restarts(&mut sim, end),
         scenario => {
-            schedule_faults(&mut sim, scenario, begin, end);
+            schedule_faults(&mut sim, scenario, start, end);
             sim.run_until(end, |_| false);
             Vec::new()
         }
@@ -95,7 +95,7 @@ pub(crate) fn run(plan: &Plan) -> Outcome {
     let counters = sim.counters();
     let silence = counters.iter().map(|counters| counters.silence_micros_max).max();
     let rounds: u64 = counters.iter().map(|counters| counters.rounds).sum();
-    let elapsed = (sim.now - begin) as f64 / SECOND as f64;
+    let elapsed = (sim.now - start) as f64 / SECOND as f64;
     Outcome {
         bytes_per_second: sim.stats.bytes as f64 / elapsed / plan.nodes as f64,
         silence_max: silence.unwrap_or(0) as f64 / SECOND as f64,
@@ -107,20 +107,20 @@ pub(crate) fn run(plan: &Plan) -> Outcome {
 }
 
 /// Schedules all of the scenario's actions.
-fn schedule_faults(sim: &mut Simulation, scenario: Scenario, begin: u64, end: u64) {
+fn schedule_faults(sim: &mut Simulation, scenario: Scenario, start: u64, end: u64) {
     let nodes = sim.nodes();
     // Faults affect the last tenth of the nodes; the seeds are among the first.
-    let victims = nodes - nodes.div_ceil(10)..nodes;
-    let (flappers, crashers) = match scenario {
+    let faulty_nodes = nodes - nodes.div_ceil(10)..nodes;
+    let (flapping_nodes, crashing_nodes) = match scenario {
         Scenario::Flapping => {
-            let half = victims.start + victims.len() / 2;
-            (victims.start..half, half..nodes)
+            let half = faulty_nodes.start + faulty_nodes.len() / 2;
+            (faulty_nodes.start..half, half..nodes)
         }
-        _ => (nodes..nodes, victims),
+        _ => (nodes..nodes, faulty_nodes),
     };
-    for node in flappers {
+    for node in flapping_nodes {
         sim.set_unstable(node);
-        let mut at = begin + sim.below(20 * SECOND);
+        let mut at = start + sim.below(20 * SECOND);
         while at < end {
             sim.schedule_action(at, Action::Kill(node));
             at += 2 * SECOND + sim.below(18 * SECOND);
@@ -128,39 +128,39 @@ fn schedule_faults(sim: &mut Simulation, scenario: Scenario, begin: u64, end: u6
             at += 10 * SECOND + sim.below(30 * SECOND);
         }
     }
-    for node in crashers.clone() {
+    for node in crashing_nodes.clone() {
         sim.set_unstable(node);
     }
     let crashes = scenario != Scenario::Pauses;
-    for (minute, at) in (begin + 5 * SECOND..end).step_by(60 * SECOND as usize).enumerate() {
-        let node = crashers.start + minute % crashers.len();
+    for (minute, at) in (start + 5 * SECOND..end).step_by(60 * SECOND as usize).enumerate() {
+        let node = crashing_nodes.start + minute % crashing_nodes.len();
         if crashes {
             sim.schedule_action(at, Action::Kill(node));
             sim.schedule_action(at + 30 * SECOND, Action::Start(node));
         }
         if scenario == Scenario::Asymmetric && minute % 2 == 0 {
             let fifth = nodes / 5;
-            sim.schedule_action(at + SECOND, Action::Cut(0..fifth, 2 * fifth..3 * fifth));
+            sim.schedule_action(at + SECOND, Action::Partition(0..fifth, 2 * fifth..3 * fifth));
             sim.schedule_action(at + 60 * SECOND, Action::Heal);
         }
     }
-    for at in (begin..end.saturating_sub(15 * SECOND)).step_by(20 * SECOND as usize) {
-        let node = sim.below(crashers.start.min(nodes / 2) as u64) as usize;
+    for at in (start..end.saturating_sub(15 * SECOND)).step_by(20 * SECOND as usize) {
+        let node = sim.below(crashing_nodes.start.min(nodes / 2) as u64) as usize;
         sim.schedule_action(at, Action::Change(node));
         if scenario == Scenario::Pauses {
-            let node = crashers.start + sim.below(crashers.len() as u64) as usize;
+            let node = crashing_nodes.start + sim.below(crashing_nodes.len() as u64) as usize;
             let micros = SECOND + sim.below(14 * SECOND);
             sim.schedule_action(at + SECOND, Action::Pause(node, micros));
         }
     }
 }
 
-fn split(sim: &mut Simulation, end: u64) -> Vec<f64> {
+fn run_partitions(sim: &mut Simulation, end: u64) -> Vec<f64> {
     let (nodes, mut elapsed) = (sim.nodes(), Vec::new());
     while sim.now < end {
         let half = nodes / 2;
-        sim.schedule_action(sim.now, Action::Cut(0..half, half..nodes));
-        sim.schedule_action(sim.now, Action::Cut(half..nodes, 0..half));
+        sim.schedule_action(sim.now, Action::Partition(0..half, half..nodes));
+        sim.schedule_action(sim.now, Action::Partition(half..nodes, 0..half));
         sim.run_until(sim.now + 60 * SECOND, |_| false);
         sim.schedule_action(sim.now, Action::Heal);
         elapsed.push(measure_recovery(sim));
@@ -169,7 +169,7 @@ fn split(sim: &mut Simulation, end: u64) -> Vec<f64> {
     elapsed
 }
 
-fn restart(sim: &mut Simulation, end: u64) -> Vec<f64> {
+fn run_mass_restarts(sim: &mut Simulation, end: u64) -> Vec<f64> {
     let mut elapsed = Vec::new();
     while sim.now < end {
         for node in 0..sim.nodes() {
@@ -186,15 +186,15 @@ fn restart(sim: &mut Simulation, end: u64) -> Vec<f64> {
 
 /// Runs until all nodes see each other as up, and returns the elapsed seconds.
 fn measure_recovery(sim: &mut Simulation) -> f64 {
-    let begin = sim.now;
-    sim.run_until(begin + START_SECONDS_MAX * SECOND, all_up);
-    (sim.now - begin) as f64 / SECOND as f64
+    let start = sim.now;
+    sim.run_until(start + START_SECONDS_MAX * SECOND, all_up);
+    (sim.now - start) as f64 / SECOND as f64
 }
 
 /// Returns the `q` quantile of `values`, or infinity if there are none.
 pub(crate) fn quantile(values: &[f64], q: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let at = (q * sorted.len() as f64).ceil() as usize;
-    sorted.get(at.saturating_sub(1)).copied().unwrap_or(f64::INFINITY)
+    let rank = (q * sorted.len() as f64).ceil() as usize;
+    sorted.get(rank.saturating_sub(1)).copied().unwrap_or(f64::INFINITY)
 }

@@ -28,7 +28,7 @@ pub(crate) struct Network {
     /// Bounds of the uniform delay, in microseconds.
     pub(crate) delay: (u64, u64),
     /// The fraction of slow messages and their maximum delay in microseconds.
-    pub(crate) slow: (f64, u64),
+    pub(crate) latency_spikes: (f64, u64),
 }
 
 /// A scheduled action.
@@ -43,8 +43,8 @@ pub(crate) enum Action {
     /// A node pauses for the given microseconds; its messages are queued.
     Pause(usize, u64),
     /// Messages from the first range of nodes to the second are dropped.
-    Cut(std::ops::Range<usize>, std::ops::Range<usize>),
-    /// Removes all cuts.
+    Partition(std::ops::Range<usize>, std::ops::Range<usize>),
+    /// Heals all partitions.
     Heal,
 }
 
@@ -90,11 +90,11 @@ struct Machine {
 }
 
 /// A crash that some nodes have not detected yet.
-struct Death {
+struct UndetectedCrash {
     node: usize,
-    at: u64,
+    crashed_at: u64,
     /// Running nodes that still consider it up.
-    unaware: i64,
+    pending_observers: i64,
 }
 
 /// The observer's measurements.
@@ -109,7 +109,7 @@ pub(crate) struct SimStats {
     /// Convictions of nodes that were crashed, paused or recently restarted.
     pub(crate) convictions: u64,
     /// Convictions of stable nodes by a node that has just been paused.
-    pub(crate) after_local_pause: u64,
+    pub(crate) convictions_after_local_pause: u64,
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
     pub(crate) message_bytes_max: usize,
@@ -130,12 +130,12 @@ pub(crate) struct Simulation {
     sequence: u64,
     machines: Vec<Machine>,
     by_host: BTreeMap<HostId, usize>,
-    cuts: Vec<(std::ops::Range<usize>, std::ops::Range<usize>)>,
+    partitions: Vec<(std::ops::Range<usize>, std::ops::Range<usize>)>,
     random: SeededRandom,
-    deaths: Vec<Death>,
+    undetected_crashes: Vec<UndetectedCrash>,
     /// The change being tracked: its source, value, start time and the nodes that still lack it.
-    change: Option<(usize, Value, u64, Vec<bool>)>,
-    changes: u64,
+    tracked_change: Option<(usize, Value, u64, Vec<bool>)>,
+    change_count: u64,
 }
 
 impl Simulation {
@@ -163,13 +163,13 @@ impl Simulation {
             serialize: false,
             queue: BinaryHeap::new(),
             sequence: 0,
-            by_host: machines.iter().enumerate().map(|(at, m)| (m.host, at)).collect(),
+            by_host: machines.iter().enumerate().map(|(index, m)| (m.host, index)).collect(),
             machines,
-            cuts: Vec::new(),
+            partitions: Vec::new(),
             random,
-            deaths: Vec::new(),
-            change: None,
-            changes: 0,
+            undetected_crashes: Vec::new(),
+            tracked_change: None,
+            change_count: 0,
         }
     }
 
@@ -190,8 +190,8 @@ impl Simulation {
         self.machines.iter().filter_map(|m| m.gossip.as_ref()).map(|g| *g.counters()).collect()
     }
 
-    pub(crate) fn schedule_action(&mut self, schedule_action: u64, action: Action) {
-        self.schedule(schedule_action, SimEvent::Act(action));
+    pub(crate) fn schedule_action(&mut self, at: u64, action: Action) {
+        self.schedule(at, SimEvent::Act(action));
     }
 
     fn schedule(&mut self, at: u64, event: SimEvent) {
@@ -203,19 +203,19 @@ impl Simulation {
     /// time.
     pub(crate) fn run_until(&mut self, end: u64, is_done: impl Fn(&Simulation) -> bool) {
         let mut next_check = self.now;
-        while let Some(Reverse(due)) = self.queue.peek() {
-            if due.at > end {
+        while let Some(Reverse(next_event)) = self.queue.peek() {
+            if next_event.at > end {
                 break;
             }
-            let Some(Reverse(due)) = self.queue.pop() else { break };
-            self.now = due.at;
+            let Some(Reverse(next_event)) = self.queue.pop() else { break };
+            self.now = next_event.at;
             if self.now >= next_check {
                 if is_done(self) {
-                    return self.schedule(due.at, due.event);
+                    return self.schedule(next_event.at, next_event.event);
                 }
                 next_check = self.now + SECOND / 10;
             }
-            self.dispatch(due.event);
+            self.dispatch(next_event.event);
         }
         self.now = end;
     }
@@ -224,7 +224,7 @@ impl Simulation {
         match event {
             SimEvent::Tick { node, generation } => self.tick(node, generation),
             SimEvent::Deliver { to, from, message } => self.deliver(to, from, message),
-            SimEvent::Act(action) => self.act(action),
+            SimEvent::Act(action) => self.apply_action(action),
         }
     }
 
@@ -289,13 +289,14 @@ impl Simulation {
             self.stats.bytes += bytes as u64 * SAMPLE_INTERVAL;
             self.stats.message_bytes_max = self.stats.message_bytes_max.max(bytes);
         }
-        let cut = self.cuts.iter().any(|(a, b)| a.contains(&from) && b.contains(&to));
-        if self.random.next_bool(self.network.loss) || cut || to >= self.machines.len() {
+        let is_partitioned =
+            self.partitions.iter().any(|(a, b)| a.contains(&from) && b.contains(&to));
+        if self.random.next_bool(self.network.loss) || is_partitioned || to >= self.machines.len() {
             return;
         }
         let (min, max) = self.network.delay;
-        let (probability, slowest) = self.network.slow;
-        let max = if self.random.next_bool(probability) { slowest } else { max };
+        let (probability, spike_max) = self.network.latency_spikes;
+        let max = if self.random.next_bool(probability) { spike_max } else { max };
         let at = self.now + min + self.random.below(max - min);
         self.schedule(at, SimEvent::Deliver { to, from, message: Box::new(message) });
     }
@@ -315,9 +316,9 @@ impl Simulation {
             Event::Up(host) => {
                 self.stats.up_pairs += 1;
                 let target = self.node_of(*host);
-                let death = self.deaths.iter_mut().find(|death| death.node == target);
-                if let Some(death) = death {
-                    death.unaware += 1;
+                let crash = self.undetected_crashes.iter_mut().find(|crash| crash.node == target);
+                if let Some(crash) = crash {
+                    crash.pending_observers += 1;
                 }
             }
             Event::Down(host) => self.on_conviction(node, self.node_of(*host)),
@@ -338,29 +339,32 @@ impl Simulation {
         if target.gossip.is_none() || restarted || paused {
             self.stats.convictions += 1;
         } else if was_paused {
-            self.stats.after_local_pause += 1;
+            self.stats.convictions_after_local_pause += 1;
         } else {
             self.stats.false_convictions += 1;
         }
-        self.decrement_unaware(node, true);
+        self.decrement_pending_observers(node, true);
     }
 
-    /// Records that one node no longer considers `node` up, because it convicted it or crashed
-    /// itself.
-    fn decrement_unaware(&mut self, node: usize, by_conviction: bool) {
-        let Some(at) = self.deaths.iter().position(|death| death.node == node) else { return };
-        self.deaths[at].unaware -= 1;
-        if self.deaths[at].unaware == 0 {
-            let elapsed = self.now - self.deaths[at].at;
+    /// Records that an observer no longer considers `node` up, because the observer either
+    /// convicted it or crashed.
+    fn decrement_pending_observers(&mut self, node: usize, by_conviction: bool) {
+        let Some(index) = self.undetected_crashes.iter().position(|crash| crash.node == node)
+        else {
+            return;
+        };
+        self.undetected_crashes[index].pending_observers -= 1;
+        if self.undetected_crashes[index].pending_observers == 0 {
+            let elapsed = self.now - self.undetected_crashes[index].crashed_at;
             if by_conviction {
                 self.stats.seconds_to_convict.push(elapsed as f64 / SECOND as f64);
             }
-            self.deaths.swap_remove(at);
+            self.undetected_crashes.swap_remove(index);
         }
     }
 
     fn check_propagation(&mut self, node: usize, host: HostId) {
-        let Some((source, value, since, missing)) = &mut self.change else { return };
+        let Some((source, value, published_at, missing)) = &mut self.tracked_change else { return };
         let gossip = self.machines[node].gossip.as_ref();
         let known_value = gossip.and_then(|gossip| gossip.value(host, StateKey::LOAD));
         if self.machines[*source].host != host || known_value != Some(value) {
@@ -369,52 +373,58 @@ impl Simulation {
         missing[node] = false;
         if !missing.contains(&true) {
             let interval = self.config.interval.as_micros() as f64;
-            self.stats.rounds_to_propagate.push((self.now - *since) as f64 / interval);
-            self.change = None;
+            self.stats.rounds_to_propagate.push((self.now - *published_at) as f64 / interval);
+            self.tracked_change = None;
         }
     }
 
-    fn act(&mut self, action: Action) {
+    fn apply_action(&mut self, action: Action) {
         match action {
             Action::Change(node) => self.publish_change(node),
             Action::Kill(node) => self.kill(node),
             Action::Start(node) => self.start(node),
             Action::Pause(node, micros) => self.machines[node].paused_until = self.now + micros,
-            Action::Cut(from, to) => self.cuts.push((from, to)),
-            Action::Heal => self.cuts.clear(),
+            Action::Partition(from, to) => self.partitions.push((from, to)),
+            Action::Heal => self.partitions.clear(),
         }
     }
 
     fn publish_change(&mut self, node: usize) {
-        self.changes += 1;
-        let value = encode_u64(1_000_000 + self.changes);
+        self.change_count += 1;
+        let value = encode_u64(1_000_000 + self.change_count);
         let Some(gossip) = self.machines[node].gossip.as_mut() else { return };
         gossip.set_local_state(StateKey::LOAD, value.clone()).expect("valid load");
-        if self.change.is_some() {
+        if self.tracked_change.is_some() {
             // The previous change never reached all nodes.
             self.stats.rounds_to_propagate.push(f64::INFINITY);
         }
         let mut missing: Vec<bool> = self.machines.iter().map(|machine| machine.stable).collect();
         missing[node] = false;
-        self.change = Some((node, value, self.now, missing));
+        self.tracked_change = Some((node, value, self.now, missing));
     }
 
     fn kill(&mut self, node: usize) {
         let Some(gossip) = self.machines[node].gossip.take() else { return };
-        let up = |gossiper: &Gossiper, host| i64::from(gossiper.is_up(host));
-        let others = || self.machines.iter().enumerate().filter(|(at, _)| *at != node);
-        self.stats.up_pairs -= others().map(|(_, other)| up(&gossip, other.host)).sum::<i64>();
+        let count_if_up = |gossiper: &Gossiper, host| i64::from(gossiper.is_up(host));
+        let peers = || self.machines.iter().enumerate().filter(|(index, _)| *index != node);
+        self.stats.up_pairs -=
+            peers().map(|(_, other)| count_if_up(&gossip, other.host)).sum::<i64>();
         let host = self.machines[node].host;
-        let running = others().filter_map(|(_, machine)| machine.gossip.as_ref());
-        let unaware = running.map(|other| up(other, host)).sum::<i64>();
-        let dead: Vec<usize> = self.deaths.iter().map(|death| death.node).collect();
-        for target in dead {
+        let running = peers().filter_map(|(_, machine)| machine.gossip.as_ref());
+        let pending_observers = running.map(|other| count_if_up(other, host)).sum::<i64>();
+        let crashed_nodes: Vec<usize> =
+            self.undetected_crashes.iter().map(|crash| crash.node).collect();
+        for target in crashed_nodes {
             if gossip.is_up(self.machines[target].host) {
-                self.decrement_unaware(target, false);
+                self.decrement_pending_observers(target, false);
             }
         }
-        if unaware > 0 {
-            self.deaths.push(Death { node, at: self.now, unaware });
+        if pending_observers > 0 {
+            self.undetected_crashes.push(UndetectedCrash {
+                node,
+                crashed_at: self.now,
+                pending_observers,
+            });
         }
     }
 
@@ -422,7 +432,7 @@ impl Simulation {
         let seeds = (self.nodes() / 100).clamp(2, 5);
         let seeds: Vec<SocketAddr> = (0..seeds).map(address).collect();
         // A node that restarts before all have convicted it yields no detection time.
-        self.deaths.retain(|death| death.node != node);
+        self.undetected_crashes.retain(|crash| crash.node != node);
         let random = Arc::new(SeededRandom::new(self.random.next_u64()));
         let machine = &mut self.machines[node];
         machine.generation += 1;

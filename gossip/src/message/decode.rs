@@ -39,8 +39,8 @@ pub(super) fn read_message(bytes: &[u8]) -> Result<Message, MessageError> {
     }
     let kind = reader.u8()?;
     let flags = reader.u8()?;
-    let allowed = if kind == KIND_ACK { FLAG_SHADOW | FLAG_COMPLETE } else { FLAG_SHADOW };
-    if flags & !allowed != 0 {
+    let allowed_flags = if kind == KIND_ACK { FLAG_SHADOW | FLAG_COMPLETE } else { FLAG_SHADOW };
+    if flags & !allowed_flags != 0 {
         return Err(malformed(&reader, "flags"));
     }
     let name = reader.bytes_varint(CLUSTER_NAME_BYTES_MAX)?;
@@ -54,7 +54,7 @@ pub(super) fn read_message(bytes: &[u8]) -> Result<Message, MessageError> {
     if generation > Generation::MAX {
         return Err(malformed(&reader, "sender generation"));
     }
-    let exchange = reader.varint()?;
+    let exchange_id = reader.varint()?;
     let body = match kind {
         KIND_SYN => {
             let window = DigestWindow {
@@ -80,7 +80,15 @@ pub(super) fn read_message(bytes: &[u8]) -> Result<Message, MessageError> {
         return Err(malformed(&reader, "trailing bytes"));
     }
     let shadow = flags & FLAG_SHADOW != 0;
-    Ok(Message { cluster_name, cluster_id, host, generation, exchange_id: exchange, shadow, body })
+    Ok(Message {
+        cluster_name,
+        cluster_id,
+        host,
+        generation,
+        exchange_id: exchange_id,
+        shadow,
+        body,
+    })
 }
 
 fn malformed(reader: &Reader<'_>, field: &'static str) -> MessageError {
@@ -96,26 +104,29 @@ fn read_count(reader: &mut Reader<'_>, bytes_min: usize) -> Result<usize, Messag
     }
 }
 
-fn read_generation(reader: &mut Reader<'_>, base: Generation) -> Result<Generation, MessageError> {
+fn read_generation(
+    reader: &mut Reader<'_>,
+    sender_generation: Generation,
+) -> Result<Generation, MessageError> {
     let distance = reader.zigzag()?;
-    let generation = base.0.checked_add_signed(distance).map(Generation);
+    let generation = sender_generation.0.checked_add_signed(distance).map(Generation);
     generation.filter(|g| g.is_valid()).ok_or_else(|| malformed(reader, "generation"))
 }
 
-fn read_version(reader: &mut Reader<'_>, base: u64) -> Result<u64, MessageError> {
-    let version = reader.varint()?.checked_add(base);
+fn read_version(reader: &mut Reader<'_>, base_version: u64) -> Result<u64, MessageError> {
+    let version = reader.varint()?.checked_add(base_version);
     version.filter(|v| *v <= VERSION_MAX).ok_or_else(|| malformed(reader, "version"))
 }
 
 fn read_digests(
     reader: &mut Reader<'_>,
-    base: Generation,
+    sender_generation: Generation,
 ) -> Result<Vec<GossipDigest>, MessageError> {
     let count = read_count(reader, DIGEST_BYTES_MIN)?;
     let mut digests = Vec::with_capacity(count);
     for _ in 0..count {
         let host = HostId::from_u128(reader.u128_be()?);
-        let generation = read_generation(reader, base)?;
+        let generation = read_generation(reader, sender_generation)?;
         digests.push(GossipDigest { host, generation, version: read_version(reader, 0)? });
     }
     Ok(digests)
@@ -123,22 +134,25 @@ fn read_digests(
 
 fn read_deltas(
     reader: &mut Reader<'_>,
-    base: Generation,
+    sender_generation: Generation,
 ) -> Result<Vec<EndpointDelta>, MessageError> {
     let count = read_count(reader, DELTA_BYTES_MIN)?;
     let mut deltas = Vec::with_capacity(count);
     for _ in 0..count {
-        deltas.push(read_delta(reader, base)?);
+        deltas.push(read_delta(reader, sender_generation)?);
     }
     Ok(deltas)
 }
 
-fn read_delta(reader: &mut Reader<'_>, base: Generation) -> Result<EndpointDelta, MessageError> {
+fn read_delta(
+    reader: &mut Reader<'_>,
+    sender_generation: Generation,
+) -> Result<EndpointDelta, MessageError> {
     let host = HostId::from_u128(reader.u128_be()?);
-    let generation = read_generation(reader, base)?;
-    let after = read_version(reader, 0)?;
-    let heartbeat_version = read_version(reader, after)?;
-    let heartbeat = if heartbeat_version > after { heartbeat_version } else { 0 };
+    let generation = read_generation(reader, sender_generation)?;
+    let base_version = read_version(reader, 0)?;
+    let heartbeat_version = read_version(reader, base_version)?;
+    let heartbeat = if heartbeat_version > base_version { heartbeat_version } else { 0 };
     let count = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
     if count > KEYS_MAX {
         return Err(malformed(reader, "entry count"));
@@ -147,7 +161,7 @@ fn read_delta(reader: &mut Reader<'_>, base: Generation) -> Result<EndpointDelta
         return Err(malformed(reader, "empty delta"));
     }
     let mut entries: Vec<VersionedValue> = Vec::with_capacity(count);
-    let mut previous_version = after;
+    let mut previous_version = base_version;
     for _ in 0..count {
         let key = StateKey(reader.u8()?);
         let version = read_version(reader, previous_version)?;
@@ -161,5 +175,5 @@ fn read_delta(reader: &mut Reader<'_>, base: Generation) -> Result<EndpointDelta
         let value = Arc::from(reader.bytes_varint(VALUE_BYTES_MAX)?);
         entries.push(VersionedValue { version, key, value });
     }
-    Ok(EndpointDelta { host, generation, after, heartbeat, entries })
+    Ok(EndpointDelta { host, generation, base_version, heartbeat, entries })
 }

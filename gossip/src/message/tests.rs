@@ -30,8 +30,8 @@ fn delta() -> impl Strategy<Value = EndpointDelta> {
         0..6,
     );
     (any::<u128>(), generation(), 0u64..1 << 40, prop::option::of(1u64..10_000), entries).prop_map(
-        |(host, generation, after, heartbeat, entries)| {
-            let mut version = after;
+        |(host, generation, base_version, heartbeat, entries)| {
+            let mut version = base_version;
             let entries: Vec<VersionedValue> = entries
                 .into_iter()
                 .map(|(key, (step, value))| {
@@ -42,9 +42,15 @@ fn delta() -> impl Strategy<Value = EndpointDelta> {
                 .collect();
             let heartbeat = match heartbeat {
                 None if !entries.is_empty() => 0,
-                step => (after + step.unwrap_or(1) * 2) | 1,
+                step => (base_version + step.unwrap_or(1) * 2) | 1,
             };
-            EndpointDelta { host: HostId::from_u128(host), generation, after, heartbeat, entries }
+            EndpointDelta {
+                host: HostId::from_u128(host),
+                generation,
+                base_version,
+                heartbeat,
+                entries,
+            }
         },
     )
 }
@@ -53,19 +59,19 @@ fn body() -> impl Strategy<Value = Body> {
     let digests = || prop::collection::vec(digest(), 0..8);
     let deltas = || prop::collection::vec(delta(), 0..8);
     prop_oneof![
-        (digests(), any::<u128>(), any::<bool>()).prop_map(|(mut digests, bound, all)| {
+        (digests(), any::<u128>(), any::<bool>()).prop_map(|(mut digests, bound, covers_all)| {
             let window =
                 DigestWindow { start: HostId::from_u128(bound), end: HostId::from_u128(bound / 2) };
-            let window = if all { DigestWindow::ALL } else { window };
+            let window = if covers_all { DigestWindow::ALL } else { window };
             digests.retain(|digest| window.contains(digest.host));
             digests.sort_by_key(|digest| digest.host);
             digests.dedup_by_key(|digest| digest.host);
             Body::Syn { window, digests: digests.into() }
         }),
-        (digests(), deltas(), any::<bool>()).prop_map(|(requests, deltas, whole)| Body::Ack {
+        (digests(), deltas(), any::<bool>()).prop_map(|(requests, deltas, complete)| Body::Ack {
             requests,
             deltas,
-            complete: whole
+            complete: complete
         }),
         deltas().prop_map(|deltas| Body::Ack2 { deltas }),
     ]
@@ -104,10 +110,10 @@ proptest! {
     }
 
     #[test]
-    fn bit_flips_and_truncation_are_detected(message in message(), at in any::<usize>()) {
+    fn bit_flips_and_truncation_are_detected(message in message(), position in any::<usize>()) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
-        let bit = at % (bytes.len() * 8);
+        let bit = position % (bytes.len() * 8);
         prop_assert!(Message::decode(&bytes[..bit / 8]).is_err());
         bytes[bit / 8] ^= 1 << (bit % 8);
         prop_assert!(Message::decode(&bytes).is_err());
@@ -122,15 +128,15 @@ proptest! {
     ) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
-        for (at, byte) in changes {
-            let at = PREFIX_BYTES + at.index(bytes.len() - PREFIX_BYTES);
-            bytes[at] = byte;
+        for (position, byte) in changes {
+            let position = PREFIX_BYTES + position.index(bytes.len() - PREFIX_BYTES);
+            bytes[position] = byte;
         }
-        let mut checked = MAGIC.to_vec();
-        checked.put_u8(VERSION);
-        checked.put_u32_be(crc32(&bytes[PREFIX_BYTES..]));
-        checked.extend_from_slice(&bytes[PREFIX_BYTES..]);
-        if let Ok(decoded) = Message::decode(&checked) {
+        let mut checksummed = MAGIC.to_vec();
+        checksummed.put_u8(VERSION);
+        checksummed.put_u32_be(crc32(&bytes[PREFIX_BYTES..]));
+        checksummed.extend_from_slice(&bytes[PREFIX_BYTES..]);
+        if let Ok(decoded) = Message::decode(&checksummed) {
             let mut reencoded = Vec::new();
             decoded.encode(&mut reencoded);
             prop_assert_eq!(Message::decode(&reencoded), Ok(decoded));
@@ -169,7 +175,7 @@ fn malformed_message_errors_name_the_field() {
     let valid_delta = || EndpointDelta {
         host: HostId::from_u128(1),
         generation: Generation(1),
-        after: 3,
+        base_version: 3,
         heartbeat: 4,
         entries: vec![VersionedValue { version: 5, key: StateKey::LOAD, value: [0; 8].into() }],
     };
@@ -242,10 +248,10 @@ fn oversized_count_and_message_are_rejected() {
     bytes.pop();
     bytes.put_varint(u64::MAX);
     let crc = crc32(&bytes[PREFIX_BYTES..]);
-    let mut checked = bytes[..3].to_vec();
-    checked.put_u32_be(crc);
-    checked.extend_from_slice(&bytes[PREFIX_BYTES..]);
-    let error = Message::decode(&checked).unwrap_err();
+    let mut checksummed = bytes[..3].to_vec();
+    checksummed.put_u32_be(crc);
+    checksummed.extend_from_slice(&bytes[PREFIX_BYTES..]);
+    let error = Message::decode(&checksummed).unwrap_err();
     assert!(matches!(error, MessageError::Malformed { field: "count", .. }), "{error}");
     assert_eq!(
         Message::decode(&vec![0; MESSAGE_BYTES_MAX + 1]),
@@ -257,10 +263,10 @@ fn oversized_count_and_message_are_rejected() {
 fn hex_dump() -> Vec<u8> {
     let (_, rest) = EXAMPLE.split_once("```hex\n").unwrap();
     let (hex_dump, _) = rest.split_once("```").unwrap();
-    let mut all = Vec::new();
+    let mut message_bytes = Vec::new();
     for line in hex_dump.lines() {
-        let mut parts = line.split('|').map(str::trim);
-        let (hex, field) = (parts.next().unwrap(), parts.next().expect(line));
+        let mut columns = line.split('|').map(str::trim);
+        let (hex, field) = (columns.next().unwrap(), columns.next().expect(line));
         let bytes: Vec<u8> =
             hex.split(' ').map(|byte| u8::from_str_radix(byte, 16).expect(line)).collect();
         let (name, value) = field.split_once(" = ").expect(line);
@@ -274,7 +280,7 @@ fn hex_dump() -> Vec<u8> {
                 let text = format!("\"{}\"", bytes.escape_ascii());
                 let id: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
                 assert!(value == text || value.replace('-', "") == id, "{line}");
-                all.extend_from_slice(&bytes);
+                message_bytes.extend_from_slice(&bytes);
                 continue;
             }
             other => panic!("unknown type {other}: {line}"),
@@ -285,15 +291,15 @@ fn hex_dump() -> Vec<u8> {
             None => value.parse(),
         };
         assert_eq!(Ok(actual), expected, "{line}");
-        all.extend_from_slice(&bytes);
+        message_bytes.extend_from_slice(&bytes);
     }
-    all
+    message_bytes
 }
 
 #[test]
 fn format_document_example_matches_codec() {
     let host = HostId::from_u128(0x0123_4567_89ab_4def_8011_2233_4455_6677);
-    let other = HostId::from_u128(0x7654_3210_fedc_4ba9_8877_6655_4433_2211);
+    let other_host = HostId::from_u128(0x7654_3210_fedc_4ba9_8877_6655_4433_2211);
     let message = Message {
         cluster_name: "helenus".into(),
         cluster_id: Some(ClusterId::from_u128(0xc1c1_c1c1_c1c1_4c1c_8c1c_c1c1_c1c1_c1c1)),
@@ -303,14 +309,14 @@ fn format_document_example_matches_codec() {
         shadow: false,
         body: Body::Ack {
             requests: vec![GossipDigest {
-                host: other,
+                host: other_host,
                 generation: Generation(1_794_999_990),
                 version: 41,
             }],
             deltas: vec![EndpointDelta {
                 host,
                 generation: Generation(1_795_000_000),
-                after: 7,
+                base_version: 7,
                 heartbeat: 200,
                 entries: vec![
                     VersionedValue { version: 9, key: StateKey::STATUS, value: [2].into() },

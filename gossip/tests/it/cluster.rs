@@ -32,7 +32,7 @@ pub(crate) fn local(node: usize, generation: u64) -> LocalNode {
 }
 
 /// Creates a node in its shadow round.
-pub(crate) fn shadow(
+pub(crate) fn shadow_node(
     config: &Config,
     local: LocalNode,
     seeds: &[SocketAddr],
@@ -44,14 +44,14 @@ pub(crate) fn shadow(
 }
 
 /// Creates a `Normal` node that knows only its seeds.
-pub(crate) fn member(
+pub(crate) fn normal_node(
     config: &Config,
     local: LocalNode,
     seeds: &[SocketAddr],
     now: Duration,
 ) -> Gossiper {
     let generation = local.generation;
-    let mut gossip = shadow(config, local, seeds, now);
+    let mut gossip = shadow_node(config, local, seeds, now);
     gossip.announce(CLUSTER, generation).unwrap();
     gossip.set_local_state(StateKey::STATUS, Status::Normal.to_value()).unwrap();
     gossip
@@ -68,7 +68,7 @@ impl TestCluster {
     /// Creates members that know only node 0, their seed.
     pub(crate) fn new(nodes: usize, config: Config) -> Self {
         let now = Duration::from_secs(1000);
-        let member = |node| member(&config, local(node, GENERATION), &[address(0)], now);
+        let member = |node| normal_node(&config, local(node, GENERATION), &[address(0)], now);
         let nodes = (0..nodes).map(|node| Some(member(node))).collect();
         TestCluster { config, now, nodes, events: Vec::new() }
     }
@@ -147,6 +147,6 @@ impl TestCluster {
     /// Restarts a node with the given generation.
     pub(crate) fn restart(&mut self, node: usize, generation: u64) {
         let local = local(node, generation);
-        self.nodes[node] = Some(member(&self.config, local, &[address(0)], self.now));
+        self.nodes[node] = Some(normal_node(&self.config, local, &[address(0)], self.now));
     }
 }

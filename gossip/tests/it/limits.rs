@@ -8,7 +8,7 @@ use helenus_gossip::{
     Body, Config, DigestWindow, Event, Generation, GossipDigest, HostId, Message, StateKey, Value,
 };
 
-use crate::cluster::{CLUSTER, GENERATION, TestCluster, address, host, local, member};
+use crate::cluster::{CLUSTER, GENERATION, TestCluster, address, host, local, normal_node};
 
 #[test]
 fn nodes_beyond_limit_are_rejected() {
@@ -17,7 +17,7 @@ fn nodes_beyond_limit_are_rejected() {
     let mut cluster = TestCluster::new(6, config);
     cluster.rounds(40);
     for node in 0..6 {
-        assert_eq!(cluster.node(node).sizes().0, 4, "node {node}");
+        assert_eq!(cluster.node(node).table_and_quarantine_sizes().0, 4, "node {node}");
     }
     assert!((0..6).any(|node| cluster.node(node).counters().rejected_node_limit > 0));
 }
@@ -29,15 +29,15 @@ fn small_message_limit_only_slows_convergence() {
     let mut config = Config::new("test");
     config.message_bytes_max = 2048;
     let mut cluster = TestCluster::new(150, config);
-    let long = |byte: u8| Value::from(vec![byte; VALUE_BYTES_MAX]);
+    let large_value = |byte: u8| Value::from(vec![byte; VALUE_BYTES_MAX]);
     for key in 100..103 {
-        cluster.node(7).set_local_state(StateKey(key), long(key)).unwrap();
+        cluster.node(7).set_local_state(StateKey(key), large_value(key)).unwrap();
     }
     cluster.rounds(150);
     for node in 0..150 {
-        assert_eq!(cluster.node(node).sizes().0, 150, "node {node}");
+        assert_eq!(cluster.node(node).table_and_quarantine_sizes().0, 150, "node {node}");
         for key in 100..103 {
-            assert_eq!(cluster.node(node).value(host(7), StateKey(key)), Some(&long(key)));
+            assert_eq!(cluster.node(node).value(host(7), StateKey(key)), Some(&large_value(key)));
         }
     }
 }
@@ -47,10 +47,10 @@ fn responses_are_limited_per_interval() {
     let mut config = Config::new("test");
     config.responses_max = 3;
     let mut cluster = TestCluster::new(1, config.clone());
-    let mut other = member(&config, local(1, GENERATION), &[address(0)], cluster.now);
+    let mut peer = normal_node(&config, local(1, GENERATION), &[address(0)], cluster.now);
     let now = cluster.now + Duration::from_millis(500);
-    other.tick(now);
-    let (_, syn) = other.take_outputs().pop().unwrap();
+    peer.tick(now);
+    let (_, syn) = peer.take_outputs().pop().unwrap();
     for _ in 0..5 {
         cluster.deliver(1, 0, &syn);
     }
@@ -90,33 +90,33 @@ fn fabricated_digests_use_no_table_space() {
     let Body::Ack { requests, .. } = ack.body else { panic!("{ack:?}") };
     assert!(requests.len() > 500, "{}", requests.len());
     assert_eq!(requests.iter().map(|d| d.host).collect::<BTreeSet<_>>().len(), requests.len());
-    assert_eq!(cluster.node(0).sizes(), (1, 0));
+    assert_eq!(cluster.node(0).table_and_quarantine_sizes(), (1, 0));
 }
 
 #[test]
 fn undrained_events_and_outputs_are_bounded() {
     let mut config = Config::new("test");
     (config.nodes_max, config.responses_max) = (10, u32::MAX);
-    let mut node = member(&config, local(0, GENERATION), &[], Duration::ZERO);
-    let mut other = member(&config, local(1, GENERATION), &[address(0)], Duration::ZERO);
+    let mut node = normal_node(&config, local(0, GENERATION), &[], Duration::ZERO);
+    let mut peer = normal_node(&config, local(1, GENERATION), &[address(0)], Duration::ZERO);
     for round in 1..3000u32 {
         let now = Duration::from_millis(500) * round;
-        other.set_local_state(StateKey::LOAD, Value::from(&round.to_be_bytes()[..])).unwrap();
-        other.tick(now);
-        for (_, syn) in other.take_outputs() {
+        peer.set_local_state(StateKey::LOAD, Value::from(&round.to_be_bytes()[..])).unwrap();
+        peer.tick(now);
+        for (_, syn) in peer.take_outputs() {
             node.receive(now, address(1), syn);
         }
         let Some((_, ack)) = node.take_outputs().pop() else { continue };
-        other.receive(now, address(0), ack);
-        for (_, ack2) in other.take_outputs() {
+        peer.receive(now, address(0), ack);
+        for (_, ack2) in peer.take_outputs() {
             node.receive(now, address(1), ack2);
         }
     }
     let events = node.take_events();
     assert!(events.len() < 1100, "{}", events.len());
     assert_eq!(events.last(), Some(&Event::Overflow));
-    other.tick(Duration::from_secs(2000));
-    let (_, syn) = other.take_outputs().pop().unwrap();
+    peer.tick(Duration::from_secs(2000));
+    let (_, syn) = peer.take_outputs().pop().unwrap();
     for _ in 0..2000 {
         node.receive(Duration::from_secs(2000), address(1), syn.clone());
     }

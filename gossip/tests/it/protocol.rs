@@ -8,7 +8,7 @@ use helenus_gossip::{
     Value, VersionedValue,
 };
 
-use crate::cluster::{GENERATION, TestCluster, address, host, local, member};
+use crate::cluster::{GENERATION, TestCluster, address, host, local, normal_node};
 
 #[test]
 fn nodes_discover_each_other_through_seed() {
@@ -21,33 +21,37 @@ fn nodes_discover_each_other_through_seed() {
     assert_eq!(node.generation, Generation(GENERATION));
     cluster.node(2).set_local_state(StateKey::LOAD, encode_u64(7)).unwrap();
     cluster.rounds(5);
-    for other in [0, 1, 3, 4] {
+    for peer in [0, 1, 3, 4] {
         let changed = Event::Changed { host: host(2), key: StateKey::LOAD };
-        assert_eq!(cluster.events.iter().filter(|e| **e == (other, changed.clone())).count(), 1);
-        assert_eq!(cluster.node(other).view().get(host(2)).unwrap().load, Some(7));
+        assert_eq!(cluster.events.iter().filter(|e| **e == (peer, changed.clone())).count(), 1);
+        assert_eq!(cluster.node(peer).view().get(host(2)).unwrap().load, Some(7));
     }
 }
 
 #[test]
 fn view_is_rebuilt_only_after_change() {
     let mut cluster = TestCluster::converged(3);
-    let before = cluster.node(0).view();
+    let initial_view = cluster.node(0).view();
     cluster.rounds(3);
-    let same = cluster.node(0).view();
-    let first =
+    let unchanged_view = cluster.node(0).view();
+    let first_node_ptr =
         |view: &helenus_gossip::GossipView| std::ptr::from_ref(view.nodes().next().unwrap());
-    assert_eq!(first(&before), first(&same), "heartbeats must not rebuild the view");
+    assert_eq!(
+        first_node_ptr(&initial_view),
+        first_node_ptr(&unchanged_view),
+        "heartbeats must not rebuild the view"
+    );
     cluster.node(1).set_local_state(StateKey::LOAD, encode_u64(1)).unwrap();
     cluster.rounds(3);
-    assert_ne!(cluster.node(0).view(), before);
+    assert_ne!(cluster.node(0).view(), initial_view);
 }
 
 #[test]
 fn foreign_cluster_is_rejected_and_counted() {
     let mut cluster = TestCluster::converged(2);
-    let foreign = |change: fn(&mut Message)| {
+    let foreign_message = |change: fn(&mut Message)| {
         let config = Config::new("test");
-        let mut node = member(&config, local(9, GENERATION), &[address(0)], Duration::ZERO);
+        let mut node = normal_node(&config, local(9, GENERATION), &[address(0)], Duration::ZERO);
         node.tick(Duration::from_millis(500));
         let (_, mut message) = node.take_outputs().pop().unwrap();
         change(&mut message);
@@ -60,11 +64,11 @@ fn foreign_cluster_is_rejected_and_counted() {
         |message| message.cluster_id = None,
     ];
     for (count, change) in (1..).zip(changes) {
-        cluster.deliver(1, 0, &foreign(change));
+        cluster.deliver(1, 0, &foreign_message(change));
         assert_eq!(cluster.node(0).counters().rejected_cluster, count);
         assert!(cluster.node(0).take_outputs().is_empty());
     }
-    cluster.deliver(1, 0, &foreign(|_| {}));
+    cluster.deliver(1, 0, &foreign_message(|_| {}));
     assert_eq!(cluster.node(0).take_outputs().len(), 1, "a SYN from our cluster gets a response");
 }
 
@@ -114,9 +118,9 @@ fn silent_node_is_convicted_and_recovers() {
     assert!(cluster.node(0).is_up(host(3)), "must not be convicted after 5 s");
     assert!(cluster.node(0).phi(host(3)).unwrap() > 2.0);
     cluster.rounds(10);
-    for other in 0..3 {
-        assert!(!cluster.node(other).is_up(host(3)));
-        assert!(cluster.events.contains(&(other, Event::Down(host(3)))));
+    for peer in 0..3 {
+        assert!(!cluster.node(peer).is_up(host(3)));
+        assert!(cluster.events.contains(&(peer, Event::Down(host(3)))));
     }
     cluster.nodes[3] = node;
     cluster.rounds(10);
@@ -140,9 +144,9 @@ fn direct_exchange_marks_both_sides_up() {
     let now = cluster.now;
     cluster.node(3).gossip_with(now, &peers);
     cluster.flush(3);
-    for other in 0..3 {
-        assert!(cluster.node(other).is_up(host(3)), "node {other} does not see node 3 as up");
-        assert!(cluster.node(3).is_up(host(other)), "node 3 does not see node {other} as up");
+    for peer in 0..3 {
+        assert!(cluster.node(peer).is_up(host(3)), "node {peer} does not see node 3 as up");
+        assert!(cluster.node(3).is_up(host(peer)), "node 3 does not see node {peer} as up");
     }
 }
 
@@ -205,8 +209,8 @@ fn new_generation_replaces_all_state() {
     // An older generation has no effect.
     cluster.restart(1, GENERATION + 30);
     cluster.rounds(10);
-    let known = cluster.node(2).digest(host(1)).unwrap();
-    assert_eq!(known.generation, Generation(GENERATION + 60));
+    let digest = cluster.node(2).digest(host(1)).unwrap();
+    assert_eq!(digest.generation, Generation(GENERATION + 60));
     let duplicate = Event::DuplicateHostId { generation: Generation(GENERATION + 60) };
     assert!(
         cluster.events.contains(&(1, duplicate)),
@@ -240,8 +244,8 @@ fn far_future_generation_is_rejected() {
     let two_years = GENERATION + 2 * 366 * 24 * 3600;
     cluster.restart(2, two_years);
     cluster.rounds(10);
-    let known = cluster.node(0).digest(host(2)).unwrap();
-    assert_eq!(known.generation, Generation(GENERATION));
+    let digest = cluster.node(0).digest(host(2)).unwrap();
+    assert_eq!(digest.generation, Generation(GENERATION));
     assert!(cluster.node(0).counters().rejected_generation > 0);
     cluster.restart(2, GENERATION + 360 * 24 * 3600);
     cluster.rounds(10);
@@ -268,8 +272,8 @@ fn local_state_updates_are_validated() {
     let mut cluster = TestCluster::converged(2);
     let node = cluster.node(0);
     let result = node.set_local_state(StateKey::STATUS, Status::Left.to_value());
-    let (before, after) = (Some(Status::Normal), Status::Left);
-    assert_eq!(result, Err(Error::InvalidTransition { before, after }));
+    let (from, to) = (Some(Status::Normal), Status::Left);
+    assert_eq!(result, Err(Error::InvalidTransition { from, to }));
     let invalid = Value::from(&[1, 2, 3][..]);
     let result = node.set_local_state(StateKey::ADDRESS, invalid.clone());
     assert_eq!(result, Err(Error::InvalidValue { key: StateKey::ADDRESS }));
@@ -287,12 +291,12 @@ fn local_state_updates_are_validated() {
 #[test]
 fn heartbeat_with_duplicate_version_is_ignored() {
     let mut cluster = TestCluster::converged(2);
-    let before = cluster.node(0).digest(host(1)).unwrap();
-    let version = before.version + 1;
+    let initial_digest = cluster.node(0).digest(host(1)).unwrap();
+    let version = initial_digest.version + 1;
     let delta = |heartbeat, entries| EndpointDelta {
         host: host(1),
-        generation: before.generation,
-        after: before.version,
+        generation: initial_digest.generation,
+        base_version: initial_digest.version,
         heartbeat,
         entries,
     };
@@ -302,7 +306,7 @@ fn heartbeat_with_duplicate_version_is_ignored() {
             cluster_name: "test".into(),
             cluster_id: Some(crate::cluster::CLUSTER),
             host: host(1),
-            generation: before.generation,
+            generation: initial_digest.generation,
             exchange_id: 1,
             shadow: false,
             body: Body::Ack2 { deltas: vec![delta] },
@@ -312,9 +316,9 @@ fn heartbeat_with_duplicate_version_is_ignored() {
     assert_eq!(cluster.node(0).digest(host(1)).unwrap().version, version);
     // Node 0's gossip about node 1 must still decode.
     let now = cluster.now;
-    let mut other = member(&Config::new("test"), local(5, GENERATION), &[address(0)], now);
-    other.tick(now);
-    let (_, syn) = other.take_outputs().pop().unwrap();
+    let mut peer = normal_node(&Config::new("test"), local(5, GENERATION), &[address(0)], now);
+    peer.tick(now);
+    let (_, syn) = peer.take_outputs().pop().unwrap();
     cluster.node(0).receive(now, address(5), syn);
     let (_, ack) = cluster.node(0).take_outputs().pop().unwrap();
     let mut bytes = Vec::new();

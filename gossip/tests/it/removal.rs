@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use helenus_gossip::{Config, Error, Event, Generation, StateKey, Status};
 
-use crate::cluster::{GENERATION, TestCluster, address, host, local, shadow};
+use crate::cluster::{GENERATION, TestCluster, address, host, local, shadow_node};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -74,7 +74,7 @@ fn evicted_node_is_quarantined() {
     cluster.rounds_where(21, |from, to| from != 4 && to != 4);
     for node in [0, 1, 2] {
         assert!(cluster.node(node).digest(host(3)).is_none());
-        assert_eq!(cluster.node(node).sizes(), (4, 1));
+        assert_eq!(cluster.node(node).table_and_quarantine_sizes(), (4, 1));
         assert!(cluster.events.contains(&(node, Event::Evicted(host(3)))));
     }
     cluster.rounds(20);
@@ -88,7 +88,7 @@ fn evicted_node_is_quarantined() {
     // again based on the metadata log.
     cluster.now += 73 * HOUR;
     cluster.rounds(20);
-    assert_eq!(cluster.node(0).sizes().1, 0);
+    assert_eq!(cluster.node(0).table_and_quarantine_sizes().1, 0);
     assert!(cluster.node(0).digest(host(3)).is_some());
     cluster.node(0).quarantine(host(3), Generation::REMOVED, HOUR);
     assert!(cluster.node(0).digest(host(3)).is_none());
@@ -100,7 +100,8 @@ fn evicted_node_is_quarantined() {
 fn stalled_joiner_is_evicted_and_can_retry() {
     let mut cluster = TestCluster::converged(3);
     let join = |cluster: &mut TestCluster, generation| {
-        let mut node = shadow(&cluster.config, local(3, generation), &[address(0)], cluster.now);
+        let mut node =
+            shadow_node(&cluster.config, local(3, generation), &[address(0)], cluster.now);
         node.announce(crate::cluster::CLUSTER, Generation(generation)).unwrap();
         cluster.nodes.truncate(3);
         cluster.nodes.push(Some(node));
@@ -108,12 +109,16 @@ fn stalled_joiner_is_evicted_and_can_retry() {
     };
     join(&mut cluster, GENERATION);
     assert_eq!(status(&mut cluster, 3, 1), Some(Status::Joining));
-    let stuck = cluster.nodes[3].take();
+    let stalled_joiner = cluster.nodes[3].take();
     cluster.rounds(4000);
-    assert_eq!(cluster.node(1).sizes(), (3, 1));
-    cluster.nodes[3] = stuck;
+    assert_eq!(cluster.node(1).table_and_quarantine_sizes(), (3, 1));
+    cluster.nodes[3] = stalled_joiner;
     cluster.rounds(5);
-    assert_eq!(cluster.node(1).sizes(), (3, 1), "the evicted generation must be rejected");
+    assert_eq!(
+        cluster.node(1).table_and_quarantine_sizes(),
+        (3, 1),
+        "the evicted generation must be rejected"
+    );
     assert!(cluster.node(1).digest(host(3)).is_none());
     join(&mut cluster, GENERATION + 5000);
     assert!(cluster.node(1).is_up(host(3)));
@@ -132,7 +137,7 @@ fn left_node_is_evicted_after_retention() {
     cluster.nodes[2] = None;
     assert_eq!(status(&mut cluster, 2, 1), Some(Status::Left));
     cluster.rounds(150);
-    assert_eq!(cluster.node(1).sizes(), (2, 1));
+    assert_eq!(cluster.node(1).table_and_quarantine_sizes(), (2, 1));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use helenus_gossip::{
     ClusterId, Config, Conflict, Error, Event, Generation, Gossiper, ShadowReport, Status,
 };
 
-use crate::cluster::{CLUSTER, GENERATION, TestCluster, address, host, local, shadow};
+use crate::cluster::{CLUSTER, GENERATION, TestCluster, address, host, local, shadow_node};
 
 /// Adds `joiner` to the cluster, runs `rounds` rounds and returns its shadow report.
 fn run_shadow_round(cluster: &mut TestCluster, joiner: Gossiper, rounds: usize) -> ShadowReport {
@@ -25,7 +25,7 @@ fn run_shadow_round(cluster: &mut TestCluster, joiner: Gossiper, rounds: usize) 
 
 fn new_joiner(cluster: &TestCluster, node: usize, generation: u64) -> Gossiper {
     let seeds = [address(0), address(1)];
-    shadow(&cluster.config, local(node, generation), &seeds, cluster.now)
+    shadow_node(&cluster.config, local(node, generation), &seeds, cluster.now)
 }
 
 #[test]
@@ -36,8 +36,13 @@ fn shadow_round_discovers_cluster_without_announcing() {
     assert_eq!(report.cluster_id, Some(CLUSTER));
     assert!(report.complete && report.conflicts.is_empty(), "{report:?}");
     assert_eq!((report.seeds, report.responses.len()), (2, 2));
-    assert!(report.responses.iter().all(|a| !a.in_shadow && a.cluster_id == Some(CLUSTER)));
-    assert_eq!(cluster.node(3).sizes().0, 4);
+    assert!(
+        report
+            .responses
+            .iter()
+            .all(|response| !response.in_shadow && response.cluster_id == Some(CLUSTER))
+    );
+    assert_eq!(cluster.node(3).table_and_quarantine_sizes().0, 4);
     for node in 0..3 {
         assert!(cluster.node(node).digest(host(3)).is_none());
     }
@@ -57,7 +62,10 @@ fn stale_generation_is_a_conflict() {
     let known = Generation(GENERATION);
     assert_eq!(report.conflicts, [Conflict::Generation { known, address: Some(address(3)) }]);
     let result = cluster.node(3).announce(CLUSTER, Generation(GENERATION));
-    assert!(matches!(result, Err(Error::StaleGeneration { known: GENERATION, .. })), "{result:?}");
+    assert!(
+        matches!(result, Err(Error::StaleGeneration { known_generation: GENERATION, .. })),
+        "{result:?}"
+    );
     cluster.node(3).announce(CLUSTER, Generation(GENERATION + 1)).unwrap();
     cluster.rounds(10);
     let known = cluster.node(1).digest(host(3)).unwrap();
@@ -68,9 +76,9 @@ fn stale_generation_is_a_conflict() {
 fn address_in_use_is_a_conflict() {
     let mut cluster = TestCluster::converged(4);
     cluster.nodes.truncate(3);
-    let mut other = local(9, GENERATION);
-    other.address = address(3);
-    let gossip = shadow(&cluster.config, other, &[address(0)], cluster.now);
+    let mut conflicting_node = local(9, GENERATION);
+    conflicting_node.address = address(3);
+    let gossip = shadow_node(&cluster.config, conflicting_node, &[address(0)], cluster.now);
     let report = run_shadow_round(&mut cluster, gossip, 5);
     assert_eq!(report.conflicts, [Conflict::Address { host: host(3) }]);
 }
@@ -85,9 +93,9 @@ fn removed_host_id_is_a_conflict() {
     let gossip = new_joiner(&cluster, 3, GENERATION + 100);
     let report = run_shadow_round(&mut cluster, gossip, 5);
     assert_eq!(report.conflicts, [Conflict::Departed { status: Status::Removed }]);
-    let later = Generation(GENERATION + 100);
+    let newer_generation = Generation(GENERATION + 100);
     assert!(
-        cluster.node(3).announce(CLUSTER, later).is_err(),
+        cluster.node(3).announce(CLUSTER, newer_generation).is_err(),
         "removal must outrank every generation"
     );
 }
@@ -97,7 +105,7 @@ fn foreign_cluster_id_gets_no_responses() {
     let mut cluster = TestCluster::converged(3);
     cluster.config.cluster_id = Some(ClusterId::from_u128(5));
     let config = cluster.config.clone();
-    let gossip = shadow(&config, local(3, GENERATION), &[address(0)], cluster.now);
+    let gossip = shadow_node(&config, local(3, GENERATION), &[address(0)], cluster.now);
     // Its messages carry a different cluster id, so the seed rejects them.
     let report = run_shadow_round(&mut cluster, gossip, 25);
     assert!(report.responses.is_empty() && !report.complete);
@@ -145,13 +153,13 @@ fn shadow_round_times_out_without_responses() {
 fn both_sides_report_cluster_name_mismatch() {
     let mut cluster = TestCluster::converged(2);
     let config = Config::new("tset");
-    let joiner = shadow(&config, local(2, GENERATION), &[address(0)], cluster.now);
+    let joiner = shadow_node(&config, local(2, GENERATION), &[address(0)], cluster.now);
     let report = run_shadow_round(&mut cluster, joiner, 25);
     assert!(report.responses.is_empty());
-    let reported = |observer: usize, other: usize, remote_name: &str| {
+    let reported = |observer: usize, peer: usize, remote_name: &str| {
         let is_mismatch = |event: &Event| {
             matches!(event, Event::ClusterNameMismatch { address: from, name }
-                if *from == address(other) && **name == *remote_name)
+                if *from == address(peer) && **name == *remote_name)
         };
         cluster.events.iter().any(|(source, event)| *source == observer && is_mismatch(event))
     };

@@ -24,24 +24,28 @@ fn plan(scenario: Scenario, seed: u64) -> Plan {
 
 /// Asserts that changes reach all nodes within 10 rounds, crashes are detected by all within 10 s,
 /// and there are no false convictions.
-fn assert_budgets(outcome: &Outcome, deaths: usize) {
+fn assert_budgets(outcome: &Outcome, crash_count: usize) {
     let stats = &outcome.stats;
-    assert_eq!((stats.false_convictions, stats.after_local_pause), (0, 0), "{outcome:?}");
+    assert_eq!(
+        (stats.false_convictions, stats.convictions_after_local_pause),
+        (0, 0),
+        "{outcome:?}"
+    );
     assert!(stats.rounds_to_propagate.len() >= 10, "{outcome:?}");
     assert!(quantile(&stats.rounds_to_propagate, 1.0) <= 10.0, "{outcome:?}");
-    assert!(stats.seconds_to_convict.len() >= deaths, "{outcome:?}");
-    if deaths > 0 {
+    assert!(stats.seconds_to_convict.len() >= crash_count, "{outcome:?}");
+    if crash_count > 0 {
         assert!(quantile(&stats.seconds_to_convict, 1.0) <= 10.0, "{outcome:?}");
     }
 }
 
 #[test]
 fn runs_are_deterministic() {
-    let short = |seed| Plan { nodes: 20, seconds: 60, ..plan(Scenario::Loss, seed) };
-    let first = run(&short(1));
-    assert_eq!(run(&short(1)), first);
-    assert_ne!(run(&short(2)).stats.trace, first.stats.trace);
-    let in_memory = run(&Plan { serialize: false, ..short(1) });
+    let short_plan = |seed| Plan { nodes: 20, seconds: 60, ..plan(Scenario::Loss, seed) };
+    let first = run(&short_plan(1));
+    assert_eq!(run(&short_plan(1)), first);
+    assert_ne!(run(&short_plan(2)).stats.trace, first.stats.trace);
+    let in_memory = run(&Plan { serialize: false, ..short_plan(1) });
     assert_eq!(in_memory, first, "serialization must not affect the outcome");
 }
 

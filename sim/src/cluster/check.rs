@@ -7,7 +7,9 @@ use cql_lite::wire::Consistency;
 
 use super::oracle::{Guarantee, Value};
 use super::workload::{Inspector, TABLES};
-use super::{RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, STEP, Simulation, Workload, claims};
+use super::{
+    CHECK_INTERVAL, RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, Simulation, Workload, claims,
+};
 use crate::workload::locked;
 
 /// Time allowed for abandoned batches to be replayed once all nodes are up.
@@ -29,23 +31,23 @@ impl Simulation {
     pub(super) fn await_all_serving(&self, timeout: Duration) -> Result<(), String> {
         let deadline = self.now() + timeout;
         loop {
-            let waiting: Vec<usize> = self
+            let unready_nodes: Vec<usize> = self
                 .cluster
                 .machines
                 .iter()
                 .filter(|m| m.is_member() && !m.should_leave() && m.node().is_none())
                 .map(|m| m.number)
                 .collect();
-            if waiting.is_empty() {
+            if unready_nodes.is_empty() {
                 return Ok(());
             }
             if self.now() > deadline {
                 let runtime = &self.cluster.runtime;
                 return Err(format!(
-                    "nodes {waiting:?} do not serve after {timeout:?}: {runtime:?}"
+                    "nodes {unready_nodes:?} are not serving after {timeout:?}: {runtime:?}"
                 ));
             }
-            self.run_for(STEP)?;
+            self.run_for(CHECK_INTERVAL)?;
         }
     }
 
@@ -63,7 +65,9 @@ impl Simulation {
             match self.block_on(description, attempt()) {
                 Ok(value) => return Ok(value),
                 Err(error) if self.now() > deadline => {
-                    return Err(format!("not healed after {RECOVERY_TIMEOUT:?}: {error}"));
+                    return Err(format!(
+                        "cluster did not recover within {RECOVERY_TIMEOUT:?}: {error}"
+                    ));
                 }
                 Err(_) => self.run_for(RETRY_INTERVAL)?,
             }
@@ -75,13 +79,16 @@ impl Simulation {
         self.await_metadata_agreement()?;
         let replication = self.replication(self.initial_replication_factor());
         let keyspace = format!("CREATE KEYSPACE sim WITH replication = {replication}");
-        let shared = self.shared();
-        let extra_tables =
-            if self.options.workload == Workload::Claims { claims::TABLES } else { &[] };
+        let context = self.workload_context();
+        let extra_tables = if self.options.workload == Workload::ConditionalInserts {
+            claims::TABLES
+        } else {
+            &[]
+        };
         self.block_on("creating the tables", async move {
-            let mut inspector = Inspector::connect(shared, 0).await?;
-            let all = std::iter::once(keyspace.as_str()).chain(TABLES.iter().copied());
-            for statement in all.chain(extra_tables.iter().copied()) {
+            let mut inspector = Inspector::connect(context, 0).await?;
+            let statements = std::iter::once(keyspace.as_str()).chain(TABLES.iter().copied());
+            for statement in statements.chain(extra_tables.iter().copied()) {
                 inspector.execute(statement, Consistency::Quorum).await?;
             }
             Ok(())
@@ -89,25 +96,25 @@ impl Simulation {
     }
 
     /// Waits until every node writes and reads at QUORUM.
-    pub(super) fn await_healed(&self) -> Result<(), String> {
+    pub(super) fn await_recovery(&self) -> Result<(), String> {
         self.await_all_serving(if self.options.topology_changes {
             RANGE_MOVEMENT_TIMEOUT
         } else {
             RECOVERY_TIMEOUT
         })?;
-        self.await_left()?;
+        self.await_left_and_check_no_rejoin()?;
         if self.options.replication_changes {
-            self.await_replicated()?;
+            self.await_replication_change()?;
         }
         let probes = match self.options.workload {
             Workload::Mixed | Workload::UniqueKeys => PROBES,
-            Workload::Schema | Workload::Claims => &PROBES[..1],
+            Workload::Schema | Workload::ConditionalInserts => &PROBES[..1],
         };
         for node in self.members() {
             self.retry_until_ok(&format!("node {node} after all faults"), || {
-                let shared = self.shared();
+                let context = self.workload_context();
                 async move {
-                    let mut inspector = Inspector::connect(shared, node).await?;
+                    let mut inspector = Inspector::connect(context, node).await?;
                     for statement in probes {
                         let consistency = Consistency::Quorum;
                         inspector
@@ -119,7 +126,7 @@ impl Simulation {
                 }
             })?;
         }
-        self.cluster.log.append("--- every node serves");
+        self.cluster.log.append("--- all nodes are serving");
         Ok(())
     }
 
@@ -146,9 +153,9 @@ impl Simulation {
         self.await_empty_queues()?;
         self.await_metadata_agreement()?;
         for node in self.members() {
-            let shared = self.shared();
+            let context = self.workload_context();
             let observed = self.block_on(&format!("tables of node {node}"), async move {
-                Inspector::connect(shared, node).await?.tables().await
+                Inspector::connect(context, node).await?.tables().await
             })?;
             let mut oracle = locked(&self.oracle);
             let mut created: Vec<String> = oracle.tables().map(str::to_owned).collect();
@@ -166,9 +173,9 @@ impl Simulation {
     fn disable_speculative_retry(&self) -> Result<(), String> {
         let node = self.any_member();
         self.retry_until_ok("disabling speculative retry", || {
-            let shared = self.shared();
+            let context = self.workload_context();
             async move {
-                let mut inspector = Inspector::connect(shared, node).await?;
+                let mut inspector = Inspector::connect(context, node).await?;
                 for table in ["rows", "quiet", "counts"] {
                     let statement =
                         format!("ALTER TABLE sim.{table} WITH speculative_retry = 'NEVER'");
@@ -216,16 +223,16 @@ impl Simulation {
 
     /// Checks that every node reports the recorded owner of each claimed key.
     fn check_claims(&self) -> Result<(), String> {
-        let keys = locked(&self.oracle).claims.decided();
+        let keys = locked(&self.oracle).claims.decided_keys();
         if keys.is_empty() {
             return Ok(());
         }
         for node in self.members() {
             let owners =
                 self.retry_until_ok(&format!("owners of claimed keys via node {node}"), || {
-                    let (shared, keys) = (self.shared(), keys.clone());
+                    let (context, keys) = (self.workload_context(), keys.clone());
                     async move {
-                        let mut inspector = Inspector::connect(shared, node).await?;
+                        let mut inspector = Inspector::connect(context, node).await?;
                         let mut owners = Vec::new();
                         for key in keys {
                             owners.push((key, inspector.owner(key).await?));
@@ -247,24 +254,24 @@ impl Simulation {
 
     /// Checks a full read at ALL against the oracle, and that it leaves all replicas identical.
     fn check_rows(&self) -> Result<(), String> {
-        let (shared, oracle, node) = (self.shared(), &self.oracle, self.any_member());
-        let before = {
+        let (context, oracle, node) = (self.workload_context(), &self.oracle, self.any_member());
+        let read_start = {
             let oracle = locked(oracle);
             oracle.begin_read(&oracle.keys(), Guarantee::All)
         };
         let (rows_at_all, counts) = self.retry_until_ok("reading everything at ALL", || {
-            let shared = shared.clone();
+            let context = context.clone();
             async move {
-                let mut inspector = Inspector::connect(shared, node).await?;
-                let rows_at_all = inspector.rows(Consistency::All).await?;
-                Ok((rows_at_all, inspector.counts(Consistency::All).await?))
+                let mut inspector = Inspector::connect(context, node).await?;
+                let rows_at_all = inspector.read_all_rows(Consistency::All).await?;
+                Ok((rows_at_all, inspector.read_counters(Consistency::All).await?))
             }
         })?;
         {
             let mut oracle = locked(oracle);
             for key in oracle.keys() {
                 let value = rows_at_all.get(&key).cloned().flatten();
-                oracle.observe(&before, key, &value, true, "final read at ALL");
+                oracle.observe(&read_start, key, &value, true, "final read at ALL");
             }
             for counter in oracle.counters() {
                 let count = counts.get(&counter).copied().unwrap_or(0);
@@ -273,23 +280,25 @@ impl Simulation {
             }
         }
         for node in self.members() {
-            let local = self.retry_until_ok(&format!("reading node {node} at ONE"), || {
-                let shared = self.shared();
-                async move {
-                    let mut inspector = Inspector::connect(shared, node).await?;
-                    let local = inspector.rows(Consistency::One).await?;
-                    Ok((local, inspector.counts(Consistency::One).await?))
-                }
-            })?;
+            let local_result =
+                self.retry_until_ok(&format!("reading node {node} at ONE"), || {
+                    let context = self.workload_context();
+                    async move {
+                        let mut inspector = Inspector::connect(context, node).await?;
+                        let local_result = inspector.read_all_rows(Consistency::One).await?;
+                        Ok((local_result, inspector.read_counters(Consistency::One).await?))
+                    }
+                })?;
             // Unacknowledged writes may still arrive, for example as hints.
             let mut oracle = locked(oracle);
             let reader = format!("node {node} at ONE, after a read at ALL");
-            let (rows, local_counts) = local;
+            let (rows, local_counts) = local_result;
             for key in oracle.keys() {
-                let (local, all) = (rows.get(&key), rows_at_all.get(&key));
-                let value = local.cloned().flatten();
-                if local != all && !oracle.is_current(key, &value) {
-                    let description = format!("{reader}: key {key} is {value:?} and not {all:?}");
+                let (local_result, value_at_all) = (rows.get(&key), rows_at_all.get(&key));
+                let value = local_result.cloned().flatten();
+                if local_result != value_at_all && !oracle.is_current(key, &value) {
+                    let description =
+                        format!("{reader}: key {key} is {value:?}, expected {value_at_all:?}");
                     oracle.record_violation(description);
                 }
             }
@@ -307,8 +316,10 @@ impl Simulation {
         let (deadline, node) = (self.now() + BATCH_REPLAY_TIMEOUT, self.any_member());
         loop {
             let rows_at_all = self.retry_until_ok("reading everything at ALL", || {
-                let shared = self.shared();
-                async move { Inspector::connect(shared, node).await?.rows(Consistency::All).await }
+                let context = self.workload_context();
+                async move {
+                    Inspector::connect(context, node).await?.read_all_rows(Consistency::All).await
+                }
             })?;
             let partial_batches = locked(&self.oracle).partial_batches(&rows_at_all);
             if partial_batches.is_empty() {
@@ -334,8 +345,8 @@ impl Simulation {
         keys: &[u64],
     ) -> Result<BTreeMap<u64, Value>, String> {
         self.retry_until_ok(&format!("reading node {node} at NODE_LOCAL"), || {
-            let (shared, keys) = (self.shared(), keys.to_vec());
-            async move { Inspector::connect(shared, node).await?.local_rows(&keys).await }
+            let (context, keys) = (self.workload_context(), keys.to_vec());
+            async move { Inspector::connect(context, node).await?.read_local_rows(&keys).await }
         })
     }
 
@@ -354,29 +365,29 @@ impl Simulation {
     /// be empty at once.
     fn await_empty_queues(&self) -> Result<(), String> {
         let deadline = self.now() + QUEUE_DRAIN_TIMEOUT;
-        let mut emptied = BTreeSet::new();
+        let mut drained = BTreeSet::new();
         loop {
-            let mut waiting = Vec::new();
+            let mut undrained = Vec::new();
             for machine in self.cluster.machines.iter().filter(|machine| machine.is_member()) {
                 let node = machine.node().ok_or("a node is down")?;
                 for queue in node.queues() {
                     let queue_id = (machine.number, queue.name);
                     if queue.size == 0 {
-                        emptied.insert(queue_id);
-                    } else if !emptied.contains(&queue_id) {
-                        waiting.push((machine.number, queue));
+                        drained.insert(queue_id);
+                    } else if !drained.contains(&queue_id) {
+                        undrained.push((machine.number, queue));
                     }
                 }
             }
-            if waiting.is_empty() {
+            if undrained.is_empty() {
                 return Ok(());
             }
             if self.now() > deadline {
                 return Err(format!(
-                    "queues did not drain within {QUEUE_DRAIN_TIMEOUT:?}: {waiting:?}"
+                    "queues did not drain within {QUEUE_DRAIN_TIMEOUT:?}: {undrained:?}"
                 ));
             }
-            self.run_for(STEP)?;
+            self.run_for(CHECK_INTERVAL)?;
         }
     }
 
@@ -414,12 +425,12 @@ impl Simulation {
                 let state = node.metadata().state();
                 states.push((state.epoch, state.schema.schema_version, state.encode()));
             }
-            if states.windows(2).all(|pair| matches!(pair, [one, other] if one == other)) {
+            if states.windows(2).all(|pair| matches!(pair, [first, second] if first == second)) {
                 return Ok(());
             }
             if self.now() > deadline {
-                let versions: Vec<_> = states.iter().map(|(version, ..)| *version).collect();
-                return Err(format!("metadata did not converge; epochs by node: {versions:?}"));
+                let epochs: Vec<_> = states.iter().map(|(epoch, ..)| *epoch).collect();
+                return Err(format!("metadata did not converge; epochs by node: {epochs:?}"));
             }
             self.run_for(RETRY_INTERVAL)?;
         }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Schema for the claims workload.
+/// Schema for the conditional insert workload.
 pub(crate) const TABLES: &[&str] = &[
     "CREATE KEYSPACE one WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
     "CREATE TABLE one.claims (k bigint PRIMARY KEY, owner text)",
@@ -39,12 +39,13 @@ impl Claims {
         if !claim.candidates.contains(owner) {
             return Some(format!("key {key} is owned by {owner}, which never claimed it"));
         }
-        let before = claim.owner.get_or_insert_with(|| owner.to_owned());
-        (before != owner).then(|| format!("key {key} changed owner from {before} to {owner}"))
+        let known_owner = claim.owner.get_or_insert_with(|| owner.to_owned());
+        (known_owner != owner)
+            .then(|| format!("key {key} changed owner from {known_owner} to {owner}"))
     }
 
     /// Returns the keys whose owner has been observed.
-    pub(crate) fn decided(&self) -> Vec<u64> {
+    pub(crate) fn decided_keys(&self) -> Vec<u64> {
         self.0.iter().filter(|(_, claim)| claim.owner.is_some()).map(|(key, _)| *key).collect()
     }
 }
@@ -58,11 +59,11 @@ mod tests {
         let mut claims = Claims::default();
         ["a", "b", "c"].into_iter().for_each(|claimant| claims.begin(1, claimant));
         claims.reject(1, "c");
-        assert!(claims.decided().is_empty());
+        assert!(claims.decided_keys().is_empty());
         assert!(claims.observe_owner(1, "c").is_some());
         assert_eq!(claims.observe_owner(1, "a"), None);
         assert_eq!(claims.observe_owner(1, "a"), None);
         assert!(claims.observe_owner(1, "b").is_some());
-        assert_eq!(claims.decided(), [1]);
+        assert_eq!(claims.decided_keys(), [1]);
     }
 }

@@ -46,7 +46,7 @@ impl ConsistencyModel {
     }
 
     /// Returns the guarantee of a success at `consistency`, if any.
-    pub(crate) fn strength(self, consistency: Consistency) -> Option<Guarantee> {
+    pub(crate) fn guarantee(self, consistency: Consistency) -> Option<Guarantee> {
         let is_quorum = match consistency {
             Consistency::All => return Some(Guarantee::All),
             // A hint satisfies ANY.
@@ -71,21 +71,24 @@ mod tests {
         use Consistency as C;
         let single_dc =
             ConsistencyModel { replication_factor: 3, multi_dc: false, replication_changes: false };
-        let quorums = |all_levels: ConsistencyModel| {
+        let quorum_levels = |model: ConsistencyModel| {
             let is_quorum = |consistency: &Consistency| {
-                all_levels.strength(*consistency) == Some(Guarantee::Quorum)
+                model.guarantee(*consistency) == Some(Guarantee::Quorum)
             };
             let all_levels =
                 [C::Quorum, C::LocalQuorum, C::EachQuorum, C::Two, C::One, C::LocalOne];
             all_levels.into_iter().filter(is_quorum).collect::<Vec<_>>()
         };
-        assert_eq!(quorums(single_dc), [C::Quorum, C::LocalQuorum, C::EachQuorum, C::Two]);
-        assert_eq!(quorums(ConsistencyModel { multi_dc: true, ..single_dc }), [C::Quorum, C::Two]);
-        let changing = ConsistencyModel { replication_changes: true, ..single_dc };
-        assert_eq!(quorums(changing), [C::Quorum, C::LocalQuorum, C::EachQuorum]);
-        assert_eq!(quorums(ConsistencyModel { replication_factor: 5, ..single_dc }).len(), 3);
+        assert_eq!(quorum_levels(single_dc), [C::Quorum, C::LocalQuorum, C::EachQuorum, C::Two]);
         assert_eq!(
-            (single_dc.strength(C::Any), single_dc.strength(C::All)),
+            quorum_levels(ConsistencyModel { multi_dc: true, ..single_dc }),
+            [C::Quorum, C::Two]
+        );
+        let changing = ConsistencyModel { replication_changes: true, ..single_dc };
+        assert_eq!(quorum_levels(changing), [C::Quorum, C::LocalQuorum, C::EachQuorum]);
+        assert_eq!(quorum_levels(ConsistencyModel { replication_factor: 5, ..single_dc }).len(), 3);
+        assert_eq!(
+            (single_dc.guarantee(C::Any), single_dc.guarantee(C::All)),
             (None, Some(Guarantee::All))
         );
     }

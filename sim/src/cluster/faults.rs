@@ -11,7 +11,7 @@ use helenus_platform::random::{Random, SeededRandom};
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fault {
     /// Start time, relative to the start of the fault phase.
-    pub at: Duration,
+    pub start_time: Duration,
     /// Duration of the fault.
     pub duration: Duration,
     /// Type and target of the fault.
@@ -23,16 +23,16 @@ pub struct Fault {
 pub enum FaultKind {
     /// Kills the process, keeping its written data. It restarts when the fault ends.
     Kill(usize),
-    /// Cuts power at a later sync, keeping only some unsynced data. The node restarts when the
-    /// fault ends.
-    PowerCut {
+    /// Simulates a power loss at a later sync, keeping only some unsynced data. The node restarts
+    /// when the fault ends.
+    PowerLoss {
         /// The affected node.
         node: usize,
-        /// Number of further syncs before the cut.
+        /// Number of further syncs before the power loss.
         syncs: u64,
-        /// A write may survive in part.
+        /// Whether a write may be torn.
         torn: bool,
-        /// Later writes may survive without earlier ones.
+        /// Whether later writes may survive without earlier ones.
         reorder: bool,
     },
     /// Pauses the process, like SIGSTOP.
@@ -40,15 +40,15 @@ pub enum FaultKind {
     /// Drops all traffic to and from the node, including client traffic.
     Isolate(usize),
     /// Drops traffic from the first node to the second.
-    CutOneWay(usize, usize),
+    OneWayPartition(usize, usize),
     /// Drops traffic between two nodes in both directions.
-    Cut(usize, usize),
+    Partition(usize, usize),
     /// Delays traffic from the first node to the second by up to this long.
     SlowLink(usize, usize, Duration),
     /// Reorders, delays and duplicates the node's inbound internode messages.
     Reorder(usize),
     /// Resets all connections between two nodes.
-    Reset(usize, usize),
+    ResetConnections(usize, usize),
     /// Offsets the wall clock by this many microseconds.
     ClockSkew(usize, i64),
     /// Speeds up the wall clock by this many parts per million.
@@ -64,15 +64,15 @@ pub enum FaultKind {
     /// Starts a new machine, whose node joins the cluster.
     Join(usize),
     /// Decommissions the node, unless too few would remain.
-    Leave(usize),
+    Decommission(usize),
     /// Changes the replication factor of the workload's keyspace.
     SetReplicationFactor(usize),
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (at, duration) = (self.at.as_secs_f64(), self.duration.as_secs_f64());
-        write!(formatter, "{at:8.3} s, for {duration:6.3} s: {:?}", self.kind)
+        let (start_time, duration) = (self.start_time.as_secs_f64(), self.duration.as_secs_f64());
+        write!(formatter, "{start_time:8.3} s, for {duration:6.3} s: {:?}", self.kind)
     }
 }
 
@@ -81,33 +81,38 @@ impl fmt::Display for Fault {
 pub enum FaultSet {
     /// No faults.
     None,
-    /// All faults except process kills and power cuts.
+    /// All faults except process kills and power losses.
     NoCrashes,
     /// All faults.
     All,
 }
 
-fn between(random: &SeededRandom, min: u64, max: u64) -> Duration {
+fn random_millis(random: &SeededRandom, min: u64, max: u64) -> Duration {
     Duration::from_millis(min + random.below(max.saturating_sub(min) + 1))
 }
 
-/// Generates a plan with about one fault every 1.5 s over `total`.
-pub(crate) fn plan(seed: u64, nodes: usize, total: Duration, fault_set: FaultSet) -> Vec<Fault> {
+/// Generates a plan with about one fault every 1.5 s over `total_duration`.
+pub(crate) fn plan(
+    seed: u64,
+    nodes: usize,
+    total_duration: Duration,
+    fault_set: FaultSet,
+) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
     let mut faults = Vec::new();
-    let mut at = Duration::ZERO;
+    let mut start_time = Duration::ZERO;
     loop {
-        at += between(&random, 100, 3_000);
-        if fault_set == FaultSet::None || nodes == 0 || at >= total {
+        start_time += random_millis(&random, 100, 3_000);
+        if fault_set == FaultSet::None || nodes == 0 || start_time >= total_duration {
             return faults;
         }
         let duration = match random.below(3) {
-            0 => between(&random, 50, 1_000),
-            1 => between(&random, 1_000, 5_000),
-            _ => between(&random, 5_000, 20_000),
+            0 => random_millis(&random, 50, 1_000),
+            1 => random_millis(&random, 1_000, 5_000),
+            _ => random_millis(&random, 5_000, 20_000),
         };
         let kind = random_fault(&random, nodes, fault_set);
-        faults.push(Fault { at, duration, kind });
+        faults.push(Fault { start_time, duration, kind });
     }
 }
 
@@ -118,77 +123,86 @@ pub(crate) const JOINING_NODES_MAX: usize = 2;
 pub(crate) fn topology_changes(seed: u64, nodes: usize, duration: Duration) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let at = between(&random, 200, millis / 2);
-    let later = at + between(&random, 0, millis / 2);
+    let start_time = random_millis(&random, 200, millis / 2);
+    let second_start = start_time + random_millis(&random, 0, millis / 2);
     let node = |max: usize| usize::try_from(random.below(max as u64)).unwrap_or(0);
     let changes = match random.below(10) {
-        0..3 => vec![(at, FaultKind::Join(nodes))],
-        3..5 => vec![(at, FaultKind::Join(nodes)), (later, FaultKind::Join(nodes + 1))],
-        5..7 if nodes > 3 => vec![(at, FaultKind::Leave(node(nodes)))],
-        _ => vec![(at, FaultKind::Join(nodes)), (later, FaultKind::Leave(node(nodes + 1)))],
+        0..3 => vec![(start_time, FaultKind::Join(nodes))],
+        3..5 => {
+            vec![(start_time, FaultKind::Join(nodes)), (second_start, FaultKind::Join(nodes + 1))]
+        }
+        5..7 if nodes > 3 => vec![(start_time, FaultKind::Decommission(node(nodes)))],
+        _ => vec![
+            (start_time, FaultKind::Join(nodes)),
+            (second_start, FaultKind::Decommission(node(nodes + 1))),
+        ],
     };
-    changes.into_iter().map(|(at, kind)| Fault { at, duration: Duration::ZERO, kind }).collect()
+    changes
+        .into_iter()
+        .map(|(start_time, kind)| Fault { start_time, duration: Duration::ZERO, kind })
+        .collect()
 }
 
 /// Maximum replication factor.
-pub(crate) const REPLICAS_MAX: usize = 3;
+pub(crate) const REPLICATION_FACTOR_MAX: usize = 3;
 
 /// Generates replication factor changes: a decrease from the maximum, usually followed by an
 /// increase.
 pub(crate) fn replication_changes(seed: u64, nodes: usize, duration: Duration) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let max = nodes.clamp(1, REPLICAS_MAX);
-    let at = between(&random, 200, millis / 2);
+    let max_factor = nodes.clamp(1, REPLICATION_FACTOR_MAX);
+    let start_time = random_millis(&random, 200, millis / 2);
     // Leave time for streaming after the first change.
-    let later = at + between(&random, millis / 8, millis / 2);
-    let below = |end: usize| usize::try_from(random.below(end as u64)).unwrap_or(0);
-    let fewer = 1 + below(max - 1);
+    let second_start = start_time + random_millis(&random, millis / 8, millis / 2);
+    let random_below = |end: usize| usize::try_from(random.below(end as u64)).unwrap_or(0);
+    let lower_factor = 1 + random_below(max_factor - 1);
     // A single node allows only one replication factor.
-    let more = (fewer + 1 + below(max - fewer)).min(max);
+    let higher_factor =
+        (lower_factor + 1 + random_below(max_factor - lower_factor)).min(max_factor);
     let changes = match random.below(10) {
-        0 => vec![(at, fewer)],
-        1 if fewer > 1 => vec![(at, fewer), (later, 1)],
-        _ => vec![(at, fewer), (later, more)],
+        0 => vec![(start_time, lower_factor)],
+        1 if lower_factor > 1 => vec![(start_time, lower_factor), (second_start, 1)],
+        _ => vec![(start_time, lower_factor), (second_start, higher_factor)],
     };
-    let fault = |(at, replicas)| Fault {
-        at,
+    let fault = |(start_time, factor)| Fault {
+        start_time,
         duration: Duration::ZERO,
-        kind: FaultKind::SetReplicationFactor(replicas),
+        kind: FaultKind::SetReplicationFactor(factor),
     };
     changes.into_iter().map(fault).collect()
 }
 
 /// Generates one or two disk faults. `nodes` must not be zero.
-pub(crate) fn disk_faults(seed: u64, nodes: usize, total: Duration) -> Vec<Fault> {
+pub(crate) fn disk_faults(seed: u64, nodes: usize, total_duration: Duration) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
-    let millis = u64::try_from(total.as_millis()).unwrap_or(u64::MAX);
+    let millis = u64::try_from(total_duration.as_millis()).unwrap_or(u64::MAX);
     let fault = |_| {
-        let at = between(&random, 200, millis);
-        let duration = between(&random, 10, 6_000);
+        let start_time = random_millis(&random, 200, millis);
+        let duration = random_millis(&random, 10, 6_000);
         let node = usize::try_from(random.below(nodes as u64)).unwrap_or(0);
         let kind = match random.below(3) {
             0 => FaultKind::FullDisk(node),
             1 => FaultKind::BrokenDisk(node),
             _ => FaultKind::FailingSyncs(node),
         };
-        Fault { at, duration, kind }
+        Fault { start_time, duration, kind }
     };
     (0..1 + random.below(2)).map(fault).collect()
 }
 
-/// `nodes` must not be zero.
+/// Picks a fault and its target nodes. `nodes` must not be zero.
 fn random_fault(random: &SeededRandom, nodes: usize, fault_set: FaultSet) -> FaultKind {
     let pick = || usize::try_from(random.below(nodes as u64)).unwrap_or(0);
     let node = pick();
     // Pick a different node if there is one.
     let offset = usize::try_from(random.below(nodes.saturating_sub(1) as u64)).unwrap_or(0);
-    let other = (node + 1 + offset) % nodes;
-    let signed = |max: u64| i64::try_from(random.below(2 * max)).unwrap_or(0) - max as i64;
+    let peer = (node + 1 + offset) % nodes;
+    let random_signed = |max: u64| i64::try_from(random.below(2 * max)).unwrap_or(0) - max as i64;
     let no_crashes = fault_set == FaultSet::NoCrashes;
     match random.below(100) {
         0..14 if !no_crashes => FaultKind::Kill(node),
-        14..32 if !no_crashes => FaultKind::PowerCut {
+        14..32 if !no_crashes => FaultKind::PowerLoss {
             node,
             syncs: 1 + random.below(20),
             torn: random.next_bool(0.5),
@@ -196,14 +210,14 @@ fn random_fault(random: &SeededRandom, nodes: usize, fault_set: FaultSet) -> Fau
         },
         0..45 => FaultKind::Pause(node),
         45..54 => FaultKind::Isolate(node),
-        54..63 => FaultKind::CutOneWay(node, other),
-        63..70 => FaultKind::Cut(node, other),
-        70..75 => FaultKind::SlowLink(node, other, between(random, 10, 2_000)),
+        54..63 => FaultKind::OneWayPartition(node, peer),
+        63..70 => FaultKind::Partition(node, peer),
+        70..75 => FaultKind::SlowLink(node, peer, random_millis(random, 10, 2_000)),
         75..83 => FaultKind::Reorder(node),
-        83..86 => FaultKind::Reset(node, other),
-        86..90 => FaultKind::ClockSkew(node, signed(10_000_000)),
-        90..94 => FaultKind::ClockDrift(node, signed(20_000)),
-        _ => FaultKind::SlowDisk(node, between(random, 1, 300)),
+        83..86 => FaultKind::ResetConnections(node, peer),
+        86..90 => FaultKind::ClockSkew(node, random_signed(10_000_000)),
+        90..94 => FaultKind::ClockDrift(node, random_signed(20_000)),
+        _ => FaultKind::SlowDisk(node, random_millis(random, 1, 300)),
     }
 }
 
@@ -213,12 +227,12 @@ mod tests {
     use crate::cluster::Options;
 
     /// Counts the replication factor increases in a plan.
-    fn count_increases(faults: &[Fault], mut before: usize) -> usize {
+    fn count_increases(faults: &[Fault], mut previous_factor: usize) -> usize {
         let mut count = 0;
         for fault in faults {
             if let FaultKind::SetReplicationFactor(replicas) = fault.kind {
-                count += usize::from(replicas > before);
-                before = replicas;
+                count += usize::from(replicas > previous_factor);
+                previous_factor = replicas;
             }
         }
         count
@@ -226,51 +240,56 @@ mod tests {
 
     #[test]
     fn plan_is_deterministic_and_within_duration() {
-        let long = Duration::from_secs(600);
-        let generated = plan(7, 3, long, FaultSet::All);
-        assert_eq!(generated, plan(7, 3, long, FaultSet::All));
-        assert_ne!(generated, plan(8, 3, long, FaultSet::All));
-        assert!(generated.len() > 200 && generated.iter().all(|fault| fault.at < long));
+        let duration = Duration::from_secs(600);
+        let generated = plan(7, 3, duration, FaultSet::All);
+        assert_eq!(generated, plan(7, 3, duration, FaultSet::All));
+        assert_ne!(generated, plan(8, 3, duration, FaultSet::All));
+        assert!(generated.len() > 200 && generated.iter().all(|fault| fault.start_time < duration));
         let is_crash =
-            |fault: &Fault| matches!(fault.kind, FaultKind::Kill(_) | FaultKind::PowerCut { .. });
+            |fault: &Fault| matches!(fault.kind, FaultKind::Kill(_) | FaultKind::PowerLoss { .. });
         assert!(generated.iter().any(is_crash));
-        assert!(!plan(7, 3, long, FaultSet::NoCrashes).iter().any(is_crash));
-        assert_eq!(plan(7, 3, long, FaultSet::None), []);
+        assert!(!plan(7, 3, duration, FaultSet::NoCrashes).iter().any(is_crash));
+        assert_eq!(plan(7, 3, duration, FaultSet::None), []);
     }
 
     #[test]
     fn disk_faults_cover_every_kind() {
         let generated = |seed| disk_faults(seed, 3, Duration::from_secs(12));
-        let all: Vec<Fault> = (0..100).flat_map(generated).collect();
+        let faults: Vec<Fault> = (0..100).flat_map(generated).collect();
         let is_full = |fault: &&Fault| matches!(fault.kind, FaultKind::FullDisk(0..3));
         let is_broken = |fault: &&Fault| matches!(fault.kind, FaultKind::BrokenDisk(0..3));
-        let (full, broken) = (all.iter().filter(is_full), all.iter().filter(is_broken));
-        let counts = (all.len(), full.count(), broken.count());
+        let (full_disks, broken_disks) =
+            (faults.iter().filter(is_full), faults.iter().filter(is_broken));
+        let counts = (faults.len(), full_disks.count(), broken_disks.count());
         assert!(counts.0 > 120 && counts.1 > 20 && counts.2 > 20, "{counts:?}");
         assert!(counts.0 - counts.1 - counts.2 > 20, "{counts:?}");
     }
 
     #[test]
     fn replication_factor_increases_and_decreases() {
-        let (mut seen, mut raised) = ([0; REPLICAS_MAX + 1], 0);
+        let (mut factor_counts, mut increases) = ([0; REPLICATION_FACTOR_MAX + 1], 0);
         for seed in 0..100 {
-            let mut before = 3;
+            let mut previous_factor = 3;
             let generated = replication_changes(seed, 5, Duration::from_secs(12));
-            raised += count_increases(&generated, before);
+            increases += count_increases(&generated, previous_factor);
             for fault in generated {
                 let FaultKind::SetReplicationFactor(replicas) = fault.kind else {
                     panic!("{fault}")
                 };
-                assert_ne!(replicas, before);
-                (before, seen[replicas]) = (replicas, seen[replicas] + 1);
+                assert_ne!(replicas, previous_factor);
+                (previous_factor, factor_counts[replicas]) =
+                    (replicas, factor_counts[replicas] + 1);
             }
             let single_node = replication_changes(seed, 1, Duration::from_secs(12));
             assert!(
                 single_node.iter().all(|fault| fault.kind == FaultKind::SetReplicationFactor(1))
             );
         }
-        assert!(seen[0] == 0 && seen[1..].iter().all(|count| *count > 10), "{seen:?}");
-        assert!(raised > 70, "{raised}");
+        assert!(
+            factor_counts[0] == 0 && factor_counts[1..].iter().all(|count| *count > 10),
+            "{factor_counts:?}"
+        );
+        assert!(increases > 70, "{increases}");
     }
 
     #[test]
@@ -280,31 +299,31 @@ mod tests {
             let options = Options::new(*seed);
             let nodes = options.nodes.max(2);
             let plan = Options { replication_changes: true, nodes, ..options }.plan();
-            count_increases(&plan, nodes.min(REPLICAS_MAX)) > 0
+            count_increases(&plan, nodes.min(REPLICATION_FACTOR_MAX)) > 0
         };
         assert!((0..3).filter(is_raised).count() > 1);
     }
 
     #[test]
     fn plans_contain_joins_and_leave_only_after_joining() {
-        let (mut joined, mut left) = (0, 0);
+        let (mut joins, mut decommissions) = (0, 0);
         for seed in 0..100 {
             let mut members = 3;
             for fault in topology_changes(seed, 3, Duration::from_secs(12)) {
                 match fault.kind {
                     FaultKind::Join(node) => {
                         assert_eq!(node, members);
-                        (members, joined) = (members + 1, joined + 1);
+                        (members, joins) = (members + 1, joins + 1);
                     }
-                    FaultKind::Leave(node) => {
+                    FaultKind::Decommission(node) => {
                         assert!(node < members);
-                        left += 1;
+                        decommissions += 1;
                     }
                     other => panic!("{other:?} is not a topology change"),
                 }
             }
             assert!((4..=3 + JOINING_NODES_MAX).contains(&members), "{members}");
         }
-        assert!(joined > 100 && left > 20, "{joined} joined, {left} left");
+        assert!(joins > 100 && decommissions > 20, "{joins} joined, {decommissions} left");
     }
 }

@@ -1,7 +1,7 @@
 //! Hint convergence check: every acknowledged write reaches every replica without read repair.
 //!
-//! Hinted handoff does not guarantee this for all writes. Each pair of a written row and one of
-//! its final replicas is either checked or counted under its exemption in [`HintCoverage`].
+//! Hinted handoff does not guarantee this for all writes. Each (written row, final replica) pair is
+//! either checked or counted as exempt in [`HintCoverage`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use crate::workload::locked;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Coverage of the hint convergence check, in pairs of an acknowledged row write and a replica.
+/// Coverage of the hint convergence check, counted in (acknowledged row write, replica) pairs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HintCoverage {
     /// The replica was required to hold the write or a newer one.

@@ -8,7 +8,7 @@ use helenus_common::HostId;
 use helenus_storage::sstable::murmur3_token;
 
 use super::workload::partition_key;
-use super::{RANGE_MOVEMENT_TIMEOUT, STEP, Simulation};
+use super::{CHECK_INTERVAL, RANGE_MOVEMENT_TIMEOUT, Simulation};
 use crate::harness::machine::Machine;
 use crate::workload::locked;
 
@@ -62,11 +62,15 @@ impl Simulation {
 
     /// Decommissions the node if enough others remain for all replicas.
     pub(super) fn request_decommission(&self, machine: &Machine) {
-        let stays = |other: &&Machine| other.is_member() && !other.should_leave();
-        let others =
-            self.cluster.machines.iter().filter(stays).filter(|m| m.number != machine.number);
+        let is_remaining = |other: &&Machine| other.is_member() && !other.should_leave();
+        let others = self
+            .cluster
+            .machines
+            .iter()
+            .filter(is_remaining)
+            .filter(|m| m.number != machine.number);
         let others: Vec<&Machine> = others.collect();
-        if machine.is_member() && self.can_have_all_replicas(&others) {
+        if machine.is_member() && self.can_satisfy_replication_factor(&others) {
             machine.decommission();
         } else {
             self.cluster.log.append(&format!(
@@ -78,7 +82,7 @@ impl Simulation {
 
     /// Waits for all decommissions, then restarts the decommissioned nodes to check that they
     /// cannot rejoin.
-    pub(super) fn await_left(&self) -> Result<(), String> {
+    pub(super) fn await_left_and_check_no_rejoin(&self) -> Result<(), String> {
         self.await_decommissions("did not finish decommissioning")?;
         for machine in self.cluster.machines.iter().filter(|machine| machine.has_left()) {
             machine.start_after_leaving();
@@ -89,15 +93,18 @@ impl Simulation {
     fn await_decommissions(&self, failure: &str) -> Result<(), String> {
         let deadline = self.now() + RANGE_MOVEMENT_TIMEOUT;
         loop {
-            let stays = |machine: &&Machine| machine.should_leave() && !machine.has_left();
-            let Some(machine) = self.cluster.machines.iter().find(stays) else { return Ok(()) };
+            let is_decommissioning =
+                |machine: &&Machine| machine.should_leave() && !machine.has_left();
+            let Some(machine) = self.cluster.machines.iter().find(is_decommissioning) else {
+                return Ok(());
+            };
             if self.now() > deadline {
                 return Err(format!(
                     "node {} {failure}: {:?}",
                     machine.number, self.cluster.runtime
                 ));
             }
-            self.run_for(STEP)?;
+            self.run_for(CHECK_INTERVAL)?;
         }
     }
 

@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use helenus_cluster::state::ClusterState;
 use helenus_common::config::{Config, DurabilityMode};
-use helenus_platform::disk::PowerCutOptions;
+use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::net::Latency;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::Runtime;
@@ -60,11 +60,11 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for a bootstrap or decommission to finish after all faults end.
 const RANGE_MOVEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between harness checks.
-const STEP: Duration = Duration::from_millis(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval between metadata comparisons and queue checks.
-const METADATA_STEP: Duration = Duration::from_millis(20);
-/// Maximum time that a power cut waits for its triggering sync.
-const POWER_CUT_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+const METADATA_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum time that a power loss waits for its triggering sync.
+const POWER_LOSS_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed for every node to serve again after all faults end.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -110,7 +110,7 @@ pub enum Workload {
     /// Schema changes only.
     Schema,
     /// Contended `INSERT ... IF NOT EXISTS` only.
-    Claims,
+    ConditionalInserts,
     /// QUORUM reads and writes of keys that are written once, with a fixed coordinator per client.
     UniqueKeys,
 }
@@ -127,7 +127,7 @@ impl Options {
         Self {
             seed,
             nodes,
-            replication_factor: faults::REPLICAS_MAX,
+            replication_factor: faults::REPLICATION_FACTOR_MAX,
             stream_bytes_per_second: Config::default().stream_throughput,
             clients: 4,
             duration: Duration::from_secs(12),
@@ -146,7 +146,7 @@ impl Options {
     #[must_use]
     pub fn plan(&self) -> Vec<Fault> {
         let seed = self.seed ^ 0xfa_0175;
-        let mut plan = faults::plan(seed, self.machines(), self.duration, self.fault_set);
+        let mut plan = faults::plan(seed, self.machine_count(), self.duration, self.fault_set);
         if self.topology_changes {
             plan.extend(faults::topology_changes(self.seed ^ 0x30_7e5, self.nodes, self.duration));
         }
@@ -160,7 +160,7 @@ impl Options {
         if self.disk_faults {
             plan.extend(faults::disk_faults(self.seed ^ 0xd1_5c5, self.nodes, self.duration));
         }
-        plan.sort_by_key(|fault| fault.at);
+        plan.sort_by_key(|fault| fault.start_time);
         plan
     }
 
@@ -184,7 +184,7 @@ impl Options {
     }
 
     /// Returns the number of machines, including those that join later.
-    fn machines(&self) -> usize {
+    fn machine_count(&self) -> usize {
         self.nodes + if self.topology_changes { faults::JOINING_NODES_MAX } else { 0 }
     }
 }
@@ -199,7 +199,7 @@ pub struct Report {
     /// Successful requests in the fault phase. A random plan can legitimately prevent all of them.
     pub progress_during_faults: Progress,
     /// `None` if hint convergence was not checked: the run failed earlier, or its workload is
-    /// [`Workload::Schema`] or [`Workload::Claims`].
+    /// [`Workload::Schema`] or [`Workload::ConditionalInserts`].
     pub hint_coverage: Option<HintCoverage>,
     /// Invariant violations.
     pub violations: Vec<String>,
@@ -253,22 +253,22 @@ pub fn run_plan(options: &Options, plan: &[Fault]) -> Report {
 #[must_use]
 pub fn shrink(options: &Options, plan: &[Fault]) -> Vec<Fault> {
     let fails = |plan: &[Fault]| !run_plan(options, plan).violations.is_empty();
-    let mut needed = plan.to_vec();
-    let mut chunk = needed.len().div_ceil(2);
+    let mut minimized = plan.to_vec();
+    let mut chunk = minimized.len().div_ceil(2);
     while chunk > 0 {
-        let mut at = 0;
-        while at < needed.len() {
-            let mut candidate = needed.clone();
-            candidate.drain(at..(at + chunk).min(needed.len()));
+        let mut start = 0;
+        while start < minimized.len() {
+            let mut candidate = minimized.clone();
+            candidate.drain(start..(start + chunk).min(minimized.len()));
             if fails(&candidate) {
-                needed = candidate;
+                minimized = candidate;
             } else {
-                at += chunk;
+                start += chunk;
             }
         }
         chunk = if chunk == 1 { 0 } else { chunk.div_ceil(2) };
     }
-    needed
+    minimized
 }
 
 /// The start or end of a fault.
@@ -278,11 +278,11 @@ enum Action {
     End(FaultKind),
 }
 
-/// A power cut waiting for its triggering sync.
-struct PendingPowerCut {
+/// A power loss waiting for its triggering sync.
+struct PendingPowerLoss {
     node: usize,
-    options: PowerCutOptions,
-    until: Duration,
+    options: PowerLossOptions,
+    deadline: Duration,
 }
 
 /// One run: a cluster, its workload's oracle and the state of the invariant checks.
@@ -294,7 +294,7 @@ struct Simulation {
     replication_queue: Arc<Mutex<ReplicationQueue>>,
     /// Encoded metadata by epoch, as observed on any node.
     metadata: Mutex<BTreeMap<u64, Vec<u8>>>,
-    last_compared: Mutex<Duration>,
+    last_metadata_check: Mutex<Duration>,
     /// A metadata snapshot for each observed `ownership_epoch`.
     ownerships: Mutex<BTreeMap<u64, Arc<ClusterState>>>,
     progress_during_faults: Cell<Progress>,
@@ -303,7 +303,7 @@ struct Simulation {
 
 impl Simulation {
     fn new(options: &Options) -> Self {
-        let mut cluster = SimCluster::new(options.seed, options.machines())
+        let mut cluster = SimCluster::new(options.seed, options.machine_count())
             .configure(|number, config| options.configure_node(number, config));
         for machine in &mut cluster.machines {
             machine.disk.set_cache_miss_probability(0.2);
@@ -323,14 +323,14 @@ impl Simulation {
             oracle: Arc::new(Mutex::new(oracle)),
             replication_queue: Arc::default(),
             metadata: Mutex::default(),
-            last_compared: Mutex::default(),
+            last_metadata_check: Mutex::default(),
             ownerships: Mutex::default(),
             progress_during_faults: Cell::default(),
             hint_coverage: Cell::default(),
         }
     }
 
-    fn shared(&self) -> WorkloadContext {
+    fn workload_context(&self) -> WorkloadContext {
         WorkloadContext {
             oracle: self.oracle.clone(),
             log: self.cluster.log.clone(),
@@ -360,26 +360,26 @@ impl Simulation {
         }
         self.await_all_serving(STARTUP_TIMEOUT)?;
         self.create_tables()?;
-        let shared = self.shared();
+        let context = self.workload_context();
         for number in 0..self.options.clients {
-            shared.active_clients.fetch_add(1, Ordering::SeqCst);
-            let client = ClientTask::new(number, self.cluster.random.next_u64(), shared.clone());
+            context.active_clients.fetch_add(1, Ordering::SeqCst);
+            let client = ClientTask::new(number, self.cluster.random.next_u64(), context.clone());
             self.cluster.runtime.spawn("client", Box::pin(client.run()));
         }
         self.await_progress("before faults")?;
         self.inject_faults(plan)?;
         self.progress_during_faults.set(self.take_progress());
         self.heal();
-        self.await_healed()?;
+        self.await_recovery()?;
         self.await_progress("after healing")?;
-        shared.stop.store(true, Ordering::SeqCst);
+        context.stop.store(true, Ordering::SeqCst);
         // Each client finishes its request and then verifies its private table.
-        let end = self.now() + 2 * RECOVERY_TIMEOUT;
-        while shared.active_clients.load(Ordering::SeqCst) > 0 {
-            if self.now() > end {
+        let deadline = self.now() + 2 * RECOVERY_TIMEOUT;
+        while context.active_clients.load(Ordering::SeqCst) > 0 {
+            if self.now() > deadline {
                 return Err("clients did not finish: requests are stuck".to_owned());
             }
-            self.run_for(STEP)?;
+            self.run_for(CHECK_INTERVAL)?;
         }
         self.check_invariants()
     }
@@ -392,9 +392,9 @@ impl Simulation {
     fn run_for(&self, duration: Duration) -> Result<(), String> {
         let end = self.now() + duration;
         while self.now() < end {
-            let before = self.now();
-            self.cluster.runtime.run_for(STEP.min(end.saturating_sub(before)));
-            if self.now() == before {
+            let step_start = self.now();
+            self.cluster.runtime.run_for(CHECK_INTERVAL.min(end.saturating_sub(step_start)));
+            if self.now() == step_start {
                 return Err(format!("simulation made no progress: {:?}", self.cluster.runtime));
             }
             for machine in &self.cluster.machines {
@@ -402,11 +402,14 @@ impl Simulation {
                     return Err(format!("node {}: {reason}", machine.number));
                 }
                 if machine.has_left() && !machine.should_leave() {
-                    return Err(format!("node {} left without a request", machine.number));
+                    return Err(format!(
+                        "node {} left the cluster without being decommissioned",
+                        machine.number
+                    ));
                 }
             }
-            let mut last_compared = locked(&self.last_compared);
-            if *last_compared + METADATA_STEP <= self.now() {
+            let mut last_compared = locked(&self.last_metadata_check);
+            if *last_compared + METADATA_CHECK_INTERVAL <= self.now() {
                 *last_compared = self.now();
                 self.compare_metadata();
                 self.check_queues()?;
@@ -420,63 +423,65 @@ impl Simulation {
         let start = self.now();
         let mut actions: Vec<(Duration, Action)> = Vec::new();
         for fault in plan {
-            actions.push((fault.at, Action::Begin(fault.kind.clone())));
-            actions.push((fault.at + fault.duration, Action::End(fault.kind.clone())));
+            actions.push((fault.start_time, Action::Begin(fault.kind.clone())));
+            actions.push((fault.start_time + fault.duration, Action::End(fault.kind.clone())));
         }
         actions.sort_by_key(|(at, _)| *at);
         let mut actions: VecDeque<_> = actions.into();
-        let mut pending_cuts: Vec<PendingPowerCut> = Vec::new();
+        let mut pending_losses: Vec<PendingPowerLoss> = Vec::new();
         while self.now() < start + self.options.duration {
-            let due = actions.front().is_some_and(|(at, _)| start + *at <= self.now());
-            if due && let Some((_, action)) = actions.pop_front() {
-                self.apply_action(&action, &mut pending_cuts);
+            let is_action_due = actions.front().is_some_and(|(at, _)| start + *at <= self.now());
+            if is_action_due && let Some((_, action)) = actions.pop_front() {
+                self.apply_action(&action, &mut pending_losses);
                 continue;
             }
-            let is_due = |cut: &PendingPowerCut| {
-                let disk = self.cluster.machines.get(cut.node).map(|machine| &machine.disk);
-                self.now() >= cut.until || disk.is_some_and(|disk| disk.is_powered_off())
+            let is_due = |power_loss: &PendingPowerLoss| {
+                let disk = self.cluster.machines.get(power_loss.node).map(|machine| &machine.disk);
+                self.now() >= power_loss.deadline || disk.is_some_and(|disk| disk.is_powered_off())
             };
-            for cut in pending_cuts.extract_if(.., |cut| is_due(cut)) {
-                self.cut_power(&cut);
+            for power_loss in pending_losses.extract_if(.., |power_loss| is_due(power_loss)) {
+                self.trigger_power_loss(&power_loss);
             }
-            self.run_for(STEP)?;
+            self.run_for(CHECK_INTERVAL)?;
         }
-        // Trigger any power cuts still pending at the end of the fault phase.
-        pending_cuts.iter().for_each(|cut| self.cut_power(cut));
+        // Trigger any power losses still pending at the end of the fault phase.
+        pending_losses.iter().for_each(|power_loss| self.trigger_power_loss(power_loss));
         Ok(())
     }
 
-    fn cut_power(&self, cut: &PendingPowerCut) {
-        let Some(machine) = self.cluster.machines.get(cut.node) else { return };
-        self.cluster.log.append(&format!("--- node {} loses power", cut.node));
-        machine.lose_power(cut.options);
+    fn trigger_power_loss(&self, power_loss: &PendingPowerLoss) {
+        let Some(machine) = self.cluster.machines.get(power_loss.node) else { return };
+        self.cluster.log.append(&format!("--- node {} loses power", power_loss.node));
+        machine.lose_power(power_loss.options);
     }
 
-    fn apply_action(&self, action: &Action, pending_cuts: &mut Vec<PendingPowerCut>) {
-        let (kind, begins) = match action {
+    fn apply_action(&self, action: &Action, pending_losses: &mut Vec<PendingPowerLoss>) {
+        let (kind, is_start) = match action {
             Action::Begin(kind) => (kind, true),
             Action::End(kind) => (kind, false),
         };
         self.cluster
             .log
-            .append(&format!("--- {} {kind:?}", if begins { "begins:" } else { "ends:" }));
+            .append(&format!("--- {} {kind:?}", if is_start { "begins:" } else { "ends:" }));
         let ip = |node: usize| machine::ip(node);
         let Some(machine) = self.cluster.machines.get(primary_node(kind)) else { return };
-        match (kind, begins) {
+        match (kind, is_start) {
             (FaultKind::Kill(_), true) => machine.kill(),
-            (FaultKind::PowerCut { node, syncs, torn, reorder }, true) => {
-                machine.disk.cut_at_sync(machine.disk.syncs() + syncs);
-                let options = PowerCutOptions { torn: *torn, reorder: *reorder };
-                pending_cuts.push(PendingPowerCut {
+            (FaultKind::PowerLoss { node, syncs, torn, reorder }, true) => {
+                machine.disk.crash_at_sync(machine.disk.syncs() + syncs);
+                let options = PowerLossOptions { torn: *torn, reorder: *reorder };
+                pending_losses.push(PendingPowerLoss {
                     node: *node,
                     options,
-                    until: self.now() + POWER_CUT_SYNC_TIMEOUT,
+                    deadline: self.now() + POWER_LOSS_SYNC_TIMEOUT,
                 });
             }
-            (FaultKind::Kill(node) | FaultKind::PowerCut { node, .. }, false) => {
-                // The power cut may still be waiting for its sync.
-                for cut in pending_cuts.extract_if(.., |cut| cut.node == *node) {
-                    self.cut_power(&cut);
+            (FaultKind::Kill(node) | FaultKind::PowerLoss { node, .. }, false) => {
+                // The power loss may still be waiting for its sync.
+                for power_loss in
+                    pending_losses.extract_if(.., |power_loss| power_loss.node == *node)
+                {
+                    self.trigger_power_loss(&power_loss);
                 }
                 self.reconnect(*node);
                 machine.start();
@@ -488,31 +493,35 @@ impl Simulation {
             (FaultKind::Pause(_), false) => machine.group.resume(),
             (FaultKind::Isolate(node), true) => self.cluster.network.isolate(ip(*node)),
             (FaultKind::Isolate(node), false) => self.reconnect(*node),
-            (FaultKind::CutOneWay(from, to), true) => self.cluster.network.cut(ip(*from), ip(*to)),
-            (FaultKind::CutOneWay(from, to), false) => {
+            (FaultKind::OneWayPartition(from, to), true) => {
+                self.cluster.network.block_link(ip(*from), ip(*to))
+            }
+            (FaultKind::OneWayPartition(from, to), false) => {
                 self.cluster.network.heal(ip(*from), ip(*to))
             }
-            (FaultKind::Cut(from, to), true) => {
+            (FaultKind::Partition(from, to), true) => {
                 self.cluster.network.partition(&[ip(*from)], &[ip(*to)])
             }
-            (FaultKind::Cut(from, to), false) => {
+            (FaultKind::Partition(from, to), false) => {
                 self.cluster.network.heal(ip(*from), ip(*to));
                 self.cluster.network.heal(ip(*to), ip(*from));
             }
             (FaultKind::SlowLink(from, to, max_delay), _) => {
-                let slow = Latency {
+                let slow_latency = Latency {
                     max: *max_delay,
                     spike_probability: 0.1,
                     spike_max: *max_delay,
                     ..Latency::default()
                 };
-                let delays = if begins { slow } else { Latency::default() };
-                self.cluster.network.set_link_latency(ip(*from), ip(*to), delays);
+                let latency = if is_start { slow_latency } else { Latency::default() };
+                self.cluster.network.set_link_latency(ip(*from), ip(*to), latency);
             }
-            (FaultKind::Reorder(_), begins) => machine.set_reordering(begins),
-            (FaultKind::Reset(one, other), _) => self.cluster.network.reset(ip(*one), ip(*other)),
-            (FaultKind::ClockSkew(_, micros), true) => machine.group.step_wall(*micros),
-            (FaultKind::ClockSkew(_, micros), false) => machine.group.step_wall(-micros),
+            (FaultKind::Reorder(_), is_start) => machine.set_reordering(is_start),
+            (FaultKind::ResetConnections(first, second), _) => {
+                self.cluster.network.reset(ip(*first), ip(*second))
+            }
+            (FaultKind::ClockSkew(_, micros), true) => machine.group.step_wall_clock(*micros),
+            (FaultKind::ClockSkew(_, micros), false) => machine.group.step_wall_clock(-micros),
             (FaultKind::ClockDrift(_, rate), true) => machine.group.set_drift(*rate),
             (FaultKind::ClockDrift(..), false) => machine.group.set_drift(0),
             (FaultKind::SlowDisk(_, max_delay), true) => {
@@ -523,17 +532,19 @@ impl Simulation {
             (FaultKind::FullDisk(_), true) => machine.fail_disk(|disk| disk.set_full(true)),
             (FaultKind::FullDisk(_), false) => machine.disk.set_full(false),
             (FaultKind::BrokenDisk(_), true) => {
-                machine.fail_disk(|disk| disk.fail_after_calls(0, ErrorKind::Other));
+                machine.fail_disk(|disk| disk.fail_after_io_ops(0, ErrorKind::Other));
             }
             (FaultKind::FailingSyncs(_), true) => machine.fail_disk(|disk| disk.fail_sync(true)),
             (FaultKind::BrokenDisk(_) | FaultKind::FailingSyncs(_), false) => machine.restart(),
             (FaultKind::Join(_), true) => machine.power_on(),
-            (FaultKind::Leave(_), true) => self.request_decommission(machine),
+            (FaultKind::Decommission(_), true) => self.request_decommission(machine),
             (FaultKind::SetReplicationFactor(replicas), true) => {
                 self.request_replication_factor(*replicas)
             }
             (
-                FaultKind::Join(_) | FaultKind::Leave(_) | FaultKind::SetReplicationFactor(_),
+                FaultKind::Join(_)
+                | FaultKind::Decommission(_)
+                | FaultKind::SetReplicationFactor(_),
                 false,
             ) => {}
         }
@@ -544,10 +555,10 @@ impl Simulation {
         let clients = (0..self.options.clients).map(|client| {
             std::net::IpAddr::from([10, 0, 1, u8::try_from(client + 1).unwrap_or(u8::MAX)])
         });
-        let others = (0..self.cluster.machines.len()).map(machine::ip).chain(clients);
-        for other in others.filter(|other| *other != machine::ip(node)) {
-            self.cluster.network.heal(machine::ip(node), other);
-            self.cluster.network.heal(other, machine::ip(node));
+        let peers = (0..self.cluster.machines.len()).map(machine::ip).chain(clients);
+        for peer in peers.filter(|peer| *peer != machine::ip(node)) {
+            self.cluster.network.heal(machine::ip(node), peer);
+            self.cluster.network.heal(peer, machine::ip(node));
         }
     }
 
@@ -561,7 +572,7 @@ impl Simulation {
             }
             machine.group.resume();
             machine.group.set_worker_delay(Duration::ZERO);
-            machine.group.heal_clock();
+            machine.group.reset_clock();
             machine.set_reordering(false);
             machine.disk.set_full(false);
             if machine.has_disk_failed() {
@@ -587,14 +598,14 @@ impl Simulation {
 fn primary_node(kind: &FaultKind) -> usize {
     match kind {
         FaultKind::Kill(node)
-        | FaultKind::PowerCut { node, .. }
+        | FaultKind::PowerLoss { node, .. }
         | FaultKind::Pause(node)
         | FaultKind::Isolate(node)
-        | FaultKind::CutOneWay(node, _)
-        | FaultKind::Cut(node, _)
+        | FaultKind::OneWayPartition(node, _)
+        | FaultKind::Partition(node, _)
         | FaultKind::SlowLink(node, ..)
         | FaultKind::Reorder(node)
-        | FaultKind::Reset(node, _)
+        | FaultKind::ResetConnections(node, _)
         | FaultKind::ClockSkew(node, _)
         | FaultKind::ClockDrift(node, _)
         | FaultKind::SlowDisk(node, _)
@@ -602,7 +613,7 @@ fn primary_node(kind: &FaultKind) -> usize {
         | FaultKind::BrokenDisk(node)
         | FaultKind::FailingSyncs(node)
         | FaultKind::Join(node)
-        | FaultKind::Leave(node) => *node,
+        | FaultKind::Decommission(node) => *node,
         FaultKind::SetReplicationFactor(_) => 0,
     }
 }

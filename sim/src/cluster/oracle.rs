@@ -104,7 +104,7 @@ pub(crate) struct Oracle {
     /// Whether ranges may move. An unacknowledged write seen below QUORUM may then be lost, because
     /// new replicas may stream from other nodes.
     ownership_may_change: bool,
-    /// State of the claims workload.
+    /// State of the conditional insert workload.
     pub(crate) claims: Claims,
     pub(crate) progress: Progress,
     pub(crate) acknowledged_writes: Vec<AcknowledgedWrite>,
@@ -127,8 +127,8 @@ impl Oracle {
     /// Returns a unique timestamp close to `preferred`.
     pub(crate) fn timestamp(&mut self, preferred: Timestamp, client: u64) -> Timestamp {
         // The last two digits identify the client, and the rest order its writes.
-        let number = i64::try_from(client % 100).unwrap_or(0);
-        let mut timestamp = preferred - preferred.rem_euclid(100) + number;
+        let client_suffix = i64::try_from(client % 100).unwrap_or(0);
+        let mut timestamp = preferred - preferred.rem_euclid(100) + client_suffix;
         while self.keys.values().any(|key| key.writes.contains_key(&timestamp)) {
             timestamp += 100;
         }
@@ -136,8 +136,8 @@ impl Oracle {
     }
 
     pub(crate) fn begin(&mut self, write: &Write) {
-        for (number, value) in &write.keys {
-            let key = self.keys.entry(*number).or_default();
+        for (key_id, value) in &write.keys {
+            let key = self.keys.entry(*key_id).or_default();
             key.writes.insert(write.timestamp, value.clone());
         }
     }
@@ -147,15 +147,15 @@ impl Oracle {
         if guarantee == Guarantee::Weak && self.ignore_weak_acks {
             return;
         }
-        for (number, _) in &write.keys {
-            self.keys.entry(*number).or_default().raise_floor(write.timestamp, guarantee);
+        for (key_id, _) in &write.keys {
+            self.keys.entry(*key_id).or_default().raise_floor(write.timestamp, guarantee);
         }
     }
 
     /// Records that the write definitely had no effect.
     pub(crate) fn reject(&mut self, write: &Write) {
-        for (number, _) in &write.keys {
-            self.keys.entry(*number).or_default().writes.remove(&write.timestamp);
+        for (key_id, _) in &write.keys {
+            self.keys.entry(*key_id).or_default().writes.remove(&write.timestamp);
         }
     }
 
@@ -166,8 +166,8 @@ impl Oracle {
 
     /// Captures the floors of `keys` at the start of a read.
     pub(crate) fn begin_read(&self, keys: &[u64], guarantee: Guarantee) -> ReadStart {
-        let floor = |number: &u64| self.keys.get(number).map_or(0, |key| key.floor(guarantee));
-        let floors = keys.iter().map(|number| (*number, floor(number))).collect();
+        let floor = |key_id: &u64| self.keys.get(key_id).map_or(0, |key| key.floor(guarantee));
+        let floors = keys.iter().map(|key_id| (*key_id, floor(key_id))).collect();
         ReadStart { guarantee, floors }
     }
 
@@ -176,19 +176,19 @@ impl Oracle {
     pub(crate) fn observe(
         &mut self,
         start: &ReadStart,
-        number: u64,
+        key_id: u64,
         value: &Value,
         is_monotonic: bool,
         reader: &str,
     ) {
         self.checks += 1;
-        let floor = start.floors.get(&number).copied().unwrap_or(0);
+        let floor = start.floors.get(&key_id).copied().unwrap_or(0);
         let ownership_may_change = self.ownership_may_change;
-        let key = self.keys.entry(number).or_default();
+        let key = self.keys.entry(key_id).or_default();
         let is_phantom = value.is_some() && !key.writes.values().any(|written| written == value);
         if is_phantom {
             self.record_violation(format!(
-                "{reader}: key {number} is {value:?}, which was never written"
+                "{reader}: key {key_id} is {value:?}, which was never written"
             ));
             return;
         }
@@ -206,12 +206,12 @@ impl Oracle {
             Some(observed) if is_monotonic => key.raise_floor(observed, start.guarantee),
             Some(_) => {}
             None => {
-                let newest = key.writes.range(floor..).map(|(t, v)| format!("{t}: {v:?}"));
-                let newest: Vec<_> = newest.collect();
+                let candidates = key.writes.range(floor..).map(|(t, v)| format!("{t}: {v:?}"));
+                let candidates: Vec<_> = candidates.collect();
                 let observed = key.oldest_matching_write(value, Timestamp::MIN);
                 let message = format!(
-                    "{reader}: key {number} is {value:?} (timestamp {observed:?}), but the \
-                     floor is {floor}; expected one of {newest:?}"
+                    "{reader}: key {key_id} is {value:?} (timestamp {observed:?}), but the \
+                     floor is {floor}; expected one of {candidates:?}"
                 );
                 self.record_violation(message);
             }
@@ -262,13 +262,13 @@ impl Oracle {
     }
 
     /// Records an acknowledged CREATE TABLE.
-    pub(crate) fn table_created(&mut self, name: &str) {
+    pub(crate) fn record_create_table(&mut self, name: &str) {
         self.checks += 1;
         self.tables.insert(name.to_owned(), false);
     }
 
     /// Records the start of a DROP TABLE.
-    pub(crate) fn drop_table(&mut self, name: &str) {
+    pub(crate) fn begin_drop_table(&mut self, name: &str) {
         self.tables.insert(name.to_owned(), true);
     }
 
@@ -278,7 +278,7 @@ impl Oracle {
     }
 
     /// Records an acknowledged column addition.
-    pub(crate) fn column_added(&mut self, table: &str, column: &str) {
+    pub(crate) fn record_add_column(&mut self, table: &str, column: &str) {
         self.checks += 1;
         self.columns.insert((table.to_owned(), column.to_owned()));
     }
@@ -298,54 +298,54 @@ impl Oracle {
 
     /// Describes each batch that is only partially applied in `rows`.
     pub(crate) fn partial_batches(&self, rows: &BTreeMap<u64, Value>) -> Vec<String> {
-        let mut partial = Vec::new();
+        let mut descriptions = Vec::new();
         for batch in &self.unknown_batches {
             let is_present =
-                |(number, value): &(u64, Value)| value.is_some() && rows.get(number) == Some(value);
+                |(key_id, value): &(u64, Value)| value.is_some() && rows.get(key_id) == Some(value);
             if !batch.keys.iter().any(is_present) {
                 continue;
             }
-            for (number, value) in &batch.keys {
-                let observed = rows.get(number).cloned().flatten();
-                let state = self.keys.get(number);
+            for (key_id, value) in &batch.keys {
+                let observed = rows.get(key_id).cloned().flatten();
+                let state = self.keys.get(key_id);
                 if state
                     .and_then(|key| key.oldest_matching_write(&observed, batch.timestamp))
                     .is_none()
                 {
-                    partial.push(format!(
-                        "partial batch {batch:?}: key {number} is {observed:?}, expected \
+                    descriptions.push(format!(
+                        "partial batch {batch:?}: key {key_id} is {observed:?}, expected \
                          {value:?}"
                     ));
                 }
             }
         }
-        partial
+        descriptions
     }
 
     /// Returns the key's newest timestamp guaranteed on any replica.
-    pub(crate) fn floor_at_all(&self, number: u64) -> Timestamp {
-        self.keys.get(&number).map_or(0, |key| key.floor(Guarantee::All))
+    pub(crate) fn floor_at_all(&self, key_id: u64) -> Timestamp {
+        self.keys.get(&key_id).map_or(0, |key| key.floor(Guarantee::All))
     }
 
     /// Returns whether `value` is valid on a replica that has every guaranteed write.
-    pub(crate) fn is_current(&self, number: u64, value: &Value) -> bool {
-        self.is_at_least(number, value, self.floor_at_all(number))
+    pub(crate) fn is_current(&self, key_id: u64, value: &Value) -> bool {
+        self.is_at_least(key_id, value, self.floor_at_all(key_id))
     }
 
     /// Returns whether `value` was written at `timestamp` or later.
-    pub(crate) fn is_at_least(&self, number: u64, value: &Value, timestamp: Timestamp) -> bool {
-        let Some(key) = self.keys.get(&number) else { return value.is_none() };
+    pub(crate) fn is_at_least(&self, key_id: u64, value: &Value, timestamp: Timestamp) -> bool {
+        let Some(key) = self.keys.get(&key_id) else { return value.is_none() };
         key.oldest_matching_write(value, timestamp).is_some()
     }
 
     /// Returns the key's newest timestamp guaranteed on a quorum.
-    pub(crate) fn floor_at_quorum(&self, number: u64) -> Timestamp {
-        self.keys.get(&number).map_or(0, |key| key.floor(Guarantee::Quorum))
+    pub(crate) fn floor_at_quorum(&self, key_id: u64) -> Timestamp {
+        self.keys.get(&key_id).map_or(0, |key| key.floor(Guarantee::Quorum))
     }
 
     /// Returns whether `value` is at least as new as the key's quorum floor.
-    pub(crate) fn satisfies_quorum_floor(&self, number: u64, value: &Value) -> bool {
-        self.is_at_least(number, value, self.floor_at_quorum(number))
+    pub(crate) fn satisfies_quorum_floor(&self, key_id: u64, value: &Value) -> bool {
+        self.is_at_least(key_id, value, self.floor_at_quorum(key_id))
     }
 
     pub(crate) fn keys(&self) -> Vec<u64> {

@@ -56,7 +56,7 @@ impl PrivateTable {
     }
 
     /// Returns whether `schema` contains the table with all its columns.
-    pub(crate) fn is_in(&self, schema: &Schema) -> bool {
+    pub(crate) fn exists_in(&self, schema: &Schema) -> bool {
         let table = schema.table("sim", &self.name);
         table.is_some_and(|table| self.columns.iter().all(|name| table.column(name).is_some()))
     }
@@ -78,8 +78,8 @@ impl PrivateTable {
 
     /// Starts a write of `value` to the first and newest columns, and returns its statement.
     pub(crate) fn insert(&mut self, key: u64, value: &str) -> String {
-        let newest = self.columns.len().saturating_sub(1);
-        let is_written = |index: usize| index == 0 || index == newest;
+        let newest_column = self.columns.len().saturating_sub(1);
+        let is_written = |index: usize| index == 0 || index == newest_column;
         let cell = |index: usize| is_written(index).then(|| value.to_owned());
         let cells: Cells = (0..self.columns.len()).map(cell).collect();
         let written = self.columns.iter().zip(&cells).filter(|(_, cell)| cell.is_some());
@@ -137,14 +137,16 @@ impl PrivateTable {
             cells.resize(width, None);
             match (row.state, rows.get(key)) {
                 (RowState::Acknowledged | RowState::Observed, None) => {
-                    violations.push(format!("{table} lacks row {key}, which is {:?}", row.state));
+                    violations
+                        .push(format!("{table} is missing row {key}, which is {:?}", row.state));
                 }
                 (RowState::Truncated, Some(_)) => {
-                    violations.push(format!("{table} has row {key}, which a TRUNCATE has removed"));
+                    violations
+                        .push(format!("{table} has row {key}, which was removed by TRUNCATE"));
                 }
                 (_, Some(observed)) if *observed != cells => {
                     violations
-                        .push(format!("{table} has {observed:?} and not {cells:?} in row {key}"));
+                        .push(format!("{table} row {key} is {observed:?}, expected {cells:?}"));
                 }
                 (RowState::Indeterminate, Some(_)) if is_monotonic => {
                     row.state = RowState::Observed

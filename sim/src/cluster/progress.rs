@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{STEP, Simulation};
+use super::{CHECK_INTERVAL, Simulation};
 use crate::workload::locked;
 
 /// Long enough for a request and a connection attempt to time out first.
@@ -49,7 +49,7 @@ impl Simulation {
                 let progress = self.take_progress();
                 return Err(format!("no progress {phase}: {progress:?} in {PROGRESS_TIMEOUT:?}"));
             }
-            self.run_for(STEP)?;
+            self.run_for(CHECK_INTERVAL)?;
         }
         self.take_progress();
         Ok(())

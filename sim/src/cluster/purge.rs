@@ -7,7 +7,7 @@ use helenus_node::Node;
 use helenus_storage::model::TableId;
 
 use super::workload::Inspector;
-use super::{STEP, Simulation};
+use super::{CHECK_INTERVAL, Simulation};
 
 /// Tables whose tombstones are purged.
 const TABLES: [&str; 2] = ["rows", "quiet"];
@@ -22,9 +22,9 @@ impl Simulation {
     pub(super) fn purge_tombstones(&self) -> Result<(), String> {
         let node = self.any_member();
         self.retry_until_ok("lowering gc_grace_seconds", || {
-            let shared = self.shared();
+            let context = self.workload_context();
             async move {
-                let mut inspector = Inspector::connect(shared, node).await?;
+                let mut inspector = Inspector::connect(context, node).await?;
                 for table in TABLES {
                     let option = format!("gc_grace_seconds = {GRACE_SECONDS}");
                     let text = format!("ALTER TABLE sim.{table} WITH {option}");
@@ -61,8 +61,10 @@ impl Simulation {
         let tables = TABLES.iter().filter_map(|name| schema.table("sim", name));
         let mut remaining = 0;
         for table in tables.map(|table| table.id).collect::<Vec<TableId>>() {
-            let flushed = engine.flush(Some(table)).map_err(|error| error.to_string())?;
-            self.wait_until(deadline, "flushed", || engine.is_flushed(Some(table), flushed))?;
+            let flush_position = engine.flush(Some(table)).map_err(|error| error.to_string())?;
+            self.wait_until(deadline, "flushed", || {
+                engine.is_flushed(Some(table), flush_position)
+            })?;
             engine.compact(table).map_err(|error| error.to_string())?;
             self.wait_until(deadline, "compacted", || !engine.is_compacting(table))?;
             remaining += engine.table_stats(table).map_or(0, |stats| stats.tombstones);
@@ -80,7 +82,7 @@ impl Simulation {
             if self.now() > deadline {
                 return Err(format!("after {PURGE_TIMEOUT:?} a table is not {state}"));
             }
-            self.run_for(STEP)?;
+            self.run_for(CHECK_INTERVAL)?;
         }
         Ok(())
     }

@@ -28,7 +28,7 @@ const OPERATOR_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct ReplicationQueue {
     /// Statements to execute, in order. An operator task runs while this is not empty.
-    waiting: VecDeque<String>,
+    statements: VecDeque<String>,
     /// Replication factor of the last statement queued.
     last_factor: Option<usize>,
 }
@@ -46,7 +46,7 @@ struct Operator {
 
 impl Operator {
     fn next_statement(&self) -> Option<String> {
-        locked(&self.queue).waiting.front().cloned()
+        locked(&self.queue).statements.front().cloned()
     }
 
     async fn run(self) {
@@ -58,7 +58,7 @@ impl Operator {
                 self.runtime.sleep(RETRY_INTERVAL).await;
                 continue;
             }
-            locked(&self.queue).waiting.pop_front();
+            locked(&self.queue).statements.pop_front();
         }
     }
 
@@ -77,35 +77,35 @@ impl Operator {
 impl Simulation {
     /// Splits a replication factor across data centers. The single local node replicates
     /// everything, so its writes are forwarded within the remote data center.
-    fn replicas_by_data_center(&self, replicas: usize) -> Vec<(&'static str, usize)> {
-        let remote = if self.options.multi_dc { replicas.saturating_sub(1) } else { 0 };
-        let both = [(LOCAL_DC, replicas.saturating_sub(remote)), (REMOTE_DC, remote)];
-        both.into_iter().filter(|(_, replicas)| *replicas > 0).collect()
+    fn replicas_by_data_center(&self, factor: usize) -> Vec<(&'static str, usize)> {
+        let remote = if self.options.multi_dc { factor.saturating_sub(1) } else { 0 };
+        let factors = [(LOCAL_DC, factor.saturating_sub(remote)), (REMOTE_DC, remote)];
+        factors.into_iter().filter(|(_, factor)| *factor > 0).collect()
     }
 
     /// Returns the CQL replication map for a replication factor.
-    pub(super) fn replication(&self, replicas: usize) -> String {
+    pub(super) fn replication(&self, factor: usize) -> String {
         if !self.options.network_topology_strategy {
-            return format!("{{'class': 'SimpleStrategy', 'replication_factor': {replicas}}}");
+            return format!("{{'class': 'SimpleStrategy', 'replication_factor': {factor}}}");
         }
-        let factors_by_dc = self.replicas_by_data_center(replicas).into_iter();
+        let factors_by_dc = self.replicas_by_data_center(factor).into_iter();
         let factors_by_dc: Vec<String> =
             factors_by_dc.map(|(name, count)| format!("'{name}': {count}")).collect();
         format!("{{'class': 'NetworkTopologyStrategy', {}}}", factors_by_dc.join(", "))
     }
 
     /// Returns the parsed strategy for a replication factor.
-    fn strategy(&self, replicas: usize) -> Strategy {
+    fn strategy(&self, factor: usize) -> Strategy {
         if !self.options.network_topology_strategy {
-            return Strategy::Simple { factor: replicas };
+            return Strategy::Simple { factor: factor };
         }
-        let factors_by_dc = self.replicas_by_data_center(replicas).into_iter();
+        let factors_by_dc = self.replicas_by_data_center(factor).into_iter();
         let factors = factors_by_dc.map(|(name, count)| (name.to_owned(), count)).collect();
         Strategy::NetworkTopology { factors }
     }
 
     /// Returns whether `machines` suffice for the initial replication factor.
-    pub(super) fn can_have_all_replicas(&self, machines: &[&Machine]) -> bool {
+    pub(super) fn can_satisfy_replication_factor(&self, machines: &[&Machine]) -> bool {
         let nodes_in =
             |name: &str| machines.iter().filter(|m| m.config.data_center == name).count();
         let factors_by_dc = self.replicas_by_data_center(self.initial_replication_factor());
@@ -115,13 +115,13 @@ impl Simulation {
     }
 
     /// Queues a replication factor change.
-    pub(super) fn request_replication_factor(&self, replicas: usize) {
-        let replication = self.replication(replicas);
+    pub(super) fn request_replication_factor(&self, factor: usize) {
+        let replication = self.replication(factor);
         let text = format!("ALTER KEYSPACE sim WITH replication = {replication}");
         let mut queue = locked(&self.replication_queue);
-        let was_idle = queue.waiting.is_empty();
-        queue.waiting.push_back(text);
-        queue.last_factor = Some(replicas);
+        let was_idle = queue.statements.is_empty();
+        queue.statements.push_back(text);
+        queue.last_factor = Some(factor);
         drop(queue);
         if !was_idle {
             return;
@@ -138,7 +138,7 @@ impl Simulation {
     }
 
     /// Waits until the last requested replication is in effect on all members.
-    pub(super) fn await_replicated(&self) -> Result<(), String> {
+    pub(super) fn await_replication_change(&self) -> Result<(), String> {
         let deadline = self.now() + RANGE_MOVEMENT_TIMEOUT;
         let target = locked(&self.replication_queue)
             .last_factor
@@ -150,7 +150,7 @@ impl Simulation {
                 !state.previous_replication.is_empty() || state.transition.is_some()
             })
         };
-        let differs = |machine: &Machine| {
+        let uses_other_strategy = |machine: &Machine| {
             machine.node().is_some_and(|node| {
                 let state = node.metadata().state();
                 let keyspace = state.schema.keyspace("sim");
@@ -160,19 +160,20 @@ impl Simulation {
             })
         };
         loop {
-            let is_idle = locked(&self.replication_queue).waiting.is_empty();
-            let (waiting, differing) = (self.members_where(is_moving), self.members_where(differs));
-            if is_idle && waiting.is_empty() && differing.is_empty() {
+            let is_idle = locked(&self.replication_queue).statements.is_empty();
+            let (moving_nodes, mismatched_nodes) =
+                (self.members_where(is_moving), self.members_where(uses_other_strategy));
+            if is_idle && moving_nodes.is_empty() && mismatched_nodes.is_empty() {
                 return Ok(());
             }
             if self.now() > deadline {
                 let queue = locked(&self.replication_queue);
                 return Err(format!(
-                    "after {RANGE_MOVEMENT_TIMEOUT:?}, nodes {waiting:?} still report range movements \
-                     and nodes {differing:?} do not use {strategy:?}: {queue:?}"
+                    "after {RANGE_MOVEMENT_TIMEOUT:?}, nodes {moving_nodes:?} still report range movements \
+                     and nodes {mismatched_nodes:?} do not use {strategy:?}: {queue:?}"
                 ));
             }
-            if is_idle && !differing.is_empty() {
+            if is_idle && !mismatched_nodes.is_empty() {
                 // A statement whose coordinator died may commit late, even after the last one.
                 self.request_replication_factor(target);
             }

@@ -41,13 +41,13 @@ const PAGE_ROWS: i32 = 5;
 const OP_PRIVATE_TABLE: u64 = 53;
 /// Start of the range for schema changes.
 const OP_SCHEMA: u64 = 54;
-/// Outside the drawn range; selected only by its workload.
+/// Outside the drawn range; selected only by the corresponding workload.
 const OP_CLAIM: u64 = 100;
 const OP_UNIQUE_KEYS: u64 = 101;
 /// Start of the range for single-row reads.
 const OP_READ: u64 = 57;
 /// Maximum skew between client clocks, in microseconds.
-const CLIENT_SKEW: u64 = 200_000;
+const CLIENT_SKEW_MAX_MICROS: u64 = 200_000;
 
 /// Schema of the workload.
 pub(crate) const TABLES: &[&str] = &[
@@ -90,9 +90,9 @@ impl WorkloadContext {
         let mut epoch = 0;
         for node in self.nodes.iter().filter_map(NodeHandle::node) {
             let state = node.metadata().state();
-            let is_settled =
+            let is_stable =
                 state.ring == state.pending_ring && state.previous_replication.is_empty();
-            if !is_settled || state.transition.is_some() {
+            if !is_stable || state.transition.is_some() {
                 return None;
             }
             epoch = epoch.max(state.ring_epoch).max(state.ownership_epoch);
@@ -110,11 +110,11 @@ impl WorkloadContext {
     /// Returns whether a node's schema has a client's private table with all its columns.
     fn node_has_table(&self, node: usize, private_table: &PrivateTable) -> bool {
         let node = self.nodes.get(node).and_then(NodeHandle::node);
-        node.is_some_and(|node| private_table.is_in(&node.metadata().schema()))
+        node.is_some_and(|node| private_table.exists_in(&node.metadata().schema()))
     }
 }
 
-fn name(consistency: Consistency) -> &'static str {
+fn consistency_name(consistency: Consistency) -> &'static str {
     consistency.name()
 }
 
@@ -156,45 +156,54 @@ fn read_rows(rows: &Rows, values: &mut BTreeMap<u64, Value>) {
 pub(crate) struct ClientTask {
     number: u64,
     random: SeededRandom,
-    shared: WorkloadContext,
+    context: WorkloadContext,
     host: SimHost,
     connection: Option<(usize, Client)>,
     /// Expected state of the table that only this client uses.
     private_table: Option<PrivateTable>,
-    written: u64,
+    write_count: u64,
     /// Offset of this client's clock, in microseconds.
-    skew: i64,
+    skew_micros: i64,
 }
 
 impl ClientTask {
-    pub(crate) fn new(number: u64, seed: u64, shared: WorkloadContext) -> Self {
+    pub(crate) fn new(number: u64, seed: u64, context: WorkloadContext) -> Self {
         let ip = IpAddr::from([10, 0, 1, u8::try_from(number + 1).unwrap_or(u8::MAX)]);
-        let host = shared.network.host(ip);
+        let host = context.network.host(ip);
         let random = SeededRandom::new(seed);
-        let skew = i64::try_from(random.below(CLIENT_SKEW)).unwrap_or(0);
+        let skew_micros = i64::try_from(random.below(CLIENT_SKEW_MAX_MICROS)).unwrap_or(0);
         let (connection, private_table) = (None, None);
-        ClientTask { number, random, shared, host, connection, private_table, written: 0, skew }
+        ClientTask {
+            number,
+            random,
+            context,
+            host,
+            connection,
+            private_table,
+            write_count: 0,
+            skew_micros,
+        }
     }
 
     /// Runs the workload until stopped.
     pub(crate) async fn run(mut self) {
-        while !self.shared.stop.load(Ordering::SeqCst) {
-            let (operation, pause_max) = match self.shared.workload {
+        while !self.context.stop.load(Ordering::SeqCst) {
+            let (operation, think_time_max) = match self.context.workload {
                 Workload::Mixed => (self.random.below(100), 60_000),
                 Workload::Schema => (OP_SCHEMA, 600_000),
-                Workload::Claims => (OP_CLAIM, 100_000),
+                Workload::ConditionalInserts => (OP_CLAIM, 100_000),
                 Workload::UniqueKeys => (OP_UNIQUE_KEYS, 60_000),
             };
-            let pause = Duration::from_micros(self.random.below(pause_max));
-            self.shared.runtime.sleep(pause).await;
+            let think_time = Duration::from_micros(self.random.below(think_time_max));
+            self.context.runtime.sleep(think_time).await;
             match operation {
-                0..30 => self.write_one().await,
-                30..40 => self.write_once().await,
+                0..30 => self.write_row().await,
+                30..40 => self.write_unique_key().await,
                 40..48 => self.write_batch().await,
                 48..OP_PRIVATE_TABLE => self.increment().await,
                 OP_PRIVATE_TABLE => self.use_private_table().await,
                 OP_SCHEMA..OP_READ => self.change_schema().await,
-                OP_READ..84 => self.read_one().await,
+                OP_READ..84 => self.read_row().await,
                 84..92 => self.read_partition().await,
                 92..96 => self.read_counter().await,
                 OP_CLAIM => self.claim().await,
@@ -203,22 +212,22 @@ impl ClientTask {
             }
         }
         self.verify_private_table().await;
-        self.shared.active_clients.fetch_sub(1, Ordering::SeqCst);
+        self.context.active_clients.fetch_sub(1, Ordering::SeqCst);
     }
 
-    fn key(&self) -> u64 {
+    fn random_key(&self) -> u64 {
         self.random.below(KEYS)
     }
 
     fn new_value(&mut self) -> String {
-        self.written += 1;
+        self.write_count += 1;
         let padding = "-".repeat(usize::try_from(self.random.below(200)).unwrap_or(0));
-        format!("c{}w{}{padding}", self.number, self.written)
+        format!("c{}w{}{padding}", self.number, self.write_count)
     }
 
     fn new_write(&mut self, keys: Vec<(u64, Value)>) -> Write {
-        let preferred = self.shared.clock.wall_micros() + self.skew;
-        let mut oracle = locked(&self.shared.oracle);
+        let preferred = self.context.clock.wall_micros() + self.skew_micros;
+        let mut oracle = locked(&self.context.oracle);
         let write = Write { timestamp: oracle.timestamp(preferred, self.number), keys };
         oracle.begin(&write);
         write
@@ -233,9 +242,9 @@ impl ClientTask {
         if let Some((node, _)) = &self.connection {
             return Ok(*node);
         }
-        let node = match self.shared.workload {
-            Workload::UniqueKeys => self.number % self.shared.initial_nodes as u64,
-            _ => self.random.below(self.shared.nodes.len() as u64),
+        let node = match self.context.workload {
+            Workload::UniqueKeys => self.number % self.context.initial_nodes as u64,
+            _ => self.random.below(self.context.nodes.len() as u64),
         };
         let node = usize::try_from(node).unwrap_or(0);
         self.connect_to(node).await?;
@@ -246,15 +255,15 @@ impl ClientTask {
     async fn connect_to(&mut self, node: usize) -> Result<(), QueryError> {
         self.connection = None;
         let address = SocketAddr::new(machine::ip(node), machine::CQL_PORT);
-        let runtime: Arc<dyn Runtime> = Arc::new(self.shared.runtime.clone());
+        let runtime: Arc<dyn Runtime> = Arc::new(self.context.runtime.clone());
         match Client::connect(&self.host, runtime, address).await {
             Ok(client) => {
                 self.connection = Some((node, client));
                 Ok(())
             }
             Err(error) => {
-                let pause = Duration::from_millis(1 + self.random.below(200));
-                self.shared.runtime.sleep(pause).await;
+                let backoff = Duration::from_millis(1 + self.random.below(200));
+                self.context.runtime.sleep(backoff).await;
                 // No request was sent, so this counts as a rejection.
                 Err(QueryError::Rejected(cql_lite::wire::ErrorBody::server(error)))
             }
@@ -279,23 +288,23 @@ impl ClientTask {
             return Err(QueryError::Unknown("no connection".to_owned()));
         };
         let node = *node;
-        let level_name = name(params.consistency);
-        let started = self.shared.clock.monotonic();
+        let level_name = consistency_name(params.consistency);
+        let start_time = self.context.clock.monotonic();
         let result = client.query(text, params).await;
         if result.is_ok() {
-            locked(&self.shared.oracle).progress.record_success(text);
+            locked(&self.context.oracle).progress.record_success(text);
         }
-        let elapsed = self.shared.clock.monotonic().saturating_sub(started).as_secs_f64();
+        let elapsed = self.context.clock.monotonic().saturating_sub(start_time).as_secs_f64();
         let summary = match &result {
             Ok(rows) if rows.is_empty() => "ok".to_owned(),
             Ok(rows) => format_rows(rows),
             Err(error) => error.to_string(),
         };
-        let time =
-            params.timestamp.map_or_else(String::new, |level_name| format!(" @{level_name}"));
+        let timestamp_suffix =
+            params.timestamp.map_or_else(String::new, |timestamp| format!(" @{timestamp}"));
         let text: String = text.chars().take(160).collect();
-        self.shared.log.append(&format!(
-            "client {} -> node {node}: {text}{time} {level_name}: {summary} ({elapsed:.3} s)",
+        self.context.log.append(&format!(
+            "client {} -> node {node}: {text}{timestamp_suffix} {level_name}: {summary} ({elapsed:.3} s)",
             self.number
         ));
         match &result {
@@ -304,7 +313,7 @@ impl ClientTask {
                     return Err(QueryError::Rejected(error.clone()));
                 }
                 let message = format!("node {node} rejected {text}: {error:?}");
-                locked(&self.shared.oracle).record_violation(message);
+                locked(&self.context.oracle).record_violation(message);
             }
             Err(QueryError::Unknown(_)) => self.connection = None,
             _ => {}
@@ -321,22 +330,22 @@ impl ClientTask {
     }
 
     async fn write_at(&mut self, text: &str, write: Write, consistency: Consistency) {
-        let started = self.shared.clock.monotonic();
+        let start_time = self.context.clock.monotonic();
         let params =
             QueryParams { timestamp: Some(write.timestamp), ..QueryParams::new(consistency) };
         let result = self.execute(text, params).await;
-        let mut oracle = locked(&self.shared.oracle);
+        let mut oracle = locked(&self.context.oracle);
         match result {
             Ok(_) => {
-                let strength = self.shared.consistency_model.strength(consistency);
-                if let Some(strength) = strength {
-                    oracle.acknowledge(&write, strength);
+                let guarantee = self.context.consistency_model.guarantee(consistency);
+                if let Some(guarantee) = guarantee {
+                    oracle.acknowledge(&write, guarantee);
                 }
                 oracle.acknowledged_writes.push(AcknowledgedWrite {
                     write,
                     coordinator: self.connection.as_ref().map_or(0, |(node, _)| *node),
-                    in_flight: started..self.shared.clock.monotonic(),
-                    reached_quorum: strength >= Some(Guarantee::Quorum),
+                    in_flight: start_time..self.context.clock.monotonic(),
+                    reached_quorum: guarantee >= Some(Guarantee::Quorum),
                 });
             }
             Err(QueryError::Rejected(_)) => oracle.reject(&write),
@@ -345,22 +354,23 @@ impl ClientTask {
         }
     }
 
-    async fn write_one(&mut self) {
-        let key = self.key();
+    async fn write_row(&mut self) {
+        let key = self.random_key();
         let value = self.random.next_bool(0.8).then(|| self.new_value());
         let write = self.new_write(vec![(key, value.clone())]);
         self.write(&write_statement(key, &value), write, false).await;
     }
 
-    async fn write_once(&mut self) {
+    async fn write_unique_key(&mut self) {
         let value = self.new_value();
-        let key = FIRST_WRITE_ONCE_KEY + self.number * WRITE_ONCE_KEYS_PER_CLIENT + self.written;
+        let key =
+            FIRST_WRITE_ONCE_KEY + self.number * WRITE_ONCE_KEYS_PER_CLIENT + self.write_count;
         let write = self.new_write(vec![(key, Some(value.clone()))]);
         self.write(&write_statement(key, &Some(value)), write, false).await;
     }
 
     async fn write_batch(&mut self) {
-        let first = self.key();
+        let first = self.random_key();
         let keys = [first, (first + 5) % KEYS, (first + 11) % KEYS];
         let keys: Vec<_> = keys.into_iter().map(|key| (key, Some(self.new_value()))).collect();
         let write = self.new_write(keys);
@@ -375,10 +385,10 @@ impl ClientTask {
 
     async fn increment(&mut self) {
         let counter = self.random.below(COUNTERS);
-        locked(&self.shared.oracle).begin_increment(counter);
+        locked(&self.context.oracle).begin_increment(counter);
         let text = format!("UPDATE sim.counts SET n = n + 1 WHERE k = {counter}");
         let result = self.execute(&text, QueryParams::new(Consistency::Quorum)).await;
-        let mut oracle = locked(&self.shared.oracle);
+        let mut oracle = locked(&self.context.oracle);
         match result {
             Ok(_) => oracle.acknowledge_increment(counter),
             Err(QueryError::Rejected(_)) => oracle.reject_increment(counter),
@@ -387,15 +397,16 @@ impl ClientTask {
     }
 
     async fn read(&mut self, text: &str, keys: &[u64], consistency: Consistency) {
-        let strength =
-            self.shared.consistency_model.strength(consistency).unwrap_or(Guarantee::Weak);
-        let stable_ownership_epoch = self.shared.stable_ownership_epoch();
-        let start = locked(&self.shared.oracle).begin_read(keys, strength);
-        let Ok(values) = self.pages(text, consistency).await else { return };
+        let guarantee =
+            self.context.consistency_model.guarantee(consistency).unwrap_or(Guarantee::Weak);
+        let stable_ownership_epoch = self.context.stable_ownership_epoch();
+        let start = locked(&self.context.oracle).begin_read(keys, guarantee);
+        let Ok(values) = self.fetch_all_pages(text, consistency).await else { return };
         let node = self.connection.as_ref().map_or(0, |(node, _)| *node);
-        let reader = format!("client {} via node {node} at {}", self.number, name(consistency));
-        let is_monotonic = self.shared.is_monotonic(stable_ownership_epoch);
-        let mut oracle = locked(&self.shared.oracle);
+        let reader =
+            format!("client {} via node {node} at {}", self.number, consistency_name(consistency));
+        let is_monotonic = self.context.is_monotonic(stable_ownership_epoch);
+        let mut oracle = locked(&self.context.oracle);
         for key in keys {
             let value = values.get(key).cloned().flatten();
             oracle.observe(&start, *key, &value, is_monotonic, &reader);
@@ -403,7 +414,7 @@ impl ClientTask {
     }
 
     /// Fetches all pages of a query for `p, c, v`.
-    async fn pages(
+    async fn fetch_all_pages(
         &mut self,
         text: &str,
         consistency: Consistency,
@@ -421,8 +432,8 @@ impl ClientTask {
         }
     }
 
-    async fn read_one(&mut self) {
-        let key = self.key();
+    async fn read_row(&mut self) {
+        let key = self.random_key();
         let (p, c) = (key / ROWS_PER_PARTITION, key % ROWS_PER_PARTITION);
         let text = format!("SELECT p, c, v FROM sim.rows WHERE p = {p} AND c = {c}");
         let consistency = ConsistencyModel::random_level(&self.random);
@@ -447,20 +458,21 @@ impl ClientTask {
 
     async fn read_counter(&mut self) {
         let counter = self.random.below(COUNTERS);
-        let floor = locked(&self.shared.oracle).counter_floor(counter);
+        let floor = locked(&self.context.oracle).counter_floor(counter);
         self.observe_counter(counter, floor, Consistency::Quorum).await;
     }
 
     async fn observe_counter(&mut self, counter: u64, floor: i64, consistency: Consistency) {
-        let stable_ownership_epoch = self.shared.stable_ownership_epoch();
+        let stable_ownership_epoch = self.context.stable_ownership_epoch();
         let text = format!("SELECT n FROM sim.counts WHERE k = {counter}");
         let Ok(rows) = self.execute(&text, QueryParams::new(consistency)).await else { return };
         let count = rows.iter().next().and_then(|row| bigint(row.first().copied().flatten()));
         let count = i64::try_from(count.unwrap_or(0)).unwrap_or(-1);
         let node = self.connection.as_ref().map_or(0, |(node, _)| *node);
-        let reader = format!("client {} via node {node} at {}", self.number, name(consistency));
-        let is_monotonic = self.shared.is_monotonic(stable_ownership_epoch);
-        locked(&self.shared.oracle).observe_counter(counter, floor, count, is_monotonic, &reader);
+        let reader =
+            format!("client {} via node {node} at {}", self.number, consistency_name(consistency));
+        let is_monotonic = self.context.is_monotonic(stable_ownership_epoch);
+        locked(&self.context.oracle).observe_counter(counter, floor, count, is_monotonic, &reader);
     }
 }
 
@@ -484,10 +496,13 @@ pub(crate) struct Inspector {
 
 impl Inspector {
     /// Connects to a node.
-    pub(crate) async fn connect(shared: WorkloadContext, node: usize) -> Result<Inspector, String> {
-        let host = shared.network.host(IpAddr::from([10, 0, 2, 1]));
+    pub(crate) async fn connect(
+        context: WorkloadContext,
+        node: usize,
+    ) -> Result<Inspector, String> {
+        let host = context.network.host(IpAddr::from([10, 0, 2, 1]));
         let address = SocketAddr::new(machine::ip(node), machine::CQL_PORT);
-        let runtime: Arc<dyn Runtime> = Arc::new(shared.runtime.clone());
+        let runtime: Arc<dyn Runtime> = Arc::new(context.runtime.clone());
         let client = Client::connect(&host, runtime, address).await?;
         Ok(Inspector { client })
     }
@@ -505,7 +520,7 @@ impl Inspector {
     }
 
     /// Reads all keys: each partition in turn, then the write-once table.
-    pub(crate) async fn rows(
+    pub(crate) async fn read_all_rows(
         &mut self,
         consistency: Consistency,
     ) -> Result<BTreeMap<u64, Value>, String> {
@@ -520,7 +535,7 @@ impl Inspector {
     }
 
     /// Reads `keys` from the node's local storage. The node must be a replica of each.
-    pub(crate) async fn local_rows(
+    pub(crate) async fn read_local_rows(
         &mut self,
         keys: &[u64],
     ) -> Result<BTreeMap<u64, Value>, String> {
@@ -540,7 +555,7 @@ impl Inspector {
     }
 
     /// Reads all counters.
-    pub(crate) async fn counts(
+    pub(crate) async fn read_counters(
         &mut self,
         consistency: Consistency,
     ) -> Result<BTreeMap<u64, i64>, String> {
@@ -564,8 +579,8 @@ impl Inspector {
             let text = format!("SELECT {selection} WHERE keyspace_name = 'sim'");
             let rows = self.execute(&text, Consistency::One).await?;
             let name = |row: Vec<Option<&[u8]>>| {
-                let parts = row.into_iter().flatten().map(String::from_utf8_lossy);
-                parts.collect::<Vec<_>>().join(".")
+                let components = row.into_iter().flatten().map(String::from_utf8_lossy);
+                components.collect::<Vec<_>>().join(".")
             };
             names.extend(rows.iter().map(name));
         }

@@ -30,8 +30,9 @@ pub(crate) struct BuggyDisk {
 
 impl BuggyDisk {
     fn wrap(&self, path: &Path, file: Arc<dyn File>) -> Arc<dyn File> {
-        let is_affected =
-            path.components().any(|part| part == Component::Normal(self.bug.dir().as_ref()));
+        let is_affected = path
+            .components()
+            .any(|component| component == Component::Normal(self.bug.dir().as_ref()));
         if is_affected { Arc::new(BuggyFile { file, bug: self.bug }) } else { file }
     }
 }

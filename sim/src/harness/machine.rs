@@ -10,7 +10,7 @@ use std::time::Duration;
 use helenus_common::config::Config;
 use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
+use helenus_platform::disk::{Disk, FaultyDisk, PowerLossOptions};
 use helenus_platform::net::{Network, SimNetwork};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{SimGroup, SimRuntime};
@@ -29,7 +29,7 @@ const HINT_PERSIST_TIME: Duration = Duration::from_secs(4);
 const DECOMMISSION_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Fragment of the startup error of a decommissioned node.
-const HAS_LEFT: &str = "has left its cluster";
+const DECOMMISSIONED_ERROR: &str = "has left its cluster";
 
 /// Lifecycle state of a machine's node.
 #[derive(Default)]
@@ -59,7 +59,7 @@ pub(crate) struct NodeHandle(SharedStatus);
 impl NodeHandle {
     /// Returns the node if it is serving.
     pub(crate) fn node(&self) -> Option<Node> {
-        serving(&self.0)
+        serving_node(&self.0)
     }
 
     /// Returns whether the node is starting. It responds to peers before it serves clients.
@@ -189,9 +189,9 @@ impl Machine {
         self.group.runtime().spawn_worker(
             "node",
             Box::pin(async move {
-                let (node, serving) = match start_node(platform, network, config, address).await {
+                let (node, server) = match start_node(platform, network, config, address).await {
                     Ok(started) => started,
-                    // The pending power cut is about to kill it.
+                    // The pending power loss is about to kill the process.
                     Err(_) if raw_disk.is_powered_off() => return,
                     Err(error) if disk_failed.load(Ordering::SeqCst) => {
                         tracing::info!(error, "node failed to start on a faulty disk");
@@ -199,14 +199,14 @@ impl Machine {
                         return;
                     }
                     Err(error) => {
-                        let has_left =
-                            should_leave.load(Ordering::SeqCst) && error.contains(HAS_LEFT);
+                        let has_left = should_leave.load(Ordering::SeqCst)
+                            && error.contains(DECOMMISSIONED_ERROR);
                         *locked(&status) =
                             if has_left { NodeStatus::Left } else { NodeStatus::Failed(error) };
                         return;
                     }
                 };
-                *locked(&status) = NodeStatus::Serving(node.clone(), serving);
+                *locked(&status) = NodeStatus::Serving(node.clone(), server);
                 let reason = node.await_shutdown_reason().await;
                 if reason != ShutdownReason::Left && disk_failed.load(Ordering::SeqCst) {
                     tracing::info!(?reason, "node stopped on a faulty disk");
@@ -219,11 +219,11 @@ impl Machine {
                     return;
                 }
                 let previous = std::mem::replace(&mut *locked(&status), NodeStatus::Stopping);
-                if let NodeStatus::Serving(_, serving) = previous {
-                    serving.stop().await;
+                if let NodeStatus::Serving(_, server) = previous {
+                    server.stop().await;
                 }
-                let closed = node.close().await;
-                *locked(&status) = match closed {
+                let close_result = node.close().await;
+                *locked(&status) = match close_result {
                     Err(error)
                         if !raw_disk.is_powered_off() && !disk_failed.load(Ordering::SeqCst) =>
                     {
@@ -265,7 +265,7 @@ impl Machine {
         let (runtime, status) = (self.group.runtime(), self.status.clone());
         let task = async move {
             loop {
-                if let Some(node) = serving(&status) {
+                if let Some(node) = serving_node(&status) {
                     match node.decommission(false).await {
                         Ok(()) => return,
                         Err(error) => tracing::info!(%error, "decommission failed, retrying"),
@@ -316,8 +316,8 @@ impl Machine {
     }
 
     /// Kills the process and discards unsynced writes. Peers see a connection reset.
-    pub(super) fn crash(&self, options: PowerCutOptions) {
-        self.disk.power_cut(options);
+    pub(super) fn crash(&self, options: PowerLossOptions) {
+        self.disk.power_loss(options);
         self.terminate();
     }
 
@@ -334,10 +334,10 @@ impl Machine {
         }
     }
 
-    /// Cuts power. Peers see no connection reset.
-    pub(crate) fn lose_power(&self, options: PowerCutOptions) {
+    /// Simulates a power loss. Peers see no connection reset.
+    pub(crate) fn lose_power(&self, options: PowerLossOptions) {
         self.network.isolate(self.ip());
-        self.disk.power_cut(options);
+        self.disk.power_loss(options);
         self.terminate();
     }
 
@@ -378,7 +378,7 @@ impl Machine {
     /// Returns the node if it is serving.
     #[must_use]
     pub fn node(&self) -> Option<Node> {
-        serving(&self.status)
+        serving_node(&self.status)
     }
 
     /// Returns a handle that stays valid across restarts.
@@ -430,7 +430,7 @@ fn is_member(status: &SharedStatus) -> bool {
     !matches!(*locked(status), NodeStatus::Absent | NodeStatus::Left)
 }
 
-fn serving(status: &SharedStatus) -> Option<Node> {
+fn serving_node(status: &SharedStatus) -> Option<Node> {
     match &*locked(status) {
         NodeStatus::Serving(node, _) => Some(node.clone()),
         _ => None,
@@ -447,6 +447,6 @@ async fn start_node(
     let network: Arc<dyn Network> = Arc::new(network);
     let node = Node::start(platform, network.clone(), config).await;
     let node = node.map_err(|error| format!("failed to start: {error}"))?;
-    let serving = node.serve(network.as_ref(), address).await;
-    Ok((node, serving.map_err(|error| format!("failed to serve clients: {error}"))?))
+    let server = node.serve(network.as_ref(), address).await;
+    Ok((node, server.map_err(|error| format!("failed to serve clients: {error}"))?))
 }

@@ -36,7 +36,7 @@ use helenus_node::Node;
 use helenus_node::admin::protocol::{Command, Request, Response, VERSION};
 use helenus_node::admin::{AdminSocket, read_line};
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::disk::{FaultyDisk, PowerCutOptions};
+use helenus_platform::disk::{FaultyDisk, PowerLossOptions};
 use helenus_platform::net::{Latency, Network, SimNetwork, write_all};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
@@ -104,11 +104,11 @@ impl SimCluster {
     /// Starts all nodes and waits until each sees all as normal.
     #[must_use]
     #[track_caller]
-    pub fn started(self) -> Self {
+    pub fn start_all(self) -> Self {
         self.nodes().for_each(|node| self.start(node));
         self.await_serving(self.nodes());
         self.run_until("all nodes are normal", || {
-            self.nodes().all(|node| self.normal_count(node) == self.machines.len())
+            self.nodes().all(|node| self.normal_member_count(node) == self.machines.len())
         });
         self
     }
@@ -123,10 +123,10 @@ impl SimCluster {
     #[must_use]
     #[track_caller]
     pub fn node(&self, node: usize) -> Node {
-        let Some(serving) = self.machines[node].node() else {
+        let Some(serving_node) = self.machines[node].node() else {
             panic!("node {node} is not serving")
         };
-        serving
+        serving_node
     }
 
     /// Returns the address of a machine.
@@ -169,11 +169,11 @@ impl SimCluster {
 
     /// Kills a node's process and discards its unsynced writes.
     pub fn crash(&self, node: usize) {
-        self.crash_with(node, PowerCutOptions::default());
+        self.crash_with(node, PowerLossOptions::default());
     }
 
     /// Like [`Self::crash`], but unsynced writes may survive in part, as `options` specifies.
-    pub fn crash_with(&self, node: usize, options: PowerCutOptions) {
+    pub fn crash_with(&self, node: usize, options: PowerLossOptions) {
         self.machines[node].crash(options);
     }
 
@@ -192,8 +192,8 @@ impl SimCluster {
     }
 
     /// Blocks traffic from one node to another. The reverse direction is unaffected.
-    pub fn cut(&self, from: usize, to: usize) {
-        self.network.cut(self.ip(from), self.ip(to));
+    pub fn partition_one_way(&self, from: usize, to: usize) {
+        self.network.block_link(self.ip(from), self.ip(to));
     }
 
     /// Blocks all traffic between the given nodes and the others.
@@ -205,15 +205,15 @@ impl SimCluster {
         self.network.partition(&ips(true), &ips(false));
     }
 
-    /// Undoes all cuts and partitions.
+    /// Removes all network partitions.
     pub fn heal(&self) {
         self.network.heal_all();
     }
 
     /// Sets the latency between two nodes, in both directions.
-    pub fn set_latency(&self, one: usize, other: usize, latency: Latency) {
-        self.network.set_link_latency(self.ip(one), self.ip(other), latency);
-        self.network.set_link_latency(self.ip(other), self.ip(one), latency);
+    pub fn set_latency(&self, first: usize, second: usize, latency: Latency) {
+        self.network.set_link_latency(self.ip(first), self.ip(second), latency);
+        self.network.set_link_latency(self.ip(second), self.ip(first), latency);
     }
 
     /// Returns the monotonic simulated time.
@@ -239,9 +239,12 @@ impl SimCluster {
     pub fn run_until(&self, description: &str, mut condition: impl FnMut() -> bool) {
         let deadline = self.now() + TIMEOUT;
         while !condition() {
-            let before = self.now();
+            let step_start = self.now();
             self.run_for(CONDITION_POLL_INTERVAL);
-            assert!(before < self.now() && before < deadline, "timed out until {description}");
+            assert!(
+                step_start < self.now() && step_start < deadline,
+                "timed out waiting until {description}"
+            );
         }
     }
 
@@ -304,7 +307,7 @@ impl SimCluster {
 
     /// Returns the number of normal members in a node's metadata.
     #[must_use]
-    pub fn normal_count(&self, node: usize) -> usize {
+    pub fn normal_member_count(&self, node: usize) -> usize {
         let state = self.node(node).metadata().state();
         state.members.active().filter(|member| member.state == MemberState::Normal).count()
     }

@@ -100,14 +100,14 @@ struct ReorderingStream {
     /// Bytes not yet processed.
     input: BytesMut,
     /// Bytes ready for the reader.
-    ready: BytesMut,
+    output: BytesMut,
     /// Delayed single-message frames and their delivery times.
     delayed: Vec<(Duration, Bytes)>,
     timer: Option<(Duration, BoxFuture<'static, ()>)>,
     handshake_done: bool,
     /// Set once a multi-part response is seen. Its order matters, so reordering stops.
-    has_parts: bool,
-    has_ended: bool,
+    has_multipart_response: bool,
+    is_eof: bool,
 }
 
 impl ReorderingStream {
@@ -116,12 +116,12 @@ impl ReorderingStream {
             stream,
             reordering: reordering.clone(),
             input: BytesMut::new(),
-            ready: BytesMut::new(),
+            output: BytesMut::new(),
             delayed: Vec::new(),
             timer: None,
             handshake_done: false,
-            has_parts: false,
-            has_ended: false,
+            has_multipart_response: false,
+            is_eof: false,
         })
     }
 
@@ -129,12 +129,12 @@ impl ReorderingStream {
     fn process_frames(&mut self, now: Duration) {
         if !self.handshake_done {
             let Some(header) = self.input.get(..HANDSHAKE_HEADER_BYTES) else { return };
-            let content = usize::from(u16::from_be_bytes([header[5], header[6]]));
-            let total_len = HANDSHAKE_HEADER_BYTES + content + CHECKSUM_BYTES;
+            let content_len = usize::from(u16::from_be_bytes([header[5], header[6]]));
+            let total_len = HANDSHAKE_HEADER_BYTES + content_len + CHECKSUM_BYTES;
             if self.input.len() < total_len {
                 return;
             }
-            self.ready.extend_from_slice(&self.input.split_to(total_len));
+            self.output.extend_from_slice(&self.input.split_to(total_len));
             self.handshake_done = true;
         }
         while let Some(header) = self.input.get(..FRAME_HEADER_BYTES) {
@@ -144,13 +144,14 @@ impl ReorderingStream {
             }
             let is_compressed = header[8] != 0;
             let frame = self.input.split_to(total_len).freeze();
-            let messages = messages(frame.slice(FRAME_HEADER_BYTES..));
-            self.has_parts |= !is_compressed && messages.iter().any(|m| kind(m) == KIND_PART);
-            if self.has_parts
+            let messages = split_messages(frame.slice(FRAME_HEADER_BYTES..));
+            self.has_multipart_response |=
+                !is_compressed && messages.iter().any(|m| kind(m) == KIND_PART);
+            if self.has_multipart_response
                 || is_compressed
                 || !self.reordering.is_enabled.load(Ordering::Relaxed)
             {
-                self.ready.extend_from_slice(&frame);
+                self.output.extend_from_slice(&frame);
                 continue;
             }
             messages.iter().for_each(|message| self.deliver(message, now));
@@ -165,22 +166,22 @@ impl ReorderingStream {
         for _ in 0..copies {
             if random.next_bool(DELAY_PROBABILITY) {
                 let max_micros = u64::try_from(DELAY_MAX.as_micros()).unwrap_or(u64::MAX);
-                let at = now + Duration::from_micros(random.below(max_micros));
-                self.delayed.push((at, frame.clone()));
+                let deliver_at = now + Duration::from_micros(random.below(max_micros));
+                self.delayed.push((deliver_at, frame.clone()));
             } else {
-                self.ready.extend_from_slice(&frame);
+                self.output.extend_from_slice(&frame);
             }
         }
     }
 
     /// Releases delayed frames that are due and returns the time of the next one.
     fn release_due(&mut self, now: Duration) -> Option<Duration> {
-        self.delayed.sort_by_key(|(at, _)| *at);
-        let due = self.delayed.partition_point(|(at, _)| *at <= now);
-        for (_, frame) in self.delayed.drain(..due) {
-            self.ready.extend_from_slice(&frame);
+        self.delayed.sort_by_key(|(deliver_at, _)| *deliver_at);
+        let due_count = self.delayed.partition_point(|(deliver_at, _)| *deliver_at <= now);
+        for (_, frame) in self.delayed.drain(..due_count) {
+            self.output.extend_from_slice(&frame);
         }
-        self.delayed.first().map(|(at, _)| *at)
+        self.delayed.first().map(|(deliver_at, _)| *deliver_at)
     }
 }
 
@@ -193,16 +194,16 @@ impl Stream for ReorderingStream {
     ) -> Poll<io::Result<usize>> {
         loop {
             let now = self.reordering.clock.monotonic();
-            let next = self.release_due(now);
-            if !self.ready.is_empty() {
-                let count = max.min(self.ready.len());
-                buffer.extend_from_slice(&self.ready.split_to(count));
+            let next_delivery = self.release_due(now);
+            if !self.output.is_empty() {
+                let count = max.min(self.output.len());
+                buffer.extend_from_slice(&self.output.split_to(count));
                 return Poll::Ready(Ok(count));
             }
-            if !self.has_ended {
+            if !self.is_eof {
                 match self.stream.poll_read(context, &mut self.input, READ_BYTES) {
                     Poll::Ready(Ok(0)) => {
-                        self.has_ended = true;
+                        self.is_eof = true;
                         continue;
                     }
                     Poll::Ready(Ok(_)) => {
@@ -213,20 +214,20 @@ impl Stream for ReorderingStream {
                     Poll::Pending => {}
                 }
             }
-            let Some(next) = next else {
-                if !self.has_ended {
+            let Some(next_delivery) = next_delivery else {
+                if !self.is_eof {
                     return Poll::Pending;
                 }
                 if self.input.is_empty() {
                     return Poll::Ready(Ok(0));
                 }
                 // Pass on a truncated frame.
-                self.ready = std::mem::take(&mut self.input);
+                self.output = std::mem::take(&mut self.input);
                 continue;
             };
-            if self.timer.as_ref().is_none_or(|(at, _)| *at != next) {
-                let pause = next.saturating_sub(now);
-                self.timer = Some((next, self.reordering.runtime.sleep(pause)));
+            if self.timer.as_ref().is_none_or(|(deadline, _)| *deadline != next_delivery) {
+                let delay = next_delivery.saturating_sub(now);
+                self.timer = Some((next_delivery, self.reordering.runtime.sleep(delay)));
             }
             match self.timer.as_mut().map(|(_, timer)| timer.as_mut().poll(context)) {
                 Some(Poll::Pending) => return Poll::Pending,
@@ -244,13 +245,13 @@ impl Stream for ReorderingStream {
     }
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> usize {
-    let four = bytes.get(at..).and_then(|rest| rest.first_chunk()).copied();
-    four.map_or(0, |four| u32::from_be_bytes(four) as usize)
+fn u32_at(bytes: &[u8], offset: usize) -> usize {
+    let word = bytes.get(offset..).and_then(|rest| rest.first_chunk()).copied();
+    word.map_or(0, |word| u32::from_be_bytes(word) as usize)
 }
 
 /// Splits a frame body into length-prefixed messages.
-fn messages(mut body: Bytes) -> Vec<Bytes> {
+fn split_messages(mut body: Bytes) -> Vec<Bytes> {
     let mut messages = Vec::new();
     while body.has_remaining() {
         let length = LENGTH_BYTES + u32_at(&body, 0);
@@ -315,15 +316,15 @@ mod tests {
     }
 
     /// Sends numbered requests and returns the numbers in arrival order.
-    fn received(is_enabled: bool, verb: Verb) -> Vec<u8> {
+    fn arrival_order(is_enabled: bool, verb: Verb) -> Vec<u8> {
         let clock = Arc::new(ManualClock::new(0));
         let runtime = SimRuntime::new(5, clock.clone());
-        let shared: Arc<dyn Runtime> = Arc::new(runtime.clone());
-        let network = SimNetwork::new(6, shared.clone(), clock.clone());
+        let shared_runtime: Arc<dyn Runtime> = Arc::new(runtime.clone());
+        let network = SimNetwork::new(6, shared_runtime.clone(), clock.clone());
         let ip = |last| IpAddr::from([10, 0, 0, last]);
         let reordering = Reordering {
             is_enabled: Arc::new(AtomicBool::new(is_enabled)),
-            runtime: shared,
+            runtime: shared_runtime,
             clock,
             random: Arc::new(SeededRandom::new(7)),
             port: PORT,
@@ -333,17 +334,19 @@ mod tests {
         let receiving = async move {
             let network = ReorderingNetwork { host, reordering };
             let mut listener = network.bind(address).await.unwrap();
-            let mut to = sender.connect(address).await.unwrap();
-            write_all(&mut *to, &handshake()).await.unwrap();
+            let mut outbound = sender.connect(address).await.unwrap();
+            write_all(&mut *outbound, &handshake()).await.unwrap();
             for first in (0..REQUESTS).step_by(4) {
                 let body = (first..first + 4).flat_map(|number| request(verb, number));
                 let frame = encode_frame(&body.collect::<Vec<u8>>());
-                write_all(&mut *to, &frame).await.unwrap();
+                write_all(&mut *outbound, &frame).await.unwrap();
             }
-            poll_fn(|context| to.poll_shutdown(context)).await.unwrap();
-            let (mut from, _) = poll_fn(|context| listener.poll_accept(context)).await.unwrap();
+            poll_fn(|context| outbound.poll_shutdown(context)).await.unwrap();
+            let (mut inbound, _) = poll_fn(|context| listener.poll_accept(context)).await.unwrap();
             let mut bytes = BytesMut::new();
-            while poll_fn(|context| from.poll_read(context, &mut bytes, 100)).await.unwrap() > 0 {}
+            while poll_fn(|context| inbound.poll_read(context, &mut bytes, 100)).await.unwrap() > 0
+            {
+            }
             bytes
         };
         let mut bytes = runtime.block_on(POLLS_MAX, receiving).unwrap();
@@ -353,7 +356,7 @@ mod tests {
             let frame = bytes.split_to(FRAME_HEADER_BYTES + u32_at(&bytes, 0)).freeze();
             assert_eq!(u32_at(&frame, 9), crc32(&frame[FRAME_HEADER_BYTES..]) as usize);
             assert_eq!(u32_at(&frame, 13), crc32(&frame[..13]) as usize);
-            let messages = messages(frame.slice(FRAME_HEADER_BYTES..));
+            let messages = split_messages(frame.slice(FRAME_HEADER_BYTES..));
             numbers.extend(messages.iter().map(|message| message[message.len() - 1]));
         }
         numbers
@@ -362,14 +365,14 @@ mod tests {
     #[test]
     fn reorders_and_duplicates_without_loss() {
         let sent: Vec<u8> = (0..REQUESTS).collect();
-        assert_eq!(received(false, Verb::Mutation), sent);
-        let mut times: BTreeMap<u8, u32> = BTreeMap::new();
-        let arrived = received(true, Verb::Mutation);
-        arrived.iter().for_each(|number| *times.entry(*number).or_default() += 1);
-        assert!(!arrived.is_sorted() && times.len() == sent.len());
-        assert!(times.values().any(|times| *times == 2));
+        assert_eq!(arrival_order(false, Verb::Mutation), sent);
+        let mut deliveries: BTreeMap<u8, u32> = BTreeMap::new();
+        let arrived = arrival_order(true, Verb::Mutation);
+        arrived.iter().for_each(|number| *deliveries.entry(*number).or_default() += 1);
+        assert!(!arrived.is_sorted() && deliveries.len() == sent.len());
+        assert!(deliveries.values().any(|deliveries| *deliveries == 2));
         // Counter updates are delayed but never duplicated.
-        let mut arrived = received(true, Verb::CounterMutation);
+        let mut arrived = arrival_order(true, Verb::CounterMutation);
         assert!(!arrived.is_sorted());
         arrived.sort_unstable();
         assert_eq!(arrived, sent);

@@ -38,12 +38,13 @@ impl Scenario {
         Scenario { options, plan: Vec::new() }
     }
 
-    fn event(mut self, start_millis: u64, duration_millis: u64, kind: FaultKind) -> Self {
-        self.options.topology_changes |= matches!(kind, FaultKind::Join(_) | FaultKind::Leave(_));
+    fn with_fault(mut self, start_millis: u64, duration_millis: u64, kind: FaultKind) -> Self {
+        self.options.topology_changes |=
+            matches!(kind, FaultKind::Join(_) | FaultKind::Decommission(_));
         self.options.replication_changes |= matches!(kind, FaultKind::SetReplicationFactor(_));
         let [at, duration] = [start_millis, duration_millis].map(Duration::from_millis);
         assert!(at + duration < self.options.duration, "{kind:?} outlasts the scenario");
-        self.plan.push(Fault { at, duration, kind });
+        self.plan.push(Fault { start_time: at, duration, kind });
         self
     }
 
@@ -57,7 +58,7 @@ impl Scenario {
 
     fn assert_detects(&self, fault: InjectedFault, violation: &str) {
         self.assert_detection_rate(&format!("{fault:?}"), violation, |options| {
-            fault.during(|| run_plan(&options, &self.plan))
+            fault.scope(|| run_plan(&options, &self.plan))
         });
     }
 
@@ -78,10 +79,11 @@ impl Scenario {
 #[test]
 fn acknowledged_writes_survive_power_loss() {
     let stall = |node| FaultKind::SlowDisk(node, Duration::from_secs(3_600));
-    let mut scenario = Scenario::new(3, 3).event(500, 500, stall(1)).event(500, 500, stall(2));
+    let mut scenario =
+        Scenario::new(3, 3).with_fault(500, 500, stall(1)).with_fault(500, 500, stall(2));
     for node in 0..3 {
-        let cut = FaultKind::PowerCut { node, syncs: 1, torn: false, reorder: false };
-        scenario = scenario.event(1_000, 0, cut);
+        let power_loss = FaultKind::PowerLoss { node, syncs: 1, torn: false, reorder: false };
+        scenario = scenario.with_fault(1_000, 0, power_loss);
     }
     scenario.assert_passes();
     scenario.assert_detects(InjectedFault::RemoteAckBeforeCommitLog, LOST_WRITE);
@@ -91,7 +93,7 @@ fn acknowledged_writes_survive_power_loss() {
 /// Throttled streaming keeps replicas pending for seconds. With a replication factor of 1, no
 /// second response can supply the rows that they lack.
 fn check_pending_replicas(change: FaultKind, stream_bytes_per_second: usize) {
-    let mut scenario = Scenario::new(2, 1).event(200, 0, change);
+    let mut scenario = Scenario::new(2, 1).with_fault(200, 0, change);
     scenario.options.stream_bytes_per_second = stream_bytes_per_second;
     scenario.assert_passes();
     scenario.assert_detects(InjectedFault::PartitionReadFromPendingReplica, STALE_READ);
@@ -125,20 +127,20 @@ fn check_hints(scenario: &Scenario) {
 
 #[test]
 fn hints_converge_after_disk_failure() {
-    check_hints(&Scenario::new(4, 3).event(200, 800, FaultKind::BrokenDisk(1)));
+    check_hints(&Scenario::new(4, 3).with_fault(200, 800, FaultKind::BrokenDisk(1)));
 }
 
 #[test]
 fn hints_converge_across_decommission() {
-    check_hints(&Scenario::new(4, 3).event(200, 800, FaultKind::Kill(1)).event(
+    check_hints(&Scenario::new(4, 3).with_fault(200, 800, FaultKind::Kill(1)).with_fault(
         800,
         0,
-        FaultKind::Leave(3),
+        FaultKind::Decommission(3),
     ));
 }
 
 #[test]
 fn hints_converge_across_replication_increase() {
-    let scenario = Scenario::new(4, 3).event(200, 800, FaultKind::Kill(1));
-    check_hints(&scenario.event(800, 0, FaultKind::SetReplicationFactor(4)));
+    let scenario = Scenario::new(4, 3).with_fault(200, 800, FaultKind::Kill(1));
+    check_hints(&scenario.with_fault(800, 0, FaultKind::SetReplicationFactor(4)));
 }

@@ -1,5 +1,5 @@
-//! All simulations. This file has those of a single node: determinism, durability guarantees and
-//! detection of injected bugs.
+//! Simulation tests. This file contains the single-node ones: determinism, durability guarantees
+//! and detection of injected bugs.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod cluster;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::Out;
-use super::layout::{AddressFormatter, header_row, size_or_unknown, table};
+use super::layout::{AddressFormatter, header_row, size_or_unknown, write_columns};
 use helenus_node::admin::{
     ClusterDescription, DescribedMember, Endpoint, GossipInfo, NodeStatus, RingToken,
 };
@@ -27,14 +27,15 @@ pub(in crate::admin) fn status(
     let addresses = AddressFormatter::new(pairs, print_port);
     let datacenters: BTreeSet<&str> = nodes.iter().map(|node| node.datacenter.as_str()).collect();
     let is_effective = nodes.iter().any(|node| node.effective);
-    let drained = if nodes.iter().any(|node| node.status.ends_with('D')) { "/Drained" } else { "" };
-    let owns = if is_effective { "Owns (effective)" } else { "Owns" };
+    let drained_legend =
+        if nodes.iter().any(|node| node.status.ends_with('D')) { "/Drained" } else { "" };
+    let owns_header = if is_effective { "Owns (effective)" } else { "Owns" };
     for datacenter in datacenters {
         let title = format!("Datacenter: {datacenter}");
         writeln!(out, "{title}\n{}", "=".repeat(title.chars().count()))?;
-        writeln!(out, "Status=Up/Down\n|/ State=Normal/Leaving/Joining/Moving{drained}")?;
+        writeln!(out, "Status=Up/Down\n|/ State=Normal/Leaving/Joining/Moving{drained_legend}")?;
         let mut rows =
-            vec![header_row(["--", "Address", "Load", "Tokens", owns, "Host ID", "Rack"])];
+            vec![header_row(["--", "Address", "Load", "Tokens", owns_header, "Host ID", "Rack"])];
         for node in nodes.iter().filter(|node| node.datacenter == datacenter) {
             rows.push(vec![
                 node.status.clone(),
@@ -46,7 +47,7 @@ pub(in crate::admin) fn status(
                 node.rack.clone(),
             ]);
         }
-        table(out, &rows)?;
+        write_columns(out, &rows)?;
         writeln!(out)?;
     }
     if nodes.iter().any(|node| node.owns.is_none()) {
@@ -78,7 +79,7 @@ pub(in crate::admin) fn ring(
         tokens.iter().map(|entry| entry.datacenter.as_str()).collect();
     let address = |entry: &RingToken| addresses.format(&entry.address, entry.port);
     let width = tokens.iter().map(|entry| address(entry).len()).max().unwrap_or(0);
-    let line = |out: Out<'_>, [address, rack, status, state, load, owns, token]: [&str; 7]| {
+    let write_row = |out: Out<'_>, [address, rack, status, state, load, owns, token]: [&str; 7]| {
         writeln!(
             out,
             "{address:<width$}  {rack:<11} {status:<7}{state:<8}{load:<16}{owns:<20}{token}"
@@ -89,15 +90,19 @@ pub(in crate::admin) fn ring(
         let entries: Vec<_> =
             tokens.iter().filter(|entry| entry.datacenter == datacenter).collect();
         writeln!(out, "Datacenter: {datacenter}\n==========")?;
-        line(out, ["Address", "Rack", "Status", "State", "Load", "Owns", "Token"])?;
-        // The last token comes first as well, because the first range wraps around from it.
+        write_row(out, ["Address", "Rack", "Status", "State", "Load", "Owns", "Token"])?;
+        // Like nodetool, print the last token first: it is the start of the range that wraps
+        // around.
         if let [_, .., last] = entries[..] {
-            line(out, ["", "", "", "", "", "", &last.token.to_string()])?;
+            write_row(out, ["", "", "", "", "", "", &last.token.to_string()])?;
         }
         for entry in entries {
             let (load, owns) = (size_or_unknown(entry.load), format_percent(entry.owns, 2));
             let (address, token) = (address(entry), entry.token.to_string());
-            line(out, [&address, &entry.rack, &entry.status, &entry.state, &load, &owns, &token])?;
+            write_row(
+                out,
+                [&address, &entry.rack, &entry.status, &entry.state, &load, &owns, &token],
+            )?;
         }
         writeln!(out)?;
     }
@@ -166,14 +171,19 @@ pub(in crate::admin) fn describecluster(
             member.host_id.clone(),
         ]);
     }
-    table(out, &rows)?;
+    write_columns(out, &rows)?;
     writeln!(out, "\nKeyspaces:")?;
     for (name, options) in &cluster.keyspaces {
         let class = options.get("class").map_or("?", String::as_str);
         let class = class.rsplit('.').next().unwrap_or(class);
-        let others = options.iter().filter(|(option, _)| *option != "class");
-        let others: Vec<String> = others.map(|(name, value)| format!("{name}={value}")).collect();
-        writeln!(out, "\t{name} -> Replication class: {class} {{{}}}", others.join(", "))?;
+        let replication_options = options.iter().filter(|(option, _)| *option != "class");
+        let replication_options: Vec<String> =
+            replication_options.map(|(name, value)| format!("{name}={value}")).collect();
+        writeln!(
+            out,
+            "\t{name} -> Replication class: {class} {{{}}}",
+            replication_options.join(", ")
+        )?;
     }
     Ok(())
 }
@@ -228,11 +238,11 @@ mod tests {
     }
 
     fn render_to_string<T: DeserializeOwned>(
-        show: fn(Out<'_>, T, bool) -> io::Result<()>,
+        render: fn(Out<'_>, T, bool) -> io::Result<()>,
         value: Value,
     ) -> String {
         let mut out = Vec::new();
-        show(&mut out, serde_json::from_value(value).unwrap(), false).unwrap();
+        render(&mut out, serde_json::from_value(value).unwrap(), false).unwrap();
         String::from_utf8(out).unwrap()
     }
 
@@ -256,9 +266,9 @@ mod tests {
     #[test]
     fn getendpoints_prints_ports_only_for_shared_addresses() {
         let endpoint = |port, host: &str, pending| json!({"address": "10.0.0.1", "port": port, "host_id": host, "pending": pending});
-        let both = json!([endpoint(7000, "a", false), endpoint(7001, "b", true)]);
+        let endpoints = json!([endpoint(7000, "a", false), endpoint(7001, "b", true)]);
         assert_eq!(
-            render_to_string(getendpoints, both),
+            render_to_string(getendpoints, endpoints),
             "10.0.0.1:7000\n10.0.0.1:7001 (pending)\n"
         );
         assert_eq!(

@@ -3,7 +3,7 @@
 use std::io;
 
 use super::Out;
-use super::layout::{SizeFormat, header_row, table};
+use super::layout::{SizeFormat, header_row, write_columns};
 use helenus_node::admin::CompactionStats;
 
 pub(in crate::admin) fn compactionstats(
@@ -29,7 +29,7 @@ pub(in crate::admin) fn compactionstats(
         row("compactions failed", stats.compactions_failed.to_string()),
         row("compaction throughput (MiB/s)", throughput),
     ]);
-    table(out, &rows)?;
+    write_columns(out, &rows)?;
     if stats.active.is_empty() {
         return Ok(());
     }
@@ -55,7 +55,7 @@ pub(in crate::admin) fn compactionstats(
             format!("{:.2}%", 100.0 * task.completed as f64 / task.total.max(1) as f64),
         ]);
     }
-    table(out, &rows)?;
+    write_columns(out, &rows)?;
     let remaining = stats.active.iter().filter_map(|task| task.remaining_seconds).reduce(f64::max);
     let remaining = remaining.map_or_else(|| "n/a".to_owned(), format_remaining);
     writeln!(out, "active compaction remaining time  {remaining}")

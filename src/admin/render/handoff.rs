@@ -5,12 +5,12 @@ use std::io;
 use jiff::Timestamp;
 
 use super::Out;
-use super::layout::{header_row, size, table};
+use super::layout::{format_size, header_row, write_columns};
 use helenus_node::admin::PendingHints;
 
 pub(in crate::admin) fn statushandoff(out: Out<'_>, running: bool) -> io::Result<()> {
-    let not = if running { "" } else { "not " };
-    writeln!(out, "Hinted handoff is {not}running")
+    let negation = if running { "" } else { "not " };
+    writeln!(out, "Hinted handoff is {negation}running")
 }
 
 pub(in crate::admin) fn listpendinghints(
@@ -46,9 +46,9 @@ pub(in crate::admin) fn listpendinghints(
             target.total_files.to_string(),
             time(target.newest_micros),
             time(target.oldest_micros),
-            size(target.bytes),
+            format_size(target.bytes),
             target.pending.to_string(),
         ]);
     }
-    table(out, &rows)
+    write_columns(out, &rows)
 }

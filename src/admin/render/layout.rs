@@ -4,7 +4,7 @@ use std::io;
 
 use super::Out;
 
-/// nodetool's choice between exact and human-readable sizes.
+/// Selects exact or human-readable sizes (nodetool's `-H`).
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct SizeFormat {
     /// Show sizes in KiB, MiB, GiB or TiB instead of bytes
@@ -15,17 +15,17 @@ pub(crate) struct SizeFormat {
 impl SizeFormat {
     /// Formats an exact size as a bare number.
     pub(super) fn number(self, bytes: u64) -> String {
-        if self.human_readable { size(bytes) } else { bytes.to_string() }
+        if self.human_readable { format_size(bytes) } else { bytes.to_string() }
     }
 
     /// Formats an exact size with the unit `bytes`.
     pub(super) fn with_unit(self, bytes: u64) -> String {
-        if self.human_readable { size(bytes) } else { format!("{bytes} bytes") }
+        if self.human_readable { format_size(bytes) } else { format!("{bytes} bytes") }
     }
 }
 
 /// Formats a size as nodetool does: `104.55 KiB`.
-pub(super) fn size(bytes: u64) -> String {
+pub(super) fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
     if bytes < 1024 {
         return format!("{bytes} bytes");
@@ -43,7 +43,7 @@ pub(super) fn size(bytes: u64) -> String {
 }
 
 /// Writes rows as left-aligned columns separated by two spaces.
-pub(super) fn table(out: Out<'_>, rows: &[Vec<String>]) -> io::Result<()> {
+pub(super) fn write_columns(out: Out<'_>, rows: &[Vec<String>]) -> io::Result<()> {
     let columns = rows.first().map_or(0, Vec::len);
     let widths: Vec<usize> = (0..columns)
         .map(|column| {
@@ -61,7 +61,7 @@ pub(super) fn table(out: Out<'_>, rows: &[Vec<String>]) -> io::Result<()> {
 
 /// Formats a size, or `?` if it is unknown.
 pub(super) fn size_or_unknown(bytes: Option<u64>) -> String {
-    bytes.map_or_else(|| "?".to_owned(), size)
+    bytes.map_or_else(|| "?".to_owned(), format_size)
 }
 
 /// Builds a table's header row.
@@ -105,11 +105,11 @@ mod tests {
 
     #[test]
     fn sizes_match_nodetool() {
-        assert_eq!(size(0), "0 bytes");
-        assert_eq!(size(1023), "1023 bytes");
-        assert_eq!(size(107_059), "104.55 KiB");
-        assert_eq!(size(5 << 40), "5.00 TiB");
-        assert_eq!(size(u64::MAX), "16777216.00 TiB");
+        assert_eq!(format_size(0), "0 bytes");
+        assert_eq!(format_size(1023), "1023 bytes");
+        assert_eq!(format_size(107_059), "104.55 KiB");
+        assert_eq!(format_size(5 << 40), "5.00 TiB");
+        assert_eq!(format_size(u64::MAX), "16777216.00 TiB");
     }
 
     #[test]
@@ -130,7 +130,7 @@ mod tests {
     fn columns_fit_their_widest_cell() {
         let rows = [vec!["a".to_string(), "bb".into()], vec!["ccc".into(), "d".into()]];
         let mut out = Vec::new();
-        table(&mut out, &rows).unwrap();
+        write_columns(&mut out, &rows).unwrap();
         assert_eq!(String::from_utf8(out).unwrap(), "a    bb\nccc  d\n");
     }
 }

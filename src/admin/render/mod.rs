@@ -17,7 +17,7 @@ pub(super) use cluster::{describecluster, getendpoints, gossipinfo, ring, status
 pub(super) use compactions::compactionstats;
 pub(super) use handoff::{listpendinghints, statushandoff};
 pub(super) use layout::SizeFormat;
-use layout::{header_row, size, table};
+use layout::{format_size, header_row, write_columns};
 pub(super) use node::info;
 pub(super) use tablestats::{tablestats, tablestats_json, tablestats_sorted};
 pub(super) use traffic::{netstats, proxyhistograms, tablehistograms, tpstats, tpstats_json};
@@ -62,14 +62,14 @@ pub(super) fn listsnapshots(out: Out<'_>, snapshots: Vec<ListedSnapshot>) -> io:
             snapshot.snapshot_name.clone(),
             snapshot.keyspace_name.clone(),
             snapshot.column_family_name.clone(),
-            size(snapshot.true_size),
-            size(snapshot.size_on_disk),
+            format_size(snapshot.true_size),
+            format_size(snapshot.size_on_disk),
             snapshot.creation_time.clone(),
         ]);
     }
-    table(out, &rows)?;
+    write_columns(out, &rows)?;
     let total: u64 = snapshots.iter().map(|snapshot| snapshot.true_size).sum();
-    writeln!(out, "\nTotal TrueDiskSpaceUsed: {}\n", size(total))
+    writeln!(out, "\nTotal TrueDiskSpaceUsed: {}\n", format_size(total))
 }
 
 pub(super) fn clearsnapshot(out: Out<'_>, tag: Option<&str>) -> io::Result<()> {

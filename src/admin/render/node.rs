@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io;
 
 use super::Out;
-use super::layout::size;
+use super::layout::format_size;
 use helenus_node::admin::{CorruptSsTable, NodeInfo};
 
 pub(in crate::admin) fn info(out: Out<'_>, info: NodeInfo, all_tokens: bool) -> io::Result<()> {
@@ -12,7 +12,7 @@ pub(in crate::admin) fn info(out: Out<'_>, info: NodeInfo, all_tokens: bool) -> 
     line("ID", &info.id)?;
     line("Gossip active", &info.gossip_active)?;
     line("Native Transport active", &info.native_transport_active)?;
-    line("Load", &size(info.load))?;
+    line("Load", &format_size(info.load))?;
     line("Generation No", &info.generation_no)?;
     line("Uptime (seconds)", &info.uptime_seconds)?;
     line("Data Center", &info.data_center)?;
@@ -25,10 +25,17 @@ pub(in crate::admin) fn info(out: Out<'_>, info: NodeInfo, all_tokens: bool) -> 
     line("Members up", &format_args!("{} of {}", info.members_up, info.members))?;
     let metadata = format_args!("version {}, {}", info.metadata_epoch, info.metadata_role);
     line("Metadata", &metadata)?;
-    let memory = format_args!("{} / {}", size(info.memtable_bytes), size(info.memtable_bytes_max));
+    let memory = format_args!(
+        "{} / {}",
+        format_size(info.memtable_bytes),
+        format_size(info.memtable_bytes_max)
+    );
     line("Memtables", &memory)?;
-    let cache =
-        format_args!("{} / {}", size(info.block_cache_bytes), size(info.block_cache_bytes_max));
+    let cache = format_args!(
+        "{} / {}",
+        format_size(info.block_cache_bytes),
+        format_size(info.block_cache_bytes_max)
+    );
     line("Block Cache", &cache)?;
     line("Commit Log", &info.commit_log_mode)?;
     line("Pending Compactions", &info.pending_compactions)?;
@@ -50,7 +57,7 @@ pub(in crate::admin) fn info(out: Out<'_>, info: NodeInfo, all_tokens: bool) -> 
 }
 
 pub(super) fn describe_corrupt_sstable(file: &CorruptSsTable) -> String {
-    let CorruptSsTable { keyspace, table, file, unreadable, reason: why } = file;
+    let CorruptSsTable { keyspace, table, file, unreadable, reason } = file;
     let extent = if *unreadable { "unreadable" } else { "partially readable" };
-    format!("{file} of {keyspace}.{table} ({extent}): {why}")
+    format!("{file} of {keyspace}.{table} ({extent}): {reason}")
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::node::describe_corrupt_sstable;
 use super::{Out, SizeFormat, json};
 
-const RULE: &str = "----------------";
+const SEPARATOR: &str = "----------------";
 
 /// A keyspace's totals and tables, named as in nodetool's JSON.
 #[derive(Default, Serialize)]
@@ -23,7 +23,7 @@ struct KeyspaceStats<'a> {
     tables: BTreeMap<&'a str, &'a TableStatsReport>,
 }
 
-fn by_keyspace(tables: &[TableStatsReport]) -> BTreeMap<&str, KeyspaceStats<'_>> {
+fn group_by_keyspace(tables: &[TableStatsReport]) -> BTreeMap<&str, KeyspaceStats<'_>> {
     let mut keyspaces = BTreeMap::<_, KeyspaceStats<'_>>::new();
     for stats in tables {
         let keyspace = keyspaces.entry(stats.keyspace.as_str()).or_default();
@@ -35,9 +35,9 @@ fn by_keyspace(tables: &[TableStatsReport]) -> BTreeMap<&str, KeyspaceStats<'_>>
     for keyspace in keyspaces.values_mut() {
         let tables = || keyspace.tables.values();
         keyspace.read_latency_ms =
-            mean(tables().map(|t| (t.local_read_count, t.local_read_latency_ms)));
+            weighted_mean(tables().map(|t| (t.local_read_count, t.local_read_latency_ms)));
         keyspace.write_latency_ms =
-            mean(tables().map(|t| (t.local_write_count, t.local_write_latency_ms)));
+            weighted_mean(tables().map(|t| (t.local_write_count, t.local_write_latency_ms)));
     }
     keyspaces
 }
@@ -47,17 +47,17 @@ pub(in crate::admin) fn tablestats(
     tables: &[TableStatsReport],
     sizes: SizeFormat,
 ) -> io::Result<()> {
-    writeln!(out, "Total number of tables: {}\n{RULE}", tables.len())?;
-    for (name, keyspace) in by_keyspace(tables) {
+    writeln!(out, "Total number of tables: {}\n{SEPARATOR}", tables.len())?;
+    for (name, keyspace) in group_by_keyspace(tables) {
         writeln!(out, "Keyspace: {name}\n\tRead Count: {}", keyspace.read_count)?;
-        writeln!(out, "\tRead Latency: {}", milliseconds(keyspace.read_latency_ms))?;
+        writeln!(out, "\tRead Latency: {}", format_latency(keyspace.read_latency_ms))?;
         writeln!(out, "\tWrite Count: {}", keyspace.write_count)?;
-        writeln!(out, "\tWrite Latency: {}", milliseconds(keyspace.write_latency_ms))?;
+        writeln!(out, "\tWrite Latency: {}", format_latency(keyspace.write_latency_ms))?;
         writeln!(out, "\tPending Flushes: {}", keyspace.pending_flushes)?;
         for (name, stats) in keyspace.tables {
             write_table(out, "\t\t", name, stats, sizes)?;
         }
-        writeln!(out, "{RULE}")?;
+        writeln!(out, "{SEPARATOR}")?;
     }
     Ok(())
 }
@@ -68,18 +68,18 @@ pub(in crate::admin) fn tablestats_sorted(
     tables: &[TableStatsReport],
     sizes: SizeFormat,
 ) -> io::Result<()> {
-    writeln!(out, "Total number of tables: {}\n{RULE}", tables.len())?;
+    writeln!(out, "Total number of tables: {}\n{SEPARATOR}", tables.len())?;
     for stats in tables {
         write_table(out, "\t", &format!("{}.{}", stats.keyspace, stats.table), stats, sizes)?;
     }
-    writeln!(out, "{RULE}")
+    writeln!(out, "{SEPARATOR}")
 }
 
 pub(in crate::admin) fn tablestats_json(
     out: Out<'_>,
     tables: &[TableStatsReport],
 ) -> io::Result<()> {
-    let mut report = serde_json::to_value(by_keyspace(tables))?;
+    let mut report = serde_json::to_value(group_by_keyspace(tables))?;
     report["total_number_of_tables"] = tables.len().into();
     json(out, &report)
 }
@@ -102,9 +102,9 @@ fn write_table(
     line("Memtable data size", &sizes.number(stats.memtable_data_size))?;
     line("Memtable count", &stats.memtable_count)?;
     line("Local read count", &stats.local_read_count)?;
-    line("Local read latency", &milliseconds(stats.local_read_latency_ms))?;
+    line("Local read latency", &format_latency(stats.local_read_latency_ms))?;
     line("Local write count", &stats.local_write_count)?;
-    line("Local write latency", &milliseconds(stats.local_write_latency_ms))?;
+    line("Local write latency", &format_latency(stats.local_write_latency_ms))?;
     line("Pending flushes", &stats.pending_flushes)?;
     line("Pending compactions", &stats.pending_compactions)?;
     let ratio = format!("{:.5}", stats.droppable_tombstone_ratio);
@@ -127,7 +127,7 @@ fn write_table(
 }
 
 /// Returns the mean latency across tables, weighted by operation count.
-fn mean(tables: impl Iterator<Item = (u64, Option<f64>)>) -> Option<f64> {
+fn weighted_mean(tables: impl Iterator<Item = (u64, Option<f64>)>) -> Option<f64> {
     let samples = tables.filter_map(|(count, latency)| Some((count as f64, latency?)));
     let (total_count, sum) =
         samples.fold((0.0, 0.0), |(total_count, sum), (n, ms)| (total_count + n, sum + n * ms));
@@ -135,6 +135,6 @@ fn mean(tables: impl Iterator<Item = (u64, Option<f64>)>) -> Option<f64> {
 }
 
 /// Formats a latency. An unknown value prints as `NaN ms`, as in nodetool.
-fn milliseconds(latency: Option<f64>) -> String {
+fn format_latency(latency: Option<f64>) -> String {
     latency.map_or_else(|| "NaN ms".to_owned(), |latency| format!("{latency:.3} ms"))
 }

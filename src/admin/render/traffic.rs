@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::layout::{SizeFormat, header_row, table};
+use super::layout::{SizeFormat, header_row, write_columns};
 use super::{Out, json};
 use helenus_node::admin::{NetStats, Percentiles, PoolStats, ProxyHistograms, TableHistograms};
 
@@ -46,7 +46,7 @@ pub(in crate::admin) fn netstats(
             ]);
         }
         writeln!(out, "Range movements in progress:")?;
-        table(out, &rows)?;
+        write_columns(out, &rows)?;
     }
     writeln!(out, "Read Repair Statistics:")?;
     writeln!(out, "Mismatch (Blocking): {}", stats.read_repair_blocking)?;
@@ -69,7 +69,7 @@ pub(in crate::admin) fn netstats(
             entry.dropped.to_string(),
         ]);
     }
-    table(out, &rows)?;
+    write_columns(out, &rows)?;
     writeln!(out)?;
     let mut rows = vec![header_row([
         "Peer", "", "Channel", "State", "Queued", "Pending", "Sent", "", "Received", "", "Dropped",
@@ -92,7 +92,7 @@ pub(in crate::admin) fn netstats(
             entry.opened.to_string(),
         ]);
     }
-    table(out, &rows)?;
+    write_columns(out, &rows)?;
     for entry in stats.connections.iter().filter(|entry| entry.state == "down") {
         let reason = entry.reason.as_deref().unwrap_or("");
         writeln!(out, "{} {}: {reason}", entry.address, entry.channel)?;
@@ -115,7 +115,7 @@ pub(in crate::admin) fn tpstats(out: Out<'_>, stats: PoolStats) -> io::Result<()
         cells.extend(counts.map(|count| count.to_string()));
         rows.push(cells);
     }
-    table(out, &rows)?;
+    write_columns(out, &rows)?;
     writeln!(out)?;
     writeln!(out, "Latencies waiting in queue (micros) per dropped message types")?;
     let mut rows = vec![header_row(["Message type", "Dropped", "50%", "95%", "99%", "Max"])];
@@ -127,7 +127,7 @@ pub(in crate::admin) fn tpstats(out: Out<'_>, stats: PoolStats) -> io::Result<()
         });
         rows.push(cells);
     }
-    table(out, &rows)
+    write_columns(out, &rows)
 }
 
 pub(in crate::admin) fn tpstats_json(out: Out<'_>, stats: PoolStats) -> io::Result<()> {

@@ -64,8 +64,8 @@ pub(super) fn run(
         )),
         None => Box::new(std::io::stdout()),
     };
-    let check_write = |ranges_done: std::io::Result<()>| {
-        ranges_done.map_err(|error| match (&path, error.kind()) {
+    let check_write = |write_result: std::io::Result<()>| {
+        write_result.map_err(|error| match (&path, error.kind()) {
             (None, std::io::ErrorKind::BrokenPipe) => ShellError::OutputClosed,
             (path, _) => ShellError::file(path.as_deref().unwrap_or("STDOUT".as_ref()), &error),
         })
@@ -76,9 +76,10 @@ pub(super) fn run(
         check_write(out.write_all(line.as_bytes()))?;
     }
     let (mut events, ranges) = spawn_workers(session, &table, options);
-    let visible = path.is_some() && std::io::stderr().is_terminal();
+    let show_progress = path.is_some() && std::io::stderr().is_terminal();
     let total_ranges = Some(ranges as u64);
-    let mut progress = Progress::new(visible, total_ranges, session.now(), options.report_interval);
+    let mut progress =
+        Progress::new(show_progress, total_ranges, session.now(), options.report_interval);
     let (mut rows, mut ranges_done) = (0, 0);
     while rows < options.rows_max {
         let Some(event) = next_event(session, &mut events)? else { break };
@@ -115,8 +116,9 @@ fn next_event(
         return Ok(event);
     }
     let runtime = session.runtime.clone();
-    let limit = std::time::Duration::from_secs(86_400);
-    let receive = interruptible(runtime.as_ref(), &mut session.interrupts, limit, events.recv());
+    let stall_timeout = std::time::Duration::from_secs(86_400);
+    let receive =
+        interruptible(runtime.as_ref(), &mut session.interrupts, stall_timeout, events.recv());
     let stalled = || ShellError::Other("export made no progress for 24 hours".to_owned());
     runtime.block_on(receive)?.ok_or_else(stalled)
 }
@@ -143,15 +145,15 @@ fn spawn_workers(
     options: &CopyOptions,
 ) -> (Receiver<WorkerEvent>, usize) {
     let columns = quoted_list(&table.selected);
-    let from = format!("SELECT {columns} FROM {}", table.display());
+    let base_query = format!("SELECT {columns} FROM {}", table.qualified_name());
     let key = table.partition_key();
     // Virtual tables have no token ranges.
     let is_virtual = ["system_views", "system_virtual_schema"].contains(&table.keyspace.as_str());
     let (select, ranges) = if is_virtual {
-        (from, vec![None])
+        (base_query, vec![None])
     } else {
-        let select = format!("{from} WHERE token({key}) > ? AND token({key}) <= ?");
-        (select, ranges(options).into_iter().map(Some).collect())
+        let select = format!("{base_query} WHERE token({key}) > ? AND token({key}) <= ?");
+        (select, split_token_range(options).into_iter().map(Some).collect())
     };
     let plan = Arc::new(ExportPlan {
         select,
@@ -175,14 +177,17 @@ fn spawn_workers(
 }
 
 /// Splits the requested token range into equal subranges.
-fn ranges(options: &CopyOptions) -> Vec<(i64, i64)> {
+fn split_token_range(options: &CopyOptions) -> Vec<(i64, i64)> {
     let (begin, end) = (i128::from(options.begin_token), i128::from(options.end_token));
-    let parts = (options.connections * RANGES_PER_CONNECTION) as i128;
-    let bound = |part: i128| {
-        let token = begin + (end - begin).max(0) * part / parts;
+    let range_count = (options.connections * RANGES_PER_CONNECTION) as i128;
+    let bound = |index: i128| {
+        let token = begin + (end - begin).max(0) * index / range_count;
         i64::try_from(token).unwrap_or(i64::MAX)
     };
-    (0..parts).map(|part| (bound(part), bound(part + 1))).filter(|(low, high)| low < high).collect()
+    (0..range_count)
+        .map(|index| (bound(index), bound(index + 1)))
+        .filter(|(low, high)| low < high)
+        .collect()
 }
 
 async fn run_worker(
@@ -285,8 +290,8 @@ async fn fetch_page(
     let mut values = ValuesBuilder::positional();
     if let Some((low, high)) = range {
         for token in [low, high] {
-            let pushed = values.push(BoundValue::Bytes(&token.to_be_bytes()));
-            pushed.map_err(|error| ShellError::Other(error.to_string()))?;
+            let push_result = values.push(BoundValue::Bytes(&token.to_be_bytes()));
+            push_result.map_err(|error| ShellError::Other(error.to_string()))?;
         }
     }
     let options = QueryOptions {
@@ -309,13 +314,13 @@ mod tests {
 
     #[test]
     fn ranges_cover_the_ring_without_overlap() {
-        let all = ranges(&CopyOptions::default());
-        assert_eq!((all[0].0, all[all.len() - 1].1), (i64::MIN, i64::MAX));
-        assert!(all.windows(2).all(|pair| pair[0].1 == pair[1].0));
-        let few = CopyOptions { begin_token: 5, end_token: 7, ..CopyOptions::default() };
-        assert_eq!(ranges(&few), [(5, 6), (6, 7)]);
-        let none = CopyOptions { begin_token: 7, end_token: 5, ..CopyOptions::default() };
-        assert!(ranges(&none).is_empty());
+        let full_ring = split_token_range(&CopyOptions::default());
+        assert_eq!((full_ring[0].0, full_ring[full_ring.len() - 1].1), (i64::MIN, i64::MAX));
+        assert!(full_ring.windows(2).all(|pair| pair[0].1 == pair[1].0));
+        let narrow_range = CopyOptions { begin_token: 5, end_token: 7, ..CopyOptions::default() };
+        assert_eq!(split_token_range(&narrow_range), [(5, 6), (6, 7)]);
+        let inverted_range = CopyOptions { begin_token: 7, end_token: 5, ..CopyOptions::default() };
+        assert!(split_token_range(&inverted_range).is_empty());
     }
 
     #[test]

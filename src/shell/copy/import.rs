@@ -46,33 +46,34 @@ pub(super) fn run(
     let options = &command.options;
     let mut source = InputFiles::open(command)?;
     let mut splitter =
-        RecordSplitter { options, buffer: Vec::new(), state: ScanState::default(), scanned: 0 };
+        RecordSplitter { options, buffer: Vec::new(), state: ScanState::default(), scan_offset: 0 };
     if options.header && !options.json {
-        let names = splitter.header(&mut source)?;
+        let names = splitter.read_header(&mut source)?;
         if command.columns.is_empty() {
             table.selected = names;
             table.validate_columns()?;
         }
     }
-    let plan = Arc::new(plan(session, &table, options)?);
+    let plan = Arc::new(build_plan(session, &table, options)?);
     let stats = Arc::new(ImportStats::default());
-    let (sender, mut done) = bounded::<()>(1);
+    let (sender, mut workers_done) = bounded::<()>(1);
     let mut workers = Vec::new();
     for _ in 0..options.connections {
         let (chunks, chunk_receiver) = bounded(CHUNK_QUEUE_CAPACITY);
         let (plan, stats, connector) = (plan.clone(), stats.clone(), session.connector());
-        let alive = sender.clone();
+        let completion_guard = sender.clone();
         let task = async move {
             run_worker(&plan, &connector, &stats, chunk_receiver).await;
             // The channel closes when the last worker drops its sender.
-            drop(alive);
+            drop(completion_guard);
         };
         session.runtime.spawn_worker("copy", Box::pin(task));
         workers.push(chunks);
     }
     drop(sender);
-    let visible = std::io::stderr().is_terminal() && command.file.is_some();
-    let progress = Progress::new(visible, source.bytes, session.now(), options.report_interval);
+    let show_progress = std::io::stderr().is_terminal() && command.file.is_some();
+    let progress =
+        Progress::new(show_progress, source.total_bytes, session.now(), options.report_interval);
     let mut importer = Importer {
         session,
         options,
@@ -85,7 +86,7 @@ pub(super) fn run(
         stats.stop.store(true, Ordering::SeqCst);
     }
     drop(workers);
-    let finish_result = importer.finish(&mut done, source.read);
+    let finish_result = importer.finish(&mut workers_done, source.bytes_read);
     let summary = importer.summary();
     Sink::print(&summary)?;
     feed_result.and(finish_result)?;
@@ -99,7 +100,7 @@ pub(super) fn run(
     }
 }
 
-fn plan(
+fn build_plan(
     session: &mut Session,
     table: &CopyTable,
     options: &CopyOptions,
@@ -116,10 +117,10 @@ fn plan(
             )));
         }
     }
-    let mut next = 0;
+    let mut next_bind_index = 0;
     let bind_indexes = table.selected.iter().map(|name| {
-        let bind_index = (!is_skipped(name)).then_some(next);
-        next += usize::from(bind_index.is_some());
+        let bind_index = (!is_skipped(name)).then_some(next_bind_index);
+        next_bind_index += usize::from(bind_index.is_some());
         bind_index
     });
     let bind_indexes = bind_indexes.collect();
@@ -128,24 +129,31 @@ fn plan(
         matches!(kind, Some(ColumnKind::PartitionKey | ColumnKind::Clustering))
     };
     let key: Vec<bool> = names.iter().map(is_key).collect();
-    let counter = table.columns.iter().any(|column| column.ty == "counter");
+    let is_counter_table = table.columns.iter().any(|column| column.ty == "counter");
     let ttl = options.ttl.map_or(String::new(), |ttl| format!(" USING TTL {ttl}"));
-    let statement = if counter {
+    let statement = if is_counter_table {
         counter_update(table, &names, &key)
     } else {
         let markers = vec!["?"; names.len()].join(", ");
-        format!("INSERT INTO {} ({}) VALUES ({markers}){ttl}", table.display(), quoted_list(&names))
+        format!(
+            "INSERT INTO {} ({}) VALUES ({markers}){ttl}",
+            table.qualified_name(),
+            quoted_list(&names)
+        )
     };
     // In a multi-node cluster, rows have different replicas and a mixed batch would wait for all of
     // them.
     let single_node =
-        !counter && session.query_all("SELECT peer FROM system.peers LIMIT 1")?.is_empty();
+        !is_counter_table && session.query_all("SELECT peer FROM system.peers LIMIT 1")?.is_empty();
     let (options, session_options) = (options.clone(), session.options(None));
-    if counter {
+    if is_counter_table {
         // An UPDATE binds the non-key columns first, then the key columns.
-        let order = |keys: bool| names.iter().zip(&key).filter(move |(_, key)| **key == keys);
-        let names: Vec<String> =
-            order(false).chain(order(true)).map(|(name, _)| name.clone()).collect();
+        let columns_by_role =
+            |select_keys: bool| names.iter().zip(&key).filter(move |(_, key)| **key == select_keys);
+        let names: Vec<String> = columns_by_role(false)
+            .chain(columns_by_role(true))
+            .map(|(name, _)| name.clone())
+            .collect();
         let bind_indexes = table
             .selected
             .iter()
@@ -157,7 +165,7 @@ fn plan(
             bind_indexes,
             names,
             is_key: key,
-            counter,
+            is_counter_table,
             single_node,
             options,
             session_options,
@@ -168,7 +176,7 @@ fn plan(
         bind_indexes,
         names,
         is_key: key,
-        counter,
+        is_counter_table,
         single_node,
         options,
         session_options,
@@ -177,13 +185,13 @@ fn plan(
 
 /// Builds the UPDATE that increments a counter table's columns.
 fn counter_update(table: &CopyTable, names: &[String], key: &[bool]) -> String {
-    let parts = |keys: bool, form: &dyn Fn(&str) -> String| {
-        let named = names.iter().zip(key).filter(|(_, key)| **key == keys);
-        named.map(|(name, _)| form(&maybe_quote(name))).collect::<Vec<_>>()
+    let format_columns = |select_keys: bool, format_column: &dyn Fn(&str) -> String| {
+        let columns = names.iter().zip(key).filter(|(_, key)| **key == select_keys);
+        columns.map(|(name, _)| format_column(&maybe_quote(name))).collect::<Vec<_>>()
     };
-    let set = parts(false, &|name| format!("{name} = {name} + ?")).join(", ");
-    let filter = parts(true, &|name| format!("{name} = ?")).join(" AND ");
-    format!("UPDATE {} SET {set} WHERE {filter}", table.display())
+    let assignments = format_columns(false, &|name| format!("{name} = {name} + ?")).join(", ");
+    let predicates = format_columns(true, &|name| format!("{name} = ?")).join(" AND ");
+    format!("UPDATE {} SET {assignments} WHERE {predicates}", table.qualified_name())
 }
 
 struct Importer<'a> {
@@ -224,7 +232,7 @@ impl Importer<'_> {
                     Err(TrySendError::Closed(_)) => return Ok(()),
                 }
                 if next_worker.is_multiple_of(workers.len()) {
-                    self.pause(source.read)?;
+                    self.report_and_sleep(source.bytes_read)?;
                 }
             }
             dispatched += rows;
@@ -233,32 +241,36 @@ impl Importer<'_> {
                 if self.session.now().saturating_sub(start) >= due {
                     break;
                 }
-                self.pause(source.read)?;
+                self.report_and_sleep(source.bytes_read)?;
             }
         }
         Ok(())
     }
 
     /// Updates the progress line, writes failed rows and sleeps for one poll interval.
-    fn pause(&mut self, bytes: u64) -> Result<(), ShellError> {
+    fn report_and_sleep(&mut self, bytes_read: u64) -> Result<(), ShellError> {
         self.progress.update(
             self.session.now(),
             self.stats.inserted.load(Ordering::Relaxed),
-            bytes,
+            bytes_read,
         );
         self.errors.write_failed(self.stats)?;
         let runtime = self.session.runtime.clone();
         let never = std::future::pending::<()>();
-        let pause =
+        let sleep =
             interruptible(runtime.as_ref(), &mut self.session.interrupts, POLL_INTERVAL, never);
-        runtime.block_on(pause).map(drop)
+        runtime.block_on(sleep).map(drop)
     }
 
     /// Waits for the workers to finish.
-    fn finish(&mut self, done: &mut Receiver<()>, bytes: u64) -> Result<(), ShellError> {
+    fn finish(
+        &mut self,
+        workers_done: &mut Receiver<()>,
+        bytes_read: u64,
+    ) -> Result<(), ShellError> {
         let mut outcome = Ok(());
-        while matches!(done.try_recv(), Poll::Pending) {
-            if let Err(failure) = self.pause(bytes) {
+        while matches!(workers_done.try_recv(), Poll::Pending) {
+            if let Err(failure) = self.report_and_sleep(bytes_read) {
                 self.stats.stop.store(true, Ordering::SeqCst);
                 outcome = Err(failure);
             }
@@ -271,9 +283,11 @@ impl Importer<'_> {
         let inserted = self.stats.inserted.load(Ordering::Relaxed);
         let mut summary = self.progress.finish(self.session.now(), inserted, "imported");
         if let Some((_, path)) = &self.errors.file {
-            let written = self.errors.written;
-            summary
-                .push_str(&format!("{written} failed rows were written to {}\n", path.display()));
+            let rows_written = self.errors.rows_written;
+            summary.push_str(&format!(
+                "{rows_written} failed rows were written to {}\n",
+                path.display()
+            ));
         }
         summary
     }
@@ -305,14 +319,14 @@ fn rotate_existing_file(path: &Path) -> Result<(), ShellError> {
 struct ErrorFile {
     path: PathBuf,
     file: Option<(File, PathBuf)>,
-    written: u64,
+    rows_written: u64,
 }
 
 impl ErrorFile {
     fn new(table: &CopyTable, options: &CopyOptions) -> Self {
         let name = || format!("import_{}_{}.err", table.keyspace, table.name);
         let path = expand_home(&options.error_file.clone().unwrap_or_else(name));
-        ErrorFile { path, file: None, written: 0 }
+        ErrorFile { path, file: None, rows_written: 0 }
     }
 
     fn write_failed(&mut self, stats: &ImportStats) -> Result<(), ShellError> {
@@ -323,10 +337,10 @@ impl ErrorFile {
                 let file = file.map_err(|error| ShellError::file(&self.path, &error))?;
                 self.file = Some((file, self.path.clone()));
             }
-            if self.written < PRINTED_ERRORS_MAX {
+            if self.rows_written < PRINTED_ERRORS_MAX {
                 eprintln!("Failed to import a row: {reason}");
             }
-            self.written += 1;
+            self.rows_written += 1;
             let Some((file, path)) = &mut self.file else { continue };
             let mut record = record;
             if record.last() != Some(&b'\n') {
@@ -343,8 +357,8 @@ struct InputFiles {
     /// All files are opened up front, because a path may refer to a different file later.
     files: std::vec::IntoIter<File>,
     current: Option<Box<dyn Read>>,
-    bytes: Option<u64>,
-    read: u64,
+    total_bytes: Option<u64>,
+    bytes_read: u64,
     /// The dialect of each file's header line, if the files have headers.
     header: Option<Dialect>,
     /// Scanner state while skipping the header of a file after the first.
@@ -357,8 +371,8 @@ impl InputFiles {
         let mut source = InputFiles {
             files: Vec::new().into_iter(),
             current: None,
-            bytes: None,
-            read: 0,
+            total_bytes: None,
+            bytes_read: 0,
             header: (options.header && !options.json).then_some(options.dialect),
             header_scan: None,
         };
@@ -376,12 +390,12 @@ impl InputFiles {
         }
         let (mut files, mut bytes) = (Vec::new(), 0);
         for path in &paths {
-            let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
-            let (length, file) = opened.map_err(|error| ShellError::file(path, &error))?;
+            let open_result = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
+            let (length, file) = open_result.map_err(|error| ShellError::file(path, &error))?;
             bytes += length;
             files.push(file);
         }
-        (source.files, source.bytes) = (files.into_iter(), Some(bytes));
+        (source.files, source.total_bytes) = (files.into_iter(), Some(bytes));
         Ok(source)
     }
 
@@ -392,16 +406,16 @@ impl InputFiles {
                 let Some(file) = self.files.next() else { return Ok(false) };
                 self.current = Some(Box::new(file));
                 // Only the header of the first non-empty file supplies column names.
-                self.header_scan = (self.read > 0).then(ScanState::default);
+                self.header_scan = (self.bytes_read > 0).then(ScanState::default);
             }
             let Some(current) = &mut self.current else { return Ok(false) };
             let start = buffer.len();
             let mut limited = current.take(READ_BYTES as u64);
-            let read = limited.read_to_end(buffer);
-            let read =
-                read.map_err(|error| ShellError::Other(format!("failed to read input: {error}")))?;
-            self.read += read as u64;
-            if read > 0 {
+            let bytes_read = limited.read_to_end(buffer);
+            let bytes_read = bytes_read
+                .map_err(|error| ShellError::Other(format!("failed to read input: {error}")))?;
+            self.bytes_read += bytes_read as u64;
+            if bytes_read > 0 {
                 self.skip_header(buffer, start);
                 return Ok(true);
             }
@@ -417,8 +431,8 @@ impl InputFiles {
     /// Removes the header being skipped from the bytes appended at `start`.
     fn skip_header(&mut self, buffer: &mut Vec<u8>, start: usize) {
         let (Some(dialect), Some(state)) = (&self.header, &mut self.header_scan) else { return };
-        let read = buffer.get(start..).unwrap_or_default();
-        match read.iter().position(|byte| dialect.ends_record(state, *byte)) {
+        let appended = buffer.get(start..).unwrap_or_default();
+        match appended.iter().position(|byte| dialect.ends_record(state, *byte)) {
             Some(end) => {
                 buffer.drain(start..=start + end);
                 self.header_scan = None;
@@ -433,7 +447,7 @@ struct RecordSplitter<'a> {
     options: &'a CopyOptions,
     buffer: Vec<u8>,
     state: ScanState,
-    scanned: usize,
+    scan_offset: usize,
 }
 
 impl RecordSplitter<'_> {
@@ -446,15 +460,15 @@ impl RecordSplitter<'_> {
         let (mut end, mut rows) = (0, 0);
         loop {
             while rows < max_records {
-                let Some(byte) = self.buffer.get(self.scanned) else { break };
-                self.scanned += 1;
+                let Some(byte) = self.buffer.get(self.scan_offset) else { break };
+                self.scan_offset += 1;
                 let record_ended = if self.options.json {
                     *byte == b'\n'
                 } else {
                     self.options.dialect.ends_record(&mut self.state, *byte)
                 };
                 if record_ended {
-                    (end, rows) = (self.scanned, rows + 1);
+                    (end, rows) = (self.scan_offset, rows + 1);
                 }
             }
             if rows == max_records || (self.buffer.len() >= READ_BYTES && rows > 0) {
@@ -477,12 +491,12 @@ impl RecordSplitter<'_> {
             return Ok(None);
         }
         let rest = self.buffer.split_off(end);
-        self.scanned = self.scanned.saturating_sub(end);
+        self.scan_offset = self.scan_offset.saturating_sub(end);
         Ok(Some((std::mem::replace(&mut self.buffer, rest), rows as u64)))
     }
 
     /// Reads the column names from the header line.
-    fn header(&mut self, source: &mut InputFiles) -> Result<Vec<String>, ShellError> {
+    fn read_header(&mut self, source: &mut InputFiles) -> Result<Vec<String>, ShellError> {
         let (line, _) = self.next(source, 1)?.unwrap_or_default();
         let mut fields = Vec::new();
         let (_, count) = self.options.dialect.read(&line, &mut fields);

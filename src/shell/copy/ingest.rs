@@ -23,7 +23,8 @@ use crate::shell::wait::with_timeout;
 
 /// Number of buffered bytes that triggers a flush.
 const FLUSH_THRESHOLD_BYTES: usize = 32 << 10;
-/// Maximum rows in a multi-partition batch on a single-node cluster. Nodes warn about more.
+/// Maximum rows in a multi-partition batch on a single-node cluster. Larger batches trigger a
+/// server warning.
 const MIXED_BATCH_ROWS_MAX: usize = 10;
 /// Maximum value bytes in such a batch, for the same reason.
 const MIXED_BATCH_BYTES_MAX: usize = 4 << 10;
@@ -42,7 +43,7 @@ pub(super) struct ImportPlan {
     pub(super) names: Vec<String>,
     /// Whether each bind marker is a primary key column.
     pub(super) is_key: Vec<bool>,
-    pub(super) counter: bool,
+    pub(super) is_counter_table: bool,
     /// Whether the cluster has one node, so that rows of different partitions can share a batch.
     pub(super) single_node: bool,
     pub(super) options: CopyOptions,
@@ -84,8 +85,8 @@ impl ImportStats {
 /// A parsed row, ready to send.
 struct PendingRow {
     values: ValuesBuilder,
-    /// The serialized partition key, used to group rows into batches. Empty if any rows may share
-    /// one.
+    /// The serialized partition key, used to group rows into batches. Empty on a single-node
+    /// cluster, where a batch may span partitions.
     partition: Vec<u8>,
     /// Total size of the values.
     bytes: usize,
@@ -145,16 +146,18 @@ impl<'a> Worker<'a> {
     }
 
     /// Parses the records of a chunk and sends their rows.
-    async fn process_chunk(&mut self, process_chunk: Arc<Chunk>) -> Result<(), ShellError> {
+    async fn process_chunk(&mut self, chunk: Arc<Chunk>) -> Result<(), ShellError> {
         let mut offset = 0;
         let mut batch_rows: Vec<PendingRow> = Vec::new();
         let mut batch_bytes = 0;
-        let (limit, max_bytes) = match self.plan.single_node {
-            true => (self.plan.options.batch_max.min(MIXED_BATCH_ROWS_MAX), MIXED_BATCH_BYTES_MAX),
-            false => (self.plan.options.batch_max, usize::MAX),
+        let (max_rows, max_bytes) = match self.plan.single_node {
+            true => {
+                (self.plan.options.batch_rows_max.min(MIXED_BATCH_ROWS_MAX), MIXED_BATCH_BYTES_MAX)
+            }
+            false => (self.plan.options.batch_rows_max, usize::MAX),
         };
-        while offset < process_chunk.bytes.len() {
-            let rest = process_chunk.bytes.get(offset..).unwrap_or_default();
+        while offset < chunk.bytes.len() {
+            let rest = chunk.bytes.get(offset..).unwrap_or_default();
             let (length, row) = self.parse_record(rest);
             let record = offset..offset + length;
             offset += length.max(1);
@@ -164,10 +167,10 @@ impl<'a> Worker<'a> {
                     let same_partition =
                         batch_rows.first().is_none_or(|first| first.partition == row.partition);
                     if !same_partition
-                        || batch_rows.len() >= limit
+                        || batch_rows.len() >= max_rows
                         || batch_bytes + row.bytes > max_bytes
                     {
-                        self.send(&process_chunk, std::mem::take(&mut batch_rows)).await?;
+                        self.send(&chunk, std::mem::take(&mut batch_rows)).await?;
                         batch_bytes = 0;
                     }
                     batch_bytes += row.bytes;
@@ -175,10 +178,7 @@ impl<'a> Worker<'a> {
                 }
                 Ok(None) => {}
                 Err(message) => {
-                    self.stats.record_failure(
-                        process_chunk.bytes.get(record).unwrap_or_default(),
-                        message,
-                    );
+                    self.stats.record_failure(chunk.bytes.get(record).unwrap_or_default(), message);
                     let errors = self.stats.parse_errors.fetch_add(1, Ordering::Relaxed) + 1;
                     if errors > self.plan.options.parse_errors_max {
                         return Err(error_limit_exceeded(
@@ -189,7 +189,7 @@ impl<'a> Worker<'a> {
                 }
             }
         }
-        self.send(&process_chunk, batch_rows).await?;
+        self.send(&chunk, batch_rows).await?;
         Ok(self.connection.flush().await?)
     }
 
@@ -199,19 +199,22 @@ impl<'a> Worker<'a> {
             let end =
                 bytes.iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |end| end + 1);
             let line = bytes.get(..end).unwrap_or_default().trim_ascii();
-            return (end, if line.is_empty() { Ok(None) } else { self.json_row(line).map(Some) });
+            return (
+                end,
+                if line.is_empty() { Ok(None) } else { self.parse_json_row(line).map(Some) },
+            );
         }
         let mut fields = std::mem::take(&mut self.fields);
         let (length, count) = self.plan.options.dialect.read(bytes, &mut fields);
-        let read = fields.get(..count).unwrap_or_default();
-        let blank = matches!(read, [only] if only.text.is_empty() && !only.quoted)
+        let record_fields = fields.get(..count).unwrap_or_default();
+        let is_blank = matches!(record_fields, [field] if field.text.is_empty() && !field.quoted)
             && self.plan.bind_indexes.len() > 1;
-        let row = if blank { Ok(None) } else { self.csv_row(read).map(Some) };
+        let row = if is_blank { Ok(None) } else { self.parse_csv_row(record_fields).map(Some) };
         self.fields = fields;
         (length, row)
     }
 
-    fn csv_row(&self, fields: &[Field]) -> Result<PendingRow, String> {
+    fn parse_csv_row(&self, fields: &[Field]) -> Result<PendingRow, String> {
         let expected = self.plan.bind_indexes.len();
         if fields.len() != expected {
             return Err(format!("expected {expected} fields, found {}", fields.len()));
@@ -224,18 +227,20 @@ impl<'a> Worker<'a> {
                 continue;
             }
             let text = std::str::from_utf8(&field.text);
-            let text = text.map_err(|_| format!("{} is not UTF-8", self.name(bind_index)))?;
-            let parsed = literal::parse(&self.plan.options.style, self.ty(bind_index)?, text);
+            let text =
+                text.map_err(|_| format!("{} is not UTF-8", self.column_name(bind_index)))?;
             let parsed =
-                parsed.map_err(|message| format!("{}: {message}", self.name(bind_index)))?;
+                literal::parse(&self.plan.options.style, self.column_type(bind_index)?, text);
+            let parsed =
+                parsed.map_err(|message| format!("{}: {message}", self.column_name(bind_index)))?;
             if let Some(value) = values.get_mut(bind_index) {
                 *value = Some(parsed);
             }
         }
-        self.row(&values)
+        self.bind_row(&values)
     }
 
-    fn json_row(&self, line: &[u8]) -> Result<PendingRow, String> {
+    fn parse_json_row(&self, line: &[u8]) -> Result<PendingRow, String> {
         let text = std::str::from_utf8(line).map_err(|_| "the line is not UTF-8".to_owned())?;
         let json = parse_json(text).map_err(|error| error.message)?;
         let Json::Object(members) = json else {
@@ -250,25 +255,25 @@ impl<'a> Worker<'a> {
                 }
                 return Err(format!("unknown column {name}"));
             };
-            let value = from_json(self.ty(bind_index)?, json);
+            let value = from_json(self.column_type(bind_index)?, json);
             let value = value.map_err(|error| format!("{name}: {}", error.message))?;
             if let Some(slot) = values.get_mut(bind_index) {
                 *slot = value;
             }
         }
-        self.row(&values)
+        self.bind_row(&values)
     }
 
-    fn name(&self, bind_index: usize) -> &str {
+    fn column_name(&self, bind_index: usize) -> &str {
         self.plan.names.get(bind_index).map_or("?", String::as_str)
     }
 
-    fn ty(&self, bind_index: usize) -> Result<&CqlType, String> {
+    fn column_type(&self, bind_index: usize) -> Result<&CqlType, String> {
         let spec = self.prepared.bindings.get(bind_index);
         spec.map(|spec| &spec.ty).ok_or_else(|| "the statement has too few markers".to_owned())
     }
 
-    fn row(&self, values: &[Option<Vec<u8>>]) -> Result<PendingRow, String> {
+    fn bind_row(&self, values: &[Option<Vec<u8>>]) -> Result<PendingRow, String> {
         let mut builder = ValuesBuilder::positional();
         for (bind_index, value) in values.iter().enumerate() {
             let bound = match value {
@@ -276,7 +281,7 @@ impl<'a> Worker<'a> {
                 None if self.plan.is_key.get(bind_index) == Some(&true) => {
                     return Err(format!(
                         "Cannot insert null value for primary key column '{}'",
-                        self.name(bind_index)
+                        self.column_name(bind_index)
                     ));
                 }
                 // Unlike null, an unset value does not write a tombstone.
@@ -300,15 +305,15 @@ impl<'a> Worker<'a> {
 
     /// Sends a group of rows as one batch if it is large enough, or individually otherwise.
     async fn send(&mut self, chunk: &Arc<Chunk>, rows: Vec<PendingRow>) -> Result<(), ShellError> {
-        let batch = match self.plan.single_node {
+        let should_batch = match self.plan.single_node {
             true => rows.len() > 1,
             false => {
-                rows.len() >= self.plan.options.batch_min.max(2)
-                    && !self.plan.counter
+                rows.len() >= self.plan.options.batch_rows_min.max(2)
+                    && !self.plan.is_counter_table
                     && !self.prepared.key_indexes.is_empty()
             }
         };
-        if batch {
+        if should_batch {
             return self.queue(InFlight { chunk: chunk.clone(), rows, attempts: 1 }).await;
         }
         for row in rows {
@@ -339,8 +344,8 @@ impl<'a> Worker<'a> {
         let mut batch = BatchBuilder::new();
         for row in &request.rows {
             let source = StatementSource::Prepared(&self.prepared.id);
-            let pushed = batch.push(&BatchStatement { source, values: row.values.values() });
-            pushed.map_err(|error| ShellError::Other(error.to_string()))?;
+            let push_result = batch.push(&BatchStatement { source, values: row.values.values() });
+            push_result.map_err(|error| ShellError::Other(error.to_string()))?;
         }
         let statements = batch.statements(self.connection.version());
         let batch = Batch { kind: BatchKind::Unlogged, statements, options };
@@ -361,7 +366,7 @@ impl<'a> Worker<'a> {
             let Some(request) = self.in_flight.remove(&stream) else { continue };
             match body.response {
                 Response::Error(error) => {
-                    let retryable = is_retryable(&error.kind) && !self.plan.counter;
+                    let retryable = is_retryable(&error.kind) && !self.plan.is_counter_table;
                     if request.rows.len() > 1 && !retryable {
                         // Resend the rows individually to isolate the invalid one.
                         for row in request.rows {

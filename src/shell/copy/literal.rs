@@ -1,6 +1,6 @@
 //! Parses COPY fields into serialized values; the inverse of value formatting.
 
-use cql_lite::types::frames::{CollectionBuilder, put_framed, put_vector_element};
+use cql_lite::types::serialization::{CollectionBuilder, put_length_prefixed, put_vector_element};
 use cql_lite::types::{CqlType, text};
 
 use crate::shell::print::datetime;
@@ -28,11 +28,11 @@ pub(super) fn parse(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec
                 Err(format!("unexpected trailing input '{}'", parser.rest))
             }
         }
-        ty => scalar(style, ty, field),
+        ty => parse_scalar(style, ty, field),
     }
 }
 
-fn scalar(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec<u8>, String> {
+fn parse_scalar(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec<u8>, String> {
     let parse_plain = |field: &str| text::parse(ty, field).map_err(|error| error.message);
     match ty {
         CqlType::Text | CqlType::Ascii => parse_plain(field),
@@ -139,7 +139,7 @@ impl<'a> LiteralParser<'a> {
                 let (mut bytes, mut types) = (Vec::new(), types.iter());
                 self.delimited_list('(', ')', |parser| {
                     let ty = types.next().ok_or("the tuple has too many components")?;
-                    put_framed(&mut bytes, parser.value(ty, depth)?.as_deref());
+                    put_length_prefixed(&mut bytes, parser.value(ty, depth)?.as_deref());
                     Ok(())
                 })?;
                 bytes
@@ -149,8 +149,8 @@ impl<'a> LiteralParser<'a> {
                 self.delimited_list('{', '}', |parser| {
                     let name = parser.field_name()?;
                     parser.expect(':')?;
-                    let unknown = || format!("the type {} has no field {name}", udt.name);
-                    let (index, ty) = udt.field(&name).ok_or_else(unknown)?;
+                    let unknown_field = || format!("the type {} has no field {name}", udt.name);
+                    let (index, ty) = udt.field(&name).ok_or_else(unknown_field)?;
                     let value = parser.value(ty, depth)?;
                     if let Some(slot) = values.get_mut(index) {
                         *slot = value;
@@ -159,13 +159,13 @@ impl<'a> LiteralParser<'a> {
                 })?;
                 let mut bytes = Vec::new();
                 for value in &values {
-                    put_framed(&mut bytes, value.as_deref());
+                    put_length_prefixed(&mut bytes, value.as_deref());
                 }
                 bytes
             }
             scalar_type => {
                 let text = self.constant();
-                scalar(self.style, scalar_type, &text)?
+                parse_scalar(self.style, scalar_type, &text)?
             }
         }))
     }
@@ -209,8 +209,8 @@ impl<'a> LiteralParser<'a> {
         }
     }
 
-    /// Consumes a null if one is next. Accepts `null` and cqlsh's form, which is the NULL option's
-    /// text (empty by default) even inside nested values.
+    /// Consumes a null if one is next. Accepts `null` and the value of the NULL option (empty by
+    /// default), which cqlsh writes even inside nested values.
     fn eat_null(&mut self) -> bool {
         let (text, rest) = self.split_unquoted();
         let text = text.trim_end();
@@ -243,9 +243,9 @@ impl<'a> LiteralParser<'a> {
             text.push_str(rest.get(..end).unwrap_or_default());
             rest = rest.get(end + quote.len_utf8()..).unwrap_or_default();
             match rest.strip_prefix(quote) {
-                Some(more) => {
+                Some(after_quote) => {
                     text.push(quote);
-                    rest = more;
+                    rest = after_quote;
                 }
                 None => break,
             }
@@ -330,8 +330,8 @@ mod tests {
             assert_eq!(round_trip(ty, field), expected, "{field}");
         }
         let style = ValueStyle { null: "-".to_owned(), ..ValueStyle::file() };
-        let named = parse(&style, &udt, "{street: -, tags: -}").unwrap();
-        assert_eq!(named, parse(&style, &udt, "{street: null, tags: null}").unwrap());
+        let with_custom_null = parse(&style, &udt, "{street: -, tags: -}").unwrap();
+        assert_eq!(with_custom_null, parse(&style, &udt, "{street: null, tags: null}").unwrap());
     }
 
     #[test]

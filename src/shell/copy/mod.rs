@@ -58,7 +58,7 @@ impl CopyTable {
         let columns = schema.columns(Some(&keyspace), &name).ok_or_else(|| {
             let tables = schema.keyspaces.get(&keyspace).map(|metadata| metadata.tables.keys());
             let suggestion = tables.and_then(|tables| {
-                helenus_common::suggest::nearest(&name, tables.map(String::as_str))
+                helenus_common::suggest::closest_match(&name, tables.map(String::as_str))
             });
             let suggestion = suggestion
                 .map_or(String::new(), |suggestion| format!("; did you mean {suggestion}?"));
@@ -79,20 +79,20 @@ impl CopyTable {
     fn validate_columns(&self) -> Result<(), ShellError> {
         for name in &self.selected {
             if !self.columns.iter().any(|column| column.name == *name) {
-                let known = self.columns.iter().map(|column| column.name.as_str());
-                let suggestion = helenus_common::suggest::nearest(name, known);
+                let column_names = self.columns.iter().map(|column| column.name.as_str());
+                let suggestion = helenus_common::suggest::closest_match(name, column_names);
                 let suggestion = suggestion
                     .map_or(String::new(), |suggestion| format!("; did you mean {suggestion}?"));
                 return Err(ShellError::Usage(format!(
                     "{} has no column {name}{suggestion}",
-                    self.display()
+                    self.qualified_name()
                 )));
             }
         }
         Ok(())
     }
 
-    fn display(&self) -> String {
+    fn qualified_name(&self) -> String {
         format!("{}.{}", maybe_quote(&self.keyspace), maybe_quote(&self.name))
     }
 

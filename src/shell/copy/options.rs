@@ -9,7 +9,7 @@ use super::csv::Dialect;
 use crate::shell::error::ShellError;
 use crate::shell::print::datetime;
 use crate::shell::print::value::ValueStyle;
-use helenus_common::suggest::nearest;
+use helenus_common::suggest::closest_match;
 
 /// Names of the supported options.
 pub(in crate::shell) const OPTION_NAMES: [&str; 33] = [
@@ -76,8 +76,8 @@ pub(super) struct CopyOptions {
     pub(super) connections: usize,
     pub(super) in_flight_max: usize,
     pub(super) chunk_rows: usize,
-    pub(super) batch_max: usize,
-    pub(super) batch_min: usize,
+    pub(super) batch_rows_max: usize,
+    pub(super) batch_rows_min: usize,
     pub(super) rows_per_second: Option<u64>,
     pub(super) page_size: i32,
     pub(super) page_timeout: Duration,
@@ -104,8 +104,8 @@ impl Default for CopyOptions {
             connections: 4,
             in_flight_max: 128,
             chunk_rows: 5_000,
-            batch_max: 20,
-            batch_min: 10,
+            batch_rows_max: 20,
+            batch_rows_min: 10,
             rows_per_second: None,
             page_size: 5_000,
             page_timeout: Duration::from_secs(10),
@@ -183,10 +183,10 @@ impl CopyParser<'_> {
     }
 
     fn eat_symbol(&mut self, symbol: Symbol) -> bool {
-        let mut ahead = self.lexer;
-        let found = ahead.next_token().is_ok_and(|token| token.kind == symbol.into());
+        let mut lookahead = self.lexer;
+        let found = lookahead.next_token().is_ok_and(|token| token.kind == symbol.into());
         if found {
-            self.lexer = ahead;
+            self.lexer = lookahead;
         }
         found
     }
@@ -325,8 +325,8 @@ impl CopyOptions {
             "NUMPROCESSES" => self.connections = parse_number::<usize>(value)?.clamp(1, 64),
             "MAXREQUESTS" => self.in_flight_max = parse_number::<usize>(value)?.clamp(1, 1_024),
             "CHUNKSIZE" => self.chunk_rows = parse_number::<usize>(value)?.clamp(1, 1_000_000),
-            "MAXBATCHSIZE" => self.batch_max = parse_number::<usize>(value)?.clamp(1, 1_000),
-            "MINBATCHSIZE" => self.batch_min = parse_number::<usize>(value)?.max(1),
+            "MAXBATCHSIZE" => self.batch_rows_max = parse_number::<usize>(value)?.clamp(1, 1_000),
+            "MINBATCHSIZE" => self.batch_rows_min = parse_number::<usize>(value)?.max(1),
             "INGESTRATE" => {
                 self.rows_per_second =
                     Some(parse_limit(value)?).filter(|rate| *rate > 0 && *rate < u64::MAX)
@@ -352,7 +352,7 @@ impl CopyOptions {
                 return Err("not supported; specify options in the WITH clause".to_owned());
             }
             _ => {
-                let suggestion = nearest(name, OPTION_NAMES.into_iter());
+                let suggestion = closest_match(name, OPTION_NAMES.into_iter());
                 let suggestion = suggestion
                     .map_or(String::new(), |suggestion| format!("; did you mean {suggestion}?"));
                 return Err(format!("unknown option{suggestion}"));

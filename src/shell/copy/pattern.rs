@@ -11,7 +11,8 @@ pub(super) fn matching_files(pattern: &Path) -> Result<Vec<PathBuf>, ShellError>
     if !text.contains(['*', '?', '[']) || pattern.exists() {
         return Ok(vec![pattern.to_owned()]);
     }
-    // glob's own option for this panics on names that are not UTF-8.
+    // Filter hidden files here: glob's `require_literal_leading_dot` panics on names that are not
+    // UTF-8.
     let is_hidden = |path: &Path| {
         path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
     };

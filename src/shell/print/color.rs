@@ -13,8 +13,8 @@ pub(in crate::shell) enum Highlight {
     Blob,
     /// Brackets and commas.
     Bracket,
-    /// Null, and errors.
-    Red,
+    /// Errors and null values.
+    Error,
     /// The name of a partition key column.
     PartitionKey,
     /// The name of a clustering column.
@@ -32,7 +32,7 @@ impl Highlight {
             Highlight::Constant => "\x1b[0;1;32m",
             Highlight::Blob => "\x1b[0;35m",
             Highlight::Bracket => "\x1b[0;1;34m",
-            Highlight::Red | Highlight::PartitionKey => "\x1b[0;1;31m",
+            Highlight::Error | Highlight::PartitionKey => "\x1b[0;1;31m",
             Highlight::Clustering => "\x1b[0;1;36m",
             Highlight::Static => "\x1b[0;1;37m",
             Highlight::Column => "\x1b[0;1;35m",
@@ -85,7 +85,7 @@ mod tests {
     fn width_handles_wide_characters_and_color_escapes() {
         assert_eq!(width("abc"), 3);
         assert_eq!(width("日本"), 4);
-        assert_eq!(width(&colored(true, Highlight::Red, "null")), 4);
-        assert_eq!(colored(false, Highlight::Red, "null"), "null");
+        assert_eq!(width(&colored(true, Highlight::Error, "null")), 4);
+        assert_eq!(colored(false, Highlight::Error, "null"), "null");
     }
 }

@@ -68,7 +68,8 @@ fn substitute(format: &str, replacements: [(char, &str); 2]) -> String {
 
 /// Parses `text` with `format`; the inverse of [`print()`]. Returns `None` if it does not match.
 pub(in crate::shell) fn parse(format: &str, text: &str) -> Option<i64> {
-    // Python accepts several spellings for `%z` and `%Z`, and jiff only one per conversion.
+    // Python accepts several spellings for `%z` and `%Z`, but jiff accepts only one per conversion,
+    // so try each.
     let with_zone = |zone| ["%z", "%:::z", "Z"].map(|offset| [('z', offset), ('Z', zone)]);
     let mut spellings = ["UTC", "GMT", "Z"].into_iter().flat_map(with_zone);
     let mut time = BrokenDownTime::parse(format, text).ok().or_else(|| {

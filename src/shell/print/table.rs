@@ -67,17 +67,17 @@ impl Page {
     /// Renders each row as name and value lines. `row_offset` is the number of rows on earlier
     /// pages.
     pub(in crate::shell) fn expanded(&self, row_offset: usize) -> String {
-        let max_width = self.names.iter().map(|name| width(name)).max().unwrap_or(0);
+        let name_width = self.names.iter().map(|name| width(name)).max().unwrap_or(0);
         let cells = self.rows.iter().flatten();
-        let values = cells.map(|cell| width(cell)).max().unwrap_or(0);
+        let value_width = cells.map(|cell| width(cell)).max().unwrap_or(0);
         let mut out = String::new();
         for (index, row) in self.rows.iter().enumerate() {
             out.push_str(&format!("@ Row {}\n", row_offset + index + 1));
-            push_separator(&mut out, &[max_width, values]);
+            push_separator(&mut out, &[name_width, value_width]);
             for (name, cell) in self.names.iter().zip(row) {
                 out.push(' ');
                 out.push_str(name);
-                pad(&mut out, max_width.saturating_sub(width(name)));
+                pad(&mut out, name_width.saturating_sub(width(name)));
                 out.push_str(" | ");
                 out.push_str(cell);
                 out.push('\n');
@@ -88,17 +88,17 @@ impl Page {
     }
 }
 
-/// Lays out `names` in column-major order within a line width of `columns` characters.
-pub(in crate::shell) fn columnize(names: &[String], columns: usize) -> String {
-    let widest = names.iter().map(|name| width(name)).max().unwrap_or(0) + 2;
-    let column_count = (columns / widest.max(1)).clamp(1, names.len().max(1));
+/// Lays out `names` in column-major order within `line_width` characters.
+pub(in crate::shell) fn columnize(names: &[String], line_width: usize) -> String {
+    let column_width = names.iter().map(|name| width(name)).max().unwrap_or(0) + 2;
+    let column_count = (line_width / column_width.max(1)).clamp(1, names.len().max(1));
     let row_count = names.len().div_ceil(column_count);
     let mut out = String::new();
     for line in 0..row_count {
         let mut text = String::new();
         for name in names.iter().skip(line).step_by(row_count.max(1)) {
             text.push_str(name);
-            pad(&mut text, widest.saturating_sub(width(name)));
+            pad(&mut text, column_width.saturating_sub(width(name)));
         }
         out.push_str(text.trim_end());
         out.push('\n');

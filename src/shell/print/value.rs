@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use cql_lite::types::duration::Duration;
 use cql_lite::types::text::{print_date, print_time, print_uuid};
-use cql_lite::types::{CqlType, Value, decode, frames};
+use cql_lite::types::{CqlType, Value, decode, serialization};
 
 use super::color::{Highlight, push_colored};
 use super::datetime;
@@ -67,69 +67,81 @@ impl ValueStyle {
     /// Appends a value. Bytes that are invalid for the type are printed as a blob.
     pub(in crate::shell) fn print(&self, out: &mut String, ty: &CqlType, bytes: Option<&[u8]>) {
         match bytes {
-            Some(bytes) => self.value(out, ty, bytes, false),
-            None => push_colored(out, self.colors, Highlight::Red, &self.null),
+            Some(bytes) => self.print_value(out, ty, bytes, false),
+            None => push_colored(out, self.colors, Highlight::Error, &self.null),
         }
     }
 
-    fn paint(&self, out: &mut String, highlight: Highlight, text: &str) {
+    fn push_highlighted(&self, out: &mut String, highlight: Highlight, text: &str) {
         push_colored(out, self.colors, highlight, text);
     }
 
-    fn value(&self, out: &mut String, ty: &CqlType, bytes: &[u8], nested: bool) {
+    fn print_value(&self, out: &mut String, ty: &CqlType, bytes: &[u8], nested: bool) {
         let length = out.len();
-        if self.composite(out, ty, bytes).or_else(|| self.scalar(out, ty, bytes, nested)).is_none()
+        if self
+            .print_composite(out, ty, bytes)
+            .or_else(|| self.print_scalar(out, ty, bytes, nested))
+            .is_none()
         {
             out.truncate(length);
-            self.blob(out, bytes);
+            self.print_blob(out, bytes);
         }
     }
 
-    fn blob(&self, out: &mut String, bytes: &[u8]) {
-        self.paint(out, Highlight::Blob, &format!("0x{}", cql_lite::types::text::hex(bytes)));
+    fn print_blob(&self, out: &mut String, bytes: &[u8]) {
+        self.push_highlighted(
+            out,
+            Highlight::Blob,
+            &format!("0x{}", cql_lite::types::text::hex(bytes)),
+        );
     }
 
     /// Appends a collection, tuple, UDT or vector. Returns `None` for other types and malformed
     /// bytes.
-    fn composite(&self, out: &mut String, ty: &CqlType, bytes: &[u8]) -> Option<()> {
+    fn print_composite(&self, out: &mut String, ty: &CqlType, bytes: &[u8]) -> Option<()> {
         match ty {
-            CqlType::Frozen(inner) => self.value(out, inner, bytes, false),
+            CqlType::Frozen(inner) => self.print_value(out, inner, bytes, false),
             CqlType::List(element) => {
-                let elements = frames::list_elements(bytes).ok()?.nullable().ok()?;
-                self.sequence(out, ["[", "]"], element, elements);
+                let elements = serialization::list_elements(bytes).ok()?.collect_nullable().ok()?;
+                self.print_sequence(out, ["[", "]"], element, elements);
             }
             CqlType::Set(element) => {
-                let elements = frames::set_elements(bytes).ok()?.nullable().ok()?;
-                self.sequence(out, ["{", "}"], element, elements);
+                let elements = serialization::set_elements(bytes).ok()?.collect_nullable().ok()?;
+                self.print_sequence(out, ["{", "}"], element, elements);
             }
             CqlType::Vector(element, dimension) => {
-                let elements = frames::vector_elements(bytes, element, *dimension).ok()?;
-                self.sequence(out, ["[", "]"], element, elements.into_iter().map(Some));
+                let elements = serialization::vector_elements(bytes, element, *dimension).ok()?;
+                self.print_sequence(out, ["[", "]"], element, elements.into_iter().map(Some));
             }
             CqlType::Map(key, value) => {
-                let elements = frames::map_elements(bytes).ok()?.nullable().ok()?;
-                self.join(out, ["{", "}"], elements.as_chunks().0, |out, &[k, v]| {
-                    self.nullable(out, key, k);
-                    self.paint(out, Highlight::Bracket, ": ");
-                    self.nullable(out, value, v);
+                let elements = serialization::map_elements(bytes).ok()?.collect_nullable().ok()?;
+                self.print_delimited(out, ["{", "}"], elements.as_chunks().0, |out, &[k, v]| {
+                    self.print_nullable(out, key, k);
+                    self.push_highlighted(out, Highlight::Bracket, ": ");
+                    self.print_nullable(out, value, v);
                 });
             }
             CqlType::Tuple(types) => {
-                let components = frames::tuple_components(bytes, types.len()).ok()?;
-                self.join(out, ["(", ")"], types.iter().zip(components), |out, (ty, component)| {
-                    self.nullable(out, ty, component);
-                });
+                let components = serialization::tuple_components(bytes, types.len()).ok()?;
+                self.print_delimited(
+                    out,
+                    ["(", ")"],
+                    types.iter().zip(components),
+                    |out, (ty, component)| {
+                        self.print_nullable(out, ty, component);
+                    },
+                );
             }
             CqlType::Udt(udt) => {
-                let values = frames::udt_fields(bytes, udt).ok()?;
-                self.join(
+                let values = serialization::udt_fields(bytes, udt).ok()?;
+                self.print_delimited(
                     out,
                     ["{", "}"],
                     udt.fields.iter().zip(values),
                     |out, ((name, ty), value)| {
-                        self.paint(out, Highlight::Text, name);
-                        self.paint(out, Highlight::Bracket, ": ");
-                        self.nullable(out, ty, value);
+                        self.push_highlighted(out, Highlight::Text, name);
+                        self.push_highlighted(out, Highlight::Bracket, ": ");
+                        self.print_nullable(out, ty, value);
                     },
                 );
             }
@@ -138,85 +150,103 @@ impl ValueStyle {
         Some(())
     }
 
-    fn nullable(&self, out: &mut String, ty: &CqlType, bytes: Option<&[u8]>) {
+    fn print_nullable(&self, out: &mut String, ty: &CqlType, bytes: Option<&[u8]>) {
         match bytes {
-            Some(bytes) => self.value(out, ty, bytes, true),
+            Some(bytes) => self.print_value(out, ty, bytes, true),
             // A nested null must be spelled out: empty text is not a valid literal.
-            None => self.paint(
+            None => self.push_highlighted(
                 out,
-                Highlight::Red,
+                Highlight::Error,
                 if self.null.is_empty() { "null" } else { &self.null },
             ),
         }
     }
 
-    fn sequence<'a>(
+    fn print_sequence<'a>(
         &self,
         out: &mut String,
         brackets: [&str; 2],
         ty: &CqlType,
         elements: impl IntoIterator<Item = Option<&'a [u8]>>,
     ) {
-        self.join(out, brackets, elements, |out, bytes| self.nullable(out, ty, bytes));
+        self.print_delimited(out, brackets, elements, |out, bytes| {
+            self.print_nullable(out, ty, bytes)
+        });
     }
 
-    fn join<T>(
+    fn print_delimited<T>(
         &self,
         out: &mut String,
         [open, close]: [&str; 2],
         items: impl IntoIterator<Item = T>,
         mut print: impl FnMut(&mut String, T),
     ) {
-        self.paint(out, Highlight::Bracket, open);
+        self.push_highlighted(out, Highlight::Bracket, open);
         for (index, item) in items.into_iter().enumerate() {
             if index > 0 {
-                self.paint(out, Highlight::Bracket, ", ");
+                self.push_highlighted(out, Highlight::Bracket, ", ");
             }
             print(out, item);
         }
-        self.paint(out, Highlight::Bracket, close);
+        self.push_highlighted(out, Highlight::Bracket, close);
     }
 
-    fn scalar(&self, out: &mut String, ty: &CqlType, bytes: &[u8], nested: bool) -> Option<()> {
+    fn print_scalar(
+        &self,
+        out: &mut String,
+        ty: &CqlType,
+        bytes: &[u8],
+        nested: bool,
+    ) -> Option<()> {
         if let CqlType::Text | CqlType::Ascii = ty {
-            self.text(out, std::str::from_utf8(bytes).ok()?, nested);
+            self.print_text(out, std::str::from_utf8(bytes).ok()?, nested);
             return Some(());
         }
         let quoted = |text: String| if nested { format!("'{text}'") } else { text };
         match decode(ty, bytes).ok()? {
             Value::Empty => {}
-            Value::Blob(bytes) => self.blob(out, &bytes),
+            Value::Blob(bytes) => self.print_blob(out, &bytes),
             Value::Boolean(value) => {
-                let (yes, no) = &self.booleans;
-                self.paint(out, Highlight::Constant, if value { yes } else { no });
+                let (true_text, false_text) = &self.booleans;
+                self.push_highlighted(
+                    out,
+                    Highlight::Constant,
+                    if value { true_text } else { false_text },
+                );
             }
             Value::Timestamp(millis) => {
                 let mut text = String::new();
                 datetime::print(&mut text, &self.timestamp_format, millis, self.millis_only);
-                self.paint(out, Highlight::Constant, &quoted(text));
+                self.push_highlighted(out, Highlight::Constant, &quoted(text));
             }
-            Value::Date(value) => self.paint(out, Highlight::Constant, &quoted(print_date(value))),
-            Value::Time(value) => self.paint(out, Highlight::Constant, &quoted(print_time(value))),
-            Value::Inet(value) => self.paint(out, Highlight::Constant, &quoted(value.to_string())),
-            value => self.paint(out, Highlight::Constant, &self.number(&value)?),
+            Value::Date(value) => {
+                self.push_highlighted(out, Highlight::Constant, &quoted(print_date(value)))
+            }
+            Value::Time(value) => {
+                self.push_highlighted(out, Highlight::Constant, &quoted(print_time(value)))
+            }
+            Value::Inet(value) => {
+                self.push_highlighted(out, Highlight::Constant, &quoted(value.to_string()))
+            }
+            value => self.push_highlighted(out, Highlight::Constant, &self.format_number(&value)?),
         }
         Some(())
     }
 
     /// Formats a number, UUID or duration.
-    fn number(&self, value: &Value) -> Option<String> {
+    fn format_number(&self, value: &Value) -> Option<String> {
         Some(match value {
-            Value::Tinyint(value) => self.integer(value.to_string()),
-            Value::Smallint(value) => self.integer(value.to_string()),
-            Value::Int(value) => self.integer(value.to_string()),
-            Value::Bigint(value) | Value::Counter(value) => self.integer(value.to_string()),
-            Value::Varint(value) => self.integer(value.to_string()),
-            Value::Decimal(value) => self.fraction(value.to_string()),
-            Value::Float(value) => self.fraction(match self.float_precision {
+            Value::Tinyint(value) => self.format_integer(value.to_string()),
+            Value::Smallint(value) => self.format_integer(value.to_string()),
+            Value::Int(value) => self.format_integer(value.to_string()),
+            Value::Bigint(value) | Value::Counter(value) => self.format_integer(value.to_string()),
+            Value::Varint(value) => self.format_integer(value.to_string()),
+            Value::Decimal(value) => self.format_decimal(value.to_string()),
+            Value::Float(value) => self.format_decimal(match self.float_precision {
                 Some(precision) => print_float(f64::from(*value), precision),
                 None => shortest_float(*value),
             }),
-            Value::Double(value) => self.fraction(match self.double_precision {
+            Value::Double(value) => self.format_decimal(match self.double_precision {
                 Some(precision) => print_float(*value, precision),
                 None => shortest_double(*value),
             }),
@@ -226,7 +256,7 @@ impl ValueStyle {
         })
     }
 
-    fn integer(&self, digits: String) -> String {
+    fn format_integer(&self, digits: String) -> String {
         let Some(separator) = self.thousands_separator else { return digits };
         let (sign, digits) = match digits.strip_prefix('-') {
             Some(digits) => ("-", digits),
@@ -242,24 +272,32 @@ impl ValueStyle {
         out
     }
 
-    fn fraction(&self, text: String) -> String {
+    fn format_decimal(&self, text: String) -> String {
         if self.thousands_separator.is_none() && self.decimal_separator == '.' {
             return text;
         }
-        let (whole, rest) = text.split_at(text.find(['.', 'e', 'E']).unwrap_or(text.len()));
-        let is_number = whole.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
-        let whole = if is_number { self.integer(whole.to_owned()) } else { whole.to_owned() };
-        format!("{whole}{}", rest.replacen('.', &self.decimal_separator.to_string(), 1))
+        let (integer_part, rest) = text.split_at(text.find(['.', 'e', 'E']).unwrap_or(text.len()));
+        let is_number = integer_part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
+        let integer_part = if is_number {
+            self.format_integer(integer_part.to_owned())
+        } else {
+            integer_part.to_owned()
+        };
+        format!("{integer_part}{}", rest.replacen('.', &self.decimal_separator.to_string(), 1))
     }
 
-    fn text(&self, out: &mut String, text: &str, nested: bool) {
-        let text = if nested { format!("'{}'", text.replace('\'', "''")) } else { text.to_owned() };
+    fn print_text(&self, out: &mut String, print_text: &str, nested: bool) {
+        let print_text = if nested {
+            format!("'{}'", print_text.replace('\'', "''"))
+        } else {
+            print_text.to_owned()
+        };
         if !self.escape {
-            out.push_str(&text);
+            out.push_str(&print_text);
             return;
         }
-        let mut escaped = String::with_capacity(text.len());
-        for character in text.chars() {
+        let mut escaped = String::with_capacity(print_text.len());
+        for character in print_text.chars() {
             match character {
                 // As in cqlsh, backslashes are doubled only when colors are off.
                 '\\' if !self.colors => escaped.push_str("\\\\"),
@@ -273,7 +311,7 @@ impl ValueStyle {
                 plain => escaped.push(plain),
             }
         }
-        self.paint(out, Highlight::Text, &escaped);
+        self.push_highlighted(out, Highlight::Text, &escaped);
     }
 }
 
@@ -293,14 +331,14 @@ mod tests {
 
     use super::*;
 
-    fn table(ty: &CqlType, bytes: Option<&[u8]>) -> String {
+    fn format_cell(ty: &CqlType, bytes: Option<&[u8]>) -> String {
         let mut out = String::new();
         ValueStyle::table(false).print(&mut out, ty, bytes);
         out
     }
 
-    fn json(ty: &CqlType, text: &str) -> String {
-        table(ty, from_json(ty, &parse_json(text).unwrap()).unwrap().as_deref())
+    fn format_from_json(ty: &CqlType, text: &str) -> String {
+        format_cell(ty, from_json(ty, &parse_json(text).unwrap()).unwrap().as_deref())
     }
 
     #[test]
@@ -321,28 +359,31 @@ mod tests {
             (CqlType::Varint, "123456789012345678901234567890", "123456789012345678901234567890"),
         ];
         for (ty, text, expected) in cases {
-            assert_eq!(table(&ty, Some(&parse(&ty, text).unwrap())), expected, "{ty}");
+            assert_eq!(format_cell(&ty, Some(&parse(&ty, text).unwrap())), expected, "{ty}");
         }
-        assert_eq!(table(&CqlType::Int, None), "null");
-        assert_eq!(table(&CqlType::Int, Some(&[])), "");
-        assert_eq!(table(&CqlType::Int, Some(&[1, 2])), "0x0102");
+        assert_eq!(format_cell(&CqlType::Int, None), "null");
+        assert_eq!(format_cell(&CqlType::Int, Some(&[])), "");
+        assert_eq!(format_cell(&CqlType::Int, Some(&[1, 2])), "0x0102");
     }
 
     #[test]
     fn nested_values_are_literals() {
         let text = Box::new(CqlType::Text);
         let list = CqlType::List(text.clone());
-        assert_eq!(json(&list, r#"["a", "it's"]"#), "['a', 'it''s']");
+        assert_eq!(format_from_json(&list, r#"["a", "it's"]"#), "['a', 'it''s']");
         let map = CqlType::Map(text, Box::new(list));
-        assert_eq!(json(&map, r#"{"k": ["a"], "l": []}"#), "{'k': ['a'], 'l': []}");
+        assert_eq!(format_from_json(&map, r#"{"k": ["a"], "l": []}"#), "{'k': ['a'], 'l': []}");
         let tuple = CqlType::Tuple(vec![CqlType::Int, CqlType::Inet]);
-        assert_eq!(json(&tuple, r#"[1, null]"#), "(1, null)");
-        assert_eq!(json(&tuple, r#"[1, "10.0.0.1"]"#), "(1, '10.0.0.1')");
+        assert_eq!(format_from_json(&tuple, r#"[1, null]"#), "(1, null)");
+        assert_eq!(format_from_json(&tuple, r#"[1, "10.0.0.1"]"#), "(1, '10.0.0.1')");
         let fields = vec![("a".to_owned(), CqlType::Int), ("b".to_owned(), CqlType::Text)];
         let udt = UdtType { keyspace: "k".to_owned(), name: "u".to_owned(), fields };
-        assert_eq!(json(&CqlType::Udt(Arc::new(udt)), r#"{"a": 1, "b": "x"}"#), "{a: 1, b: 'x'}");
+        assert_eq!(
+            format_from_json(&CqlType::Udt(Arc::new(udt)), r#"{"a": 1, "b": "x"}"#),
+            "{a: 1, b: 'x'}"
+        );
         let vector = CqlType::Vector(Box::new(CqlType::Float), 3);
-        assert_eq!(json(&vector, "[1, 2.5, -3]"), "[1, 2.5, -3]");
+        assert_eq!(format_from_json(&vector, "[1, 2.5, -3]"), "[1, 2.5, -3]");
     }
 
     #[test]
@@ -356,7 +397,7 @@ mod tests {
             (nested, &[1, 8, 1, -1], "[[null]]", "[[null]]"),
         ] {
             let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_be_bytes()).collect();
-            assert_eq!(table(&ty, Some(&bytes)), literal);
+            assert_eq!(format_cell(&ty, Some(&bytes)), literal);
             assert_eq!(to_literal(&ty, Some(&bytes)).unwrap(), literal);
             assert_eq!(to_json(&ty, Some(&bytes)).unwrap(), json);
         }

@@ -15,20 +15,20 @@ pub(super) fn merged_density(candidates: &[&Candidate]) -> f64 {
     let mut spans: Vec<(i64, i64)> =
         candidates.iter().map(|c| (c.token_min.0, c.token_max.0)).collect();
     spans.sort_unstable();
-    let mut covered = 0.0;
-    let mut open: Option<(i64, i64)> = None;
+    let mut covered_fraction = 0.0;
+    let mut current_span: Option<(i64, i64)> = None;
     for (start, end) in spans {
-        open = Some(match open {
+        current_span = Some(match current_span {
             Some((from, to)) if start <= to => (from, to.max(end)),
             Some((from, to)) => {
-                covered += span(from, to);
+                covered_fraction += span_fraction(from, to);
                 (start, end)
             }
             None => (start, end),
         });
     }
-    covered += open.map_or(0.0, |(from, to)| span(from, to));
-    let fraction = candidates.iter().map(|c| ring_fraction(c)).fold(covered, f64::max);
+    covered_fraction += current_span.map_or(0.0, |(from, to)| span_fraction(from, to));
+    let fraction = candidates.iter().map(|c| ring_fraction(c)).fold(covered_fraction, f64::max);
     let bytes: u64 = candidates.iter().map(|c| c.file_bytes).sum();
     if fraction > 0.0 { bytes as f64 / fraction } else { 0.0 }
 }
@@ -36,14 +36,14 @@ pub(super) fn merged_density(candidates: &[&Candidate]) -> f64 {
 /// Returns the fraction of the ring that an SSTable covers. With few partitions the key range
 /// underestimates it, so the width of the shard it was written for is the lower bound.
 fn ring_fraction(candidate: &Candidate) -> f64 {
-    let keys = span(candidate.token_min.0, candidate.token_max.0);
+    let key_fraction = span_fraction(candidate.token_min.0, candidate.token_max.0);
     if candidate.partitions >= PARTITIONS_MIN_FOR_SPAN {
-        return keys;
+        return key_fraction;
     }
-    keys.max(1.0 / f64::from(candidate.shards.max(1)))
+    key_fraction.max(1.0 / f64::from(candidate.shards.max(1)))
 }
 
-fn span(from: i64, to: i64) -> f64 {
+fn span_fraction(from: i64, to: i64) -> f64 {
     let tokens = to.wrapping_sub(from) as u64;
     (tokens as f64 + 1.0) / 2f64.powi(64)
 }
@@ -57,18 +57,18 @@ mod tests {
     fn density_is_size_over_ring_fraction() {
         let quarter = i64::MIN + (1 << 62);
         assert!((density(&file(1, 8, i64::MIN, quarter - 1)) / 32e6 - 1.048_576).abs() < 1e-3);
-        let few = Candidate { partitions: 2, shards: 4, ..file(1, 8, 5, 9) };
-        assert!((density(&few) - f64::from(32 << 20)).abs() < 1.0);
-        let unknown = Candidate { shards: 0, ..few };
-        assert!((density(&unknown) - f64::from(8 << 20)).abs() < 1.0);
+        let few_partitions = Candidate { partitions: 2, shards: 4, ..file(1, 8, 5, 9) };
+        assert!((density(&few_partitions) - f64::from(32 << 20)).abs() < 1.0);
+        let unknown_shards = Candidate { shards: 0, ..few_partitions };
+        assert!((density(&unknown_shards) - f64::from(8 << 20)).abs() < 1.0);
     }
 
     #[test]
     fn merging_adjacent_sstables_preserves_density() {
-        let half = (file(1, 8, i64::MIN, -1), file(2, 8, 0, i64::MAX));
-        let merged = merged_density(&[&half.0, &half.1]);
-        assert!((merged - density(&half.0)).abs() < 1.0);
-        let overlapping = merged_density(&[&half.0, &full_ring(3, 8)]);
+        let halves = (file(1, 8, i64::MIN, -1), file(2, 8, 0, i64::MAX));
+        let merged = merged_density(&[&halves.0, &halves.1]);
+        assert!((merged - density(&halves.0)).abs() < 1.0);
+        let overlapping = merged_density(&[&halves.0, &full_ring(3, 8)]);
         assert!((overlapping - f64::from(16 << 20)).abs() < 1.0);
     }
 }

@@ -14,7 +14,7 @@ use crate::manifest::Manifest;
 use crate::model::{SsTableId, TableId};
 use crate::sstable::SsTable;
 
-/// Accounts for the disk space that running work will need.
+/// Tracks the disk space reserved for flushes, the commit log and running compactions.
 pub(crate) struct DiskSpace {
     manifest: Arc<Manifest>,
     memory: Arc<MemtablePool>,
@@ -39,7 +39,7 @@ impl DiskSpace {
     ///
     /// `ErrorKind::DiskFull` if no useful subset fits, or if a requested compaction does not fit
     /// entirely.
-    pub(super) fn fit(
+    pub(super) fn trim_plan_to_fit(
         &self,
         table: TableId,
         plan: &mut Plan,
@@ -52,15 +52,15 @@ impl DiskSpace {
         let files: Vec<_> = inputs
             .map(|file| (file.id(), file.file_bytes(), DataBounds::from_sstable(file)))
             .collect();
-        let needed: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
+        let needed_bytes: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
         let available = self.available_bytes();
         let selected = select_fitting(files, available);
         let is_all_or_nothing = matches!(plan.reason, Reason::Request | Reason::Split);
         if selected.len() < plan.inputs.len() && is_all_or_nothing || selected.is_empty() {
             let message = format!(
-                "not enough disk space for compaction: {needed} bytes needed, {available} available"
+                "not enough disk space for compaction: {needed_bytes} bytes needed, {available} available"
             );
-            let directory = self.manifest.directory().table(table);
+            let directory = self.manifest.directory().table_dir(table);
             return Err(Error::new(ErrorKind::DiskFull, message).at_file(&directory, None));
         }
         plan.inputs.retain(|id| selected.contains(id));
@@ -84,25 +84,31 @@ impl DiskSpace {
 /// be rewritten unchanged, repeatedly.
 fn select_fitting(mut files: Vec<(SsTableId, u64, DataBounds)>, available: u64) -> Vec<SsTableId> {
     files.sort_by_key(|(_, bytes, _)| *bytes);
-    if files.iter().fold(0, |sum: u64, (_, bytes, _)| sum.saturating_add(*bytes)) <= available {
+    if files.iter().fold(0, |total_bytes: u64, (_, bytes, _)| total_bytes.saturating_add(*bytes))
+        <= available
+    {
         return files.into_iter().map(|(id, ..)| id).collect();
     }
-    let pairs = files.iter().enumerate().filter_map(|(at, first)| {
-        let other = files.iter().skip(at + 1).find(|other| first.2.overlaps(&other.2))?;
+    let pairs = files.iter().enumerate().filter_map(|(index, first)| {
+        let other = files.iter().skip(index + 1).find(|other| first.2.overlaps(&other.2))?;
         Some((first.1.saturating_add(other.1), [first, other]))
     });
-    let smallest = pairs.min_by_key(|(bytes, _)| *bytes).filter(|(bytes, _)| *bytes <= available);
-    let Some((mut sum, pair)) = smallest else { return Vec::new() };
-    let mut chosen = pair.to_vec();
+    let smallest_pair =
+        pairs.min_by_key(|(bytes, _)| *bytes).filter(|(bytes, _)| *bytes <= available);
+    let Some((mut total_bytes, pair)) = smallest_pair else { return Vec::new() };
+    let mut selected_files = pair.to_vec();
     for file in &files {
-        let new_sum = sum.saturating_add(file.1);
-        let is_new = chosen.iter().all(|other| other.0 != file.0);
-        if new_sum <= available && is_new && chosen.iter().any(|other| other.2.overlaps(&file.2)) {
-            chosen.push(file);
-            sum = new_sum;
+        let new_total_bytes = total_bytes.saturating_add(file.1);
+        let is_new = selected_files.iter().all(|other| other.0 != file.0);
+        if new_total_bytes <= available
+            && is_new
+            && selected_files.iter().any(|other| other.2.overlaps(&file.2))
+        {
+            selected_files.push(file);
+            total_bytes = new_total_bytes;
         }
     }
-    chosen.into_iter().map(|(id, ..)| *id).collect()
+    selected_files.into_iter().map(|(id, ..)| *id).collect()
 }
 
 #[cfg(test)]

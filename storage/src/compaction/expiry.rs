@@ -42,7 +42,10 @@ impl DataBounds {
 }
 
 /// Returns the expired SSTables that can be dropped together without resurrecting data in `others`.
-pub(crate) fn droppable(mut expired: Vec<ExpiredSsTable>, others: &[DataBounds]) -> Vec<SsTableId> {
+pub(crate) fn droppable_sstables(
+    mut expired: Vec<ExpiredSsTable>,
+    others: &[DataBounds],
+) -> Vec<SsTableId> {
     let mut others = others.to_vec();
     loop {
         let can_drop = |file: &ExpiredSsTable| {
@@ -75,7 +78,7 @@ mod tests {
     }
 
     fn dropped_ids(expired: &[ExpiredSsTable], others: &[DataBounds]) -> Vec<u8> {
-        droppable(expired.to_vec(), others).iter().map(|id| id.0[0]).collect()
+        droppable_sstables(expired.to_vec(), others).iter().map(|id| id.0[0]).collect()
     }
 
     #[test]

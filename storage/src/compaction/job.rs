@@ -33,11 +33,11 @@ pub(crate) struct CompactionJob {
     /// Set if disk space is insufficient; returned by the first step.
     space_error: Option<Error>,
     /// Created by the first step.
-    rewrite: Option<Box<Rewriter>>,
+    rewriter: Option<Box<Rewriter>>,
     /// Value of [`Table::cleanup_count`] when the rewrite started.
     cleanup_count: u64,
     /// Bytes already charged to the rate limiter.
-    written: u64,
+    charged_bytes: u64,
 }
 
 impl CompactionJob {
@@ -49,14 +49,14 @@ impl CompactionJob {
     ) -> Option<CompactionJob> {
         let PlannedCompaction { plan, inputs, space_error } =
             CompactionPlanner::new(shared, table).next(compactions)?;
-        compactions.busy.extend(&plan.inputs);
+        compactions.compacting_sstables.extend(&plan.inputs);
         let files = inputs.iter().map(Arc::as_ref);
         let total_remaining = shared.disk_space.compacting_bytes.clone();
         let progress =
             Arc::new(CompactionProgress::new(&plan, files, &*shared.clock, total_remaining));
         compactions.running.push(progress.clone());
         let (shared, table) = (shared.clone(), table.clone());
-        let (rewrite, cleanup_count, written) = (None, 0, 0);
+        let (rewriter, cleanup_count, charged_bytes) = (None, 0, 0);
         Some(CompactionJob {
             shared,
             table,
@@ -64,9 +64,9 @@ impl CompactionJob {
             inputs,
             progress,
             space_error,
-            rewrite,
+            rewriter,
             cleanup_count,
-            written,
+            charged_bytes,
         })
     }
 
@@ -104,13 +104,15 @@ impl CompactionJob {
         if let Some(error) = self.space_error.take() {
             return Err(error);
         }
-        if let Some(at) = shared.compactions.rate_limiter.wait_until(shared.clock.monotonic()) {
-            return Ok(JobStep::WaitUntil(at));
+        if let Some(resume_at) =
+            shared.compactions.rate_limiter.wait_until(shared.clock.monotonic())
+        {
+            return Ok(JobStep::WaitUntil(resume_at));
         }
         if self.plan.reason == Reason::Expired {
             return self.drop_expired(shared).map(|()| JobStep::Done);
         }
-        let rewrite = self.rewrite.get_or_insert_with(|| {
+        let rewriter = self.rewriter.get_or_insert_with(|| {
             let mut options = shared.writer_options(&self.table);
             options.log_intervals = log_intervals(&self.inputs);
             if self.plan.reason != Reason::Cleanup {
@@ -119,46 +121,46 @@ impl CompactionJob {
             let (manifest, cache) = (shared.manifest.clone(), shared.cache.clone());
             let output = ShardedWriter::new(manifest, cache, options, self.plan.shards);
             self.cleanup_count = self.table.cleanup_count.load(Ordering::SeqCst);
-            let sources = self.inputs.iter().map(Source::table).collect();
+            let sources = self.inputs.iter().map(Source::from_sstable).collect();
             let state = shared.manifest.state();
             let cleanup_ranges = self
                 .inputs
                 .iter()
                 .map(|file| state.cleanup_ranges_in_sstable(self.table.id, file.id()));
-            let dropped = self.table.options.load().dropped_columns.clone();
+            let rows_purged = self.table.options.load().dropped_columns.clone();
             Box::new(
-                Rewriter::new(sources, output, &dropped)
+                Rewriter::new(sources, output, &rows_purged)
                     .with_cleanup_ranges(cleanup_ranges.collect()),
             )
         });
         let blocks = BlockingAccess::new(Some(&shared.cache));
         let is_finished = {
-            let purge_for = purge_rule(shared, &self.table, &self.plan.inputs);
-            rewrite.step(&blocks, &purge_for, budget)?
+            let purge_for = purge_policy_fn(shared, &self.table, &self.plan.inputs);
+            rewriter.step(&blocks, &purge_for, budget)?
         };
-        if let Some(token) = rewrite.last_token() {
+        if let Some(token) = rewriter.last_token() {
             self.progress.advance_to(token);
         }
-        let written = rewrite.output.bytes_written();
+        let bytes_written = rewriter.output.bytes_written();
         shared
             .compactions
             .rate_limiter
-            .consume(written.saturating_sub(self.written), shared.clock.monotonic());
-        self.written = written;
+            .consume(bytes_written.saturating_sub(self.charged_bytes), shared.clock.monotonic());
+        self.charged_bytes = bytes_written;
         if !is_finished {
             return Ok(JobStep::Again);
         }
-        let files = rewrite.output.finish()?;
-        let dropped = rewrite.rows_purged;
+        let files = rewriter.output.finish()?;
+        let rows_purged = rewriter.rows_purged;
         self.finish(shared, files)?;
-        shared.metrics.rows_purged.add(dropped);
+        shared.metrics.rows_purged.add(rows_purged);
         Ok(JobStep::Done)
     }
 
     /// Temporarily excludes the inputs that may contain the partition with the oversized row, so
     /// that they do not block compaction of the other SSTables.
     fn exclude_oversized_inputs(&self, compactions: &mut CompactionState) {
-        let partition = self.rewrite.as_ref().and_then(|rewrite| rewrite.partition());
+        let partition = self.rewriter.as_ref().and_then(|rewriter| rewriter.current_key());
         let has_partition =
             |file: &&Arc<SsTable>| partition.is_none_or(|key| file.may_contain(key));
         let until = self.shared.clock.monotonic() + OVERSIZED_RETRY_DELAY;
@@ -169,13 +171,14 @@ impl CompactionJob {
     /// Returns whether this job is part of the compaction request at the head of the queue.
     fn belongs_to_request(&self, compactions: &CompactionState) -> bool {
         let requested = compactions.requested.front();
-        requested.is_some_and(|request| self.plan.inputs.iter().all(|id| request.claims(*id)))
+        requested
+            .is_some_and(|request| self.plan.inputs.iter().all(|id| request.includes_input(*id)))
     }
 
     /// Returns whether an input is no longer live, or a cleanup since the start may have
     /// invalidated the output. A stale job is abandoned and planned again.
     fn is_stale(&self) -> bool {
-        if self.rewrite.is_some()
+        if self.rewriter.is_some()
             && self.table.cleanup_count.load(Ordering::SeqCst) != self.cleanup_count
         {
             return true;
@@ -188,36 +191,36 @@ impl CompactionJob {
     /// Drops the inputs after checking again that this is safe.
     fn drop_expired(&mut self, shared: &Arc<EngineInner>) -> Result<()> {
         let table = &self.table;
-        let change = table.lock_for_change();
+        let sstables_guard = table.lock_view();
         let is_input = |id| self.plan.inputs.contains(&id);
         let droppable =
-            CompactionPlanner::new(shared, table).droppable(&table.view.load(), &is_input);
+            CompactionPlanner::new(shared, table).droppable_sstables(&table.view.load(), &is_input);
         if self.is_stale() || droppable.len() < self.plan.inputs.len() {
             return Ok(());
         }
-        shared.commit(self.removals())?;
-        table.install_compaction(&change, &self.plan.inputs, &[]);
-        drop(change);
+        shared.commit(self.removal_edits())?;
+        table.install_compaction(&sstables_guard, &self.plan.inputs, &[]);
+        drop(sstables_guard);
         shared.metrics.sstables_expired.add(self.inputs.len() as u64);
         shared.remove_files(&self.inputs)
     }
 
-    fn removals(&self) -> Vec<Edit> {
-        let removed = self.plan.inputs.iter();
-        removed.map(|&id| Edit::RemoveSsTable { table: self.table.id, id }).collect()
+    fn removal_edits(&self) -> Vec<Edit> {
+        let input_ids = self.plan.inputs.iter();
+        input_ids.map(|&id| Edit::RemoveSsTable { table: self.table.id, id }).collect()
     }
 
     fn finish(&mut self, shared: &Arc<EngineInner>, files: Vec<Arc<SsTable>>) -> Result<()> {
         let table = &self.table;
-        let change = table.lock_for_change();
+        let sstables_guard = table.lock_view();
         if self.is_stale() {
             return shared.remove_files(&files);
         }
-        let mut edits = self.removals();
+        let mut edits = self.removal_edits();
         edits.extend(files.iter().flat_map(|file| sstable_added_edits(table.id, file)));
         shared.commit_files(edits, &files)?;
-        table.install_compaction(&change, &self.plan.inputs, &files);
-        drop(change);
+        table.install_compaction(&sstables_guard, &self.plan.inputs, &files);
+        drop(sstables_guard);
         shared.remove_files(&self.inputs)?;
         let mut compactions = table.compactions();
         if self.plan.reason == Reason::Tombstones || self.plan.reason == Reason::Request {
@@ -233,10 +236,10 @@ impl CompactionJob {
             }
         }
         drop(compactions);
-        let bytes = |files: &[Arc<SsTable>]| files.iter().map(|file| file.file_bytes()).sum();
+        let total_bytes = |files: &[Arc<SsTable>]| files.iter().map(|file| file.file_bytes()).sum();
         shared.metrics.compactions.add(1);
-        shared.metrics.compaction_bytes_read.add(bytes(&self.inputs));
-        shared.metrics.compaction_bytes_written.add(bytes(&files));
+        shared.metrics.compaction_bytes_read.add(total_bytes(&self.inputs));
+        shared.metrics.compaction_bytes_written.add(total_bytes(&files));
         Ok(())
     }
 }
@@ -245,7 +248,7 @@ impl Drop for CompactionJob {
     fn drop(&mut self) {
         let mut compactions = self.table.compactions();
         self.plan.inputs.iter().for_each(|id| {
-            compactions.busy.remove(id);
+            compactions.compacting_sstables.remove(id);
         });
         compactions.running.retain(|other| !Arc::ptr_eq(other, &self.progress));
         drop(compactions);
@@ -270,12 +273,12 @@ fn log_intervals(inputs: &[Arc<SsTable>]) -> Vec<(LogPosition, LogPosition)> {
 }
 
 /// Returns a function that computes a partition's purge policy from the table's state at call time.
-fn purge_rule<'a>(
+fn purge_policy_fn<'a>(
     shared: &'a EngineInner,
     table: &'a Table,
     inputs: &'a [SsTableId],
 ) -> impl Fn(&PartitionKey) -> PurgePolicy + 'a {
-    let PurgeTime { now, is_suspended } = shared.trusted_clock.now();
+    let PurgeTime { seconds: now, is_suspended } = shared.trusted_clock.now();
     let options = table.options.load();
     // Repair is not implemented, so no data counts as repaired.
     let is_purge_disabled = is_suspended || options.compaction.only_purge_repaired;

@@ -21,7 +21,7 @@ pub(crate) struct ShardedWriter {
     /// Number of equal token ranges; output files are split at their boundaries.
     shards: u32,
     writer: Option<(u32, SsTableWriter)>,
-    finished: Vec<Arc<SsTable>>,
+    finished_files: Vec<Arc<SsTable>>,
 }
 
 impl ShardedWriter {
@@ -33,7 +33,7 @@ impl ShardedWriter {
     ) -> ShardedWriter {
         options.shards = shards;
         let directory = manifest.directory();
-        let (disk, dir) = (directory.disk.clone(), directory.table(options.table));
+        let (disk, dir) = (directory.disk.clone(), directory.table_dir(options.table));
         ShardedWriter {
             disk,
             dir,
@@ -42,25 +42,25 @@ impl ShardedWriter {
             options,
             shards: shards.max(1),
             writer: None,
-            finished: Vec::new(),
+            finished_files: Vec::new(),
         }
     }
 
     /// Starts a partition, switching to a new file at a shard boundary.
-    pub(crate) fn partition(&mut self, head: &PartitionHeader) -> Result<()> {
-        self.switch_writer(head.key.token)?;
-        self.with_writer(|writer| writer.partition(head))
+    pub(crate) fn start_partition(&mut self, header: &PartitionHeader) -> Result<()> {
+        self.switch_writer(header.key.token)?;
+        self.with_writer(|writer| writer.start_partition(header))
     }
 
     /// Appends a partition that consists of a single row.
-    pub(crate) fn single_row(
+    pub(crate) fn write_single_row(
         &mut self,
         key: PartitionKeyRef<'_>,
         position: &[u8],
         row: &[u8],
     ) -> Result<()> {
         self.switch_writer(key.token)?;
-        self.with_writer(|writer| writer.single_row(key, position, row))
+        self.with_writer(|writer| writer.write_single_row(key, position, row))
     }
 
     /// Ensures that the open writer is the one for the shard of `token`.
@@ -92,21 +92,21 @@ impl ShardedWriter {
 
     fn finish_file(&mut self) -> Result<()> {
         if let Some((_, writer)) = self.writer.take() {
-            self.finished.push(writer.finish(&self.cache)?);
+            self.finished_files.push(writer.finish(&self.cache)?);
         }
         Ok(())
     }
 
     /// Returns the total bytes written so far.
     pub(crate) fn bytes_written(&self) -> u64 {
-        let finished: u64 = self.finished.iter().map(|file| file.file_bytes()).sum();
-        finished + self.writer.as_ref().map_or(0, |(_, writer)| writer.bytes_written())
+        let finished_bytes: u64 = self.finished_files.iter().map(|file| file.file_bytes()).sum();
+        finished_bytes + self.writer.as_ref().map_or(0, |(_, writer)| writer.bytes_written())
     }
 
     /// Finishes the last file and transfers ownership of all outputs to the caller.
     pub(crate) fn finish(&mut self) -> Result<Vec<Arc<SsTable>>> {
         self.finish_file()?;
-        Ok(std::mem::take(&mut self.finished))
+        Ok(std::mem::take(&mut self.finished_files))
     }
 }
 
@@ -116,7 +116,7 @@ impl Drop for ShardedWriter {
         if let Some((_, writer)) = self.writer.take() {
             let _ = writer.abandon();
         }
-        for table in &self.finished {
+        for table in &self.finished_files {
             let _ = self.disk.remove(table.path());
         }
     }

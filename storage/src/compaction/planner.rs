@@ -7,7 +7,7 @@ use std::time::Duration;
 use helenus_platform::clock::Clock;
 
 use super::disk_space::DiskSpace;
-use super::expiry::{DataBounds, ExpiredSsTable, droppable};
+use super::expiry::{DataBounds, ExpiredSsTable, droppable_sstables};
 use super::request::CompactionRequest;
 use super::strategy::{Candidate, Plan, Reason, Strategy};
 use super::unified::UnifiedStrategy;
@@ -21,8 +21,9 @@ use crate::sstable::SsTable;
 
 /// Increase in the purgeable ratio required before a tombstone compaction of a file is retried.
 const TOMBSTONE_RETRY_DELTA: f64 = 0.25;
-/// Pending compactions above which regular work preempts the next part of a requested or
-/// space-saving compaction. With a lower value those would never finish under full load.
+/// Number of pending compactions above which regular compactions preempt the next step of a
+/// requested or space-reclaiming compaction. With a lower value, the preempted compaction would
+/// never finish under full load.
 const PREEMPTION_THRESHOLD: usize = 6;
 
 /// Chooses among a table's cleanups, requested compactions, expired SSTables and strategy.
@@ -39,7 +40,7 @@ pub(crate) struct CompactionPlanner<'a> {
 pub(super) struct PlannedCompaction {
     pub(super) plan: Plan,
     pub(super) inputs: Vec<Arc<SsTable>>,
-    /// Set if the plan does not fit on disk, and must fail.
+    /// Set if the output does not fit on disk, in which case the job fails with this error.
     pub(super) space_error: Option<Error>,
 }
 
@@ -51,8 +52,8 @@ impl<'a> CompactionPlanner<'a> {
 
     /// Plans the most urgent compaction that is not already running.
     pub(super) fn next(&self, compactions: &mut CompactionState) -> Option<PlannedCompaction> {
-        // Loaded under the lock, because files replaced by a finished compaction are no longer
-        // marked busy.
+        // Load the view under the lock, because files replaced by a finished compaction are no
+        // longer marked busy.
         let view = self.table.view.load_full();
         let now = self.clock.monotonic();
         compactions.excluded_until.retain(|id, until| now < *until && view.contains(*id));
@@ -61,32 +62,38 @@ impl<'a> CompactionPlanner<'a> {
         let is_available = |sstable: &&Arc<SsTable>| {
             let id = sstable.id();
             let is_excluded = compactions.excluded_until.contains_key(&id) && !needs_cleanup(id);
-            !compactions.busy.contains(&id) && !self.table.corruption.contains(id) && !is_excluded
+            !compactions.compacting_sstables.contains(&id)
+                && !self.table.corruption.contains(id)
+                && !is_excluded
         };
         let available: Vec<&Arc<SsTable>> = view.sstables().iter().filter(is_available).collect();
-        let mut rejected = None;
+        let mut rejected_plan = None;
         let (plan, space_error) = loop {
-            let is_low_on_space = rejected.is_some();
+            let is_low_on_space = rejected_plan.is_some();
             let Some(mut plan) = self.choose_plan(&view, &available, compactions, is_low_on_space)
             else {
-                break rejected.or_else(|| self.cleanup_blocked_on_space(&available))?;
+                break rejected_plan.or_else(|| self.cleanup_blocked_on_space(&available))?;
             };
-            let planned = plan.inputs.clone();
-            let fit_result = self.disk_space.fit(self.table.id, &mut plan, &available);
-            let others_running = !compactions.running.is_empty();
-            let requested = compactions.requested.front_mut().filter(|entry| entry.is_planned());
+            let planned_inputs = plan.inputs.clone();
+            let fit_result = self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, &available);
+            let has_running_compactions = !compactions.running.is_empty();
+            let requested = compactions.requested.front_mut().filter(|entry| entry.is_automatic());
             match (fit_result, requested) {
                 (Ok(()), requested) => {
                     if let Some(requested) = requested {
-                        requested.exclude(|id| planned.contains(&id) && !plan.inputs.contains(&id));
+                        requested.exclude(|id| {
+                            planned_inputs.contains(&id) && !plan.inputs.contains(&id)
+                        });
                     }
                     break (plan, None);
                 }
                 // A running compaction frees space when it finishes, and triggers another attempt.
-                (Err(_), _) if others_running => return None,
-                (Err(error), Some(requested)) if planned.iter().all(|id| requested.claims(*id)) => {
-                    requested.exclude(|id| planned.contains(&id));
-                    rejected = Some((plan, Some(error)));
+                (Err(_), _) if has_running_compactions => return None,
+                (Err(error), Some(requested))
+                    if planned_inputs.iter().all(|id| requested.includes_input(*id)) =>
+                {
+                    requested.exclude(|id| planned_inputs.contains(&id));
+                    rejected_plan = Some((plan, Some(error)));
                 }
                 (Err(error), _) => break (plan, Some(error)),
             }
@@ -117,8 +124,8 @@ impl<'a> CompactionPlanner<'a> {
     ) -> Option<(Plan, Option<Error>)> {
         let smallest = self.sstables_needing_cleanup(available).into_iter().next()?;
         let mut plan = Plan::new(&[&candidate(smallest)], 1, Reason::Cleanup);
-        let rejected = self.disk_space.fit(self.table.id, &mut plan, available).err()?;
-        Some((plan, Some(rejected)))
+        let error = self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, available).err()?;
+        Some((plan, Some(error)))
     }
 
     /// Chooses the next compaction. `is_low_on_space` means that a space-saving compaction did not
@@ -131,29 +138,29 @@ impl<'a> CompactionPlanner<'a> {
         is_low_on_space: bool,
     ) -> Option<Plan> {
         let is_enabled = self.table.options.load().compaction.enabled;
-        let others = |compactions: &CompactionState| -> Vec<&Arc<SsTable>> {
+        let unclaimed = |compactions: &CompactionState| -> Vec<&Arc<SsTable>> {
             let requested = compactions.requested.front();
-            let is_claimed = |id| requested.is_some_and(|entry| entry.claims(id));
+            let is_claimed = |id| requested.is_some_and(|entry| entry.includes_input(id));
             available.iter().copied().filter(|file| !is_claimed(file.id())).collect()
         };
         if is_enabled && compactions.requested.front().is_some_and(CompactionRequest::has_started) {
-            // Do not let flushed SSTables pile up until all parts have finished.
-            let (strategy, now) = (self.strategy(), self.trusted_clock.now().now);
-            let others: Vec<Candidate> =
-                others(compactions).into_iter().map(|file| candidate(file)).collect();
-            if strategy.pending(&others, now) > PREEMPTION_THRESHOLD
-                && let Some(plan) = strategy.plan_levels(&others, now)
+            // Do not let flushed SSTables accumulate while a long request is running.
+            let (strategy, now) = (self.strategy(), self.trusted_clock.now().seconds);
+            let unclaimed: Vec<Candidate> =
+                unclaimed(compactions).into_iter().map(|file| candidate(file)).collect();
+            if strategy.pending_compactions(&unclaimed, now) > PREEMPTION_THRESHOLD
+                && let Some(plan) = strategy.plan_without_reclaim(&unclaimed, now)
             {
                 return Some(plan);
             }
         }
         // Cleanup runs even if compaction is disabled, since a caller is waiting for it. If it does
         // not fit, other compactions may free space.
-        for file in self.sstables_needing_cleanup(&others(compactions)) {
+        for file in self.sstables_needing_cleanup(&unclaimed(compactions)) {
             let file = candidate(file);
-            let shards = self.strategy().shards(&[&file]);
+            let shards = self.strategy().shard_count(&[&file]);
             let mut plan = Plan::new(&[&file], shards, Reason::Cleanup);
-            if self.disk_space.fit(self.table.id, &mut plan, available).is_ok() {
+            if self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, available).is_ok() {
                 return Some(plan);
             }
         }
@@ -162,45 +169,45 @@ impl<'a> CompactionPlanner<'a> {
             ControlFlow::Continue(()) if !is_enabled => return None,
             ControlFlow::Continue(()) => {}
         }
-        let others = others(compactions);
+        let unclaimed = unclaimed(compactions);
         let no_pending_requests = compactions.requested.is_empty();
-        let expired = self.plan_expired(view, &others, compactions);
+        let expired = self.plan_expired(view, &unclaimed, compactions);
         let plan = expired
-            .or_else(|| self.plan_by_strategy(view, &others, compactions, is_low_on_space))?;
+            .or_else(|| self.plan_by_strategy(view, &unclaimed, compactions, is_low_on_space))?;
         if plan.reason != Reason::Duplicates || plan.shards <= 1 || !no_pending_requests {
             return Some(plan);
         }
-        // The plan may cover the whole table, so run it in parts.
+        // The plan may cover the whole table, so run it one token range at a time.
         compactions.requested.push_back(CompactionRequest::from_plan(&plan));
-        match self.plan_requested(&others, compactions) {
+        match self.plan_requested(&unclaimed, compactions) {
             ControlFlow::Break(plan) => plan,
             ControlFlow::Continue(()) => None,
         }
     }
 
-    /// Breaks with the next part of a requested compaction, or with `None` if it must wait.
-    /// Continues if automatic compactions may run.
+    /// Returns `Break` with the next plan of a requested compaction, `Break(None)` if the request
+    /// must wait, or `Continue` if automatic compactions may run.
     fn plan_requested(
         &self,
         available: &[&Arc<SsTable>],
         compactions: &mut CompactionState,
     ) -> ControlFlow<Option<Plan>> {
-        let CompactionState { requested, busy, running, .. } = compactions;
-        while let Some(first) = requested.front_mut() {
-            if !first.has_started() && !busy.is_empty() {
+        let CompactionState { requested, compacting_sstables: busy, running, .. } = compactions;
+        while let Some(request) = requested.front_mut() {
+            if !request.has_started() && !busy.is_empty() {
                 // The request must also include the outputs of running compactions.
                 return ControlFlow::Break(None);
             }
             let candidates: Vec<Candidate> = available.iter().map(|file| candidate(file)).collect();
-            first.refresh(&candidates, busy);
+            request.refresh(&candidates, busy);
             if running.iter().any(|entry| entry.reason == Reason::Split) {
                 break;
             }
-            if let Some(plan) = first.plan(&candidates, self.strategy().as_ref()) {
+            if let Some(plan) = request.plan(&candidates, self.strategy().as_ref()) {
                 return ControlFlow::Break(Some(plan));
             }
-            if !first.is_done() {
-                // The remaining parts are already running.
+            if !request.is_done() {
+                // The request's remaining inputs are already being compacted.
                 break;
             }
             requested.pop_front();
@@ -221,18 +228,23 @@ impl<'a> CompactionPlanner<'a> {
             |file: &Arc<SsTable>| self.tombstone_compaction_score(view, file, compactions);
         let candidates: Vec<Candidate> = available
             .iter()
-            .map(|file| Candidate { purgeable: purgeable(file), ..candidate(file) })
+            .map(|file| Candidate { purgeable_ratio: purgeable(file), ..candidate(file) })
             .collect();
-        let (strategy, now) = (self.strategy(), self.trusted_clock.now().now);
+        let (strategy, now) = (self.strategy(), self.trusted_clock.now().seconds);
         let plan = match is_low_on_space {
             false => strategy.plan(&candidates, now),
-            true => strategy.plan_levels(&candidates, now),
+            true => strategy.plan_without_reclaim(&candidates, now),
         };
         plan.or_else(|| {
-            let max = self.table.options.load().compaction.tombstone_ratio_max?;
-            let over_threshold = candidates.iter().filter(|file| file.purgeable > max);
-            let worst = over_threshold.max_by(|a, b| a.purgeable.total_cmp(&b.purgeable))?;
-            Some(Plan::new(&[worst], strategy.shards(&[worst]), Reason::Tombstones))
+            let ratio_max = self.table.options.load().compaction.tombstone_ratio_max?;
+            let over_threshold = candidates.iter().filter(|file| file.purgeable_ratio > ratio_max);
+            let most_purgeable =
+                over_threshold.max_by(|a, b| a.purgeable_ratio.total_cmp(&b.purgeable_ratio))?;
+            Some(Plan::new(
+                &[most_purgeable],
+                strategy.shard_count(&[most_purgeable]),
+                Reason::Tombstones,
+            ))
         })
     }
 
@@ -246,46 +258,47 @@ impl<'a> CompactionPlanner<'a> {
         let interval =
             self.table.options.load().compaction.expired_check_seconds.max(0).unsigned_abs();
         let now = self.clock.monotonic();
-        let last = compactions.last_expired_check;
-        if last.is_some_and(|last| now < last + Duration::from_secs(interval)) {
+        let last_check = compactions.last_expired_check;
+        if last_check.is_some_and(|last_check| now < last_check + Duration::from_secs(interval)) {
             return None;
         }
         compactions.last_expired_check = Some(now);
-        let inputs = self.droppable(view, &|id| available.iter().any(|file| file.id() == id));
+        let inputs =
+            self.droppable_sstables(view, &|id| available.iter().any(|file| file.id() == id));
         (!inputs.is_empty()).then_some(Plan { inputs, shards: 1, reason: Reason::Expired })
     }
 
     /// Returns the eligible SSTables that are fully expired and can be dropped without a rewrite.
-    pub(super) fn droppable(
+    pub(super) fn droppable_sstables(
         &self,
         view: &TableView,
         is_eligible: &dyn Fn(SsTableId) -> bool,
     ) -> Vec<SsTableId> {
-        let Some(before) = self.gc_before() else { return Vec::new() };
-        let (mut expired, mut others) = (Vec::new(), Vec::new());
+        let Some(gc_before) = self.gc_before() else { return Vec::new() };
+        let (mut expired, mut retained_bounds) = (Vec::new(), Vec::new());
         for file in view.sstables() {
-            let (extent, stats) = (DataBounds::from_sstable(file), file.stats());
-            if stats.max_local_deletion_time < before && is_eligible(file.id()) {
+            let (bounds, stats) = (DataBounds::from_sstable(file), file.stats());
+            if stats.max_local_deletion_time < gc_before && is_eligible(file.id()) {
                 let may_shadow_all = stats.may_have_counter_tombstones();
                 let timestamp_max = if may_shadow_all { i64::MAX } else { stats.max_timestamp };
-                expired.push(ExpiredSsTable { id: file.id(), bounds: extent, timestamp_max });
+                expired.push(ExpiredSsTable { id: file.id(), bounds: bounds, timestamp_max });
             } else {
-                others.push(extent);
+                retained_bounds.push(bounds);
             }
         }
-        if expired.is_empty() || self.table.options.load().compaction.expired_ignores_overlaps {
+        if expired.is_empty() || self.table.options.load().compaction.unsafe_aggressive_expiration {
             return expired.iter().map(|file| file.id).collect();
         }
         // Be conservative: the contents of unreadable files are unknown, and finding a memtable's
         // token range would require a scan.
-        others.extend(view.unreadable.iter().map(|file| file.extent()));
+        retained_bounds.extend(view.unreadable.iter().map(|file| file.bounds()));
         let non_empty = view.memtables().filter(|memtable| !memtable.is_empty());
-        others.extend(non_empty.map(|memtable| DataBounds {
+        retained_bounds.extend(non_empty.map(|memtable| DataBounds {
             token_min: Token(i64::MIN),
             token_max: Token(i64::MAX),
             timestamp_min: memtable.min_timestamp(),
         }));
-        droppable(expired, &others)
+        droppable_sstables(expired, &retained_bounds)
     }
 
     /// Returns the time in seconds before which tombstones and expired cells may be purged, or
@@ -297,7 +310,7 @@ impl<'a> CompactionPlanner<'a> {
             return None;
         }
         let margin = self.options.expiry_margin_seconds.max(options.gc_grace_seconds);
-        Some(time.now.saturating_sub(margin))
+        Some(time.seconds.saturating_sub(margin))
     }
 
     /// Builds the compaction strategy from the table's current options.
@@ -323,7 +336,7 @@ impl<'a> CompactionPlanner<'a> {
         let options = self.table.options.load();
         let compaction = &options.compaction;
         let written_at = i64::from(file.header().written_at);
-        let age = self.trusted_clock.now().now.saturating_sub(written_at);
+        let age = self.trusted_clock.now().seconds.saturating_sub(written_at);
         if compaction.tombstone_ratio_max.is_none() || age < compaction.tombstone_interval_seconds {
             return 0.0;
         }
@@ -334,7 +347,7 @@ impl<'a> CompactionPlanner<'a> {
         {
             return 0.0;
         }
-        if compaction.tombstone_unchecked || ratio == 0.0 {
+        if compaction.unchecked_tombstone_compaction || ratio == 0.0 {
             return ratio;
         }
         ratio * (1.0 - self.overlap_ratio(view, file))
@@ -348,7 +361,7 @@ impl<'a> CompactionPlanner<'a> {
             other.overlaps(&span) && other.timestamp_min <= file.stats().max_timestamp
         };
         let files = view.sstables().iter().filter(|other| other.id() != file.id());
-        let unreadable = view.unreadable.iter().map(|file| file.extent());
+        let unreadable = view.unreadable.iter().map(|file| file.bounds());
         let mut spans: Vec<(i64, i64)> = files
             .map(|other| DataBounds::from_sstable(other))
             .chain(unreadable)
@@ -368,9 +381,9 @@ impl<'a> CompactionPlanner<'a> {
 
     /// Returns the fraction of a file's contents that are tombstones past the grace period.
     pub(crate) fn purgeable_ratio(&self, sstable: &SsTable) -> f64 {
-        let Some(before) = self.gc_before() else { return 0.0 };
+        let Some(gc_before) = self.gc_before() else { return 0.0 };
         let stats = sstable.stats();
-        let purgeable = stats.drop_times.count_before(before) as f64;
+        let purgeable = stats.drop_times.count_before(gc_before) as f64;
         let total = (stats.cells + stats.rows + stats.markers + stats.partitions).max(1) as f64;
         (purgeable / total).min(1.0)
     }
@@ -389,6 +402,6 @@ pub(crate) fn candidate(sstable: &SsTable) -> Candidate {
         token_max,
         shards: sstable.header().shards,
         timestamp_max: sstable.stats().max_timestamp,
-        purgeable: 0.0,
+        purgeable_ratio: 0.0,
     }
 }

@@ -19,16 +19,16 @@ pub(crate) struct CompactionProgress {
     pub(crate) id: u64,
     pub(crate) reason: Reason,
     /// Number of input SSTables.
-    pub(crate) sstables: usize,
+    pub(crate) sstable_count: usize,
     /// Start time on the monotonic clock.
-    pub(crate) started: Duration,
+    pub(crate) started_monotonic: Duration,
     /// Start time in microseconds since the Unix epoch.
     pub(crate) started_at: i64,
     token_min: i64,
     token_max: i64,
     /// Total input size.
-    pub(crate) bytes: u64,
-    done: AtomicU64,
+    pub(crate) bytes_total: u64,
+    bytes_completed: AtomicU64,
     is_stopped: AtomicBool,
     /// Input bytes remaining across all of the engine's compactions.
     total_remaining: Arc<AtomicU64>,
@@ -44,24 +44,24 @@ impl CompactionProgress {
         let mut progress = CompactionProgress {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             reason: plan.reason,
-            sstables: plan.inputs.len(),
-            started: clock.monotonic(),
+            sstable_count: plan.inputs.len(),
+            started_monotonic: clock.monotonic(),
             started_at: clock.wall_micros(),
             token_min: i64::MAX,
             token_max: i64::MIN,
-            bytes: 0,
-            done: AtomicU64::new(0),
+            bytes_total: 0,
+            bytes_completed: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
             total_remaining,
         };
         for input in inputs.filter(|input| plan.inputs.contains(&input.id())) {
-            progress.bytes += input.file_bytes();
+            progress.bytes_total += input.file_bytes();
             if let Some((first, last)) = &input.stats().keys {
                 progress.token_min = progress.token_min.min(first.token.0);
                 progress.token_max = progress.token_max.max(last.token.0);
             }
         }
-        progress.total_remaining.fetch_add(progress.bytes, Ordering::Relaxed);
+        progress.total_remaining.fetch_add(progress.bytes_total, Ordering::Relaxed);
         progress
     }
 
@@ -69,14 +69,16 @@ impl CompactionProgress {
     pub(super) fn advance_to(&self, token: Token) {
         let length = |to: i64| (i128::from(to) - i128::from(self.token_min) + 1).max(1) as f64;
         let fraction = (length(token.0) / length(self.token_max)).clamp(0.0, 1.0);
-        let done = ((self.bytes as f64 * fraction) as u64).min(self.bytes);
-        let before = self.done.fetch_max(done, Ordering::Relaxed);
-        self.total_remaining.fetch_sub(done.saturating_sub(before), Ordering::Relaxed);
+        let bytes_completed = ((self.bytes_total as f64 * fraction) as u64).min(self.bytes_total);
+        let previously_completed =
+            self.bytes_completed.fetch_max(bytes_completed, Ordering::Relaxed);
+        self.total_remaining
+            .fetch_sub(bytes_completed.saturating_sub(previously_completed), Ordering::Relaxed);
     }
 
     /// Returns the estimated number of input bytes processed.
-    pub(crate) fn done(&self) -> u64 {
-        self.done.load(Ordering::Relaxed)
+    pub(crate) fn bytes_completed(&self) -> u64 {
+        self.bytes_completed.load(Ordering::Relaxed)
     }
 
     /// Cancels the compaction at its next step, discarding its output.
@@ -91,6 +93,7 @@ impl CompactionProgress {
 
 impl Drop for CompactionProgress {
     fn drop(&mut self) {
-        self.total_remaining.fetch_sub(self.bytes - *self.done.get_mut(), Ordering::Relaxed);
+        self.total_remaining
+            .fetch_sub(self.bytes_total - *self.bytes_completed.get_mut(), Ordering::Relaxed);
     }
 }

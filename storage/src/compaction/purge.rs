@@ -23,7 +23,7 @@ pub(crate) struct PurgePolicy {
 
 impl PurgePolicy {
     /// Purges nothing. Shadowed data is still dropped.
-    pub(crate) const NOTHING: PurgePolicy =
+    pub(crate) const NEVER_PURGE: PurgePolicy =
         PurgePolicy { now: i64::MIN, gc_before: i64::MIN, min_overlap_timestamp: Some(i64::MIN) };
 
     /// Returns whether a tombstone can be purged.
@@ -76,6 +76,6 @@ mod tests {
         assert!(PurgePolicy { min_overlap_timestamp: None, ..purge }.can_purge(i64::MAX, 49));
         assert_eq!(purge.apply(Deletion::new(5, 5)), Deletion::NONE);
         assert_eq!(purge.apply(Deletion::NONE), Deletion::NONE);
-        assert!(!PurgePolicy::NOTHING.can_purge(i64::MIN, 0));
+        assert!(!PurgePolicy::NEVER_PURGE.can_purge(i64::MIN, 0));
     }
 }

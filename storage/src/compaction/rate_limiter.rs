@@ -13,7 +13,7 @@ const MIN_DELAY: Duration = Duration::from_millis(10);
 pub(crate) struct RateLimiter {
     /// 0 means unlimited.
     bytes_per_second: AtomicU64,
-    /// Monotonic time at which all bytes written so far are within the rate.
+    /// Earliest monotonic time at which the average write rate is back within the limit.
     next_free_at: Mutex<Duration>,
 }
 
@@ -44,8 +44,8 @@ impl RateLimiter {
         if bytes_per_second > 0 && bytes > 0 {
             let mut next_free_at = self.next_free_at.lock();
             let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second);
-            let time = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-            *next_free_at = (*next_free_at).max(now).saturating_add(time);
+            let delay = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+            *next_free_at = (*next_free_at).max(now).saturating_add(delay);
         }
     }
 }
@@ -57,19 +57,19 @@ mod tests {
     #[test]
     fn delay_matches_configured_rate() {
         let limiter = RateLimiter::default();
-        let at = Duration::from_millis;
-        limiter.consume(1 << 40, at(0));
-        assert_eq!(limiter.wait_until(at(0)), None);
+        let millis = Duration::from_millis;
+        limiter.consume(1 << 40, millis(0));
+        assert_eq!(limiter.wait_until(millis(0)), None);
         limiter.set_rate(1_000_000);
-        limiter.consume(9_000, at(1000));
-        assert_eq!(limiter.wait_until(at(1000)), None);
-        limiter.consume(91_000, at(1000));
-        assert_eq!(limiter.wait_until(at(1000)), Some(at(1100)));
-        assert_eq!(limiter.wait_until(at(1095)), None);
+        limiter.consume(9_000, millis(1000));
+        assert_eq!(limiter.wait_until(millis(1000)), None);
+        limiter.consume(91_000, millis(1000));
+        assert_eq!(limiter.wait_until(millis(1000)), Some(millis(1100)));
+        assert_eq!(limiter.wait_until(millis(1095)), None);
         // Idle time does not accumulate credit.
-        limiter.consume(50_000, at(9000));
-        assert_eq!(limiter.wait_until(at(9000)), Some(at(9050)));
+        limiter.consume(50_000, millis(9000));
+        assert_eq!(limiter.wait_until(millis(9000)), Some(millis(9050)));
         limiter.set_rate(0);
-        assert_eq!(limiter.wait_until(at(9000)), None);
+        assert_eq!(limiter.wait_until(millis(9000)), None);
     }
 }

@@ -28,13 +28,13 @@ pub(super) fn most_duplicated(
             candidates.iter().filter(|other| other.overlaps(pivot)).collect();
         let bytes: f64 = group.iter().map(|file| prorate(pivot, file, file.file_bytes)).sum();
         // Duplicates cannot exceed the size of all files other than the largest.
-        let rest = bytes - pivot.file_bytes as f64;
-        if group.len() < 2 || rest <= ratio_max * pivot.file_bytes as f64 {
+        let other_bytes = bytes - pivot.file_bytes as f64;
+        if group.len() < 2 || other_bytes <= ratio_max * pivot.file_bytes as f64 {
             continue;
         }
-        let duplicated = duplicate_bytes(pivot, &group);
-        let ratio = duplicated / (bytes - duplicated).max(1.0);
-        let exceeds_threshold = ratio > ratio_max && duplicated >= bytes_min as f64;
+        let duplicated_bytes = duplicate_bytes(pivot, &group);
+        let ratio = duplicated_bytes / (bytes - duplicated_bytes).max(1.0);
+        let exceeds_threshold = ratio > ratio_max && duplicated_bytes >= bytes_min as f64;
         if exceeds_threshold && best.as_ref().is_none_or(|(best_ratio, _)| ratio > *best_ratio) {
             best = Some((ratio, group));
         }
@@ -46,16 +46,17 @@ pub(super) fn most_duplicated(
 fn duplicate_bytes(pivot: &Candidate, group: &[&Candidate]) -> f64 {
     let others: Vec<&Candidate> =
         group.iter().copied().filter(|file| file.id != pivot.id).collect();
-    let among_others = duplicate_rows(&others);
+    let duplicates_among_others = duplicate_rows(&others);
     // Only some of the duplicates among the other files fall within that range.
     let total_rows: f64 = others.iter().map(|file| file.rows as f64).sum();
-    let inside: f64 = others.iter().map(|file| prorate(pivot, file, file.rows)).sum();
-    let fraction_inside = if total_rows > 0.0 { inside / total_rows } else { 0.0 };
-    let rows = (duplicate_rows(group) - among_others).max(0.0) + among_others * fraction_inside;
+    let rows_in_range: f64 = others.iter().map(|file| prorate(pivot, file, file.rows)).sum();
+    let fraction_in_range = if total_rows > 0.0 { rows_in_range / total_rows } else { 0.0 };
+    let rows = (duplicate_rows(group) - duplicates_among_others).max(0.0)
+        + duplicates_among_others * fraction_in_range;
     // Assume that the smaller version is the one dropped: files of partial updates have small rows.
     let row_bytes = |file: &&Candidate| file.file_bytes as f64 / file.rows.max(1) as f64;
-    let shortest = group.iter().map(row_bytes).fold(f64::INFINITY, f64::min);
-    rows * shortest
+    let min_row_bytes = group.iter().map(row_bytes).fold(f64::INFINITY, f64::min);
+    rows * min_row_bytes
 }
 
 /// Estimates the total row count minus the distinct row count.
@@ -102,14 +103,22 @@ mod tests {
     #[test]
     fn duplicates_are_merged_above_threshold() {
         let old = with_rows(full_ring(1, 0), 0..50_000);
-        let part = |n: u8, from: u64| with_rows(full_ring(n, 0), from..from + 10_000);
-        assert_eq!(selected_ids(&[old.clone(), part(2, 0)]), None);
-        assert_eq!(selected_ids(&[old.clone(), part(2, 0), part(3, 20_000)]), Some(vec![1, 2, 3]));
-        // Distinct rows never trigger a merge.
-        let fresh: Vec<_> = (0..20).map(|n| part(n, 1000 * 50 + 10_000 * u64::from(n))).collect();
-        assert_eq!(selected_ids(&[&[old.clone()][..], &fresh].concat()), None);
+        let small_file = |n: u8, from: u64| with_rows(full_ring(n, 0), from..from + 10_000);
+        assert_eq!(selected_ids(&[old.clone(), small_file(2, 0)]), None);
         assert_eq!(
-            most_duplicated(&[old.clone(), part(2, 0), part(3, 0)], 1 << 30, DUPLICATE_RATIO_MAX),
+            selected_ids(&[old.clone(), small_file(2, 0), small_file(3, 20_000)]),
+            Some(vec![1, 2, 3])
+        );
+        // Distinct rows never trigger a merge.
+        let distinct_files: Vec<_> =
+            (0..20).map(|n| small_file(n, 1000 * 50 + 10_000 * u64::from(n))).collect();
+        assert_eq!(selected_ids(&[&[old.clone()][..], &distinct_files].concat()), None);
+        assert_eq!(
+            most_duplicated(
+                &[old.clone(), small_file(2, 0), small_file(3, 0)],
+                1 << 30,
+                DUPLICATE_RATIO_MAX
+            ),
             None
         );
     }

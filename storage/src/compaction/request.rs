@@ -30,10 +30,12 @@ impl CompactionScope {
     fn includes(&self, file: &Candidate) -> bool {
         match self {
             CompactionScope::All => true,
-            CompactionScope::Tokens(after, to) if after < to => {
-                file.token_max > *after && file.token_min <= *to
+            CompactionScope::Tokens(start_token, end_token) if start_token < end_token => {
+                file.token_max > *start_token && file.token_min <= *end_token
             }
-            CompactionScope::Tokens(after, to) => file.token_max > *after || file.token_min <= *to,
+            CompactionScope::Tokens(start_token, end_token) => {
+                file.token_max > *start_token || file.token_min <= *end_token
+            }
             CompactionScope::Files(files) => files.contains(&file.id),
         }
     }
@@ -48,7 +50,7 @@ pub(crate) struct CompactionRequest {
     /// SSTables still to be merged; `None` until the first `refresh`.
     remaining: Option<BTreeSet<SsTableId>>,
     /// Subset of `remaining` produced by splitting.
-    split: BTreeSet<SsTableId>,
+    split_outputs: BTreeSet<SsTableId>,
 }
 
 impl CompactionRequest {
@@ -57,7 +59,7 @@ impl CompactionRequest {
             scope,
             reason: Reason::Request,
             remaining: None,
-            split: BTreeSet::new(),
+            split_outputs: BTreeSet::new(),
         }
     }
 
@@ -69,7 +71,7 @@ impl CompactionRequest {
             scope,
             reason: plan.reason,
             remaining: Some(files),
-            split: BTreeSet::new(),
+            split_outputs: BTreeSet::new(),
         }
     }
 
@@ -80,7 +82,7 @@ impl CompactionRequest {
 
     /// Returns whether a strategy created the request, in which case partial completion is
     /// acceptable.
-    pub(crate) fn is_planned(&self) -> bool {
+    pub(crate) fn is_automatic(&self) -> bool {
         self.reason != Reason::Request
     }
 
@@ -92,7 +94,7 @@ impl CompactionRequest {
     }
 
     /// Returns whether the SSTable is still to be merged.
-    pub(crate) fn claims(&self, id: SsTableId) -> bool {
+    pub(crate) fn includes_input(&self, id: SsTableId) -> bool {
         self.remaining.as_ref().is_some_and(|remaining| remaining.contains(&id))
     }
 
@@ -117,10 +119,10 @@ impl CompactionRequest {
                 ([], _) => return None,
                 // Skip a lone SSTable if splitting already rewrote it, or if the goal is to remove
                 // duplicates across files.
-                ([only], Some(remaining))
-                    if self.split.contains(&only.id) || self.reason != Reason::Request =>
+                ([file], Some(remaining))
+                    if self.split_outputs.contains(&file.id) || self.reason != Reason::Request =>
                 {
-                    remaining.remove(&only.id)
+                    remaining.remove(&file.id)
                 }
                 _ => return Some(self.plan_group(&files, strategy)),
             };
@@ -130,7 +132,7 @@ impl CompactionRequest {
     /// Returns the group of transitively overlapping SSTables with the lowest tokens.
     fn next_group<'a>(&self, available: &'a [Candidate]) -> Vec<&'a Candidate> {
         let mut files: Vec<&Candidate> =
-            available.iter().filter(|file| self.claims(file.id)).collect();
+            available.iter().filter(|file| self.includes_input(file.id)).collect();
         files.sort_by_key(|file| file.token_min);
         let mut end = Token(i64::MIN);
         let group_end = files.iter().enumerate().position(|(index, file)| {
@@ -143,18 +145,18 @@ impl CompactionRequest {
     }
 
     fn plan_group(&self, files: &[&Candidate], strategy: &dyn Strategy) -> Plan {
-        let shard_count = strategy.shards(files);
-        let spans = |file: &&Candidate| {
+        let shard_count = strategy.shard_count(files);
+        let spans_shards = |file: &&Candidate| {
             shard_for_token(file.token_min, shard_count)
                 != shard_for_token(file.token_max, shard_count)
         };
-        let (spanning, within): (Vec<&Candidate>, Vec<&Candidate>) =
-            files.iter().copied().partition(spans);
+        let (spanning, single_shard): (Vec<&Candidate>, Vec<&Candidate>) =
+            files.iter().copied().partition(spans_shards);
         let bytes = |files: &[&Candidate]| files.iter().map(|file| file.file_bytes).sum::<u64>();
         let should_split = !spanning.is_empty()
-            && !within.is_empty()
+            && !single_shard.is_empty()
             && bytes(&spanning) as f64 <= SPLIT_FRACTION_MAX * bytes(files) as f64
-            && !spanning.iter().any(|file| self.split.contains(&file.id));
+            && !spanning.iter().any(|file| self.split_outputs.contains(&file.id));
         match should_split {
             true => Plan::new(&spanning, shard_count, Reason::Split),
             false => Plan::new(files, shard_count, self.reason),
@@ -171,11 +173,11 @@ impl CompactionRequest {
         let Some(remaining) = &mut self.remaining else { return };
         for input in &plan.inputs {
             remaining.remove(input);
-            self.split.remove(input);
+            self.split_outputs.remove(input);
         }
         if plan.reason == Reason::Split {
             remaining.extend(outputs);
-            self.split.extend(outputs);
+            self.split_outputs.extend(outputs);
         }
     }
 }
@@ -193,7 +195,7 @@ mod tests {
             target_bytes: Some(16 << 20),
             min_bytes: Some(0),
             base_shards: 4,
-            growth: 0.0,
+            sstable_growth: 0.0,
             ..UnifiedOptions::default()
         };
         UnifiedStrategy::new(&table, &Options::new(""))
@@ -213,23 +215,23 @@ mod tests {
         scope: CompactionScope,
     ) -> (Vec<(usize, Reason)>, u64) {
         let (mut request, busy) = (CompactionRequest::new(scope), BTreeSet::new());
-        let (mut plans, mut peak_bytes, mut next) = (Vec::new(), 0, 100);
+        let (mut plans, mut peak_bytes, mut next_id) = (Vec::new(), 0, 100);
         request.refresh(&files, &busy);
         while let Some(plan) = request.plan(&files, &strategy()) {
             let (inputs, others): (Vec<_>, Vec<_>) =
                 files.into_iter().partition(|file| plan.inputs.contains(&file.id));
             files = others;
             let bytes: u64 = inputs.iter().map(|file| file.file_bytes).sum();
-            let spans = inputs.iter().any(|file| {
+            let spans_shards = inputs.iter().any(|file| {
                 shard_for_token(file.token_min, 4) != shard_for_token(file.token_max, 4)
             });
-            let mut outputs = match spans {
-                true => quarters(next, (bytes >> 20) / 4),
+            let mut outputs = match spans_shards {
+                true => quarters(next_id, (bytes >> 20) / 4),
                 false => vec![Candidate { file_bytes: bytes, ..inputs[0].clone() }],
             };
             for output in &mut outputs {
-                output.id = SsTableId([next; 16]);
-                next += 1;
+                output.id = SsTableId([next_id; 16]);
+                next_id += 1;
             }
             let ids: Vec<SsTableId> = outputs.iter().map(|file| file.id).collect();
             request.record_completed(&plan, &ids);
@@ -264,13 +266,18 @@ mod tests {
     #[test]
     fn only_sstables_in_scope_are_merged() {
         let files = [quarters(0, 8), quarters(10, 8)].concat();
-        let in_range = |after, to| {
-            run_request(files.clone(), CompactionScope::Tokens(Token(after), Token(to))).0.len()
+        let in_range = |start_token, end_token| {
+            run_request(
+                files.clone(),
+                CompactionScope::Tokens(Token(start_token), Token(end_token)),
+            )
+            .0
+            .len()
         };
         assert_eq!((in_range(0, 5), in_range(-5, 5), in_range(-1, i64::MIN)), (1, 2, 3));
         assert_eq!((in_range(i64::MIN, i64::MAX), in_range(7, 7)), (4, 4));
-        let named = CompactionScope::Files([SsTableId([0; 16]), SsTableId([10; 16])].into());
-        assert_eq!(run_request(files.clone(), named).0, [(2, Reason::Request)]);
+        let by_id = CompactionScope::Files([SsTableId([0; 16]), SsTableId([10; 16])].into());
+        assert_eq!(run_request(files.clone(), by_id).0, [(2, Reason::Request)]);
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub(crate) struct Rewriter {
     /// Set for a flush, which neither merges other sources nor purges.
     drain: Option<MemtableDrain>,
     scanner: PartitionScanner,
-    merge: RowMerger,
+    merger: RowMerger,
     pub(crate) output: ShardedWriter,
     current: Option<CurrentPartition>,
     /// Partitions before this bound have been written.
@@ -56,13 +56,13 @@ impl MemtableDrain {
 
 /// The partition being written.
 struct CurrentPartition {
-    head: PartitionHeader,
+    header: PartitionHeader,
     /// Computed lazily, when the partition first yields something purgeable.
-    purge: Option<PurgePolicy>,
+    purge_policy: Option<PurgePolicy>,
     /// Whether the header has been written. A fully purged partition is never started.
     is_started: bool,
-    /// Range tombstone currently open in the output.
-    open: Deletion,
+    /// Deletion of the range tombstone that is currently open in the output.
+    open_deletion: Deletion,
 }
 
 impl Rewriter {
@@ -72,10 +72,10 @@ impl Rewriter {
         output: ShardedWriter,
         dropped: &DroppedColumns,
     ) -> Rewriter {
-        let mut rewrite = Rewriter::with_drain(None, output);
-        rewrite.dropped_columns = dropped.purgeable();
-        rewrite.scanner.begin_all(sources);
-        rewrite
+        let mut rewriter = Rewriter::with_drain(None, output);
+        rewriter.dropped_columns = dropped.purgeable();
+        rewriter.scanner.begin_all(sources);
+        rewriter
     }
 
     /// Omits partitions in the given token ranges, one set per source.
@@ -96,7 +96,7 @@ impl Rewriter {
         Rewriter {
             drain,
             scanner: PartitionScanner::default(),
-            merge: RowMerger::default(),
+            merger: RowMerger::default(),
             output,
             current: None,
             bound: PartitionBound::Min,
@@ -111,7 +111,7 @@ impl Rewriter {
     pub(crate) fn step(
         &mut self,
         blocks: &dyn BlockAccess,
-        purge_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
+        purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
         budget: &mut Budget,
     ) -> Result<bool> {
         while !budget.is_exhausted() {
@@ -119,8 +119,8 @@ impl Rewriter {
             let mut missing = BlockList::default();
             let mut access = SourceAccess { blocks, missing: &mut missing };
             if self.current.is_some() {
-                let step = self.merge.step(&mut self.scanner.sources, &mut access)?;
-                self.handle_step(step, purge_for, budget)?;
+                let step = self.merger.step(&mut self.scanner.sources, &mut access)?;
+                self.handle_step(step, purge_policy_for, budget)?;
                 continue;
             }
             budget.spend_row(0);
@@ -131,12 +131,15 @@ impl Rewriter {
                 }
                 if let Some((key, position, row)) = partition.single_row() {
                     budget.spend_row(row.len());
-                    self.output.single_row(key, position, row)?;
+                    self.output.write_single_row(key, position, row)?;
                     continue;
                 }
-                let head = partition.head()?;
-                self.scanner.begin_only(Source::memtable_at(drain.memtable.clone(), partition)?);
-                self.start_partition(head, purge_for)?;
+                let header = partition.header()?;
+                self.scanner.begin_single_source_lookup(Source::from_memtable_partition(
+                    drain.memtable.clone(),
+                    partition,
+                )?);
+                self.start_partition(header, purge_policy_for)?;
                 continue;
             }
             match self.scanner.open_next(&self.bound, &PartitionBound::Max, &mut access)? {
@@ -144,18 +147,18 @@ impl Rewriter {
                     if !self.cleanup_ranges.is_empty() && self.skip_cleaned_up()? => {}
                 ScanStatus::Found if self.try_copy_single_row(&mut access, budget)? => {}
                 ScanStatus::Found => {
-                    self.start_partition(self.scanner.head()?.clone(), purge_for)?
+                    self.start_partition(self.scanner.header()?.clone(), purge_policy_for)?
                 }
                 ScanStatus::End => return Ok(true),
-                ScanStatus::Missing => return Err(block_missing()),
+                ScanStatus::NeedsBlocks => return Err(block_missing()),
             }
         }
         Ok(false)
     }
 
     /// Returns the key of the partition being written, including after an error.
-    pub(crate) fn partition(&self) -> Option<&PartitionKey> {
-        self.current.as_ref().map(|current| &current.head.key)
+    pub(crate) fn current_key(&self) -> Option<&PartitionKey> {
+        self.current.as_ref().map(|current| &current.header.key)
     }
 
     /// Returns the token of the last completed partition.
@@ -169,7 +172,7 @@ impl Rewriter {
     /// Excludes sources in which the current partition falls in a cleanup range. Returns `true` if
     /// no source remains.
     fn skip_cleaned_up(&mut self) -> Result<bool> {
-        let key = self.scanner.head()?.key.clone();
+        let key = self.scanner.header()?.key.clone();
         let is_excluded = |source| in_cleanup_range(&self.cleanup_ranges, source, key.token);
         let has_data = matches!(self.scanner.exclude_sources(is_excluded)?, ScanStatus::Found);
         if !has_data {
@@ -186,21 +189,23 @@ impl Rewriter {
         budget: &mut Budget,
     ) -> Result<bool> {
         let Some(source) = self.scanner.only_participant() else { return Ok(false) };
-        let is_plain =
-            |head: &PartitionHeader| head.static_row.is_none() && head.deletion.is_none();
+        let has_only_rows =
+            |header: &PartitionHeader| header.static_row.is_none() && header.deletion.is_none();
         // Take the header temporarily, because the row borrows from the source.
-        let Some(head) = source.partition.take_if(|head| is_plain(head)) else { return Ok(false) };
-        source.start(&PositionRange::full(), false);
+        let Some(header) = source.partition.take_if(|header| has_only_rows(header)) else {
+            return Ok(false);
+        };
+        source.start_slice(&PositionRange::full(), false);
         let mut is_written = false;
         if let SourceItem::Last(UnfilteredRef::Row { position, row }) = source.next(access)?
             && is_permanently_live(RowRef::parse(row)?, Deletion::NONE, &self.dropped_columns)?
         {
             budget.spend_row(row.len());
-            self.output.single_row(head.key.as_ref(), position, row)?;
-            self.bound = PartitionBound::AfterKey(head.key.clone());
+            self.output.write_single_row(header.key.as_ref(), position, row)?;
+            self.bound = PartitionBound::AfterKey(header.key.clone());
             is_written = true;
         }
-        source.partition = Some(head);
+        source.partition = Some(header);
         if is_written {
             self.scanner.skip_partition();
         }
@@ -209,23 +214,28 @@ impl Rewriter {
 
     fn start_partition(
         &mut self,
-        head: PartitionHeader,
-        purge_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
+        header: PartitionHeader,
+        purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
     ) -> Result<()> {
-        self.merge.set_partition_deletion(head.deletion);
-        self.scanner.start(&PositionRange::full(), false);
-        self.merge.begin(&self.scanner.participants, false);
-        let mut current =
-            CurrentPartition { head, purge: None, is_started: false, open: Deletion::NONE };
-        if current.head.static_row.is_some() || !current.head.deletion.is_none() {
-            let (purge, deletion) = (current.purge(purge_for), current.head.deletion);
-            if let Some(row) = current.head.static_row.take() {
-                current.head.static_row = self.apply_purge(&row, deletion, &purge)?;
+        self.merger.set_partition_deletion(header.deletion);
+        self.scanner.start_slice(&PositionRange::full(), false);
+        self.merger.begin(&self.scanner.participants, false);
+        let mut current = CurrentPartition {
+            header,
+            purge_policy: None,
+            is_started: false,
+            open_deletion: Deletion::NONE,
+        };
+        if current.header.static_row.is_some() || !current.header.deletion.is_none() {
+            let (purge, deletion) =
+                (current.purge_policy(purge_policy_for), current.header.deletion);
+            if let Some(row) = current.header.static_row.take() {
+                current.header.static_row = self.apply_purge(&row, deletion, &purge)?;
             }
-            current.head.deletion = purge.apply(deletion);
-            if current.head.static_row.is_some() || !current.head.deletion.is_none() {
-                let result = current.begin(&mut self.output);
-                // Set this even on failure, so that `partition` identifies the failing key.
+            current.header.deletion = purge.apply(deletion);
+            if current.header.static_row.is_some() || !current.header.deletion.is_none() {
+                let result = current.ensure_started(&mut self.output);
+                // Set this even on failure, so that `current_key` identifies the failing partition.
                 self.current = Some(current);
                 return result;
             }
@@ -258,22 +268,22 @@ impl Rewriter {
     fn handle_step(
         &mut self,
         step: MergeStep,
-        purge_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
+        purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
         budget: &mut Budget,
     ) -> Result<()> {
         let Some(current) = &mut self.current else { return Ok(()) };
         match step {
             MergeStep::Row => {
-                let row = self.merge.row();
+                let row = self.merger.row();
                 budget.spend_row(row.len());
                 self.scratch.clear();
-                let (row, covering) = (RowRef::parse(row)?, self.merge.covering());
-                let keep_as_is = self.drain.is_some() && covering.is_none();
-                let surviving =
-                    if keep_as_is || is_permanently_live(row, covering, &self.dropped_columns)? {
-                        Some(self.merge.shared_row())
+                let (row, covering) = (RowRef::parse(row)?, self.merger.covering());
+                let is_unchanged = self.drain.is_some() && covering.is_none();
+                let surviving_row =
+                    if is_unchanged || is_permanently_live(row, covering, &self.dropped_columns)? {
+                        Some(self.merger.shared_row())
                     } else {
-                        let purge = current.purge(purge_for);
+                        let purge = current.purge_policy(purge_policy_for);
                         let can_purge = |timestamp, time| purge.can_purge(timestamp, time);
                         purge_row(
                             row,
@@ -285,9 +295,9 @@ impl Rewriter {
                         )?
                         .then(|| Slice::copy(&self.scratch))
                     };
-                if let Some(row) = surviving {
-                    let position = self.merge.position().clone();
-                    current.begin(&mut self.output)?;
+                if let Some(row) = surviving_row {
+                    let position = self.merger.position().clone();
+                    current.ensure_started(&mut self.output)?;
                     self.output.push(&Unfiltered::Row { position, row })?;
                 } else {
                     self.rows_purged += 1;
@@ -295,21 +305,22 @@ impl Rewriter {
             }
             MergeStep::Marker => {
                 budget.spend_row(0);
-                let (_, after) = self.merge.marker();
-                let (before, after) = (current.open, current.purge(purge_for).apply(after));
+                let (_, after) = self.merger.marker();
+                let (before, after) =
+                    (current.open_deletion, current.purge_policy(purge_policy_for).apply(after));
                 if before != after {
-                    current.begin(&mut self.output)?;
-                    current.open = after;
-                    let position = self.merge.position().clone();
+                    current.ensure_started(&mut self.output)?;
+                    current.open_deletion = after;
+                    let position = self.merger.position().clone();
                     self.output.push(&Unfiltered::Marker { position, before, after })?;
                 }
             }
-            MergeStep::Missing => return Err(block_missing()),
+            MergeStep::NeedsBlocks => return Err(block_missing()),
             MergeStep::End => {
                 if current.is_started {
                     self.output.end_partition()?;
                 }
-                self.bound = PartitionBound::AfterKey(current.head.key.clone());
+                self.bound = PartitionBound::AfterKey(current.header.key.clone());
                 self.current = None;
                 self.scanner.skip_partition();
             }
@@ -330,14 +341,17 @@ fn block_missing() -> Error {
 }
 
 impl CurrentPartition {
-    fn purge(&mut self, purge_for: &dyn Fn(&PartitionKey) -> PurgePolicy) -> PurgePolicy {
-        let key = &self.head.key;
-        *self.purge.get_or_insert_with(|| purge_for(key))
+    fn purge_policy(
+        &mut self,
+        purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
+    ) -> PurgePolicy {
+        let key = &self.header.key;
+        *self.purge_policy.get_or_insert_with(|| purge_policy_for(key))
     }
 
-    fn begin(&mut self, output: &mut ShardedWriter) -> Result<()> {
+    fn ensure_started(&mut self, output: &mut ShardedWriter) -> Result<()> {
         if !std::mem::replace(&mut self.is_started, true) {
-            output.partition(&self.head)?;
+            output.start_partition(&self.header)?;
         }
         Ok(())
     }

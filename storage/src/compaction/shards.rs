@@ -15,24 +15,25 @@ const SHIFT_MAX: u32 = 20;
 pub(super) struct Sharding {
     pub(super) target_bytes: u64,
     pub(super) min_bytes: u64,
-    pub(super) base: u32,
+    pub(super) base_shards: u32,
     pub(super) growth: f64,
 }
 
 impl Sharding {
     /// Returns the shard count for data of the given density.
-    pub(super) fn count(&self, density: f64) -> u32 {
-        let base = self.base.max(1);
+    pub(super) fn shard_count(&self, density: f64) -> u32 {
+        let base_shards = self.base_shards.max(1);
         let min_size_files = density / self.min_bytes as f64;
-        if self.min_bytes > 0 && min_size_files < f64::from(base) {
-            let lowest_bit = base & base.wrapping_neg();
+        if self.min_bytes > 0 && min_size_files < f64::from(base_shards) {
+            let lowest_bit = base_shards & base_shards.wrapping_neg();
             return prev_power_of_two(min_size_files).min(lowest_bit);
         }
         // Round the exponent, so that files are between 1/√2 and √2 of the target size. `growth` is
         // the fraction of each doubling that goes into file size instead of shard count.
-        let doublings = (density / (self.target_bytes.max(1) as f64 * f64::from(base))).log2();
+        let doublings =
+            (density / (self.target_bytes.max(1) as f64 * f64::from(base_shards))).log2();
         let shift = (doublings * (1.0 - self.growth) + 0.5).clamp(0.0, f64::from(SHIFT_MAX));
-        let shards = u64::from(base) << shift as u32;
+        let shards = u64::from(base_shards) << shift as u32;
         shards.min(u64::from(crate::sstable::SHARDS_MAX)) as u32
     }
 }
@@ -71,22 +72,26 @@ mod tests {
     /// minimum.
     #[test]
     fn shard_counts_match_cassandra_ucs() {
-        let sharding =
-            Sharding { target_bytes: 1 << 30, min_bytes: 100 << 20, base: 4, growth: 1.0 / 3.0 };
+        let sharding = Sharding {
+            target_bytes: 1 << 30,
+            min_bytes: 100 << 20,
+            base_shards: 4,
+            growth: 1.0 / 3.0,
+        };
         for (mib, shards) in [(50.0, 1), (199.0, 1), (200.0, 2), (399.0, 2), (400.0, 4)] {
-            assert_eq!(sharding.count(mib * MIB), shards, "{mib} MiB");
+            assert_eq!(sharding.shard_count(mib * MIB), shards, "{mib} MiB");
         }
-        assert_eq!(sharding.count(4096.0 * MIB), 4);
+        assert_eq!(sharding.shard_count(4096.0 * MIB), 4);
         // 1 TiB is 256 times the base capacity; a third of the doublings go into file size.
-        assert_eq!(sharding.count(1024.0 * 1024.0 * MIB), 128);
-        let flat = Sharding { growth: 0.0, ..sharding };
-        assert_eq!(flat.count(1024.0 * 1024.0 * MIB), 1024);
-        let fixed = Sharding { growth: 1.0, ..sharding };
-        assert_eq!(fixed.count(1024.0 * 1024.0 * MIB), 4);
-        let thirds = Sharding { base: 3, ..flat };
-        assert_eq!(thirds.count(250.0 * MIB), 1);
-        assert_eq!(thirds.count(6.0 * 1024.0 * MIB), 6);
-        assert_eq!(flat.count(f64::MAX), 4 << SHIFT_MAX);
-        assert_eq!(Sharding { min_bytes: 0, ..sharding }.count(0.0), 4);
+        assert_eq!(sharding.shard_count(1024.0 * 1024.0 * MIB), 128);
+        let no_growth = Sharding { growth: 0.0, ..sharding };
+        assert_eq!(no_growth.shard_count(1024.0 * 1024.0 * MIB), 1024);
+        let full_growth = Sharding { growth: 1.0, ..sharding };
+        assert_eq!(full_growth.shard_count(1024.0 * 1024.0 * MIB), 4);
+        let three_base_shards = Sharding { base_shards: 3, ..no_growth };
+        assert_eq!(three_base_shards.shard_count(250.0 * MIB), 1);
+        assert_eq!(three_base_shards.shard_count(6.0 * 1024.0 * MIB), 6);
+        assert_eq!(no_growth.shard_count(f64::MAX), 4 << SHIFT_MAX);
+        assert_eq!(Sharding { min_bytes: 0, ..sharding }.shard_count(0.0), 4);
     }
 }

@@ -28,7 +28,7 @@ pub struct Candidate {
     pub timestamp_max: i64,
     /// Estimated fraction of purgeable tombstones, from 0 to 1; 0 if the SSTable is not eligible
     /// for tombstone compaction.
-    pub purgeable: f64,
+    pub purgeable_ratio: f64,
 }
 
 impl Candidate {
@@ -83,15 +83,15 @@ pub trait Strategy: Send + Sync {
     /// `now` is in seconds since the Unix epoch.
     fn plan(&self, candidates: &[Candidate], now: i64) -> Option<Plan>;
 
-    /// Like `plan`, but excludes compactions that only reclaim space. Used when those do not fit on
-    /// disk.
-    fn plan_levels(&self, candidates: &[Candidate], now: i64) -> Option<Plan> {
+    /// Like `plan`, but excludes compactions that only reclaim space. Used when there is too little
+    /// disk space for them.
+    fn plan_without_reclaim(&self, candidates: &[Candidate], now: i64) -> Option<Plan> {
         self.plan(candidates, now)
     }
 
     /// Returns the shard count for the output of merging `inputs`.
-    fn shards(&self, inputs: &[&Candidate]) -> u32;
+    fn shard_count(&self, inputs: &[&Candidate]) -> u32;
 
     /// Returns the estimated number of pending compactions.
-    fn pending(&self, candidates: &[Candidate], now: i64) -> usize;
+    fn pending_compactions(&self, candidates: &[Candidate], now: i64) -> usize;
 }

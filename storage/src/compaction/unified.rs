@@ -18,7 +18,7 @@
 //! shard or do not overlap, and shards are compacted independently.
 
 use super::density::{density, merged_density};
-use super::overlaps::{deepest, max_depth, oldest_within};
+use super::overlaps::{deepest_bucket, max_depth, oldest_within_depth};
 use super::reclaim::{DUPLICATE_RATIO_MAX, DUPLICATE_RATIO_URGENT, most_duplicated};
 use super::shards::Sharding;
 use super::strategy::{Candidate, Plan, Reason, Strategy};
@@ -46,18 +46,18 @@ pub struct UnifiedStrategy {
 impl UnifiedStrategy {
     /// Creates the strategy for a table. Options that the table leaves unset come from `engine`.
     pub fn new(table: &UnifiedOptions, engine: &Options) -> UnifiedStrategy {
-        let flush = (engine.memtable_bytes_max as u64 / 4).max(BASE_BYTES_MIN);
+        let default_flush_bytes = (engine.memtable_bytes_max as u64 / 4).max(BASE_BYTES_MIN);
         UnifiedStrategy {
             scaling: table.scaling.clone(),
-            base_bytes: table.flush_bytes.unwrap_or(flush).max(1),
+            base_bytes: table.flush_bytes.unwrap_or(default_flush_bytes).max(1),
             sharding: Sharding {
                 target_bytes: table.target_bytes.unwrap_or(engine.sstable_bytes_target),
                 min_bytes: table.min_bytes.unwrap_or(engine.sstable_bytes_min),
-                base: table.base_shards,
-                growth: table.growth.clamp(0.0, 1.0),
+                base_shards: table.base_shards,
+                growth: table.sstable_growth.clamp(0.0, 1.0),
             },
             overlap_max: table.overlap_max,
-            overlaps: table.overlaps,
+            overlaps: table.overlap_inclusion,
         }
     }
 
@@ -109,41 +109,41 @@ impl Strategy for UnifiedStrategy {
         let bytes_min = self.base_bytes.saturating_mul(flushes as u64);
         let plan_reclaim = |ratio_max| {
             let inputs = most_duplicated(candidates, bytes_min, ratio_max)?;
-            Some(Plan::new(&inputs, self.shards(&inputs), Reason::Duplicates))
+            Some(Plan::new(&inputs, self.shard_count(&inputs), Reason::Duplicates))
         };
-        let planned =
-            plan_reclaim(DUPLICATE_RATIO_URGENT).or_else(|| self.plan_levels(candidates, now));
-        planned.or_else(|| plan_reclaim(DUPLICATE_RATIO_MAX))
+        let urgent_plan = plan_reclaim(DUPLICATE_RATIO_URGENT)
+            .or_else(|| self.plan_without_reclaim(candidates, now));
+        urgent_plan.or_else(|| plan_reclaim(DUPLICATE_RATIO_MAX))
     }
 
-    fn plan_levels(&self, candidates: &[Candidate], _: i64) -> Option<Plan> {
+    fn plan_without_reclaim(&self, candidates: &[Candidate], _: i64) -> Option<Plan> {
         let levels = self.levels(candidates);
-        let due = levels.iter().enumerate().filter_map(|(level, files)| {
-            let bucket = deepest(files, self.threshold(level), self.overlaps)?;
+        let eligible_buckets = levels.iter().enumerate().filter_map(|(level, files)| {
+            let bucket = deepest_bucket(files, self.threshold(level), self.overlaps)?;
             Some((level, bucket))
         });
-        let (level, bucket) =
-            due.max_by_key(|(level, bucket)| (bucket.depth, std::cmp::Reverse(*level)))?;
+        let (level, bucket) = eligible_buckets
+            .max_by_key(|(level, bucket)| (bucket.depth, std::cmp::Reverse(*level)))?;
         // Merging fewer SSTables than the threshold would not promote them to the next level.
         let depth_max = self.overlap_max.max(self.threshold(level));
-        let mut inputs = oldest_within(bucket.members, depth_max);
+        let mut inputs = oldest_within_depth(bucket.members, depth_max);
         if inputs.len() > INPUTS_MAX {
-            inputs = oldest_within(bucket.core, depth_max);
+            inputs = oldest_within_depth(bucket.core, depth_max);
             inputs.truncate(INPUTS_MAX);
         }
-        Some(Plan::new(&inputs, self.shards(&inputs), Reason::Overlap))
+        Some(Plan::new(&inputs, self.shard_count(&inputs), Reason::Overlap))
     }
 
-    fn shards(&self, inputs: &[&Candidate]) -> u32 {
-        self.sharding.count(merged_density(inputs))
+    fn shard_count(&self, inputs: &[&Candidate]) -> u32 {
+        self.sharding.shard_count(merged_density(inputs))
     }
 
-    fn pending(&self, candidates: &[Candidate], _: i64) -> usize {
+    fn pending_compactions(&self, candidates: &[Candidate], _: i64) -> usize {
         let levels = self.levels(candidates);
-        let due = |(level, files): (usize, &Vec<&Candidate>)| {
+        let pending_in_level = |(level, files): (usize, &Vec<&Candidate>)| {
             max_depth(files) / self.threshold(level).max(2)
         };
-        levels.iter().enumerate().map(due).sum()
+        levels.iter().enumerate().map(pending_in_level).sum()
     }
 }
 
@@ -162,7 +162,7 @@ mod tests {
             target_bytes: Some(8 * MIB),
             min_bytes: Some(0),
             base_shards: 1,
-            growth: 0.0,
+            sstable_growth: 0.0,
             ..UnifiedOptions::default()
         };
         UnifiedStrategy::new(&table, &engine)
@@ -195,10 +195,10 @@ mod tests {
         let level = |mib| strategy.level(&full_ring(0, mib));
         assert_eq!([1, 3, 4, 39, 40, 79, 80, 160].map(level), [0, 0, 1, 1, 2, 2, 3, 4]);
         assert_eq!([0, 1, 2, 3].map(|level| strategy.threshold(level)), [4, 2, 2, 2]);
-        let two = |mib| [full_ring(0, mib), full_ring(1, mib)];
-        assert_eq!(strategy.plan(&two(1), 0), None);
-        assert!(strategy.plan(&two(20), 0).is_some());
-        assert!(strategy.plan(&two(50), 0).is_some());
+        let two_files = |mib| [full_ring(0, mib), full_ring(1, mib)];
+        assert_eq!(strategy.plan(&two_files(1), 0), None);
+        assert!(strategy.plan(&two_files(20), 0).is_some());
+        assert!(strategy.plan(&two_files(50), 0).is_some());
     }
 
     /// Merging many disjoint SSTables would achieve nothing.
@@ -220,7 +220,7 @@ mod tests {
     fn large_output_is_sharded_and_leveled_by_density() {
         let inputs: Vec<_> = (0..4).map(|n| full_ring(n, 16)).collect();
         let refs: Vec<&Candidate> = inputs.iter().collect();
-        assert_eq!(with_scaling(&[2]).shards(&refs), 8);
+        assert_eq!(with_scaling(&[2]).shard_count(&refs), 8);
         let eighth = file(9, 8, i64::MIN, i64::MIN + (1 << 61));
         assert_eq!(with_scaling(&[2]).level(&eighth), with_scaling(&[2]).level(&full_ring(9, 64)));
     }

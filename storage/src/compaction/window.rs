@@ -17,19 +17,22 @@ use crate::options::{Options, TimeWindowOptions, UnifiedOptions};
 #[derive(Clone, Debug)]
 pub struct TimeWindowStrategy {
     options: TimeWindowOptions,
-    newest: UnifiedStrategy,
+    active_window_strategy: UnifiedStrategy,
 }
 
 impl TimeWindowStrategy {
     /// Creates the strategy for a table.
     pub fn new(table: &TimeWindowOptions, engine: &Options) -> TimeWindowStrategy {
-        let tier = i32::try_from(table.tier.max(2)).unwrap_or(i32::MAX);
+        let tier = i32::try_from(table.min_threshold.max(2)).unwrap_or(i32::MAX);
         let tiers = UnifiedOptions {
             scaling: vec![tier - 2],
             overlap_max: table.files_max,
             ..UnifiedOptions::default()
         };
-        TimeWindowStrategy { options: table.clone(), newest: UnifiedStrategy::new(&tiers, engine) }
+        TimeWindowStrategy {
+            options: table.clone(),
+            active_window_strategy: UnifiedStrategy::new(&tiers, engine),
+        }
     }
 
     /// Returns the window index of a write timestamp, given in the table's timestamp resolution.
@@ -53,8 +56,8 @@ impl TimeWindowStrategy {
             let window = self.window(candidate.timestamp_max);
             windows.entry(window).or_default().push(candidate.clone());
         }
-        let newest = windows.keys().next_back().copied().unwrap_or(i64::MIN);
-        (windows, newest.min(self.current_window(now)))
+        let newest_window = windows.keys().next_back().copied().unwrap_or(i64::MIN);
+        (windows, newest_window.min(self.current_window(now)))
     }
 
     fn plan_closed_window(&self, files: &[Candidate]) -> Option<Plan> {
@@ -64,7 +67,7 @@ impl TimeWindowStrategy {
         let mut files: Vec<&Candidate> = files.iter().collect();
         files.sort_by_key(|file| (file.file_bytes, file.id));
         files.truncate(self.options.files_max.max(2));
-        Some(Plan::new(&files, self.shards(&files), Reason::Window))
+        Some(Plan::new(&files, self.shard_count(&files), Reason::Window))
     }
 }
 
@@ -76,21 +79,21 @@ impl Strategy for TimeWindowStrategy {
             if *window < first_active {
                 return self.plan_closed_window(files);
             }
-            let plan = self.newest.plan(files, now)?;
+            let plan = self.active_window_strategy.plan(files, now)?;
             Some(Plan { shards: 1, ..plan })
         })
     }
 
-    fn shards(&self, _: &[&Candidate]) -> u32 {
+    fn shard_count(&self, _: &[&Candidate]) -> u32 {
         1
     }
 
-    fn pending(&self, candidates: &[Candidate], now: i64) -> usize {
+    fn pending_compactions(&self, candidates: &[Candidate], now: i64) -> usize {
         let (windows, first_active) = self.windows(candidates, now);
         let window_pending = |(window, files): (&i64, &Vec<Candidate>)| match *window < first_active
         {
             true => usize::from(files.len() > 1),
-            false => self.newest.pending(files, now),
+            false => self.active_window_strategy.pending_compactions(files, now),
         };
         windows.iter().map(window_pending).sum()
     }
@@ -104,7 +107,7 @@ mod tests {
     const HOUR: i64 = 3600;
     const MICROS: i64 = 1_000_000;
 
-    fn hours(per_second: u64) -> TimeWindowStrategy {
+    fn hourly_windows(per_second: u64) -> TimeWindowStrategy {
         let table = TimeWindowOptions {
             window_seconds: 3600,
             timestamps_per_second: per_second,
@@ -117,7 +120,7 @@ mod tests {
     }
 
     /// Returns a candidate whose latest write is at `second`.
-    fn at(n: u8, second: i64) -> Candidate {
+    fn file_written_at(n: u8, second: i64) -> Candidate {
         Candidate { timestamp_max: second * MICROS, ..full_ring(n, 1) }
     }
 
@@ -127,53 +130,56 @@ mod tests {
 
     #[test]
     fn newest_window_is_tiered_and_older_windows_fully_merged() {
-        let strategy = hours(1_000_000);
-        let mut files: Vec<_> = (1..=3).map(|n| at(n, 10 * HOUR + i64::from(n))).collect();
+        let strategy = hourly_windows(1_000_000);
+        let mut files: Vec<_> =
+            (1..=3).map(|n| file_written_at(n, 10 * HOUR + i64::from(n))).collect();
         assert_eq!(strategy.plan(&files, 10 * HOUR), None);
         // The window has ended, but is not merged until a later window has data.
         assert_eq!(strategy.plan(&files, 11 * HOUR), None);
-        files.push(at(4, 11 * HOUR));
+        files.push(file_written_at(4, 11 * HOUR));
         let plan = strategy.plan(&files, 11 * HOUR).unwrap();
         assert_eq!((plan.shards, plan.reason), (1, Reason::Window));
         assert_eq!(ids(Some(plan)), [1, 2, 3]);
-        let settled = [at(1, 10 * HOUR), at(4, 11 * HOUR)];
-        assert_eq!(strategy.plan(&settled, 11 * HOUR), None);
-        assert_eq!(strategy.pending(&settled, 11 * HOUR), 0);
-        let busy: Vec<_> = (1..=4).map(|n| at(n, 11 * HOUR)).collect();
-        assert_eq!(strategy.plan(&busy, 11 * HOUR).unwrap().reason, Reason::Overlap);
+        let compacted = [file_written_at(1, 10 * HOUR), file_written_at(4, 11 * HOUR)];
+        assert_eq!(strategy.plan(&compacted, 11 * HOUR), None);
+        assert_eq!(strategy.pending_compactions(&compacted, 11 * HOUR), 0);
+        let active_files: Vec<_> = (1..=4).map(|n| file_written_at(n, 11 * HOUR)).collect();
+        assert_eq!(strategy.plan(&active_files, 11 * HOUR).unwrap().reason, Reason::Overlap);
     }
 
     #[test]
     fn window_index_rounds_down_including_negative_timestamps() {
-        let strategy = hours(1_000_000);
+        let strategy = hourly_windows(1_000_000);
         assert_eq!(
             [-1, 0, HOUR * MICROS - 1, HOUR * MICROS].map(|t| strategy.window(t)),
             [-1, 0, 0, 1]
         );
-        assert_eq!(hours(1).window(7 * HOUR + 5), 7);
-        assert_eq!(hours(1_000_000_000).window(7 * HOUR * 1_000_000_000), 7);
-        let endless = TimeWindowOptions {
+        assert_eq!(hourly_windows(1).window(7 * HOUR + 5), 7);
+        assert_eq!(hourly_windows(1_000_000_000).window(7 * HOUR * 1_000_000_000), 7);
+        let max_window = TimeWindowOptions {
             window_seconds: u64::MAX,
             timestamps_per_second: u64::MAX,
             ..TimeWindowOptions::default()
         };
-        assert_eq!(TimeWindowStrategy::new(&endless, &Options::new("")).window(i64::MIN), -1);
+        assert_eq!(TimeWindowStrategy::new(&max_window, &Options::new("")).window(i64::MIN), -1);
     }
 
     #[test]
     fn future_timestamp_does_not_close_current_window() {
-        let strategy = hours(1_000_000);
-        let mut files: Vec<_> = (1..=3).map(|n| at(n, 10 * HOUR)).collect();
-        files.push(at(4, 1000 * HOUR));
+        let strategy = hourly_windows(1_000_000);
+        let mut files: Vec<_> = (1..=3).map(|n| file_written_at(n, 10 * HOUR)).collect();
+        files.push(file_written_at(4, 1000 * HOUR));
         assert_eq!(strategy.plan(&files, 10 * HOUR), None);
-        files.push(at(5, 10 * HOUR));
+        files.push(file_written_at(5, 10 * HOUR));
         assert_eq!(strategy.plan(&files, 10 * HOUR).unwrap().reason, Reason::Overlap);
     }
 
     #[test]
     fn large_window_is_merged_in_batches() {
-        let files: Vec<_> =
-            (0..100).map(|n| at(n, 10 * HOUR)).chain([at(200, 20 * HOUR)]).collect();
-        assert_eq!(hours(1_000_000).plan(&files, 20 * HOUR).unwrap().inputs.len(), 32);
+        let files: Vec<_> = (0..100)
+            .map(|n| file_written_at(n, 10 * HOUR))
+            .chain([file_written_at(200, 20 * HOUR)])
+            .collect();
+        assert_eq!(hourly_windows(1_000_000).plan(&files, 20 * HOUR).unwrap().inputs.len(), 32);
     }
 }

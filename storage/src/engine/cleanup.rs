@@ -24,34 +24,33 @@ impl EngineInner {
         let _close_guard = self.lifecycle.block_close();
         self.lifecycle.check_open()?;
         let table = self.tables.get(id)?;
-        let change = table.lock_for_change();
+        let change_guard = table.lock_view();
         let view = table.view.load_full();
         let sstables = self.sstables_overlapping(&table, &view, tokens);
-        let mut generations = view.flushing.iter().chain([&view.active]);
-        let is_in_memory = generations.any(|generation| {
-            !generation.is_quiescent() || memtable_overlaps(&generation.memtable, tokens)
-        });
+        let mut memtables = view.flushing.iter().chain([&view.active]);
+        let is_in_memory = memtables
+            .any(|handle| !handle.is_quiescent() || memtable_overlaps(&handle.memtable, tokens));
         if !is_in_memory && sstables.is_empty() {
             return Ok(());
         }
         // Switch memtables, so that existing data is flushed separately from later writes.
         let position = self.log.with_lock(|tail| {
             if !view.active.is_idle() {
-                table.switch(&change, self.memory.new_generation(id, tail));
+                table.switch_memtable(&change_guard, self.memory.new_memtable(id, tail));
             }
             tail
         });
         let tokens = tokens.to_vec();
         self.commit(vec![Edit::Cleanup { table: id, position, tokens, sstables }])?;
         table.cleanup_count.fetch_add(1, Ordering::SeqCst);
-        drop(change);
+        drop(change_guard);
         self.flushes.signal.notify_all();
         self.compactions.schedule(&table);
         Ok(())
     }
 
-    /// Returns the SSTables with partitions in these token ranges. Corrupt files that may have some
-    /// are included.
+    /// Returns the SSTables with partitions in these token ranges. A corrupt file is included if it
+    /// may contain such partitions.
     fn sstables_overlapping(
         &self,
         table: &Table,
@@ -61,27 +60,27 @@ impl EngineInner {
         let contains_tokens = |file: &&Arc<SsTable>| {
             let Some((lowest, highest)) = &file.stats().keys else { return false };
             let overlaps =
-                |(first, last): &&(Token, Token)| *first <= highest.token && lowest.token <= *last;
-            tokens.iter().filter(overlaps).any(|(first, last)| {
-                self.next_token(file, *first)
+                |(start, end): &&(Token, Token)| *start <= highest.token && lowest.token <= *end;
+            tokens.iter().filter(overlaps).any(|(start, end)| {
+                self.next_token(file, *start)
                     .inspect_err(|error| table.corruption.record(error, view.sstables()))
-                    .map_or(true, |next| next.is_some_and(|next| next <= *last))
+                    .map_or(true, |next| next.is_some_and(|next| next <= *end))
             })
         };
-        let open = view.sstables().iter().filter(contains_tokens).map(|file| file.id());
+        let readable_ids = view.sstables().iter().filter(contains_tokens).map(|file| file.id());
         let may_overlap = |(lowest, highest): (Token, Token)| {
-            tokens.iter().any(|(first, last)| *first <= highest && lowest <= *last)
+            tokens.iter().any(|(start, end)| *start <= highest && lowest <= *end)
         };
         let unreadable = view.unreadable.iter().filter(|file| may_overlap(file.tokens()));
-        open.chain(unreadable.map(|file| file.id)).collect()
+        readable_ids.chain(unreadable.map(|file| file.id)).collect()
     }
 
-    /// Returns the token of the first partition at or after `first`. Blocks on disk I/O.
-    fn next_token(&self, file: &Arc<SsTable>, first: Token) -> Result<Option<Token>> {
-        let mut source = Source::table(file);
+    /// Returns the token of the first partition at or after `start`. Blocks on disk I/O.
+    fn next_token(&self, file: &Arc<SsTable>, start: Token) -> Result<Option<Token>> {
+        let mut source = Source::from_sstable(file);
         let (blocks, mut missing) = (BlockingAccess::new(Some(&self.cache)), BlockList::default());
         let mut access = SourceAccess { blocks: &blocks, missing: &mut missing };
-        source.seek_next(&PartitionBound::Before(first), &mut access)?;
+        source.seek_next(&PartitionBound::Before(start), &mut access)?;
         Ok(source.key().map(|key| key.token))
     }
 
@@ -89,7 +88,7 @@ impl EngineInner {
         let _close_guard = self.lifecycle.block_close();
         self.lifecycle.check_not_closed()?;
         let table = self.tables.get(id)?;
-        let _change = table.lock_for_change();
+        let _change_guard = table.lock_view();
         let state = self.manifest.state();
         let table_state =
             state.tables.get(&id).filter(|table_state| !table_state.cleanups.is_empty());
@@ -109,7 +108,7 @@ impl EngineInner {
             self.flushes.request([&table]);
             return Ok(true);
         }
-        if view.flushing.iter().any(|generation| generation.start < position) {
+        if view.flushing.iter().any(|handle| handle.start < position) {
             return Ok(true);
         }
         if view.unreadable.iter().any(|file| table_state.needs_cleanup(file.id)) {
@@ -118,16 +117,17 @@ impl EngineInner {
         }
         // Everything up to `position` is flushed. Mark it covered, so that replay does not restore
         // the partitions.
-        let covered = Edit::Covered { table: id, start: LogPosition::START, end: position };
-        self.commit(vec![covered, Edit::CleanupComplete { table: id, position }])?;
+        let covered_edit =
+            Edit::FlushedInterval { table: id, start: LogPosition::START, end: position };
+        self.commit(vec![covered_edit, Edit::CleanupComplete { table: id, position }])?;
         Ok(false)
     }
 }
 
 fn memtable_overlaps(memtable: &Memtable, tokens: &[(Token, Token)]) -> bool {
-    tokens.iter().any(|(first, last)| {
-        let mut next = Vec::new();
-        memtable.next_partitions(&PartitionBound::Before(*first), &mut next, 1);
-        next.first().is_some_and(|partition| partition.key().token <= *last)
+    tokens.iter().any(|(start, end)| {
+        let mut partitions = Vec::new();
+        memtable.next_partitions(&PartitionBound::Before(*start), &mut partitions, 1);
+        partitions.first().is_some_and(|partition| partition.key().token <= *end)
     })
 }

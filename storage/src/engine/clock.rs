@@ -17,7 +17,7 @@ const STABLE_SECONDS: i64 = 24 * 3600;
 /// Guards purging against jumps of the wall clock.
 pub(crate) struct TrustedClock {
     clock: Arc<dyn Clock>,
-    jump_max: i64,
+    jump_max_seconds: i64,
     state: Mutex<ClockState>,
 }
 
@@ -31,7 +31,7 @@ struct ClockReading {
 struct ClockState {
     last_trusted: ClockReading,
     /// The reading at which the current jump was first observed.
-    suspected: Option<ClockReading>,
+    jump_observed_at: Option<ClockReading>,
     jumps: u64,
 }
 
@@ -39,8 +39,8 @@ struct ClockState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PurgeTime {
     /// Seconds since the Unix epoch; never ahead of the trusted time.
-    pub(crate) now: i64,
-    /// Nothing may be purged.
+    pub(crate) seconds: i64,
+    /// Whether purging is suspended because of a clock jump.
     pub(crate) is_suspended: bool,
 }
 
@@ -59,21 +59,27 @@ impl ClockReading {
 }
 
 impl TrustedClock {
-    /// `last_seen` is the last trusted time of the previous run, or 0 if there was none.
+    /// Creates the clock. `last_trusted_time` is the last trusted time of the previous run, or 0 if
+    /// there was none.
     pub(crate) fn new(
         clock: Arc<dyn Clock>,
-        last_seen: i64,
-        gap_max: i64,
-        jump_max: i64,
+        last_trusted_time: i64,
+        gap_max_seconds: i64,
+        jump_max_seconds: i64,
     ) -> TrustedClock {
         let now = ClockReading::now(clock.as_ref());
-        let is_suspect = last_seen > 0 && now.wall > last_seen.saturating_add(gap_max);
+        let is_suspect =
+            last_trusted_time > 0 && now.wall > last_trusted_time.saturating_add(gap_max_seconds);
         let state = ClockState {
-            last_trusted: if is_suspect { ClockReading { wall: last_seen, ..now } } else { now },
-            suspected: is_suspect.then_some(now),
+            last_trusted: if is_suspect {
+                ClockReading { wall: last_trusted_time, ..now }
+            } else {
+                now
+            },
+            jump_observed_at: is_suspect.then_some(now),
             jumps: u64::from(is_suspect),
         };
-        TrustedClock { clock, jump_max, state: Mutex::new(state) }
+        TrustedClock { clock, jump_max_seconds, state: Mutex::new(state) }
     }
 
     /// Returns the current time for purge decisions.
@@ -81,29 +87,32 @@ impl TrustedClock {
         let mut state = self.lock();
         let now = ClockReading::now(self.clock.as_ref());
         let expected = state.last_trusted.wall_at(now.monotonic);
-        if now.wall > expected.saturating_add(self.jump_max) {
+        if now.wall > expected.saturating_add(self.jump_max_seconds) {
             if !self.is_stable_since_jump(&mut state, now) {
-                return PurgeTime { now: expected, is_suspended: true };
+                return PurgeTime { seconds: expected, is_suspended: true };
             }
             state.last_trusted = now;
-        } else if now.wall >= expected.saturating_sub(self.jump_max) {
+        } else if now.wall >= expected.saturating_sub(self.jump_max_seconds) {
             state.last_trusted = now;
         }
         // A clock that is far behind does not become the reference, or its correction would look
         // like a jump.
-        state.suspected = None;
-        PurgeTime { now: now.wall, is_suspended: false }
+        state.jump_observed_at = None;
+        PurgeTime { seconds: now.wall, is_suspended: false }
     }
 
     fn is_stable_since_jump(&self, state: &mut ClockState, now: ClockReading) -> bool {
-        let is_in_sync = |since: ClockReading| {
-            (now.wall.saturating_sub(since.wall_at(now.monotonic))).abs() <= self.jump_max
+        let is_in_sync = |jump_reading: ClockReading| {
+            (now.wall.saturating_sub(jump_reading.wall_at(now.monotonic))).abs()
+                <= self.jump_max_seconds
         };
-        match state.suspected {
-            Some(since) if is_in_sync(since) => now.monotonic - since.monotonic >= STABLE_SECONDS,
+        match state.jump_observed_at {
+            Some(jump_reading) if is_in_sync(jump_reading) => {
+                now.monotonic - jump_reading.monotonic >= STABLE_SECONDS
+            }
             _ => {
                 state.jumps += 1;
-                state.suspected = Some(now);
+                state.jump_observed_at = Some(now);
                 false
             }
         }
@@ -113,7 +122,7 @@ impl TrustedClock {
     pub(crate) fn trust(&self) {
         let mut state = self.lock();
         state.last_trusted = ClockReading::now(self.clock.as_ref());
-        state.suspected = None;
+        state.jump_observed_at = None;
     }
 
     /// Returns the number of jumps detected.
@@ -137,10 +146,10 @@ mod tests {
     const START: i64 = 1_700_000_000;
     const HOUR: u64 = 3600;
 
-    fn clocks(last_seen: i64) -> (Arc<ManualClock>, TrustedClock) {
+    fn clocks(last_trusted_time: i64) -> (Arc<ManualClock>, TrustedClock) {
         let clock = Arc::new(ManualClock::new(START * 1_000_000));
-        let trusted = TrustedClock::new(clock.clone(), last_seen, 1000, 60);
-        (clock, trusted)
+        let trusted_clock = TrustedClock::new(clock.clone(), last_trusted_time, 1000, 60);
+        (clock, trusted_clock)
     }
 
     fn jump(clock: &ManualClock, seconds: i64) {
@@ -149,39 +158,42 @@ mod tests {
 
     #[test]
     fn stable_clock_is_trusted() {
-        let (clock, trusted) = clocks(START - 10);
+        let (clock, trusted_clock) = clocks(START - 10);
         clock.advance(Duration::from_secs(5 * HOUR));
         jump(&clock, 30);
         let now = START + 5 * 3600 + 30;
-        assert_eq!(trusted.now(), PurgeTime { now, is_suspended: false });
+        assert_eq!(trusted_clock.now(), PurgeTime { seconds: now, is_suspended: false });
     }
 
     #[test]
     fn forward_jump_suspends_purging_until_corrected() {
-        let (clock, trusted) = clocks(0);
+        let (clock, trusted_clock) = clocks(0);
         jump(&clock, 1_000_000);
         clock.advance(Duration::from_secs(7));
-        assert_eq!(trusted.now(), PurgeTime { now: START + 7, is_suspended: true });
-        assert_eq!(trusted.jumps(), 1);
+        assert_eq!(trusted_clock.now(), PurgeTime { seconds: START + 7, is_suspended: true });
+        assert_eq!(trusted_clock.jumps(), 1);
         jump(&clock, -1_000_000);
-        assert_eq!(trusted.now(), PurgeTime { now: START + 7, is_suspended: false });
+        assert_eq!(trusted_clock.now(), PurgeTime { seconds: START + 7, is_suspended: false });
         jump(&clock, -5000);
-        assert!(!trusted.now().is_suspended);
+        assert!(!trusted_clock.now().is_suspended);
         jump(&clock, 5000);
-        assert!(!trusted.now().is_suspended);
+        assert!(!trusted_clock.now().is_suspended);
         jump(&clock, 5000);
-        assert!(trusted.now().is_suspended);
-        trusted.trust();
-        assert!(!trusted.now().is_suspended);
+        assert!(trusted_clock.now().is_suspended);
+        trusted_clock.trust();
+        assert!(!trusted_clock.now().is_suspended);
     }
 
     #[test]
     fn long_gap_across_restart_suspends_purging_for_a_day() {
-        let (clock, trusted) = clocks(START - 5000);
-        assert_eq!(trusted.now(), PurgeTime { now: START - 5000, is_suspended: true });
+        let (clock, trusted_clock) = clocks(START - 5000);
+        assert_eq!(trusted_clock.now(), PurgeTime { seconds: START - 5000, is_suspended: true });
         clock.advance(Duration::from_secs(23 * HOUR));
-        assert!(trusted.now().is_suspended);
+        assert!(trusted_clock.now().is_suspended);
         clock.advance(Duration::from_secs(HOUR));
-        assert_eq!(trusted.now(), PurgeTime { now: START + 24 * 3600, is_suspended: false });
+        assert_eq!(
+            trusted_clock.now(),
+            PurgeTime { seconds: START + 24 * 3600, is_suspended: false }
+        );
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct CompactionScheduler {
 /// Times are on the monotonic clock.
 #[derive(Default)]
 struct State {
-    not_before: BTreeMap<TableId, Duration>,
+    postponed_until: BTreeMap<TableId, Duration>,
     last_full_scan: Option<Duration>,
 }
 
@@ -42,7 +42,7 @@ impl CompactionScheduler {
         CompactionScheduler { clock, signal, rate_limiter, state: Mutex::default() }
     }
 
-    /// Has the table re-evaluated, because its SSTables or options have changed.
+    /// Schedules the table for re-evaluation after its SSTables or options have changed.
     pub(crate) fn schedule(&self, table: &Table) {
         table.needs_compaction.store(true, Ordering::Release);
         self.signal.notify_all();
@@ -56,22 +56,22 @@ impl CompactionScheduler {
             compactions.requested.push_back(CompactionRequest::new(scope));
         }
         drop(compactions);
-        self.state.lock().not_before.remove(&table.id);
+        self.state.lock().postponed_until.remove(&table.id);
         self.schedule(table);
     }
 
     /// Suspends automatic compaction of the table for [`RETRY_AFTER`].
     pub(crate) fn postpone(&self, table: TableId) {
         let until = self.clock.monotonic() + RETRY_AFTER;
-        self.state.lock().not_before.insert(table, until);
+        self.state.lock().postponed_until.insert(table, until);
     }
 
     pub(super) fn is_postponed(&self, table: TableId) -> bool {
-        let not_before = self.state.lock().not_before.get(&table).copied();
-        not_before.is_some_and(|not_before| self.clock.monotonic() < not_before)
+        let until = self.state.lock().postponed_until.get(&table).copied();
+        until.is_some_and(|until| self.clock.monotonic() < until)
     }
 
-    /// Offers each table that is due to `plan`, and returns the first job.
+    /// Calls `plan` for each table that is due, and returns the first job it produces.
     pub(super) fn next_job<J>(
         &self,
         tables: &TableRegistry,
@@ -99,10 +99,10 @@ impl CompactionScheduler {
     fn begin_full_scan(&self) -> bool {
         let now = self.clock.monotonic();
         let mut state = self.state.lock();
-        let last = state.last_full_scan.get_or_insert(now);
-        let is_due = now >= *last + FULL_SCAN_INTERVAL;
+        let last_scan = state.last_full_scan.get_or_insert(now);
+        let is_due = now >= *last_scan + FULL_SCAN_INTERVAL;
         if is_due {
-            *last = now;
+            *last_scan = now;
         }
         is_due
     }

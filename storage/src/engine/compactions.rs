@@ -54,17 +54,17 @@ impl RunningCompaction {
         progress: &CompactionProgress,
         now: Duration,
     ) -> RunningCompaction {
-        let elapsed = now.saturating_sub(progress.started);
-        let fraction_done = progress.done() as f64 / progress.bytes.max(1) as f64;
+        let elapsed = now.saturating_sub(progress.started_monotonic);
+        let fraction_done = progress.bytes_completed() as f64 / progress.bytes_total.max(1) as f64;
         let remaining = (fraction_done >= ESTIMATE_PROGRESS_MIN)
             .then(|| elapsed.mul_f64((1.0 - fraction_done) / fraction_done));
         RunningCompaction {
             id: progress.id,
             table,
             reason: progress.reason,
-            sstables: progress.sstables,
-            bytes: progress.bytes,
-            bytes_done: progress.done(),
+            sstables: progress.sstable_count,
+            bytes: progress.bytes_total,
+            bytes_done: progress.bytes_completed(),
             started_at: progress.started_at,
             elapsed,
             remaining,
@@ -79,10 +79,10 @@ impl Engine {
         self.request_compaction(table, CompactionScope::All)
     }
 
-    /// Requests a compaction of the SSTables that overlap the token range `(after, to]`. The range
-    /// wraps around the ring if `to <= after`.
-    pub fn compact_tokens(&self, table: TableId, after: Token, to: Token) -> Result<()> {
-        self.request_compaction(table, CompactionScope::Tokens(after, to))
+    /// Requests a compaction of the SSTables that overlap the token range `(start, end]`. The range
+    /// wraps around the ring if `end <= start`.
+    pub fn compact_tokens(&self, table: TableId, start: Token, end: Token) -> Result<()> {
+        self.request_compaction(table, CompactionScope::Tokens(start, end))
     }
 
     /// Requests a compaction of the named SSTables, grouped by table, and returns the affected
@@ -94,7 +94,7 @@ impl Engine {
     pub fn compact_files(&self, files: &[String]) -> Result<Vec<TableId>> {
         let mut by_table = BTreeMap::<TableId, _>::new();
         for file in files {
-            let (table, id) = self.shared.tables.find_sstable(file)?;
+            let (table, id) = self.inner.tables.find_sstable(file)?;
             by_table.entry(table.id).or_insert_with(BTreeSet::new).insert(id);
         }
         let tables = by_table.keys().copied().collect();
@@ -106,41 +106,41 @@ impl Engine {
 
     /// Returns whether a compaction of the table is running or requested.
     pub fn is_compacting(&self, table: TableId) -> bool {
-        self.shared.tables.get(table).is_ok_and(|table| {
+        self.inner.tables.get(table).is_ok_and(|table| {
             let compactions = table.compactions();
-            !compactions.requested.is_empty() || !compactions.busy.is_empty()
+            !compactions.requested.is_empty() || !compactions.compacting_sstables.is_empty()
         })
     }
 
     /// Returns each table's aborted compaction counts, so that a waiting caller can detect
     /// failures.
     pub fn aborted_compactions(&self) -> BTreeMap<TableId, AbortedCompactions> {
-        let tables = self.shared.tables.load();
+        let tables = self.inner.tables.load();
         tables.values().map(|table| (table.id, table.compactions().aborted)).collect()
     }
 
-    /// Returns whether compaction is falling behind writes: some table has more than one running
-    /// and one waiting compaction due.
+    /// Returns whether compaction is falling behind writes, that is, whether any table has more
+    /// than two pending compactions.
     pub fn has_compaction_backlog(&self) -> bool {
-        let now = self.shared.trusted_clock.now().now;
-        self.shared.tables.load().values().any(|table| {
+        let now = self.inner.trusted_clock.now().seconds;
+        self.inner.tables.load().values().any(|table| {
             let is_enabled = table.options.load().compaction.enabled;
-            if !is_enabled || self.shared.compactions.is_postponed(table.id) {
+            if !is_enabled || self.inner.compactions.is_postponed(table.id) {
                 return false;
             }
             let view = table.view.load();
             let files: Vec<Candidate> =
                 view.sstables().iter().map(|file| candidate(file)).collect();
-            CompactionPlanner::new(&self.shared, table).strategy().pending(&files, now)
+            CompactionPlanner::new(&self.inner, table).strategy().pending_compactions(&files, now)
                 > BACKLOG_THRESHOLD
         })
     }
 
     /// Returns all running compactions, oldest first.
     pub fn running_compactions(&self) -> Vec<RunningCompaction> {
-        let now = self.shared.clock.monotonic();
+        let now = self.inner.clock.monotonic();
         let mut running = Vec::new();
-        for table in self.shared.tables.load().values() {
+        for table in self.inner.tables.load().values() {
             let table_compactions = &table.compactions().running;
             running.extend(
                 table_compactions
@@ -158,40 +158,41 @@ impl Engine {
     /// Automatic compaction resumes after a minute unless the table's options disable it. Returns
     /// the number of compactions that were running or pending.
     pub fn stop_compactions(&self, table: Option<TableId>) -> Result<usize> {
-        self.shared.lifecycle.check_not_closed()?;
-        let mut stopped = 0;
-        let tables = self.shared.tables.load();
+        self.inner.lifecycle.check_not_closed()?;
+        let mut stopped_count = 0;
+        let tables = self.inner.tables.load();
         for table in tables.values().filter(|entry| table.is_none_or(|id| entry.id == id)) {
             // Postpone first, so that no new compaction starts.
-            self.shared.compactions.postpone(table.id);
+            self.inner.compactions.postpone(table.id);
             let mut compactions = table.compactions();
-            let waiting = compactions.requested.iter().filter(|entry| !entry.has_started()).count();
-            let count = compactions.running.len() + waiting;
-            self.shared.metrics.compactions_stopped.add(count as u64);
+            let queued_count =
+                compactions.requested.iter().filter(|entry| !entry.has_started()).count();
+            let count = compactions.running.len() + queued_count;
+            self.inner.metrics.compactions_stopped.add(count as u64);
             compactions.aborted.stopped += count as u64;
             compactions.requested.clear();
             compactions.running.iter().for_each(|entry| entry.stop());
-            stopped += count;
+            stopped_count += count;
         }
-        self.shared.compactions.signal.notify_all();
-        Ok(stopped)
+        self.inner.compactions.signal.notify_all();
+        Ok(stopped_count)
     }
 
     /// Limits the combined write rate of all compactions. Zero means unlimited.
     pub fn set_compaction_rate(&self, bytes_per_second: u64) {
-        self.shared.compactions.rate_limiter.set_rate(bytes_per_second);
-        self.shared.compactions.signal.notify_all();
+        self.inner.compactions.rate_limiter.set_rate(bytes_per_second);
+        self.inner.compactions.signal.notify_all();
     }
 
     /// Returns the limit set by [`Engine::set_compaction_rate`].
     pub fn compaction_rate(&self) -> u64 {
-        self.shared.compactions.rate_limiter.rate()
+        self.inner.compactions.rate_limiter.rate()
     }
 
     fn request_compaction(&self, table: TableId, scope: CompactionScope) -> Result<()> {
-        self.shared.lifecycle.check_not_closed()?;
-        let table = self.shared.tables.get(table)?;
-        self.shared.compactions.request(&table, scope);
+        self.inner.lifecycle.check_not_closed()?;
+        let table = self.inner.tables.get(table)?;
+        self.inner.compactions.request(&table, scope);
         Ok(())
     }
 }

@@ -56,8 +56,8 @@ impl UnreadableSsTable {
         self.tokens.unwrap_or((Token(i64::MIN), Token(i64::MAX)))
     }
 
-    /// Returns a conservative extent, since the file's minimum timestamp is unknown.
-    pub(crate) fn extent(&self) -> DataBounds {
+    /// Returns conservative bounds, since the file's minimum timestamp is unknown.
+    pub(crate) fn bounds(&self) -> DataBounds {
         let (token_min, token_max) = self.tokens();
         DataBounds { token_min, token_max, timestamp_min: i64::MIN }
     }
@@ -134,7 +134,7 @@ impl CorruptionTracker {
     }
 
     /// Discards the errors of SSTables that are no longer part of the table.
-    pub(super) fn forget(&self, is_removed: impl Fn(&SsTableId) -> bool) {
+    pub(super) fn remove_where(&self, is_removed: impl Fn(&SsTableId) -> bool) {
         self.errors.lock().retain(|id, _| !is_removed(id));
     }
 

@@ -54,8 +54,10 @@ mod enabled {
                 return Ok(());
             }
             let state = self.manifest.state();
-            let covers =
-                |other, start, to| other == table && to <= end || state.covers(other, start, to);
+            let covers = |record_table, start, record_end| {
+                record_table == table && record_end <= end
+                    || state.covers(record_table, start, record_end)
+            };
             self.log.recycle(&covers, &|gaps| self.commit_gaps(gaps)).map(|_| ())
         }
 

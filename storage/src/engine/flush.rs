@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::flush_scheduler::FlushClaim;
-use super::memory::MemtableGeneration;
+use super::memory::MemtableHandle;
 use super::{EngineInner, JobStep, Table};
 use crate::compaction::{PurgePolicy, Rewriter, ShardedWriter};
 use crate::error::Result;
@@ -24,8 +24,9 @@ const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A flush in progress.
 pub(super) struct FlushJob {
-    /// For a memtable filled by replay, the log intervals contained in it or in SSTables.
-    replayed: Option<Vec<LogInterval>>,
+    /// For a memtable filled by replay, the log intervals whose data is in that memtable or already
+    /// in SSTables.
+    replayed_intervals: Option<Vec<LogInterval>>,
     stage: FlushStage,
     claim: FlushClaim,
 }
@@ -43,88 +44,88 @@ enum FlushStage {
 /// The memtable being flushed and the log intervals that its SSTables cover.
 #[derive(Clone)]
 struct FlushTarget {
-    generation: Arc<MemtableGeneration>,
+    handle: Arc<MemtableHandle>,
     end: LogPosition,
-    covered: Vec<LogInterval>,
+    log_intervals: Vec<LogInterval>,
 }
 
 impl FlushJob {
     pub(super) fn new(claim: FlushClaim) -> FlushJob {
-        FlushJob { replayed: None, stage: FlushStage::Switch, claim }
+        FlushJob { replayed_intervals: None, stage: FlushStage::Switch, claim }
     }
 
-    /// Creates the flush of a switched memtable that was filled by replay. `covered` lists the log
-    /// intervals contained in it or in SSTables.
-    pub(super) fn for_replay(claim: FlushClaim, covered: Vec<LogInterval>) -> FlushJob {
-        FlushJob { replayed: Some(covered), ..FlushJob::new(claim) }
+    /// Creates a job that flushes a switched memtable filled by replay. `log_intervals` lists the
+    /// log intervals whose data is in that memtable or already in SSTables.
+    pub(super) fn for_replay(claim: FlushClaim, log_intervals: Vec<LogInterval>) -> FlushJob {
+        FlushJob { replayed_intervals: Some(log_intervals), ..FlushJob::new(claim) }
     }
 
     pub(super) fn step(
         &mut self,
-        shared: &Arc<EngineInner>,
+        inner: &Arc<EngineInner>,
         budget: &mut Budget,
     ) -> Result<JobStep> {
-        if let Some(at) = self.claim.not_before
-            && shared.clock.monotonic() < at
+        if let Some(retry_at) = self.claim.retry_at
+            && inner.clock.monotonic() < retry_at
         {
-            return Ok(JobStep::WaitUntil(at));
+            return Ok(JobStep::WaitUntil(retry_at));
         }
-        let result = self.advance(shared, budget);
+        let result = self.advance(inner, budget);
         let result = self.claim.table.finish_step(result);
         match &result {
             Ok(JobStep::Done) => self.claim.record_success(),
             Ok(JobStep::Again | JobStep::WaitUntil(_)) => {}
             Err(error) => {
-                shared.metrics.flush_failures.add(1);
+                inner.metrics.flush_failures.add(1);
                 self.claim.record_failure(error);
             }
         }
         if matches!(result, Ok(JobStep::Done) | Err(_)) {
-            shared.memory.progress_signal.notify_all();
+            inner.memory.progress_signal.notify_all();
         }
         result
     }
 
-    fn advance(&mut self, shared: &Arc<EngineInner>, budget: &mut Budget) -> Result<JobStep> {
+    fn advance(&mut self, inner: &Arc<EngineInner>, budget: &mut Budget) -> Result<JobStep> {
         if self.claim.table.is_dropped() {
             return Ok(JobStep::Done);
         }
         match &mut self.stage {
             FlushStage::Switch => {
-                let Some(mut flushing) = switch(shared, &self.claim.table) else {
+                let Some(mut target) = switch_memtable(inner, &self.claim.table) else {
                     return Ok(JobStep::Done);
                 };
-                if let Some(replayed) = self.replayed.take() {
-                    flushing.covered = replayed;
+                if let Some(replayed_intervals) = self.replayed_intervals.take() {
+                    target.log_intervals = replayed_intervals;
                 }
-                self.stage = FlushStage::AwaitWriters(flushing);
+                self.stage = FlushStage::AwaitWriters(target);
                 Ok(JobStep::Again)
             }
-            FlushStage::AwaitWriters(flushing) => {
-                if !flushing.generation.is_quiescent() {
-                    return Ok(JobStep::WaitUntil(shared.clock.monotonic() + WRITER_POLL_INTERVAL));
+            FlushStage::AwaitWriters(target) => {
+                if !target.handle.is_quiescent() {
+                    return Ok(JobStep::WaitUntil(inner.clock.monotonic() + WRITER_POLL_INTERVAL));
                 }
                 // A record may span several tables, so no SSTable may contain part of a record that
                 // a power loss could remove from the log.
-                if shared.log.durable() < flushing.end {
-                    shared.log.sync()?;
+                if inner.log.durable() < target.end {
+                    inner.log.sync()?;
                 }
-                let flushing = flushing.clone();
+                let target = target.clone();
                 let cleanup_count = self.claim.table.cleanup_count.load(Ordering::SeqCst);
-                let rewrite = start_rewrite(shared, &self.claim.table, &flushing);
-                self.stage = FlushStage::Write(flushing, Box::new(rewrite), cleanup_count);
+                let rewriter = start_rewrite(inner, &self.claim.table, &target);
+                self.stage = FlushStage::Write(target, Box::new(rewriter), cleanup_count);
                 Ok(JobStep::Again)
             }
-            FlushStage::Write(flushing, rewrite, cleanup_count) => {
+            FlushStage::Write(target, rewriter, cleanup_count) => {
                 let blocks = BlockingAccess::new(None);
-                if !rewrite.step(&blocks, &|_| PurgePolicy::NOTHING, budget)? {
+                if !rewriter.step(&blocks, &|_| PurgePolicy::NEVER_PURGE, budget)? {
                     return Ok(JobStep::Again);
                 }
-                let files = rewrite.output.finish()?;
-                if finish(shared, &self.claim.table, flushing, files, *cleanup_count)? {
+                let files = rewriter.output.finish()?;
+                if commit_flush(inner, &self.claim.table, target, files, *cleanup_count)? {
                     return Ok(JobStep::Done);
                 }
-                self.stage = FlushStage::AwaitWriters(flushing.clone());
+                self.stage = FlushStage::AwaitWriters(target.clone());
                 Ok(JobStep::Again)
             }
         }
@@ -133,70 +134,71 @@ impl FlushJob {
 
 /// Returns the oldest memtable awaiting a flush. If there is none, switches out the active memtable
 /// unless it is empty.
-fn switch(shared: &EngineInner, table: &Table) -> Option<FlushTarget> {
-    let change = table.lock_for_change();
+fn switch_memtable(inner: &EngineInner, table: &Table) -> Option<FlushTarget> {
+    let change_guard = table.lock_view();
     let view = table.view.load_full();
     if view.flushing.is_empty() {
         table.needs_flush.store(false, Ordering::Release);
         if view.active.is_idle() {
             return None;
         }
-        shared
-            .log
-            .with_lock(|tail| table.switch(&change, shared.memory.new_generation(table.id, tail)));
+        inner.log.with_lock(|tail| {
+            table.switch_memtable(&change_guard, inner.memory.new_memtable(table.id, tail))
+        });
     }
     let view = table.view.load();
-    let generation = view.flushing.first()?.clone();
+    let handle = view.flushing.first()?.clone();
     let next = view.flushing.get(1).unwrap_or(&view.active);
-    let (start, end) = (generation.start, next.start);
-    Some(FlushTarget { generation, end, covered: vec![(start, end)] })
+    let (start, end) = (handle.start, next.start);
+    Some(FlushTarget { handle, end, log_intervals: vec![(start, end)] })
 }
 
-fn start_rewrite(shared: &EngineInner, table: &Table, flushing: &FlushTarget) -> Rewriter {
-    let mut options = shared.writer_options(table);
-    options.log_intervals.clone_from(&flushing.covered);
-    let (manifest, cache) = (shared.manifest.clone(), shared.cache.clone());
+fn start_rewrite(inner: &EngineInner, table: &Table, target: &FlushTarget) -> Rewriter {
+    let mut options = inner.writer_options(table);
+    options.log_intervals.clone_from(&target.log_intervals);
+    let (manifest, cache) = (inner.manifest.clone(), inner.cache.clone());
     let output = ShardedWriter::new(manifest, cache, options, 1);
-    // A memtable filled by replay may end anywhere, but replay has already omitted cleaned-up
-    // ranges.
-    let end = flushing.covered.iter().map(|(_, end)| *end).max().unwrap_or(flushing.end);
-    let cleanup_ranges = shared.manifest.state().cleanup_ranges_in_log(table.id, end);
-    Rewriter::flush(flushing.generation.memtable.clone(), output)
+    // The end position of a memtable filled by replay is arbitrary. That is safe, because replay
+    // has already omitted cleaned-up ranges.
+    let end = target.log_intervals.iter().map(|(_, end)| *end).max().unwrap_or(target.end);
+    let cleanup_ranges = inner.manifest.state().cleanup_ranges_in_log(table.id, end);
+    Rewriter::flush(target.handle.memtable.clone(), output)
         .with_cleanup_ranges(vec![cleanup_ranges])
 }
 
 /// Replaces the memtable with its SSTables. Returns `false` if a cleanup started in the meantime,
 /// in which case the memtable must be written again.
-fn finish(
-    shared: &EngineInner,
+fn commit_flush(
+    inner: &EngineInner,
     table: &Table,
-    flushing: &FlushTarget,
+    target: &FlushTarget,
     files: Vec<Arc<SsTable>>,
     cleanup_count: u64,
 ) -> Result<bool> {
-    let change = table.lock_for_change();
+    let change_guard = table.lock_view();
     let view = table.view.load_full();
-    let is_current = view.flushing.iter().any(|other| Arc::ptr_eq(other, &flushing.generation));
+    let is_current = view.flushing.iter().any(|queued| Arc::ptr_eq(queued, &target.handle));
     if !is_current || table.is_dropped() {
         // The table was truncated or dropped during the flush, so the files are orphans.
-        return shared.remove_files(&files).map(|()| true);
+        return inner.remove_files(&files).map(|()| true);
     }
     if table.cleanup_count.load(Ordering::SeqCst) != cleanup_count {
-        return shared.remove_files(&files).map(|()| false);
+        return inner.remove_files(&files).map(|()| false);
     }
-    shared.recycle_too_early(table.id, flushing.end)?;
+    inner.recycle_too_early(table.id, target.end)?;
     let mut edits: Vec<Edit> =
         files.iter().flat_map(|file| sstable_added_edits(table.id, file)).collect();
-    let covered = |&(start, end): &LogInterval| Edit::Covered { table: table.id, start, end };
-    edits.extend(flushing.covered.iter().map(covered));
-    shared.commit_files(edits, &files)?;
-    table.install_flush(&change, &flushing.generation, &files);
-    table.link_pins(&change, shared.manifest.directory().disk.as_ref());
-    drop(change);
-    shared.metrics.flushes.add(1);
-    shared.metrics.flush_bytes.add(files.iter().map(|file| file.file_bytes()).sum());
-    shared.compactions.schedule(table);
-    shared.recycle_log().map(|()| true)
+    let to_covered_edit =
+        |&(start, end): &LogInterval| Edit::FlushedInterval { table: table.id, start, end };
+    edits.extend(target.log_intervals.iter().map(to_covered_edit));
+    inner.commit_files(edits, &files)?;
+    table.install_flush(&change_guard, &target.handle, &files);
+    table.link_ready_snapshots(&change_guard, inner.manifest.directory().disk.as_ref());
+    drop(change_guard);
+    inner.metrics.flushes.add(1);
+    inner.metrics.flush_bytes.add(files.iter().map(|file| file.file_bytes()).sum());
+    inner.compactions.schedule(table);
+    inner.recycle_log().map(|()| true)
 }
 
 /// Returns the manifest edits that add an SSTable.
@@ -205,7 +207,7 @@ pub(crate) fn sstable_added_edits(
     file: &SsTable,
 ) -> impl Iterator<Item = Edit> + use<> {
     let (id, file_bytes) = (file.id(), file.file_bytes());
-    let tokens = file.stats().keys.as_ref().map(|(first, last)| Edit::Tokens {
+    let tokens = file.stats().keys.as_ref().map(|(first, last)| Edit::SsTableTokens {
         table,
         id,
         first: first.token,

@@ -41,7 +41,7 @@ pub(super) struct FlushScheduler {
 struct State {
     claimed: BTreeSet<TableId>,
     /// Earliest retry after a failure, on the monotonic clock.
-    not_before: BTreeMap<TableId, Duration>,
+    retry_at: BTreeMap<TableId, Duration>,
     /// The error of each table whose last flush ran out of disk space.
     disk_full_errors: BTreeMap<TableId, Arc<Error>>,
 }
@@ -51,20 +51,20 @@ pub(super) struct FlushClaim {
     scheduler: Arc<FlushScheduler>,
     pub(super) table: Arc<Table>,
     /// Earliest start, if the previous flush failed.
-    pub(super) not_before: Option<Duration>,
+    pub(super) retry_at: Option<Duration>,
 }
 
 impl FlushClaim {
     pub(super) fn record_success(&self) {
         let mut state = self.scheduler.state.lock();
-        state.not_before.remove(&self.table.id);
+        state.retry_at.remove(&self.table.id);
         state.disk_full_errors.remove(&self.table.id);
     }
 
     pub(super) fn record_failure(&self, error: &Error) {
         let retry_at = self.scheduler.clock.monotonic() + RETRY_AFTER;
         let mut state = self.scheduler.state.lock();
-        state.not_before.insert(self.table.id, retry_at);
+        state.retry_at.insert(self.table.id, retry_at);
         if error.kind() == ErrorKind::DiskFull {
             let cause = Error::new(ErrorKind::DiskFull, error.to_string());
             state.disk_full_errors.insert(self.table.id, Arc::new(cause));
@@ -122,7 +122,7 @@ impl FlushScheduler {
 
     /// Returns whether the table's last flush failed.
     pub(super) fn has_failed(&self, table: TableId) -> bool {
-        self.state.lock().not_before.contains_key(&table)
+        self.state.lock().retry_at.contains_key(&table)
     }
 
     /// Returns the error of a pending flush that ran out of disk space, if any.
@@ -136,9 +136,9 @@ impl FlushScheduler {
     /// Claims a table, unless it is already being flushed.
     pub(super) fn claim(self: &Arc<Self>, table: &Arc<Table>) -> Option<FlushClaim> {
         let mut state = self.state.lock();
-        let not_before = state.not_before.get(&table.id).copied();
+        let retry_at = state.retry_at.get(&table.id).copied();
         let is_new = state.claimed.insert(table.id);
-        is_new.then(|| FlushClaim { scheduler: self.clone(), table: table.clone(), not_before })
+        is_new.then(|| FlushClaim { scheduler: self.clone(), table: table.clone(), retry_at })
     }
 
     /// Claims the most urgent flush that is not already running.
@@ -149,19 +149,19 @@ impl FlushScheduler {
     ) -> Option<FlushClaim> {
         self.is_wakeup_pending.store(false, Ordering::Release);
         let tables = tables.load_full();
-        let (claimed, not_before) = {
+        let (claimed, retry_at) = {
             let state = self.state.lock();
-            (state.claimed.clone(), state.not_before.clone())
+            (state.claimed.clone(), state.retry_at.clone())
         };
         let unclaimed = tables.values().filter(|table| !claimed.contains(&table.id));
         // A table backing off after a failed flush must not delay the others.
         let now = self.clock.monotonic();
         let is_backing_off =
-            |table: &&Arc<Table>| not_before.get(&table.id).is_some_and(|until| now < *until);
-        let (waiting, ready): (Vec<&Arc<Table>>, Vec<&Arc<Table>>) =
+            |table: &&Arc<Table>| retry_at.get(&table.id).is_some_and(|until| now < *until);
+        let (backing_off, ready): (Vec<&Arc<Table>>, Vec<&Arc<Table>>) =
             unclaimed.partition(is_backing_off);
         let pick = |unclaimed| self.pick(unclaimed, &tables, log);
-        self.claim(pick(&ready).or_else(|| pick(&waiting))?)
+        self.claim(pick(&ready).or_else(|| pick(&backing_off))?)
     }
 
     fn pick<'a>(
@@ -197,12 +197,12 @@ impl FlushScheduler {
         unclaimed: &'b [&'a Arc<Table>],
         tables: &Tables,
     ) -> Option<&'b &'a Arc<Table>> {
-        let bytes = |table: &Arc<Table>| table.view.load().active.update_accounting();
-        let total: usize = tables.values().map(bytes).sum();
+        let active_bytes = |table: &Arc<Table>| table.view.load().active.update_accounting();
+        let total: usize = tables.values().map(active_bytes).sum();
         if (total as f64) < self.active_bytes_max {
             return None;
         }
-        let largest = unclaimed.iter().max_by_key(|table| bytes(table))?;
+        let largest = unclaimed.iter().max_by_key(|table| active_bytes(table))?;
         (!largest.view.load().active.memtable.is_empty()).then_some(largest)
     }
 
@@ -215,9 +215,9 @@ impl FlushScheduler {
         if !self.log_exceeds_limit(log.written()) {
             return None;
         }
-        let (_, pinning) = log.oldest_dirty()?;
+        let (_, dirty_tables) = log.oldest_dirty()?;
         unclaimed.iter().find(|table| {
-            pinning.contains(&table.id) && table.view.load().oldest_unflushed().is_some()
+            dirty_tables.contains(&table.id) && table.view.load().oldest_unflushed().is_some()
         })
     }
 }

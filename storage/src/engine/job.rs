@@ -44,8 +44,8 @@ pub enum JobStep {
 /// A background job in progress. It is safe to drop an unfinished job.
 pub struct Job {
     /// Declared first, so that partial output is deleted before the directory lock is released.
-    work: JobState,
-    shared: Arc<EngineInner>,
+    state: JobState,
+    inner: Arc<EngineInner>,
 }
 
 /// Kind-specific job state.
@@ -57,24 +57,24 @@ pub(super) enum JobState {
 }
 
 impl Job {
-    pub(super) fn new(shared: &Arc<EngineInner>, work: JobState) -> Job {
-        Job { shared: shared.clone(), work }
+    pub(super) fn new(inner: &Arc<EngineInner>, state: JobState) -> Job {
+        Job { inner: inner.clone(), state }
     }
 
     /// Runs one step of the job. An error ends the job, and its work is rescheduled later.
     pub fn step(&mut self, budget: &mut Budget) -> Result<JobStep> {
-        let _close_guard = self.shared.lifecycle.block_close();
-        if self.shared.lifecycle.is_closed() {
+        let _close_guard = self.inner.lifecycle.block_close();
+        if self.inner.lifecycle.is_closed() {
             return Ok(JobStep::Done);
         }
-        match &mut self.work {
-            JobState::LogSync => Ok(match self.shared.log.sync_step() {
+        match &mut self.state {
+            JobState::LogSync => Ok(match self.inner.log.sync_step() {
                 SyncStep::Idle => JobStep::Done,
                 SyncStep::Again => JobStep::Again,
-                SyncStep::WaitUntil(at) => JobStep::WaitUntil(at),
+                SyncStep::WaitUntil(deadline) => JobStep::WaitUntil(deadline),
             }),
-            JobState::Flush(job) => job.step(&self.shared, budget),
-            JobState::Compaction(job) => job.step(&self.shared, budget),
+            JobState::Flush(job) => job.step(&self.inner, budget),
+            JobState::Compaction(job) => job.step(&self.inner, budget),
             JobState::Verification(job) => job.step(),
         }
     }

@@ -44,8 +44,8 @@ impl Lifecycle {
         }
     }
 
-    /// Fails if the engine is closed or has failed. A drained engine passes, so background work
-    /// continues.
+    /// Fails if the engine is closed or has failed. Succeeds on a drained engine, so that
+    /// background work continues.
     pub(super) fn check_not_closed(&self) -> Result<()> {
         if self.is_closed() { self.check_open() } else { self.check_failure() }
     }
@@ -78,7 +78,7 @@ impl Lifecycle {
         self.close_lock.read()
     }
 
-    /// Waits for all holders of [`Lifecycle::block_close`] and excludes new ones.
+    /// Waits until all guards from [`Lifecycle::block_close`] are dropped, and blocks new ones.
     pub(super) fn exclude_writers(&self) -> RwLockWriteGuard<'_, ()> {
         self.close_lock.write()
     }

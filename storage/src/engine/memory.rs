@@ -32,20 +32,20 @@ impl MemtablePool {
     }
 
     /// Creates a memtable for log records from `start` onwards.
-    pub(crate) fn new_generation(
+    pub(crate) fn new_memtable(
         self: &Arc<Self>,
         table: TableId,
         start: LogPosition,
-    ) -> Arc<MemtableGeneration> {
-        Arc::new(MemtableGeneration {
+    ) -> Arc<MemtableHandle> {
+        Arc::new(MemtableHandle {
             memtable: Arc::new(Memtable::new(table, self.shards, start)),
             start,
             min_position: AtomicU64::new(start.0),
             has_had_writer: AtomicBool::new(false),
             writers: AtomicUsize::new(0),
             is_switched: AtomicBool::new(false),
-            accounted: AtomicUsize::new(0),
-            memory: self.clone(),
+            accounted_bytes: AtomicUsize::new(0),
+            pool: self.clone(),
         })
     }
 
@@ -64,7 +64,7 @@ impl MemtablePool {
 }
 
 /// A memtable, from its creation until its flush is committed to the manifest.
-pub(crate) struct MemtableGeneration {
+pub(crate) struct MemtableHandle {
     pub(crate) memtable: Arc<Memtable>,
     /// The memtable receives the records appended from this position until it is switched.
     pub(crate) start: LogPosition,
@@ -78,15 +78,15 @@ pub(crate) struct MemtableGeneration {
     writers: AtomicUsize,
     /// Set once the memtable accepts no new writers.
     is_switched: AtomicBool,
-    /// Bytes charged to `memory`. Never decreases.
-    accounted: AtomicUsize,
-    memory: Arc<MemtablePool>,
+    /// Bytes charged to `pool`. Never decreases.
+    accounted_bytes: AtomicUsize,
+    pool: Arc<MemtablePool>,
 }
 
-impl MemtableGeneration {
+impl MemtableHandle {
     /// Registers a writer whose record ends at `end`. Called under the log's append lock, and
     /// therefore never after the switch.
-    pub(crate) fn register_writer(self: &Arc<MemtableGeneration>, end: LogPosition) -> WriterGuard {
+    pub(crate) fn register_writer(self: &Arc<MemtableHandle>, end: LogPosition) -> WriterGuard {
         if !self.has_had_writer.load(Ordering::Relaxed) {
             self.has_had_writer.store(true, Ordering::Relaxed);
             // A memtable filled by replay already holds older records.
@@ -108,8 +108,8 @@ impl MemtableGeneration {
         self.writers.load(Ordering::SeqCst) == 0
     }
 
-    /// Returns whether the memtable is empty and has no in-flight writers. Writers apply their
-    /// update before they deregister, so they must be checked first.
+    /// Returns whether the memtable is empty and has no in-flight writers. The writer count must be
+    /// checked first, because a writer applies its update before it deregisters.
     pub(crate) fn is_idle(&self) -> bool {
         self.is_quiescent() && self.memtable.is_empty()
     }
@@ -123,32 +123,32 @@ impl MemtableGeneration {
     /// Charges the memtable's growth to the pool and returns its current size.
     pub(crate) fn update_accounting(&self) -> usize {
         let bytes = self.memtable.bytes();
-        let before = self.accounted.fetch_max(bytes, Ordering::Relaxed);
-        if bytes > before {
-            self.memory.bytes.fetch_add(bytes - before, Ordering::Relaxed);
+        let previous_bytes = self.accounted_bytes.fetch_max(bytes, Ordering::Relaxed);
+        if bytes > previous_bytes {
+            self.pool.bytes.fetch_add(bytes - previous_bytes, Ordering::Relaxed);
         }
         bytes
     }
 }
 
-impl Drop for MemtableGeneration {
+impl Drop for MemtableHandle {
     fn drop(&mut self) {
-        self.memory.bytes.fetch_sub(*self.accounted.get_mut(), Ordering::Relaxed);
-        self.memory.progress_signal.notify_all();
+        self.pool.bytes.fetch_sub(*self.accounted_bytes.get_mut(), Ordering::Relaxed);
+        self.pool.progress_signal.notify_all();
     }
 }
 
 /// Registration of a writer between its log append and its memtable update. Deregisters on drop, so
 /// a flush never waits for a failed writer.
-pub(crate) struct WriterGuard(Arc<MemtableGeneration>);
+pub(crate) struct WriterGuard(Arc<MemtableHandle>);
 
 impl WriterGuard {
-    pub(crate) fn generation(&self) -> &Arc<MemtableGeneration> {
+    pub(crate) fn handle(&self) -> &Arc<MemtableHandle> {
         &self.0
     }
 
     /// Whether a flush may be waiting for this writer.
-    pub(crate) fn is_awaited(&self) -> bool {
+    pub(crate) fn is_blocking_flush(&self) -> bool {
         self.0.is_switched.load(Ordering::SeqCst)
     }
 }

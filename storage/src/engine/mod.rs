@@ -17,7 +17,7 @@
 //! active memtable, and a switch replaces it, under the log's append lock. A flush waits for
 //! writers that have registered with its memtable but not yet applied their update.
 //!
-//! Lock order: a table's change lock, the log's append lock, the manifest. Reads and writes never
+//! Lock order: a table's view lock, the log's append lock, the manifest. Reads and writes never
 //! take the first or the last.
 
 mod cleanup;
@@ -95,7 +95,7 @@ use verify::{VerificationState, VerifyJob};
 /// dropped.
 #[derive(Clone)]
 pub struct Engine {
-    shared: Arc<EngineInner>,
+    inner: Arc<EngineInner>,
 }
 
 /// The components shared by all [`Engine`] handles and jobs.
@@ -135,14 +135,14 @@ impl EngineInner {
     pub(crate) fn recycle_log(&self) -> Result<()> {
         let state = self.manifest.state();
         let tables = self.tables.load_full();
-        // A record is obsolete if the manifest covers it, or if every non-empty memtable starts
-        // after it, in which case it had no effect.
+        // A record is obsolete if the manifest marks it as flushed, or if every non-empty memtable
+        // starts after it, in which case no memtable holds its data.
         let is_flushed = |id: TableId, end: LogPosition| {
             let oldest = tables.get(&id).map(|table| table.view.load().oldest_unflushed());
             oldest.is_some_and(|oldest| oldest.is_none_or(|oldest| oldest >= end))
         };
-        let covered = |id, start, end| state.covers(id, start, end) || is_flushed(id, end);
-        self.log.recycle(&covered, &|gaps| self.commit_gaps(gaps))?;
+        let is_obsolete = |id, start, end| state.covers(id, start, end) || is_flushed(id, end);
+        self.log.recycle(&is_obsolete, &|gaps| self.commit_gaps(gaps))?;
         self.flushes.update_log_start(&self.log);
         Ok(())
     }
@@ -164,7 +164,7 @@ impl EngineInner {
             bloom_fp_chance: options.bloom_fp_chance,
             block_bytes: options.block_bytes.unwrap_or(self.options.block_bytes),
             origin: self.options.host_id,
-            written_at: u32::try_from(self.trusted_clock.now().now).unwrap_or(0),
+            written_at: u32::try_from(self.trusted_clock.now().seconds).unwrap_or(0),
             ..WriterOptions::new(table.id)
         }
     }
@@ -172,19 +172,19 @@ impl EngineInner {
     /// Commits edits that add `files`, and deletes the files if the commit definitely did not take
     /// effect.
     pub(crate) fn commit_files(&self, edits: Vec<Edit>, files: &[Arc<SsTable>]) -> Result<()> {
-        let committed = self.commit(edits);
-        if committed.is_err() && self.manifest.failure().is_none() {
+        let result = self.commit(edits);
+        if result.is_err() && self.manifest.failure().is_none() {
             // The commit error is more informative than a removal error.
             let _ = self.remove_files(files);
         }
-        committed
+        result
     }
 
     /// Appends the trusted time and the durable log position to `edits`.
     fn with_clock_and_log_edits(&self, mut edits: Vec<Edit>) -> Vec<Edit> {
         let time = self.trusted_clock.now();
         if !time.is_suspended {
-            edits.push(Edit::Time { seconds: time.now });
+            edits.push(Edit::TrustedTime { seconds: time.seconds });
         }
         edits.push(Edit::LogDurable { position: self.log.durable() });
         edits
@@ -192,9 +192,9 @@ impl EngineInner {
 
     /// Commits `edits` along with the trusted time and the durable log position.
     pub(crate) fn commit(&self, edits: Vec<Edit>) -> Result<()> {
-        let committed = self.manifest.commit(&self.with_clock_and_log_edits(edits));
+        let result = self.manifest.commit(&self.with_clock_and_log_edits(edits));
         self.propagate_manifest_failure();
-        committed
+        result
     }
 
     /// Fails the engine if the manifest has failed, which can happen even after a successful
@@ -210,8 +210,8 @@ impl EngineInner {
         for file in files {
             self.cache.evict_table(file.handle());
             let disk = &self.manifest.directory().disk;
-            let removed = disk.remove(file.path());
-            removed.map_err(|e| Error::io("removing an SSTable", file.path(), e))?;
+            let result = disk.remove(file.path());
+            result.map_err(|e| Error::io("removing an SSTable", file.path(), e))?;
         }
         Ok(())
     }
@@ -229,8 +229,8 @@ impl Engine {
         random: Arc<dyn Random>,
         tables: &[(TableId, KeyspaceId, TableOptions)],
     ) -> Result<Engine> {
-        let shared = open::open(options, disk, clock, random, tables)?;
-        Ok(Engine { shared })
+        let inner = open::open(options, disk, clock, random, tables)?;
+        Ok(Engine { inner })
     }
 
     /// Creates a table, or updates its options if it already exists. Blocks on disk I/O.
@@ -240,28 +240,28 @@ impl Engine {
         keyspace: KeyspaceId,
         options: TableOptions,
     ) -> Result<()> {
-        self.shared.create_table(table, keyspace, options)
+        self.inner.create_table(table, keyspace, options)
     }
 
     /// Changes a table's options.
     pub fn alter_table(&self, table: TableId, options: TableOptions) -> Result<()> {
-        self.shared.alter_table(table, options)
+        self.inner.alter_table(table, options)
     }
 
     /// Drops a table and its data. Succeeds if the table does not exist. Blocks on disk I/O.
     pub fn drop_table(&self, table: TableId) -> Result<()> {
-        self.shared.drop_table(table)
+        self.inner.drop_table(table)
     }
 
     /// Removes all data written to a table so far, and ignores later writes whose `as_of` is before
-    /// `at` (see [`Engine::write_as_of`]). Blocks on disk I/O.
-    pub fn truncate(&self, table: TableId, at: u64) -> Result<()> {
-        self.shared.truncate(table, at)
+    /// `truncated_at` (see [`Engine::write_as_of`]). Blocks on disk I/O.
+    pub fn truncate(&self, table: TableId, truncated_at: u64) -> Result<()> {
+        self.inner.truncate(table, truncated_at)
     }
 
     /// Restores a table's truncation time after opening. The engine does not persist it.
-    pub fn restore_truncation_time(&self, table: TableId, at: u64) -> Result<()> {
-        self.shared.restore_truncation_time(table, at)
+    pub fn restore_truncation_time(&self, table: TableId, truncated_at: u64) -> Result<()> {
+        self.inner.restore_truncation_time(table, truncated_at)
     }
 
     /// Removes the table's current data in the given inclusive token ranges. Later writes are kept.
@@ -269,27 +269,27 @@ impl Engine {
     /// Reads may return the removed data until [`Engine::has_pending_cleanup`] returns `false`.
     /// Blocks on disk I/O.
     pub fn cleanup(&self, table: TableId, tokens: &[(Token, Token)]) -> Result<()> {
-        self.shared.cleanup(table, tokens)
+        self.inner.cleanup(table, tokens)
     }
 
     /// Returns whether data removed by [`Engine::cleanup`] still awaits a flush or compaction.
     pub fn has_pending_cleanup(&self, table: TableId) -> Result<bool> {
-        self.shared.has_pending_cleanup(table)
+        self.inner.has_pending_cleanup(table)
     }
 
     /// Writes mutations atomically, as one commit log record.
     pub fn write(&self, mutations: &[&[u8]]) -> Result<WriteOutcome> {
-        self.shared.write(mutations, u64::MAX, false)
+        self.inner.write(mutations, u64::MAX, false)
     }
 
     /// Like [`Engine::write`], but does not wake the log worker. The caller must call
     /// [`Engine::submit_deferred_writes`] afterwards; one call covers any number of writes.
     pub fn write_deferred(&self, mutations: &[&[u8]]) -> Result<WriteOutcome> {
-        self.shared.write(mutations, u64::MAX, true)
+        self.inner.write(mutations, u64::MAX, true)
     }
 
-    /// Like [`Engine::write`] or [`Engine::write_deferred`], for mutations created at `as_of` on a
-    /// monotonic scale chosen by the caller.
+    /// Like [`Engine::write`] or [`Engine::write_deferred`], for mutations created at `as_of`, a
+    /// monotonic logical time chosen by the caller.
     ///
     /// Updates to tables [truncated](Engine::truncate) after `as_of` are dropped, so a delayed
     /// mutation cannot resurrect data. The write succeeds even if all of its updates are dropped.
@@ -299,18 +299,18 @@ impl Engine {
         as_of: u64,
         deferred: bool,
     ) -> Result<WriteOutcome> {
-        self.shared.write(mutations, as_of, deferred)
+        self.inner.write(mutations, as_of, deferred)
     }
 
     /// Submits deferred writes up to `position` to the commit log, so that they can be
     /// acknowledged.
     pub fn submit_deferred_writes(&self, position: LogPosition) {
-        self.shared.log.write_out(position);
+        self.inner.log.submit_deferred(position);
     }
 
     /// Returns the maximum total size of one write's mutations: half a commit log segment.
     pub fn write_bytes_max(&self) -> usize {
-        self.shared.log.record_bytes_max()
+        self.inner.log.record_bytes_max()
     }
 
     /// Resumes a read from `cursor` until the budget is exhausted. Never blocks.
@@ -321,19 +321,19 @@ impl Engine {
         sink: &mut dyn Sink,
         budget: &mut Budget,
     ) -> Result<ReadStatus> {
-        let shared = &self.shared;
-        let context = ReadContext { cache: &shared.cache, metrics: &shared.metrics };
-        let tables = shared.tables.load();
+        let inner = &self.inner;
+        let context = ReadContext { cache: &inner.cache, metrics: &inner.metrics };
+        let tables = inner.tables.load();
         let table = tables.get(&command.table).ok_or_else(|| table_not_found(command.table))?;
         if !cursor.iterator.is_suspended() {
-            command.check()?;
-            shared.metrics.reads.add(1);
+            command.validate()?;
+            inner.metrics.reads.add(1);
         }
-        table.begin_read(&mut cursor.tracker, &command.partitions, &*shared.clock);
+        table.begin_read(&mut cursor.tracker, &command.partitions, &*inner.clock);
         let outcome = cursor.run(&table.view, command, sink, budget, &context);
         if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
-            let sstables = cursor.iterator.sstables();
-            table.end_read(&mut cursor.tracker, &command.partitions, sstables, &*shared.clock);
+            let sstables = cursor.iterator.sstable_count();
+            table.end_read(&mut cursor.tracker, &command.partitions, sstables, &*inner.clock);
         }
         self.record_read_outcome(table, outcome)
     }
@@ -342,24 +342,24 @@ impl Engine {
     ///
     /// The page is ready on `ReadStatus::Done` (complete) and `ReadStatus::Stopped` (a limit was reached).
     pub fn read_replica(&self, read: &mut ReplicaRead, budget: &mut Budget) -> Result<ReadStatus> {
-        let shared = &self.shared;
-        let context = ReadContext { cache: &shared.cache, metrics: &shared.metrics };
-        let tables = shared.tables.load();
+        let inner = &self.inner;
+        let context = ReadContext { cache: &inner.cache, metrics: &inner.metrics };
+        let tables = inner.tables.load();
         let id = read.command().read.table;
         let table = tables.get(&id).ok_or_else(|| table_not_found(id))?;
         let mut tracker = read.tracker;
         if !read.iterator.is_suspended() {
-            read.command().read.check()?;
+            read.command().read.validate()?;
             if !tracker.is_counted() {
-                shared.metrics.reads.add(1);
+                inner.metrics.reads.add(1);
             }
         }
-        table.begin_read(&mut tracker, &read.command().read.partitions, &*shared.clock);
+        table.begin_read(&mut tracker, &read.command().read.partitions, &*inner.clock);
         let gc_grace = table.options.load().gc_grace_seconds;
         let outcome = read.run(&table.view, gc_grace, budget, &context);
         if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
             let partitions = &read.command().read.partitions;
-            table.end_read(&mut tracker, partitions, read.iterator.sstables(), &*shared.clock);
+            table.end_read(&mut tracker, partitions, read.iterator.sstable_count(), &*inner.clock);
         }
         read.tracker = tracker;
         self.record_read_outcome(table, outcome)
@@ -370,39 +370,39 @@ impl Engine {
         table: &Table,
         outcome: Result<ReadStatus>,
     ) -> Result<ReadStatus> {
-        let shared = &self.shared;
-        let read = outcome.map_err(|error| table.report_error(error))?;
-        match &read {
-            ReadStatus::NeedsBlocks(_) => shared.metrics.reads_waited.add(1),
-            ReadStatus::TombstoneLimit => shared.metrics.reads_tombstone_limit.add(1),
+        let inner = &self.inner;
+        let status = outcome.map_err(|error| table.report_error(error))?;
+        match &status {
+            ReadStatus::NeedsBlocks(_) => inner.metrics.reads_waited.add(1),
+            ReadStatus::TombstoneLimit => inner.metrics.reads_tombstone_limit.add(1),
             ReadStatus::Done | ReadStatus::Stopped | ReadStatus::Yield => {}
         }
-        Ok(read)
+        Ok(status)
     }
 
     /// Fetches blocks for a replica read. Blocks on disk I/O.
     pub fn fetch_replica(&self, blocks: BlockList, read: &mut ReplicaRead) -> Result<()> {
-        self.shared.metrics.blocks_fetched.add(blocks.len() as u64);
-        let fetched = read.iterator.fetch(blocks, &self.shared.cache);
-        fetched.map_err(|error| self.shared.tables.report_error(error))
+        self.inner.metrics.blocks_fetched.add(blocks.len() as u64);
+        let result = read.iterator.fetch(blocks, &self.inner.cache);
+        result.map_err(|error| self.inner.tables.report_error(error))
     }
 
     /// Returns the block cache shared by all tables.
     pub fn block_cache(&self) -> &BlockCache {
-        &self.shared.cache
+        &self.inner.cache
     }
 
     /// Reports the sources that `command` would currently read, and why the others are skipped.
     pub fn explain_read(&self, command: &ReadCommand) -> Result<ReadExplanation> {
-        let table = self.shared.tables.get(command.table)?;
+        let table = self.inner.tables.get(command.table)?;
         Ok(ReadExplanation::new(&table.view.load(), command))
     }
 
     /// Fetches blocks for a read. Blocks on disk I/O.
     pub fn fetch(&self, blocks: BlockList, cursor: &mut Cursor) -> Result<()> {
-        self.shared.metrics.blocks_fetched.add(blocks.len() as u64);
-        let fetched = cursor.iterator.fetch(blocks, &self.shared.cache);
-        fetched.map_err(|error| self.shared.tables.report_error(error))
+        self.inner.metrics.blocks_fetched.add(blocks.len() as u64);
+        let result = cursor.iterator.fetch(blocks, &self.inner.cache);
+        result.map_err(|error| self.inner.tables.report_error(error))
     }
 
     /// Runs a read to completion, blocking on disk I/O as needed.
@@ -424,49 +424,49 @@ impl Engine {
     /// Returns the log position up to which responses may be sent: the durable position, or the
     /// written position in periodic mode.
     pub fn acknowledged_position(&self) -> LogPosition {
-        self.shared.log.acknowledged_position()
+        self.inner.log.acknowledged_position()
     }
 
     /// Returns the log position up to which writes survive a power loss.
     pub fn durable_position(&self) -> LogPosition {
-        self.shared.log.durable()
+        self.inner.log.durable()
     }
 
-    /// Returns the signal notified when the acknowledged or durable position advances, the commit
-    /// log gains space, or it fails.
+    /// Returns the signal that is notified when the acknowledged or durable position advances, when
+    /// commit log space is freed, or when the commit log fails.
     pub fn watermark_signal(&self) -> &Signal {
-        self.shared.log.signal()
+        self.inner.log.signal()
     }
 
     /// Returns the next job of the given kind, if one is due.
     pub fn next_job(&self, kind: JobKind) -> Option<Job> {
-        let shared = &self.shared;
-        if shared.lifecycle.is_closed() {
+        let inner = &self.inner;
+        if inner.lifecycle.is_closed() {
             return None;
         }
-        let work = match kind {
+        let job_state = match kind {
             JobKind::LogSync => Some(JobState::LogSync),
             JobKind::Flush => {
-                let claim = shared.flushes.claim_next(&shared.tables, &shared.log);
+                let claim = inner.flushes.claim_next(&inner.tables, &inner.log);
                 claim.map(|claim| JobState::Flush(Box::new(FlushJob::new(claim))))
             }
-            JobKind::Compaction => shared.compactions.next_job(&shared.tables, |table, state| {
-                let job = CompactionJob::plan(shared, table, state)?;
+            JobKind::Compaction => inner.compactions.next_job(&inner.tables, |table, state| {
+                let job = CompactionJob::plan(inner, table, state)?;
                 Some(JobState::Compaction(Box::new(job)))
             }),
-            JobKind::Verification => VerifyJob::claim_next(&shared.tables)
+            JobKind::Verification => VerifyJob::claim_next(&inner.tables)
                 .map(|job| JobState::Verification(Box::new(job))),
         };
-        work.map(|work| Job::new(&self.shared, work))
+        job_state.map(|job_state| Job::new(&self.inner, job_state))
     }
 
     /// Returns the signal notified when a job of the given kind may be available.
     pub fn work_signal(&self, kind: JobKind) -> &Signal {
         match kind {
-            JobKind::LogSync => self.shared.log.work_signal(),
-            JobKind::Flush => &self.shared.flushes.signal,
-            JobKind::Compaction => &self.shared.compactions.signal,
-            JobKind::Verification => &self.shared.verify_signal,
+            JobKind::LogSync => self.inner.log.work_signal(),
+            JobKind::Flush => &self.inner.flushes.signal,
+            JobKind::Compaction => &self.inner.compactions.signal,
+            JobKind::Verification => &self.inner.verify_signal,
         }
     }
 
@@ -475,21 +475,21 @@ impl Engine {
     /// All earlier writes are in SSTables once `is_flushed` is true for the returned position.
     /// Recheck when `work_signal(JobKind::Flush)` is notified; the request need not be repeated.
     pub fn flush(&self, table: Option<TableId>) -> Result<LogPosition> {
-        let shared = &self.shared;
-        shared.lifecycle.check_not_closed()?;
+        let inner = &self.inner;
+        inner.lifecycle.check_not_closed()?;
         // Read the tail before the request. Otherwise a concurrent memtable switch could clear the
         // request and leave later writes below the returned position unflushed.
-        let tail = shared.log.with_lock(|tail| tail);
+        let tail = inner.log.with_lock(|tail| tail);
         match table {
-            Some(table) => shared.flushes.request([&shared.tables.get(table)?]),
-            None => shared.flushes.request(shared.tables.load().values()),
+            Some(table) => inner.flushes.request([&inner.tables.get(table)?]),
+            None => inner.flushes.request(inner.tables.load().values()),
         }
         Ok(tail)
     }
 
     /// Returns whether all writes before `position` are in SSTables.
     pub fn is_flushed(&self, table: Option<TableId>, position: LogPosition) -> bool {
-        let tables = self.shared.tables.load();
+        let tables = self.inner.tables.load();
         let mut selected = tables.values().filter(|t| table.is_none_or(|table| table == t.id));
         selected.all(|table| table.view.load().is_flushed(position))
     }
@@ -499,7 +499,7 @@ impl Engine {
     /// Each table's SSTables are hard-linked into the directory paired with it, which must exist
     /// and be empty. Blocks on disk I/O.
     pub fn begin_snapshot(&self, targets: &[(TableId, PathBuf)]) -> Result<Snapshot> {
-        self.shared.begin_snapshot(targets)
+        self.inner.begin_snapshot(targets)
     }
 
     /// Rejects writes and table changes until the engine is reopened. Reads and background work
@@ -508,12 +508,12 @@ impl Engine {
     /// Writes already in flight may still be applied, so keep flushing until `is_flushed` stays
     /// true.
     pub fn drain(&self) {
-        self.shared.lifecycle.drain();
+        self.inner.lifecycle.drain();
     }
 
     /// Whether [`Engine::drain`] has been called.
     pub fn is_drained(&self) -> bool {
-        self.shared.lifecycle.is_drained()
+        self.inner.lifecycle.is_drained()
     }
 
     /// Returns the SSTables known to be corrupt: those that could not be opened, and those in which
@@ -521,7 +521,7 @@ impl Engine {
     ///
     /// Only reads that need the corrupt data fail.
     pub fn corrupt_sstables(&self) -> Vec<CorruptSsTable> {
-        self.shared.tables.load().values().flat_map(|table| table.corrupt_sstables()).collect()
+        self.inner.tables.load().values().flat_map(|table| table.corrupt_sstables()).collect()
     }
 
     /// Removes a corrupt SSTable from its table and returns the path where the file is preserved.
@@ -534,79 +534,79 @@ impl Engine {
     /// Fails without changing the table if no table has this file, the file is intact, or an I/O
     /// error occurs.
     pub fn quarantine(&self, file: &str) -> Result<PathBuf> {
-        self.shared.quarantine(file)
+        self.inner.quarantine(file)
     }
 
     /// Requests background verification of every byte of a table's SSTables. Corruption is reported
     /// by [`Engine::corrupt_sstables`].
     pub fn verify(&self, table: TableId) -> Result<()> {
-        self.shared.lifecycle.check_not_closed()?;
-        let table = self.shared.tables.get(table)?;
+        self.inner.lifecycle.check_not_closed()?;
+        let table = self.inner.tables.get(table)?;
         let state = &mut table.compactions().verification;
         if *state == VerificationState::Idle {
             *state = VerificationState::Requested;
-            self.shared.verify_signal.notify_all();
+            self.inner.verify_signal.notify_all();
         }
         Ok(())
     }
 
     /// Returns whether verification of the table is pending or running.
     pub fn is_verifying(&self, table: TableId) -> bool {
-        let table = self.shared.tables.get(table);
+        let table = self.inner.tables.get(table);
         table.is_ok_and(|table| table.compactions().verification != VerificationState::Idle)
     }
 
     /// Accepts the current wall clock time, which resumes tombstone purging after a clock jump.
     pub fn trust_clock(&self) {
-        self.shared.trusted_clock.trust();
+        self.inner.trusted_clock.trust();
     }
 
     /// Returns the ids of all open tables in ascending order.
     pub fn tables(&self) -> Vec<TableId> {
-        self.shared.tables.load().keys().copied().collect()
+        self.inner.tables.load().keys().copied().collect()
     }
 
     /// Returns the engine's metrics.
     pub fn metrics(&self) -> &Metrics {
-        let shared = &self.shared;
-        shared.metrics.memtable_bytes_now.set(shared.memory.bytes() as u64);
+        let inner = &self.inner;
+        inner.metrics.memtable_bytes_now.set(inner.memory.bytes() as u64);
         let corrupt_count = |table: &Arc<Table>| {
             (table.view.load().unreadable.len() + table.corruption.count()) as u64
         };
-        shared
+        inner
             .metrics
             .sstables_corrupt_now
-            .set(shared.tables.load().values().map(corrupt_count).sum());
-        shared.metrics.clock_jumps_now.set(shared.trusted_clock.jumps());
-        &shared.metrics
+            .set(inner.tables.load().values().map(corrupt_count).sum());
+        inner.metrics.clock_jumps_now.set(inner.trusted_clock.jumps());
+        &inner.metrics
     }
 
     /// Returns the commit log corruption that the options allowed replay to skip, in log order.
     /// Each error describes the data that may be lost.
     pub fn log_corruption(&self) -> &[Error] {
-        self.shared.log_corruption.get().map_or(&[], Vec::as_slice)
+        self.inner.log_corruption.get().map_or(&[], Vec::as_slice)
     }
 
     /// Returns the fatal error, if any, that makes the engine reject writes until it is reopened.
     pub fn failure(&self) -> Option<Arc<Error>> {
-        self.shared.lifecycle.failure().or_else(|| self.shared.log.failed())
+        self.inner.lifecycle.failure().or_else(|| self.inner.log.failure())
     }
 
     /// Returns whether memtable space is exhausted until a flush completes.
     pub fn is_memory_full(&self) -> bool {
-        self.shared.memory.is_full()
+        self.inner.memory.is_full()
     }
 
     /// Returns the signal notified when memtable space is freed, a flush or compaction ends or
     /// fails, or the engine closes.
     pub fn progress_signal(&self) -> &Signal {
-        &self.shared.memory.progress_signal
+        &self.inner.memory.progress_signal
     }
 
     /// Returns the disk-full error if writes are being rejected, or soon will be, for lack of disk
     /// space. Writes resume automatically once space is available.
     pub fn disk_full(&self) -> Option<Arc<Error>> {
-        self.shared.disk_full()
+        self.inner.disk_full()
     }
 
     /// Stops background work, rejects further writes, syncs the commit log and releases the
@@ -615,21 +615,21 @@ impl Engine {
     /// Does not flush memtables, since replay is fast. Waits for job steps running on other
     /// threads.
     pub fn close(&self) -> Result<()> {
-        let shared = &self.shared;
-        if !shared.lifecycle.begin_close() {
+        let inner = &self.inner;
+        if !inner.lifecycle.begin_close() {
             return Ok(());
         }
-        shared.flushes.signal.notify_all();
-        shared.compactions.signal.notify_all();
-        shared.verify_signal.notify_all();
-        shared.memory.progress_signal.notify_all();
-        let _exclusive = shared.lifecycle.exclude_writers();
-        let closed = shared.log.close().and_then(|()| {
+        inner.flushes.signal.notify_all();
+        inner.compactions.signal.notify_all();
+        inner.verify_signal.notify_all();
+        inner.memory.progress_signal.notify_all();
+        let _exclusive = inner.lifecycle.exclude_writers();
+        let result = inner.log.close().and_then(|()| {
             // Record the segment list to detect files that go missing before the next open.
-            let files = open::log_files(shared.manifest.directory())?;
-            shared.commit(vec![Edit::LogClosed { files }])
+            let files = open::log_files(inner.manifest.directory())?;
+            inner.commit(vec![Edit::LogClosed { files }])
         });
-        shared.manifest.directory().release();
-        closed
+        inner.manifest.directory().unlock();
+        result
     }
 }

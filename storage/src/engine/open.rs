@@ -42,34 +42,34 @@ pub(super) fn open(
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     random: Arc<dyn Random>,
-    listed: &[(TableId, KeyspaceId, TableOptions)],
+    listed_tables: &[(TableId, KeyspaceId, TableOptions)],
 ) -> Result<Arc<EngineInner>> {
     let manifest = Arc::new(Manifest::open(disk.clone(), &options.dir, random.clone())?);
-    create_new_tables(&manifest, listed)?;
+    create_new_tables(&manifest, listed_tables)?;
     if options.drop_unlisted_tables {
-        drop_unlisted_tables(&manifest, listed)?;
+        drop_unlisted_tables(&manifest, listed_tables)?;
     }
     let metrics = Metrics::default();
     let cache = BlockCache::new(options.block_cache_bytes as u64);
     let memory = MemtablePool::new(&options);
     let mut tables = Tables::new();
-    for (id, keyspace, table_options) in listed {
+    for (id, keyspace, table_options) in listed_tables {
         let (files, unreadable) = open_files(&manifest, *id, &cache)
             .map_err(|error| error.in_table(table_options.display_name(*id)))?;
-        let active = memory.new_generation(*id, LogPosition::START);
+        let active = memory.new_memtable(*id, LogPosition::START);
         let table = Table::new(*id, *keyspace, table_options.clone(), active, files, unreadable);
         tables.insert(*id, table);
     }
     let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
     remove_garbage(&manifest, &metrics, &tables)?;
     let state = manifest.state();
-    let (gap, jump) = (options.clock_gap_max_seconds, options.clock_jump_max_seconds);
-    let shared = Arc::new(EngineInner {
+    let (gap_max, jump_max) = (options.clock_gap_max_seconds, options.clock_jump_max_seconds);
+    let inner = Arc::new(EngineInner {
         flushes: FlushScheduler::new(&options, clock.clone()),
         compactions: CompactionScheduler::new(clock.clone()),
         disk_space: DiskSpace::new(manifest.clone(), memory.clone(), options.segment_bytes),
         options,
-        trusted_clock: TrustedClock::new(clock.clone(), state.time, gap, jump),
+        trusted_clock: TrustedClock::new(clock.clone(), state.trusted_time, gap_max, jump_max),
         clock,
         log,
         manifest,
@@ -81,43 +81,43 @@ pub(super) fn open(
         verify_signal: Signal::new(),
         log_corruption: OnceLock::new(),
     });
-    let corruption = replay(&shared, log_replay, &state)?;
+    let corruption = replay(&inner, log_replay, &state)?;
     // Cannot fail: the engine is not shared yet.
-    let _ = shared.log_corruption.set(corruption);
-    shared.recycle_log()?;
-    Ok(shared)
+    let _ = inner.log_corruption.set(corruption);
+    inner.recycle_log()?;
+    Ok(inner)
 }
 
 /// Adds tables that are missing from the manifest.
 fn create_new_tables(
     manifest: &Manifest,
-    listed: &[(TableId, KeyspaceId, TableOptions)],
+    listed_tables: &[(TableId, KeyspaceId, TableOptions)],
 ) -> Result<()> {
     let state = manifest.state();
     let directory = manifest.directory();
     let create_dir = |path: &Path| {
-        let created = directory.disk.create_dir_all(path);
-        created.map_err(|error| Error::io("creating a directory", path, error))
+        let result = directory.disk.create_dir_all(path);
+        result.map_err(|error| Error::io("creating a directory", path, error))
     };
     let sync = |path: &Path| {
-        let synced = directory.disk.sync_dir(path);
-        synced.map_err(|error| Error::io("syncing a directory", path, error))
+        let result = directory.disk.sync_dir(path);
+        result.map_err(|error| Error::io("syncing a directory", path, error))
     };
-    create_dir(&directory.tables())?;
+    create_dir(&directory.tables_dir())?;
     let position = state.last_position();
     let mut edits = Vec::new();
-    for (id, keyspace, options) in listed {
+    for (id, keyspace, options) in listed_tables {
         if state.dropped.contains_key(id) {
             return Err(
                 Error::invalid("the table was already dropped").in_table(options.display_name(*id))
             );
         }
         if !state.tables.contains_key(id) {
-            create_dir(&directory.table(*id))?;
+            create_dir(&directory.table_dir(*id))?;
             edits.push(Edit::CreateTable { table: *id, keyspace: *keyspace, position });
         }
     }
-    sync(&directory.tables())?;
+    sync(&directory.tables_dir())?;
     sync(&directory.path)?;
     if edits.is_empty() { Ok(()) } else { manifest.commit(&edits) }
 }
@@ -125,13 +125,14 @@ fn create_new_tables(
 /// Marks unlisted tables as dropped. `remove_garbage` deletes their files.
 fn drop_unlisted_tables(
     manifest: &Manifest,
-    listed: &[(TableId, KeyspaceId, TableOptions)],
+    listed_tables: &[(TableId, KeyspaceId, TableOptions)],
 ) -> Result<()> {
     let state = manifest.state();
     let position = state.last_position();
-    let is_listed = |id: &TableId| listed.iter().any(|(listed, _, _)| listed == id);
-    let unlisted = state.tables.keys().filter(|id| !is_listed(id));
-    let edits: Vec<Edit> = unlisted.map(|&table| Edit::DropTable { table, position }).collect();
+    let is_listed =
+        |id: &TableId| listed_tables.iter().any(|(listed_tables, _, _)| listed_tables == id);
+    let unlisted_ids = state.tables.keys().filter(|id| !is_listed(id));
+    let edits: Vec<Edit> = unlisted_ids.map(|&table| Edit::DropTable { table, position }).collect();
     if edits.is_empty() { Ok(()) } else { manifest.commit(&edits) }
 }
 
@@ -144,14 +145,14 @@ fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result
     let Some(table_state) = state.tables.get(&table) else { return Ok(OpenedSsTables::default()) };
     let directory = manifest.directory();
     let (mut files, mut unreadable) = OpenedSsTables::default();
-    if !table_state.sstables.is_empty() && !directory.exists(&directory.table(table))? {
+    if !table_state.sstables.is_empty() && !directory.exists(&directory.table_dir(table))? {
         let message = "table directory is missing with all of its SSTables; check that the volume is \
             mounted";
-        return Err(Error::corrupt(message).at_file(&directory.table(table), None));
+        return Err(Error::corrupt(message).at_file(&directory.table_dir(table), None));
     }
     for (id, SsTableState { file_bytes, tokens }) in &table_state.sstables {
-        let path = directory.table(table).join(file_name(*id));
-        let opened = SsTable::open(directory.disk.as_ref(), &path, cache).and_then(|file| {
+        let path = directory.table_dir(table).join(file_name(*id));
+        let open_result = SsTable::open(directory.disk.as_ref(), &path, cache).and_then(|file| {
             let matches_manifest = file.id() == *id
                 && file.header().table == table
                 && file.file_bytes() == *file_bytes;
@@ -162,7 +163,7 @@ fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result
                 Err(Error::corrupt(message).at_file(&path, None))
             }
         });
-        match opened {
+        match open_result {
             Ok(file) => files.push(file),
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {
                 unreadable.push(UnreadableSsTable::new(*id, path, *file_bytes, *tokens, &error));
@@ -179,12 +180,12 @@ fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result
 fn remove_garbage(manifest: &Manifest, metrics: &Metrics, tables: &Tables) -> Result<()> {
     let state = manifest.state();
     let directory = manifest.directory();
-    for entry in list(directory, &directory.tables())? {
+    for entry in list_dir(directory, &directory.tables_dir())? {
         let Some(table) = parse_table(&entry) else { continue };
-        let path = directory.table(table);
+        let path = directory.table_dir(table);
         if state.dropped.contains_key(&table) {
-            let removed = directory.disk.remove_dir_all(&path);
-            removed.map_err(|e| Error::io("removing a dropped table", &path, e))?;
+            let result = directory.disk.remove_dir_all(&path);
+            result.map_err(|e| Error::io("removing a dropped table", &path, e))?;
             metrics.orphans_removed.add(1);
             continue;
         }
@@ -193,11 +194,11 @@ fn remove_garbage(manifest: &Manifest, metrics: &Metrics, tables: &Tables) -> Re
         if has_unreadable {
             continue;
         }
-        for file in list(directory, &path)? {
+        for file in list_dir(directory, &path)? {
             if is_orphan(&state, table, &file.name) {
                 let path = path.join(&file.name);
-                let removed = directory.disk.remove(&path);
-                removed.map_err(|e| Error::io("removing an orphan", &path, e))?;
+                let result = directory.disk.remove(&path);
+                result.map_err(|e| Error::io("removing an orphan", &path, e))?;
                 metrics.orphans_removed.add(1);
             }
         }
@@ -205,7 +206,7 @@ fn remove_garbage(manifest: &Manifest, metrics: &Metrics, tables: &Tables) -> Re
     Ok(())
 }
 
-fn list(directory: &Directory, path: &Path) -> Result<Vec<Entry>> {
+fn list_dir(directory: &Directory, path: &Path) -> Result<Vec<Entry>> {
     directory.disk.list(path).map_err(|error| Error::io("listing a directory", path, error))
 }
 
@@ -216,10 +217,10 @@ fn parse_table(entry: &Entry) -> Option<TableId> {
 
 /// Returns whether a file was written by this directory's engine but is not part of the table.
 fn is_orphan(state: &ManifestState, table: TableId, name: &str) -> bool {
-    let finished = name.strip_suffix(UNFINISHED_SUFFIX).unwrap_or(name);
-    let Some(id) = parse_file_name(finished) else { return false };
+    let base_name = name.strip_suffix(UNFINISHED_SUFFIX).unwrap_or(name);
+    let Some(id) = parse_file_name(base_name) else { return false };
     let is_live = state.tables.get(&table).is_some_and(|t| t.sstables.contains_key(&id));
-    let is_unfinished = finished.len() != name.len();
+    let is_unfinished = base_name.len() != name.len();
     state.is_own_id(&id) && (is_unfinished || !is_live)
 }
 
@@ -232,7 +233,7 @@ fn open_log(
 ) -> Result<(CommitLog, Replay)> {
     let state = manifest.state();
     let directory = manifest.directory();
-    let path = directory.log();
+    let path = directory.log_dir();
     if state.has_log && !directory.exists(&path)? {
         return Err(Error::corrupt("the commit log is missing").at_file(&path, None));
     }
@@ -247,9 +248,9 @@ fn open_log(
         // Clear the list, since segments may be recycled from now on.
         manifest.commit(&[Edit::LogClosed { files: Vec::new() }])?;
     }
-    let io = |error| Error::io("creating the commit log's directory", &path, error);
-    disk.create_dir_all(&path).map_err(io)?;
-    disk.sync_dir(&directory.path).map_err(io)?;
+    let io_error = |error| Error::io("creating the commit log's directory", &path, error);
+    disk.create_dir_all(&path).map_err(io_error)?;
+    disk.sync_dir(&directory.path).map_err(io_error)?;
     let log_options = LogOptions {
         segment_bytes: options.segment_bytes,
         durability: options.durability,
@@ -260,21 +261,21 @@ fn open_log(
         ..LogOptions::default()
     };
     let disk = fault_injection::log_disk(options, disk);
-    let opened = CommitLog::open(disk, &path, &log_options, random, clock)?;
+    let log_and_replay = CommitLog::open(disk, &path, &log_options, random, clock)?;
     if !state.has_log {
         manifest.commit(&[Edit::LogCreated])?;
     }
-    let positions = opened.0.gaps();
+    let positions = log_and_replay.0.gaps();
     if !positions.is_subset(&state.log_gaps) {
         // Record skipped segments as gaps, so that they are not reported again.
         manifest.commit(&[Edit::LogGaps { positions }])?;
     }
-    Ok(opened)
+    Ok(log_and_replay)
 }
 
 /// Lists the commit log's segment files, excluding spares.
 pub(super) fn log_files(directory: &Directory) -> Result<Vec<String>> {
-    let entries = list(directory, &directory.log())?;
+    let entries = list_dir(directory, &directory.log_dir())?;
     let segments = entries.into_iter().filter(|entry| entry.name.starts_with("segment-"));
     Ok(segments.map(|entry| entry.name).collect())
 }

@@ -1,7 +1,7 @@
 //! Per-table operation counts and latencies.
 //!
-//! Every operation is counted. Timing one takes two clock reads, about a tenth of the cost of a
-//! small write, so latency is sampled at one in [`SAMPLE_INTERVAL`].
+//! Every operation is counted. Timing an operation takes two clock reads, about a tenth of the cost
+//! of a small write, so only one in [`SAMPLE_INTERVAL`] is timed.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use super::Table;
 use crate::read::Partitions;
 
 /// Number of initial operations that are all timed before sampling starts.
-const UNSAMPLED_OPERATIONS: u64 = 64;
+const ALWAYS_TIMED_OPERATIONS: u64 = 64;
 const SAMPLE_INTERVAL: u32 = 16;
 
 /// Stats for one kind of operation on one table.
@@ -52,10 +52,10 @@ impl OperationStats {
     /// Starts timing the next operation if it is selected for sampling.
     #[inline]
     pub(crate) fn start_sample(&self, clock: &dyn Clock) -> Option<LatencySample> {
-        let before = self.count.load(Ordering::Relaxed);
-        let weight = match before {
-            ..UNSAMPLED_OPERATIONS => 1,
-            _ if before.is_multiple_of(u64::from(SAMPLE_INTERVAL)) => SAMPLE_INTERVAL,
+        let count = self.count.load(Ordering::Relaxed);
+        let weight = match count {
+            ..ALWAYS_TIMED_OPERATIONS => 1,
+            _ if count.is_multiple_of(u64::from(SAMPLE_INTERVAL)) => SAMPLE_INTERVAL,
             _ => return None,
         };
         Some(LatencySample { started_at: clock.monotonic(), weight })
@@ -71,23 +71,23 @@ impl OperationStats {
     }
 
     pub(crate) fn finish_sample(&self, sample: LatencySample, now: Duration) {
-        let recent =
+        let histogram =
             self.latency.get_or_init(|| Box::new(DecayingHistogram::new(sample.started_at)));
         let latency = now.saturating_sub(sample.started_at);
-        recent.record_duration(latency, sample.weight, now);
+        histogram.record_duration(latency, sample.weight, now);
     }
 
     fn record_sstables_read(&self, sstables: usize, sample: LatencySample, now: Duration) {
-        let recent =
+        let histogram =
             self.sstables.get_or_init(|| Box::new(DecayingHistogram::new(sample.started_at)));
-        recent.record(sstables as u64, sample.weight, now);
+        histogram.record(sstables as u64, sample.weight, now);
     }
 }
 
 impl Table {
     fn read_stats_for(&self, partitions: &Partitions) -> &OperationStats {
         match partitions {
-            Partitions::One(_) | Partitions::Many(_) => &self.reads,
+            Partitions::Single(_) | Partitions::Many(_) => &self.reads,
             Partitions::Range { .. } => &self.scans,
         }
     }
@@ -120,7 +120,7 @@ impl Table {
         let Some(sample) = std::mem::take(tracker).sample else { return };
         let (reads, now) = (self.read_stats_for(partitions), clock.monotonic());
         reads.finish_sample(sample, now);
-        if matches!(partitions, Partitions::One(_)) {
+        if matches!(partitions, Partitions::Single(_)) {
             reads.record_sstables_read(sstables, sample, now);
         }
     }
@@ -143,8 +143,8 @@ pub struct TableLatencies {
 
 impl TableLatencies {
     pub(super) fn for_table(table: &Table, now: Duration) -> TableLatencies {
-        let summarize = |recent: &OnceLock<Box<DecayingHistogram>>| {
-            recent.get().map(|recent| recent.snapshot(now)).unwrap_or_default()
+        let summarize = |histogram: &OnceLock<Box<DecayingHistogram>>| {
+            histogram.get().map(|histogram| histogram.snapshot(now)).unwrap_or_default()
         };
         TableLatencies {
             read: summarize(&table.reads.latency),

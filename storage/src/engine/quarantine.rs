@@ -16,11 +16,12 @@ impl EngineInner {
         let _close_guard = self.lifecycle.block_close();
         self.lifecycle.check_not_closed()?;
         let (table, id) = self.tables.find_sstable(file)?;
-        let open = table.view.load().sstables().iter().find(|file| file.id() == id).cloned();
-        if let Some(file) = &open {
+        let readable_sstable =
+            table.view.load().sstables().iter().find(|file| file.id() == id).cloned();
+        if let Some(file) = &readable_sstable {
             ensure_corrupt(&table, file)?;
         }
-        let change = table.lock_for_change();
+        let change_guard = table.lock_view();
         let view = table.view.load_full();
         if !view.contains(id) {
             let message = format!("SSTable {} is no longer live", file_name(id));
@@ -28,15 +29,15 @@ impl EngineInner {
         }
         let (path, quarantine_path) = self.link_into_quarantine(table.id, id)?;
         self.commit(vec![Edit::Quarantine { table: table.id, id }])?;
-        table.install_compaction(&change, &[id], &[]);
-        drop(change);
-        if let Some(file) = open {
+        table.install_compaction(&change_guard, &[id], &[]);
+        drop(change_guard);
+        if let Some(file) = readable_sstable {
             self.cache.evict_table(file.handle());
         }
         let directory = self.manifest.directory();
         if directory.exists(&path)? {
-            let removed = directory.disk.remove(&path);
-            removed.map_err(|e| Error::io("removing a quarantined SSTable", &path, e))?;
+            let result = directory.disk.remove(&path);
+            result.map_err(|e| Error::io("removing a quarantined SSTable", &path, e))?;
         }
         self.compactions.schedule(&table);
         Ok(quarantine_path)
@@ -47,18 +48,19 @@ impl EngineInner {
     fn link_into_quarantine(&self, table: TableId, id: SsTableId) -> Result<(PathBuf, PathBuf)> {
         let directory = self.manifest.directory();
         let disk = &directory.disk;
-        let (from, dir) = (directory.table(table).join(file_name(id)), directory.quarantine(table));
+        let (from, dir) =
+            (directory.table_dir(table).join(file_name(id)), directory.quarantine_dir(table));
         let to = dir.join(file_name(id));
-        let io = |error| Error::io("quarantining a corrupt SSTable", &to, error);
-        disk.create_dir_all(&dir).map_err(io)?;
+        let io_error = |error| Error::io("quarantining a corrupt SSTable", &to, error);
+        disk.create_dir_all(&dir).map_err(io_error)?;
         // An interrupted attempt may have linked it already.
         if directory.exists(&from)? && !directory.exists(&to)? {
-            // Fall back to a rename without hard link support. At worst a crash turns a corrupt
-            // file into a missing one.
-            disk.hard_link(&from, &to).or_else(|_| disk.rename(&from, &to)).map_err(io)?;
+            // Fall back to a rename if hard links are unsupported. At worst, a crash turns a
+            // corrupt file into a missing one.
+            disk.hard_link(&from, &to).or_else(|_| disk.rename(&from, &to)).map_err(io_error)?;
         }
         for dir in dir.ancestors().take(3) {
-            disk.sync_dir(dir).map_err(io)?;
+            disk.sync_dir(dir).map_err(io_error)?;
         }
         Ok((from, to))
     }

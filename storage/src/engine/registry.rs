@@ -46,9 +46,9 @@ impl TableRegistry {
     }
 
     /// Replaces the map. Requires the DDL lock.
-    pub(super) fn update(&self, _: &MutexGuard<'_, ()>, change: impl FnOnce(&mut Tables)) {
+    pub(super) fn update(&self, _: &MutexGuard<'_, ()>, modify: impl FnOnce(&mut Tables)) {
         let mut tables = Tables::clone(&self.load());
-        change(&mut tables);
+        modify(&mut tables);
         self.tables.store(Arc::new(tables));
     }
 

@@ -40,8 +40,9 @@ pub fn restore(
     // The new log must start after every position that the SSTables refer to.
     let mut position = LogPosition::START;
     for (table, _, files) in tables {
-        let to = manifest.directory().table(*table);
-        disk.create_dir_all(&to).map_err(|e| Error::io("creating a directory", &to, e))?;
+        let table_dir = manifest.directory().table_dir(*table);
+        disk.create_dir_all(&table_dir)
+            .map_err(|e| Error::io("creating a directory", &table_dir, e))?;
         for path in files {
             let file = SsTable::open(disk.as_ref(), path, &cache)?;
             if file.header().table != *table {
@@ -53,24 +54,24 @@ pub fn restore(
             file.verify().map_err(|error| error.context("verifying a snapshot file"))?;
             let ends = file.header().log_intervals.iter().map(|(_, end)| *end);
             position = position.max(ends.max().unwrap_or_default());
-            link_or_copy(disk.as_ref(), path, &to.join(file_name(file.id())))?;
+            link_or_copy(disk.as_ref(), path, &table_dir.join(file_name(file.id())))?;
             edits.extend(sstable_added_edits(*table, &file));
         }
-        sync(disk.as_ref(), &to)?;
+        sync(disk.as_ref(), &table_dir)?;
     }
     sync_parents(disk.as_ref(), manifest.directory())?;
-    let created = tables.iter().map(|(table, keyspace, _)| Edit::CreateTable {
+    let create_edits = tables.iter().map(|(table, keyspace, _)| Edit::CreateTable {
         table: *table,
         keyspace: *keyspace,
         position,
     });
-    manifest.commit(&created.chain(edits).collect::<Vec<_>>())
+    manifest.commit(&create_edits.chain(edits).collect::<Vec<_>>())
 }
 
 fn sync_parents(disk: &dyn Disk, directory: &Directory) -> Result<()> {
-    disk.create_dir_all(&directory.tables())
-        .map_err(|e| Error::io("creating a directory", &directory.tables(), e))?;
-    sync(disk, &directory.tables())?;
+    disk.create_dir_all(&directory.tables_dir())
+        .map_err(|e| Error::io("creating a directory", &directory.tables_dir(), e))?;
+    sync(disk, &directory.tables_dir())?;
     sync(disk, &directory.path)
 }
 
@@ -83,16 +84,16 @@ fn link_or_copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
         return Ok(());
     }
     // The target is on another file system, or hard links are unsupported.
-    let io = |error| Error::io("copying a snapshot file", to, error);
-    let source = disk.open(from).map_err(io)?;
-    let target = disk.create(to).map_err(io)?;
+    let io_error = |error| Error::io("copying a snapshot file", to, error);
+    let source = disk.open(from).map_err(io_error)?;
+    let target = disk.create(to).map_err(io_error)?;
     let mut buffer = vec![0; COPY_BUFFER_BYTES];
     let mut offset = 0;
     loop {
-        let read = source.read_at(offset, &mut buffer).map_err(io)?;
-        let Some(bytes) = buffer.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
-        target.write_all_at(offset, bytes).map_err(io)?;
-        offset += read as u64;
+        let bytes_read = source.read_at(offset, &mut buffer).map_err(io_error)?;
+        let Some(bytes) = buffer.get(..bytes_read).filter(|bytes| !bytes.is_empty()) else { break };
+        target.write_all_at(offset, bytes).map_err(io_error)?;
+        offset += bytes_read as u64;
     }
-    target.sync_data().map_err(io)
+    target.sync_data().map_err(io_error)
 }

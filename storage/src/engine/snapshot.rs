@@ -2,7 +2,7 @@
 //!
 //! All memtables are switched under a single acquisition of the append lock, so a record is in the
 //! snapshot of every table it touches or of none. The flush that installs a table's last
-//! pre-snapshot memtable also links the files. It holds the table's change lock, so no newer
+//! pre-snapshot memtable also links the files. It holds the table's view lock, so no newer
 //! SSTable can be installed first. Compaction in the meantime changes the set of files but not
 //! their contents.
 //!
@@ -32,21 +32,21 @@ pub struct SnapshotFile {
 
 /// A snapshot in progress. Call [`Snapshot::poll`] until it completes.
 pub struct Snapshot {
-    shared: Arc<EngineInner>,
+    inner: Arc<EngineInner>,
     position: LogPosition,
-    pins: Vec<(Arc<Table>, Arc<SnapshotPin>)>,
+    table_snapshots: Vec<(Arc<Table>, Arc<PendingTableSnapshot>)>,
 }
 
 /// One table's part of a snapshot, pending until its files are linked.
-pub(super) struct SnapshotPin {
+pub(super) struct PendingTableSnapshot {
     position: LogPosition,
     dir: PathBuf,
-    linked: Mutex<Option<Result<Vec<SnapshotFile>>>>,
+    result: Mutex<Option<Result<Vec<SnapshotFile>>>>,
 }
 
-impl SnapshotPin {
-    fn linked(&self) -> MutexGuard<'_, Option<Result<Vec<SnapshotFile>>>> {
-        self.linked.lock()
+impl PendingTableSnapshot {
+    fn result(&self) -> MutexGuard<'_, Option<Result<Vec<SnapshotFile>>>> {
+        self.result.lock()
     }
 }
 
@@ -64,29 +64,32 @@ impl EngineInner {
         tables.sort_by_key(|(table, _)| table.id);
         tables.dedup_by_key(|(table, _)| table.id);
         // Lock in id order, so that concurrent snapshots cannot deadlock.
-        let changes: Vec<_> = tables.iter().map(|(table, _)| table.lock_for_change()).collect();
+        let change_guards: Vec<_> = tables.iter().map(|(table, _)| table.lock_view()).collect();
         let position = self.log.with_lock(|tail| {
-            for ((table, _), change) in tables.iter().zip(&changes) {
+            for ((table, _), change_guard) in tables.iter().zip(&change_guards) {
                 let view = table.view.load();
                 // If older memtables are still flushing, switch even an empty one. Otherwise it
                 // would receive later writes and be included in the snapshot along with them.
-                let would_wait = !view.flushing.is_empty() && view.active.start < tail;
-                if !view.active.is_idle() || would_wait {
-                    table.switch(change, self.memory.new_generation(table.id, tail));
+                let has_older_memtables = !view.flushing.is_empty() && view.active.start < tail;
+                if !view.active.is_idle() || has_older_memtables {
+                    table.switch_memtable(change_guard, self.memory.new_memtable(table.id, tail));
                 }
             }
             tail
         });
-        let mut pins = Vec::with_capacity(tables.len());
-        for ((table, dir), change) in tables.iter().zip(changes) {
-            let pin =
-                Arc::new(SnapshotPin { position, dir: dir.clone(), linked: Mutex::new(None) });
-            table.pins().push(pin.clone());
-            table.link_pins(&change, self.manifest.directory().disk.as_ref());
-            pins.push((table.clone(), pin));
+        let mut table_snapshots = Vec::with_capacity(tables.len());
+        for ((table, dir), change_guard) in tables.iter().zip(change_guards) {
+            let table_snapshot = Arc::new(PendingTableSnapshot {
+                position,
+                dir: dir.clone(),
+                result: Mutex::new(None),
+            });
+            table.pending_snapshots().push(table_snapshot.clone());
+            table.link_ready_snapshots(&change_guard, self.manifest.directory().disk.as_ref());
+            table_snapshots.push((table.clone(), table_snapshot));
         }
         self.flushes.signal.notify_all();
-        Ok(Snapshot { shared: self.clone(), position, pins })
+        Ok(Snapshot { inner: self.clone(), position, table_snapshots })
     }
 }
 
@@ -105,20 +108,20 @@ impl Snapshot {
     /// The snapshot is then unusable.
     pub fn poll(&self) -> Option<Result<Vec<SnapshotFile>>> {
         let mut files = Vec::new();
-        for (table, pin) in &self.pins {
-            match &*pin.linked() {
-                Some(Ok(linked)) => files.extend(linked.iter().cloned()),
+        for (table, table_snapshot) in &self.table_snapshots {
+            match &*table_snapshot.result() {
+                Some(Ok(linked_files)) => files.extend(linked_files.iter().cloned()),
                 Some(Err(error)) => {
                     return Some(Err(
                         Error::new(error.kind(), error.to_string()).in_table(table.name())
                     ));
                 }
-                None if self.shared.flushes.has_failed(table.id) => {
+                None if self.inner.flushes.has_failed(table.id) => {
                     let message = "snapshot failed because a required flush failed; see the log for the \
                         cause";
                     return Some(Err(Error::new(ErrorKind::Io, message).in_table(table.name())));
                 }
-                None if self.shared.lifecycle.is_closed() => {
+                None if self.inner.lifecycle.is_closed() => {
                     return Some(Err(Error::new(ErrorKind::Closed, "the engine is closed")));
                 }
                 None => return None,
@@ -130,50 +133,52 @@ impl Snapshot {
 
 impl Drop for Snapshot {
     fn drop(&mut self) {
-        for (table, pin) in &self.pins {
-            table.pins().retain(|other| !Arc::ptr_eq(other, pin));
+        for (table, table_snapshot) in &self.table_snapshots {
+            table.pending_snapshots().retain(|other| !Arc::ptr_eq(other, table_snapshot));
         }
     }
 }
 
 impl Table {
-    /// Links the files of every snapshot whose memtables are now flushed. Requires the change lock.
-    pub(super) fn link_pins(&self, _: &MutexGuard<'_, ()>, disk: &dyn Disk) {
-        let mut pins = self.pins();
-        if pins.is_empty() {
+    /// Links the files of every snapshot whose memtables are now flushed. Requires the view lock.
+    pub(super) fn link_ready_snapshots(&self, _: &MutexGuard<'_, ()>, disk: &dyn Disk) {
+        let mut pending_snapshots = self.pending_snapshots();
+        if pending_snapshots.is_empty() {
             return;
         }
         let view = self.view.load();
-        pins.retain(|pin| {
-            let is_pending = view.flushing.iter().any(|generation| generation.start < pin.position);
+        pending_snapshots.retain(|table_snapshot| {
+            let is_pending =
+                view.flushing.iter().any(|handle| handle.start < table_snapshot.position);
             if !is_pending {
-                *pin.linked() = Some(link_all(disk, self.id, &pin.dir, &view));
+                *table_snapshot.result() =
+                    Some(link_sstables(disk, self.id, &table_snapshot.dir, &view));
             }
             is_pending
         });
     }
 
     /// Fails the pending snapshots after the table's memtables were discarded.
-    pub(super) fn abandon_pins(&self) {
-        for pin in self.pins().drain(..) {
+    pub(super) fn fail_pending_snapshots(&self) {
+        for table_snapshot in self.pending_snapshots().drain(..) {
             let message = "the table was truncated or dropped during the snapshot";
-            *pin.linked() = Some(Err(Error::invalid(message)));
+            *table_snapshot.result() = Some(Err(Error::invalid(message)));
         }
     }
 }
 
-fn link_all(
+fn link_sstables(
     disk: &dyn Disk,
     table: TableId,
     dir: &Path,
     view: &TableView,
 ) -> Result<Vec<SnapshotFile>> {
-    let open = view.sstables().iter().map(|file| (file.id(), file.path(), file.file_bytes()));
+    let readable = view.sstables().iter().map(|file| (file.id(), file.path(), file.file_bytes()));
     // Include unreadable files, since they may still be recoverable.
     let unreadable = view.unreadable.iter();
     let unreadable = unreadable.map(|file| (file.id, file.path.as_path(), file.file_bytes));
     let mut files = Vec::with_capacity(view.sstables().len());
-    for (id, from, bytes) in open.chain(unreadable) {
+    for (id, from, bytes) in readable.chain(unreadable) {
         let path = dir.join(crate::sstable::file_name(id));
         disk.hard_link(from, &path)
             .map_err(|error| Error::io("linking an SSTable into a snapshot", from, error))?;

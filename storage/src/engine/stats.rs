@@ -50,76 +50,76 @@ pub struct TableStats {
 impl Engine {
     /// Returns the file names and sizes of a table's SSTables.
     pub fn table_files(&self, table: TableId) -> Vec<(String, u64)> {
-        let Ok(table) = self.shared.tables.get(table) else { return Vec::new() };
+        let Ok(table) = self.inner.tables.get(table) else { return Vec::new() };
         let view = table.view.load();
-        let open = view.sstables().iter().map(|file| (file.id(), file.file_bytes()));
+        let readable = view.sstables().iter().map(|file| (file.id(), file.file_bytes()));
         let unreadable = view.unreadable.iter().map(|file| (file.id, file.file_bytes));
         let name = |(id, bytes)| (crate::sstable::file_name(id), bytes);
-        open.chain(unreadable).map(name).collect()
+        readable.chain(unreadable).map(name).collect()
     }
 
     /// Returns a table's stats, or `None` if it does not exist.
     pub fn table_stats(&self, table: TableId) -> Option<TableStats> {
-        self.shared.tables.get(table).ok().map(|table| table_stats(&self.shared, &table))
+        self.inner.tables.get(table).ok().map(|table| table_stats(&self.inner, &table))
     }
 
     /// Returns a table's recent operation latencies.
     pub fn table_latencies(&self, table: TableId) -> Option<TableLatencies> {
-        let now = self.shared.clock.monotonic();
-        self.shared.tables.get(table).ok().map(|table| TableLatencies::for_table(&table, now))
+        let now = self.inner.clock.monotonic();
+        self.inner.tables.get(table).ok().map(|table| TableLatencies::for_table(&table, now))
     }
 
     /// Estimates the table's cumulative partition count and size up to each token, without disk
     /// I/O.
-    pub fn extents(&self, table: TableId, tokens: &[Token]) -> Option<Vec<SizeEstimate>> {
-        self.shared.tables.get(table).ok().map(|table| extents(&table, tokens))
+    pub fn size_estimates(&self, table: TableId, tokens: &[Token]) -> Option<Vec<SizeEstimate>> {
+        self.inner.tables.get(table).ok().map(|table| size_estimates(&table, tokens))
     }
 
     /// Returns the table's partition size distribution. A partition counts once per SSTable that
     /// contains it.
     pub fn partition_sizes(&self, table: TableId) -> Option<PartitionSizes> {
-        let view = self.shared.tables.get(table).ok()?.view.load();
+        let view = self.inner.tables.get(table).ok()?.view.load();
         let mut sizes = PartitionSizes::default();
         view.sstables().iter().for_each(|sstable| sizes.merge(sstable.sizes()));
         Some(sizes)
     }
 }
 
-fn extents(table: &Table, tokens: &[Token]) -> Vec<SizeEstimate> {
+fn size_estimates(table: &Table, tokens: &[Token]) -> Vec<SizeEstimate> {
     let view = table.view.load();
-    let mut extents = vec![SizeEstimate::default(); tokens.len()];
+    let mut estimates = vec![SizeEstimate::default(); tokens.len()];
     // Overwritten rows appear in several files. The row sketches estimate the overlap.
     let mut merged_sketch = RowSketch::default();
     let mut total_rows = 0.0;
     for sstable in view.sstables() {
-        for (extent, token) in extents.iter_mut().zip(tokens) {
-            let sstable_extent = sstable.estimate_up_to(*token);
-            extent.partitions += sstable_extent.partitions;
-            extent.bytes += sstable_extent.bytes;
+        for (estimate, token) in estimates.iter_mut().zip(tokens) {
+            let sstable_estimate = sstable.estimate_up_to(*token);
+            estimate.partitions += sstable_estimate.partitions;
+            estimate.bytes += sstable_estimate.bytes;
         }
         total_rows += sstable.stats().row_sketch.count();
         merged_sketch.merge(&sstable.stats().row_sketch);
     }
     if view.sstables().len() > 1 && total_rows > 0.0 {
         let distinct_ratio = (merged_sketch.count() / total_rows).min(1.0);
-        for extent in &mut extents {
-            extent.partitions *= distinct_ratio;
-            extent.bytes *= distinct_ratio;
+        for estimate in &mut estimates {
+            estimate.partitions *= distinct_ratio;
+            estimate.bytes *= distinct_ratio;
         }
     }
     for memtable in view.memtables().filter(|memtable| !memtable.is_empty()) {
-        let mean = memtable.bytes() as f64 / memtable.partitions().max(1) as f64;
-        for (extent, token) in extents.iter_mut().zip(tokens) {
+        let mean_partition_bytes = memtable.bytes() as f64 / memtable.partitions().max(1) as f64;
+        for (estimate, token) in estimates.iter_mut().zip(tokens) {
             let partitions = memtable.partitions_until(*token);
-            extent.partitions += partitions;
-            extent.bytes += partitions * mean;
+            estimate.partitions += partitions;
+            estimate.bytes += partitions * mean_partition_bytes;
         }
     }
-    extents
+    estimates
 }
 
-fn table_stats(shared: &EngineInner, table: &Table) -> TableStats {
-    let planner = CompactionPlanner::new(shared, table);
+fn table_stats(inner: &EngineInner, table: &Table) -> TableStats {
+    let planner = CompactionPlanner::new(inner, table);
     let view = table.view.load();
     let mut stats = TableStats {
         sstables: (view.sstables().len() + view.unreadable.len()) as u64,
@@ -143,19 +143,20 @@ fn table_stats(shared: &EngineInner, table: &Table) -> TableStats {
         let largest = sstable.stats().largest_partition_bytes;
         stats.largest_partition_bytes = stats.largest_partition_bytes.max(largest);
         stats.tombstones += sstable.stats().tombstones();
-        let (heap_bytes, filter) = (sstable.heap_bytes() as u64, sstable.filter_bytes() as u64);
-        stats.filter_bytes += filter;
-        stats.index_bytes += heap_bytes - filter;
+        let (heap_bytes, filter_bytes) =
+            (sstable.heap_bytes() as u64, sstable.filter_bytes() as u64);
+        stats.filter_bytes += filter_bytes;
+        stats.index_bytes += heap_bytes - filter_bytes;
         let ratio = planner.purgeable_ratio(sstable);
         droppable_bytes += ratio * sstable.file_bytes() as f64;
         candidates.push(candidate(sstable));
     }
     stats.droppable_ratio = droppable_bytes / stats.sstable_bytes.max(1) as f64;
     for progress in &table.compactions().running {
-        stats.compacting_bytes += progress.bytes;
-        stats.compacting_bytes_done += progress.done();
+        stats.compacting_bytes += progress.bytes_total;
+        stats.compacting_bytes_done += progress.bytes_completed();
     }
-    let now = shared.trusted_clock.now().now;
-    stats.compactions_pending = planner.strategy().pending(&candidates, now) as u64;
+    let now = inner.trusted_clock.now().seconds;
+    stats.compactions_pending = planner.strategy().pending_compactions(&candidates, now) as u64;
     stats
 }

@@ -11,9 +11,9 @@ use parking_lot::{Mutex, MutexGuard};
 use super::JobStep;
 use super::compactions::AbortedCompactions;
 use super::corruption::{CorruptSsTable, CorruptionTracker, UnreadableSsTable};
-use super::memory::MemtableGeneration;
+use super::memory::MemtableHandle;
 use super::operations::OperationStats;
-use super::snapshot::SnapshotPin;
+use super::snapshot::PendingTableSnapshot;
 use super::verify::VerificationState;
 use crate::compaction::{CompactionProgress, CompactionRequest};
 use crate::error::{Error, Result};
@@ -27,9 +27,9 @@ use crate::sstable::SsTable;
 #[derive(Clone)]
 pub(crate) struct TableView {
     /// The memtable that receives writes.
-    pub(crate) active: Arc<MemtableGeneration>,
+    pub(crate) active: Arc<MemtableHandle>,
     /// Switched memtables awaiting a flush, oldest first.
-    pub(crate) flushing: Vec<Arc<MemtableGeneration>>,
+    pub(crate) flushing: Vec<Arc<MemtableHandle>>,
     /// Sorted by id.
     pub(crate) sstables: Arc<[Arc<SsTable>]>,
     /// SSTables that could not be opened.
@@ -42,7 +42,7 @@ impl TableView {
     /// All memtables.
     pub(crate) fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
         let flushing = self.flushing.iter();
-        std::iter::once(&self.active).chain(flushing).map(|generation| &generation.memtable)
+        std::iter::once(&self.active).chain(flushing).map(|handle| &handle.memtable)
     }
 
     /// All SSTables.
@@ -67,14 +67,14 @@ impl TableView {
 
     /// Returns whether all writes before `position` are in SSTables.
     pub(super) fn is_flushed(&self, position: LogPosition) -> bool {
-        let mut generations = self.flushing.iter().chain(std::iter::once(&self.active));
-        !generations.any(|generation| generation.may_contain_up_to(position))
+        let mut handles = self.flushing.iter().chain(std::iter::once(&self.active));
+        !handles.any(|handle| handle.may_contain_up_to(position))
     }
 
     /// Returns the start position of the oldest non-empty memtable.
     pub(crate) fn oldest_unflushed(&self) -> Option<LogPosition> {
-        let mut generations = self.flushing.iter().chain(std::iter::once(&self.active));
-        generations.find(|generation| !generation.is_idle()).map(|generation| generation.start)
+        let mut handles = self.flushing.iter().chain(std::iter::once(&self.active));
+        handles.find(|handle| !handle.is_idle()).map(|handle| handle.start)
     }
 }
 
@@ -86,16 +86,16 @@ pub(crate) struct Table {
 
     // Internally synchronized.
     pub(crate) options: ArcSwap<TableOptions>,
-    /// Modified only under `change_lock`. Switching memtables also requires the log's append lock.
+    /// Modified only under `view_lock`. Switching memtables also requires the log's append lock.
     pub(crate) view: ArcSwap<TableView>,
     pub(crate) is_dropped: AtomicBool,
-    /// Time of the last truncation, on the scale of [`Engine::write_as_of`]. Never decreases, and
-    /// is modified only under the log's append lock.
+    /// Time of the last truncation, comparable to the `as_of` argument of [`Engine::write_as_of`].
+    /// Never decreases, and is modified only under the log's append lock.
     ///
     /// [`Engine::write_as_of`]: super::Engine::write_as_of
     pub(crate) truncated_at: AtomicU64,
-    /// Number of cleanups started, modified only under `change_lock`. Output begun at a lower count
-    /// may still contain removed partitions.
+    /// Number of cleanups started, modified only under `view_lock`. A flush or compaction that
+    /// started at a lower count may have written partitions that a cleanup removed.
     pub(crate) cleanup_count: AtomicU64,
     /// Set when a flush is requested or the memtable exceeds its size limit.
     pub(crate) needs_flush: AtomicBool,
@@ -110,17 +110,17 @@ pub(crate) struct Table {
 
     /// Held while a change is committed to the manifest and then to `view`. Never taken by reads or
     /// writes.
-    change_lock: Mutex<()>,
+    view_lock: Mutex<()>,
     compactions: Mutex<CompactionState>,
-    /// Snapshots waiting for a flush of this table. Lock either alone or after `change_lock`.
-    pins: Mutex<Vec<Arc<SnapshotPin>>>,
+    /// Snapshots waiting for a flush of this table. Lock either alone or after `view_lock`.
+    pending_snapshots: Mutex<Vec<Arc<PendingTableSnapshot>>>,
 }
 
 /// Running and requested compactions of one table.
 #[derive(Default)]
 pub(crate) struct CompactionState {
     /// Inputs of running compactions.
-    pub(crate) busy: BTreeSet<SsTableId>,
+    pub(crate) compacting_sstables: BTreeSet<SsTableId>,
     /// Progress of running compactions.
     pub(crate) running: Vec<Arc<CompactionProgress>>,
     /// Unfinished compaction requests. The first is in progress.
@@ -142,7 +142,7 @@ impl Table {
         id: TableId,
         keyspace: KeyspaceId,
         options: TableOptions,
-        active: Arc<MemtableGeneration>,
+        active: Arc<MemtableHandle>,
         sstables: Vec<Arc<SsTable>>,
         unreadable: Vec<Arc<UnreadableSsTable>>,
     ) -> Arc<Table> {
@@ -163,23 +163,23 @@ impl Table {
             reads: OperationStats::default(),
             scans: OperationStats::default(),
             writes: OperationStats::default(),
-            change_lock: Mutex::new(()),
+            view_lock: Mutex::new(()),
             compactions: Mutex::new(CompactionState::default()),
             corruption: CorruptionTracker::default(),
-            pins: Mutex::new(Vec::new()),
+            pending_snapshots: Mutex::new(Vec::new()),
         })
     }
 
     /// Acquires the lock for changing the table's set of memtables and SSTables.
-    pub(crate) fn lock_for_change(&self) -> MutexGuard<'_, ()> {
-        self.change_lock.lock()
+    pub(crate) fn lock_view(&self) -> MutexGuard<'_, ()> {
+        self.view_lock.lock()
     }
 
     pub(crate) fn compactions(&self) -> MutexGuard<'_, CompactionState> {
         self.compactions.lock()
     }
 
-    /// Returns the name for messages.
+    /// Returns the table's display name.
     pub(crate) fn name(&self) -> Arc<str> {
         self.options.load().display_name(self.id)
     }
@@ -196,8 +196,8 @@ impl Table {
         self.corruption.list(self.id, &self.name(), &view.unreadable, view.sstables())
     }
 
-    pub(super) fn pins(&self) -> MutexGuard<'_, Vec<Arc<SnapshotPin>>> {
-        self.pins.lock()
+    pub(super) fn pending_snapshots(&self) -> MutexGuard<'_, Vec<Arc<PendingTableSnapshot>>> {
+        self.pending_snapshots.lock()
     }
 
     pub(crate) fn is_dropped(&self) -> bool {
@@ -216,33 +216,37 @@ impl Table {
     }
 
     pub(crate) fn set_options(&self, options: TableOptions) {
-        let _change = self.lock_for_change();
+        let _change_guard = self.lock_view();
         let dropped_columns = options.dropped_columns.clone();
         self.view
             .store(Arc::new(TableView { dropped_columns, ..TableView::clone(&self.view.load()) }));
         self.options.store(Arc::new(options));
     }
 
-    /// Installs a new active memtable and queues the current one for flushing. Requires the change
+    /// Installs a new active memtable and queues the current one for flushing. Requires the view
     /// lock and the log's append lock.
-    pub(crate) fn switch(&self, _: &MutexGuard<'_, ()>, next: Arc<MemtableGeneration>) {
+    pub(crate) fn switch_memtable(&self, _: &MutexGuard<'_, ()>, new_active: Arc<MemtableHandle>) {
         let view = self.view.load_full();
         view.active.switch();
         let mut flushing = view.flushing.clone();
         flushing.push(view.active.clone());
-        self.view.store(Arc::new(TableView { active: next, flushing, ..TableView::clone(&view) }));
+        self.view.store(Arc::new(TableView {
+            active: new_active,
+            flushing,
+            ..TableView::clone(&view)
+        }));
     }
 
     /// Replaces a flushed memtable with its SSTables.
     pub(crate) fn install_flush(
         &self,
         _: &MutexGuard<'_, ()>,
-        flushed: &Arc<MemtableGeneration>,
+        flushed: &Arc<MemtableHandle>,
         added: &[Arc<SsTable>],
     ) {
         let view = self.view.load_full();
         let mut flushing = view.flushing.clone();
-        flushing.retain(|generation| !Arc::ptr_eq(generation, flushed));
+        flushing.retain(|handle| !Arc::ptr_eq(handle, flushed));
         let sstables = replace_sstables(&view.sstables, &[], added);
         self.view.store(Arc::new(TableView { flushing, sstables, ..TableView::clone(&view) }));
     }
@@ -256,30 +260,30 @@ impl Table {
     ) {
         let view = self.view.load_full();
         let sstables = replace_sstables(&view.sstables, removed, added);
-        self.corruption.forget(|id| removed.contains(id));
+        self.corruption.remove_where(|id| removed.contains(id));
         let remaining = view.unreadable.iter().filter(|file| !removed.contains(&file.id));
         let unreadable = remaining.cloned().collect();
         self.view.store(Arc::new(TableView { sstables, unreadable, ..TableView::clone(&view) }));
     }
 
-    /// Replaces all data with an empty memtable and returns the previous view. Requires the change
+    /// Replaces all data with an empty memtable and returns the previous view. Requires the view
     /// lock and the log's append lock.
     pub(crate) fn clear(
         &self,
         _: &MutexGuard<'_, ()>,
-        next: Arc<MemtableGeneration>,
+        new_active: Arc<MemtableHandle>,
     ) -> Arc<TableView> {
         let view = self.view.load_full();
         view.active.switch();
         let (sstables, unreadable) = (Arc::from([]), Arc::from([]));
         self.view.store(Arc::new(TableView {
-            active: next,
+            active: new_active,
             flushing: Vec::new(),
             sstables,
             unreadable,
             dropped_columns: view.dropped_columns.clone(),
         }));
-        self.corruption.forget(|_| true);
+        self.corruption.remove_where(|_| true);
         view
     }
 }

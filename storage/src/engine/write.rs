@@ -35,7 +35,7 @@ struct PreparedUpdate<'a> {
     update: TableUpdateRef<'a>,
     summary: UpdateSummary<'a>,
     /// Index into the write's table list.
-    table: usize,
+    table_index: usize,
 }
 
 impl EngineInner {
@@ -47,7 +47,7 @@ impl EngineInner {
     ) -> Result<WriteOutcome> {
         self.lifecycle.check_open()?;
         if self.memory.is_full() {
-            self.metrics.writes_full.add(1);
+            self.metrics.write_stalls.add(1);
             self.flushes.signal_pressure();
             // Fail instead of waiting if a full disk prevents flushing.
             return match self.disk_full() {
@@ -61,26 +61,28 @@ impl EngineInner {
         let sample = tables.first().and_then(|table| table.writes.start_sample(&*self.clock));
         let mut guards = PerTable::new();
         // Lock order: only atomics are touched under the log's append lock.
-        let enter = |end| {
+        let register_writers = |end| {
             tables
                 .iter()
                 .for_each(|table| guards.push(table.view.load().active.register_writer(end)));
         };
-        let is_current = |table: &Arc<Table>| table.truncated_at.load(Ordering::SeqCst) <= as_of;
-        let precondition = || tables.iter().all(is_current);
-        let appended = match self.log.append_if(mutations, &ids, precondition, enter, !deferred)? {
-            AppendOutcome::Done(appended) => appended,
-            AppendOutcome::Full => {
-                self.metrics.writes_full.add(1);
-                return Ok(WriteOutcome::Full);
-            }
-            AppendOutcome::PreconditionFailed => {
-                return self.write_without_truncated(mutations, &tables, as_of, deferred);
-            }
-        };
-        for PreparedUpdate { key, update, summary, table } in &updates {
+        let is_not_truncated =
+            |table: &Arc<Table>| table.truncated_at.load(Ordering::SeqCst) <= as_of;
+        let precondition = || tables.iter().all(is_not_truncated);
+        let appended =
+            match self.log.append_if(mutations, &ids, precondition, register_writers, !deferred)? {
+                AppendOutcome::Done(appended) => appended,
+                AppendOutcome::Full => {
+                    self.metrics.write_stalls.add(1);
+                    return Ok(WriteOutcome::Full);
+                }
+                AppendOutcome::PreconditionFailed => {
+                    return self.write_without_truncated(mutations, &tables, as_of, deferred);
+                }
+            };
+        for PreparedUpdate { key, update, summary, table_index: table } in &updates {
             if let Some(guard) = guards.get(*table) {
-                let memtable = &guard.generation().memtable;
+                let memtable = &guard.handle().memtable;
                 memtable.apply_validated(*key, update, summary, appended.end)?;
             }
         }
@@ -116,7 +118,7 @@ impl EngineInner {
         };
         let mut remaining = Vec::with_capacity(mutations.len());
         for bytes in mutations {
-            remaining.extend(MutationRef::parse(bytes)?.without(is_outdated)?);
+            remaining.extend(MutationRef::parse(bytes)?.without_tables(is_outdated)?);
         }
         if remaining.is_empty() {
             return Ok(WriteOutcome::Done { position: LogPosition::START });
@@ -125,7 +127,8 @@ impl EngineInner {
         self.write(&remaining, as_of, deferred)
     }
 
-    /// Parses and fully validates the mutations, since a logged record must be applicable.
+    /// Parses and fully validates the mutations, since applying a record must not fail once it is
+    /// in the log.
     fn prepare_updates<'a>(
         &self,
         mutations: &[&'a [u8]],
@@ -138,26 +141,27 @@ impl EngineInner {
         for bytes in mutations {
             let mutation = MutationRef::parse(bytes)?;
             let key = mutation.key();
-            let before = updates.len();
+            let previous_len = updates.len();
             for update in mutation.tables() {
                 let update = update?;
-                let summary = UpdateSummary::strict(&update)?;
-                let existing = tables.iter().position(|table| table.id == update.table());
-                let table = match existing {
+                let summary = UpdateSummary::new_strict(&update)?;
+                let existing_index =
+                    tables.iter().position(|table_index| table_index.id == update.table());
+                let table_index = match existing_index {
                     Some(index) => index,
                     None => {
-                        let table = self.tables.get(update.table())?;
-                        if table.keyspace != mutation.keyspace() {
+                        let table_index = self.tables.get(update.table())?;
+                        if table_index.keyspace != mutation.keyspace() {
                             let message = "mutation updates a table in another keyspace";
                             return Err(Error::invalid(message));
                         }
-                        tables.push(table);
+                        tables.push(table_index);
                         tables.len() - 1
                     }
                 };
-                updates.push(PreparedUpdate { key, update, summary, table });
+                updates.push(PreparedUpdate { key, update, summary, table_index });
             }
-            if updates.len() == before {
+            if updates.len() == previous_len {
                 return Err(Error::invalid("mutation contains no table updates"));
             }
         }
@@ -167,11 +171,11 @@ impl EngineInner {
     /// Updates memory accounting after a write, and wakes the flush worker if needed.
     fn finish_write(&self, table: &Table, guard: WriterGuard) {
         table.writes.increment();
-        let bytes = guard.generation().update_accounting();
-        let is_awaited = guard.is_awaited();
+        let bytes = guard.handle().update_accounting();
+        let is_blocking_flush = guard.is_blocking_flush();
         drop(guard);
-        let is_large = bytes >= self.options.memtable_bytes_max && !is_awaited;
-        if is_large && !table.needs_flush.swap(true, Ordering::AcqRel) || is_awaited {
+        let exceeds_limit = bytes >= self.options.memtable_bytes_max && !is_blocking_flush;
+        if exceeds_limit && !table.needs_flush.swap(true, Ordering::AcqRel) || is_blocking_flush {
             self.flushes.signal.notify_all();
         }
     }

@@ -19,12 +19,12 @@ pub(crate) fn open_segment(store: &SegmentStore, base: u64) -> Result<Arc<Segmen
     let path = store.dir.join(segment_name(base));
     let io_error = |error| Error::io("opening a commit log segment", &path, error);
     let file = store.disk.open_write(&path).map_err(io_error)?;
-    let mut head = [0; SEGMENT_HEADER_BYTES];
+    let mut header_bytes = [0; SEGMENT_HEADER_BYTES];
     let is_truncated = file.len().map_err(io_error)? < SEGMENT_HEADER_BYTES as u64;
     if !is_truncated {
-        file.read_exact_at(0, &mut head).map_err(io_error)?;
+        file.read_exact_at(0, &mut header_bytes).map_err(io_error)?;
     }
-    let header = parse_header(if is_truncated { &[] } else { &head })
+    let header = parse_header(if is_truncated { &[] } else { &header_bytes })
         .map_err(|error| error.at_file(&path, Some(0)))?;
     if header.base != base {
         let reason = "segment header belongs to a different segment";
@@ -36,12 +36,12 @@ pub(crate) fn open_segment(store: &SegmentStore, base: u64) -> Result<Arc<Segmen
 /// Decodes and checks a segment's header.
 pub(crate) fn parse_header(bytes: &[u8]) -> Result<SegmentHeader> {
     let header = SegmentHeader::decode(bytes).map_err(|error| match error {
-        HeaderError::Newer(version) => {
+        HeaderError::NewerFormat(version) => {
             let message = format!(
                 "commit log segment has format version {version}; this binary supports \
                  versions up to {VERSION}"
             );
-            Error::new(ErrorKind::Newer, message)
+            Error::new(ErrorKind::NewerFormat, message)
         }
         HeaderError::Corrupt(reason) => Error::corrupt(reason),
     })?;
@@ -54,7 +54,7 @@ pub(crate) fn parse_header(bytes: &[u8]) -> Result<SegmentHeader> {
 
 /// Reads the segment file, up to its capacity, into `bytes`. Reusing one buffer across segments
 /// avoids zeroing fresh pages.
-pub(crate) fn load(segment: &Segment, bytes: &mut Vec<u8>) -> Result<()> {
+pub(crate) fn read_segment(segment: &Segment, bytes: &mut Vec<u8>) -> Result<()> {
     let io_error = |error| Error::io("reading a commit log segment", &segment.path, error);
     // `capacity` was validated against the maximum segment size.
     let length = segment.file.len().map_err(io_error)?.min(segment.header.capacity);
@@ -65,7 +65,7 @@ pub(crate) fn load(segment: &Segment, bytes: &mut Vec<u8>) -> Result<()> {
 /// The entry at an offset in a segment.
 pub(crate) enum ChainEntry {
     /// A group with an intact header whose records lie within the file.
-    Group { header: GroupHeader, records: usize, end: usize },
+    Group { header: GroupHeader, records_offset: usize, end: usize },
     /// The seal of a segment. `end` is the offset just past it.
     Seal { header: GroupHeader, end: usize },
     /// The end of an unsealed segment, or corruption.
@@ -84,12 +84,12 @@ pub(crate) fn read_entry(
         Ok(header) => header,
         Err(reason) => return ChainEntry::Invalid(reason),
     };
-    let records = offset + GROUP_HEADER_BYTES;
-    if header.seal {
-        return ChainEntry::Seal { header, end: records };
+    let records_offset = offset + GROUP_HEADER_BYTES;
+    if header.is_seal {
+        return ChainEntry::Seal { header, end: records_offset };
     }
-    match records.checked_add(header.length as usize) {
-        Some(end) if end <= bytes.len() => ChainEntry::Group { header, records, end },
+    match records_offset.checked_add(header.length as usize) {
+        Some(end) if end <= bytes.len() => ChainEntry::Group { header, records_offset, end },
         _ => ChainEntry::Invalid("group extends past the end of the segment"),
     }
 }
@@ -118,7 +118,7 @@ pub(crate) fn find_header(
 
 /// The result of following a segment's groups.
 #[derive(Debug)]
-pub(crate) struct Chain {
+pub(crate) struct GroupScan {
     /// Log position just past the last group reachable from the first.
     pub(crate) end: u64,
     /// Whether the chain ends with a seal.
@@ -132,7 +132,7 @@ pub(crate) struct Chain {
 }
 
 /// Follows the groups of a segment by their headers.
-pub(crate) fn walk(segment: &SegmentHeader, salt: u32, bytes: &[u8]) -> Chain {
+pub(crate) fn scan_groups(segment: &SegmentHeader, salt: u32, bytes: &[u8]) -> GroupScan {
     let mut offset = SEGMENT_HEADER_BYTES;
     let mut durable = 0;
     let is_truncated = (bytes.len() as u64) < segment.capacity;
@@ -145,17 +145,17 @@ pub(crate) fn walk(segment: &SegmentHeader, salt: u32, bytes: &[u8]) -> Chain {
             ChainEntry::Seal { header, end } => {
                 let durable = durable.max(header.durable);
                 let end = segment.base + end as u64;
-                return Chain { end, sealed: true, is_truncated, reason: "", durable };
+                return GroupScan { end, sealed: true, is_truncated, reason: "", durable };
             }
             ChainEntry::Invalid(reason) => break reason,
         }
     };
     let mut from = offset;
-    while let Some((at, header)) = find_header(segment, salt, bytes, from) {
+    while let Some((header_offset, header)) = find_header(segment, salt, bytes, from) {
         durable = durable.max(header.durable);
-        from = at + 1;
+        from = header_offset + 1;
     }
-    Chain { end: segment.base + offset as u64, sealed: false, is_truncated, reason, durable }
+    GroupScan { end: segment.base + offset as u64, sealed: false, is_truncated, reason, durable }
 }
 
 /// Validates a group's records. The error carries the log position of the corrupt record.
@@ -167,8 +167,9 @@ pub(crate) fn check_records(
 ) -> Result<(), (u64, &'static str)> {
     let (mut offset, mut decoded_count) = (0, 0u32);
     while let Some(rest) = records.get(offset..).filter(|rest| !rest.is_empty()) {
-        let at = position + offset as u64;
-        let record = RecordRef::decode(rest, salt, at).map_err(|reason| (at, reason))?;
+        let record_position = position + offset as u64;
+        let record = RecordRef::decode(rest, salt, record_position)
+            .map_err(|reason| (record_position, reason))?;
         offset += record.size;
         decoded_count = decoded_count.saturating_add(1);
     }
@@ -177,7 +178,7 @@ pub(crate) fn check_records(
 
 pub(crate) const RECORD_COUNT_MISMATCH: &str = "record count does not match the group header";
 
-/// Maximum record prefix searched for a bit flip. A torn record is mistaken for one with
+/// Maximum record prefix searched for a bit flip. A torn record is mistaken for a bit flip with
 /// probability `8 * BIT_FLIP_SEARCH_BYTES / 2^32`, or 8 in a million.
 const BIT_FLIP_SEARCH_BYTES: usize = 4096;
 /// The unit of atomic disk writes.
@@ -186,47 +187,49 @@ const SECTOR_BYTES: usize = 512;
 /// Checks whether the invalid group at `offset` has a single flipped bit, and returns the log
 /// position of the affected header or record.
 ///
-/// A torn write lacks whole sectors, or everything after some byte. The zeros or stale data found
-/// there may differ from the missing bytes by a single bit. To prove that the location was written,
-/// the bit's sector must also contain a valid checksum of this group, and a non-zero byte must
-/// follow the bit.
+/// A torn write lacks whole sectors, or everything after some byte. The zeros or stale data in the
+/// unwritten part may happen to differ from the intended bytes by a single bit. To prove that the
+/// bit was actually written, its sector must also contain a valid checksum of this group, and a
+/// non-zero byte must follow the bit.
 pub(crate) fn find_bit_flip(
     segment: &SegmentHeader,
     salt: u32,
     bytes: &[u8],
     offset: usize,
 ) -> Option<u64> {
-    let position = |at: usize| segment.base + at as u64;
+    let position = |file_offset: usize| segment.base + file_offset as u64;
     let rest = bytes.get(offset..)?;
     let Ok(header) = GroupHeader::decode(rest, salt, position(offset)) else {
-        let mut head = rest.get(..GROUP_HEADER_BYTES)?.to_vec();
+        let mut header_bytes = rest.get(..GROUP_HEADER_BYTES)?.to_vec();
         let mut end = 0;
-        let at = find_correcting_flip(&mut head, |head| {
-            let decoded = GroupHeader::decode(head, salt, position(offset));
+        let file_offset = find_correcting_flip(&mut header_bytes, |header_bytes| {
+            let decoded = GroupHeader::decode(header_bytes, salt, position(offset));
             decoded.map(|header| end = GROUP_HEADER_BYTES + header.length as usize).is_ok()
         })?;
-        let is_written = shares_sector(offset + at, offset) && has_nonzero(rest.get(at + 1..end)?);
+        let is_written = shares_sector(offset + file_offset, offset)
+            && has_nonzero(rest.get(file_offset + 1..end)?);
         return is_written.then_some(position(offset));
     };
-    let records = offset + GROUP_HEADER_BYTES;
-    let group = bytes.get(..records.checked_add(header.length as usize)?)?;
-    let checked = check_records(salt, position(records), group.get(records..)?, header.records);
-    let start = usize::try_from(checked.err()?.0 - segment.base).ok()?;
+    let records_offset = offset + GROUP_HEADER_BYTES;
+    let group = bytes.get(..records_offset.checked_add(header.length as usize)?)?;
+    let check_result =
+        check_records(salt, position(records_offset), group.get(records_offset..)?, header.records);
+    let start = usize::try_from(check_result.err()?.0 - segment.base).ok()?;
     let record = group.get(start..)?;
     let mut prefix = record.get(..BIT_FLIP_SEARCH_BYTES).unwrap_or(record).to_vec();
     let mut size = 0;
-    let at = find_correcting_flip(&mut prefix, |prefix| {
+    let file_offset = find_correcting_flip(&mut prefix, |prefix| {
         let decoded = RecordRef::decode(prefix, salt, position(start));
         decoded.map(|record| size = record.size).is_ok()
     })?;
-    let next = start + size;
-    let next_record = group.get(next..).filter(|rest| !rest.is_empty());
-    let is_valid = |rest: &[u8]| RecordRef::decode(rest, salt, position(next)).is_ok();
+    let next_offset = start + size;
+    let next_record = group.get(next_offset..).filter(|rest| !rest.is_empty());
+    let is_valid = |rest: &[u8]| RecordRef::decode(rest, salt, position(next_offset)).is_ok();
     let checksum_offsets =
-        [Some(offset), Some(start), next_record.filter(|r| is_valid(r)).map(|_| next)];
+        [Some(offset), Some(start), next_record.filter(|r| is_valid(r)).map(|_| next_offset)];
     let mut checksum_offsets = checksum_offsets.into_iter().flatten();
-    let is_written = checksum_offsets.any(|checksum| shares_sector(start + at, checksum))
-        && has_nonzero(group.get(start + at + 1..)?);
+    let is_written = checksum_offsets.any(|checksum| shares_sector(start + file_offset, checksum))
+        && has_nonzero(group.get(start + file_offset + 1..)?);
     is_written.then_some(position(start))
 }
 
@@ -236,12 +239,12 @@ fn find_correcting_flip(
     mut validate: impl FnMut(&[u8]) -> bool,
 ) -> Option<usize> {
     for bit in 0..bytes.len() * 8 {
-        let (at, mask) = (bit / 8, 1 << (bit % 8));
-        bytes.get_mut(at).map(|byte| *byte ^= mask)?;
+        let (byte_index, mask) = (bit / 8, 1 << (bit % 8));
+        bytes.get_mut(byte_index).map(|byte| *byte ^= mask)?;
         let is_valid = validate(bytes);
-        bytes.get_mut(at).map(|byte| *byte ^= mask)?;
+        bytes.get_mut(byte_index).map(|byte| *byte ^= mask)?;
         if is_valid {
-            return Some(at);
+            return Some(byte_index);
         }
     }
     None
@@ -251,10 +254,11 @@ fn has_nonzero(bytes: &[u8]) -> bool {
     bytes.iter().any(|byte| *byte != 0)
 }
 
-/// Returns whether the byte at `offset` is in the same sector as the whole checksum at `checksum`.
-fn shares_sector(offset: usize, checksum: usize) -> bool {
+/// Returns whether the byte at `offset` is in the same sector as all four bytes of the checksum at
+/// `checksum_offset`.
+fn shares_sector(offset: usize, checksum_offset: usize) -> bool {
     let sector = offset / SECTOR_BYTES;
-    sector == checksum / SECTOR_BYTES && sector == (checksum + 3) / SECTOR_BYTES
+    sector == checksum_offset / SECTOR_BYTES && sector == (checksum_offset + 3) / SECTOR_BYTES
 }
 
 /// Returns the log position of the first group after `from` with invalid records. The group headers
@@ -266,7 +270,8 @@ pub(crate) fn first_torn_group(
     from: u64,
 ) -> Option<u64> {
     let mut offset = SEGMENT_HEADER_BYTES;
-    while let ChainEntry::Group { header, records, end } = read_entry(segment, salt, bytes, offset)
+    while let ChainEntry::Group { header, records_offset: records, end } =
+        read_entry(segment, salt, bytes, offset)
     {
         if segment.base + end as u64 > from {
             let position = segment.base + records as u64;

@@ -65,7 +65,7 @@ pub(crate) struct SegmentHeader {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum HeaderError {
     /// Written by a newer version of the format.
-    Newer(u32),
+    NewerFormat(u32),
     /// Not a valid segment header.
     Corrupt(&'static str),
 }
@@ -89,21 +89,21 @@ impl SegmentHeader {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         let truncated = |_| HeaderError::Corrupt("the file is shorter than a segment header");
         let mut reader = Reader::new(bytes);
-        let head = reader.bytes(SEGMENT_HEADER_BYTES).map_err(truncated)?;
-        let mut reader = Reader::new(head);
-        let checked = reader.bytes(SEGMENT_HEADER_BYTES - 4).map_err(truncated)?;
+        let header_bytes = reader.bytes(SEGMENT_HEADER_BYTES).map_err(truncated)?;
+        let mut reader = Reader::new(header_bytes);
+        let checksummed = reader.bytes(SEGMENT_HEADER_BYTES - 4).map_err(truncated)?;
         let crc = reader.u32_le().map_err(truncated)?;
-        let mut reader = Reader::new(checked);
+        let mut reader = Reader::new(checksummed);
         if reader.bytes(MAGIC.len()).map_err(truncated)? != MAGIC {
             return Err(HeaderError::Corrupt("invalid segment magic"));
         }
         // Read the version first, since a newer format may store its checksum elsewhere.
         let version = reader.u32_le().map_err(truncated)?;
-        if crc32(checked) != crc && version <= VERSION {
+        if crc32(checksummed) != crc && version <= VERSION {
             return Err(HeaderError::Corrupt("segment header checksum mismatch"));
         }
         if version != VERSION {
-            return Err(HeaderError::Newer(version));
+            return Err(HeaderError::NewerFormat(version));
         }
         let mut id = [0; 16];
         id.copy_from_slice(reader.bytes(16).map_err(truncated)?);
@@ -132,7 +132,7 @@ pub(crate) struct GroupHeader {
     pub(crate) durable: u64,
     pub(crate) records: u32,
     /// Whether the segment ends here.
-    pub(crate) seal: bool,
+    pub(crate) is_seal: bool,
 }
 
 /// Encoding buffer that holds a group header or a typical record prefix without allocating.
@@ -148,17 +148,17 @@ impl Put for HeaderBuffer {
 
 impl GroupHeader {
     pub(crate) fn encode(&self, salt: u32) -> [u8; GROUP_HEADER_BYTES] {
-        let mut rest = HeaderBuffer::default();
-        rest.put_u32_le(self.length);
-        rest.put_u64_le(self.position);
-        rest.put_u64_le(self.durable);
-        rest.put_u32_le(self.records);
-        rest.put_u32_le(if self.seal { FLAG_SEAL } else { 0 });
-        let mut all = HeaderBuffer::default();
-        all.put_u32_le(crc32_salted(salt, &rest.0));
-        all.put_bytes(&rest.0);
+        let mut fields = HeaderBuffer::default();
+        fields.put_u32_le(self.length);
+        fields.put_u64_le(self.position);
+        fields.put_u64_le(self.durable);
+        fields.put_u32_le(self.records);
+        fields.put_u32_le(if self.is_seal { FLAG_SEAL } else { 0 });
+        let mut encoded = HeaderBuffer::default();
+        encoded.put_u32_le(crc32_salted(salt, &fields.0));
+        encoded.put_bytes(&fields.0);
         let mut out = [0; GROUP_HEADER_BYTES];
-        out.copy_from_slice(&all.0);
+        out.copy_from_slice(&encoded.0);
         out
     }
 
@@ -174,7 +174,7 @@ impl GroupHeader {
     ) -> Result<Result<Self, &'static str>, CodecError> {
         let mut reader = Reader::new(Reader::new(bytes).bytes(GROUP_HEADER_BYTES)?);
         let crc = reader.u32_le()?;
-        let rest = reader.rest();
+        let checksummed = reader.rest();
         let length = reader.u32_le()?;
         let stored_position = reader.u64_le()?;
         let durable = reader.u64_le()?;
@@ -184,14 +184,14 @@ impl GroupHeader {
         if stored_position != position {
             return Ok(Err("no group header at this position"));
         }
-        if crc32_salted(salt, rest) != crc {
+        if crc32_salted(salt, checksummed) != crc {
             return Ok(Err("group header checksum mismatch"));
         }
-        let seal = flags == FLAG_SEAL;
-        if !seal && flags != 0 || durable > position || seal && (length, records) != (0, 0) {
+        let is_seal = flags == FLAG_SEAL;
+        if !is_seal && flags != 0 || durable > position || is_seal && (length, records) != (0, 0) {
             return Ok(Err("inconsistent group header"));
         }
-        Ok(Ok(GroupHeader { length, position, durable, records, seal }))
+        Ok(Ok(GroupHeader { length, position, durable, records, is_seal }))
     }
 }
 
@@ -208,33 +208,33 @@ pub(crate) struct RecordPrefix {
 
 impl RecordPrefix {
     pub(crate) fn new(mutations: &[&[u8]], tables: &[TableId]) -> Self {
-        let varints =
+        let ids_len =
             |ids: &[TableId]| ids.iter().map(|id| varint_len(u64::from(id.0))).sum::<usize>();
-        let framed = |mutation: &&[u8]| varint_len(mutation.len() as u64) + mutation.len();
+        let framed_len = |mutation: &&[u8]| varint_len(mutation.len() as u64) + mutation.len();
         let length = varint_len(tables.len() as u64)
-            + varints(tables)
+            + ids_len(tables)
             + varint_len(mutations.len() as u64)
-            + mutations.iter().map(framed).sum::<usize>();
-        let mut head = HeaderBuffer::default();
+            + mutations.iter().map(framed_len).sum::<usize>();
+        let mut prefix = HeaderBuffer::default();
         // The caller has checked the mutations against the maximum record size.
-        head.put_u32_le(u32::try_from(length).unwrap_or(u32::MAX));
-        head.put_varint(tables.len() as u64);
+        prefix.put_u32_le(u32::try_from(length).unwrap_or(u32::MAX));
+        prefix.put_varint(tables.len() as u64);
         for table in tables {
-            head.put_varint(u64::from(table.0));
+            prefix.put_varint(u64::from(table.0));
         }
-        head.put_varint(mutations.len() as u64);
+        prefix.put_varint(mutations.len() as u64);
         let mut crc = Crc32::new();
         // Hash the first length in the same call as the preceding bytes.
-        let mut pending = HeaderBuffer::default();
-        pending.put_bytes(&head.0);
+        let mut unhashed = HeaderBuffer::default();
+        unhashed.put_bytes(&prefix.0);
         for mutation in mutations {
-            pending.put_varint(mutation.len() as u64);
-            crc.update(&pending.0);
+            unhashed.put_varint(mutation.len() as u64);
+            crc.update(&unhashed.0);
             crc.update(mutation);
-            pending = HeaderBuffer::default();
+            unhashed = HeaderBuffer::default();
         }
-        crc.update(&pending.0);
-        RecordPrefix { bytes: head, crc: crc.finish(), size: RECORD_HEADER_BYTES + length }
+        crc.update(&unhashed.0);
+        RecordPrefix { bytes: prefix, crc: crc.finish(), size: RECORD_HEADER_BYTES + length }
     }
 
     /// Returns the total record size in bytes.
@@ -266,12 +266,12 @@ impl<'a> RecordRef<'a> {
     pub(crate) fn decode(bytes: &'a [u8], salt: u32, position: u64) -> Result<Self, &'static str> {
         let mut reader = Reader::new(bytes);
         let truncated = |_| "truncated record";
-        let stored = reader.u32_le().map_err(truncated)?;
-        let checked = reader.rest();
+        let stored_crc = reader.u32_le().map_err(truncated)?;
+        let checksummed = reader.rest();
         let length = reader.u32_le().map_err(truncated)? as usize;
         let body = reader.bytes(length).map_err(truncated)?;
-        let checked = checked.get(..4 + length).unwrap_or_default();
-        if crc32(checked) ^ salt ^ position as u32 != stored {
+        let checksummed = checksummed.get(..4 + length).unwrap_or_default();
+        if crc32(checksummed) ^ salt ^ position as u32 != stored_crc {
             return Err("record checksum mismatch");
         }
         let malformed = |_: CodecError| "malformed record";
@@ -310,8 +310,8 @@ mod tests {
             corrupted[bit / 8] ^= 1 << (bit % 8);
             assert!(SegmentHeader::decode(&corrupted).is_err(), "bit {bit}");
         }
-        for cut in 0..bytes.len() {
-            assert!(SegmentHeader::decode(&bytes[..cut]).is_err());
+        for truncated_len in 0..bytes.len() {
+            assert!(SegmentHeader::decode(&bytes[..truncated_len]).is_err());
         }
     }
 
@@ -319,12 +319,13 @@ mod tests {
     fn newer_version_is_reported() {
         let mut bytes = header().encode();
         bytes[8] = 2;
-        assert_eq!(SegmentHeader::decode(&bytes), Err(HeaderError::Newer(2)));
+        assert_eq!(SegmentHeader::decode(&bytes), Err(HeaderError::NewerFormat(2)));
     }
 
     #[test]
     fn group_header_round_trips_and_detects_bit_flips() {
-        let group = GroupHeader { length: 9, position: 700, durable: 600, records: 2, seal: false };
+        let group =
+            GroupHeader { length: 9, position: 700, durable: 600, records: 2, is_seal: false };
         let bytes = group.encode(5);
         assert_eq!(GroupHeader::decode(&bytes, 5, 700), Ok(group));
         assert!(GroupHeader::decode(&bytes, 6, 700).is_err(), "wrong salt");
@@ -334,31 +335,31 @@ mod tests {
             corrupted[bit / 8] ^= 1 << (bit % 8);
             assert!(GroupHeader::decode(&corrupted, 5, 700).is_err(), "bit {bit}");
         }
-        let future = GroupHeader { durable: 701, ..group }.encode(5);
-        assert!(GroupHeader::decode(&future, 5, 700).is_err());
+        let durable_after_position = GroupHeader { durable: 701, ..group }.encode(5);
+        assert!(GroupHeader::decode(&durable_after_position, 5, 700).is_err());
     }
 
     #[test]
     fn record_round_trips_and_detects_bit_flips() {
         let mutations: [&[u8]; 3] = [b"one", b"", &[0xff; 200]];
         let tables = [TableId(3), TableId(u32::MAX)];
-        let head = RecordPrefix::new(&mutations, &tables);
+        let prefix = RecordPrefix::new(&mutations, &tables);
         let mut bytes = Vec::new();
-        head.write(&mutations, 5, 1 << 33, &mut bytes);
-        assert_eq!(bytes.len(), head.size());
+        prefix.write(&mutations, 5, 1 << 33, &mut bytes);
+        assert_eq!(bytes.len(), prefix.size());
         bytes.extend_from_slice(b"more");
         let record = RecordRef::decode(&bytes, 5, 1 << 33).unwrap();
         assert_eq!((&record.tables[..], &record.mutations[..]), (&tables[..], &mutations[..]));
-        assert_eq!(record.size, head.size());
+        assert_eq!(record.size, prefix.size());
         assert!(RecordRef::decode(&bytes, 4, 1 << 33).is_err(), "wrong salt");
         assert!(RecordRef::decode(&bytes, 5, (1 << 33) + 1).is_err(), "wrong position");
-        for bit in 0..head.size() * 8 {
+        for bit in 0..prefix.size() * 8 {
             let mut corrupted = bytes.clone();
             corrupted[bit / 8] ^= 1 << (bit % 8);
             assert!(RecordRef::decode(&corrupted, 5, 1 << 33).is_err(), "bit {bit}");
         }
-        for cut in 0..head.size() {
-            assert!(RecordRef::decode(&bytes[..cut], 5, 1 << 33).is_err());
+        for truncated_len in 0..prefix.size() {
+            assert!(RecordRef::decode(&bytes[..truncated_len], 5, 1 << 33).is_err());
         }
     }
 
@@ -366,12 +367,12 @@ mod tests {
     fn oversized_count_is_rejected() {
         let mut body = Vec::new();
         body.put_varint(u64::MAX);
-        let mut checked = Vec::new();
-        checked.put_u32_le(body.len() as u32);
-        checked.put_bytes(&body);
+        let mut checksummed = Vec::new();
+        checksummed.put_u32_le(body.len() as u32);
+        checksummed.put_bytes(&body);
         let mut bytes = Vec::new();
-        bytes.put_u32_le(crc32(&checked));
-        bytes.put_bytes(&checked);
+        bytes.put_u32_le(crc32(&checksummed));
+        bytes.put_bytes(&checksummed);
         assert_eq!(RecordRef::decode(&bytes, 0, 0), Err("malformed record"));
     }
 }

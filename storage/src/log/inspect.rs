@@ -15,7 +15,7 @@ const PREVIEW_BYTES: usize = 32;
 
 /// Dumps the segment at `path` as lines of text. Corruption is reported on its own line, and the
 /// dump resumes at the next intact group.
-pub fn inspect(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Result<()> {
+pub fn inspect(disk: &dyn Disk, path: &Path, print_line: &mut dyn FnMut(&str)) -> Result<()> {
     let io_error = |error| Error::io("reading a commit log segment", path, error);
     let file = disk.open(path).map_err(io_error)?;
     let length = file.len().map_err(io_error)?.min(SEGMENT_BYTES_MAX);
@@ -23,7 +23,7 @@ pub fn inspect(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Resu
     file.read_exact_at(0, &mut bytes).map_err(io_error)?;
     let header = parse_header(&bytes).map_err(|error| error.at_file(path, Some(0)))?;
     let salt = header.salt();
-    line(&format!(
+    print_line(&format!(
         "segment id {} salt {salt:08x} base {} capacity {} created {} µs, after {}",
         hex(&header.id),
         header.base,
@@ -32,37 +32,39 @@ pub fn inspect(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Resu
         header.previous
     ));
     bytes.truncate(usize::try_from(header.capacity).unwrap_or(0));
-    print_groups(&header, salt, &bytes, line);
+    print_groups(&header, salt, &bytes, print_line);
     Ok(())
 }
 
-fn print_groups(header: &SegmentHeader, salt: u32, bytes: &[u8], line: &mut dyn FnMut(&str)) {
+fn print_groups(header: &SegmentHeader, salt: u32, bytes: &[u8], print_line: &mut dyn FnMut(&str)) {
     let mut offset = SEGMENT_HEADER_BYTES;
     loop {
         match read_entry(header, salt, bytes, offset) {
-            ChainEntry::Group { header: group, records, end } => {
-                line(&format!(
+            ChainEntry::Group { header: group, records_offset: records, end } => {
+                print_line(&format!(
                     "{offset:>10} group at {}: records {}, bytes {}, durable {}",
                     group.position, group.records, group.length, group.durable
                 ));
                 let body = bytes.get(records..end).unwrap_or_default();
-                print_records(header.base, salt, records, body, line);
+                print_records(header.base, salt, records, body, print_line);
                 offset = end;
             }
             ChainEntry::Seal { header: seal, end } => {
-                line(&format!(
+                print_line(&format!(
                     "{offset:>10} seal at {}: durable {}; the segment ends at {end}",
                     seal.position, seal.durable
                 ));
                 return;
             }
             ChainEntry::Invalid(reason) => match find_header(header, salt, bytes, offset + 1) {
-                Some((at, _)) => {
-                    line(&format!("{offset:>10} CORRUPT: {reason}; next intact group at {at}"));
-                    offset = at;
+                Some((group_offset, _)) => {
+                    print_line(&format!(
+                        "{offset:>10} CORRUPT: {reason}; next intact group at {group_offset}"
+                    ));
+                    offset = group_offset;
                 }
                 None => {
-                    line(&format!("{offset:>10} end of data ({reason})"));
+                    print_line(&format!("{offset:>10} end of data ({reason})"));
                     return;
                 }
             },
@@ -70,16 +72,22 @@ fn print_groups(header: &SegmentHeader, salt: u32, bytes: &[u8], line: &mut dyn 
     }
 }
 
-fn print_records(base: u64, salt: u32, at: usize, body: &[u8], line: &mut dyn FnMut(&str)) {
+fn print_records(
+    base: u64,
+    salt: u32,
+    body_offset: usize,
+    body: &[u8],
+    print_line: &mut dyn FnMut(&str),
+) {
     let mut offset = 0;
     while let Some(rest) = body.get(offset..).filter(|rest| !rest.is_empty()) {
-        let file_offset = at + offset;
+        let file_offset = body_offset + offset;
         let record = match RecordRef::decode(rest, salt, base + file_offset as u64) {
             Ok(record) => record,
-            Err(reason) => return line(&format!("{file_offset:>10}   CORRUPT: {reason}")),
+            Err(reason) => return print_line(&format!("{file_offset:>10}   CORRUPT: {reason}")),
         };
         let tables: Vec<String> = record.tables.iter().map(|table| table.0.to_string()).collect();
-        line(&format!(
+        print_line(&format!(
             "{file_offset:>10}   record: bytes {}, tables [{}]",
             record.size,
             tables.join(", ")
@@ -87,7 +95,7 @@ fn print_records(base: u64, salt: u32, at: usize, body: &[u8], line: &mut dyn Fn
         for mutation in &record.mutations {
             let preview = mutation.get(..PREVIEW_BYTES).unwrap_or(mutation);
             let ellipsis = if preview.len() < mutation.len() { "…" } else { "" };
-            line(&format!(
+            print_line(&format!(
                 "             mutation: bytes {}, {}{ellipsis}",
                 mutation.len(),
                 hex(preview)

@@ -9,9 +9,9 @@ use crate::model::LogPosition;
 /// The commit log sync mode, which determines when writes are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Acknowledges after `fdatasync`, with group commit. A lone write is synced immediately. Under
-    /// concurrency, a sync starts once as many writes are waiting as were in flight at the previous
-    /// sync, or after `interval`.
+    /// Acknowledges after `fdatasync`, with group commit. A write with no concurrent writes is
+    /// synced immediately. Otherwise, a sync starts once the number of waiting writes reaches the
+    /// size of the previous batch, or after `interval`.
     Group {
         /// Maximum time between the starts of two syncs while writes are waiting, provided that a
         /// sync takes at most half of it. Capped at [`GROUP_INTERVAL_MAX`].
@@ -22,7 +22,7 @@ pub enum Durability {
     Periodic {
         /// Maximum time that written bytes remain unsynced.
         sync_every: Duration,
-        /// Like the `Group` interval, but between the starts of two writes.
+        /// Maximum time between the starts of two page cache writes while records are waiting.
         interval: Duration,
     },
     /// Acknowledges after `fdatasync`, which starts as soon as a write is waiting.
@@ -46,7 +46,7 @@ pub const PERIODIC_WRITE_INTERVAL_DEFAULT: Duration = Duration::from_micros(100)
 pub const PERIODIC_SYNC_DEFAULT: Duration = Duration::from_secs(10);
 
 impl Durability {
-    /// The default mode: grouped syncs.
+    /// The default mode: group commit.
     pub const GROUP: Durability = Durability::Group { interval: GROUP_INTERVAL_DEFAULT };
     /// Cassandra's default mode, with its period.
     pub const PERIODIC: Durability = Durability::Periodic {
@@ -120,7 +120,7 @@ impl LogOptions {
         usize::try_from(self.segment_bytes / 2).unwrap_or(usize::MAX)
     }
 
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn validate(&self) -> Result<()> {
         let allowed = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
         if allowed.contains(&self.segment_bytes) {
             return Ok(());

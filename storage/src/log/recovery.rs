@@ -25,7 +25,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::chain::{Chain, find_bit_flip, first_torn_group, load, open_segment, walk};
+use super::chain::{
+    GroupScan, find_bit_flip, first_torn_group, open_segment, read_segment, scan_groups,
+};
 use super::format::GroupHeader;
 use super::options::LogOptions;
 use super::segment::{Segment, SegmentStore, segment_name};
@@ -46,12 +48,12 @@ pub(crate) struct RecoveredLog {
     /// Segments to be replayed, in order.
     pub(crate) retained: Vec<RetainedSegment>,
     /// Corruption that the options allowed recovery to skip.
-    pub(crate) skipped: Vec<Error>,
+    pub(crate) skipped_errors: Vec<Error>,
 }
 
 struct ScannedSegment {
     segment: Arc<Segment>,
-    chain: Chain,
+    chain: GroupScan,
 }
 
 /// The segments to retain, drop and seal.
@@ -64,7 +66,7 @@ struct RecoveryPlan {
 
 /// Finds the end of the log and creates a new segment after it.
 pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<RecoveredLog> {
-    let mut skipped = Vec::new();
+    let mut skipped_errors = Vec::new();
     let mut scanned = Vec::new();
     let (mut bytes, mut unreadable) = (Vec::new(), BTreeSet::new());
     let mut next_base = options.min_position.0;
@@ -72,8 +74,8 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
         match open_segment(store, base) {
             Ok(segment) => {
                 next_base = next_base.max(segment.limit());
-                load(&segment, &mut bytes)?;
-                let chain = walk(&segment.header, segment.salt, &bytes);
+                read_segment(&segment, &mut bytes)?;
+                let chain = scan_groups(&segment.header, segment.salt, &bytes);
                 scanned.push(ScannedSegment { segment, chain });
             }
             Err(error) => {
@@ -82,7 +84,7 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
                 }
                 next_base = next_base.max(base.saturating_add(options.segment_bytes));
                 store.retire(&store.dir.join(segment_name(base)), base, true)?;
-                skipped.push(error);
+                skipped_errors.push(error);
                 unreadable.insert(base);
             }
         }
@@ -91,7 +93,7 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
         if !options.skip_corrupt {
             return Err(error);
         }
-        skipped.push(error);
+        skipped_errors.push(error);
     }
     let recorded_durable = scanned.iter().map(|scanned| scanned.chain.durable).max().unwrap_or(0);
     let end = scanned.iter().map(|scanned| scanned.chain.end).max().unwrap_or(0);
@@ -101,12 +103,13 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
             "the commit log ends at position {end} but was durable up to {durable}: a \
              segment is missing or corrupt"
         );
-        let last = scanned.last().map_or(store.dir.as_path(), |last| &last.segment.path);
-        return Err(Error::corrupt(message).at_file(last, None));
+        let last_base =
+            scanned.last().map_or(store.dir.as_path(), |last_base| &last_base.segment.path);
+        return Err(Error::corrupt(message).at_file(last_base, None));
     }
-    let plan = plan_recovery(scanned, durable, options.skip_corrupt, &mut skipped)?;
-    let last = plan.retained.last().map(|retained| retained.segment.base());
-    let active = store.create(next_base, options.segment_bytes, last)?;
+    let plan = plan_recovery(scanned, durable, options.skip_corrupt, &mut skipped_errors)?;
+    let last_base = plan.retained.last().map(|retained| retained.segment.base());
+    let active = store.create(next_base, options.segment_bytes, last_base)?;
     for segment in plan.dropped.iter().rev() {
         store.retire(&segment.path, segment.base(), false)?;
     }
@@ -116,7 +119,7 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
     if let Some((segment, end)) = &plan.torn {
         seal(segment, *end)?;
     }
-    Ok(RecoveredLog { active, retained: plan.retained, skipped })
+    Ok(RecoveredLog { active, retained: plan.retained, skipped_errors })
 }
 
 /// Returns an error for each predecessor segment that is missing but was not recycled.
@@ -132,57 +135,59 @@ fn find_lost_segments(
     let is_lost = |base: &u64| {
         !present.contains(base) && !unreadable.contains(base) && !gaps.contains(&LogPosition(*base))
     };
-    let missing = |base| {
+    let missing_error = |base| {
         let message = "a commit log segment is missing but its successor exists";
         Error::corrupt(message).at_file(&store.dir.join(segment_name(base)), None)
     };
-    predecessors.filter(is_lost).map(missing).collect()
+    predecessors.filter(is_lost).map(missing_error).collect()
 }
 
 fn plan_recovery(
     scanned: Vec<ScannedSegment>,
     durable: u64,
     skip_corrupt: bool,
-    skipped: &mut Vec<Error>,
+    skipped_errors: &mut Vec<Error>,
 ) -> Result<RecoveryPlan> {
     let mut plan = RecoveryPlan { retained: Vec::new(), dropped: Vec::new(), torn: None };
-    let mut ended = false;
+    let mut found_end = false;
     let mut bytes = Vec::new();
     for ScannedSegment { segment, chain } in scanned {
-        if ended {
+        if found_end {
             plan.dropped.push(segment);
             continue;
         }
         if !chain.sealed && (chain.end < durable || chain.is_truncated) {
-            let error = segment.corrupt(chain.reason, chain.end);
+            let error = segment.corruption_error(chain.reason, chain.end);
             if !skip_corrupt {
                 return Err(error);
             }
             // Replay resynchronizes at the next intact group.
-            skipped.push(error);
+            skipped_errors.push(error);
             plan.retained.push(RetainedSegment { end: segment.limit(), segment });
             continue;
         }
         let mut end = chain.end;
         if end > durable {
-            load(&segment, &mut bytes)?;
-            let torn = first_torn_group(&segment.header, segment.salt, &bytes, durable);
-            if let Some(torn) = torn {
-                ended = true;
-                end = torn;
+            read_segment(&segment, &mut bytes)?;
+            let torn_position = first_torn_group(&segment.header, segment.salt, &bytes, durable);
+            if let Some(torn_position) = torn_position {
+                found_end = true;
+                end = torn_position;
             }
         }
-        if !chain.sealed || ended {
-            ended = true;
-            load(&segment, &mut bytes)?;
+        if !chain.sealed || found_end {
+            found_end = true;
+            read_segment(&segment, &mut bytes)?;
             let offset = usize::try_from(end - segment.base()).unwrap_or(usize::MAX);
-            if let Some(at) = find_bit_flip(&segment.header, segment.salt, &bytes, offset) {
+            if let Some(flip_position) =
+                find_bit_flip(&segment.header, segment.salt, &bytes, offset)
+            {
                 let message = "bit flip in the last written group; subsequent records are lost";
-                let error = segment.corrupt(message, at);
+                let error = segment.corruption_error(message, flip_position);
                 if !skip_corrupt {
                     return Err(error);
                 }
-                skipped.push(error);
+                skipped_errors.push(error);
             }
             if end == segment.data_start() {
                 plan.dropped.push(segment);
@@ -198,26 +203,26 @@ fn plan_recovery(
 /// Rewrites and syncs the retained data above `durable`, regardless of earlier sync failures.
 fn rewrite(unsynced: &RetainedSegment, durable: u64, bytes: &mut Vec<u8>) -> Result<()> {
     let segment = &unsynced.segment;
-    load(segment, bytes)?;
-    let from = durable.max(segment.data_start()) - segment.base();
-    let to = (unsynced.end - segment.base()).min(bytes.len() as u64);
-    let unsynced = bytes.get(from as usize..to as usize).unwrap_or_default();
-    let rewritten =
-        segment.file.write_all_at(from, unsynced).and_then(|()| segment.file.sync_data());
-    rewritten.map_err(|error| Error::io("rewriting a commit log segment", &segment.path, error))
+    read_segment(segment, bytes)?;
+    let start_offset = durable.max(segment.data_start()) - segment.base();
+    let end_offset = (unsynced.end - segment.base()).min(bytes.len() as u64);
+    let unsynced = bytes.get(start_offset as usize..end_offset as usize).unwrap_or_default();
+    let result =
+        segment.file.write_all_at(start_offset, unsynced).and_then(|()| segment.file.sync_data());
+    result.map_err(|error| Error::io("rewriting a commit log segment", &segment.path, error))
 }
 
 /// Seals a segment at `end`. The seal declares all earlier data durable, so it must be synced
 /// already.
 fn seal(segment: &Segment, end: u64) -> Result<()> {
-    let header = GroupHeader { length: 0, position: end, durable: end, records: 0, seal: true };
+    let header = GroupHeader { length: 0, position: end, durable: end, records: 0, is_seal: true };
     let offset = end - segment.base();
     let encoded = header.encode(segment.salt);
     // Sync before truncating: only a durably sealed file may be shorter than its capacity.
-    let sealed = segment
+    let result = segment
         .file
         .write_all_at(offset, &encoded)
         .and_then(|()| segment.file.sync_data())
         .and_then(|()| segment.file.set_len(offset + encoded.len() as u64));
-    sealed.map_err(|error| Error::io("sealing a torn commit log segment", &segment.path, error))
+    result.map_err(|error| Error::io("sealing a torn commit log segment", &segment.path, error))
 }

@@ -5,11 +5,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::chain::{ChainEntry, RECORD_COUNT_MISMATCH, find_header, load, read_entry};
+use super::chain::{ChainEntry, RECORD_COUNT_MISMATCH, find_header, read_entry, read_segment};
 use super::format::{RecordRef, SEGMENT_HEADER_BYTES};
-use super::ledger::{DirtyIntervals, SealedSegment, SegmentLedger, mark_dirty};
 use super::options::LogOptions;
 use super::recovery::RetainedSegment;
+use super::retention::{DirtyIntervals, SealedSegment, SealedSegments, mark_dirty};
 use super::segment::Segment;
 use crate::error::{Error, ErrorLocation, Result};
 use crate::model::{LogPosition, Slice, TableId};
@@ -51,10 +51,10 @@ impl Replay {
         retained: Vec<RetainedSegment>,
         skipped: Vec<Error>,
         options: &LogOptions,
-        ledger: &Arc<SegmentLedger>,
+        sealed_segments: &Arc<SealedSegments>,
     ) -> Self {
         let register = |RetainedSegment { segment, end }| {
-            ledger.push(SealedSegment {
+            sealed_segments.push(SealedSegment {
                 base: segment.base(),
                 previous: segment.previous(),
                 path: segment.path.clone(),
@@ -62,8 +62,8 @@ impl Replay {
                 dirty: None,
                 is_corrupt: false,
             });
-            let ledger = ledger.clone();
-            ReplaySegment { segment, end, skip_corrupt: options.skip_corrupt, ledger }
+            let sealed_segments = sealed_segments.clone();
+            ReplaySegment { segment, end, skip_corrupt: options.skip_corrupt, sealed_segments }
         };
         Replay { segments: retained.into_iter().map(register).collect(), skipped }
     }
@@ -111,7 +111,7 @@ pub struct ReplaySegment {
     segment: Arc<Segment>,
     end: u64,
     skip_corrupt: bool,
-    ledger: Arc<SegmentLedger>,
+    sealed_segments: Arc<SealedSegments>,
 }
 
 impl ReplaySegment {
@@ -140,21 +140,21 @@ impl ReplaySegment {
 
     /// Like [`ReplaySegment::records`], but reuses `buffer`.
     pub(crate) fn read(self, buffer: Vec<u8>) -> Result<Records> {
-        let mut block = buffer;
-        load(&self.segment, &mut block)?;
+        let mut contents = buffer;
+        read_segment(&self.segment, &mut contents)?;
         let offset = SEGMENT_HEADER_BYTES;
         Ok(Records {
             segment: self.segment,
             end: self.end,
             skip_corrupt: self.skip_corrupt,
-            ledger: self.ledger,
-            block,
+            sealed_segments: self.sealed_segments,
+            contents,
             offset,
             group_end: offset,
             group_remaining: 0,
             dirty: DirtyIntervals::new(),
             skipped: Vec::new(),
-            done: false,
+            is_done: false,
         })
     }
 }
@@ -167,15 +167,15 @@ pub struct Records {
     segment: Arc<Segment>,
     end: u64,
     skip_corrupt: bool,
-    ledger: Arc<SegmentLedger>,
-    block: Vec<u8>,
+    sealed_segments: Arc<SealedSegments>,
+    contents: Vec<u8>,
     /// Offset of the next record or group header.
     offset: usize,
     group_end: usize,
     group_remaining: u32,
     dirty: DirtyIntervals,
     skipped: Vec<Error>,
-    done: bool,
+    is_done: bool,
 }
 
 impl Records {
@@ -191,7 +191,7 @@ impl Records {
 
     /// Returns the segment buffer for reuse.
     pub(crate) fn into_buffer(self) -> Vec<u8> {
-        self.block
+        self.contents
     }
 
     /// Returns the log position before which all records have been yielded.
@@ -199,12 +199,13 @@ impl Records {
         LogPosition(self.log_position(self.offset))
     }
 
-    /// Calls `visit` with the next record. An error without a file location is given the record's.
+    /// Calls `visit` with the next record. If `visit` returns an error without a file location, the
+    /// record's location is added.
     pub(crate) fn next_with<T>(
         &mut self,
         mut visit: impl FnMut(RecordView<'_>) -> Result<T>,
     ) -> Option<Result<T>> {
-        while !self.done {
+        while !self.is_done {
             let result = if self.offset < self.group_end {
                 self.next_record(&mut visit)
             } else if self.group_remaining > 0 {
@@ -228,9 +229,9 @@ impl Records {
 
     /// Marks the segment as fully replayed, which makes it eligible for recycling.
     fn finish(&mut self) {
-        self.done = true;
+        self.is_done = true;
         let dirty = std::mem::take(&mut self.dirty);
-        self.ledger.mark_replayed(self.segment.base(), dirty, !self.skipped.is_empty());
+        self.sealed_segments.mark_replayed(self.segment.base(), dirty, !self.skipped.is_empty());
     }
 
     /// Advances to the next group, or finishes.
@@ -239,8 +240,8 @@ impl Records {
             self.finish();
             return Ok(());
         }
-        match read_entry(&self.segment.header, self.segment.salt, &self.block, self.offset) {
-            ChainEntry::Group { header, records, end } => {
+        match read_entry(&self.segment.header, self.segment.salt, &self.contents, self.offset) {
+            ChainEntry::Group { header, records_offset: records, end } => {
                 self.offset = records;
                 self.group_end = end;
                 self.group_remaining = header.records;
@@ -249,10 +250,10 @@ impl Records {
             ChainEntry::Invalid(reason) => {
                 self.handle_corruption(reason)?;
                 let (header, salt) = (&self.segment.header, self.segment.salt);
-                match find_header(header, salt, &self.block, self.offset + 1) {
-                    Some((at, _)) => {
-                        self.offset = at;
-                        self.group_end = at;
+                match find_header(header, salt, &self.contents, self.offset + 1) {
+                    Some((group_offset, _)) => {
+                        self.offset = group_offset;
+                        self.group_end = group_offset;
                     }
                     None => self.finish(),
                 }
@@ -263,12 +264,12 @@ impl Records {
 
     /// Records corruption at the current offset if skipping is enabled, and fails otherwise.
     fn handle_corruption(&mut self, reason: &'static str) -> Result<()> {
-        let error = self.segment.corrupt(reason, self.log_position(self.offset));
+        let error = self.segment.corruption_error(reason, self.log_position(self.offset));
         if self.skip_corrupt {
             self.skipped.push(error);
             return Ok(());
         }
-        self.done = true;
+        self.is_done = true;
         Err(error)
     }
 
@@ -277,7 +278,7 @@ impl Records {
         visit: &mut impl FnMut(RecordView<'_>) -> Result<T>,
     ) -> Result<Option<T>> {
         let start = self.log_position(self.offset);
-        let group = self.block.get(self.offset..self.group_end).unwrap_or_default();
+        let group = self.contents.get(self.offset..self.group_end).unwrap_or_default();
         let decoded = match RecordRef::decode(group, self.segment.salt, start) {
             Ok(_) if self.group_remaining == 0 => Err(RECORD_COUNT_MISMATCH),
             decoded => decoded,
@@ -296,14 +297,14 @@ impl Records {
         let end = start + size as u64;
         mark_dirty(&mut self.dirty, &tables, start, end);
         let (start, end) = (LogPosition(start), LogPosition(end));
-        let visited = visit(RecordView { start, end, tables, mutations });
-        let visited = visited.map_err(|error| match error.location() {
+        let result = visit(RecordView { start, end, tables, mutations });
+        let result = result.map_err(|error| match error.location() {
             ErrorLocation::File { .. } => error,
             _ => error.at_file(&self.segment.path, Some(self.offset as u64)),
         });
         self.offset += size;
         self.group_remaining -= 1;
-        visited.map(Some)
+        result.map(Some)
     }
 }
 

@@ -75,7 +75,7 @@ impl Segment {
     }
 
     /// Returns a corruption error for a log position in this segment.
-    pub(crate) fn corrupt(&self, message: &'static str, position: u64) -> Error {
+    pub(crate) fn corruption_error(&self, message: &'static str, position: u64) -> Error {
         let offset = position.saturating_sub(self.base());
         Error::corrupt(format!("corrupt commit log: {message}")).at_file(&self.path, Some(offset))
     }
@@ -150,15 +150,15 @@ impl SegmentStore {
         capacity: u64,
         previous: Option<u64>,
     ) -> Result<Arc<Segment>> {
-        let reused = self.spares().pop_first();
-        let fresh = reused.is_none();
-        let name = reused.unwrap_or_else(|| spare_name(base));
+        let reused_name = self.spares().pop_first();
+        let is_new = reused_name.is_none();
+        let name = reused_name.unwrap_or_else(|| spare_name(base));
         let mut id = [0; 16];
         self.random.fill(&mut id);
         let created_micros = self.clock.wall_micros();
         let previous = previous.unwrap_or(base);
         let header = SegmentHeader { id, base, capacity, created_micros, previous };
-        let result = self.initialize(&name, fresh, header);
+        let result = self.initialize(&name, is_new, header);
         if result.is_err() {
             // The file may be partially initialized. Keep it as a spare for the next attempt or the
             // next start.
@@ -170,22 +170,23 @@ impl SegmentStore {
         result
     }
 
-    fn initialize(&self, name: &str, fresh: bool, header: SegmentHeader) -> Result<Arc<Segment>> {
+    fn initialize(&self, name: &str, is_new: bool, header: SegmentHeader) -> Result<Arc<Segment>> {
         let SegmentHeader { base, capacity, .. } = header;
         let spare = self.dir.join(name);
         let path = self.dir.join(segment_name(base));
-        let opened = if fresh { self.disk.create(&spare) } else { self.disk.open_write(&spare) };
-        let file = opened.map_err(self.io_error("creating a commit log segment", &spare))?;
+        let open_result =
+            if is_new { self.disk.create(&spare) } else { self.disk.open_write(&spare) };
+        let file = open_result.map_err(self.io_error("creating a commit log segment", &spare))?;
         // Write the last byte to persist the length. After a failed sync, a spare may report a
         // length that is not on disk, and allocating the same size again would not fix that.
-        let prepared = file
+        let prepare_result = file
             .len()
             .and_then(|len| if len > capacity { file.set_len(capacity) } else { Ok(()) })
             .and_then(|()| file.allocate(capacity))
             .and_then(|()| file.write_all_at(capacity.saturating_sub(1), &[0]))
             .and_then(|()| file.write_all_at(0, &header.encode()))
             .and_then(|()| file.sync_data());
-        prepared.map_err(self.io_error("preparing a commit log segment", &spare))?;
+        prepare_result.map_err(self.io_error("preparing a commit log segment", &spare))?;
         self.disk
             .rename(&spare, &path)
             .and_then(|()| self.disk.sync_dir(&self.dir))
@@ -198,7 +199,7 @@ impl SegmentStore {
     pub(crate) fn retire(&self, path: &Path, base: u64, preserve: bool) -> Result<()> {
         let spare_count = self.spares().len();
         let spare = (!preserve && spare_count < self.spares_max).then(|| spare_name(base));
-        let removed = match &spare {
+        let result = match &spare {
             Some(name) => self.disk.rename(path, &self.dir.join(name)),
             None if preserve => {
                 let name = format!("{CORRUPT_PREFIX}{base:016x}{SUFFIX}");
@@ -206,7 +207,7 @@ impl SegmentStore {
             }
             None => self.disk.remove(path),
         };
-        removed
+        result
             .and_then(|()| self.disk.sync_dir(&self.dir))
             .map_err(self.io_error("recycling a commit log segment", path))?;
         // The spare may be reused only after the rename is durable.

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::format::{GROUP_HEADER_BYTES, GroupHeader, RecordPrefix};
-use super::ledger::{DirtyIntervals, SealedSegment, SegmentLedger, mark_dirty};
+use super::retention::{DirtyIntervals, SealedSegment, SealedSegments, mark_dirty};
 use super::segment::Segment;
 use crate::error::Error;
 use crate::model::TableId;
 
-const GROUP_HEADER: u64 = GROUP_HEADER_BYTES as u64;
+const GROUP_HEADER_LEN: u64 = GROUP_HEADER_BYTES as u64;
 /// Page cache granularity.
 const PAGE_BYTES: u64 = 4096;
 
@@ -20,13 +20,13 @@ pub(crate) struct Group {
     pub(crate) bytes: Vec<u8>,
     pub(crate) records: u32,
     /// Offset in `bytes` of the seal that ends the segment.
-    seal: Option<usize>,
+    seal_offset: Option<usize>,
 }
 
 impl Group {
     fn new(segment: &Arc<Segment>, start: u64, bytes: Vec<u8>) -> Self {
         debug_assert!(bytes.is_empty());
-        Group { segment: segment.clone(), start, bytes, records: 0, seal: None }
+        Group { segment: segment.clone(), start, bytes, records: 0, seal_offset: None }
     }
 
     /// Returns the log position just past the group.
@@ -41,7 +41,7 @@ impl Group {
 
     /// Fills in the headers. `durable` is the current durable watermark.
     pub(crate) fn finish(&mut self, durable: u64) {
-        let records_end = self.seal.unwrap_or(self.bytes.len());
+        let records_end = self.seal_offset.unwrap_or(self.bytes.len());
         if let Some(length) = records_end.checked_sub(GROUP_HEADER_BYTES) {
             let header = GroupHeader {
                 // Segments are at most 1 GiB.
@@ -49,14 +49,14 @@ impl Group {
                 position: self.start,
                 durable,
                 records: self.records,
-                seal: false,
+                is_seal: false,
             };
             self.put_header(0, &header);
         }
-        if let Some(at) = self.seal {
-            let position = self.start + at as u64;
-            let seal = GroupHeader { length: 0, position, durable, records: 0, seal: true };
-            self.put_header(at, &seal);
+        if let Some(offset) = self.seal_offset {
+            let position = self.start + offset as u64;
+            let seal = GroupHeader { length: 0, position, durable, records: 0, is_seal: true };
+            self.put_header(offset, &seal);
         }
     }
 
@@ -67,16 +67,16 @@ impl Group {
     /// page from disk and block the writer.
     pub(crate) fn pad_to_page(&mut self) {
         let end = self.offset() + self.bytes.len() as u64;
-        let page = end - end % PAGE_BYTES;
-        if self.offset() <= page && page < end {
-            let filled = (page + PAGE_BYTES).min(self.segment.header.capacity);
-            self.bytes.resize((filled.max(end) - self.offset()) as usize, 0);
+        let page_start = end - end % PAGE_BYTES;
+        if self.offset() <= page_start && page_start < end {
+            let padded_end = (page_start + PAGE_BYTES).min(self.segment.header.capacity);
+            self.bytes.resize((padded_end.max(end) - self.offset()) as usize, 0);
         }
     }
 
-    fn put_header(&mut self, at: usize, header: &GroupHeader) {
+    fn put_header(&mut self, offset: usize, header: &GroupHeader) {
         let encoded = header.encode(self.segment.salt);
-        if let Some(header_bytes) = self.bytes.get_mut(at..at + GROUP_HEADER_BYTES) {
+        if let Some(header_bytes) = self.bytes.get_mut(offset..offset + GROUP_HEADER_BYTES) {
             header_bytes.copy_from_slice(&encoded);
         }
     }
@@ -107,13 +107,13 @@ pub(crate) struct RecordExtent {
 
 /// A snapshot of the tail for the worker's scheduling decisions.
 pub(crate) struct TailStatus {
-    pub(crate) open: bool,
+    pub(crate) is_open: bool,
     /// Records not yet taken by the worker.
-    pub(crate) waiting: usize,
+    pub(crate) waiting_records: usize,
     /// Whether there are records or a seal to write.
     pub(crate) has_data: bool,
     pub(crate) bytes: usize,
-    pub(crate) needs_next: bool,
+    pub(crate) needs_next_segment: bool,
 }
 
 /// State protected by the append lock.
@@ -123,42 +123,42 @@ pub(crate) struct Tail {
     active: Arc<Segment>,
     /// The next segment. Its name and header are durable before any position in it is issued, so
     /// after a power loss the files on disk bound the positions ever used.
-    next: Option<Arc<Segment>>,
+    next_segment: Option<Arc<Segment>>,
     /// Error from the last attempt to create the next segment.
     next_segment_error: Option<Arc<Error>>,
     /// Log position of the next byte.
     position: u64,
-    open: Group,
-    /// Groups of full segments, written before `open`.
-    closed: Vec<Group>,
-    waiting: usize,
+    open_group: Group,
+    /// Groups of full segments, written before `open_group`.
+    closed_groups: Vec<Group>,
+    waiting_records: usize,
     /// Whether the worker has been woken for the waiting records.
     is_worker_notified: bool,
     /// Number of waiting records that completes the expected batch and wakes the worker again.
     batch_target: usize,
-    /// Bytes in `open`, in `closed`, and being written by the worker.
-    unwritten: usize,
-    unwritten_max: usize,
+    /// Bytes in `open_group`, in `closed_groups`, and being written by the worker.
+    unwritten_bytes: usize,
+    unwritten_bytes_max: usize,
     /// Dirty intervals of the active segment.
     dirty: DirtyIntervals,
 }
 
 impl Tail {
-    pub(crate) fn new(active: Arc<Segment>, unwritten_max: usize) -> Self {
+    pub(crate) fn new(active: Arc<Segment>, unwritten_bytes_max: usize) -> Self {
         let position = active.data_start();
         Tail {
             state: LogState::Open,
-            open: Group::new(&active, position, Vec::new()),
+            open_group: Group::new(&active, position, Vec::new()),
             active,
-            next: None,
+            next_segment: None,
             next_segment_error: None,
             position,
-            closed: Vec::new(),
-            waiting: 0,
+            closed_groups: Vec::new(),
+            waiting_records: 0,
             is_worker_notified: false,
             batch_target: usize::MAX,
-            unwritten: 0,
-            unwritten_max,
+            unwritten_bytes: 0,
+            unwritten_bytes_max,
             dirty: DirtyIntervals::new(),
         }
     }
@@ -175,101 +175,102 @@ impl Tail {
 
     /// Iterates over the active segment and the next one, if any.
     pub(crate) fn segments(&self) -> impl Iterator<Item = &Segment> {
-        std::iter::once(&*self.active).chain(self.next.as_deref())
+        std::iter::once(&*self.active).chain(self.next_segment.as_deref())
     }
 
     pub(crate) fn append(
         &mut self,
-        head: &RecordPrefix,
+        prefix: &RecordPrefix,
         mutations: &[&[u8]],
         tables: &[TableId],
-        ledger: &SegmentLedger,
+        sealed_segments: &SealedSegments,
     ) -> Result<RecordExtent, AppendRejection> {
         match &self.state {
             LogState::Open => {}
             LogState::Closed => return Err(AppendRejection::Closed),
             LogState::Failed(error) => return Err(AppendRejection::Failed(error.clone())),
         }
-        let size = head.size();
-        if self.unwritten > 0 && self.unwritten + size > self.unwritten_max {
+        let size = prefix.size();
+        if self.unwritten_bytes > 0 && self.unwritten_bytes + size > self.unwritten_bytes_max {
             return Err(AppendRejection::Full);
         }
         // Leave space for the seal after the record.
-        let group = if self.open.bytes.is_empty() { GROUP_HEADER } else { 0 };
-        let needed = group + size as u64 + GROUP_HEADER;
-        if self.position + needed > self.active.limit() {
-            self.switch(ledger)?;
+        let header_bytes = if self.open_group.bytes.is_empty() { GROUP_HEADER_LEN } else { 0 };
+        let required_bytes = header_bytes + size as u64 + GROUP_HEADER_LEN;
+        if self.position + required_bytes > self.active.limit() {
+            self.switch_segment(sealed_segments)?;
         }
-        if self.open.bytes.is_empty() {
-            self.open.bytes.resize(GROUP_HEADER_BYTES, 0);
+        if self.open_group.bytes.is_empty() {
+            self.open_group.bytes.resize(GROUP_HEADER_BYTES, 0);
             self.advance(GROUP_HEADER_BYTES);
         }
         let start = self.position;
-        head.write(mutations, self.active.salt, start, &mut self.open.bytes);
+        prefix.write(mutations, self.active.salt, start, &mut self.open_group.bytes);
         self.advance(size);
-        debug_assert_eq!(self.position, self.open.end());
-        self.open.records += 1;
+        debug_assert_eq!(self.position, self.open_group.end());
+        self.open_group.records += 1;
         mark_dirty(&mut self.dirty, tables, start, self.position);
-        self.waiting += 1;
+        self.waiting_records += 1;
         Ok(RecordExtent { start, end: self.position })
     }
 
-    /// Returns whether to wake the worker: once after each `take`, and once when the expected batch
-    /// is complete.
+    /// Returns whether to wake the worker: once after each `take_groups`, and once when the
+    /// expected batch is complete.
     pub(crate) fn should_wake_worker(&mut self) -> bool {
-        let is_batch_full = self.waiting >= self.batch_target;
+        let is_batch_full = self.waiting_records >= self.batch_target;
         if is_batch_full {
             self.batch_target = usize::MAX;
         }
-        self.waiting > 0 && !std::mem::replace(&mut self.is_worker_notified, true) || is_batch_full
+        self.waiting_records > 0 && !std::mem::replace(&mut self.is_worker_notified, true)
+            || is_batch_full
     }
 
-    /// Sets the next batch target after `records` became durable, since their writers are likely to
-    /// append again. Returns the number in flight, including records that arrived in the meantime.
+    /// Sets the next batch target after `records` records became durable, since their writers are
+    /// likely to append again. Returns that count plus the records that arrived in the meantime.
     pub(crate) fn on_records_durable(&mut self, records: usize) -> usize {
-        let in_flight = records + self.waiting;
+        let in_flight = records + self.waiting_records;
         self.batch_target = if in_flight > 1 { in_flight } else { usize::MAX };
         in_flight
     }
 
     /// Suppresses wake-ups while the worker is polling, unless records are already waiting.
     pub(crate) fn suppress_wakeup(&mut self) {
-        self.is_worker_notified |= self.waiting == 0;
+        self.is_worker_notified |= self.waiting_records == 0;
     }
 
     /// Re-enables wake-ups before the worker goes idle. It handles any waiting records first.
     pub(crate) fn enable_wakeup(&mut self) {
-        self.is_worker_notified &= self.waiting > 0;
+        self.is_worker_notified &= self.waiting_records > 0;
         self.batch_target = usize::MAX;
     }
 
     fn advance(&mut self, bytes: usize) {
         self.position += bytes as u64;
-        self.unwritten += bytes;
+        self.unwritten_bytes += bytes;
     }
 
     /// Seals the active segment and switches to the next.
-    fn switch(&mut self, ledger: &SegmentLedger) -> Result<(), AppendRejection> {
-        let Some(next) = self.next.take() else {
+    fn switch_segment(&mut self, sealed_segments: &SealedSegments) -> Result<(), AppendRejection> {
+        let Some(next) = self.next_segment.take() else {
             return Err(self
                 .next_segment_error
                 .clone()
                 .map_or(AppendRejection::Full, AppendRejection::NoSegment));
         };
-        self.seal(ledger);
+        self.seal(sealed_segments);
         self.position = next.data_start();
         let group = Group::new(&next, self.position, Vec::new());
-        self.closed.push(std::mem::replace(&mut self.open, group));
+        self.closed_groups.push(std::mem::replace(&mut self.open_group, group));
         self.active = next;
         Ok(())
     }
 
-    fn seal(&mut self, ledger: &SegmentLedger) {
-        let at = self.open.bytes.len();
-        self.open.seal = Some(at);
-        self.open.bytes.resize(at + GROUP_HEADER_BYTES, 0);
+    fn seal(&mut self, sealed_segments: &SealedSegments) {
+        let offset = self.open_group.bytes.len();
+        self.open_group.seal_offset = Some(offset);
+        self.open_group.bytes.resize(offset + GROUP_HEADER_BYTES, 0);
         self.advance(GROUP_HEADER_BYTES);
-        ledger.push(SealedSegment {
+        sealed_segments.push(SealedSegment {
             base: self.active.base(),
             previous: self.active.previous(),
             path: self.active.path.clone(),
@@ -280,68 +281,68 @@ impl Tail {
     }
 
     /// Seals the active segment and rejects further records.
-    pub(crate) fn close(&mut self, ledger: &SegmentLedger) {
+    pub(crate) fn close(&mut self, sealed_segments: &SealedSegments) {
         if matches!(self.state, LogState::Open) {
-            self.seal(ledger);
+            self.seal(sealed_segments);
             self.state = LogState::Closed;
         }
     }
 
     pub(crate) fn status(&self) -> TailStatus {
         TailStatus {
-            open: matches!(self.state, LogState::Open),
-            waiting: self.waiting,
-            has_data: !self.open.bytes.is_empty() || !self.closed.is_empty(),
-            bytes: self.unwritten,
-            needs_next: self.next.is_none(),
+            is_open: matches!(self.state, LogState::Open),
+            waiting_records: self.waiting_records,
+            has_data: !self.open_group.bytes.is_empty() || !self.closed_groups.is_empty(),
+            bytes: self.unwritten_bytes,
+            needs_next_segment: self.next_segment.is_none(),
         }
     }
 
     /// Takes the groups to write: those of full segments in order, then the active segment's, if
     /// any. `buffer` becomes the new append buffer.
-    pub(crate) fn take(&mut self, buffer: Vec<u8>) -> (Vec<Group>, Option<Group>) {
-        let closed = std::mem::take(&mut self.closed);
-        let open = (!self.open.bytes.is_empty()).then(|| {
+    pub(crate) fn take_groups(&mut self, buffer: Vec<u8>) -> (Vec<Group>, Option<Group>) {
+        let closed_groups = std::mem::take(&mut self.closed_groups);
+        let open_group = (!self.open_group.bytes.is_empty()).then(|| {
             let group = Group::new(&self.active, self.position, buffer);
-            std::mem::replace(&mut self.open, group)
+            std::mem::replace(&mut self.open_group, group)
         });
-        self.waiting = 0;
+        self.waiting_records = 0;
         self.is_worker_notified = false;
         self.batch_target = usize::MAX;
-        (closed, open)
+        (closed_groups, open_group)
     }
 
-    /// Records that bytes returned by `take` have been written.
-    pub(crate) fn written(&mut self, bytes: usize) {
-        debug_assert!(bytes <= self.unwritten);
-        self.unwritten = self.unwritten.saturating_sub(bytes);
+    /// Records that bytes returned by `take_groups` have been written.
+    pub(crate) fn mark_written(&mut self, bytes: usize) {
+        debug_assert!(bytes <= self.unwritten_bytes);
+        self.unwritten_bytes = self.unwritten_bytes.saturating_sub(bytes);
     }
 
     /// Allocates an empty group to be written immediately, if it fits and nothing is waiting.
     pub(crate) fn take_sync_marker(&mut self) -> Option<Group> {
-        let has_space = self.position + 2 * GROUP_HEADER <= self.active.limit();
+        let has_space = self.position + 2 * GROUP_HEADER_LEN <= self.active.limit();
         let status = self.status();
-        if !has_space || status.has_data || !status.open {
+        if !has_space || status.has_data || !status.is_open {
             return None;
         }
         let mut group = Group::new(&self.active, self.position, Vec::new());
         group.bytes.resize(GROUP_HEADER_BYTES, 0);
-        self.position += GROUP_HEADER;
-        self.open.start = self.position;
+        self.position += GROUP_HEADER_LEN;
+        self.open_group.start = self.position;
         Some(group)
     }
 
     /// Returns the error if the next segment could not be created.
     pub(crate) fn disk_full_error(&self) -> Option<Arc<Error>> {
-        self.next_segment_error.clone().filter(|_| self.next.is_none())
+        self.next_segment_error.clone().filter(|_| self.next_segment.is_none())
     }
 
     /// Stores the next segment, or the error from creating it.
-    pub(crate) fn set_next(&mut self, next: Result<Arc<Segment>, Arc<Error>>) {
+    pub(crate) fn set_next_segment(&mut self, next: Result<Arc<Segment>, Arc<Error>>) {
         match next {
             Ok(segment) => {
                 debug_assert_eq!(segment.base(), self.active.limit());
-                self.next = Some(segment);
+                self.next_segment = Some(segment);
                 self.next_segment_error = None;
             }
             Err(error) => self.next_segment_error = Some(error),

@@ -44,16 +44,16 @@ const RETAINED_BUFFER_BYTES_MAX: usize = 4 << 20;
 /// The writer's state. Lock it before the append lock.
 #[derive(Default)]
 pub(crate) struct Worker {
-    /// Records in the last write round, plus those that arrived during its sync if responses wait
-    /// for syncs. Acknowledged writers return promptly, so the batch is complete once this many are
-    /// waiting again.
+    /// Expected batch size: the records in the last write, plus those that arrived during its sync
+    /// if responses wait for syncs. Acknowledged writers tend to write again promptly, so the batch
+    /// is complete once this many records are waiting.
     in_flight: usize,
-    /// Time of the worker's next poll, set when the last round had several records in flight.
-    /// Appends need not wake the worker until then.
+    /// Time of the worker's next poll, set when the last batch had several records. Appends need
+    /// not wake the worker until then.
     poll_at: Option<Duration>,
-    /// Deadline for writing waiting records, however few.
-    due: Duration,
-    /// Time at which the last write round ended.
+    /// Deadline for writing the waiting records, even if the batch is incomplete.
+    write_deadline: Duration,
+    /// Time at which the last write or sync ended.
     pub(crate) idle_since: Duration,
     /// Segments with written but unsynced bytes, in order.
     unsynced: Vec<Arc<Segment>>,
@@ -73,7 +73,7 @@ pub(crate) struct Worker {
     buffer: Vec<u8>,
     /// A write failed and left a hole. Set under the worker lock, because another writer may take
     /// the lock before the log is marked as failed and must not acknowledge records after the hole.
-    torn: bool,
+    has_write_failed: bool,
 }
 
 impl Worker {
@@ -85,22 +85,22 @@ impl Worker {
         self.unsynced.is_empty()
     }
 
-    fn take_unsynced(&mut self) -> Unsynced {
-        Unsynced { segments: std::mem::take(&mut self.unsynced), end: self.written }
+    fn take_unsynced(&mut self) -> UnsyncedSegments {
+        UnsyncedSegments { segments: std::mem::take(&mut self.unsynced), end: self.written }
     }
 }
 
 /// The outcome of one step under the worker lock.
 enum WorkerAction {
     /// Sync these segments after releasing the worker lock.
-    Sync(Unsynced),
+    Sync(UnsyncedSegments),
     /// A write is due at this time.
     Delay(Duration),
     Next(SyncStep),
 }
 
 /// The data covered by one sync round.
-struct Unsynced {
+struct UnsyncedSegments {
     segments: Vec<Arc<Segment>>,
     /// Log position just past the last byte written to them.
     end: u64,
@@ -113,7 +113,7 @@ pub(crate) struct SyncState {
 }
 
 impl CommitLog {
-    /// Writes and syncs whatever is due.
+    /// Runs the writes and syncs that are due.
     ///
     /// One or two workers may call this. With two, writing continues during a slow periodic sync.
     pub fn sync_step(&self) -> SyncStep {
@@ -122,9 +122,9 @@ impl CommitLog {
             // Take the sync lock before releasing the worker lock, so that syncs complete in write
             // order.
             WorkerAction::Sync(unsynced) => {
-                let sync_guard = self.syncing.lock();
+                let sync_guard = self.sync_state.lock();
                 // The sync may be slow, so hand any newly appended records to the other worker.
-                self.release(worker);
+                self.unlock_and_wake_worker(worker);
                 self.sync_segments(sync_guard, &unsynced, || ())?;
                 Ok(SyncStep::Again)
             }
@@ -132,7 +132,7 @@ impl CommitLog {
             WorkerAction::Delay(until) => Ok(SyncStep::WaitUntil(until)),
             WorkerAction::Next(next) => {
                 drop(worker);
-                // Check only after releasing the lock; see `write_out`.
+                // Check only after releasing the lock; see the `inline_write` module.
                 Ok(if self.has_waiting_records() { SyncStep::Again } else { next })
             }
         });
@@ -145,38 +145,42 @@ impl CommitLog {
     fn step(&self, worker: &mut Worker) -> Result<WorkerAction> {
         let now = self.clock.monotonic();
         let status = self.tail.lock().status();
-        if !status.open {
+        if !status.is_open {
             return Ok(WorkerAction::Next(SyncStep::Idle));
         }
         if status.has_data {
-            // Concurrent writers arrive one by one, so a write counts as lone only if the last
-            // round had no others.
-            let is_lone_write = status.waiting <= 1 && worker.in_flight <= 1;
+            // Concurrent writers arrive one by one, so a single waiting record skips the group
+            // commit delay only if the last batch also had at most one record.
+            let is_single_writer = status.waiting_records <= 1 && worker.in_flight <= 1;
             let is_batch_full = self.durability.acknowledges_after_sync()
                 && worker.in_flight > 1
-                && status.waiting >= worker.in_flight;
-            if !is_lone_write && !is_batch_full && status.bytes < URGENT_BYTES && now < worker.due {
-                return Ok(WorkerAction::Delay(worker.due));
+                && status.waiting_records >= worker.in_flight;
+            if !is_single_writer
+                && !is_batch_full
+                && status.bytes < URGENT_BYTES
+                && now < worker.write_deadline
+            {
+                return Ok(WorkerAction::Delay(worker.write_deadline));
             }
             let interval = self.durability.interval();
-            worker.due = now + interval;
+            worker.write_deadline = now + interval;
             self.write(worker)?;
             if self.durability.acknowledges_after_sync() {
                 self.sync_written(worker)?;
-                // Even after a slow sync, give the acknowledged writers time to return. Otherwise
-                // the first would be synced alone while the others wait.
-                worker.due = worker.due.max(worker.idle_since + interval / 2);
+                // Even after a slow sync, give the acknowledged writers time to write again.
+                // Otherwise the first record would be synced alone while the others wait.
+                worker.write_deadline = worker.write_deadline.max(worker.idle_since + interval / 2);
                 worker.poll_at = None;
                 if worker.in_flight > 1 && !interval.is_zero() {
                     self.tail.lock().suppress_wakeup();
-                    worker.poll_at = Some(worker.due);
+                    worker.poll_at = Some(worker.write_deadline);
                 }
             }
         }
-        let mut next_at = None;
-        if let Some(due) = worker.poll_at {
-            if now < due {
-                next_at = Some(due);
+        let mut wake_at = None;
+        if let Some(due_at) = worker.poll_at {
+            if now < due_at {
+                wake_at = Some(due_at);
             } else {
                 worker.poll_at = None;
                 worker.in_flight = 0;
@@ -186,29 +190,30 @@ impl CommitLog {
         if let Durability::Periodic { sync_every, .. } = self.durability
             && !worker.unsynced.is_empty()
         {
-            let due = worker.unsynced_since + sync_every;
-            if now >= due {
+            let due_at = worker.unsynced_since + sync_every;
+            if now >= due_at {
                 return Ok(WorkerAction::Sync(worker.take_unsynced()));
             }
-            next_at = Some(next_at.map_or(due, |at| at.min(due)));
+            wake_at = Some(wake_at.map_or(due_at, |deadline| deadline.min(due_at)));
         }
-        self.prepare_next(worker, now)?;
+        self.prepare_next_segment(worker, now)?;
         let status = self.tail.lock().status();
         if status.has_data {
             return Ok(WorkerAction::Next(SyncStep::Again));
         }
-        if status.needs_next {
-            next_at = Some(next_at.map_or(worker.retry_at, |at| at.min(worker.retry_at)));
+        if status.needs_next_segment {
+            wake_at =
+                Some(wake_at.map_or(worker.retry_at, |deadline| deadline.min(worker.retry_at)));
         }
-        if next_at.is_none() && worker.recorded_durable < self.durable().0 {
-            let due = worker.idle_since + SYNC_MARKER_DELAY;
-            if now < due {
-                next_at = Some(due);
+        if wake_at.is_none() && worker.recorded_durable < self.durable().0 {
+            let due_at = worker.idle_since + SYNC_MARKER_DELAY;
+            if now < due_at {
+                wake_at = Some(due_at);
             } else {
                 self.write_sync_marker(worker)?;
             }
         }
-        Ok(WorkerAction::Next(next_at.map_or(SyncStep::Idle, SyncStep::WaitUntil)))
+        Ok(WorkerAction::Next(wake_at.map_or(SyncStep::Idle, SyncStep::WaitUntil)))
     }
 
     /// Writes and syncs everything appended so far, regardless of the durability mode.
@@ -216,7 +221,7 @@ impl CommitLog {
         let mut worker = self.worker.lock();
         self.check_open()?;
         let result = self.write(&mut worker).and_then(|()| self.sync_written(&mut worker));
-        self.release(worker);
+        self.unlock_and_wake_worker(worker);
         result.map_err(|error| self.fail(error))
     }
 
@@ -229,25 +234,25 @@ impl CommitLog {
             LogState::Failed(error) => return Err(log_failed(error)),
         }
         // Sync twice, so that the seal records everything before it as durable.
-        let written = self.write(worker).and_then(|()| self.sync_written(worker));
-        let closed = written.and_then(|()| {
-            self.tail.lock().close(&self.ledger);
+        let sync_result = self.write(worker).and_then(|()| self.sync_written(worker));
+        let close_result = sync_result.and_then(|()| {
+            self.tail.lock().close(&self.sealed_segments);
             self.write(worker)?;
             self.sync_written(worker)
         });
-        closed.map_err(|error| self.fail(error))
+        close_result.map_err(|error| self.fail(error))
     }
 
     /// Writes the waiting records and advances the written watermark.
     pub(super) fn write(&self, worker: &mut Worker) -> Result<()> {
-        if std::mem::replace(&mut worker.torn, true) {
+        if std::mem::replace(&mut worker.has_write_failed, true) {
             return Err(Error::new(ErrorKind::Closed, "an earlier commit log write failed"));
         }
         let buffer = std::mem::take(&mut worker.buffer);
-        let (mut closed, mut open) = self.tail.lock().take(buffer);
+        let (mut closed_groups, mut open_group) = self.tail.lock().take_groups(buffer);
         let durable = self.durable().0;
         let (mut bytes, mut records) = (0, 0);
-        for group in closed.iter_mut().chain(&mut open) {
+        for group in closed_groups.iter_mut().chain(&mut open_group) {
             group.finish(durable);
             let (length, end) = (group.bytes.len(), group.end());
             group.pad_to_page();
@@ -261,20 +266,20 @@ impl CommitLog {
             if worker.unsynced.is_empty() {
                 worker.unsynced_since = self.clock.monotonic();
             }
-            if worker.unsynced.last().is_none_or(|last| !Arc::ptr_eq(last, segment)) {
+            if worker.unsynced.last().is_none_or(|last_group| !Arc::ptr_eq(last_group, segment)) {
                 worker.unsynced.push(segment.clone());
             }
             worker.written = end;
         }
-        worker.torn = false;
-        let Some(last) = open.or_else(|| closed.pop()) else { return Ok(()) };
+        worker.has_write_failed = false;
+        let Some(last_group) = open_group.or_else(|| closed_groups.pop()) else { return Ok(()) };
         worker.in_flight = records;
         worker.recorded_durable = durable;
         worker.idle_since = self.clock.monotonic();
-        worker.buffer = last.bytes;
+        worker.buffer = last_group.bytes;
         worker.buffer.clear();
         worker.buffer.shrink_to(RETAINED_BUFFER_BYTES_MAX);
-        self.tail.lock().written(bytes);
+        self.tail.lock().mark_written(bytes);
         self.counters.record_write(bytes);
         self.publish_written(worker.written);
         Ok(())
@@ -283,13 +288,14 @@ impl CommitLog {
     /// Syncs the written data and advances the durable watermark.
     fn sync_written(&self, worker: &mut Worker) -> Result<()> {
         let unsynced = worker.take_unsynced();
-        // Count before publishing, or a writer that returns immediately would be counted twice.
+        // Update the count before publishing the watermark, or a writer that immediately writes
+        // again would be counted twice.
         let update_in_flight = || {
             if self.durability.acknowledges_after_sync() {
                 worker.in_flight = self.tail.lock().on_records_durable(worker.in_flight);
             }
         };
-        self.sync_segments(self.syncing.lock(), &unsynced, update_in_flight)?;
+        self.sync_segments(self.sync_state.lock(), &unsynced, update_in_flight)?;
         worker.idle_since = self.clock.monotonic();
         Ok(())
     }
@@ -298,7 +304,7 @@ impl CommitLog {
     fn sync_segments(
         &self,
         mut sync_guard: MutexGuard<'_, SyncState>,
-        unsynced: &Unsynced,
+        unsynced: &UnsyncedSegments,
         before_publish: impl FnOnce(),
     ) -> Result<()> {
         if sync_guard.failed {
@@ -307,9 +313,9 @@ impl CommitLog {
         }
         // Sync in order: data is durable only once everything before it is.
         for segment in &unsynced.segments {
-            let synced = segment.file.sync_data();
-            sync_guard.failed |= synced.is_err();
-            synced.map_err(|error| Error::io("syncing the commit log", &segment.path, error))?;
+            let result = segment.file.sync_data();
+            sync_guard.failed |= result.is_err();
+            result.map_err(|error| Error::io("syncing the commit log", &segment.path, error))?;
             self.counters.record_sync();
         }
         before_publish();
@@ -319,19 +325,19 @@ impl CommitLog {
 
     /// Creates the next segment if there is none. A full disk is not fatal, and appends continue
     /// while the active segment has space.
-    fn prepare_next(&self, worker: &mut Worker, now: Duration) -> Result<()> {
+    fn prepare_next_segment(&self, worker: &mut Worker, now: Duration) -> Result<()> {
         let (base, previous) = {
             let tail = self.tail.lock();
-            if !tail.status().needs_next || now < worker.retry_at {
+            if !tail.status().needs_next_segment || now < worker.retry_at {
                 return Ok(());
             }
             (tail.active().limit(), tail.active().base())
         };
         match self.store.create(base, self.segment_bytes, Some(previous)) {
-            Ok(segment) => self.tail.lock().set_next(Ok(segment)),
+            Ok(segment) => self.tail.lock().set_next_segment(Ok(segment)),
             Err(error) if error.kind() == ErrorKind::DiskFull => {
                 worker.retry_at = now + RETRY_AFTER;
-                self.tail.lock().set_next(Err(Arc::new(error)));
+                self.tail.lock().set_next_segment(Err(Arc::new(error)));
             }
             Err(error) => return Err(error),
         }
@@ -342,20 +348,20 @@ impl CommitLog {
 
     /// Writes an empty group that records the durable position.
     ///
-    /// The marker is not worth a sync of its own. `written` does not advance past it, so a sync
-    /// with nothing to do cannot report it as durable. It is synced along with the next write.
+    /// The marker is not synced on its own, but along with the next write. `written` does not
+    /// advance past it, so a sync with no new records cannot report it as durable.
     fn write_sync_marker(&self, worker: &mut Worker) -> Result<()> {
         let durable = self.durable().0;
         worker.recorded_durable = durable;
         let Some(mut group) = self.tail.lock().take_sync_marker() else { return Ok(()) };
         group.finish(durable);
         let segment = &group.segment;
-        worker.torn = true;
+        worker.has_write_failed = true;
         segment
             .file
             .write_all_at(group.offset(), &group.bytes)
             .map_err(|error| Error::io("writing the commit log", &segment.path, error))?;
-        worker.torn = false;
+        worker.has_write_failed = false;
         Ok(())
     }
 }
@@ -392,15 +398,15 @@ mod tests {
             appended.end
         };
         let first = append();
-        disk.fail_one_call_after(0, std::io::ErrorKind::Other);
-        log.write_out(first);
-        assert!(log.failed().is_some());
+        disk.fail_one_io_op_after(0, std::io::ErrorKind::Other);
+        log.submit_deferred(first);
+        assert!(log.failure().is_some());
         assert!(log.written() < first);
         // Simulate a writer that arrives after the failed write but before the log is marked as
         // failed.
         log.tail.lock().state = LogState::Open;
         let second = append();
-        log.write_out(second);
+        log.submit_deferred(second);
         assert!(log.written() < first);
         log.tail.lock().state = LogState::Open;
         assert!(log.sync().is_err());

@@ -40,15 +40,15 @@ const SMALL_FILE_BYTES_MAX: u64 = 4096;
 pub(crate) struct Directory {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) path: PathBuf,
-    /// `None` after `release`.
+    /// `None` after `unlock`.
     lock: Mutex<Option<Box<dyn DiskLock>>>,
 }
 
 impl Directory {
     /// Locks `path` and initializes it if it is empty. Fails if it is not a Helenus data directory.
     pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path) -> Result<Directory> {
-        let io = |message: &'static str| move |error| Error::io(message, path, error);
-        disk.create_dir_all(path).map_err(io("creating the data directory"))?;
+        let io_error = |message: &'static str| move |error| Error::io(message, path, error);
+        disk.create_dir_all(path).map_err(io_error("creating the data directory"))?;
         check_is_data_directory(disk.as_ref(), path)?;
         let lock_path = path.join(LOCK);
         let lock = disk.lock(&lock_path, "helenus storage engine").map_err(|error| {
@@ -64,38 +64,38 @@ impl Directory {
     }
 
     /// Releases the lock, so that the directory can be reopened. Nothing may be written afterwards.
-    pub(crate) fn release(&self) {
+    pub(crate) fn unlock(&self) {
         drop(self.lock.lock().take());
     }
 
     /// Returns the commit log directory.
-    pub(crate) fn log(&self) -> PathBuf {
+    pub(crate) fn log_dir(&self) -> PathBuf {
         self.path.join("log")
     }
 
     /// Returns the parent of all table directories.
-    pub(crate) fn tables(&self) -> PathBuf {
+    pub(crate) fn tables_dir(&self) -> PathBuf {
         self.path.join("tables")
     }
 
     /// Returns a table's SSTable directory.
-    pub(crate) fn table(&self, table: TableId) -> PathBuf {
-        self.tables().join(format!("{:08x}", table.0))
+    pub(crate) fn table_dir(&self, table_dir: TableId) -> PathBuf {
+        self.tables_dir().join(format!("{:08x}", table_dir.0))
     }
 
     /// Returns the directory for a table's quarantined SSTables.
-    pub(crate) fn quarantine(&self, table: TableId) -> PathBuf {
+    pub(crate) fn quarantine_dir(&self, table: TableId) -> PathBuf {
         self.path.join("quarantine").join(format!("{:08x}", table.0))
     }
 
     fn initialize_or_check(&self) -> Result<()> {
         let path = self.path.join(FORMAT);
         if self.exists(&path)? {
-            return check_format(&path, &read_small(self.disk.as_ref(), &path)?).map(drop);
+            return check_format(&path, &read_small_file(self.disk.as_ref(), &path)?).map(drop);
         }
         self.sync_ancestors()?;
         let text = format!("{FORMAT_PREFIX}{FORMAT_VERSION}\n");
-        self.replace(FORMAT, text.as_bytes())
+        self.replace_file(FORMAT, text.as_bytes())
     }
 
     /// Syncs all ancestors, since they may have been created along with this directory.
@@ -120,7 +120,7 @@ impl Directory {
         if self.exists(&self.path.join(CURRENT))? {
             return Ok(false);
         }
-        for must_not_exist in [self.log(), self.tables()] {
+        for must_not_exist in [self.log_dir(), self.tables_dir()] {
             if self.exists(&must_not_exist)? {
                 let message = format!("{CURRENT} is missing although {must_not_exist:?} exists");
                 return Err(Error::corrupt(message).at_file(&self.path.join(CURRENT), None));
@@ -130,30 +130,30 @@ impl Directory {
     }
 
     /// Atomically replaces a small file: write a temporary file, sync, rename, sync the directory.
-    pub(super) fn replace(&self, name: &str, bytes: &[u8]) -> Result<()> {
-        self.prepare(name, bytes)?;
-        self.publish(name)
+    pub(super) fn replace_file(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        self.write_temporary(name, bytes)?;
+        self.rename_temporary(name)
     }
 
-    /// The first half of `replace`. On failure the target file is unchanged.
-    pub(super) fn prepare(&self, name: &str, bytes: &[u8]) -> Result<()> {
+    /// The first half of `replace_file`. On failure the target file is unchanged.
+    pub(super) fn write_temporary(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let temporary = self.path.join(format!("{name}{TEMPORARY_SUFFIX}"));
-        let io = |error| Error::io("writing a small file", &temporary, error);
+        let io_error = |error| Error::io("writing a temporary file", &temporary, error);
         if self.exists(&temporary)? {
-            self.disk.remove(&temporary).map_err(io)?;
+            self.disk.remove(&temporary).map_err(io_error)?;
         }
-        let file = self.disk.create(&temporary).map_err(io)?;
-        file.write_all_at(0, bytes).and_then(|()| file.sync_data()).map_err(io)
+        let file = self.disk.create(&temporary).map_err(io_error)?;
+        file.write_all_at(0, bytes).and_then(|()| file.sync_data()).map_err(io_error)
     }
 
-    /// The second half of `replace`. On failure either version may survive a power loss.
-    pub(super) fn publish(&self, name: &str) -> Result<()> {
+    /// The second half of `replace_file`. On failure either version may survive a power loss.
+    pub(super) fn rename_temporary(&self, name: &str) -> Result<()> {
         let path = self.path.join(name);
-        let io = |error| Error::io("replacing a small file", &path, error);
+        let io_error = |error| Error::io("renaming a temporary file into place", &path, error);
         self.disk
             .rename(&self.path.join(format!("{name}{TEMPORARY_SUFFIX}")), &path)
-            .map_err(io)?;
-        self.disk.sync_dir(&self.path).map_err(io)
+            .map_err(io_error)?;
+        self.disk.sync_dir(&self.path).map_err(io_error)
     }
 
     pub(crate) fn exists(&self, path: &Path) -> Result<bool> {
@@ -189,7 +189,7 @@ pub(super) fn check_format(path: &Path, bytes: &[u8]) -> Result<u32> {
     match version {
         1..=FORMAT_VERSION => Ok(version),
         _ => Err(Error::new(
-            ErrorKind::Newer,
+            ErrorKind::NewerFormat,
             format!(
                 "the data directory has format version {version}; this binary supports \
                  versions up to {FORMAT_VERSION}"
@@ -200,20 +200,20 @@ pub(super) fn check_format(path: &Path, bytes: &[u8]) -> Result<u32> {
 }
 
 /// Reads a file of at most a page.
-pub(super) fn read_small(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
+pub(super) fn read_small_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
     let file = disk.open(path).map_err(|e| Error::io("opening a file", path, e))?;
     read_bounded(file.as_ref(), path, SMALL_FILE_BYTES_MAX)
 }
 
 /// Reads a whole file, failing if it is longer than `bytes_max`.
 pub(super) fn read_bounded(file: &dyn File, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
-    let io = |error| Error::io("reading a file", path, error);
-    let len = file.len().map_err(io)?;
+    let io_error = |error| Error::io("reading a file", path, error);
+    let len = file.len().map_err(io_error)?;
     if len > bytes_max {
         let message = format!("file size of {len} bytes exceeds the maximum of {bytes_max}");
         return Err(Error::corrupt(message).at_file(path, None));
     }
     let mut bytes = vec![0; len as usize];
-    file.read_exact_at(0, &mut bytes).map_err(io)?;
+    file.read_exact_at(0, &mut bytes).map_err(io_error)?;
     Ok(bytes)
 }

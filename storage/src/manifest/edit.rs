@@ -11,20 +11,20 @@
 //! | 4 | truncate table | table, log position, count, ids of the removed SSTables |
 //! | 5 | add SSTable | table, id, file length |
 //! | 6 | remove SSTable | table, id |
-//! | 7 | covered | table, start position, end position: the log interval is in SSTables |
+//! | 7 | flushed interval | table, start position, end position: the log interval is in SSTables |
 //! | 8 | reserve ids | first SSTable sequence number not yet reserved |
-//! | 9 | time | zigzag: the latest trusted wall clock, seconds since the epoch |
+//! | 9 | time | zigzag varint: the latest trusted wall clock, seconds since the epoch |
 //! | 10 | log created | empty: the commit log was created, so it must exist |
 //! | 11 | log durable | position up to which the commit log is known to be durable |
-//! | 12 | log closed | count, then each: length, name: files that must exist at the next open |
-//! | 13 | log gaps | count, then each: base position of a recycled segment |
-//! | 14 | tokens | table, id, zigzag, zigzag: tokens of the SSTable's first and last partition |
+//! | 12 | log closed | count, then length-prefixed names of the files that must exist at the next open |
+//! | 13 | log gaps | count, then the base positions of the recycled segments |
+//! | 14 | tokens | table, id, two zigzag varints: tokens of the SSTable's first and last partition |
 //! | 15 | quarantine | table, id: the corrupt SSTable was removed from the table |
 //! | 16 | cleanup | table, log position, count, tokens, count, SSTable ids; see below |
 //! | 17 | cleanup complete | table, log position: all cleanups up to it have finished |
 //!
-//! In a cleanup, each token range is a pair of zigzags. Partitions in those inclusive ranges are
-//! removed from the log before the position and from the listed SSTables.
+//! In a cleanup, each token range is a pair of zigzag varints. Partitions in those inclusive ranges
+//! are removed from log records before the position and from the listed SSTables.
 //!
 //! Worked example, kind 7 for table 3 and positions 0 to 300: `07 03 00 ac 02`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
@@ -66,7 +66,7 @@ pub(crate) enum Edit {
         table: TableId,
         id: SsTableId,
     },
-    Covered {
+    FlushedInterval {
         table: TableId,
         start: LogPosition,
         end: LogPosition,
@@ -74,7 +74,7 @@ pub(crate) enum Edit {
     ReserveIds {
         next: u64,
     },
-    Time {
+    TrustedTime {
         seconds: i64,
     },
     LogCreated,
@@ -87,7 +87,7 @@ pub(crate) enum Edit {
     LogGaps {
         positions: BTreeSet<LogPosition>,
     },
-    Tokens {
+    SsTableTokens {
         table: TableId,
         id: SsTableId,
         first: Token,
@@ -116,7 +116,7 @@ const DROP_TABLE: u8 = 3;
 const TRUNCATE_TABLE: u8 = 4;
 const ADD_SSTABLE: u8 = 5;
 const REMOVE_SSTABLE: u8 = 6;
-const COVERED: u8 = 7;
+const FLUSHED_INTERVAL: u8 = 7;
 const RESERVE_IDS: u8 = 8;
 const TIME: u8 = 9;
 const LOG_CREATED: u8 = 10;
@@ -157,11 +157,11 @@ impl Edit {
                 put_varints(out, REMOVE_SSTABLE, &[table.0.into()]);
                 out.put_bytes(&id.0);
             }
-            Edit::Covered { table, start, end } => {
-                put_varints(out, COVERED, &[table.0.into(), start.0, end.0]);
+            Edit::FlushedInterval { table, start, end } => {
+                put_varints(out, FLUSHED_INTERVAL, &[table.0.into(), start.0, end.0]);
             }
             Edit::ReserveIds { next } => put_varints(out, RESERVE_IDS, &[*next]),
-            Edit::Time { seconds } => {
+            Edit::TrustedTime { seconds } => {
                 out.put_u8(TIME);
                 out.put_zigzag(*seconds);
             }
@@ -175,7 +175,7 @@ impl Edit {
                 put_varints(out, LOG_GAPS, &[positions.len() as u64]);
                 positions.iter().for_each(|position| out.put_varint(position.0));
             }
-            Edit::Tokens { table, id, first, last } => {
+            Edit::SsTableTokens { table, id, first, last } => {
                 put_varints(out, TOKENS, &[table.0.into()]);
                 out.put_bytes(&id.0);
                 out.put_zigzag(first.0);
@@ -225,13 +225,13 @@ impl Edit {
                 table: read_table_id(reader)?,
                 id: SsTableId(read_array(reader)?),
             },
-            COVERED => Edit::Covered {
+            FLUSHED_INTERVAL => Edit::FlushedInterval {
                 table: read_table_id(reader)?,
                 start: read_position(reader)?,
                 end: read_position(reader)?,
             },
             RESERVE_IDS => Edit::ReserveIds { next: reader.varint()? },
-            TIME => Edit::Time { seconds: reader.zigzag()? },
+            TIME => Edit::TrustedTime { seconds: reader.zigzag()? },
             LOG_CREATED => Edit::LogCreated,
             LOG_DURABLE => Edit::LogDurable { position: read_position(reader)? },
             LOG_CLOSED => {
@@ -250,7 +250,7 @@ impl Edit {
                 let positions = (0..count).map(|_| read_position(reader));
                 Edit::LogGaps { positions: positions.collect::<Result<_, _>>()? }
             }
-            TOKENS => Edit::Tokens {
+            TOKENS => Edit::SsTableTokens {
                 table: read_table_id(reader)?,
                 id: SsTableId(read_array(reader)?),
                 first: Token(reader.zigzag()?),
@@ -302,11 +302,11 @@ impl fmt::Display for Edit {
             Edit::RemoveSsTable { table, id } => {
                 write!(f, "table {}: remove SSTable {id}", table.0)
             }
-            Edit::Covered { table, start, end } => {
+            Edit::FlushedInterval { table, start, end } => {
                 write!(f, "table {}: log positions {} to {} covered", table.0, start.0, end.0)
             }
             Edit::ReserveIds { next } => write!(f, "reserve SSTable ids below {next}"),
-            Edit::Time { seconds } => write!(f, "time {seconds} s"),
+            Edit::TrustedTime { seconds } => write!(f, "time {seconds} s"),
             Edit::LogCreated => write!(f, "commit log created"),
             Edit::LogDurable { position } => {
                 write!(f, "commit log durable up to {}", position.0)
@@ -316,7 +316,7 @@ impl fmt::Display for Edit {
                 let positions: Vec<u64> = positions.iter().map(|position| position.0).collect();
                 write!(f, "commit log segments recycled at {positions:?}")
             }
-            Edit::Tokens { table, id, first, last } => {
+            Edit::SsTableTokens { table, id, first, last } => {
                 write!(f, "table {}: SSTable {id} has tokens", table.0)?;
                 write!(f, " {} to {}", first.0, last.0)
             }
@@ -386,14 +386,14 @@ mod tests {
             Edit::TruncateTable { table, position, sstables: vec![id, SsTableId([8; 16])] },
             Edit::AddSsTable { table, id, file_bytes: 12345 },
             Edit::RemoveSsTable { table, id },
-            Edit::Covered { table, start: LogPosition(0), end: LogPosition(300) },
+            Edit::FlushedInterval { table, start: LogPosition(0), end: LogPosition(300) },
             Edit::ReserveIds { next: 1025 },
-            Edit::Time { seconds: -5 },
+            Edit::TrustedTime { seconds: -5 },
             Edit::LogCreated,
             Edit::LogDurable { position },
             Edit::LogClosed { files: vec!["segment-1.log".to_owned(), String::new()] },
             Edit::LogGaps { positions: BTreeSet::from([LogPosition(0), position]) },
-            Edit::Tokens { table, id, first: Token(i64::MIN), last: Token(7) },
+            Edit::SsTableTokens { table, id, first: Token(i64::MIN), last: Token(7) },
             Edit::Quarantine { table, id },
             Edit::Cleanup {
                 table,

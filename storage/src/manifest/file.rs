@@ -34,7 +34,7 @@ use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::disk::{Disk, File};
 
-use super::directory::{CURRENT, Directory, read_bounded, read_small};
+use super::directory::{CURRENT, Directory, read_bounded, read_small_file};
 use super::edit::Edit;
 use super::state::ManifestState;
 use crate::error::{Error, ErrorKind, Result};
@@ -50,7 +50,8 @@ const FILE_BYTES_MAX: u64 = 1 << 30;
 const NAME_PREFIX: &str = "manifest-";
 /// Minimum bytes of edits before rolling over to a new file.
 const EDITS_BYTES_MIN: u64 = 1 << 20;
-/// Extra reserved bytes, since the committed edits' varints may be longer than those reserved for.
+/// Extra reserved bytes, since the varints of the committed edits may be longer than those of the
+/// edits used for the reservation.
 const RESERVATION_SLACK_BYTES: usize = 64;
 
 /// Failure to append edits or to switch to a new file.
@@ -93,7 +94,7 @@ impl ManifestFile {
         let path = directory.path.join(file_name(number));
         let prepare = || {
             let (file, end) = write_snapshot(directory, &path, (number, salt), state)?;
-            directory.prepare(CURRENT, current_line(number, end).as_bytes())?;
+            directory.write_temporary(CURRENT, current_line(number, end).as_bytes())?;
             Ok((file, end))
         };
         let (file, end) = prepare().map_err(|error| {
@@ -101,7 +102,7 @@ impl ManifestFile {
             let _ = directory.disk.remove(&path);
             AppendError::Aborted(error)
         })?;
-        directory.publish(CURRENT).map_err(AppendError::Indeterminate)?;
+        directory.rename_temporary(CURRENT).map_err(AppendError::Indeterminate)?;
         Ok(ManifestFile { path, number, file, salt, end, rollover_at: end * 2 + EDITS_BYTES_MIN })
     }
 
@@ -120,7 +121,7 @@ impl ManifestFile {
     }
 
     /// Releases unused reserved space.
-    pub(super) fn release(&self) {
+    pub(super) fn release_reservation(&self) {
         // Best effort: leftover padding reads as a harmless torn frame.
         let _ = self.file.set_len(self.end);
     }
@@ -133,24 +134,24 @@ impl ManifestFile {
     ) -> Result<(), AppendError> {
         let mut bytes = Vec::new();
         put_frame(&mut bytes, self.salt, self.end, |out| put_edits(out, edits));
-        let io = |error| Error::io("appending to the manifest", &self.path, error);
+        let io_error = |error| Error::io("appending to the manifest", &self.path, error);
         if let Err(error) = self.file.write_all_at(self.end, &bytes) {
             // A partial frame fails its checksum, and the next append overwrites it.
             return Err(match self.file.set_len(self.end) {
-                Ok(()) => AppendError::Aborted(io(error)),
-                Err(_) => AppendError::Indeterminate(io(error)),
+                Ok(()) => AppendError::Aborted(io_error(error)),
+                Err(_) => AppendError::Indeterminate(io_error(error)),
             });
         }
-        self.file.sync_data().map_err(|error| AppendError::Indeterminate(io(error)))?;
+        self.file.sync_data().map_err(|error| AppendError::Indeterminate(io_error(error)))?;
         self.end += bytes.len() as u64;
-        self.confirm(directory);
+        self.write_confirmation(directory);
         Ok(())
     }
 
     /// Records that everything below `end` is durable, in a confirmation frame and in CURRENT. Best
     /// effort: a failure only loses the ability to distinguish a corrupt or missing last frame from
     /// a torn one.
-    fn confirm(&mut self, directory: &Directory) {
+    fn write_confirmation(&mut self, directory: &Directory) {
         // This fails on a full disk, in which case the previous CURRENT remains valid.
         let _ = write_current(directory, self.number, self.end);
         let mut bytes = Vec::new();
@@ -181,38 +182,38 @@ fn write_snapshot(
     (number, salt): (u64, u32),
     state: &ManifestState,
 ) -> Result<(Arc<dyn File>, u64)> {
-    let io = |error| Error::io("creating a manifest", path, error);
+    let io_error = |error| Error::io("creating a manifest", path, error);
     if directory.exists(path)? {
         // CURRENT names another file, so this one was never active.
-        directory.disk.remove(path).map_err(io)?;
+        directory.disk.remove(path).map_err(io_error)?;
     }
-    let file = directory.disk.create(path).map_err(io)?;
-    let mut bytes = header(number, salt);
+    let file = directory.disk.create(path).map_err(io_error)?;
+    let mut bytes = encode_header(number, salt);
     put_frame(&mut bytes, salt, 0, |out| put_edits(out, &state.snapshot()));
-    file.write_all_at(0, &bytes).and_then(|()| file.sync_data()).map_err(io)?;
-    directory.disk.sync_dir(&directory.path).map_err(io)?;
+    file.write_all_at(0, &bytes).and_then(|()| file.sync_data()).map_err(io_error)?;
+    directory.disk.sync_dir(&directory.path).map_err(io_error)?;
     Ok((file, bytes.len() as u64))
 }
 
 /// Reads the active manifest and returns its number and state.
-pub(super) fn read_current(directory: &Directory) -> Result<(u64, ManifestState)> {
+pub(super) fn load_active_manifest(directory: &Directory) -> Result<(u64, ManifestState)> {
     let disk = directory.disk.as_ref();
     let path = directory.path.join(CURRENT);
-    let (name, durable) = current(disk, &path)?;
+    let (name, durable) = read_current_file(disk, &path)?;
     let number = parse_name(&name).ok_or_else(|| {
         Error::corrupt("CURRENT contains an invalid manifest name").at_file(&path, None)
     })?;
     let path = directory.path.join(&name);
     let bytes = read_file(disk, &path)?;
     let mut parser = ManifestParser::new(&path, &bytes);
-    parser.header(Some(number))?;
-    parser.frames(durable)?;
+    parser.parse_header(Some(number))?;
+    parser.apply_frames(durable)?;
     Ok((number, parser.state))
 }
 
 /// Points CURRENT at this manifest and records its durable length.
 fn write_current(directory: &Directory, number: u64, durable: u64) -> Result<()> {
-    directory.replace(CURRENT, current_line(number, durable).as_bytes())
+    directory.replace_file(CURRENT, current_line(number, durable).as_bytes())
 }
 
 fn current_line(number: u64, durable: u64) -> String {
@@ -221,8 +222,8 @@ fn current_line(number: u64, durable: u64) -> String {
 }
 
 /// Reads CURRENT and returns the active manifest's name and its durable length.
-pub(super) fn current(disk: &dyn Disk, path: &Path) -> Result<(String, u64)> {
-    parse_current(&read_small(disk, path)?)
+pub(super) fn read_current_file(disk: &dyn Disk, path: &Path) -> Result<(String, u64)> {
+    parse_current(&read_small_file(disk, path)?)
         .ok_or_else(|| Error::corrupt("CURRENT is corrupt").at_file(path, None))
 }
 
@@ -252,7 +253,7 @@ fn parse_current(bytes: &[u8]) -> Option<(String, u64)> {
     Some((name.to_owned(), end.parse().ok()?))
 }
 
-pub(super) fn header(number: u64, salt: u32) -> Vec<u8> {
+pub(super) fn encode_header(number: u64, salt: u32) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_BYTES);
     out.put_bytes(MAGIC);
     out.put_u32_le(VERSION);
@@ -305,13 +306,13 @@ impl<'a> ManifestParser<'a> {
         ManifestParser { path, bytes, salt: 0, state: ManifestState::default() }
     }
 
-    pub(super) fn first_frame() -> usize {
+    pub(super) fn first_frame_offset() -> usize {
         HEADER_BYTES
     }
 
     /// Validates the header and returns the file number and salt. The number must match `expected`,
     /// if given.
-    pub(super) fn header(&mut self, expected: Option<u64>) -> Result<(u64, u32)> {
+    pub(super) fn parse_header(&mut self, expected: Option<u64>) -> Result<(u64, u32)> {
         let mut reader = Reader::new(self.bytes);
         let with_location = |error: Error| error.at_file(self.path, Some(0));
         let fields = (|| {
@@ -319,8 +320,8 @@ impl<'a> ManifestParser<'a> {
             let version = reader.u32_le()?;
             let salt = reader.u32_le()?;
             let number = reader.u64_le()?;
-            let checked = self.bytes.get(..reader.position()).unwrap_or_default();
-            Ok::<_, Error>((magic, version, salt, number, reader.u32_le()? == crc32(checked)))
+            let checksummed = self.bytes.get(..reader.position()).unwrap_or_default();
+            Ok::<_, Error>((magic, version, salt, number, reader.u32_le()? == crc32(checksummed)))
         })();
         let (magic, version, salt, number, is_checksum_valid) = fields.map_err(with_location)?;
         if magic != MAGIC
@@ -334,21 +335,21 @@ impl<'a> ManifestParser<'a> {
                 "the manifest has version {version}; this binary supports versions up to \
                  {VERSION}"
             );
-            return Err(with_location(Error::new(ErrorKind::Newer, message)));
+            return Err(with_location(Error::new(ErrorKind::NewerFormat, message)));
         }
         self.salt = salt;
         Ok((number, salt))
     }
 
-    /// Applies all frames up to the end of the file or a torn tail, neither of which may precede
-    /// `durable`.
-    fn frames(&mut self, durable: u64) -> Result<()> {
+    /// Applies all frames up to the end of the file or a torn tail. Fails if the valid frames end
+    /// before offset `durable`.
+    fn apply_frames(&mut self, durable: u64) -> Result<()> {
         let mut offset = HEADER_BYTES;
         while offset < self.bytes.len() {
-            let Some((content, next)) = self.content(offset)? else {
+            let Some((payload, next)) = self.decode_frame(offset)? else {
                 return self.check_torn(offset, durable);
             };
-            if let FramePayload::Edits(edits) = content {
+            if let FramePayload::Edits(edits) = payload {
                 edits.iter().try_for_each(|edit| self.apply(offset, edit))?;
             }
             offset = next;
@@ -360,11 +361,11 @@ impl<'a> ManifestParser<'a> {
     }
 
     /// Returns the frame at `offset` and the offset of the next, or `None` if the frame is invalid.
-    pub(super) fn content(&self, offset: usize) -> Result<Option<(FramePayload, usize)>> {
-        let Some(payload) = self.frame(offset) else { return Ok(None) };
+    pub(super) fn decode_frame(&self, offset: usize) -> Result<Option<(FramePayload, usize)>> {
+        let Some(payload) = self.valid_payload(offset) else { return Ok(None) };
         let corrupt_error = |message| self.corrupt_error(offset, message);
         let mut reader = Reader::new(payload);
-        let content = match reader.u8().ok() {
+        let decoded = match reader.u8().ok() {
             Some(KIND_CONFIRMATION) => FramePayload::Confirmation(
                 reader.u64_le().map_err(|error| corrupt_error(error.expected))?,
             ),
@@ -379,17 +380,17 @@ impl<'a> ManifestParser<'a> {
             }
             _ => return Err(corrupt_error("unknown manifest frame kind")),
         };
-        Ok(Some((content, offset + FRAME_HEADER_BYTES + payload.len())))
+        Ok(Some((decoded, offset + FRAME_HEADER_BYTES + payload.len())))
     }
 
     /// Applies an edit from the frame at `offset`.
     pub(super) fn apply(&mut self, offset: usize, edit: &Edit) -> Result<()> {
-        let applied = self.state.apply(edit);
-        applied.map_err(|message| self.corrupt_error(offset, message))
+        let result = self.state.apply(edit);
+        result.map_err(|message| self.corrupt_error(offset, message))
     }
 
     /// Returns the payload of the frame at `offset` if its checksum is valid.
-    fn frame(&self, offset: usize) -> Option<&'a [u8]> {
+    fn valid_payload(&self, offset: usize) -> Option<&'a [u8]> {
         let mut reader = Reader::new(self.bytes.get(offset..)?);
         let len = reader.u32_le().ok()? as usize;
         let crc = reader.u32_le().ok()?;
@@ -400,20 +401,21 @@ impl<'a> ManifestParser<'a> {
     /// Accepts the invalid frame at `offset` as a torn tail, unless it is known to have been
     /// durable.
     pub(super) fn check_torn(&self, offset: usize, durable: u64) -> Result<()> {
-        let later = (offset + 1..self.bytes.len()).filter_map(|at| self.confirmation(at));
-        let durable = later.max().unwrap_or(0).max(durable);
+        let later_confirmations = (offset + 1..self.bytes.len())
+            .filter_map(|frame_offset| self.confirmation_at(frame_offset));
+        let durable = later_confirmations.max().unwrap_or(0).max(durable);
         if (offset as u64) < durable {
             return Err(self.corrupt_error(offset, "the manifest is corrupt"));
         }
         Ok(())
     }
 
-    fn confirmation(&self, offset: usize) -> Option<u64> {
+    fn confirmation_at(&self, offset: usize) -> Option<u64> {
         let kind = self.bytes.get(offset + FRAME_HEADER_BYTES)?;
         if *kind != KIND_CONFIRMATION {
             return None;
         }
-        match self.content(offset).ok()?? {
+        match self.decode_frame(offset).ok()?? {
             (FramePayload::Confirmation(end), _) => Some(end),
             (FramePayload::Edits(_), _) => None,
         }

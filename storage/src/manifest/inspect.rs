@@ -5,66 +5,76 @@ use std::path::Path;
 
 use helenus_platform::disk::Disk;
 
-use super::directory::{check_format, read_small};
-use super::file::{FramePayload, ManifestParser, current, read_file};
+use super::directory::{check_format, read_small_file};
+use super::file::{FramePayload, ManifestParser, read_current_file, read_file};
 use super::state::ManifestState;
 use crate::error::Result;
 
 /// Dumps the manifest at `path` as lines of text: each edit, then the resulting tables.
-pub fn inspect(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Result<()> {
+pub fn inspect(disk: &dyn Disk, path: &Path, print_line: &mut dyn FnMut(&str)) -> Result<()> {
     let bytes = read_file(disk, path)?;
     let mut parser = ManifestParser::new(path, &bytes);
-    let (number, salt) = parser.header(None)?;
-    line(&format!("manifest number {number} salt {salt:08x}"));
-    let mut offset = ManifestParser::first_frame();
+    let (number, salt) = parser.parse_header(None)?;
+    print_line(&format!("manifest number {number} salt {salt:08x}"));
+    let mut offset = ManifestParser::first_frame_offset();
     let mut result = Ok(());
     while offset < bytes.len() {
-        let Some((content, next)) = parser.content(offset)? else {
-            line(&format!("{offset:>8} torn or corrupt frame"));
+        let Some((payload, next_offset)) = parser.decode_frame(offset)? else {
+            print_line(&format!("{offset:>8} torn or corrupt frame"));
             result = parser.check_torn(offset, 0);
             break;
         };
-        match content {
-            FramePayload::Confirmation(end) => line(&format!("{offset:>8} durable up to {end}")),
+        match payload {
+            FramePayload::Confirmation(end) => {
+                print_line(&format!("{offset:>8} durable up to {end}"))
+            }
             FramePayload::Edits(edits) => {
-                line(&format!("{offset:>8} edits: {}", edits.len()));
+                print_line(&format!("{offset:>8} edits: {}", edits.len()));
                 for edit in edits {
-                    line(&format!("           {edit}"));
+                    print_line(&format!("           {edit}"));
                     parser.apply(offset, &edit)?;
                 }
             }
         }
-        offset = next;
+        offset = next_offset;
     }
-    print_tables(&parser.state, line);
+    print_tables(&parser.state, print_line);
     result
 }
 
 /// Dumps a FORMAT file.
-pub fn inspect_format(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Result<()> {
-    let version = check_format(path, &read_small(disk, path)?)?;
-    line(&format!("storage directory, format version {version}"));
+pub fn inspect_format(
+    disk: &dyn Disk,
+    path: &Path,
+    print_line: &mut dyn FnMut(&str),
+) -> Result<()> {
+    let version = check_format(path, &read_small_file(disk, path)?)?;
+    print_line(&format!("storage directory, format version {version}"));
     Ok(())
 }
 
 /// Dumps a CURRENT file.
-pub fn inspect_current(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Result<()> {
-    let (name, durable) = current(disk, path)?;
-    line(&format!("active manifest {name}, durable bytes {durable}"));
+pub fn inspect_current(
+    disk: &dyn Disk,
+    path: &Path,
+    print_line: &mut dyn FnMut(&str),
+) -> Result<()> {
+    let (name, durable) = read_current_file(disk, path)?;
+    print_line(&format!("active manifest {name}, durable bytes {durable}"));
     Ok(())
 }
 
-fn print_tables(state: &ManifestState, line: &mut dyn FnMut(&str)) {
+fn print_tables(state: &ManifestState, print_line: &mut dyn FnMut(&str)) {
     for (id, table) in &state.tables {
         let bytes: u64 = table.sstables.values().map(|sstable| sstable.file_bytes).sum();
-        line(&format!(
+        print_line(&format!(
             "table {} of keyspace {}: {} SSTables, {bytes} bytes",
             id.0,
             table.keyspace.0,
             table.sstables.len()
         ));
         for id in &table.quarantined {
-            line(&format!("  quarantined SSTable {id}"));
+            print_line(&format!("  quarantined SSTable {id}"));
         }
     }
 }

@@ -19,22 +19,22 @@ impl IntervalSet {
             return;
         }
         let (mut start, mut end) = (start, end);
-        if let Some((&before, &before_end)) = self.0.range(..=start).next_back()
-            && before_end >= start
+        if let Some((&previous_start, &previous_end)) = self.0.range(..=start).next_back()
+            && previous_end >= start
         {
-            start = before;
-            end = end.max(before_end);
+            start = previous_start;
+            end = end.max(previous_end);
         }
-        while let Some((&next, &next_end)) = self.0.range(start..=end).next() {
+        while let Some((&next_start, &next_end)) = self.0.range(start..=end).next() {
             end = end.max(next_end);
-            self.0.remove(&next);
+            self.0.remove(&next_start);
         }
         self.0.insert(start, end);
     }
 
     /// Returns whether the set contains all of `(start, end)`.
     pub(crate) fn covers(&self, start: LogPosition, end: LogPosition) -> bool {
-        self.0.range(..=start).next_back().is_some_and(|(_, &covered)| end <= covered)
+        self.0.range(..=start).next_back().is_some_and(|(_, &interval_end)| end <= interval_end)
     }
 
     /// Iterates over the intervals in ascending order.

@@ -48,12 +48,12 @@ struct ManifestWriter {
     /// Sequence number of the next SSTable.
     next_id: u64,
     /// Set when the outcome of the last edit is unknown. No further edits are accepted.
-    failed: Option<Arc<Error>>,
+    failure: Option<Arc<Error>>,
 }
 
 impl ManifestWriter {
-    fn check(&self) -> Result<()> {
-        let Some(cause) = &self.failed else { return Ok(()) };
+    fn check_not_failed(&self) -> Result<()> {
+        let Some(cause) = &self.failure else { return Ok(()) };
         let message = format!("the manifest is unusable after an earlier failure: {cause}");
         Err(Error::new(ErrorKind::Closed, message).at_file(&self.file.path, None))
     }
@@ -67,7 +67,8 @@ pub(crate) struct Reservation<'a> {
 }
 
 impl Reservation<'_> {
-    /// Like `Manifest::commit`. The edits must be about the size of those reserved for.
+    /// Like `Manifest::commit`. The edits must be about as large as those passed to
+    /// `Manifest::reserve`.
     pub(crate) fn commit(mut self, edits: &[Edit]) -> Result<()> {
         self.manifest.commit_locked(&mut self.writer, edits)
     }
@@ -75,8 +76,8 @@ impl Reservation<'_> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        if self.writer.failed.is_none() {
-            self.writer.file.release();
+        if self.writer.failure.is_none() {
+            self.writer.file.release_reservation();
         }
     }
 }
@@ -92,13 +93,13 @@ impl Manifest {
         let (number, state) = if directory.is_uninitialized()? {
             (0, initial_state(random.as_ref()))
         } else {
-            file::read_current(&directory)?
+            file::load_active_manifest(&directory)?
         };
         let salt = random.next_u64() as u32;
         let file = ManifestFile::create(&directory, number + 1, salt, &state)?;
         remove_other_manifests(&directory, file.number)?;
-        let next_id = state.reserved;
-        let writer = Mutex::new(ManifestWriter { file, next_id, failed: None });
+        let next_id = state.reserved_id_limit;
+        let writer = Mutex::new(ManifestWriter { file, next_id, failure: None });
         Ok(Manifest { directory, random, writer, state: Mutex::new(Arc::new(state)) })
     }
 
@@ -116,17 +117,17 @@ impl Manifest {
         self.commit_locked(&mut self.writer.lock(), edits)
     }
 
-    /// Reserves disk space for `edits`, or others of the same size. Other commits block until the
-    /// reservation is committed or dropped.
+    /// Reserves disk space for `edits`, or for other edits of the same size. Other commits block
+    /// until the reservation is committed or dropped.
     pub(crate) fn reserve(&self, edits: &[Edit]) -> Result<Reservation<'_>> {
         let writer = self.writer.lock();
-        writer.check()?;
+        writer.check_not_failed()?;
         writer.file.reserve(edits)?;
         Ok(Reservation { manifest: self, writer })
     }
 
     fn commit_locked(&self, writer: &mut ManifestWriter, edits: &[Edit]) -> Result<()> {
-        writer.check()?;
+        writer.check_not_failed()?;
         let mut state = ManifestState::clone(&self.state());
         for edit in edits {
             state.apply(edit).map_err(Error::invalid)?;
@@ -137,17 +138,17 @@ impl Manifest {
             Err(AppendError::Indeterminate(error)) => {
                 let message = error.to_string();
                 let (kind, location) = (error.kind(), error.location().clone());
-                writer.failed = Some(Arc::new(error));
+                writer.failure = Some(Arc::new(error));
                 return Err(Error::new(kind, message).at(location));
             }
         }
         *self.state.lock() = Arc::new(state.clone());
         if writer.file.needs_rollover() {
             // The edits are durable in the old file, so this commit has not failed.
-            match self.roll(writer, &state) {
+            match self.roll_over(writer, &state) {
                 Ok(()) => {}
                 Err(AppendError::Aborted(_)) => writer.file.postpone_rollover(),
-                Err(AppendError::Indeterminate(error)) => writer.failed = Some(Arc::new(error)),
+                Err(AppendError::Indeterminate(error)) => writer.failure = Some(Arc::new(error)),
             }
         }
         Ok(())
@@ -155,10 +156,14 @@ impl Manifest {
 
     /// Returns the fatal error after which edits are rejected, if any.
     pub(crate) fn failure(&self) -> Option<Arc<Error>> {
-        self.writer.lock().failed.clone()
+        self.writer.lock().failure.clone()
     }
 
-    fn roll(&self, writer: &mut ManifestWriter, state: &ManifestState) -> Result<(), AppendError> {
+    fn roll_over(
+        &self,
+        writer: &mut ManifestWriter,
+        state: &ManifestState,
+    ) -> Result<(), AppendError> {
         let number = writer.file.number + 1;
         let salt = self.random.next_u64() as u32;
         writer.file = ManifestFile::create(&self.directory, number, salt, state)?;
@@ -169,7 +174,7 @@ impl Manifest {
     /// sequence number.
     pub(crate) fn next_id(&self) -> Result<SsTableId> {
         let mut writer = self.writer.lock();
-        if writer.next_id >= self.state().reserved {
+        if writer.next_id >= self.state().reserved_id_limit {
             let next = writer.next_id + ID_RESERVATION_BATCH;
             self.commit_locked(&mut writer, &[Edit::ReserveIds { next }])?;
         }
@@ -189,7 +194,7 @@ impl ManifestState {
     pub(crate) fn is_own_id(&self, id: &SsTableId) -> bool {
         let (instance, sequence) = id.0.split_at(8);
         let sequence = sequence.iter().fold(0u64, |number, &byte| number << 8 | u64::from(byte));
-        instance == self.instance && sequence < self.reserved
+        instance == self.instance && sequence < self.reserved_id_limit
     }
 }
 
@@ -200,13 +205,16 @@ fn initial_state(random: &dyn Random) -> ManifestState {
 /// Deletes obsolete manifest files. CURRENT must already durably name `number`.
 fn remove_other_manifests(directory: &Directory, number: u64) -> Result<()> {
     let path = &directory.path;
-    let entries = directory.disk.list(path).map_err(|e| Error::io("listing", path, e))?;
-    let old: Vec<PathBuf> = entries
+    let entries =
+        directory.disk.list(path).map_err(|e| Error::io("listing the data directory", path, e))?;
+    let old_paths: Vec<PathBuf> = entries
         .iter()
-        .filter(|entry| file::parse_name(&entry.name).is_some_and(|other| other != number))
+        .filter(|entry| {
+            file::parse_name(&entry.name).is_some_and(|other_number| other_number != number)
+        })
         .map(|entry| path.join(&entry.name))
         .collect();
-    for path in &old {
+    for path in &old_paths {
         directory.disk.remove(path).map_err(|e| Error::io("removing an old manifest", path, e))?;
     }
     Ok(())

@@ -12,9 +12,9 @@ pub(crate) struct ManifestState {
     /// First half of the ids of all SSTables written here.
     pub(crate) instance: [u8; 8],
     /// SSTable sequence numbers below this may be in use.
-    pub(crate) reserved: u64,
+    pub(crate) reserved_id_limit: u64,
     /// Latest trusted wall clock, seconds since the epoch; 0 if none was recorded.
-    pub(crate) time: i64,
+    pub(crate) trusted_time: i64,
     /// Whether the commit log has been created.
     pub(crate) has_log: bool,
     /// Position up to which the commit log is known to be durable.
@@ -33,11 +33,11 @@ pub(crate) struct ManifestState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TableState {
     pub(crate) keyspace: KeyspaceId,
-    pub(crate) created: LogPosition,
+    pub(crate) created_at: LogPosition,
     /// Records that end at or before this position were truncated.
-    pub(crate) truncated: LogPosition,
+    pub(crate) truncated_at: LogPosition,
     /// Log intervals that replay must not apply again.
-    pub(crate) covered: IntervalSet,
+    pub(crate) flushed_intervals: IntervalSet,
     /// Live SSTables.
     pub(crate) sstables: BTreeMap<SsTableId, SsTableState>,
     /// Corrupt SSTables that were removed from the table.
@@ -52,7 +52,7 @@ pub(crate) struct PendingCleanup {
     /// Applies to log records that end at or before this position.
     pub(crate) position: LogPosition,
     pub(crate) tokens: TokenRanges,
-    /// Applies to these SSTables. No others contained the ranges.
+    /// The SSTables that contained any of the ranges when the cleanup started.
     pub(crate) sstables: Vec<SsTableId>,
 }
 
@@ -67,8 +67,8 @@ impl TableState {
         &self,
         end: LogPosition,
     ) -> impl Iterator<Item = (Token, Token)> + '_ {
-        let later = self.cleanups.iter().filter(move |cleanup| end <= cleanup.position);
-        later.flat_map(|cleanup| cleanup.tokens.iter().copied())
+        let applicable = self.cleanups.iter().filter(move |cleanup| end <= cleanup.position);
+        applicable.flat_map(|cleanup| cleanup.tokens.iter().copied())
     }
 
     /// Returns the token ranges to remove from an SSTable.
@@ -117,9 +117,9 @@ impl ManifestState {
                 }
                 let state = TableState {
                     keyspace: *keyspace,
-                    created: *position,
-                    truncated: LogPosition(0),
-                    covered: IntervalSet::default(),
+                    created_at: *position,
+                    truncated_at: LogPosition(0),
+                    flushed_intervals: IntervalSet::default(),
                     sstables: BTreeMap::new(),
                     quarantined: BTreeSet::new(),
                     cleanups: Vec::new(),
@@ -131,9 +131,9 @@ impl ManifestState {
                 self.dropped.insert(*table, *position);
             }
             Edit::TruncateTable { table, position, sstables } => {
-                let state = self.table(table)?;
-                state.truncated = state.truncated.max(*position);
-                state.covered.insert(LogPosition(0), *position);
+                let state = self.table_mut(table)?;
+                state.truncated_at = state.truncated_at.max(*position);
+                state.flushed_intervals.insert(LogPosition(0), *position);
                 for id in sstables {
                     state.sstables.remove(id).ok_or("truncation of an unknown SSTable")?;
                 }
@@ -141,37 +141,38 @@ impl ManifestState {
             Edit::Cleanup { table, position, tokens, sstables } => {
                 let (tokens, sstables) = (tokens.clone(), sstables.clone());
                 let cleanup = PendingCleanup { position: *position, tokens, sstables };
-                self.table(table)?.cleanups.push(cleanup);
+                self.table_mut(table)?.cleanups.push(cleanup);
             }
             Edit::CleanupComplete { table, position } => {
-                self.table(table)?.cleanups.retain(|cleanup| cleanup.position > *position);
+                self.table_mut(table)?.cleanups.retain(|cleanup| cleanup.position > *position);
             }
             Edit::AddSsTable { table, id, file_bytes } => {
                 let sstable = SsTableState { file_bytes: *file_bytes, tokens: None };
-                let added = self.table(table)?.sstables.insert(*id, sstable);
-                if added.is_some() {
+                let previous = self.table_mut(table)?.sstables.insert(*id, sstable);
+                if previous.is_some() {
                     return Err("SSTable added twice");
                 }
             }
             Edit::RemoveSsTable { table, id } => {
-                let removed = self.table(table)?.sstables.remove(id);
+                let removed = self.table_mut(table)?.sstables.remove(id);
                 removed.ok_or("removal of an unknown SSTable")?;
             }
-            Edit::Tokens { table, id, first, last } => {
-                let sstable = self.table(table)?.sstables.get_mut(id);
+            Edit::SsTableTokens { table, id, first, last } => {
+                let sstable = self.table_mut(table)?.sstables.get_mut(id);
                 sstable.ok_or("token range for an unknown SSTable")?.tokens = Some((*first, *last));
             }
-            // A snapshot records only the outcome, so the SSTable may be absent.
+            // A manifest snapshot has no `AddSsTable` edit for a quarantined SSTable, so it may be
+            // absent.
             Edit::Quarantine { table, id } => {
-                let table = self.table(table)?;
+                let table = self.table_mut(table)?;
                 table.sstables.remove(id);
                 table.quarantined.insert(*id);
             }
-            Edit::Covered { table, start, end } => {
-                self.table(table)?.covered.insert(*start, *end);
+            Edit::FlushedInterval { table, start, end } => {
+                self.table_mut(table)?.flushed_intervals.insert(*start, *end);
             }
-            Edit::ReserveIds { next } => self.reserved = self.reserved.max(*next),
-            Edit::Time { seconds } => self.time = self.time.max(*seconds),
+            Edit::ReserveIds { next } => self.reserved_id_limit = self.reserved_id_limit.max(*next),
+            Edit::TrustedTime { seconds } => self.trusted_time = self.trusted_time.max(*seconds),
             Edit::LogCreated => self.has_log = true,
             Edit::LogClosed { files } => self.log_files.clone_from(files),
             Edit::LogGaps { positions } => self.log_gaps.clone_from(positions),
@@ -180,16 +181,16 @@ impl ManifestState {
         Ok(())
     }
 
-    fn table(&mut self, table: &TableId) -> Result<&mut TableState, &'static str> {
-        self.tables.get_mut(table).ok_or("edit for an unknown table")
+    fn table_mut(&mut self, table_mut: &TableId) -> Result<&mut TableState, &'static str> {
+        self.tables.get_mut(table_mut).ok_or("edit for an unknown table")
     }
 
     /// Returns the edits that rebuild this state from scratch.
     pub(crate) fn snapshot(&self) -> Vec<Edit> {
         let mut edits = vec![
             Edit::Instance(self.instance),
-            Edit::ReserveIds { next: self.reserved },
-            Edit::Time { seconds: self.time },
+            Edit::ReserveIds { next: self.reserved_id_limit },
+            Edit::TrustedTime { seconds: self.trusted_time },
         ];
         if self.has_log {
             edits.push(Edit::LogCreated);
@@ -198,19 +199,19 @@ impl ManifestState {
             edits.push(Edit::LogGaps { positions: self.log_gaps.clone() });
         }
         for (&table, state) in &self.tables {
-            let (keyspace, position) = (state.keyspace, state.created);
+            let (keyspace, position) = (state.keyspace, state.created_at);
             edits.push(Edit::CreateTable { table, keyspace, position });
-            if state.truncated > LogPosition(0) {
-                let position = state.truncated;
+            if state.truncated_at > LogPosition(0) {
+                let position = state.truncated_at;
                 edits.push(Edit::TruncateTable { table, position, sstables: Vec::new() });
             }
-            for (start, end) in state.covered.iter() {
-                edits.push(Edit::Covered { table, start, end });
+            for (start, end) in state.flushed_intervals.iter() {
+                edits.push(Edit::FlushedInterval { table, start, end });
             }
             for (&id, &SsTableState { file_bytes, tokens }) in &state.sstables {
                 edits.push(Edit::AddSsTable { table, id, file_bytes });
                 let tokens_edit =
-                    tokens.map(|(first, last)| Edit::Tokens { table, id, first, last });
+                    tokens.map(|(first, last)| Edit::SsTableTokens { table, id, first, last });
                 edits.extend(tokens_edit);
             }
             edits.extend(state.quarantined.iter().map(|&id| Edit::Quarantine { table, id }));
@@ -228,8 +229,12 @@ impl ManifestState {
     /// Returns the highest log position referenced by the manifest.
     pub(crate) fn last_position(&self) -> LogPosition {
         let tables = self.tables.values().map(|table| {
-            let covered = table.covered.iter().map(|(_, end)| end).max().unwrap_or_default();
-            covered.max(table.truncated).max(table.created).max(table.last_cleanup_position())
+            let flushed_end =
+                table.flushed_intervals.iter().map(|(_, end)| end).max().unwrap_or_default();
+            flushed_end
+                .max(table.truncated_at)
+                .max(table.created_at)
+                .max(table.last_cleanup_position())
         });
         let positions = tables.chain(self.dropped.values().copied()).chain([self.log_durable]);
         positions.max().unwrap_or_default()
@@ -238,7 +243,7 @@ impl ManifestState {
     /// Returns whether replay must skip the updates to `table` in records within `(start, end)`.
     pub(crate) fn covers(&self, table: TableId, start: LogPosition, end: LogPosition) -> bool {
         match self.tables.get(&table) {
-            Some(state) => state.covered.covers(start, end),
+            Some(state) => state.flushed_intervals.covers(start, end),
             None => self.dropped.contains_key(&table),
         }
     }
@@ -277,7 +282,7 @@ mod tests {
         let original = state(&[
             Edit::Instance([3; 8]),
             Edit::ReserveIds { next: 7 },
-            Edit::Time { seconds: 99 },
+            Edit::TrustedTime { seconds: 99 },
             Edit::LogCreated,
             Edit::LogDurable { position: LogPosition(4711) },
             Edit::LogClosed { files: vec!["segment".to_owned()] },
@@ -286,7 +291,7 @@ mod tests {
             add(1),
             add(2),
             add(3),
-            Edit::Tokens {
+            Edit::SsTableTokens {
                 table: TABLE,
                 id: SsTableId([2; 16]),
                 first: Token(-4),
@@ -298,7 +303,7 @@ mod tests {
                 position: LogPosition(50),
                 sstables: vec![SsTableId([1; 16])],
             },
-            Edit::Covered { table: TABLE, start: LogPosition(60), end: LogPosition(70) },
+            Edit::FlushedInterval { table: TABLE, start: LogPosition(60), end: LogPosition(70) },
             cleanup_edit(61, &[]),
             cleanup_edit(65, &[(5, 9)]),
             Edit::CleanupComplete { table: TABLE, position: LogPosition(61) },

@@ -26,7 +26,7 @@ fn file_names(disk: &MemoryDisk) -> Vec<String> {
 }
 
 /// Copies the top-level files to a new disk.
-fn copy(disk: &MemoryDisk) -> MemoryDisk {
+fn copy_disk(disk: &MemoryDisk) -> MemoryDisk {
     let copy = MemoryDisk::new();
     copy.create_dir_all(Path::new(DIR)).unwrap();
     for name in file_names(disk) {
@@ -84,7 +84,8 @@ fn long_manifest_rolls_over() {
     assert_eq!(open(&disk).unwrap().state().tables.len(), 1);
 }
 
-/// Edits fit in the current file's last block, but a new file does not fit.
+/// On the full disk, edits still fit in the current file's last block, but a new file cannot be
+/// created.
 #[test]
 fn rollover_is_postponed_while_disk_is_full() {
     let disk = FaultyDisk::new(1);
@@ -99,7 +100,7 @@ fn rollover_is_postponed_while_disk_is_full() {
     let number = || manifest.writer.lock().file.number;
     let edits = |next| vec![Edit::ReserveIds { next: 1 << 50 | next }; 50];
     // Each commit is 450 bytes.
-    let (first, rounds) = (number(), 3000);
+    let (initial_number, rounds) = (number(), 3000);
     for next in 0..rounds {
         disk.set_full(true);
         let result = manifest.commit(&edits(next));
@@ -107,13 +108,13 @@ fn rollover_is_postponed_while_disk_is_full() {
         assert!(manifest.failure().is_none(), "{:?}", manifest.failure());
         result.or_else(|_| manifest.commit(&edits(next))).unwrap();
     }
-    assert_eq!(number(), first);
+    assert_eq!(number(), initial_number);
     for next in rounds..rounds * 2 {
         manifest.commit(&edits(next)).unwrap();
     }
-    assert_eq!(number(), first + 1);
+    assert_eq!(number(), initial_number + 1);
     drop(manifest);
-    assert_eq!(open().state().reserved, 1 << 50 | (rounds * 2 - 1));
+    assert_eq!(open().state().reserved_id_limit, 1 << 50 | (rounds * 2 - 1));
 }
 
 #[test]
@@ -145,7 +146,7 @@ fn newer_format_and_second_open_are_rejected() {
     disk.remove(&path).unwrap();
     disk.create(&path).unwrap().write_all_at(0, b"helenus-storage 9\n").unwrap();
     let error = open(&disk).err().unwrap();
-    assert_eq!(error.kind(), ErrorKind::Newer);
+    assert_eq!(error.kind(), ErrorKind::NewerFormat);
     assert!(error.to_string().contains("version 9"), "{error}");
 }
 
@@ -174,13 +175,13 @@ fn truncated_manifest_is_rejected_with_file_name() {
     let path = Path::new(DIR).join("manifest-0000000001");
     // Exclude the final confirmation frame.
     let len = disk.open(&path).unwrap().len().unwrap() - 17;
-    for cut in 0..len {
-        let copy = copy(&disk);
-        copy.open_write(&path).unwrap().set_len(cut).unwrap();
-        let error = open(&copy)
-            .err()
-            .unwrap_or_else(|| panic!("opened a manifest truncated to {cut} of {len} bytes"));
-        assert!(error.to_string().contains("manifest-0000000001"), "{cut}: {error}");
+    for truncated_len in 0..len {
+        let copy = copy_disk(&disk);
+        copy.open_write(&path).unwrap().set_len(truncated_len).unwrap();
+        let error = open(&copy).err().unwrap_or_else(|| {
+            panic!("opened a manifest truncated to {truncated_len} of {len} bytes")
+        });
+        assert!(error.to_string().contains("manifest-0000000001"), "{truncated_len}: {error}");
     }
     disk.open_write(&path).unwrap().set_len(len).unwrap();
     assert_eq!(open(&disk).unwrap().state().tables.len(), 3);
@@ -193,12 +194,12 @@ fn every_bit_flip_is_reported_or_harmless() {
     (1..=4).for_each(|table| manifest.commit(&[create(table)]).unwrap());
     let state = manifest.state();
     drop(manifest);
-    let mut rejected = 0;
+    let mut rejected_count = 0;
     for name in ["CURRENT", "FORMAT", "manifest-0000000001"] {
         let path = Path::new(DIR).join(name);
         let len = disk.open(&path).unwrap().len().unwrap();
         for bit in 0..len * 8 {
-            let copy = copy(&disk);
+            let copy = copy_disk(&disk);
             let file = copy.open_write(&path).unwrap();
             let mut byte = [0];
             file.read_exact_at(bit / 8, &mut byte).unwrap();
@@ -206,13 +207,13 @@ fn every_bit_flip_is_reported_or_harmless() {
             match open(&copy) {
                 Ok(manifest) => assert_eq!(manifest.state(), state, "{name} bit {bit}"),
                 Err(error) => {
-                    rejected += 1;
+                    rejected_count += 1;
                     assert!(error.to_string().contains(DIR), "{error}");
                 }
             }
         }
     }
-    assert!(rejected > 1000, "only {rejected} bit flips were detected");
+    assert!(rejected_count > 1000, "only {rejected_count} bit flips were detected");
 }
 
 const DOCUMENT: &str = include_str!("../../../docs/format/manifest.md");
@@ -232,9 +233,10 @@ fn format_document_matches_implementation() {
     state.apply(&create(3)).unwrap();
     let mut file = ManifestFile::create(&directory, 7, 0x0102_0304, &state).unwrap();
     let table = TableId(3);
-    let added = Edit::AddSsTable { table, id: SsTableId([0xAB; 16]), file_bytes: 300 };
-    let covered = Edit::Covered { table, start: LogPosition(0), end: LogPosition(300) };
-    file.append(&directory, &[added, covered]).unwrap();
+    let add_edit = Edit::AddSsTable { table, id: SsTableId([0xAB; 16]), file_bytes: 300 };
+    let flushed_edit =
+        Edit::FlushedInterval { table, start: LogPosition(0), end: LogPosition(300) };
+    file.append(&directory, &[add_edit, flushed_edit]).unwrap();
     let mut bytes = vec![0; disk.open(&file.path).unwrap().len().unwrap() as usize];
     disk.open(&file.path).unwrap().read_exact_at(0, &mut bytes).unwrap();
     let dump: Vec<String> = bytes
@@ -253,6 +255,6 @@ fn format_document_matches_implementation() {
     let mut text = Vec::new();
     inspect(&disk, &file.path, &mut |line| text.push(line.to_owned())).unwrap();
     assert_eq!(code_block("text"), text);
-    let current = directory::read_small(&disk, &Path::new(DIR).join("CURRENT")).unwrap();
+    let current = directory::read_small_file(&disk, &Path::new(DIR).join("CURRENT")).unwrap();
     assert_eq!(code_block("current").join("\n") + "\n", String::from_utf8(current).unwrap());
 }

@@ -4,7 +4,7 @@ use std::iter::Peekable;
 
 use crate::error::Result;
 use crate::memtable::row::RowEntry;
-use crate::memtable::slot::{PackedPartition, Slot};
+use crate::memtable::slot::{PackedPartition, StoredPartition};
 use crate::model::tree::TreeIter;
 use crate::model::{
     Deletion, LogPosition, Markers, PartitionHeader, PartitionKey, PartitionKeyRef, PositionRange,
@@ -15,35 +15,35 @@ use crate::model::{
 #[derive(Clone, Debug)]
 pub struct MemPartition {
     token: Token,
-    pub(super) slot: Slot,
+    pub(super) slot: StoredPartition,
 }
 
 impl MemPartition {
-    pub(super) fn new(token: Token, slot: Slot) -> MemPartition {
+    pub(super) fn new(token: Token, slot: StoredPartition) -> MemPartition {
         MemPartition { token, slot }
     }
 
     /// Returns the partition key.
     pub fn key(&self) -> PartitionKey {
         let key = match &self.slot {
-            Slot::Packed(packed) => packed.key_slice(),
-            Slot::Wide(wide) => wide.key.clone(),
+            StoredPartition::Packed(packed) => packed.key_slice(),
+            StoredPartition::Wide(wide) => wide.key.clone(),
         };
         PartitionKey { token: self.token, key }
     }
 
     /// Returns the key, position and row if the partition is packed.
     pub(crate) fn single_row(&self) -> Option<(PartitionKeyRef<'_>, &[u8], &[u8])> {
-        let Slot::Packed(packed) = &self.slot else { return None };
+        let StoredPartition::Packed(packed) = &self.slot else { return None };
         let key = PartitionKeyRef { token: self.token, key: packed.key() };
         Some((key, packed.position(), packed.row()))
     }
 
     /// Returns the key, partition deletion and static row.
-    pub fn head(&self) -> Result<PartitionHeader> {
+    pub fn header(&self) -> Result<PartitionHeader> {
         let (deletion, static_row) = match &self.slot {
-            Slot::Packed(_) => (Deletion::NONE, None),
-            Slot::Wide(wide) => {
+            StoredPartition::Packed(_) => (Deletion::NONE, None),
+            StoredPartition::Wide(wide) => {
                 let row = wide.static_row.as_ref().map(RowEntry::row).transpose()?;
                 (wide.deletion, row)
             }
@@ -52,10 +52,10 @@ impl MemPartition {
     }
 
     /// Returns the log position of the newest write.
-    pub fn newest(&self) -> LogPosition {
+    pub fn newest_log_position(&self) -> LogPosition {
         match &self.slot {
-            Slot::Packed(packed) => packed.newest(),
-            Slot::Wide(wide) => wide.newest,
+            StoredPartition::Packed(packed) => packed.newest_log_position(),
+            StoredPartition::Wide(wide) => wide.newest_log_position,
         }
     }
 
@@ -63,12 +63,12 @@ impl MemPartition {
     /// [`Unfiltered`] for how range tombstones are clipped.
     pub fn iter(&self, range: &PositionRange, reversed: bool) -> MemIter {
         MemIter(match &self.slot {
-            Slot::Packed(packed) => {
+            StoredPartition::Packed(packed) => {
                 Inner::Packed(range.contains(packed.position()).then(|| packed.clone()))
             }
-            Slot::Wide(wide) => {
+            StoredPartition::Wide(wide) => {
                 let rows = wide.rows.range(range.start.clone(), range.end.clone(), reversed);
-                let markers = wide.ranges.markers(range, reversed);
+                let markers = wide.range_tombstones.markers(range, reversed);
                 let iter =
                     WideIter { reversed, rows: rows.peekable(), markers: markers.peekable() };
                 Inner::Wide(Box::new(iter))
@@ -106,8 +106,8 @@ impl Iterator for MemIter {
 
     fn next(&mut self) -> Option<Result<Unfiltered>> {
         match &mut self.0 {
-            Inner::Packed(only) => {
-                let (position, row) = only.take()?.into_slices();
+            Inner::Packed(packed) => {
+                let (position, row) = packed.take()?.into_slices();
                 Some(Ok(Unfiltered::Row { position, row }))
             }
             Inner::Wide(iter) => iter.next(),

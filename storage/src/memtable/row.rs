@@ -1,10 +1,10 @@
 //! Rows of wide partitions. A row is usually one version into which every write is merged.
 //!
-//! That would repeatedly copy a large row that grows by small writes, such as collection appends. A
-//! write is therefore merged into a version only if the version is small or at most twice the size
-//! of the write; otherwise it starts a new version. Each version is then more than twice as large
-//! as the next newer one, so there are few versions and each byte is copied a logarithmic number of
-//! times.
+//! Always merging would repeatedly copy a large row that grows by small writes, such as collection
+//! appends. A write is therefore merged into a version only if the version is small or at most
+//! twice the size of the write; otherwise it starts a new version. Each version is then more than
+//! twice as large as the next newer one, so there are few versions and each byte is copied a
+//! logarithmic number of times.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(super) struct RowEntry {
     /// The newest version: `u32` little-endian position length, position, row.
     block: Arc<[u8]>,
     /// Older versions, oldest and largest first.
-    older: Option<Arc<Vec<Slice>>>,
+    older_versions: Option<Arc<Vec<Slice>>>,
 }
 
 impl TreeItem for RowEntry {
@@ -47,7 +47,7 @@ impl RowEntry {
     pub(super) fn new(position: &[u8], row: &[u8], scratch: &mut Vec<u8>) -> RowEntry {
         begin_block(position, scratch);
         scratch.put_bytes(row);
-        RowEntry { block: Arc::from(scratch.as_slice()), older: None }
+        RowEntry { block: Arc::from(scratch.as_slice()), older_versions: None }
     }
 
     #[inline]
@@ -57,13 +57,13 @@ impl RowEntry {
 
     /// Returns the position as a slice that shares the block.
     pub(super) fn position_slice(&self) -> Slice {
-        Slice::from(self.block.clone()).sub(LENGTH_BYTES..self.row_offset())
+        Slice::from(self.block.clone()).subslice(LENGTH_BYTES..self.row_offset())
     }
 
     /// Returns the row with all versions merged.
     pub(super) fn row(&self) -> Result<Slice> {
-        let newest = Slice::from(self.block.clone()).sub(self.row_offset()..self.block.len());
-        let Some(older) = &self.older else { return Ok(newest) };
+        let newest = Slice::from(self.block.clone()).subslice(self.row_offset()..self.block.len());
+        let Some(older) = &self.older_versions else { return Ok(newest) };
         let mut versions = older.to_vec();
         versions.push(newest.clone());
         let merged = merge_slices(&versions, Deletion::NONE, &mut Vec::new())?;
@@ -72,19 +72,20 @@ impl RowEntry {
     }
 
     /// Merges a write into the row. The row is unchanged on error.
-    pub(super) fn add(&mut self, row: RowRef<'_>, scratch: &mut Vec<u8>) -> Result<()> {
+    pub(super) fn merge_write(&mut self, row: RowRef<'_>, scratch: &mut Vec<u8>) -> Result<()> {
         let newest = self.block.get(self.row_offset()..).unwrap_or_default();
         if newest.len() > MERGE_ALWAYS_BYTES.max(2 * row.bytes().len()) {
-            let newest = Slice::from(self.block.clone()).sub(self.row_offset()..self.block.len());
+            let newest =
+                Slice::from(self.block.clone()).subslice(self.row_offset()..self.block.len());
             let added = RowEntry::new(self.position(), row.bytes(), scratch);
             self.block = added.block;
-            Arc::make_mut(self.older.get_or_insert_default()).push(newest);
+            Arc::make_mut(self.older_versions.get_or_insert_default()).push(newest);
             return Ok(());
         }
-        let Some(older) = self.older.as_deref() else {
+        let Some(older) = self.older_versions.as_deref() else {
             begin_block(self.position(), scratch);
             merge_rows(&[row, RowRef::parse(newest)?], Deletion::NONE, scratch)?;
-            put_block(&mut self.block, scratch);
+            replace_block(&mut self.block, scratch);
             return Ok(());
         };
         let mut versions = vec![row, RowRef::parse(newest)?];
@@ -99,10 +100,10 @@ impl RowEntry {
         begin_block(self.position(), scratch);
         merge_rows(&versions, Deletion::NONE, scratch)?;
         let remaining = older.len() - (versions.len() - 2);
-        put_block(&mut self.block, scratch);
+        replace_block(&mut self.block, scratch);
         if remaining == 0 {
-            self.older = None;
-        } else if let Some(older) = &mut self.older {
+            self.older_versions = None;
+        } else if let Some(older) = &mut self.older_versions {
             Arc::make_mut(older).truncate(remaining);
         }
         Ok(())
@@ -110,12 +111,12 @@ impl RowEntry {
 
     #[cfg(test)]
     pub(super) fn versions(&self) -> usize {
-        1 + self.older.as_ref().map_or(0, |older| older.len())
+        1 + self.older_versions.as_ref().map_or(0, |older| older.len())
     }
 
     /// Returns the heap usage, excluding the entry itself.
     pub(super) fn heap_bytes(&self) -> usize {
-        let older = self.older.as_ref().map_or(0, |older| {
+        let older = self.older_versions.as_ref().map_or(0, |older| {
             let blocks: usize = older.iter().map(|row| memory::arc_size(row.block_len())).sum();
             let list = memory::allocation_size(older.capacity() * size_of::<Slice>());
             blocks + list + memory::arc_size(size_of::<Vec<Slice>>())
@@ -132,16 +133,16 @@ impl RowEntry {
 }
 
 /// Replaces a block, in place if the size matches and no reader holds it.
-pub(super) fn put_block(block: &mut Arc<[u8]>, bytes: &[u8]) {
-    match Arc::get_mut(block).filter(|bytes_mut| bytes_mut.len() == bytes.len()) {
-        Some(bytes_mut) => bytes_mut.copy_from_slice(bytes),
+pub(super) fn replace_block(block: &mut Arc<[u8]>, bytes: &[u8]) {
+    match Arc::get_mut(block).filter(|existing| existing.len() == bytes.len()) {
+        Some(existing) => existing.copy_from_slice(bytes),
         None => *block = Arc::from(bytes),
     }
 }
 
 fn begin_block(position: &[u8], block: &mut Vec<u8>) {
     block.clear();
-    // A position is part of a mutation, and so shorter than that.
+    // A position is part of a mutation, so its length fits in a `u32`.
     block.put_u32_le(position.len() as u32);
     block.put_bytes(position);
 }

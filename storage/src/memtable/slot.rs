@@ -5,7 +5,7 @@ use std::sync::Arc;
 use helenus_platform::codec::{Put, Reader};
 
 use crate::error::{Error, Result};
-use crate::memtable::row::{RowEntry, put_block};
+use crate::memtable::row::{RowEntry, replace_block};
 use crate::memtable::summary::UpdateSummary;
 use crate::model::tree::Tree;
 use crate::model::{
@@ -37,7 +37,7 @@ impl<'a> PartitionWrite<'a> {
     }
 
     /// Returns the row if the update is a single row that fits in a packed partition.
-    fn packable(&self) -> Option<(&'a [u8], RowRef<'a>)> {
+    fn packable_row(&self) -> Option<(&'a [u8], RowRef<'a>)> {
         let fits = |(position, row): &(&[u8], RowRef<'_>)| {
             self.key.len() <= usize::from(u16::MAX)
                 && position.len() + row.bytes().len() <= PACKED_BYTES_MAX
@@ -48,26 +48,29 @@ impl<'a> PartitionWrite<'a> {
 
 /// A partition. Limited to two words, since a memtable can hold millions.
 #[derive(Clone, Debug)]
-pub(super) enum Slot {
+pub(super) enum StoredPartition {
     /// Exactly one row.
     Packed(PackedPartition),
     /// Any other content.
     Wide(Arc<WidePartition>),
 }
 
-const _: () = assert!(size_of::<Slot>() == 2 * size_of::<usize>());
+const _: () = assert!(size_of::<StoredPartition>() == 2 * size_of::<usize>());
 
-impl Slot {
+impl StoredPartition {
     /// Creates a partition from its first write.
-    pub(super) fn create(write: &PartitionWrite<'_>, scratch: &mut Vec<u8>) -> Result<Slot> {
-        if let Some((position, row)) = write.packable() {
-            PackedPartition::begin(write.key, position, write.position, scratch);
+    pub(super) fn create(
+        write: &PartitionWrite<'_>,
+        scratch: &mut Vec<u8>,
+    ) -> Result<StoredPartition> {
+        if let Some((position, row)) = write.packable_row() {
+            PackedPartition::write_prefix(write.key, position, write.position, scratch);
             scratch.put_bytes(row.bytes());
-            return Ok(Slot::Packed(PackedPartition(Arc::from(scratch.as_slice()))));
+            return Ok(StoredPartition::Packed(PackedPartition(Arc::from(scratch.as_slice()))));
         }
         let mut wide = WidePartition::new(Slice::copy(write.key));
         wide.apply(write, scratch)?;
-        Ok(Slot::Wide(Arc::new(wide)))
+        Ok(StoredPartition::Wide(Arc::new(wide)))
     }
 
     /// Merges a write into the partition.
@@ -76,31 +79,31 @@ impl Slot {
         write: &PartitionWrite<'_>,
         scratch: &mut Vec<u8>,
     ) -> Result<()> {
-        if let Slot::Packed(packed) = self {
+        if let StoredPartition::Packed(packed) = self {
             if packed.0.len() <= PACKED_BYTES_MAX
-                && let Some((position, row)) = write.packable()
+                && let Some((position, row)) = write.packable_row()
                 && position == packed.position()
             {
-                let newest = packed.newest().max(write.position);
-                PackedPartition::begin(write.key, position, newest, scratch);
+                let newest_log_position = packed.newest_log_position().max(write.position);
+                PackedPartition::write_prefix(write.key, position, newest_log_position, scratch);
                 let existing = RowRef::parse(packed.row())?;
                 merge_rows(&[existing, row], Deletion::NONE, scratch)?;
-                put_block(&mut packed.0, scratch);
+                replace_block(&mut packed.0, scratch);
                 return Ok(());
             }
-            *self = Slot::Wide(Arc::new(WidePartition::unpack(packed, scratch)));
+            *self = StoredPartition::Wide(Arc::new(WidePartition::unpack(packed, scratch)));
         }
         match self {
-            Slot::Wide(wide) => Arc::make_mut(wide).apply(write, scratch),
-            Slot::Packed(_) => Err(Error::corrupt("partition was not unpacked")),
+            StoredPartition::Wide(wide) => Arc::make_mut(wide).apply(write, scratch),
+            StoredPartition::Packed(_) => Err(Error::corrupt("partition was not unpacked")),
         }
     }
 
     #[inline]
     pub(super) fn key(&self) -> &[u8] {
         match self {
-            Slot::Packed(packed) => packed.key(),
-            Slot::Wide(wide) => &wide.key,
+            StoredPartition::Packed(packed) => packed.key(),
+            StoredPartition::Wide(wide) => &wide.key,
         }
     }
 
@@ -108,14 +111,14 @@ impl Slot {
     #[inline]
     pub(super) fn prefetch(&self) {
         match self {
-            Slot::Packed(packed) => memory::prefetch(&packed.0),
-            Slot::Wide(wide) => memory::prefetch(wide),
+            StoredPartition::Packed(packed) => memory::prefetch(&packed.0),
+            StoredPartition::Wide(wide) => memory::prefetch(wide),
         }
     }
 
     /// Drops the partition efficiently even if it is large and not in the CPU cache.
     pub(super) fn free(self) {
-        if let Slot::Wide(wide) = self
+        if let StoredPartition::Wide(wide) = self
             && let Some(wide) = Arc::into_inner(wide)
         {
             wide.rows.free();
@@ -125,8 +128,8 @@ impl Slot {
     /// Returns the heap usage, excluding the slot itself.
     pub(super) fn heap_bytes(&self) -> usize {
         match self {
-            Slot::Packed(packed) => memory::arc_size(packed.0.len()),
-            Slot::Wide(wide) => wide.heap_bytes(),
+            StoredPartition::Packed(packed) => memory::arc_size(packed.0.len()),
+            StoredPartition::Wide(wide) => wide.heap_bytes(),
         }
     }
 }
@@ -137,20 +140,26 @@ impl Slot {
 /// u64 newest log position | u16 key length | u32 position length | key | position | row
 /// ```
 ///
-/// Integers are little-endian. Built only by [`PackedPartition::begin`], and never persisted.
+/// Integers are little-endian. Built only by [`PackedPartition::write_prefix`], and never
+/// persisted.
 #[derive(Clone, Debug)]
 pub(super) struct PackedPartition(Arc<[u8]>);
 
-const NEWEST_BYTES: usize = 8;
-const HEAD_BYTES: usize = NEWEST_BYTES + 2 + 4;
+const LOG_POSITION_BYTES: usize = 8;
+const HEADER_BYTES: usize = LOG_POSITION_BYTES + 2 + 4;
 
 impl PackedPartition {
     /// Writes everything before the row.
-    fn begin(key: &[u8], position: &[u8], newest: LogPosition, block: &mut Vec<u8>) {
+    fn write_prefix(
+        key: &[u8],
+        position: &[u8],
+        newest_log_position: LogPosition,
+        block: &mut Vec<u8>,
+    ) {
         block.clear();
-        block.put_u64_le(newest.0);
-        // `PartitionWrite::packable` checked the key length. A position is part of a mutation, so
-        // it is far below 4 GiB.
+        block.put_u64_le(newest_log_position.0);
+        // `PartitionWrite::packable_row` checked the key length. A position is part of a mutation,
+        // so it is far below 4 GiB.
         block.put_u16_le(key.len() as u16);
         block.put_u32_le(position.len() as u32);
         block.put_bytes(key);
@@ -159,43 +168,43 @@ impl PackedPartition {
 
     /// Returns the offsets of the position and the row.
     #[inline]
-    fn bounds(&self) -> (usize, usize) {
-        let mut reader = Reader::new(self.0.get(NEWEST_BYTES..).unwrap_or_default());
-        let key = reader.u16_le().unwrap_or_default();
-        let position = reader.u32_le().unwrap_or_default();
-        let position_at = HEAD_BYTES + usize::from(key);
-        (position_at, position_at + position as usize)
+    fn offsets(&self) -> (usize, usize) {
+        let mut reader = Reader::new(self.0.get(LOG_POSITION_BYTES..).unwrap_or_default());
+        let key_len = reader.u16_le().unwrap_or_default();
+        let position_len = reader.u32_le().unwrap_or_default();
+        let position_offset = HEADER_BYTES + usize::from(key_len);
+        (position_offset, position_offset + position_len as usize)
     }
 
-    pub(super) fn newest(&self) -> LogPosition {
+    pub(super) fn newest_log_position(&self) -> LogPosition {
         LogPosition(Reader::new(&self.0).u64_le().unwrap_or_default())
     }
 
     #[inline]
     pub(super) fn key(&self) -> &[u8] {
-        self.0.get(HEAD_BYTES..self.bounds().0).unwrap_or_default()
+        self.0.get(HEADER_BYTES..self.offsets().0).unwrap_or_default()
     }
 
     pub(super) fn position(&self) -> &[u8] {
-        let (position, row) = self.bounds();
+        let (position, row) = self.offsets();
         self.0.get(position..row).unwrap_or_default()
     }
 
     pub(super) fn row(&self) -> &[u8] {
-        self.0.get(self.bounds().1..).unwrap_or_default()
+        self.0.get(self.offsets().1..).unwrap_or_default()
     }
 
     /// Returns the key as a slice that shares the block.
     pub(super) fn key_slice(&self) -> Slice {
-        Slice::from(self.0.clone()).into_sub(HEAD_BYTES..self.bounds().0)
+        Slice::from(self.0.clone()).into_subslice(HEADER_BYTES..self.offsets().0)
     }
 
     /// Returns the position and row as slices that share the block.
     pub(super) fn into_slices(self) -> (Slice, Slice) {
-        let (position, row) = self.bounds();
+        let (position, row) = self.offsets();
         let block = Slice::from(self.0);
         let end = block.len();
-        (block.sub(position..row), block.into_sub(row..end))
+        (block.subslice(position..row), block.into_subslice(row..end))
     }
 }
 
@@ -203,56 +212,56 @@ impl PackedPartition {
 #[derive(Clone, Debug)]
 pub(super) struct WidePartition {
     pub(super) key: Slice,
-    pub(super) newest: LogPosition,
+    pub(super) newest_log_position: LogPosition,
     pub(super) deletion: Deletion,
     pub(super) static_row: Option<RowEntry>,
     pub(super) rows: Tree<RowEntry>,
-    pub(super) ranges: RangeTombstones,
+    pub(super) range_tombstones: RangeTombstones,
     /// Heap bytes referenced by `rows` and `static_row`.
-    row_heap: usize,
+    row_heap_bytes: usize,
 }
 
 impl WidePartition {
     fn new(key: Slice) -> WidePartition {
         WidePartition {
             key,
-            newest: LogPosition::START,
+            newest_log_position: LogPosition::START,
             deletion: Deletion::NONE,
             static_row: None,
             rows: Tree::default(),
-            ranges: RangeTombstones::new(),
-            row_heap: 0,
+            range_tombstones: RangeTombstones::new(),
+            row_heap_bytes: 0,
         }
     }
 
     fn unpack(packed: &PackedPartition, scratch: &mut Vec<u8>) -> WidePartition {
         let row = RowEntry::new(packed.position(), packed.row(), scratch);
         let mut wide = WidePartition::new(Slice::copy(packed.key()));
-        wide.newest = packed.newest();
-        wide.row_heap = row.heap_bytes();
+        wide.newest_log_position = packed.newest_log_position();
+        wide.row_heap_bytes = row.heap_bytes();
         wide.rows.insert(row);
         wide
     }
 
     fn apply(&mut self, write: &PartitionWrite<'_>, scratch: &mut Vec<u8>) -> Result<()> {
-        self.newest = self.newest.max(write.position);
+        self.newest_log_position = self.newest_log_position.max(write.position);
         self.deletion = self.deletion.newer(write.update.partition_deletion());
         for range in write.update.range_tombstones() {
             let (start, end, deletion) = range?;
-            self.ranges.add(&PositionRange::new(start.into(), end.into()), deletion);
+            self.range_tombstones.add(&PositionRange::new(start.into(), end.into()), deletion);
         }
-        if let Some(row) = write.update.static_row().filter(|_| write.summary.static_row) {
+        if let Some(row) = write.update.static_row().filter(|_| write.summary.has_static_row) {
             let row = RowRef::parse(row)?;
             match &mut self.static_row {
                 Some(existing) => {
-                    self.row_heap -= existing.heap_bytes();
-                    let added = existing.add(row, scratch);
-                    self.row_heap += existing.heap_bytes();
-                    added?;
+                    self.row_heap_bytes -= existing.heap_bytes();
+                    let result = existing.merge_write(row, scratch);
+                    self.row_heap_bytes += existing.heap_bytes();
+                    result?;
                 }
                 None => {
                     let row = RowEntry::new(&[], row.bytes(), scratch);
-                    self.row_heap += row.heap_bytes();
+                    self.row_heap_bytes += row.heap_bytes();
                     self.static_row = Some(row);
                 }
             }
@@ -265,30 +274,30 @@ impl WidePartition {
     }
 
     fn add_row(&mut self, position: &[u8], row: RowRef<'_>, scratch: &mut Vec<u8>) -> Result<()> {
-        let mut added = Ok(());
-        let (mut before, mut after) = (0, 0);
+        let mut result = Ok(());
+        let (mut bytes_before, mut bytes_after) = (0, 0);
         self.rows.update(position, |existing| match existing {
             Some(existing) => {
-                before = existing.heap_bytes();
-                added = existing.add(row, scratch);
-                after = existing.heap_bytes();
+                bytes_before = existing.heap_bytes();
+                result = existing.merge_write(row, scratch);
+                bytes_after = existing.heap_bytes();
                 None
             }
             None => {
                 let row = RowEntry::new(position, row.bytes(), scratch);
-                after = row.heap_bytes();
+                bytes_after = row.heap_bytes();
                 Some(row)
             }
         });
-        self.row_heap = self.row_heap + after - before;
-        added
+        self.row_heap_bytes = self.row_heap_bytes + bytes_after - bytes_before;
+        result
     }
 
     fn heap_bytes(&self) -> usize {
         memory::arc_size(size_of::<WidePartition>())
             + memory::arc_size(self.key.len())
             + self.rows.heap_bytes()
-            + self.row_heap
-            + self.ranges.heap_bytes()
+            + self.row_heap_bytes
+            + self.range_tombstones.heap_bytes()
     }
 }

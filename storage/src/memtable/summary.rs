@@ -12,10 +12,10 @@ pub(crate) struct UpdateSummary<'a> {
     /// Number of non-empty rows, excluding the static row.
     pub(super) rows: u64,
     /// The last of those rows and its position.
-    pub(super) last: Option<(&'a [u8], RowRef<'a>)>,
-    pub(super) static_row: bool,
-    pub(super) partition_deletion: bool,
-    pub(super) ranges: bool,
+    pub(super) last_row: Option<(&'a [u8], RowRef<'a>)>,
+    pub(super) has_static_row: bool,
+    pub(super) has_partition_deletion: bool,
+    pub(super) has_range_tombstones: bool,
     pub(super) timestamps: TimestampRange,
 }
 
@@ -27,62 +27,73 @@ impl<'a> UpdateSummary<'a> {
 
     /// Like [`UpdateSummary::new`], but also checks that every row is canonical and within SSTable
     /// limits. A logged update that cannot be flushed would pin the log forever.
-    pub(crate) fn strict(update: &TableUpdateRef<'a>) -> Result<UpdateSummary<'a>> {
+    pub(crate) fn new_strict(update: &TableUpdateRef<'a>) -> Result<UpdateSummary<'a>> {
         UpdateSummary::validate(update, true)
     }
 
     #[inline]
     fn validate(update: &TableUpdateRef<'a>, is_strict: bool) -> Result<UpdateSummary<'a>> {
-        let check = |row: &RowRef<'_>, timestamps: &mut TimestampRange| match is_strict {
-            true => row.validate_into(timestamps),
-            false => check_row(row, timestamps),
+        let check = |visit_row: &RowRef<'_>, timestamps: &mut TimestampRange| match is_strict {
+            true => visit_row.validate_into(timestamps),
+            false => check_row(visit_row, timestamps),
         };
         let mut timestamps = TimestampRange::NONE;
         timestamps.add_deletion(update.partition_deletion());
-        let mut static_row = false;
-        if let Some(row) = update.static_row() {
-            let row = RowRef::parse(row)?;
-            check(&row, &mut timestamps)?;
-            static_row = !row.is_empty();
+        let mut has_static_row = false;
+        if let Some(visit_row) = update.static_row() {
+            let visit_row = RowRef::parse(visit_row)?;
+            check(&visit_row, &mut timestamps)?;
+            has_static_row = !visit_row.is_empty();
         }
-        let (mut rows, mut last, mut range_timestamps) = (0, None, TimestampRange::NONE);
-        let mut row = |position: &'a [u8], row: RowRef<'a>| {
+        let (mut rows, mut last_row, mut range_timestamps) = (0, None, TimestampRange::NONE);
+        let mut visit_row = |position: &'a [u8], visit_row: RowRef<'a>| {
             if position.last() != Some(&position::ROW) {
                 return Err(Error::corrupt("row has an invalid clustering position"));
             }
             if is_strict {
                 position::check_row_length(position.len())?;
             }
-            check(&row, &mut timestamps)?;
-            if !row.is_empty() {
+            check(&visit_row, &mut timestamps)?;
+            if !visit_row.is_empty() {
                 rows += 1;
-                last = Some((position, row));
+                last_row = Some((position, visit_row));
             }
             Ok(())
         };
-        let mut ranges = false;
-        update.walk(&mut row, &mut |start, end, deletion| {
+        let mut has_range_tombstones = false;
+        update.visit(&mut visit_row, &mut |start, end, deletion| {
             if is_strict {
                 position::check_bound_length(start.len().max(end.len()))?;
             }
             range_timestamps.add_deletion(deletion);
-            ranges = true;
+            has_range_tombstones = true;
             Ok(())
         })?;
         timestamps.merge(range_timestamps);
-        let partition_deletion = !update.partition_deletion().is_none();
-        Ok(UpdateSummary { rows, last, static_row, partition_deletion, ranges, timestamps })
+        let has_partition_deletion = !update.partition_deletion().is_none();
+        Ok(UpdateSummary {
+            rows,
+            last_row,
+            has_static_row,
+            has_partition_deletion,
+            has_range_tombstones,
+            timestamps,
+        })
     }
 
     /// Returns whether the update has no effect.
     pub(super) fn is_empty(&self) -> bool {
-        !self.partition_deletion && !self.static_row && !self.ranges && self.rows == 0
+        !self.has_partition_deletion
+            && !self.has_static_row
+            && !self.has_range_tombstones
+            && self.rows == 0
     }
 
     /// Returns the row if the update contains exactly one row and nothing else.
     pub(super) fn single_row(&self) -> Option<(&'a [u8], RowRef<'a>)> {
-        let has_only_rows = !self.partition_deletion && !self.static_row && !self.ranges;
-        self.last.filter(|_| self.rows == 1 && has_only_rows)
+        let has_only_rows =
+            !self.has_partition_deletion && !self.has_static_row && !self.has_range_tombstones;
+        self.last_row.filter(|_| self.rows == 1 && has_only_rows)
     }
 }
 

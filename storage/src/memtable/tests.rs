@@ -30,10 +30,13 @@ fn operation() -> impl Strategy<Value = Operation> {
     let bytes = prop_oneof![8 => 0..40usize, 1 => 1000..5000usize];
     prop_oneof![
         6 => (position.clone(), 1..4u32, timestamp.clone(), bytes).prop_map(
-            |(position, column, timestamp, bytes)| Operation::Row { position, column, timestamp, bytes }
+            |(position, column, timestamp, bytes)| {
+                Operation::Row { position, column, timestamp, bytes }
+            }
         ),
-        3 => (0..2u8, any::<u16>(), timestamp.clone())
-            .prop_map(|(position, path, timestamp)| Operation::Element { position, path, timestamp }),
+        3 => (0..2u8, any::<u16>(), timestamp.clone()).prop_map(|(position, path, timestamp)| {
+            Operation::Element { position, path, timestamp }
+        }),
         1 => timestamp.clone().prop_map(|timestamp| Operation::Static { timestamp }),
         1 => (position.clone(), timestamp.clone())
             .prop_map(|(position, timestamp)| Operation::DeleteRow { position, timestamp }),
@@ -142,10 +145,10 @@ fn merged(rows: &[Vec<u8>]) -> Slice {
 }
 
 fn check(partition: &MemPartition, model: &Model, range: &PositionRange) {
-    let head = partition.head().unwrap();
-    assert_eq!((head.deletion, partition.newest()), (model.deletion, model.newest));
+    let header = partition.header().unwrap();
+    assert_eq!((header.deletion, partition.newest_log_position()), (model.deletion, model.newest));
     let static_row = (!model.static_rows.is_empty()).then(|| merged(&model.static_rows));
-    assert_eq!(head.static_row, static_row);
+    assert_eq!(header.static_row, static_row);
     for range in [range, &PositionRange::full()] {
         for reversed in [false, true] {
             let items = partition.iter(range, reversed).collect::<Result<Vec<_>>>().unwrap();
@@ -163,10 +166,10 @@ fn apply(memtable: &Memtable, mutation: MutationBuilder, position: u64) {
 }
 
 fn scan(memtable: &Memtable) -> Vec<(PartitionKey, MemPartition)> {
-    let mut after = PartitionBound::Min;
+    let mut bound = PartitionBound::Min;
     std::iter::from_fn(|| {
-        let scanned = memtable.next_partition(&after)?;
-        after = PartitionBound::AfterKey(scanned.0.clone());
+        let scanned = memtable.next_partition(&bound)?;
+        bound = PartitionBound::AfterKey(scanned.0.clone());
         Some(scanned)
     })
     .collect()
@@ -177,8 +180,8 @@ fn scan_batched(memtable: &Memtable) -> Vec<PartitionKey> {
     let mut keys = Vec::new();
     let mut batch = Vec::new();
     loop {
-        let after = keys.last().cloned().map_or(PartitionBound::Min, PartitionBound::AfterKey);
-        memtable.next_partitions(&after, &mut batch, keys.len() % 5 + 1);
+        let bound = keys.last().cloned().map_or(PartitionBound::Min, PartitionBound::AfterKey);
+        memtable.next_partitions(&bound, &mut batch, keys.len() % 5 + 1);
         assert!(batch.len() <= keys.len() % 5 + 1);
         if batch.is_empty() {
             return keys;
@@ -258,7 +261,7 @@ fn growing_collection_is_not_copied_on_every_write() {
     }
     model.newest = LogPosition(1);
     let partition = memtable.partition(&key).unwrap();
-    let Slot::Wide(wide) = &partition.slot else { panic!("expected a wide partition") };
+    let StoredPartition::Wide(wide) = &partition.slot else { panic!("expected a wide partition") };
     let row = wide.rows.get(&row_position(0)).unwrap();
     assert!((2..12).contains(&row.versions()), "{} versions", row.versions());
     check(&partition, &model, &PositionRange::full());
@@ -290,7 +293,7 @@ fn updates_are_atomic_for_readers() {
             .collect();
         assert_eq!(rows.len(), 40);
         assert!(rows.iter().all(|row| *row == rows[0]), "observed a partial update");
-        partition.newest()
+        partition.newest_log_position()
     };
     std::thread::scope(|scope| {
         scope.spawn(|| (1..2000).for_each(write));
@@ -302,12 +305,14 @@ fn updates_are_atomic_for_readers() {
 fn malformed_update_changes_nothing() {
     let memtable = Memtable::new(TABLE, 1, LogPosition::START);
     let key = key(0);
-    let good = row(|row| row.liveness(Liveness::new(1)));
-    let mut bad = row(|row| row.cell(Cell::live(ColumnId(1), 1, b"value")));
-    bad.truncate(bad.len() - 1);
-    for (position, row) in [(row_position(2), &bad), (Slice::copy(&[0x30, 2, 0xFF]), &good)] {
+    let valid_row = row(|row| row.liveness(Liveness::new(1)));
+    let mut truncated_row = row(|row| row.cell(Cell::live(ColumnId(1), 1, b"value")));
+    truncated_row.truncate(truncated_row.len() - 1);
+    for (position, row) in
+        [(row_position(2), &truncated_row), (Slice::copy(&[0x30, 2, 0xFF]), &valid_row)]
+    {
         let mut mutation = MutationBuilder::new(KeyspaceId(1), key.as_ref());
-        mutation.table(TABLE).row(&row_position(1), &good).row(&position, row);
+        mutation.table(TABLE).row(&row_position(1), &valid_row).row(&position, row);
         let bytes = mutation.finish().unwrap();
         let mutation = MutationRef::parse(&bytes).unwrap();
         let update = mutation.tables().next().unwrap().unwrap();
@@ -350,12 +355,12 @@ fn overhead(partitions: u32, rows: u32, columns: u32, bytes: usize) -> f64 {
         });
         let key = PartitionKeyRef { token, key: name.as_bytes() };
         let mut mutation = MutationBuilder::new(KeyspaceId(1), key);
-        let at = if rows == 1 { &[ROW][..] } else { &position };
-        mutation.table(TABLE).row(at, &row);
+        let clustering_position = if rows == 1 { &[ROW][..] } else { &position };
+        mutation.table(TABLE).row(clustering_position, &row);
         apply(&memtable, mutation, u64::from(number));
     }
-    let raw = f64::from(partitions * rows * columns) * bytes as f64;
-    memtable.bytes() as f64 / raw
+    let raw_bytes = f64::from(partitions * rows * columns) * bytes as f64;
+    memtable.bytes() as f64 / raw_bytes
 }
 
 #[test]

@@ -24,11 +24,11 @@ pub(super) struct TokenMap<V> {
     /// The shard's index, selected by the top `shard_bits` bits of a token.
     shard: u64,
     shard_bits: u32,
-    /// Number of following bits that select the tree.
-    bits: u32,
-    /// Vacant entries count from the time they are requested.
+    /// Number of token bits, after the shard bits, that select the tree.
+    tree_bits: u32,
+    /// Number of entries. A vacant entry is counted as soon as `entry` returns it.
     len: usize,
-    /// `2^bits` trees in token order.
+    /// `2^tree_bits` trees in token order.
     trees: Vec<BTreeMap<Token, V>>,
 }
 
@@ -36,7 +36,7 @@ impl<V> TokenMap<V> {
     /// Creates an empty map for the tokens whose top `shard_bits` bits, counted from the minimum
     /// token, equal `shard`.
     pub(super) fn new(shard: u64, shard_bits: u32) -> TokenMap<V> {
-        TokenMap { shard, shard_bits, bits: 0, len: 0, trees: vec![BTreeMap::new()] }
+        TokenMap { shard, shard_bits, tree_bits: 0, len: 0, trees: vec![BTreeMap::new()] }
     }
 
     pub(super) fn get(&self, token: Token) -> Option<&V> {
@@ -48,7 +48,7 @@ impl<V> TokenMap<V> {
     }
 
     pub(super) fn entry(&mut self, token: Token) -> Entry<'_, Token, V> {
-        if self.len >= TREE_ENTRIES_MAX << self.bits && self.bits < BITS_MAX {
+        if self.len >= TREE_ENTRIES_MAX << self.tree_bits && self.tree_bits < BITS_MAX {
             self.grow();
         }
         let index = self.index(token);
@@ -78,18 +78,18 @@ impl<V> TokenMap<V> {
     fn index(&self, token: Token) -> usize {
         let high_bits = |value: u64, bits| value.checked_shr(u64::BITS - bits).unwrap_or(0);
         // Flip the sign bit, so that negative tokens sort first.
-        let ascending = token.0 as u64 ^ 1 << 63;
-        match high_bits(ascending, self.shard_bits).cmp(&self.shard) {
+        let unsigned = token.0 as u64 ^ 1 << 63;
+        match high_bits(unsigned, self.shard_bits).cmp(&self.shard) {
             Ordering::Less => 0,
-            Ordering::Equal => high_bits(ascending << self.shard_bits, self.bits) as usize,
+            Ordering::Equal => high_bits(unsigned << self.shard_bits, self.tree_bits) as usize,
             Ordering::Greater => self.trees.len() - 1,
         }
     }
 
     #[cold]
     fn grow(&mut self) {
-        self.bits += BITS_STEP;
-        let trees = (0..1 << self.bits).map(|_| BTreeMap::new()).collect();
+        self.tree_bits += BITS_STEP;
+        let trees = (0..1 << self.tree_bits).map(|_| BTreeMap::new()).collect();
         for (token, value) in std::mem::replace(&mut self.trees, trees).into_iter().flatten() {
             let index = self.index(token);
             self.trees[index].insert(token, value);
@@ -133,10 +133,10 @@ mod tests {
     #[test]
     fn stays_ordered_as_it_grows() {
         assert_eq!(fill(0, 0, |random| random as i64).trees.len(), 1 << BITS_MAX);
-        let inner = fill(11, 4, |random| (random >> 4 | 3 << 60) as i64);
-        assert!(inner.trees.iter().all(|tree| tree.len() < 4 * TREE_ENTRIES_MAX));
-        let first = fill(0, 10, |random| (random >> 10) as i64 | i64::MIN);
-        assert_eq!(first.trees.len(), 1 << BITS_MAX);
+        let middle_shard = fill(11, 4, |random| (random >> 4 | 3 << 60) as i64);
+        assert!(middle_shard.trees.iter().all(|tree| tree.len() < 4 * TREE_ENTRIES_MAX));
+        let first_shard = fill(0, 10, |random| (random >> 10) as i64 | i64::MIN);
+        assert_eq!(first_shard.trees.len(), 1 << BITS_MAX);
     }
 
     #[test]

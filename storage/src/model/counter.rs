@@ -92,9 +92,9 @@ impl Shard {
 /// Validates the length and order of a counter value, and iterates over its shards.
 pub fn shards(value: &[u8]) -> Result<Shards<'_>> {
     let mut iter = Shards { chunks: value.chunks_exact(SHARD_BYTES) };
-    let check = iter.clone();
+    let unchecked_shards = iter.clone();
     let mut previous = None;
-    for shard in check {
+    for shard in unchecked_shards {
         if previous.is_some_and(|previous| previous >= shard.id) {
             return Err(Error::corrupt("counter shards are out of order"));
         }
@@ -144,8 +144,8 @@ pub(crate) fn clocks(value: &[u8]) -> Result<Option<(i64, i64)>> {
 
 /// Appends the union of two counter values to `out`, keeping the newer version of each shard.
 pub fn merge(left: &[u8], right: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    let (mut lefts, mut rights) = (shards(left)?, shards(right)?);
-    let (mut left, mut right) = (lefts.next(), rights.next());
+    let (mut left_shards, mut right_shards) = (shards(left)?, shards(right)?);
+    let (mut left, mut right) = (left_shards.next(), right_shards.next());
     loop {
         let order = match (&left, &right) {
             (None, None) => return Ok(()),
@@ -156,15 +156,15 @@ pub fn merge(left: &[u8], right: &[u8], out: &mut Vec<u8>) -> Result<()> {
         let from_left = if order.is_le() { left.take() } else { None };
         let from_right = if order.is_ge() { right.take() } else { None };
         match (from_left, from_right) {
-            (Some(first), Some(other)) => first.newer(other).encode(out),
-            (Some(first), None) | (None, Some(first)) => first.encode(out),
+            (Some(shard), Some(right_shard)) => shard.newer(right_shard).encode(out),
+            (Some(shard), None) | (None, Some(shard)) => shard.encode(out),
             (None, None) => {}
         }
         if order.is_le() {
-            left = lefts.next();
+            left = left_shards.next();
         }
         if order.is_ge() {
-            right = rights.next();
+            right = right_shards.next();
         }
     }
 }
@@ -215,16 +215,16 @@ mod tests {
 
     #[test]
     fn deletion_shadows_shards_up_to_its_timestamp() {
-        let all = value(&[shard(1, 10, 5), shard(2, 7, 1)]);
+        let shards_value = value(&[shard(1, 10, 5), shard(2, 7, 1)]);
         let mut out = Vec::new();
-        retain_newer(&all, 7, &mut out).unwrap();
+        retain_newer(&shards_value, 7, &mut out).unwrap();
         assert_eq!(out, value(&[shard(1, 10, 5)]));
     }
 
     #[test]
     fn invalid_length_or_order_is_rejected() {
-        let two = value(&[shard(1, 10, 5), shard(2, 7, 1)]);
-        assert!(total(&two[..SHARD_BYTES + 1]).is_err());
+        let two_shards = value(&[shard(1, 10, 5), shard(2, 7, 1)]);
+        assert!(total(&two_shards[..SHARD_BYTES + 1]).is_err());
         assert!(total(&value(&[shard(2, 1, 1), shard(1, 1, 1)])).is_err());
         assert!(total(&value(&[shard(2, 1, 1), shard(2, 1, 1)])).is_err());
         assert_eq!(total(&[]).unwrap(), 0);

@@ -63,11 +63,11 @@ mod tests {
 
     #[test]
     fn none_sorts_first_and_shadows_nothing() {
-        let least = Deletion::new(i64::MIN, 0);
-        assert!(Deletion::NONE < least);
+        let oldest = Deletion::new(i64::MIN, 0);
+        assert!(Deletion::NONE < oldest);
         assert!(!Deletion::NONE.deletes(i64::MIN));
-        assert!(least.deletes(i64::MIN));
-        assert_eq!(Deletion::NONE.newer(least), least);
+        assert!(oldest.deletes(i64::MIN));
+        assert_eq!(Deletion::NONE.newer(oldest), oldest);
     }
 
     #[test]

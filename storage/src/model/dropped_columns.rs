@@ -30,8 +30,8 @@ impl DroppedColumns {
         DroppedColumns((!drops.is_empty()).then(|| drops.into()))
     }
 
-    /// Returns the filter for compaction and streaming, which must preserve the cells that adding
-    /// a column again would make visible.
+    /// Returns the filter for compaction and streaming. It keeps cells newer than the drop, because
+    /// they become visible if the column is added again.
     pub(crate) fn purgeable(&self) -> DroppedColumns {
         let drops = self.0.as_deref().unwrap_or_default();
         DroppedColumns::new(drops.iter().map(|drop| ColumnDrop { is_readded: true, ..*drop }))

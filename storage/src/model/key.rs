@@ -106,7 +106,8 @@ impl PartitionBound {
         }
     }
 
-    /// Returns the sort key: min or max class, token, class within the token, key, side of the key.
+    /// Returns the sort key: (`Min`, other or `Max`; token; before, within or after the token; key;
+    /// before or after the key).
     fn rank(&self) -> (u8, i64, u8, &[u8], u8) {
         match self {
             PartitionBound::Min => (0, 0, 0, &[], 0),

@@ -42,21 +42,25 @@ pub fn merge_rows(rows: &[RowRef<'_>], covering: Deletion, out: &mut Vec<u8>) ->
         }
         return Ok(!row.is_empty());
     }
-    if let [first, other] = rows
+    if let [first, second] = rows
         && covering.is_none()
     {
-        let (new, old) = if first.base() < other.base() { (other, first) } else { (first, other) };
-        if supersedes(new, old)? {
-            out.extend_from_slice(new.bytes());
+        let (newer_row, older_row) = if first.base_timestamp() < second.base_timestamp() {
+            (second, first)
+        } else {
+            (first, second)
+        };
+        if supersedes(newer_row, older_row)? {
+            out.extend_from_slice(newer_row.bytes());
             return Ok(true);
         }
     }
     let start = out.len();
-    let merged = merge_into(rows, covering, out);
-    if !matches!(merged, Ok(true)) {
+    let result = merge_into(rows, covering, out);
+    if !matches!(result, Ok(true)) {
         out.truncate(start);
     }
-    merged
+    result
 }
 
 /// Like [`merge_rows`] for slices. A single version without a covering deletion is shared instead
@@ -69,8 +73,8 @@ pub fn merge_slices(
     if let [row] = rows
         && covering.is_none()
     {
-        let empty = RowRef::parse(row)?.is_empty();
-        return Ok((!empty).then(|| row.clone()));
+        let is_empty = RowRef::parse(row)?.is_empty();
+        return Ok((!is_empty).then(|| row.clone()));
     }
     let parsed = rows.iter().map(|row| RowRef::parse(row)).collect::<Result<Vec<_>>>()?;
     scratch.clear();
@@ -119,18 +123,18 @@ fn supersedes(new: &RowRef<'_>, old: &RowRef<'_>) -> Result<bool> {
 }
 
 fn merge_into(rows: &[RowRef<'_>], covering: Deletion, out: &mut Vec<u8>) -> Result<bool> {
-    let newest = rows.iter().map(RowRef::deletion).max().unwrap_or_default();
-    let deletion = if newest <= covering { Deletion::NONE } else { newest };
-    let shadow = covering.newer(newest);
+    let newest_deletion = rows.iter().map(RowRef::deletion).max().unwrap_or_default();
+    let deletion = if newest_deletion <= covering { Deletion::NONE } else { newest_deletion };
+    let active_deletion = covering.newer(newest_deletion);
     let liveness = rows
         .iter()
         .filter_map(RowRef::liveness)
-        .filter(|liveness| !shadow.deletes(liveness.timestamp))
+        .filter(|liveness| !active_deletion.deletes(liveness.timestamp))
         .max_by(Liveness::reconcile);
     let original_key = newest_original_key(rows, covering)?;
     out.reserve(rows.iter().map(|row| row.bytes().len()).max().unwrap_or_default());
     let writer = RowWriter::new(out, liveness, deletion, original_key);
-    let reconciler = Reconciler::new(writer, shadow);
+    let reconciler = Reconciler::new(writer, active_deletion);
 
     let mut inline = [const { RowCursor::EMPTY }; INLINE_ROWS];
     let mut spilled = Vec::new();
@@ -142,7 +146,7 @@ fn merge_into(rows: &[RowRef<'_>], covering: Deletion, out: &mut Vec<u8>) -> Res
         }
     };
     for (source, row) in sources.iter_mut().zip(rows) {
-        source.rest = Some(row.entries());
+        source.remaining_entries = Some(row.entries());
         source.advance()?;
     }
     Ok(merge_sources(sources, reconciler)?.finish())
@@ -156,9 +160,9 @@ fn merge_sources<'o, 'a>(
         let mut smallest: Option<(&mut RowCursor<'a>, Entry<'a>)> = None;
         for source in sources.iter_mut() {
             let Some(entry) = source.current else { continue };
-            let before =
+            let is_smaller =
                 |(_, smallest): &(_, Entry<'_>)| entry.cmp_sort_key(smallest) == Ordering::Less;
-            if smallest.as_ref().is_none_or(before) {
+            if smallest.as_ref().is_none_or(is_smaller) {
                 smallest = Some((source, entry));
             }
         }
@@ -170,8 +174,8 @@ fn merge_sources<'o, 'a>(
 
 /// Returns the original key of the newest version, preferring the larger one on a tie.
 ///
-/// Returns `None` if `covering` shadows even the newest version. At most tombstones remain of such
-/// a row, and their source version can no longer be determined.
+/// Returns `None` if `covering` shadows even the newest version. Such a row contains only
+/// tombstones, if anything, so the version that its key came from cannot be determined.
 fn newest_original_key<'a>(rows: &[RowRef<'a>], covering: Deletion) -> Result<Option<&'a [u8]>> {
     if rows.iter().all(|row| row.original_key().is_none()) {
         return Ok(None);
@@ -193,17 +197,17 @@ fn newest_original_key<'a>(rows: &[RowRef<'a>], covering: Deletion) -> Result<Op
 /// A cursor over the entries of one row version.
 struct RowCursor<'a> {
     current: Option<Entry<'a>>,
-    rest: Option<Entries<'a>>,
+    remaining_entries: Option<Entries<'a>>,
 }
 
 impl RowCursor<'_> {
-    const EMPTY: Self = RowCursor { current: None, rest: None };
+    const EMPTY: Self = RowCursor { current: None, remaining_entries: None };
 
     #[inline]
     fn advance(&mut self) -> Result<()> {
-        let next = self.rest.as_mut().and_then(Iterator::next).transpose()?;
-        if let (Some(before), Some(next)) = (&self.current, &next)
-            && before.cmp_sort_key(next) != Ordering::Less
+        let next = self.remaining_entries.as_mut().and_then(Iterator::next).transpose()?;
+        if let (Some(previous), Some(next)) = (&self.current, &next)
+            && previous.cmp_sort_key(next) != Ordering::Less
         {
             return Err(Error::corrupt("row entries are out of order"));
         }
@@ -216,7 +220,7 @@ impl RowCursor<'_> {
 /// survivors.
 pub(crate) struct Reconciler<'o, 'a> {
     writer: RowWriter<'o, 'a>,
-    shadow: ShadowFilter,
+    shadow_filter: ShadowFilter,
     pending: Option<Entry<'a>>,
     /// Merged shards of `pending`, if it is a counter with several versions.
     shards: Vec<u8>,
@@ -225,11 +229,19 @@ pub(crate) struct Reconciler<'o, 'a> {
 }
 
 impl<'o, 'a> Reconciler<'o, 'a> {
-    /// Creates a reconciler. `shadow` is the newest of the row, range and partition deletions.
-    pub(crate) fn new(writer: RowWriter<'o, 'a>, shadow: Deletion) -> Reconciler<'o, 'a> {
-        let shadow = ShadowFilter::new(shadow);
+    /// Creates a reconciler. `active_deletion` is the newest of the row, range and partition
+    /// deletions.
+    pub(crate) fn new(writer: RowWriter<'o, 'a>, shadow_filter: Deletion) -> Reconciler<'o, 'a> {
+        let shadow_filter = ShadowFilter::new(shadow_filter);
         let (shards, scratch) = (Vec::new(), Vec::new());
-        Reconciler { writer, shadow, pending: None, shards, has_merged_shards: false, scratch }
+        Reconciler {
+            writer,
+            shadow_filter,
+            pending: None,
+            shards,
+            has_merged_shards: false,
+            scratch,
+        }
     }
 
     #[inline]
@@ -291,13 +303,13 @@ impl<'o, 'a> Reconciler<'o, 'a> {
             && std::mem::take(&mut self.has_merged_shards)
         {
             let merged_counter = Entry::Cell(Cell { value: &self.shards, ..*cell });
-            if let Some(surviving) = self.shadow.apply(merged_counter, &mut self.scratch)? {
+            if let Some(surviving) = self.shadow_filter.apply(merged_counter, &mut self.scratch)? {
                 self.writer.push(&surviving);
             }
             return Ok(());
         }
         self.has_merged_shards = false;
-        if let Some(surviving) = self.shadow.apply(entry, &mut self.scratch)? {
+        if let Some(surviving) = self.shadow_filter.apply(entry, &mut self.scratch)? {
             self.writer.push(&surviving);
         }
         Ok(())
@@ -314,14 +326,14 @@ impl<'o, 'a> Reconciler<'o, 'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ShadowFilter {
     /// The newest of the row, range and partition deletions.
-    row: Deletion,
-    /// The current column's deletion, if newer than `row`.
-    column: (ColumnId, Deletion),
+    row_deletion: Deletion,
+    /// The current column's deletion, if newer than `row_deletion`.
+    column_deletion: (ColumnId, Deletion),
 }
 
 impl ShadowFilter {
-    pub(crate) fn new(row: Deletion) -> ShadowFilter {
-        ShadowFilter { row, column: (ColumnId(0), Deletion::NONE) }
+    pub(crate) fn new(row_deletion: Deletion) -> ShadowFilter {
+        ShadowFilter { row_deletion, column_deletion: (ColumnId(0), Deletion::NONE) }
     }
 
     /// Returns the part of the entry that is not shadowed. Entries must be passed in order.
@@ -332,24 +344,25 @@ impl ShadowFilter {
         scratch: &'s mut Vec<u8>,
     ) -> Result<Option<Entry<'s>>> {
         let cell = match entry {
-            Entry::ColumnDeletion(_, deletion) if deletion <= self.row => return Ok(None),
-            Entry::ColumnDeletion(column, deletion) => {
-                self.column = (column, deletion);
+            Entry::ColumnDeletion(_, deletion) if deletion <= self.row_deletion => return Ok(None),
+            Entry::ColumnDeletion(column_deletion, deletion) => {
+                self.column_deletion = (column_deletion, deletion);
                 return Ok(Some(entry));
             }
             Entry::Cell(cell) => cell,
         };
-        let column = match self.column {
-            (column, deletion) if column == cell.column => deletion,
+        let column_deletion = match self.column_deletion {
+            (column_deletion, deletion) if column_deletion == cell.column => deletion,
             _ => Deletion::NONE,
         };
-        let is_shadowed = |timestamp| self.row.deletes(timestamp) || column.deletes(timestamp);
+        let is_shadowed =
+            |timestamp| self.row_deletion.deletes(timestamp) || column_deletion.deletes(timestamp);
         match cell.kind {
             CellKind::CounterTombstone { .. } => Ok(Some(entry)),
             CellKind::Counter if is_shadowed(i64::MIN) => {
                 scratch.clear();
-                let deleted = self.row.newer(column).timestamp;
-                counter::retain_newer(cell.value, deleted, scratch)?;
+                let deletion_timestamp = self.row_deletion.newer(column_deletion).timestamp;
+                counter::retain_newer(cell.value, deletion_timestamp, scratch)?;
                 Ok(counter::newest_clock(scratch)?
                     .map(|timestamp| Entry::Cell(Cell { timestamp, value: scratch, ..cell })))
             }

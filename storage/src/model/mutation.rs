@@ -152,13 +152,13 @@ impl TableUpdateBuilder {
 
     /// Merges `row` into the static row. Fails if it is malformed.
     pub fn static_row(&mut self, row: &[u8]) -> Result<&mut TableUpdateBuilder> {
-        let new = RowRef::parse(row)?;
+        let added_row = RowRef::parse(row)?;
         if self.static_row.is_empty() {
             self.static_row.extend_from_slice(row);
         } else {
             let mut merged = Vec::with_capacity(self.static_row.len() + row.len());
             let current = RowRef::parse(&self.static_row)?;
-            if merge_rows(&[current, new], Deletion::NONE, &mut merged)? {
+            if merge_rows(&[current, added_row], Deletion::NONE, &mut merged)? {
                 self.static_row = merged;
             }
         }
@@ -183,8 +183,8 @@ impl TableUpdateBuilder {
     ) -> &mut TableUpdateBuilder {
         if !range.is_empty() {
             self.range_count += 1;
-            let longer = range.start.len().max(range.end.len());
-            self.longest_bound = self.longest_bound.max(longer);
+            let bound_len = range.start.len().max(range.end.len());
+            self.longest_bound = self.longest_bound.max(bound_len);
             self.ranges.put_bytes_varint(&range.start);
             self.ranges.put_bytes_varint(&range.end);
             put_deletion(&mut self.ranges, deletion);
@@ -206,13 +206,13 @@ impl TableUpdateBuilder {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        let deleted = !self.partition_deletion.is_none();
-        let mut flags = if deleted { PARTITION_DELETION } else { 0 };
+        let has_deletion = !self.partition_deletion.is_none();
+        let mut flags = if has_deletion { PARTITION_DELETION } else { 0 };
         if !self.static_row.is_empty() {
             flags |= STATIC_ROW;
         }
         out.put_u8(flags);
-        if deleted {
+        if has_deletion {
             put_deletion(out, self.partition_deletion);
         }
         if !self.static_row.is_empty() {
@@ -241,7 +241,7 @@ impl<'a> MutationRef<'a> {
         let version = reader.u8()?;
         if version != VERSION {
             return Err(Error::new(
-                if version > VERSION { ErrorKind::Newer } else { ErrorKind::Corrupt },
+                if version > VERSION { ErrorKind::NewerFormat } else { ErrorKind::Corrupt },
                 format!("mutation has format version {version}, expected {VERSION}"),
             ));
         }
@@ -274,7 +274,7 @@ impl<'a> MutationRef<'a> {
     }
 
     /// Re-encodes the mutation without the excluded tables. Returns `None` if no update remains.
-    pub fn without(&self, is_excluded: impl Fn(TableId) -> bool) -> Result<Option<Vec<u8>>> {
+    pub fn without_tables(&self, is_excluded: impl Fn(TableId) -> bool) -> Result<Option<Vec<u8>>> {
         let mut out = MutationBuilder::new(self.keyspace, self.key).header;
         let header_bytes = out.len();
         let mut reader = Reader::new(self.updates);
@@ -296,7 +296,7 @@ impl<'a> MutationRef<'a> {
             if let Some(row) = update.static_row() {
                 RowRef::parse(row)?.validate()?;
             }
-            update.walk(&mut |_, row| row.validate(), &mut |_, _, _| Ok(()))?;
+            update.visit(&mut |_, row| row.validate(), &mut |_, _, _| Ok(()))?;
         }
         Ok(())
     }
@@ -309,8 +309,8 @@ pub struct TableUpdateRef<'a> {
     partition_deletion: Deletion,
     static_row: Option<&'a [u8]>,
     row_count: u64,
-    /// From the first row to the end of the update.
-    rest: &'a [u8],
+    /// The encoded rows and range tombstones.
+    body: &'a [u8],
 }
 
 impl<'a> TableUpdateRef<'a> {
@@ -330,7 +330,7 @@ impl<'a> TableUpdateRef<'a> {
         }
         let row_count = reader.varint()?;
         let rest = reader.rest();
-        Ok(TableUpdateRef { table, partition_deletion, static_row, row_count, rest })
+        Ok(TableUpdateRef { table, partition_deletion, static_row, row_count, body: rest })
     }
 
     /// Returns the table id.
@@ -355,7 +355,7 @@ impl<'a> TableUpdateRef<'a> {
 
     /// Iterates over the positions and rows in encoded order, stopping after the first error.
     pub fn rows(&self) -> impl Iterator<Item = Result<(&'a [u8], RowRef<'a>)>> + use<'a> {
-        let mut reader = Reader::new(self.rest);
+        let mut reader = Reader::new(self.body);
         let mut remaining = self.row_count;
         until_error(move || {
             remaining = remaining.checked_sub(1)?;
@@ -371,8 +371,8 @@ impl<'a> TableUpdateRef<'a> {
     pub fn range_tombstones(
         &self,
     ) -> impl Iterator<Item = Result<(&'a [u8], &'a [u8], Deletion)>> + use<'a> {
-        let mut start = self.ranges();
-        until_error(move || match &mut start {
+        let mut remaining_ranges = self.range_tombstone_reader();
+        until_error(move || match &mut remaining_ranges {
             Ok((0, _)) => None,
             Ok((remaining, reader)) => {
                 *remaining -= 1;
@@ -383,8 +383,8 @@ impl<'a> TableUpdateRef<'a> {
     }
 
     /// Returns the number of range tombstones and a reader positioned at the first.
-    fn ranges(&self) -> Result<(u64, Reader<'a>), CodecError> {
-        let mut reader = Reader::new(self.rest);
+    fn range_tombstone_reader(&self) -> Result<(u64, Reader<'a>), CodecError> {
+        let mut reader = Reader::new(self.body);
         for _ in 0..self.row_count {
             read_row(&mut reader)?;
         }
@@ -392,19 +392,19 @@ impl<'a> TableUpdateRef<'a> {
     }
 
     /// Visits all rows and range tombstones in one pass, and rejects trailing bytes.
-    pub(crate) fn walk(
+    pub(crate) fn visit(
         &self,
-        row: &mut impl FnMut(&'a [u8], RowRef<'a>) -> Result<()>,
-        range: &mut impl FnMut(&'a [u8], &'a [u8], Deletion) -> Result<()>,
+        visit_row: &mut impl FnMut(&'a [u8], RowRef<'a>) -> Result<()>,
+        visit_range: &mut impl FnMut(&'a [u8], &'a [u8], Deletion) -> Result<()>,
     ) -> Result<()> {
-        let mut reader = Reader::new(self.rest);
+        let mut reader = Reader::new(self.body);
         for _ in 0..self.row_count {
             let (position, bytes) = read_row(&mut reader)?;
-            row(position, RowRef::parse(bytes)?)?;
+            visit_row(position, RowRef::parse(bytes)?)?;
         }
         for _ in 0..reader.varint()? {
             let (start, end, deletion) = read_range(&mut reader)?;
-            range(start, end, deletion)?;
+            visit_range(start, end, deletion)?;
         }
         if reader.is_empty() {
             Ok(())
@@ -443,8 +443,8 @@ pub(crate) fn put_deletion(out: &mut Vec<u8>, deletion: Deletion) {
 }
 
 /// Clamps times before the Unix epoch to zero.
-fn clamp_seconds(clamp_seconds: i64) -> u64 {
-    u64::try_from(clamp_seconds).unwrap_or(0)
+fn clamp_seconds(seconds: i64) -> u64 {
+    u64::try_from(seconds).unwrap_or(0)
 }
 
 pub(crate) fn read_deletion(reader: &mut Reader<'_>) -> Result<Deletion, CodecError> {

@@ -34,17 +34,21 @@ const BOUND_SLACK_BYTES: usize = 16;
 /// Rejects a row position that exceeds the SSTable limit.
 #[inline]
 pub(crate) fn check_row_length(bytes: usize) -> Result<()> {
-    if bytes <= POSITION_BYTES_MAX { Ok(()) } else { Err(too_long(bytes)) }
+    if bytes <= POSITION_BYTES_MAX { Ok(()) } else { Err(too_long_error(bytes)) }
 }
 
 /// Rejects a range bound that exceeds the SSTable limit.
 #[inline]
 pub(crate) fn check_bound_length(bytes: usize) -> Result<()> {
-    if bytes <= POSITION_BYTES_MAX + BOUND_SLACK_BYTES { Ok(()) } else { Err(too_long(bytes)) }
+    if bytes <= POSITION_BYTES_MAX + BOUND_SLACK_BYTES {
+        Ok(())
+    } else {
+        Err(too_long_error(bytes))
+    }
 }
 
 #[cold]
-fn too_long(bytes: usize) -> Error {
+fn too_long_error(bytes: usize) -> Error {
     let message = format!(
         "clustering key or bound of {bytes} bytes exceeds the maximum of \
          {POSITION_BYTES_MAX} bytes"
@@ -84,7 +88,7 @@ impl PositionRange {
     /// Returns the range that covers a whole partition.
     pub fn full() -> PositionRange {
         let bounds = Slice::copy(&[BEFORE, AFTER]);
-        PositionRange { start: bounds.sub(0..1), end: bounds.into_sub(1..2) }
+        PositionRange { start: bounds.subslice(0..1), end: bounds.into_subslice(1..2) }
     }
 
     /// Returns the range of all positions with this prefix.
@@ -126,10 +130,10 @@ pub fn after_prefix(components: &[u8]) -> Slice {
     with_terminator(components, AFTER)
 }
 
-fn with_terminator(components: &[u8], last: u8) -> Slice {
+fn with_terminator(components: &[u8], terminator: u8) -> Slice {
     let mut bytes = Vec::with_capacity(components.len() + 1);
     bytes.extend_from_slice(components);
-    bytes.push(last);
+    bytes.push(terminator);
     Slice::from(bytes)
 }
 

@@ -75,10 +75,10 @@ impl RangeTombstones {
                 fragments.push(&covered_to, gap_end, deletion);
                 covered_to = gap_end.clone();
             }
-            let shared_end = end.min(&range.end);
-            if covered_to < *shared_end {
-                fragments.push(&covered_to, shared_end, fragment.deletion.newer(deletion));
-                covered_to = shared_end.clone();
+            let overlap_end = end.min(&range.end);
+            if covered_to < *overlap_end {
+                fragments.push(&covered_to, overlap_end, fragment.deletion.newer(deletion));
+                covered_to = overlap_end.clone();
             }
             fragments.push(start.max(&range.end), end, fragment.deletion);
         }
@@ -89,13 +89,13 @@ impl RangeTombstones {
     /// Returns the fragments that overlap or adjoin `range`.
     fn overlapping(&self, range: &PositionRange) -> Vec<Fragment> {
         // Search strictly below `range.start`, since a fragment may end exactly there.
-        let first = match self.tree.below(&range.start) {
+        let search_start = match self.tree.predecessor(&range.start) {
             Some(fragment) if fragment.end >= range.start => fragment.start.clone(),
             _ => range.start.clone(),
         };
         let mut past_end = range.end.to_vec();
         past_end.push(0);
-        self.tree.range(first, Slice::from(past_end), false).collect()
+        self.tree.range(search_start, Slice::from(past_end), false).collect()
     }
 
     fn replace(&mut self, old: &[Fragment], new: Vec<Fragment>) {
@@ -120,10 +120,15 @@ impl RangeTombstones {
             _ => range.start.clone(),
         };
         let fragments = self.tree.range(start, range.end.clone(), reversed);
-        let mut markers =
-            Markers { range: range.clone(), reversed, fragments, open: None, next: None };
+        let mut markers = Markers {
+            range: range.clone(),
+            reversed,
+            fragments,
+            open_fragment: None,
+            upcoming_fragment: None,
+        };
         if !range.is_empty() {
-            markers.next = markers.next_fragment();
+            markers.upcoming_fragment = markers.next_fragment();
         }
         markers
     }
@@ -156,8 +161,8 @@ pub struct Markers {
     reversed: bool,
     fragments: TreeIter<Fragment>,
     /// The currently open fragment: the position at which iteration exits it, and its deletion.
-    open: Option<(Slice, Deletion)>,
-    next: Option<Fragment>,
+    open_fragment: Option<(Slice, Deletion)>,
+    upcoming_fragment: Option<Fragment>,
 }
 
 impl Markers {
@@ -175,17 +180,17 @@ impl Markers {
 
     /// Opens the next fragment if it starts at `exit_position`, or unconditionally if that is
     /// `None`.
-    fn enter(&mut self, exit_position: Option<&Slice>) -> Option<(Slice, Deletion)> {
-        let next = self.next.as_ref()?;
-        let (enter, leave) =
+    fn open_next_fragment(&mut self, exit_position: Option<&Slice>) -> Option<(Slice, Deletion)> {
+        let next = self.upcoming_fragment.as_ref()?;
+        let (entry_position, next_exit_position) =
             if self.reversed { (&next.end, &next.start) } else { (&next.start, &next.end) };
-        if exit_position.is_some_and(|exit_position| exit_position != enter) {
+        if exit_position.is_some_and(|exit_position| exit_position != entry_position) {
             return None;
         }
-        let (enter, deletion) = (enter.clone(), next.deletion);
-        self.open = Some((leave.clone(), deletion));
-        self.next = self.next_fragment();
-        Some((enter, deletion))
+        let (entry_position, deletion) = (entry_position.clone(), next.deletion);
+        self.open_fragment = Some((next_exit_position.clone(), deletion));
+        self.upcoming_fragment = self.next_fragment();
+        Some((entry_position, deletion))
     }
 }
 
@@ -193,19 +198,23 @@ impl Iterator for Markers {
     type Item = Unfiltered;
 
     fn next(&mut self) -> Option<Unfiltered> {
-        let (position, from, to) = match self.open.take() {
+        let (position, closed_deletion, opened_deletion) = match self.open_fragment.take() {
             None => {
-                let (entered, deletion) = self.enter(None)?;
-                (entered, Deletion::NONE, deletion)
+                let (entry_position, deletion) = self.open_next_fragment(None)?;
+                (entry_position, Deletion::NONE, deletion)
             }
             Some((exit_position, deletion)) => {
-                let to = self
-                    .enter(Some(&exit_position))
+                let opened_deletion = self
+                    .open_next_fragment(Some(&exit_position))
                     .map_or(Deletion::NONE, |(_, deletion)| deletion);
-                (exit_position, deletion, to)
+                (exit_position, deletion, opened_deletion)
             }
         };
-        let (before, after) = if self.reversed { (to, from) } else { (from, to) };
+        let (before, after) = if self.reversed {
+            (opened_deletion, closed_deletion)
+        } else {
+            (closed_deletion, opened_deletion)
+        };
         Some(Unfiltered::Marker { position, before, after })
     }
 }

@@ -33,8 +33,8 @@
 //! - Data shadowed by a deletion in the same row is omitted: liveness and entries at or below the
 //!   row deletion's timestamp, and cells at or below their column deletion's.
 //! - The base is the timestamp of the liveness, else of the row deletion, else of the first entry,
-//!   else zero. If it comes from a column deletion it is one higher, because a collection overwrite
-//!   deletes one microsecond before its new cells.
+//!   else zero. If the first entry is a column deletion, the base is its timestamp plus one,
+//!   because a collection overwrite deletes one microsecond before its new cells.
 //! - A counter's timestamp is the newest clock of its shards.
 //!
 //! [`RowRef::parse`] checks only the header, iteration detects malformed entries, and
@@ -162,7 +162,7 @@ impl TimestampRange {
 #[derive(Clone, Copy, Debug)]
 pub struct RowRef<'a> {
     bytes: &'a [u8],
-    base: i64,
+    base_timestamp: i64,
     liveness: Option<Liveness>,
     deletion: Deletion,
     original_key: Option<&'a [u8]>,
@@ -182,7 +182,7 @@ impl<'a> RowRef<'a> {
         let base = reader.i64_le()?;
         let mut row = RowRef {
             bytes,
-            base,
+            base_timestamp: base,
             liveness: None,
             deletion: Deletion::NONE,
             original_key: None,
@@ -214,8 +214,8 @@ impl<'a> RowRef<'a> {
     }
 
     /// Returns the base for timestamp deltas, usually the timestamp of the write.
-    pub(crate) fn base(&self) -> i64 {
-        self.base
+    pub(crate) fn base_timestamp(&self) -> i64 {
+        self.base_timestamp
     }
 
     /// Returns the primary key liveness, if the row was inserted.
@@ -242,7 +242,7 @@ impl<'a> RowRef<'a> {
     /// Iterates over the cells and column deletions in order, stopping after the first error.
     #[inline]
     pub fn entries(&self) -> Entries<'a> {
-        Entries { reader: Reader::new(self.entries), base: self.base, column: 0 }
+        Entries { reader: Reader::new(self.entries), base: self.base_timestamp, column: 0 }
     }
 
     /// Checks that the whole row is well-formed and canonical.
@@ -256,34 +256,39 @@ impl<'a> RowRef<'a> {
         if let Some(liveness) = self.liveness {
             timestamps.add(liveness.timestamp);
         }
-        let deleted = |timestamp| self.deletion.deletes(timestamp);
-        if self.liveness.is_some_and(|liveness| deleted(liveness.timestamp)) {
+        let is_deleted = |timestamp| self.deletion.deletes(timestamp);
+        if self.liveness.is_some_and(|liveness| is_deleted(liveness.timestamp)) {
             return Err(Error::corrupt("row liveness is shadowed by the row deletion"));
         }
         let mut previous: Option<Entry<'_>> = None;
-        let mut column = (ColumnId(0), Deletion::NONE);
-        let mut first = None;
-        let mut length =
-            encode::header_len(self.base, self.liveness, self.deletion, self.original_key);
+        let mut column_deletion = (ColumnId(0), Deletion::NONE);
+        let mut first_entry = None;
+        let mut length = encode::header_len(
+            self.base_timestamp,
+            self.liveness,
+            self.deletion,
+            self.original_key,
+        );
         for entry in self.entries() {
             let entry = entry?;
             timestamps.add(entry.timestamp());
             let previous_column = previous.map_or(0, |previous| previous.column().0);
-            length += encode::entry_len(self.base, previous_column, &entry);
-            first = first.or(Some(entry));
+            length += encode::entry_len(self.base_timestamp, previous_column, &entry);
+            first_entry = first_entry.or(Some(entry));
             if previous.is_some_and(|previous| previous.cmp_sort_key(&entry) != Ordering::Less) {
                 return Err(Error::corrupt("row entries are out of order"));
             }
             previous = Some(entry);
             if let Entry::ColumnDeletion(id, deletion) = entry {
-                column = (id, deletion);
+                column_deletion = (id, deletion);
             }
             // No other deletion shadows a counter tombstone.
             let is_shadowed = match entry {
                 Entry::Cell(Cell { kind: CellKind::CounterTombstone { .. }, .. }) => false,
                 Entry::Cell(cell) => {
-                    deleted(cell.timestamp)
-                        || column.0 == cell.column && column.1.deletes(cell.timestamp)
+                    is_deleted(cell.timestamp)
+                        || column_deletion.0 == cell.column
+                            && column_deletion.1.deletes(cell.timestamp)
                 }
                 Entry::ColumnDeletion(_, deletion) => deletion <= self.deletion,
             };
@@ -294,10 +299,12 @@ impl<'a> RowRef<'a> {
                 timestamps.add_shards(cell)?;
             }
         }
-        if self.base != encode::base_timestamp(self.liveness, self.deletion, first.as_ref()) {
+        if self.base_timestamp
+            != encode::base_timestamp(self.liveness, self.deletion, first_entry.as_ref())
+        {
             return Err(Error::corrupt("non-canonical row base timestamp"));
         }
-        // No field has two encodings of the same length.
+        // Comparing lengths is sufficient, because no field has two encodings of the same length.
         if length != self.bytes.len() {
             return Err(Error::corrupt("non-canonical row encoding"));
         }

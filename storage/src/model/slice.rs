@@ -32,7 +32,7 @@ impl Slice {
 
     /// Returns the subslice at `range`, clamped to this slice.
     #[must_use]
-    pub fn sub(&self, range: Range<usize>) -> Slice {
+    pub fn subslice(&self, range: Range<usize>) -> Slice {
         debug_assert!(range.start <= range.end && range.end <= self.len());
         let end = range.end.min(self.len());
         let start = range.start.min(end);
@@ -41,9 +41,9 @@ impl Slice {
         Slice { block, start: self.start + start as u32, end: self.start + end as u32 }
     }
 
-    /// Like [`Slice::sub`], but reuses this slice's reference to the block.
+    /// Like [`Slice::subslice`], but reuses this slice's reference to the block.
     #[must_use]
-    pub fn into_sub(mut self, range: Range<usize>) -> Slice {
+    pub fn into_subslice(mut self, range: Range<usize>) -> Slice {
         debug_assert!(range.start <= range.end && range.end <= self.len());
         let end = range.end.min(self.len());
         let start = range.start.min(end);
@@ -56,16 +56,16 @@ impl Slice {
         self.block.len()
     }
 
-    /// Returns `part` as a slice that shares this block if it lies within this slice, and copies it
-    /// otherwise.
+    /// Returns `subset` as a slice that shares this block if it lies within this slice, and copies
+    /// it otherwise.
     #[must_use]
-    pub fn share(&self, part: &[u8]) -> Slice {
+    pub fn slice_ref(&self, subset: &[u8]) -> Slice {
         let base = self.as_bytes().as_ptr() as usize;
-        match (part.as_ptr() as usize).checked_sub(base) {
-            Some(offset) if offset + part.len() <= self.len() => {
-                self.sub(offset..offset + part.len())
+        match (subset.as_ptr() as usize).checked_sub(base) {
+            Some(offset) if offset + subset.len() <= self.len() => {
+                self.subslice(offset..offset + subset.len())
             }
-            _ => Slice::copy(part),
+            _ => Slice::copy(subset),
         }
     }
 }
@@ -79,11 +79,11 @@ impl Clone for Slice {
     /// Skips the reference count update if both slices share a block, as adjacent SSTable entries
     /// do.
     #[inline]
-    fn clone_from(&mut self, other: &Slice) {
-        if !Arc::ptr_eq(&self.block, &other.block) {
-            self.block = other.block.clone();
+    fn clone_from(&mut self, second: &Slice) {
+        if !Arc::ptr_eq(&self.block, &second.block) {
+            self.block = second.block.clone();
         }
-        (self.start, self.end) = (other.start, other.end);
+        (self.start, self.end) = (second.start, second.end);
     }
 }
 
@@ -127,22 +127,22 @@ impl Borrow<[u8]> for Slice {
 }
 
 impl PartialEq for Slice {
-    fn eq(&self, other: &Slice) -> bool {
-        self.as_bytes() == other.as_bytes()
+    fn eq(&self, second: &Slice) -> bool {
+        self.as_bytes() == second.as_bytes()
     }
 }
 
 impl Eq for Slice {}
 
 impl PartialOrd for Slice {
-    fn partial_cmp(&self, other: &Slice) -> Option<Ordering> {
-        Some(self.cmp(other))
+    fn partial_cmp(&self, second: &Slice) -> Option<Ordering> {
+        Some(self.cmp(second))
     }
 }
 
 impl Ord for Slice {
-    fn cmp(&self, other: &Slice) -> Ordering {
-        self.as_bytes().cmp(other.as_bytes())
+    fn cmp(&self, second: &Slice) -> Ordering {
+        self.as_bytes().cmp(second.as_bytes())
     }
 }
 
@@ -166,37 +166,37 @@ mod tests {
 
     #[test]
     fn subslices_share_block_and_compare_by_bytes() {
-        let whole = Slice::copy(b"abcdef");
-        let part = whole.sub(2..4);
-        assert_eq!(part, Slice::copy(b"cd"));
-        assert!(part < whole.sub(3..4));
-        let shared = whole.share(&whole.as_bytes()[1..3]);
-        assert!(Arc::ptr_eq(&shared.block, &whole.block));
+        let parent = Slice::copy(b"abcdef");
+        let child = parent.subslice(2..4);
+        assert_eq!(child, Slice::copy(b"cd"));
+        assert!(child < parent.subslice(3..4));
+        let shared = parent.slice_ref(&parent.as_bytes()[1..3]);
+        assert!(Arc::ptr_eq(&shared.block, &parent.block));
         assert_eq!(&*shared, b"bc");
-        assert_eq!(&*part.share(b"elsewhere"), b"elsewhere");
-        assert_eq!(&*whole.sub(1..5).into_sub(1..3), b"cd");
-        assert_eq!(format!("{part:?}"), "x'6364'");
+        assert_eq!(&*child.slice_ref(b"elsewhere"), b"elsewhere");
+        assert_eq!(&*parent.subslice(1..5).into_subslice(1..3), b"cd");
+        assert_eq!(format!("{child:?}"), "x'6364'");
     }
 
     #[test]
     fn clone_from_replaces_block_and_range() {
-        let (first, other) = (Slice::copy(b"abcdef"), Slice::copy(b"ghi"));
-        let mut slice = first.sub(0..2);
-        for next in [first.sub(3..6), other.sub(1..2), other.clone(), first.clone()] {
+        let (first, second) = (Slice::copy(b"abcdef"), Slice::copy(b"ghi"));
+        let mut slice = first.subslice(0..2);
+        for next in [first.subslice(3..6), second.subslice(1..2), second.clone(), first.clone()] {
             slice.clone_from(&next);
             assert_eq!(slice, next);
             assert!(Arc::ptr_eq(&slice.block, &next.block));
         }
         // Only the two bindings and `slice` hold references.
-        assert_eq!((Arc::strong_count(&first.block), Arc::strong_count(&other.block)), (2, 1));
+        assert_eq!((Arc::strong_count(&first.block), Arc::strong_count(&second.block)), (2, 1));
     }
 
     #[test]
-    fn share_handles_parts_outside_the_slice() {
-        let whole = Slice::copy(b"abcdef");
-        let tail = whole.sub(3..6);
-        assert_eq!(&*tail.share(&whole[0..2]), b"ab");
-        assert_eq!(&*tail.share(&whole[4..6]), b"ef");
-        assert_eq!(&*tail.share(&whole[2..5]), b"cde");
+    fn slice_ref_handles_bytes_outside_the_slice() {
+        let parent = Slice::copy(b"abcdef");
+        let tail = parent.subslice(3..6);
+        assert_eq!(&*tail.slice_ref(&parent[0..2]), b"ab");
+        assert_eq!(&*tail.slice_ref(&parent[4..6]), b"ef");
+        assert_eq!(&*tail.slice_ref(&parent[2..5]), b"cde");
     }
 }

@@ -1,8 +1,8 @@
 //! A persistent B+tree ordered by key bytes. Cloning it takes a snapshot.
 //!
-//! Updates copy the nodes on their path that a snapshot shares, and modify the others in place.
-//! Ascending or descending inserts fill nodes completely. The tree tracks the heap usage of its
-//! nodes; memory referenced by items is the caller's to account for.
+//! An update copies the nodes on its path that are shared with a snapshot, and modifies the others
+//! in place. Ascending or descending inserts fill nodes completely. The tree tracks the heap usage
+//! of its nodes; the caller must account for memory referenced by items.
 
 use std::sync::Arc;
 
@@ -83,16 +83,16 @@ impl<T: TreeItem> Tree<T> {
     }
 
     /// Returns the last item with a key below `key`.
-    pub(crate) fn below(&self, key: &[u8]) -> Option<&T> {
+    pub(crate) fn predecessor(&self, key: &[u8]) -> Option<&T> {
         let (items, index) = self.seek_back(key, false)?;
         items.get(index)
     }
 
     /// Calls `change` with the item for `key`, whose key it must not modify. If there is none,
     /// calls it with `None` and inserts the returned item, which must have this key.
-    pub(crate) fn update(&mut self, key: &[u8], change: impl FnOnce(Option<&mut T>) -> Option<T>) {
+    pub(crate) fn update(&mut self, key: &[u8], modify: impl FnOnce(Option<&mut T>) -> Option<T>) {
         let Some(root) = &mut self.root else {
-            if let Some(item) = change(None) {
+            if let Some(item) = modify(None) {
                 debug_assert_eq!(item.key(), key);
                 let root = Node::Leaf(vec![item]);
                 self.heap_bytes += root.heap_bytes();
@@ -101,16 +101,17 @@ impl<T: TreeItem> Tree<T> {
             }
             return;
         };
-        let mut edit = TreeUpdate { heap_bytes: self.heap_bytes, added: false, edge: Edge::BOTH };
-        let split = edit.update(root, key, change);
+        let mut update_state =
+            TreeUpdate { heap_bytes: self.heap_bytes, is_inserted: false, edge: Edge::BOTH };
+        let split = update_state.update(root, key, modify);
         if let Some((separator, right)) = split {
             let children = vec![root.clone(), right];
             let new_root = Node::Inner { separators: vec![separator], children };
-            edit.heap_bytes += new_root.heap_bytes();
+            update_state.heap_bytes += new_root.heap_bytes();
             *root = Arc::new(new_root);
         }
-        self.heap_bytes = edit.heap_bytes;
-        self.len += usize::from(edit.added);
+        self.heap_bytes = update_state.heap_bytes;
+        self.len += usize::from(update_state.is_inserted);
     }
 
     /// Inserts the item, replacing any with the same key.
@@ -148,12 +149,12 @@ impl<T: TreeItem> Tree<T> {
     /// Returns the leaf and index of the first item above `key`, or at it if `inclusive`.
     fn seek(&self, key: &[u8], inclusive: bool) -> Option<(&Arc<Node<T>>, usize)> {
         let mut node = self.root.as_ref()?;
-        let mut right = None;
+        let mut right_sibling = None;
         loop {
             match &**node {
                 Node::Inner { separators, children } => {
                     let index = child_index(separators, key);
-                    right = children.get(index + 1).or(right);
+                    right_sibling = children.get(index + 1).or(right_sibling);
                     node = &children[index];
                 }
                 Node::Leaf(items) => {
@@ -165,7 +166,7 @@ impl<T: TreeItem> Tree<T> {
                     if index < items.len() {
                         return Some((node, index));
                     }
-                    node = right?;
+                    node = right_sibling?;
                     while let Node::Inner { children, .. } = &**node {
                         node = children.first()?;
                     }
@@ -178,12 +179,13 @@ impl<T: TreeItem> Tree<T> {
     /// Returns the leaf and index of the last item below `key`, or at it if `inclusive`.
     fn seek_back_leaf(&self, key: &[u8], inclusive: bool) -> Option<(&Arc<Node<T>>, usize)> {
         let mut node = self.root.as_ref()?;
-        let mut left = None;
+        let mut left_sibling = None;
         loop {
             match &**node {
                 Node::Inner { separators, children } => {
                     let index = child_index(separators, key);
-                    left = index.checked_sub(1).and_then(|index| children.get(index)).or(left);
+                    left_sibling =
+                        index.checked_sub(1).and_then(|index| children.get(index)).or(left_sibling);
                     node = &children[index];
                 }
                 Node::Leaf(items) => {
@@ -194,7 +196,7 @@ impl<T: TreeItem> Tree<T> {
                     if let Some(index) = upper.checked_sub(1) {
                         return Some((node, index));
                     }
-                    node = left?;
+                    node = left_sibling?;
                     while let Node::Inner { children, .. } = &**node {
                         node = children.last()?;
                     }
@@ -287,7 +289,7 @@ impl Edge {
 /// The state of an update as it descends the tree.
 struct TreeUpdate {
     heap_bytes: usize,
-    added: bool,
+    is_inserted: bool,
     edge: Edge,
 }
 
@@ -297,20 +299,20 @@ impl TreeUpdate {
         &mut self,
         node: &mut Arc<Node<T>>,
         key: &[u8],
-        change: impl FnOnce(Option<&mut T>) -> Option<T>,
+        modify: impl FnOnce(Option<&mut T>) -> Option<T>,
     ) -> Option<(Slice, Arc<Node<T>>)> {
-        let before = node.heap_bytes();
+        let bytes_before = node.heap_bytes();
         let node_mut = Arc::make_mut(node);
         let edge = self.edge;
         let split = match node_mut {
             Node::Leaf(items) => match edge.find(items, key) {
                 Ok(index) => {
-                    change(items.get_mut(index));
+                    modify(items.get_mut(index));
                     None
                 }
                 Err(index) => {
-                    let item = change(None);
-                    self.added = item.is_some();
+                    let item = modify(None);
+                    self.is_inserted = item.is_some();
                     item.and_then(|item| {
                         debug_assert_eq!(item.key(), key);
                         let right = insert_splitting(items, index, item, edge)?;
@@ -324,8 +326,8 @@ impl TreeUpdate {
                 let index = edge.child_index(separators, key);
                 self.edge.left &= index == 0;
                 self.edge.right &= index + 1 == children.len();
-                let child = self.update(&mut children[index], key, change);
-                child.and_then(|(separator, right)| {
+                let child_split = self.update(&mut children[index], key, modify);
+                child_split.and_then(|(separator, right)| {
                     insert_child(separators, children, index, separator, right, edge)
                 })
             }
@@ -334,7 +336,7 @@ impl TreeUpdate {
             self.heap_bytes += right.heap_bytes();
             (separator, Arc::new(right))
         });
-        self.heap_bytes = self.heap_bytes + node_mut.heap_bytes() - before;
+        self.heap_bytes = self.heap_bytes + node_mut.heap_bytes() - bytes_before;
         right
     }
 }
@@ -356,12 +358,12 @@ fn insert_splitting<T>(items: &mut Vec<T>, index: usize, item: T, edge: Edge) ->
         items.insert(index, item);
         return None;
     }
-    let at = split_point(items.len(), index, edge);
-    let mut right = items.split_off(at);
-    if index < at || at == 0 {
+    let split_index = split_point(items.len(), index, edge);
+    let mut right = items.split_off(split_index);
+    if index < split_index || split_index == 0 {
         items.insert(index, item);
     } else {
-        right.insert(index - at, item);
+        right.insert(index - split_index, item);
     }
     Some(right)
 }
@@ -379,19 +381,19 @@ fn insert_child<T>(
     if children.len() <= FANOUT {
         return None;
     }
-    // If the first child of the tree split or the new child is its last, inserts are sequential, so
-    // keep all other children together.
+    // If the tree's first child was split, or the new child is the tree's last, inserts are
+    // sequential, so keep all other children together.
     let index = if index == 0 { 0 } else { index + 1 };
-    let at = split_point(children.len() - 1, index, edge).max(1);
-    let right = children.split_off(at);
-    let right_separators = separators.split_off(at);
+    let split_index = split_point(children.len() - 1, index, edge).max(1);
+    let right = children.split_off(split_index);
+    let right_separators = separators.split_off(split_index);
     let separator = separators.pop()?;
     Some((separator, Node::Inner { separators: right_separators, children: right }))
 }
 
 /// Removes the item. Empty nodes are dropped, but underfull ones are not merged.
 fn remove<T: TreeItem>(node: &mut Arc<Node<T>>, key: &[u8], heap_bytes: &mut usize) -> Option<T> {
-    let before = node.heap_bytes();
+    let bytes_before = node.heap_bytes();
     let node_mut = Arc::make_mut(node);
     let removed = match node_mut {
         Node::Leaf(items) => find(items, key).ok().map(|index| items.remove(index)),
@@ -409,7 +411,7 @@ fn remove<T: TreeItem>(node: &mut Arc<Node<T>>, key: &[u8], heap_bytes: &mut usi
             removed
         }
     };
-    *heap_bytes = *heap_bytes + node_mut.heap_bytes() - before;
+    *heap_bytes = *heap_bytes + node_mut.heap_bytes() - bytes_before;
     removed
 }
 

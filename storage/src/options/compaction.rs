@@ -17,14 +17,14 @@ pub struct CompactionOptions {
     /// Minimum age of an SSTable before a tombstone compaction.
     pub tombstone_interval_seconds: i64,
     /// Runs tombstone compactions even if older overlapping SSTables may prevent purging.
-    pub tombstone_unchecked: bool,
+    pub unchecked_tombstone_compaction: bool,
     /// Purges only repaired data. Repair is not implemented yet, so this disables purging.
     pub only_purge_repaired: bool,
     /// Interval between checks for fully expired SSTables.
     pub expired_check_seconds: i64,
     /// Drops fully expired SSTables even if they shadow data in other SSTables, which is then
     /// resurrected.
-    pub expired_ignores_overlaps: bool,
+    pub unsafe_aggressive_expiration: bool,
 }
 
 impl Default for CompactionOptions {
@@ -34,10 +34,10 @@ impl Default for CompactionOptions {
             strategy: StrategyOptions::Unified(UnifiedOptions::default()),
             tombstone_ratio_max: Some(0.2),
             tombstone_interval_seconds: 24 * 3600,
-            tombstone_unchecked: false,
+            unchecked_tombstone_compaction: false,
             only_purge_repaired: false,
             expired_check_seconds: 600,
-            expired_ignores_overlaps: false,
+            unsafe_aggressive_expiration: false,
         }
     }
 }
@@ -81,11 +81,11 @@ pub struct UnifiedOptions {
     pub base_shards: u32,
     /// Fraction (0 to 1) of density growth that goes into larger files rather than more shards. At
     /// 0 files keep the target size, and at 1 there are never more than `base_shards` shards.
-    pub growth: f64,
+    pub sstable_growth: f64,
     /// Maximum number of overlapping files merged at once.
     pub overlap_max: usize,
     /// Selects which additional overlapping files are included.
-    pub overlaps: OverlapInclusion,
+    pub overlap_inclusion: OverlapInclusion,
 }
 
 impl Default for UnifiedOptions {
@@ -96,9 +96,9 @@ impl Default for UnifiedOptions {
             min_bytes: None,
             flush_bytes: None,
             base_shards: 4,
-            growth: 1.0 / 3.0,
+            sstable_growth: 1.0 / 3.0,
             overlap_max: 32,
-            overlaps: OverlapInclusion::Transitive,
+            overlap_inclusion: OverlapInclusion::Transitive,
         }
     }
 }
@@ -123,7 +123,7 @@ pub struct TimeWindowOptions {
     pub timestamps_per_second: u64,
     /// Number of overlapping files in one level of the newest window that triggers a merge. At
     /// least 2.
-    pub tier: u32,
+    pub min_threshold: u32,
     /// Maximum number of files merged at once. At least 2.
     pub files_max: usize,
 }
@@ -133,7 +133,7 @@ impl Default for TimeWindowOptions {
         TimeWindowOptions {
             window_seconds: 24 * 3600,
             timestamps_per_second: 1_000_000,
-            tier: 4,
+            min_threshold: 4,
             files_max: 32,
         }
     }

@@ -49,7 +49,7 @@ impl ReadCommand {
     }
 
     /// Validates the command.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn validate(&self) -> Result<()> {
         let is_ordered = |pair: &[PositionRange]| matches!(pair, [a, b] if a.end <= b.start);
         let slices = &self.slices;
         if !slices.windows(2).all(is_ordered) || slices.iter().any(|s| s.start > s.end) {
@@ -63,7 +63,7 @@ impl ReadCommand {
 #[derive(Clone, Debug)]
 pub enum Partitions {
     /// One partition.
-    One(PartitionKey),
+    Single(PartitionKey),
     /// Distinct partitions, read in the given order.
     Many(Vec<PartitionKey>),
     /// All partitions between two bounds, in (token, key) order.
@@ -79,7 +79,7 @@ impl Partitions {
     /// Returns the explicitly listed keys. Empty for a range.
     pub(crate) fn keys(&self) -> &[PartitionKey] {
         match self {
-            Partitions::One(key) => std::slice::from_ref(key),
+            Partitions::Single(key) => std::slice::from_ref(key),
             Partitions::Many(keys) => keys,
             Partitions::Range { .. } => &[],
         }

@@ -16,7 +16,7 @@ use crate::model::{LogPosition, PartitionKey, Slice};
 #[derive(Default)]
 pub struct Cursor {
     pub(crate) iterator: UnfilteredIterator,
-    live: LiveRowState,
+    live_rows: LiveRowState,
     pub(crate) tracker: ReadTracker,
 }
 
@@ -30,7 +30,7 @@ impl Cursor {
     /// order, or after the whole partition if `position` is `None`.
     pub fn resume(key: PartitionKey, position: Option<Slice>) -> Cursor {
         let mut live = LiveRowState::default();
-        let consumed = match position {
+        let progress = match position {
             None => PartitionProgress::Complete,
             Some(position) => {
                 // The first call skips to this row, once it knows the read order.
@@ -38,14 +38,18 @@ impl Cursor {
                 PartitionProgress::BeforeRows
             }
         };
-        Cursor { iterator: UnfilteredIterator::resume(key, consumed), live, ..Cursor::default() }
+        Cursor {
+            iterator: UnfilteredIterator::resume(key, progress),
+            live_rows: live,
+            ..Cursor::default()
+        }
     }
 
     /// Counts the rows that earlier pages returned from the resumed partition towards
     /// `rows_per_partition_max`.
     #[must_use]
     pub fn with_rows_emitted(mut self, rows: u32) -> Cursor {
-        self.live.partition_rows = rows;
+        self.live_rows.partition_rows = rows;
         self
     }
 
@@ -57,7 +61,7 @@ impl Cursor {
 
     /// Returns the number of tombstones scanned so far.
     pub fn tombstones(&self) -> u64 {
-        self.live.tombstones
+        self.live_rows.tombstones
     }
 
     /// Returns the read's metrics state, for continuing it as a replica read.
@@ -67,7 +71,7 @@ impl Cursor {
 
     /// Resets the tombstone count, as at the start of a new page.
     pub fn reset_tombstone_count(&mut self) {
-        self.live.tombstones = 0;
+        self.live_rows.tombstones = 0;
     }
 
     /// Returns the current or most recent partition.
@@ -84,7 +88,7 @@ impl Cursor {
         budget: &mut Budget,
         context: &ReadContext<'_>,
     ) -> Result<ReadStatus> {
-        let Cursor { iterator, live: state, .. } = self;
+        let Cursor { iterator, live_rows: state, .. } = self;
         if !iterator.is_suspended() {
             state.is_partition_started = false;
             if !state.last_position.is_empty() {
@@ -93,8 +97,8 @@ impl Cursor {
             }
         }
         let view = iterator.view(view);
-        let (columns, dropped) = (&command.columns, &view.dropped_columns);
-        let mut consumer = LiveRows { state, command, columns, dropped, sink };
+        let (columns, dropped_columns) = (&command.columns, &view.dropped_columns);
+        let mut consumer = LiveRows { state, command, columns, dropped_columns, sink };
         let outcome = iterator.run(&view, command, &mut consumer, budget, context);
         context.metrics.read_rows.add(std::mem::take(&mut state.rows_emitted));
         outcome

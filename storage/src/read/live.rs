@@ -16,7 +16,7 @@ pub(crate) struct LiveRows<'a> {
     pub(crate) command: &'a ReadCommand,
     /// The columns to emit, which may be fewer than the command selects.
     pub(crate) columns: &'a ColumnSet,
-    pub(crate) dropped: &'a DroppedColumns,
+    pub(crate) dropped_columns: &'a DroppedColumns,
     pub(crate) sink: &'a mut dyn Sink,
 }
 
@@ -37,17 +37,17 @@ pub(crate) struct LiveRowState {
 /// Returns the live part of the static row, if it has one.
 #[inline]
 fn live_static_row<'a>(
-    head: &'a PartitionHeader,
+    header: &'a PartitionHeader,
     now: i64,
     columns: &ColumnSet,
-    dropped: &DroppedColumns,
+    dropped_columns: &DroppedColumns,
     scratch: &'a mut Vec<u8>,
 ) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
-    let Some(row) = &head.static_row else { return Ok((LiveRowStats::default(), None)) };
-    live_row_ref(RowRef::parse(row)?, head.deletion, now, columns, dropped, scratch)
+    let Some(row) = &header.static_row else { return Ok((LiveRowStats::default(), None)) };
+    live_row_ref(RowRef::parse(row)?, header.deletion, now, columns, dropped_columns, scratch)
 }
 
-/// Ends the partition instead of continuing if `is_complete`.
+/// Turns `Flow::Continue` into `Flow::NextPartition` if `is_complete`.
 #[inline]
 fn next_partition_if(is_complete: bool, flow: Flow) -> Flow {
     if flow == Flow::Continue && is_complete { Flow::NextPartition } else { flow }
@@ -55,43 +55,49 @@ fn next_partition_if(is_complete: bool, flow: Flow) -> Flow {
 
 impl Consumer for LiveRows<'_> {
     #[inline]
-    fn partition(&mut self, head: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
-        let LiveRows { state, command, columns, dropped, sink } = self;
+    fn partition(&mut self, header: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
+        let LiveRows { state, command, columns, dropped_columns, sink } = self;
         let (stats, static_row) =
-            live_static_row(head, command.now, columns, dropped, &mut state.scratch)?;
-        state.tombstones += u64::from(!head.deletion.is_none()) + u64::from(stats.tombstones);
+            live_static_row(header, command.now, columns, dropped_columns, &mut state.scratch)?;
+        state.tombstones += u64::from(!header.deletion.is_none()) + u64::from(stats.tombstones);
         let mut flow = Flow::Continue;
         // A resumed partition is started only if another row follows.
         if !is_resumed {
             state.partition_rows = 0;
             if static_row.is_some() {
                 state.is_partition_started = true;
-                flow = next_partition_if(command.distinct, sink.partition(&head.key, static_row));
+                flow = next_partition_if(command.distinct, sink.partition(&header.key, static_row));
             }
         }
         Ok(next_partition_if(state.partition_rows >= command.rows_per_partition_max, flow))
     }
 
     #[inline]
-    fn row(&mut self, head: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow> {
-        let LiveRows { state, command, columns, dropped, sink } = self;
-        let (stats, live) =
-            live_row_ref(row.row, row.covering, command.now, columns, dropped, &mut state.scratch)?;
+    fn row(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow> {
+        let LiveRows { state, command, columns, dropped_columns, sink } = self;
+        let (stats, live_row) = live_row_ref(
+            row.row,
+            row.covering,
+            command.now,
+            columns,
+            dropped_columns,
+            &mut state.scratch,
+        )?;
         state.tombstones += u64::from(stats.tombstones);
-        let Some(live) = live else { return Ok(Flow::Continue) };
+        let Some(live_row) = live_row else { return Ok(Flow::Continue) };
         if !state.is_partition_started {
             let mut scratch = Vec::new();
             let (_, static_row) =
-                live_static_row(head, command.now, columns, dropped, &mut scratch)?;
+                live_static_row(header, command.now, columns, dropped_columns, &mut scratch)?;
             state.is_partition_started = true;
-            let flow = next_partition_if(command.distinct, sink.partition(&head.key, static_row));
+            let flow = next_partition_if(command.distinct, sink.partition(&header.key, static_row));
             if flow != Flow::Continue {
                 return Ok(flow);
             }
         }
         state.rows_emitted += 1;
         state.partition_rows = state.partition_rows.saturating_add(1);
-        let flow = sink.row(row.position, live);
+        let flow = sink.row(row.position, live_row);
         // The last row's position is needed only if the read ends on it.
         if !row.is_last || flow == Flow::Stop || state.tombstones > command.tombstones_max {
             state.last_position.clear();

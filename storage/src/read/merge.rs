@@ -5,9 +5,9 @@
 //! open range deletion changes. Range tombstones shadowed by the partition deletion are omitted.
 //! Filtering shadowed cells is left to the consumer, which visits them anyway.
 //!
-//! `order` holds the sources that have a head, sorted with the next one last. A source that
-//! advanced is reinserted from that end, which takes one comparison while it stays in the lead.
-//! That is the common case for the runs of an LSM tree.
+//! `sorted_sources` holds the sources that have a head, sorted with the next one last. A source
+//! that advanced is reinserted from that end, which takes one comparison as long as its head still
+//! sorts first. That is the common case for the runs of an LSM tree.
 
 use std::cmp::Ordering;
 
@@ -23,7 +23,7 @@ pub(crate) enum MergeStep {
     /// The range is exhausted.
     End,
     /// Blocks are missing and were added to the access's block list.
-    Missing,
+    NeedsBlocks,
 }
 
 /// Merges several sources within one partition and slice.
@@ -32,16 +32,16 @@ pub(crate) struct RowMerger {
     reversed: bool,
     partition_deletion: Deletion,
     /// Newest open range deletion after the last marker, unless shadowed by the partition deletion.
-    open: Deletion,
-    /// The value of `open` before the last marker.
-    before: Deletion,
+    open_deletion: Deletion,
+    /// The value of `open_deletion` before the last marker.
+    previous_open_deletion: Deletion,
     /// Indexes of the sources being merged.
     participants: Vec<usize>,
     /// Sources whose head must be loaded.
     unfilled: Vec<usize>,
-    order: Vec<usize>,
-    /// Sources whose head is the current row.
-    group: Vec<usize>,
+    sorted_sources: Vec<usize>,
+    /// The other sources whose head is a version of the current row.
+    duplicate_sources: Vec<usize>,
     position: Slice,
     row: Slice,
     /// The merged row, if more than one source contained it.
@@ -58,8 +58,8 @@ impl RowMerger {
     /// Starts a slice over `participants`, which must already be positioned on it.
     pub(crate) fn begin(&mut self, participants: &[usize], reversed: bool) {
         self.reversed = reversed;
-        self.open = Deletion::NONE;
-        self.order.clear();
+        self.open_deletion = Deletion::NONE;
+        self.sorted_sources.clear();
         self.participants.clear();
         self.participants.extend_from_slice(participants);
         self.unfilled.clone_from(&self.participants);
@@ -82,12 +82,16 @@ impl RowMerger {
 
     /// Returns the newest deletion that covers the current row.
     pub(crate) fn covering(&self) -> Deletion {
-        self.partition_deletion.newer(self.open)
+        self.partition_deletion.newer(self.open_deletion)
     }
 
     /// Returns the range deletions below and above the current marker.
     pub(crate) fn marker(&self) -> (Deletion, Deletion) {
-        if self.reversed { (self.open, self.before) } else { (self.before, self.open) }
+        if self.reversed {
+            (self.open_deletion, self.previous_open_deletion)
+        } else {
+            (self.previous_open_deletion, self.open_deletion)
+        }
     }
 
     /// Advances to the next row or marker.
@@ -98,16 +102,16 @@ impl RowMerger {
     ) -> Result<MergeStep> {
         loop {
             if !self.fill(sources, access)? {
-                return Ok(MergeStep::Missing);
+                return Ok(MergeStep::NeedsBlocks);
             }
-            let Some(first) = self.order.pop() else {
+            let Some(first_source) = self.sorted_sources.pop() else {
                 return Ok(MergeStep::End);
             };
-            let Some(head) = sources[first].head.take() else { continue };
-            self.unfilled.push(first);
+            let Some(head) = sources[first_source].head.take() else { continue };
+            self.unfilled.push(first_source);
             match head {
                 Unfiltered::Marker { position, before, after } => {
-                    if self.merge_markers(sources, first, position, before, after) {
+                    if self.merge_markers(sources, first_source, position, before, after) {
                         return Ok(MergeStep::Marker);
                     }
                 }
@@ -126,11 +130,11 @@ impl RowMerger {
         while index < self.unfilled.len() {
             let source = self.unfilled[index];
             match sources[source].fill(access)? {
-                FillStatus::Missing => index += 1,
+                FillStatus::NeedsBlocks => index += 1,
                 FillStatus::End => {
                     self.unfilled.swap_remove(index);
                 }
-                FillStatus::Head => {
+                FillStatus::Loaded => {
                     self.unfilled.swap_remove(index);
                     self.insert(sources, source);
                 }
@@ -140,11 +144,11 @@ impl RowMerger {
     }
 
     fn insert(&mut self, sources: &[Source], source: usize) {
-        let mut at = self.order.len();
-        while at > 0 && self.is_later(sources, source, self.order[at - 1]) {
-            at -= 1;
+        let mut index = self.sorted_sources.len();
+        while index > 0 && self.is_later(sources, source, self.sorted_sources[index - 1]) {
+            index -= 1;
         }
-        self.order.insert(at, source);
+        self.sorted_sources.insert(index, source);
     }
 
     /// Returns whether the head of `a` comes after the head of `b`.
@@ -153,44 +157,45 @@ impl RowMerger {
         let is_marker = |unfiltered: &Unfiltered| matches!(unfiltered, Unfiltered::Marker { .. });
         // A row at a marker's position is covered by the marker's `after` deletion, so the marker
         // comes first going forwards and last in reverse.
-        let (positions, markers_first) = if self.reversed {
+        let (position_order, kind_order) = if self.reversed {
             (b.position().cmp(a.position()), is_marker(a).cmp(&is_marker(b)))
         } else {
             (a.position().cmp(b.position()), is_marker(b).cmp(&is_marker(a)))
         };
-        positions.then(markers_first) == Ordering::Greater
+        position_order.then(kind_order) == Ordering::Greater
     }
 
     /// Consumes all markers at `position` and returns whether the newest range deletion changed.
     fn merge_markers(
         &mut self,
         sources: &mut [Source],
-        first: usize,
+        first_source: usize,
         position: Slice,
         before: Deletion,
         after: Deletion,
     ) -> bool {
-        sources[first].open = if self.reversed { before } else { after };
-        while let Some(&next) = self.order.last() {
-            let Some(Unfiltered::Marker { position: other, before, after }) = &sources[next].head
+        sources[first_source].open_deletion = if self.reversed { before } else { after };
+        while let Some(&next) = self.sorted_sources.last() {
+            let Some(Unfiltered::Marker { position: next_position, before, after }) =
+                &sources[next].head
             else {
                 break;
             };
-            if *other != position {
+            if *next_position != position {
                 break;
             }
-            sources[next].open = if self.reversed { *before } else { *after };
+            sources[next].open_deletion = if self.reversed { *before } else { *after };
             sources[next].head = None;
-            self.order.pop();
+            self.sorted_sources.pop();
             self.unfilled.push(next);
         }
-        self.before = self.open;
-        let opens = self.participants.iter().map(|&source| sources[source].open);
-        let newest = opens.fold(Deletion::NONE, Deletion::newer);
-        self.open =
+        self.previous_open_deletion = self.open_deletion;
+        let open_deletions = self.participants.iter().map(|&source| sources[source].open_deletion);
+        let newest = open_deletions.fold(Deletion::NONE, Deletion::newer);
+        self.open_deletion =
             if self.partition_deletion.deletes(newest.timestamp) { Deletion::NONE } else { newest };
         self.position = position;
-        self.open != self.before
+        self.open_deletion != self.previous_open_deletion
     }
 
     /// Consumes and merges all versions of the row at `position`. Returns whether anything remains.
@@ -200,27 +205,29 @@ impl RowMerger {
         position: Slice,
         row: Slice,
     ) -> Result<bool> {
-        self.group.clear();
-        while let Some(&next) = self.order.last() {
+        self.duplicate_sources.clear();
+        while let Some(&next) = self.sorted_sources.last() {
             match &sources[next].head {
-                Some(Unfiltered::Row { position: other, .. }) if *other == position => {}
+                Some(Unfiltered::Row { position: next_position, .. })
+                    if *next_position == position => {}
                 _ => break,
             }
-            self.order.pop();
-            self.group.push(next);
+            self.sorted_sources.pop();
+            self.duplicate_sources.push(next);
         }
-        self.is_merged = !self.group.is_empty();
+        self.is_merged = !self.duplicate_sources.is_empty();
         let mut is_non_empty = true;
         if self.is_merged {
             let covering = self.covering();
             self.merged.clear();
-            let others = self.group.iter().filter_map(|&source| match &sources[source].head {
-                Some(Unfiltered::Row { row, .. }) => Some(row),
-                _ => None,
-            });
-            is_non_empty = merge_versions(&row, others, covering, &mut self.merged)?;
+            let other_versions =
+                self.duplicate_sources.iter().filter_map(|&source| match &sources[source].head {
+                    Some(Unfiltered::Row { row, .. }) => Some(row),
+                    _ => None,
+                });
+            is_non_empty = merge_versions(&row, other_versions, covering, &mut self.merged)?;
         }
-        for &source in &self.group {
+        for &source in &self.duplicate_sources {
             sources[source].head = None;
             self.unfilled.push(source);
         }
@@ -233,18 +240,18 @@ impl RowMerger {
 /// Merges a row with its other versions. The common case of two does not allocate.
 fn merge_versions<'a>(
     row: &'a Slice,
-    mut others: impl Iterator<Item = &'a Slice>,
+    mut other_versions: impl Iterator<Item = &'a Slice>,
     covering: Deletion,
     out: &mut Vec<u8>,
 ) -> Result<bool> {
     let row = RowRef::parse(row)?;
-    let (Some(other), third) = (others.next(), others.next()) else {
+    let (Some(second), third) = (other_versions.next(), other_versions.next()) else {
         return merge_rows(&[row], covering, out);
     };
-    let other = RowRef::parse(other)?;
-    let Some(third) = third else { return merge_rows(&[row, other], covering, out) };
-    let mut rows = vec![row, other, RowRef::parse(third)?];
-    for row in others {
+    let second = RowRef::parse(second)?;
+    let Some(third) = third else { return merge_rows(&[row, second], covering, out) };
+    let mut rows = vec![row, second, RowRef::parse(third)?];
+    for row in other_versions {
         rows.push(RowRef::parse(row)?);
     }
     merge_rows(&rows, covering, out)

@@ -21,9 +21,9 @@ pub(crate) struct PartitionScanner {
     /// Sources that contain the current partition.
     pub(crate) participants: Vec<usize>,
     /// For a range, the sources positioned on later partitions, sorted with the next one last.
-    order: Vec<usize>,
+    sorted_sources: Vec<usize>,
     /// The merged header of the current partition, if it has several sources.
-    merged: Option<PartitionHeader>,
+    merged_header: Option<PartitionHeader>,
     /// For a range, the SSTables whose first key has not been reached, in descending key order.
     pending_sstables: Vec<Arc<SsTable>>,
     /// Unreadable SSTables that overlap the range.
@@ -36,16 +36,16 @@ pub(crate) struct PartitionScanner {
 
 /// The result of seeking to a partition.
 pub(crate) enum ScanStatus {
-    /// Positioned on a partition; see [`PartitionScanner::head`].
+    /// Positioned on a partition; see [`PartitionScanner::header`].
     Found,
     /// No more partitions.
     End,
-    Missing,
+    NeedsBlocks,
 }
 
 impl PartitionScanner {
     /// Starts a lookup of one partition in `sources`, which must have been selected for its key.
-    pub(crate) fn begin_one(&mut self) {
+    pub(crate) fn begin_lookup(&mut self) {
         // Newest first, so that a partition deletion is found before the data it shadows.
         self.sources.sort_by_key(|source| {
             std::cmp::Reverse(source.sstable().map_or(i64::MAX, |t| t.stats().max_timestamp))
@@ -56,7 +56,7 @@ impl PartitionScanner {
     }
 
     /// Starts a lookup of a partition that only `source` can contain.
-    pub(crate) fn begin_only(&mut self, source: Source) {
+    pub(crate) fn begin_single_source_lookup(&mut self, source: Source) {
         self.sources.clear();
         self.participants.clear();
         self.to_seek.clear();
@@ -69,25 +69,25 @@ impl PartitionScanner {
         self.sources.push(source);
     }
 
-    /// Opens the partition selected by `begin_one` or `begin_only`.
-    pub(crate) fn open_one(
+    /// Opens the partition selected by `begin_lookup` or `begin_single_source_lookup`.
+    pub(crate) fn open_partition(
         &mut self,
         key: &PartitionKey,
         access: &mut SourceAccess<'_>,
         metrics: &Metrics,
     ) -> Result<ScanStatus> {
         let mut deletion = self.newest_deletion();
-        let mut at = 0;
-        while let Some(&index) = self.to_seek.get(at) {
+        let mut queue_index = 0;
+        while let Some(&index) = self.to_seek.get(queue_index) {
             let source = &mut self.sources[index];
             if source.sstable().is_some_and(|table| is_fully_shadowed(table, deletion)) {
                 metrics.skipped_by_timestamp.add(1);
-                self.to_seek.remove(at);
+                self.to_seek.remove(queue_index);
                 continue;
             }
             match source.seek(key, access)? {
-                SeekStatus::Missing => {
-                    at += 1;
+                SeekStatus::NeedsBlocks => {
+                    queue_index += 1;
                     continue;
                 }
                 SeekStatus::Absent => {}
@@ -98,16 +98,16 @@ impl PartitionScanner {
                     deletion = deletion.newer(source.deletion());
                 }
             }
-            self.to_seek.remove(at);
+            self.to_seek.remove(queue_index);
         }
         if !self.to_seek.is_empty() {
-            return Ok(ScanStatus::Missing);
+            return Ok(ScanStatus::NeedsBlocks);
         }
         self.finish_positioning()
     }
 
     /// Returns the number of SSTable sources.
-    pub(crate) fn sstables(&self) -> usize {
+    pub(crate) fn sstable_count(&self) -> usize {
         self.sources.iter().filter(|source| source.sstable().is_some()).count()
     }
 
@@ -126,7 +126,8 @@ impl PartitionScanner {
         metrics: &Metrics,
     ) {
         self.sources.clear();
-        self.sources.extend(view.memtables().map(|memtable| Source::memtable(memtable.clone())));
+        self.sources
+            .extend(view.memtables().map(|memtable| Source::from_memtable(memtable.clone())));
         self.pending_sstables.clear();
         let decide = |table: &SsTable| SourceDecision::for_range(table, start, end, command);
         select_sstables(view, metrics, decide, |table| self.pending_sstables.push(table.clone()));
@@ -134,7 +135,7 @@ impl PartitionScanner {
         self.unreadable = unreadable.cloned().collect();
         self.pending_sstables.sort_by(|a, b| first_key(b).cmp(&first_key(a)));
         self.participants.clear();
-        self.order.clear();
+        self.sorted_sources.clear();
         self.to_seek = (0..self.sources.len()).collect();
     }
 
@@ -154,27 +155,26 @@ impl PartitionScanner {
     ) -> Result<ScanStatus> {
         loop {
             if !self.seek_pending(start, access)? {
-                return Ok(ScanStatus::Missing);
+                return Ok(ScanStatus::NeedsBlocks);
             }
-            let first = self.order.last().and_then(|next| self.sources[*next].key());
+            let next_key = self.sorted_sources.last().and_then(|next| self.sources[*next].key());
             // Open an SSTable only when the scan reaches its first key.
-            let is_due = self
-                .pending_sstables
-                .last()
-                .is_some_and(|table| first.is_none_or(|first| first_key(table) <= Some(first)));
+            let is_due = self.pending_sstables.last().is_some_and(|table| {
+                next_key.is_none_or(|next_key| first_key(table) <= Some(next_key))
+            });
             if is_due && let Some(table) = self.pending_sstables.pop() {
                 self.to_seek.push(self.sources.len());
-                self.sources.push(Source::table(&table));
+                self.sources.push(Source::from_sstable(&table));
                 continue;
             }
             // The scan must not pass the start of an unreadable SSTable.
             let is_reached = |file: &&Arc<UnreadableSsTable>| {
-                first.is_none_or(|first| file.tokens().0 <= first.token)
+                next_key.is_none_or(|next_key| file.tokens().0 <= next_key.token)
             };
             if let Some(file) = self.unreadable.iter().find(is_reached) {
                 return Err(file.error());
             }
-            if first.is_none_or(|first| !end.cmp_key(first.as_ref()).is_gt()) {
+            if next_key.is_none_or(|next_key| !end.cmp_key(next_key.as_ref()).is_gt()) {
                 return Ok(ScanStatus::End);
             }
             self.select_next_partition();
@@ -185,18 +185,18 @@ impl PartitionScanner {
     /// Makes the sources positioned on the next partition the participants.
     fn select_next_partition(&mut self) {
         self.participants.clear();
-        while let Some(&next) = self.order.last() {
+        while let Some(&next) = self.sorted_sources.last() {
             if let Some(&first) = self.participants.first()
                 && self.sources[next].key() != self.sources[first].key()
             {
                 break;
             }
-            self.order.pop();
+            self.sorted_sources.pop();
             self.participants.push(next);
             self.newest_log_position =
                 self.newest_log_position.max(self.sources[next].newest_log_position());
         }
-        // Sources with equal keys are in arbitrary order in `order`.
+        // Sources with equal keys are in arbitrary order in `sorted_sources`.
         self.participants.sort_unstable();
     }
 
@@ -223,83 +223,83 @@ impl PartitionScanner {
         start: &PartitionBound,
         access: &mut SourceAccess<'_>,
     ) -> Result<bool> {
-        let mut at = 0;
-        while let Some(&index) = self.to_seek.get(at) {
+        let mut queue_index = 0;
+        while let Some(&index) = self.to_seek.get(queue_index) {
             match self.sources[index].seek_next(start, access)? {
-                SeekStatus::Missing => {
-                    at += 1;
+                SeekStatus::NeedsBlocks => {
+                    queue_index += 1;
                     continue;
                 }
                 SeekStatus::Absent => {}
                 SeekStatus::Found => self.insert_ordered(index),
             }
-            self.to_seek.swap_remove(at);
+            self.to_seek.swap_remove(queue_index);
         }
         Ok(self.to_seek.is_empty())
     }
 
     fn insert_ordered(&mut self, index: usize) {
         let key = self.sources[index].key();
-        let is_later = |other: &usize| self.sources[*other].key() > key;
-        let at = match self.order.last() {
-            Some(next) if !is_later(next) => self.order.partition_point(is_later),
-            _ => self.order.len(),
+        let is_later = |other_index: &usize| self.sources[*other_index].key() > key;
+        let queue_index = match self.sorted_sources.last() {
+            Some(next) if !is_later(next) => self.sorted_sources.partition_point(is_later),
+            _ => self.sorted_sources.len(),
         };
-        self.order.insert(at, index);
+        self.sorted_sources.insert(queue_index, index);
     }
 
     /// Starts a slice in all participants.
-    pub(crate) fn start(&mut self, range: &PositionRange, reversed: bool) {
+    pub(crate) fn start_slice(&mut self, range: &PositionRange, reversed: bool) {
         for &index in &self.participants {
-            self.sources[index].start(range, reversed);
+            self.sources[index].start_slice(range, reversed);
         }
     }
 
     /// Merges the participants' partition headers if there are several, and returns the status.
     fn finish_positioning(&mut self) -> Result<ScanStatus> {
         if self.participants.len() > 1 {
-            let heads = self.participants.iter();
-            let heads = heads.filter_map(|&index| self.sources[index].partition.as_ref());
-            let first = heads.clone().next();
-            let merged = first.map(|first| merge_headers(&first.key, heads));
-            self.merged = merged.transpose()?;
+            let headers = self.participants.iter();
+            let headers = headers.filter_map(|&index| self.sources[index].partition.as_ref());
+            let first = headers.clone().next();
+            let merged = first.map(|first| merge_headers(&first.key, headers));
+            self.merged_header = merged.transpose()?;
         }
         Ok(if self.participants.is_empty() { ScanStatus::End } else { ScanStatus::Found })
     }
 
     /// Returns the source of the current partition, if there is exactly one.
     pub(crate) fn only_participant(&mut self) -> Option<&mut Source> {
-        let [only] = self.participants.as_slice() else { return None };
-        self.sources.get_mut(*only)
+        let [index] = self.participants.as_slice() else { return None };
+        self.sources.get_mut(*index)
     }
 
-    /// Returns the slot that holds [`PartitionScanner::head`].
-    pub(super) fn head_mut(&mut self) -> &mut Option<PartitionHeader> {
+    /// Returns the slot that holds [`PartitionScanner::header`].
+    pub(super) fn header_mut(&mut self) -> &mut Option<PartitionHeader> {
         match self.participants.as_slice() {
-            [only] => &mut self.sources[*only].partition,
-            _ => &mut self.merged,
+            [index] => &mut self.sources[*index].partition,
+            _ => &mut self.merged_header,
         }
     }
 
     /// Returns the merged header of the current partition. Fails if there is none.
-    pub(crate) fn head(&self) -> Result<&PartitionHeader> {
-        let head = match self.participants.as_slice() {
-            [only] => self.sources[*only].partition.as_ref(),
-            _ => self.merged.as_ref(),
+    pub(crate) fn header(&self) -> Result<&PartitionHeader> {
+        let header = match self.participants.as_slice() {
+            [index] => self.sources[*index].partition.as_ref(),
+            _ => self.merged_header.as_ref(),
         };
-        head.ok_or_else(|| Error::invalid("scanner is not positioned on a partition"))
+        header.ok_or_else(|| Error::invalid("scanner is not positioned on a partition"))
     }
 }
 
 /// Merges the partition deletions and static rows of several sources.
 fn merge_headers<'a>(
     key: &PartitionKey,
-    heads: impl Iterator<Item = &'a PartitionHeader> + Clone,
+    headers: impl Iterator<Item = &'a PartitionHeader> + Clone,
 ) -> Result<PartitionHeader> {
-    let deletions = heads.clone().map(|head| head.deletion);
+    let deletions = headers.clone().map(|header| header.deletion);
     let deletion = deletions.fold(Deletion::NONE, Deletion::newer);
     let mut rows = Vec::new();
-    for row in heads.filter_map(|head| head.static_row.as_ref()) {
+    for row in headers.filter_map(|header| header.static_row.as_ref()) {
         rows.push(RowRef::parse(row)?);
     }
     let mut merged = Vec::new();

@@ -45,7 +45,7 @@ impl ReadExplanation {
             partitions => {
                 let keys = partitions.keys().iter().take(KEYS_MAX);
                 let decisions = keys.map(|key| SourceDecision::for_key(table, key, command));
-                // Report the decision closest to a read.
+                // If the keys differ, report the decision that passed the most checks.
                 decisions
                     .min_by_key(|decision| rank(*decision))
                     .unwrap_or(SourceDecision::SkippedByKey)
@@ -116,11 +116,11 @@ pub(super) fn sources_for_key(
     view.check_token(key.token)?;
     for memtable in view.memtables() {
         if let Some(partition) = memtable.partition(key) {
-            add(Source::memtable_at(memtable.clone(), partition)?);
+            add(Source::from_memtable_partition(memtable.clone(), partition)?);
         }
     }
     let decide = |table: &SsTable| SourceDecision::for_key(table, key, command);
-    select_sstables(view, metrics, decide, |table| add(Source::table(table)));
+    select_sstables(view, metrics, decide, |table| add(Source::from_sstable(table)));
     Ok(())
 }
 
@@ -132,18 +132,18 @@ pub(super) fn select_sstables(
     decide: impl Fn(&SsTable) -> SourceDecision,
     mut add: impl FnMut(&Arc<SsTable>),
 ) {
-    let (mut by_key, mut by_filter, mut by_position) = (0, 0, 0);
+    let (mut skipped_by_key, mut skipped_by_filter, mut skipped_by_position) = (0, 0, 0);
     for table in view.sstables() {
         match decide(table) {
             SourceDecision::Read => add(table),
-            SourceDecision::SkippedByKey => by_key += 1,
-            SourceDecision::SkippedByFilter => by_filter += 1,
-            SourceDecision::SkippedByPosition => by_position += 1,
+            SourceDecision::SkippedByKey => skipped_by_key += 1,
+            SourceDecision::SkippedByFilter => skipped_by_filter += 1,
+            SourceDecision::SkippedByPosition => skipped_by_position += 1,
         }
     }
-    metrics.skipped_by_key.add(by_key);
-    metrics.skipped_by_filter.add(by_filter);
-    metrics.skipped_by_position.add(by_position);
+    metrics.skipped_by_key.add(skipped_by_key);
+    metrics.skipped_by_filter.add(skipped_by_filter);
+    metrics.skipped_by_position.add(skipped_by_position);
 }
 
 fn rank(decision: SourceDecision) -> u8 {

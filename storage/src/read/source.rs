@@ -23,9 +23,9 @@ pub(crate) struct SourceAccess<'a> {
 /// The result of loading a source's next row or marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillStatus {
-    Head,
+    Loaded,
     End,
-    Missing,
+    NeedsBlocks,
 }
 
 /// The next item of a source.
@@ -34,7 +34,7 @@ pub(crate) enum SourceItem<'a> {
     /// Like `Item`, and known to be the last. `End` may also follow a plain `Item`.
     Last(UnfilteredRef<'a>),
     End,
-    Missing,
+    NeedsBlocks,
 }
 
 /// The result of seeking to a partition.
@@ -42,7 +42,7 @@ pub(crate) enum SourceItem<'a> {
 pub(crate) enum SeekStatus {
     Found,
     Absent,
-    Missing,
+    NeedsBlocks,
 }
 
 pub(crate) struct Source {
@@ -52,12 +52,12 @@ pub(crate) struct Source {
     /// The next row or marker, if loaded.
     pub(crate) head: Option<Unfiltered>,
     /// The open range deletion after the last consumed marker.
-    pub(crate) open: Deletion,
+    pub(crate) open_deletion: Deletion,
 }
 
 enum SourceKind {
     Memtable(MemtableSource),
-    Table(Box<SsTableCursor>),
+    SsTable(Box<SsTableCursor>),
 }
 
 struct MemtableSource {
@@ -100,51 +100,55 @@ impl MemtableSource {
 }
 
 impl Source {
-    pub(crate) fn memtable(memtable: Arc<Memtable>) -> Source {
-        Source::new(SourceKind::Memtable(MemtableSource::new(memtable)))
+    pub(crate) fn from_memtable(from_memtable: Arc<Memtable>) -> Source {
+        Source::new(SourceKind::Memtable(MemtableSource::new(from_memtable)))
     }
 
     /// Creates a memtable source positioned on `partition`.
-    pub(crate) fn memtable_at(memtable: Arc<Memtable>, partition: MemPartition) -> Result<Source> {
-        let head = partition.head()?;
+    pub(crate) fn from_memtable_partition(
+        memtable: Arc<Memtable>,
+        partition: MemPartition,
+    ) -> Result<Source> {
+        let header = partition.header()?;
         let kind = MemtableSource { partition: Some(partition), ..MemtableSource::new(memtable) };
-        Ok(Source { partition: Some(head), ..Source::new(SourceKind::Memtable(kind)) })
+        Ok(Source { partition: Some(header), ..Source::new(SourceKind::Memtable(kind)) })
     }
 
-    pub(crate) fn table(table: &Arc<SsTable>) -> Source {
-        Source::new(SourceKind::Table(Box::new(table.cursor())))
+    pub(crate) fn from_sstable(from_sstable: &Arc<SsTable>) -> Source {
+        Source::new(SourceKind::SsTable(Box::new(from_sstable.cursor())))
     }
 
     fn new(kind: SourceKind) -> Source {
-        Source { kind, partition: None, head: None, open: Deletion::NONE }
+        Source { kind, partition: None, head: None, open_deletion: Deletion::NONE }
     }
 
     /// Returns the SSTable, if this source is one.
     pub(crate) fn sstable(&self) -> Option<&SsTable> {
         match &self.kind {
             SourceKind::Memtable(_) => None,
-            SourceKind::Table(cursor) => Some(cursor.table()),
+            SourceKind::SsTable(cursor) => Some(cursor.table()),
         }
     }
 
     /// Returns the key of the current partition.
     pub(crate) fn key(&self) -> Option<&PartitionKey> {
-        self.partition.as_ref().map(|head| &head.key)
+        self.partition.as_ref().map(|header| &header.key)
     }
 
     /// Returns the deletion of the current partition.
     pub(crate) fn deletion(&self) -> Deletion {
-        self.partition.as_ref().map_or(Deletion::NONE, |head| head.deletion)
+        self.partition.as_ref().map_or(Deletion::NONE, |header| header.deletion)
     }
 
     /// Returns the newest log position in the current partition, or the start of the log for an
     /// SSTable.
     pub(crate) fn newest_log_position(&self) -> LogPosition {
         match &self.kind {
-            SourceKind::Memtable(source) => {
-                source.partition.as_ref().map_or(LogPosition::START, MemPartition::newest)
-            }
-            SourceKind::Table(..) => LogPosition::START,
+            SourceKind::Memtable(source) => source
+                .partition
+                .as_ref()
+                .map_or(LogPosition::START, MemPartition::newest_log_position),
+            SourceKind::SsTable(..) => LogPosition::START,
         }
     }
 
@@ -156,11 +160,11 @@ impl Source {
         key: &PartitionKey,
         access: &mut SourceAccess<'_>,
     ) -> Result<SeekStatus> {
-        let SourceKind::Table(cursor) = &mut self.kind else { return Ok(SeekStatus::Found) };
-        let result = cursor.seek_unchecked(access.blocks, key);
+        let SourceKind::SsTable(cursor) = &mut self.kind else { return Ok(SeekStatus::Found) };
+        let result = cursor.seek_without_filter(access.blocks, key);
         Ok(match access.unwrap_or_record_miss(cursor, result)? {
             Some(header) => self.set_partition(header),
-            None => SeekStatus::Missing,
+            None => SeekStatus::NeedsBlocks,
         })
     }
 
@@ -173,16 +177,16 @@ impl Source {
         let header = match &mut self.kind {
             SourceKind::Memtable(source) => {
                 source.partition = source.next(start);
-                source.partition.as_ref().map(MemPartition::head).transpose()?
+                source.partition.as_ref().map(MemPartition::header).transpose()?
             }
-            SourceKind::Table(cursor) => {
+            SourceKind::SsTable(cursor) => {
                 let result = match self.partition {
                     Some(_) => cursor.advance_partition(access.blocks),
                     None => cursor.next_partition(access.blocks, start),
                 };
                 match access.unwrap_or_record_miss(cursor, result)? {
                     Some(header) => header,
-                    None => return Ok(SeekStatus::Missing),
+                    None => return Ok(SeekStatus::NeedsBlocks),
                 }
             }
         };
@@ -192,19 +196,19 @@ impl Source {
     fn set_partition(&mut self, header: Option<PartitionHeader>) -> SeekStatus {
         self.partition = header;
         self.head = None;
-        self.open = Deletion::NONE;
+        self.open_deletion = Deletion::NONE;
         if self.partition.is_some() { SeekStatus::Found } else { SeekStatus::Absent }
     }
 
     /// Starts a slice of the current partition.
-    pub(crate) fn start(&mut self, range: &PositionRange, reversed: bool) {
+    pub(crate) fn start_slice(&mut self, range: &PositionRange, reversed: bool) {
         self.head = None;
-        self.open = Deletion::NONE;
+        self.open_deletion = Deletion::NONE;
         match &mut self.kind {
             SourceKind::Memtable(source) => {
                 source.rows = source.partition.as_ref().map(|p| p.iter(range, reversed));
             }
-            SourceKind::Table(cursor) => cursor.slice(range, reversed),
+            SourceKind::SsTable(cursor) => cursor.slice(range, reversed),
         }
     }
 
@@ -214,19 +218,20 @@ impl Source {
             SourceKind::Memtable(source) => {
                 source.rows.as_mut().and_then(MemIter::next).transpose()?
             }
-            SourceKind::Table(cursor) => {
+            SourceKind::SsTable(cursor) => {
                 let next = cursor.next(access.blocks);
                 match access.unwrap_or_record_miss(cursor, next)? {
                     Some(next) => next,
-                    None => return Ok(FillStatus::Missing),
+                    None => return Ok(FillStatus::NeedsBlocks),
                 }
             }
         };
         self.head = next;
-        Ok(if self.head.is_some() { FillStatus::Head } else { FillStatus::End })
+        Ok(if self.head.is_some() { FillStatus::Loaded } else { FillStatus::End })
     }
 
-    /// Borrows the next row or marker, for single-source reads. Does not maintain `head` or `open`.
+    /// Borrows the next row or marker, for single-source reads. Does not maintain `head` or
+    /// `open_deletion`.
     #[inline]
     pub(crate) fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
         let next = match &mut self.kind {
@@ -235,10 +240,10 @@ impl Source {
                 let is_last = source.rows.as_ref().is_some_and(MemIter::is_at_end);
                 self.head.as_ref().map(|head| (head.as_ref(), is_last))
             }
-            SourceKind::Table(cursor) => {
+            SourceKind::SsTable(cursor) => {
                 let result = cursor.advance(access.blocks);
                 if access.unwrap_or_record_miss(cursor, result)?.is_none() {
-                    return Ok(SourceItem::Missing);
+                    return Ok(SourceItem::NeedsBlocks);
                 }
                 cursor.current()
             }

@@ -34,22 +34,27 @@ use crate::sstable::BlockCache;
 /// [`Flow::NextPartition`] leads to `end_partition`, while [`Flow::Stop`] ends the read at once.
 pub(crate) trait Consumer {
     /// Starts a partition. `is_resumed` is set if an earlier page ended inside it.
-    fn partition(&mut self, head: &PartitionHeader, is_resumed: bool) -> Result<Flow>;
+    fn partition(&mut self, header: &PartitionHeader, is_resumed: bool) -> Result<Flow>;
 
     /// Receives a row with all its versions merged.
-    fn row(&mut self, head: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow>;
+    fn row(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow>;
 
-    /// Receives a marker. `open` is the range deletion that follows it in read order.
-    fn marker(&mut self, head: &PartitionHeader, position: &[u8], open: Deletion) -> Flow;
+    /// Receives a marker. `open_deletion` is the range deletion that follows it in read order.
+    fn marker(
+        &mut self,
+        header: &PartitionHeader,
+        position: &[u8],
+        open_deletion: Deletion,
+    ) -> Flow;
 
     /// Ends the partition.
-    fn end_partition(&mut self, head: &PartitionHeader) -> Flow;
+    fn end_partition(&mut self, header: &PartitionHeader) -> Flow;
 
     /// Returns the number of tombstones that count towards the command's limit.
     fn tombstones(&self) -> u64;
 
-    /// Returns whether markers that the partition deletion shadows may be passed. Only the merge
-    /// removes them, so `false` disables the single-source optimizations.
+    /// Returns whether the consumer accepts markers that are shadowed by the partition deletion.
+    /// Only the merge removes them, so `false` disables the single-source optimizations.
     fn accepts_shadowed_markers(&self) -> bool {
         true
     }
@@ -75,7 +80,7 @@ pub(crate) struct ReadContext<'a> {
 /// A resumable, budgeted iterator over the data that a [`ReadCommand`] selects.
 #[derive(Default)]
 pub(crate) struct UnfilteredIterator {
-    progress: Progress,
+    progress: ScanProgress,
     pinned: PinnedBlocks,
     /// Present while the iterator is suspended.
     scan: Option<Box<Scan>>,
@@ -83,13 +88,13 @@ pub(crate) struct UnfilteredIterator {
 
 /// The state that outlives a [`Scan`], and from which the next one starts.
 #[derive(Default)]
-struct Progress {
+struct ScanProgress {
     /// The current or most recent partition.
     key: Option<PartitionKey>,
     /// The part of that partition to skip, or `None` to read it from the start.
     consumed: Option<PartitionProgress>,
     newest_log_position: LogPosition,
-    sstables: usize,
+    sstable_count: usize,
 }
 
 /// The open sources of one table snapshot.
@@ -97,14 +102,14 @@ struct Scan {
     view: Arc<TableView>,
     partitions: PartitionScanner,
     merger: RowMerger,
-    stage: Stage,
+    stage: ScanStage,
     /// For listed keys, the index of the current one.
     key_index: usize,
     /// For a range, the bound at which the scan started.
     start: PartitionBound,
 }
 
-enum Stage {
+enum ScanStage {
     /// Selecting the sources of the key at `key_index`.
     Selecting,
     /// Positioning the sources on the next partition.
@@ -120,18 +125,19 @@ struct SliceCursor {
     index: usize,
     is_in_slice: bool,
     /// The open range deletion.
-    open: Deletion,
+    open_deletion: Deletion,
 }
 
 impl UnfilteredIterator {
     /// Creates an iterator that starts after the `consumed` part of the partition `key`.
     pub(crate) fn resume(key: PartitionKey, consumed: PartitionProgress) -> UnfilteredIterator {
-        let progress = Progress { key: Some(key), consumed: Some(consumed), ..Progress::default() };
+        let progress =
+            ScanProgress { key: Some(key), consumed: Some(consumed), ..ScanProgress::default() };
         UnfilteredIterator { progress, ..UnfilteredIterator::default() }
     }
 
-    /// Sets the part of the current partition that the next run skips. A run that ended inside a
-    /// partition otherwise repeats it.
+    /// Sets the part of the current partition that the next run skips. Without this, a run that
+    /// ended inside a partition is followed by one that rereads the partition from its start.
     pub(crate) fn skip(&mut self, consumed: PartitionProgress) {
         debug_assert!(!self.is_suspended());
         self.progress.consumed = Some(consumed);
@@ -153,8 +159,8 @@ impl UnfilteredIterator {
     }
 
     /// Returns the number of SSTables accessed.
-    pub(crate) fn sstables(&self) -> usize {
-        self.progress.sstables
+    pub(crate) fn sstable_count(&self) -> usize {
+        self.progress.sstable_count
     }
 
     /// Reads and pins the blocks that the iterator is waiting for. Blocks on disk I/O.
@@ -185,7 +191,7 @@ impl UnfilteredIterator {
     ) -> Result<ReadStatus> {
         let blocks = PinnedAccess::new(&self.pinned, context.cache);
         let mut missing = BlockList::default();
-        let mut driver = Driver {
+        let mut driver = ScanDriver {
             command,
             consumer,
             budget,
@@ -205,8 +211,8 @@ impl UnfilteredIterator {
             self.pinned.clear();
         }
         if let Some(scan) = &self.scan {
-            self.progress.observe(scan.partitions.newest_log_position);
-            self.progress.sstables = scan.partitions.sstables();
+            self.progress.observe_log_position(scan.partitions.newest_log_position);
+            self.progress.sstable_count = scan.partitions.sstable_count();
             if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
                 self.scan = None;
             }
@@ -215,10 +221,10 @@ impl UnfilteredIterator {
     }
 }
 
-impl Progress {
+impl ScanProgress {
     /// Moves to `key`, preserving `consumed` if an earlier page ended in that partition.
     #[inline]
-    fn enter(&mut self, key: &PartitionKey) {
+    fn enter_partition(&mut self, key: &PartitionKey) {
         match &mut self.key {
             Some(current) if current == key => return,
             Some(current) => current.clone_from(key),
@@ -227,7 +233,7 @@ impl Progress {
         self.consumed = None;
     }
 
-    fn observe(&mut self, position: LogPosition) {
+    fn observe_log_position(&mut self, position: LogPosition) {
         self.newest_log_position = self.newest_log_position.max(position);
     }
 
@@ -254,7 +260,7 @@ impl Progress {
 }
 
 impl Scan {
-    fn new(view: &Arc<TableView>, stage: Stage) -> Box<Scan> {
+    fn new(view: &Arc<TableView>, stage: ScanStage) -> Box<Scan> {
         Box::new(Scan {
             view: view.clone(),
             partitions: PartitionScanner::default(),
@@ -267,44 +273,48 @@ impl Scan {
 }
 
 /// The borrowed state of one run.
-struct Driver<'a, C> {
+struct ScanDriver<'a, C> {
     command: &'a ReadCommand,
     consumer: &'a mut C,
     budget: &'a mut Budget,
     metrics: &'a Metrics,
     access: SourceAccess<'a>,
-    progress: &'a mut Progress,
+    progress: &'a mut ScanProgress,
     /// Whether this run completed a step, and so no longer needs the pinned blocks.
     has_advanced: bool,
 }
 
-impl<C: Consumer> Driver<'_, C> {
-    /// Starts reading, and stores the scan in `slot` if one is needed.
-    fn start(&mut self, view: &Arc<TableView>, slot: &mut Option<Box<Scan>>) -> Result<ReadStatus> {
+impl<C: Consumer> ScanDriver<'_, C> {
+    /// Starts reading, and stores the scan in `scan_slot` if one is needed.
+    fn start(
+        &mut self,
+        view: &Arc<TableView>,
+        scan_slot: &mut Option<Box<Scan>>,
+    ) -> Result<ReadStatus> {
         let command = self.command;
         let key_index = self.progress.first_key_index(command.partitions.keys());
         let scan = match &command.partitions {
-            Partitions::One(key) if key_index == 0 => {
+            Partitions::Single(key) if key_index == 0 => {
                 let mut sources = SmallVec::<[Source; 1]>::new();
                 sources_for_key(view, key, command, self.metrics, |source| sources.push(source))?;
                 if sources.len() <= 1 && self.consumer.accepts_shadowed_markers() {
                     self.metrics.reads_fast.add(1);
                     let Some(source) = sources.pop() else { return Ok(ReadStatus::Done) };
-                    return self.point_read(view, key, source, slot);
+                    return self.point_read(view, key, source, scan_slot);
                 }
-                self.progress.enter(key);
-                let scan = slot.insert(Scan::new(view, Stage::Seeking));
+                self.progress.enter_partition(key);
+                let scan = scan_slot.insert(Scan::new(view, ScanStage::Seeking));
                 scan.partitions.sources = sources.into_vec();
-                scan.partitions.begin_one();
+                scan.partitions.begin_lookup();
                 scan
             }
-            Partitions::One(_) | Partitions::Many(_) => {
-                let scan = slot.insert(Scan::new(view, Stage::Selecting));
+            Partitions::Single(_) | Partitions::Many(_) => {
+                let scan = scan_slot.insert(Scan::new(view, ScanStage::Selecting));
                 scan.key_index = key_index;
                 scan
             }
             Partitions::Range { start, end } => {
-                let scan = slot.insert(Scan::new(view, Stage::Seeking));
+                let scan = scan_slot.insert(Scan::new(view, ScanStage::Seeking));
                 scan.start = self.progress.first_bound(start);
                 scan.partitions.begin_range(view, &scan.start, end, command, self.metrics);
                 scan
@@ -320,24 +330,24 @@ impl<C: Consumer> Driver<'_, C> {
         view: &Arc<TableView>,
         key: &PartitionKey,
         mut source: Source,
-        slot: &mut Option<Box<Scan>>,
+        scan_slot: &mut Option<Box<Scan>>,
     ) -> Result<ReadStatus> {
-        self.progress.sstables = usize::from(source.sstable().is_some());
+        self.progress.sstable_count = usize::from(source.sstable().is_some());
         let (stage, status) = match source.seek(key, &mut self.access)? {
             SeekStatus::Absent => return Ok(ReadStatus::Done),
-            SeekStatus::Missing => (Stage::Seeking, self.needs_blocks()),
+            SeekStatus::NeedsBlocks => (ScanStage::Seeking, self.needs_blocks()),
             SeekStatus::Found => {
                 self.budget.spend_row(0);
-                self.progress.enter(key);
-                self.progress.observe(source.newest_log_position());
+                self.progress.enter_partition(key);
+                self.progress.observe_log_position(source.newest_log_position());
                 let mut slices = SliceCursor::default();
                 match self.read_source(&mut source, &mut slices)? {
-                    Some(status) if status.is_suspended() => (Stage::Reading(slices), status),
+                    Some(status) if status.is_suspended() => (ScanStage::Reading(slices), status),
                     status => return Ok(status.unwrap_or(ReadStatus::Done)),
                 }
             }
         };
-        slot.insert(Scan::new(view, stage)).partitions.begin_only(source);
+        scan_slot.insert(Scan::new(view, stage)).partitions.begin_single_source_lookup(source);
         Ok(status)
     }
 
@@ -345,7 +355,7 @@ impl<C: Consumer> Driver<'_, C> {
         let command = self.command;
         loop {
             match &mut scan.stage {
-                Stage::Selecting => {
+                ScanStage::Selecting => {
                     let Some(key) = command.partitions.keys().get(scan.key_index) else {
                         return Ok(ReadStatus::Done);
                     };
@@ -353,16 +363,16 @@ impl<C: Consumer> Driver<'_, C> {
                     sources.clear();
                     let add = |source| sources.push(source);
                     sources_for_key(&scan.view, key, command, self.metrics, add)?;
-                    scan.partitions.begin_one();
-                    self.progress.enter(key);
-                    scan.stage = Stage::Seeking;
+                    scan.partitions.begin_lookup();
+                    self.progress.enter_partition(key);
+                    scan.stage = ScanStage::Seeking;
                     continue;
                 }
-                Stage::Seeking => match self.seek(scan)? {
-                    ScanStatus::Missing => return Ok(self.needs_blocks()),
+                ScanStage::Seeking => match self.seek(scan)? {
+                    ScanStatus::NeedsBlocks => return Ok(self.needs_blocks()),
                     ScanStatus::Found => {
-                        self.progress.enter(&scan.partitions.head()?.key);
-                        scan.stage = Stage::Reading(SliceCursor::default());
+                        self.progress.enter_partition(&scan.partitions.header()?.key);
+                        scan.stage = ScanStage::Reading(SliceCursor::default());
                         continue;
                     }
                     ScanStatus::End => {
@@ -372,7 +382,7 @@ impl<C: Consumer> Driver<'_, C> {
                         }
                     }
                 },
-                Stage::Reading(slices) => {
+                ScanStage::Reading(slices) => {
                     let status = match scan.partitions.only_participant() {
                         Some(source) if self.consumer.accepts_shadowed_markers() => {
                             self.read_source(source, slices)?
@@ -389,9 +399,9 @@ impl<C: Consumer> Driver<'_, C> {
             self.has_advanced = true;
             scan.key_index += 1;
             scan.stage = match command.partitions {
-                Partitions::One(_) => return Ok(ReadStatus::Done),
-                Partitions::Many(_) => Stage::Selecting,
-                Partitions::Range { .. } => Stage::Seeking,
+                Partitions::Single(_) => return Ok(ReadStatus::Done),
+                Partitions::Many(_) => ScanStage::Selecting,
+                Partitions::Range { .. } => ScanStage::Seeking,
             };
             if self.budget.is_exhausted() {
                 return Ok(ReadStatus::Yield);
@@ -406,7 +416,7 @@ impl<C: Consumer> Driver<'_, C> {
                 scan.partitions.open_next(&scan.start, end, &mut self.access)
             }
             partitions => match partitions.keys().get(scan.key_index) {
-                Some(key) => scan.partitions.open_one(key, &mut self.access, self.metrics),
+                Some(key) => scan.partitions.open_partition(key, &mut self.access, self.metrics),
                 None => Ok(ScanStatus::End),
             },
         }
@@ -419,9 +429,9 @@ impl<C: Consumer> Driver<'_, C> {
         slices: &mut SliceCursor,
     ) -> Result<Option<ReadStatus>> {
         // Take the header temporarily, because the rows borrow from the source.
-        let Some(head) = source.partition.take() else { return Ok(None) };
-        let status = self.read_partition(&head, source, slices);
-        source.partition = Some(head);
+        let Some(header) = source.partition.take() else { return Ok(None) };
+        let status = self.read_partition(&header, source, slices);
+        source.partition = Some(header);
         status
     }
 
@@ -431,10 +441,10 @@ impl<C: Consumer> Driver<'_, C> {
         merger: &mut RowMerger,
         slices: &mut SliceCursor,
     ) -> Result<Option<ReadStatus>> {
-        let Some(head) = partitions.head_mut().take() else { return Ok(None) };
-        merger.set_partition_deletion(head.deletion);
-        let status = self.read_partition(&head, &mut MergedRows { partitions, merger }, slices);
-        *partitions.head_mut() = Some(head);
+        let Some(header) = partitions.header_mut().take() else { return Ok(None) };
+        merger.set_partition_deletion(header.deletion);
+        let status = self.read_partition(&header, &mut MergedRows { partitions, merger }, slices);
+        *partitions.header_mut() = Some(header);
         status
     }
 
@@ -442,14 +452,14 @@ impl<C: Consumer> Driver<'_, C> {
     /// next partition.
     fn read_partition(
         &mut self,
-        head: &PartitionHeader,
+        header: &PartitionHeader,
         rows: &mut impl PartitionRows,
         slices: &mut SliceCursor,
     ) -> Result<Option<ReadStatus>> {
         let mut flow = Flow::Continue;
         if !std::mem::replace(&mut slices.is_header_consumed, true) {
             self.has_advanced = true;
-            flow = self.consumer.partition(head, self.progress.consumed.is_some())?;
+            flow = self.consumer.partition(header, self.progress.consumed.is_some())?;
             if flow == Flow::Continue && self.exceeds_tombstone_limit() {
                 return Ok(Some(ReadStatus::TombstoneLimit));
             }
@@ -458,7 +468,7 @@ impl<C: Consumer> Driver<'_, C> {
             let (item, is_last) = match rows.next(&mut self.access)? {
                 SourceItem::Item(item) => (item, false),
                 SourceItem::Last(item) => (item, slices.index + 1 == self.command.slices.len()),
-                SourceItem::Missing => return Ok(Some(self.needs_blocks())),
+                SourceItem::NeedsBlocks => return Ok(Some(self.needs_blocks())),
                 SourceItem::End => {
                     // Otherwise a run of empty slices would keep all their blocks pinned.
                     self.has_advanced = true;
@@ -470,13 +480,14 @@ impl<C: Consumer> Driver<'_, C> {
             flow = match item {
                 UnfilteredRef::Row { position, row } => {
                     self.budget.spend_row(row.len());
-                    let (row, covering) = (RowRef::parse(row)?, head.deletion.newer(slices.open));
-                    self.consumer.row(head, UnfilteredRow { position, row, covering, is_last })?
+                    let (row, covering) =
+                        (RowRef::parse(row)?, header.deletion.newer(slices.open_deletion));
+                    self.consumer.row(header, UnfilteredRow { position, row, covering, is_last })?
                 }
                 UnfilteredRef::Marker { position, before, after } => {
                     self.budget.spend_row(0);
-                    slices.open = if self.command.reversed { before } else { after };
-                    self.consumer.marker(head, position, slices.open)
+                    slices.open_deletion = if self.command.reversed { before } else { after };
+                    self.consumer.marker(header, position, slices.open_deletion)
                 }
             };
             match flow {
@@ -489,7 +500,7 @@ impl<C: Consumer> Driver<'_, C> {
         }
         if flow != Flow::Stop {
             self.progress.consumed = Some(PartitionProgress::Complete);
-            flow = self.consumer.end_partition(head);
+            flow = self.consumer.end_partition(header);
         }
         Ok(match flow {
             Flow::Stop => Some(ReadStatus::Stopped),
@@ -502,13 +513,15 @@ impl<C: Consumer> Driver<'_, C> {
     fn begin_slice(&self, rows: &mut impl PartitionRows, cursor: &mut SliceCursor) -> bool {
         let ReadCommand { slices, reversed, .. } = self.command;
         while cursor.index < slices.len() {
-            let at = if *reversed { slices.len() - 1 - cursor.index } else { cursor.index };
+            let slice_index =
+                if *reversed { slices.len() - 1 - cursor.index } else { cursor.index };
             let consumed = self.progress.consumed.as_ref();
-            let unread = consumed.map(|consumed| consumed.remaining_slice(&slices[at], *reversed));
-            let range = unread.as_ref().unwrap_or(&slices[at]);
+            let unread =
+                consumed.map(|consumed| consumed.remaining_slice(&slices[slice_index], *reversed));
+            let range = unread.as_ref().unwrap_or(&slices[slice_index]);
             if !range.is_empty() {
-                rows.start(range, *reversed);
-                (cursor.is_in_slice, cursor.open) = (true, Deletion::NONE);
+                rows.start_slice(range, *reversed);
+                (cursor.is_in_slice, cursor.open_deletion) = (true, Deletion::NONE);
                 return true;
             }
             cursor.index += 1;
@@ -528,15 +541,15 @@ impl<C: Consumer> Driver<'_, C> {
 
 /// The rows and markers of one partition, from one source or merged from several.
 trait PartitionRows {
-    fn start(&mut self, range: &PositionRange, reversed: bool);
+    fn start_slice(&mut self, range: &PositionRange, reversed: bool);
 
     fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>>;
 }
 
 impl PartitionRows for Source {
     #[inline]
-    fn start(&mut self, range: &PositionRange, reversed: bool) {
-        Source::start(self, range, reversed);
+    fn start_slice(&mut self, range: &PositionRange, reversed: bool) {
+        Source::start_slice(self, range, reversed);
     }
 
     #[inline]
@@ -551,8 +564,8 @@ struct MergedRows<'a> {
 }
 
 impl PartitionRows for MergedRows<'_> {
-    fn start(&mut self, range: &PositionRange, reversed: bool) {
-        self.partitions.start(range, reversed);
+    fn start_slice(&mut self, range: &PositionRange, reversed: bool) {
+        self.partitions.start_slice(range, reversed);
         self.merger.begin(&self.partitions.participants, reversed);
     }
 
@@ -569,7 +582,7 @@ impl PartitionRows for MergedRows<'_> {
                 SourceItem::Item(UnfilteredRef::Marker { position, before, after })
             }
             MergeStep::End => SourceItem::End,
-            MergeStep::Missing => SourceItem::Missing,
+            MergeStep::NeedsBlocks => SourceItem::NeedsBlocks,
         })
     }
 }

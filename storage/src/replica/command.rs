@@ -10,15 +10,15 @@ pub struct ReplicaCommand {
     /// can still determine whether a row exists.
     pub read: ReadCommand,
     /// The position at which the previous page ended, or `None` for the first page.
-    pub from: Option<PagingPosition>,
+    pub resume_from: Option<PagingPosition>,
     /// Maximum live rows per page. A partition with only a live static row counts as one, and
     /// tombstones do not count.
     pub rows_max: u64,
     /// Size at which the page ends. It may be exceeded by one row or range tombstone, plus the
     /// partition header if that item is the partition's first.
     pub bytes_max: usize,
-    /// For streaming: keeps tombstones past their grace period, and cells that are newer than the
-    /// drop of their column.
+    /// For streaming: keeps tombstones that are past their grace period, and cells written after
+    /// their column was dropped.
     pub keeps_purgeable: bool,
 }
 
@@ -26,7 +26,7 @@ impl ReplicaCommand {
     /// Creates a command that returns all of `read` in one page.
     pub fn new(read: ReadCommand) -> ReplicaCommand {
         let (rows_max, bytes_max) = (u64::MAX, usize::MAX);
-        ReplicaCommand { read, from: None, rows_max, bytes_max, keeps_purgeable: false }
+        ReplicaCommand { read, resume_from: None, rows_max, bytes_max, keeps_purgeable: false }
     }
 }
 
@@ -38,22 +38,22 @@ pub struct PagingPosition {
     /// The part of the partition already read.
     pub progress: PartitionProgress,
     /// Live rows already read from the partition, for `rows_per_partition_max`.
-    pub rows: u32,
+    pub partition_rows: u32,
 }
 
 impl PagingPosition {
     /// Creates the position after the row at `position`, or after the whole partition if that is
-    /// `None`. `rows` includes that row.
+    /// `None`. `partition_rows` includes that row.
     pub fn after_row(
         key: PartitionKey,
         position: Option<&Slice>,
         reversed: bool,
-        rows: u32,
+        partition_rows: u32,
     ) -> PagingPosition {
         let progress = match position {
             None => PartitionProgress::Complete,
             Some(position) => PartitionProgress::after_row(position, reversed),
         };
-        PagingPosition { key, progress, rows }
+        PagingPosition { key, progress, partition_rows }
     }
 }

@@ -75,7 +75,7 @@ impl ReplicaCommand {
                 | flag(read.distinct, DISTINCT)
                 | flag(self.keeps_purgeable, KEEPS_PURGEABLE)
                 | flag(columns.is_some(), SOME_COLUMNS)
-                | flag(self.from.is_some(), FROM),
+                | flag(self.resume_from.is_some(), FROM),
         );
         out.put_zigzag(read.now);
         out.put_varint(u64::from(read.rows_per_partition_max));
@@ -92,7 +92,7 @@ impl ReplicaCommand {
             out.put_varint(columns.len() as u64);
             columns.iter().for_each(|column| out.put_varint(u64::from(column.0)));
         }
-        if let Some(paging_position) = &self.from {
+        if let Some(paging_position) = &self.resume_from {
             put_paging_position(out, paging_position);
         }
     }
@@ -107,7 +107,7 @@ impl ReplicaCommand {
         let block = Slice::copy(bytes);
         let mut decoder = Decoder { block: &block, reader: Reader::new(&block) };
         let command = decoder.command()?;
-        command.read.check()?;
+        command.read.validate()?;
         if !decoder.reader.is_empty() {
             return Err(decoder.reader.error("trailing bytes in replica command").into());
         }
@@ -117,7 +117,7 @@ impl ReplicaCommand {
 
 fn put_partitions(out: &mut impl Put, partitions: &Partitions) {
     match partitions {
-        Partitions::One(key) => {
+        Partitions::Single(key) => {
             out.put_u8(ONE);
             put_key(out, key);
         }
@@ -158,7 +158,7 @@ fn put_bound(out: &mut impl Put, bound: &PartitionBound) {
 
 fn put_paging_position(out: &mut impl Put, paging_position: &PagingPosition) {
     put_key(out, &paging_position.key);
-    out.put_varint(u64::from(paging_position.rows));
+    out.put_varint(u64::from(paging_position.partition_rows));
     match &paging_position.progress {
         PartitionProgress::BeforeRows => out.put_u8(BEFORE_ROWS),
         PartitionProgress::UpTo(position) => {
@@ -180,7 +180,7 @@ impl Decoder<'_> {
         let version = self.reader.u8()?;
         if version != COMMAND_VERSION {
             return Err(Error::new(
-                if version > COMMAND_VERSION { ErrorKind::Newer } else { ErrorKind::Corrupt },
+                if version > COMMAND_VERSION { ErrorKind::NewerFormat } else { ErrorKind::Corrupt },
                 format!("replica command has format version {version}, expected {COMMAND_VERSION}"),
             ));
         }
@@ -205,15 +205,15 @@ impl Decoder<'_> {
             distinct: flags & DISTINCT != 0,
             tombstones_max,
         };
-        let from =
+        let resume_from =
             if flags & FROM != 0 { Some(self.paging_position(&read.partitions)?) } else { None };
         let keeps_purgeable = flags & KEEPS_PURGEABLE != 0;
-        Ok(ReplicaCommand { read, from, rows_max, bytes_max, keeps_purgeable })
+        Ok(ReplicaCommand { read, resume_from, rows_max, bytes_max, keeps_purgeable })
     }
 
     fn partitions(&mut self) -> Result<Partitions> {
         Ok(match self.reader.u8()? {
-            ONE => Partitions::One(self.key()?),
+            ONE => Partitions::Single(self.key()?),
             MANY => {
                 // Each key takes at least a token and a length.
                 let count = self.count(9, "invalid partition count")?;
@@ -272,7 +272,7 @@ impl Decoder<'_> {
             COMPLETE => PartitionProgress::Complete,
             _ => return Err(self.reader.error("unknown partition progress kind").into()),
         };
-        Ok(PagingPosition { key, progress, rows })
+        Ok(PagingPosition { key, progress, partition_rows: rows })
     }
 
     fn bound(&mut self) -> Result<PartitionBound> {
@@ -289,12 +289,12 @@ impl Decoder<'_> {
 
     fn key(&mut self) -> Result<PartitionKey> {
         let token = Token(self.reader.i64_be()?);
-        let key = self.block.share(self.reader.bytes_varint(MAX_KEY_BYTES)?);
+        let key = self.block.slice_ref(self.reader.bytes_varint(MAX_KEY_BYTES)?);
         Ok(PartitionKey { token, key })
     }
 
     fn position(&mut self) -> Result<Slice> {
-        Ok(self.block.share(self.reader.bytes_varint(usize::MAX)?))
+        Ok(self.block.slice_ref(self.reader.bytes_varint(usize::MAX)?))
     }
 
     fn u32(&mut self, message: &'static str) -> Result<u32> {

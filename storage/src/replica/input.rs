@@ -16,14 +16,14 @@ pub(super) struct ReplicaStream {
     /// because of `rows_per_partition_max` or `distinct`.
     partition_page: Option<Box<PartitionPage>>,
     /// The next partition to enter, with its index in the command's list.
-    next: Option<(usize, PartitionHeader)>,
+    next_partition: Option<(usize, PartitionHeader)>,
     partition_state: PartitionState,
     /// The next row or marker of the current partition, if loaded.
     head: Option<StreamItem>,
     /// The item after `head`, if loaded.
-    pending: Option<StreamItem>,
+    lookahead: Option<StreamItem>,
     /// The open range deletion in the current partition.
-    pub(super) open: Deletion,
+    pub(super) open_deletion: Deletion,
 }
 
 /// State of the regular pages, of which one is held at a time.
@@ -61,7 +61,7 @@ enum PartitionState {
 #[derive(Clone, Debug)]
 pub(super) enum StreamItem {
     Row { position: Slice, row: Slice },
-    Marker { position: Slice, open: Deletion },
+    Marker { position: Slice, open_deletion: Deletion },
 }
 
 impl StreamItem {
@@ -83,7 +83,7 @@ pub(super) enum Peek<T> {
 
 /// The page that a stalled stream needs.
 pub(super) struct NeededPage {
-    pub(super) from: Option<PagingPosition>,
+    pub(super) resume_from: Option<PagingPosition>,
     /// Restricts the page to this partition.
     pub(super) only_partition: Option<PartitionKey>,
 }
@@ -93,11 +93,11 @@ impl ReplicaStream {
         ReplicaStream {
             pages: PageState::Needed(from),
             partition_page: None,
-            next: None,
+            next_partition: None,
             partition_state: PartitionState::Outside,
             head: None,
-            pending: None,
-            open: Deletion::NONE,
+            lookahead: None,
+            open_deletion: Deletion::NONE,
         }
     }
 
@@ -108,33 +108,41 @@ impl ReplicaStream {
             (&self.partition_state, current)
             && *progress != PartitionProgress::Complete
         {
-            let from = Some(PagingPosition { key: key.clone(), progress: progress.clone(), rows });
-            return Some(NeededPage { from, only_partition: (!is_page_end).then(|| key.clone()) });
+            let from = Some(PagingPosition {
+                key: key.clone(),
+                progress: progress.clone(),
+                partition_rows: rows,
+            });
+            return Some(NeededPage {
+                resume_from: from,
+                only_partition: (!is_page_end).then(|| key.clone()),
+            });
         }
         match &self.pages {
-            PageState::Needed(from) if self.next.is_none() => {
-                Some(NeededPage { from: from.clone(), only_partition: None })
+            PageState::Needed(from) if self.next_partition.is_none() => {
+                Some(NeededPage { resume_from: from.clone(), only_partition: None })
             }
             _ => None,
         }
     }
 
     /// Adds the page described by `needed_page`.
-    pub(super) fn add(
+    pub(super) fn add_page(
         &mut self,
         page: Slice,
         command: &ReadCommand,
         current: Option<(&PartitionKey, u32)>,
     ) -> Result<()> {
-        let Some(NeededPage { from, only_partition }) = self.needed_page(current) else {
+        let Some(NeededPage { resume_from: from, only_partition }) = self.needed_page(current)
+        else {
             return Err(Error::invalid("received a page that was not requested"));
         };
         let is_inside = matches!(self.partition_state, PartitionState::Ended { .. });
         if let Some(key) = only_partition {
-            let command = ReadCommand { partitions: Partitions::One(key), ..command.clone() };
+            let command = ReadCommand { partitions: Partitions::Single(key), ..command.clone() };
             let mut page = PageReader::new(page, &command, from.as_ref())?;
             if !matches!(page.next(&command)?, PageItem::Partition(_)) {
-                self.close();
+                self.complete_partition();
                 return Ok(());
             }
             self.partition_page = Some(Box::new(PartitionPage { page, command: command.clone() }));
@@ -142,11 +150,11 @@ impl ReplicaStream {
         }
         self.pages = PageState::Reading(PageReader::new(page, command, from.as_ref())?);
         let (Some((key, _)), true) = (current, is_inside) else { return Ok(()) };
-        self.fill_next(command)?;
+        self.load_next_partition(command)?;
         // The header was already merged. Treat any newer version as a write that arrived after the
         // read.
-        if self.next.take_if(|(_, head)| head.key == *key).is_none() {
-            self.close();
+        if self.next_partition.take_if(|(_, header)| header.key == *key).is_none() {
+            self.complete_partition();
             return Ok(());
         }
         self.resume(command)
@@ -165,20 +173,20 @@ impl ReplicaStream {
             // The new page continues the clipped range tombstone, or opens another at the same
             // bound.
             Some(StreamItem::Marker { position, .. }) if *position == bound => {}
-            _ if !self.open.is_none() => self.close_range(bound),
+            _ if !self.open_deletion.is_none() => self.close_range(bound),
             _ => {}
         }
         Ok(())
     }
 
     /// Marks the current partition as complete.
-    fn close(&mut self) {
+    fn complete_partition(&mut self) {
         let partition_state =
             PartitionState::Ended { progress: PartitionProgress::Complete, is_page_end: false };
         let partition_state = std::mem::replace(&mut self.partition_state, partition_state);
         if let PartitionState::Ended { progress: PartitionProgress::UpTo(bound), .. } =
             partition_state
-            && !self.open.is_none()
+            && !self.open_deletion.is_none()
         {
             self.close_range(bound);
         }
@@ -186,8 +194,8 @@ impl ReplicaStream {
 
     /// Inserts a marker that closes the open range deletion before the next item.
     fn close_range(&mut self, position: Slice) {
-        self.pending = self.head.take();
-        self.head = Some(StreamItem::Marker { position, open: Deletion::NONE });
+        self.lookahead = self.head.take();
+        self.head = Some(StreamItem::Marker { position, open_deletion: Deletion::NONE });
     }
 
     /// Returns the next partition's index in the command's list and its key.
@@ -195,23 +203,23 @@ impl ReplicaStream {
         &mut self,
         command: &ReadCommand,
     ) -> Result<Peek<(usize, PartitionKey)>> {
-        if self.next.is_none() {
-            self.fill_next(command)?;
+        if self.next_partition.is_none() {
+            self.load_next_partition(command)?;
         }
-        Ok(match (&self.next, &self.pages) {
-            (Some((index, head)), _) => Peek::Next((*index, head.key.clone())),
+        Ok(match (&self.next_partition, &self.pages) {
+            (Some((index, header)), _) => Peek::Next((*index, header.key.clone())),
             (None, PageState::Complete) => Peek::Exhausted,
             (None, _) => Peek::NeedsPage,
         })
     }
 
     /// Enters the next partition if it has this key, and returns its header.
-    pub(super) fn enter(&mut self, key: &PartitionKey) -> Option<PartitionHeader> {
+    pub(super) fn enter_partition(&mut self, key: &PartitionKey) -> Option<PartitionHeader> {
         debug_assert_eq!(self.partition_state, PartitionState::Outside);
-        self.open = Deletion::NONE;
-        let (_, head) = self.next.take_if(|(_, head)| head.key == *key)?;
+        self.open_deletion = Deletion::NONE;
+        let (_, header) = self.next_partition.take_if(|(_, header)| header.key == *key)?;
         self.partition_state = PartitionState::Inside;
-        Some(head)
+        Some(header)
     }
 
     /// Returns the next row or marker of the current partition.
@@ -235,7 +243,7 @@ impl ReplicaStream {
 
     /// Consumes the loaded item.
     pub(super) fn take(&mut self) -> Option<StreamItem> {
-        std::mem::replace(&mut self.head, self.pending.take())
+        std::mem::replace(&mut self.head, self.lookahead.take())
     }
 
     /// Returns the progress through the current partition, once its received data is consumed.
@@ -253,10 +261,10 @@ impl ReplicaStream {
             self.partition_state = PartitionState::Outside;
         }
         while self.partition_state == PartitionState::Inside {
-            (self.head, self.pending) = (None, None);
+            (self.head, self.lookahead) = (None, None);
             self.fill(command)?;
         }
-        (self.head, self.pending) = (None, None);
+        (self.head, self.lookahead) = (None, None);
         if let (
             PartitionState::Ended { is_page_end: true, .. },
             PageState::Needed(Some(paging_position)),
@@ -280,8 +288,8 @@ impl ReplicaStream {
         };
         match item {
             PageItem::Row { position, row } => self.head = Some(StreamItem::Row { position, row }),
-            PageItem::Marker { position, open } => {
-                self.head = Some(StreamItem::Marker { position, open });
+            PageItem::Marker { position, open_deletion } => {
+                self.head = Some(StreamItem::Marker { position, open_deletion });
             }
             PageItem::PartitionEnd(progress) => {
                 let mut is_page_end = false;
@@ -290,7 +298,7 @@ impl ReplicaStream {
                         partition_page.page.next(&partition_page.command)?;
                     }
                     None => {
-                        self.fill_next(command)?;
+                        self.load_next_partition(command)?;
                         is_page_end = matches!(self.pages, PageState::Needed(_));
                     }
                 }
@@ -305,10 +313,12 @@ impl ReplicaStream {
     }
 
     /// Advances to the next partition or the end of the page.
-    fn fill_next(&mut self, command: &ReadCommand) -> Result<()> {
+    fn load_next_partition(&mut self, command: &ReadCommand) -> Result<()> {
         let PageState::Reading(page) = &mut self.pages else { return Ok(()) };
         match page.next(command)? {
-            PageItem::Partition(head) => self.next = Some((page.index(), head)),
+            PageItem::Partition(header) => {
+                self.next_partition = Some((page.partition_index(), header))
+            }
             PageItem::End(PageEnd::Complete) => self.pages = PageState::Complete,
             PageItem::End(PageEnd::Stopped) => self.pages = PageState::Needed(page.stopped_at()),
             _ => return Err(Error::corrupt("page has a row outside a partition")),

@@ -31,8 +31,8 @@ pub(super) struct MutationBatcher {
     builder: Option<MutationBuilder>,
     bytes: usize,
     /// The open range tombstone: its start in read order and its deletion.
-    range: Option<(Slice, Deletion)>,
-    finished: Vec<Vec<u8>>,
+    open_range: Option<(Slice, Deletion)>,
+    finished_mutations: Vec<Vec<u8>>,
     /// Set if data was omitted because it is too large for a mutation.
     pub(super) is_incomplete: bool,
 }
@@ -45,43 +45,43 @@ impl MutationBatcher {
             bytes_max,
             builder: None,
             bytes: 0,
-            range: None,
-            finished: Vec::new(),
+            open_range: None,
+            finished_mutations: Vec::new(),
             is_incomplete: false,
         }
     }
 
     /// Adds a partition deletion.
-    pub(super) fn partition_deletion(&mut self, key: &PartitionKey, deletion: Deletion) {
+    pub(super) fn add_partition_deletion(&mut self, key: &PartitionKey, deletion: Deletion) {
         self.update(key, 0).partition_deletion(deletion);
     }
 
-    /// Like [`MutationBatcher::row`], for the static row.
-    pub(super) fn static_row(
+    /// Like [`MutationBatcher::add_row`], for the static row.
+    pub(super) fn add_static_row(
         &mut self,
         key: &PartitionKey,
         merged: RowRef<'_>,
-        local: Option<RowRef<'_>>,
+        replica_row: Option<RowRef<'_>>,
         columns: &ColumnSet,
     ) -> Result<bool> {
-        let mut diff = RowDiff::new(merged, local, columns, self.bytes_max)?;
+        let mut diff = RowDiff::new(merged, replica_row, columns, self.bytes_max)?;
         while let Some(row) = diff.next()? {
             self.update(key, row.len()).static_row(row)?;
         }
         Ok(diff.has_unfetched_differences)
     }
 
-    /// Adds the part of `merged` that `local` is missing. Returns whether it is also missing values
-    /// that this read did not fetch.
-    pub(super) fn row(
+    /// Adds the part of `merged` that is missing from `replica_row`. Returns whether the replica is
+    /// also missing values that this read did not fetch.
+    pub(super) fn add_row(
         &mut self,
         key: &PartitionKey,
         position: &[u8],
         merged: RowRef<'_>,
-        local: Option<RowRef<'_>>,
+        replica_row: Option<RowRef<'_>>,
         columns: &ColumnSet,
     ) -> Result<bool> {
-        let mut diff = RowDiff::new(merged, local, columns, self.bytes_max)?;
+        let mut diff = RowDiff::new(merged, replica_row, columns, self.bytes_max)?;
         while let Some(row) = diff.next()? {
             self.update(key, position.len() + row.len()).row(position, row);
         }
@@ -89,18 +89,19 @@ impl MutationBatcher {
     }
 
     /// Sets the range deletion to write from `position` onwards, in read order.
-    pub(super) fn range(
+    pub(super) fn set_range_deletion(
         &mut self,
         key: &PartitionKey,
         position: &Slice,
         deletion: Deletion,
         reversed: bool,
     ) {
-        let written = self.range.as_ref().map_or(Deletion::NONE, |(_, deletion)| *deletion);
-        if written == deletion {
+        let current_deletion =
+            self.open_range.as_ref().map_or(Deletion::NONE, |(_, deletion)| *deletion);
+        if current_deletion == deletion {
             return;
         }
-        if let Some((start, deletion)) = self.range.take() {
+        if let Some((start, deletion)) = self.open_range.take() {
             let position = position.clone();
             let range = match reversed {
                 false => PositionRange { start, end: position },
@@ -109,17 +110,18 @@ impl MutationBatcher {
             let bytes = range.start.len() + range.end.len();
             self.update(key, bytes).range_tombstone(&range, deletion);
         }
-        self.range = (!deletion.is_none()).then(|| (position.clone(), deletion));
+        self.open_range = (!deletion.is_none()).then(|| (position.clone(), deletion));
     }
 
     /// Finishes the current partition's mutation, if any. An unclosed range tombstone is dropped.
     pub(super) fn end_partition(&mut self) -> Result<()> {
-        self.range = None;
+        self.open_range = None;
         self.bytes = 0;
         let Some(builder) = self.builder.take() else { return Ok(()) };
         match builder.finish() {
-            Ok(mutation) => self.finished.push(mutation),
-            // A cell that just fit the limit may exceed it together with a different original key.
+            Ok(mutation) => self.finished_mutations.push(mutation),
+            // A cell that barely fit in its original mutation may exceed the limit when it is
+            // combined with a different original key.
             Err(error) if error.kind() == ErrorKind::TooLarge => self.is_incomplete = true,
             Err(error) => return Err(error),
         }
@@ -127,8 +129,8 @@ impl MutationBatcher {
     }
 
     /// Takes the finished mutations.
-    pub(super) fn take(&mut self) -> Vec<Vec<u8>> {
-        std::mem::take(&mut self.finished)
+    pub(super) fn take_finished(&mut self) -> Vec<Vec<u8>> {
+        std::mem::take(&mut self.finished_mutations)
     }
 
     /// Returns the current partition's update, starting a new mutation if `bytes` more would not
@@ -136,16 +138,16 @@ impl MutationBatcher {
     fn update(&mut self, key: &PartitionKey, bytes: usize) -> &mut TableUpdateBuilder {
         let bytes = bytes + OVERHEAD_BYTES;
         if self.bytes > 0 && self.bytes + bytes > self.bytes_max {
-            let range = self.range.take();
+            let range = self.open_range.take();
             if self.end_partition().is_err() {
                 self.is_incomplete = true;
             }
-            self.range = range;
+            self.open_range = range;
         }
         self.bytes += bytes;
         let (keyspace, table) = (self.keyspace, self.table);
-        let new = || MutationBuilder::new(keyspace, key.as_ref());
-        self.builder.get_or_insert_with(new).table(table)
+        let new_builder = || MutationBuilder::new(keyspace, key.as_ref());
+        self.builder.get_or_insert_with(new_builder).table(table)
     }
 }
 
@@ -155,8 +157,8 @@ struct RowDiff<'a> {
     columns: &'a ColumnSet,
     bytes_max: usize,
     entries: Entries<'a>,
-    local: Entries<'a>,
-    local_next: Option<Entry<'a>>,
+    replica_entries: Entries<'a>,
+    next_replica_entry: Option<Entry<'a>>,
     /// An entry that did not fit in the previous row.
     overflow: Option<Entry<'a>>,
     header: Option<RowHeader>,
@@ -175,33 +177,34 @@ const EMPTY_ROW: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 0];
 impl<'a> RowDiff<'a> {
     fn new(
         merged: RowRef<'a>,
-        local: Option<RowRef<'a>>,
+        replica_row: Option<RowRef<'a>>,
         columns: &'a ColumnSet,
         bytes_max: usize,
     ) -> Result<RowDiff<'a>> {
-        let local = match local {
-            Some(local) => local,
+        let replica_row = match replica_row {
+            Some(replica_row) => replica_row,
             None => RowRef::parse(EMPTY_ROW)?,
         };
-        // An original key wins by its row's newest timestamp, so it must be sent with the whole
-        // row.
+        // Original keys are reconciled by the newest timestamp in their row, so a differing one
+        // must be sent with the whole row.
         let needs_full_row =
-            merged.original_key().is_some() && merged.original_key() != local.original_key();
-        let liveness =
-            merged.liveness().filter(|_| needs_full_row || merged.liveness() != local.liveness());
-        let deletion = match needs_full_row || merged.deletion() != local.deletion() {
+            merged.original_key().is_some() && merged.original_key() != replica_row.original_key();
+        let liveness = merged
+            .liveness()
+            .filter(|_| needs_full_row || merged.liveness() != replica_row.liveness());
+        let deletion = match needs_full_row || merged.deletion() != replica_row.deletion() {
             true => merged.deletion(),
             false => Deletion::NONE,
         };
-        let mut entries = local.entries();
-        let local_next = entries.next().transpose()?;
+        let mut entries = replica_row.entries();
+        let next_replica_entry = entries.next().transpose()?;
         Ok(RowDiff {
             merged,
             columns,
             bytes_max,
             entries: merged.entries(),
-            local: entries,
-            local_next,
+            replica_entries: entries,
+            next_replica_entry,
             overflow: None,
             header: Some((liveness, deletion)),
             needs_full_row,
@@ -256,10 +259,12 @@ impl<'a> RowDiff<'a> {
 
     /// Returns whether the replica has exactly this entry.
     fn is_on_replica(&mut self, entry: &Entry<'_>) -> Result<bool> {
-        while let Some(local) = &self.local_next {
-            match local.cmp_sort_key(entry) {
-                Ordering::Less => self.local_next = self.local.next().transpose()?,
-                Ordering::Equal => return Ok(local == entry),
+        while let Some(replica_entry) = &self.next_replica_entry {
+            match replica_entry.cmp_sort_key(entry) {
+                Ordering::Less => {
+                    self.next_replica_entry = self.replica_entries.next().transpose()?
+                }
+                Ordering::Equal => return Ok(replica_entry == entry),
                 Ordering::Greater => return Ok(false),
             }
         }
@@ -271,9 +276,9 @@ fn estimated_size(entry: &Entry<'_>) -> usize {
     match entry {
         Entry::ColumnDeletion(..) => OVERHEAD_BYTES,
         Entry::Cell(cell) => {
-            let path = cell.path.map_or(0, <[u8]>::len);
-            let original_path = cell.original_path.map_or(0, <[u8]>::len);
-            OVERHEAD_BYTES + path + original_path + cell.value.len()
+            let path_len = cell.path.map_or(0, <[u8]>::len);
+            let original_path_len = cell.original_path.map_or(0, <[u8]>::len);
+            OVERHEAD_BYTES + path_len + original_path_len + cell.value.len()
         }
     }
 }

@@ -35,7 +35,7 @@ pub enum PageItem {
         /// The clustering position.
         position: Slice,
         /// The deletion open after the marker in read order, or `Deletion::NONE`.
-        open: Deletion,
+        open_deletion: Deletion,
     },
     /// The end of the partition, with the part of it that was read.
     PartitionEnd(PartitionProgress),
@@ -52,22 +52,22 @@ pub enum PageEnd {
     Stopped,
 }
 
-/// Decodes a page for one command. For any input, it yields items in the order the format
-/// guarantees or fails.
+/// Decodes a page for one command. On any input, it either yields items in the order that the
+/// format specifies or returns an error.
 #[derive(Clone, Debug)]
 pub struct PageReader {
     page: Slice,
     offset: usize,
     reversed: bool,
     /// The current partition, if one is open.
-    open: Option<OpenPartition>,
+    open_partition: Option<OpenPartition>,
     /// The last partition and its index in the command's list. Initially the partition at which the
     /// page resumes.
-    last: Option<(usize, PartitionKey)>,
+    last_partition: Option<(usize, PartitionKey)>,
     /// Progress through the last partition.
     progress: PartitionProgress,
     /// The position at which the page was requested.
-    from: Option<PagingPosition>,
+    resume_from: Option<PagingPosition>,
     has_partition: bool,
     end: Option<PageEnd>,
 }
@@ -76,8 +76,8 @@ pub struct PageReader {
 #[derive(Clone, Debug, Default)]
 struct OpenPartition {
     /// The last position, and whether it was a row.
-    last: Option<(Slice, bool)>,
-    range: Deletion,
+    last_item: Option<(Slice, bool)>,
+    open_deletion: Deletion,
 }
 
 impl PageReader {
@@ -97,7 +97,7 @@ impl PageReader {
         let version = reader.u8()?;
         if version != PAGE_VERSION {
             return Err(Error::new(
-                if version > PAGE_VERSION { ErrorKind::Newer } else { ErrorKind::Corrupt },
+                if version > PAGE_VERSION { ErrorKind::NewerFormat } else { ErrorKind::Corrupt },
                 format!("page has format version {version}, expected {PAGE_VERSION}"),
             ));
         }
@@ -124,12 +124,12 @@ impl PageReader {
             page,
             offset,
             reversed: command.reversed,
-            open: None,
-            last: from.map(index_of),
+            open_partition: None,
+            last_partition: from.map(index_of),
             progress: from.map_or(PartitionProgress::Complete, |start_position| {
                 start_position.progress.clone()
             }),
-            from: from.cloned(),
+            resume_from: from.cloned(),
             has_partition: false,
             end: None,
         })
@@ -137,13 +137,18 @@ impl PageReader {
 
     /// Returns the position at which a limited page stopped, once its end has been read.
     pub fn stopped_at(&self) -> Option<PagingPosition> {
-        let (_, key) = self.last.as_ref().filter(|_| self.end == Some(PageEnd::Stopped))?;
-        Some(PagingPosition { key: key.clone(), progress: self.progress.clone(), rows: 0 })
+        let (_, key) =
+            self.last_partition.as_ref().filter(|_| self.end == Some(PageEnd::Stopped))?;
+        Some(PagingPosition {
+            key: key.clone(),
+            progress: self.progress.clone(),
+            partition_rows: 0,
+        })
     }
 
     /// Returns the last partition's index in the command's list, or 0 for a range.
-    pub(super) fn index(&self) -> usize {
-        self.last.as_ref().map_or(0, |(index, _)| *index)
+    pub(super) fn partition_index(&self) -> usize {
+        self.last_partition.as_ref().map_or(0, |(index, _)| *index)
     }
 
     /// Returns the next item. `command` must be the one passed to `new`. The reader must not be
@@ -156,13 +161,13 @@ impl PageReader {
         let mut reader = Reader::new(&page);
         reader.skip(self.offset)?;
         let tag = reader.u8()?;
-        let item = match (&self.open, tag) {
-            (None, PARTITION) => self.partition(&mut reader, command)?,
-            (None, COMPLETE | STOPPED) => self.finish(tag, &reader)?,
-            (Some(_), ROW) => self.row(&mut reader, command)?,
-            (Some(_), RANGE | RANGE_END) => self.marker(tag, &mut reader, command)?,
+        let item = match (&self.open_partition, tag) {
+            (None, PARTITION) => self.read_partition_header(&mut reader, command)?,
+            (None, COMPLETE | STOPPED) => self.read_page_end(tag, &reader)?,
+            (Some(_), ROW) => self.read_row(&mut reader, command)?,
+            (Some(_), RANGE | RANGE_END) => self.read_marker(tag, &mut reader, command)?,
             (Some(_), PARTITION_END | PARTITION_STOPPED | PARTITION_BEFORE_ROWS) => {
-                self.partition_end(tag, &mut reader)?
+                self.read_partition_end(tag, &mut reader)?
             }
             _ => return Err(reader.error("unexpected page item tag").into()),
         };
@@ -170,9 +175,13 @@ impl PageReader {
         Ok(item)
     }
 
-    fn partition(&mut self, reader: &mut Reader<'_>, command: &ReadCommand) -> Result<PageItem> {
+    fn read_partition_header(
+        &mut self,
+        reader: &mut Reader<'_>,
+        command: &ReadCommand,
+    ) -> Result<PageItem> {
         let token = Token(reader.i64_be()?);
-        let key = self.page.share(reader.bytes_varint(MAX_KEY_BYTES)?);
+        let key = self.page.slice_ref(reader.bytes_varint(MAX_KEY_BYTES)?);
         let key = PartitionKey { token, key };
         let index = self
             .key_index(key.as_ref(), command)
@@ -181,23 +190,25 @@ impl PageReader {
         if flags & !(PARTITION_DELETION | STATIC_ROW) != 0 {
             return Err(reader.error("unknown partition flags").into());
         }
-        let mut head = PartitionHeader { key, deletion: Deletion::NONE, static_row: None };
+        let mut header = PartitionHeader { key, deletion: Deletion::NONE, static_row: None };
         if flags & PARTITION_DELETION != 0 {
-            head.deletion = read_deletion(reader)?;
+            header.deletion = read_deletion(reader)?;
         }
         if flags & STATIC_ROW != 0 {
-            head.static_row = Some(self.checked_row(reader)?);
+            header.static_row = Some(self.read_validated_row(reader)?);
         }
-        self.open =
-            Some(OpenPartition { last: self.resume_bound(&head.key), range: Deletion::NONE });
-        self.last = Some((index, head.key.clone()));
+        self.open_partition = Some(OpenPartition {
+            last_item: self.resume_bound(&header.key),
+            open_deletion: Deletion::NONE,
+        });
+        self.last_partition = Some((index, header.key.clone()));
         self.has_partition = true;
-        Ok(PageItem::Partition(head))
+        Ok(PageItem::Partition(header))
     }
 
     /// Returns the bound that rows must follow if the page resumes this partition.
     fn resume_bound(&self, key: &PartitionKey) -> Option<(Slice, bool)> {
-        match &self.from {
+        match &self.resume_from {
             Some(PagingPosition {
                 key: start_key,
                 progress: PartitionProgress::UpTo(bound),
@@ -213,68 +224,71 @@ impl PageReader {
         let may_repeat = !self.has_partition && self.progress != PartitionProgress::Complete;
         match &command.partitions {
             Partitions::Range { start, end } => {
-                let is_next = self.last.as_ref().is_none_or(|(_, last)| {
+                let is_next = self.last_partition.as_ref().is_none_or(|(_, last)| {
                     last.as_ref() < key || may_repeat && last.as_ref() == key
                 });
                 (is_next && start.is_before(key) && !end.is_before(key)).then_some(0)
             }
             partitions => {
                 let step = usize::from(!may_repeat);
-                let first = self.last.as_ref().map_or(0, |(index, _)| index + step);
-                let keys = partitions.keys().get(first..)?;
-                keys.iter().position(|other| other.as_ref() == key).map(|index| first + index)
+                let first_index = self.last_partition.as_ref().map_or(0, |(index, _)| index + step);
+                let keys = partitions.keys().get(first_index..)?;
+                keys.iter()
+                    .position(|listed_key| listed_key.as_ref() == key)
+                    .map(|index| first_index + index)
             }
         }
     }
 
-    fn row(&mut self, reader: &mut Reader<'_>, command: &ReadCommand) -> Result<PageItem> {
-        let position = self.page.share(reader.bytes_varint(usize::MAX)?);
+    fn read_row(&mut self, reader: &mut Reader<'_>, command: &ReadCommand) -> Result<PageItem> {
+        let position = self.page.slice_ref(reader.bytes_varint(usize::MAX)?);
         let slice = containing_slice(&position, command, true);
-        if slice.is_none() || !self.follows(&position, true) {
+        if slice.is_none() || !self.is_in_order(&position, true) {
             return Err(reader.error("row is out of order or outside the slices").into());
         }
-        let row = self.checked_row(reader)?;
-        if let Some(open_partition) = &mut self.open {
-            open_partition.last = Some((position.clone(), true));
+        let row = self.read_validated_row(reader)?;
+        if let Some(open_partition) = &mut self.open_partition {
+            open_partition.last_item = Some((position.clone(), true));
         }
         Ok(PageItem::Row { position, row })
     }
 
-    fn checked_row(&self, reader: &mut Reader<'_>) -> Result<Slice> {
+    fn read_validated_row(&self, reader: &mut Reader<'_>) -> Result<Slice> {
         let bytes = reader.bytes_varint(usize::MAX)?;
         let row = RowRef::parse(bytes)?;
         row.validate()?;
         if row.is_empty() {
             return Err(reader.error("empty row in page").into());
         }
-        Ok(self.page.share(bytes))
+        Ok(self.page.slice_ref(bytes))
     }
 
-    fn marker(
+    fn read_marker(
         &mut self,
         tag: u8,
         reader: &mut Reader<'_>,
         command: &ReadCommand,
     ) -> Result<PageItem> {
-        let position = self.page.share(reader.bytes_varint(usize::MAX)?);
+        let position = self.page.slice_ref(reader.bytes_varint(usize::MAX)?);
         let slice = containing_slice(&position, command, false);
-        if slice.is_none() || !self.follows(&position, false) {
+        if slice.is_none() || !self.is_in_order(&position, false) {
             return Err(reader.error("marker is out of order or outside the slices").into());
         }
-        let open = if tag == RANGE { read_deletion(reader)? } else { Deletion::NONE };
-        if let Some(open_partition) = &mut self.open {
-            if open_partition.range == open {
+        let open_deletion = if tag == RANGE { read_deletion(reader)? } else { Deletion::NONE };
+        if let Some(open_partition) = &mut self.open_partition {
+            if open_partition.open_deletion == open_deletion {
                 return Err(reader.error("marker does not change the range deletion").into());
             }
-            open_partition.range = open;
-            open_partition.last = Some((position.clone(), false));
+            open_partition.open_deletion = open_deletion;
+            open_partition.last_item = Some((position.clone(), false));
         }
-        Ok(PageItem::Marker { position, open })
+        Ok(PageItem::Marker { position, open_deletion })
     }
 
     /// Returns whether a row or marker at `position` may follow the last item.
-    fn follows(&self, position: &Slice, is_row: bool) -> bool {
-        let Some((last, last_is_row)) = self.open.as_ref().and_then(|open| open.last.as_ref())
+    fn is_in_order(&self, position: &Slice, is_row: bool) -> bool {
+        let Some((last, last_is_row)) =
+            self.open_partition.as_ref().and_then(|open| open.last_item.as_ref())
         else {
             return true;
         };
@@ -287,15 +301,17 @@ impl PageReader {
         }
     }
 
-    fn partition_end(&mut self, tag: u8, reader: &mut Reader<'_>) -> Result<PageItem> {
-        let open_partition = self.open.take().unwrap_or_default();
+    fn read_partition_end(&mut self, tag: u8, reader: &mut Reader<'_>) -> Result<PageItem> {
+        let open_partition = self.open_partition.take().unwrap_or_default();
         let progress = match tag {
-            PARTITION_END if open_partition.range.is_none() => PartitionProgress::Complete,
-            PARTITION_BEFORE_ROWS if open_partition.last.is_none() => PartitionProgress::BeforeRows,
+            PARTITION_END if open_partition.open_deletion.is_none() => PartitionProgress::Complete,
+            PARTITION_BEFORE_ROWS if open_partition.last_item.is_none() => {
+                PartitionProgress::BeforeRows
+            }
             PARTITION_STOPPED => {
-                let bound = self.page.share(reader.bytes_varint(usize::MAX)?);
+                let bound = self.page.slice_ref(reader.bytes_varint(usize::MAX)?);
                 let is_after_last =
-                    open_partition.last.as_ref().is_none_or(|(last, is_row)| {
+                    open_partition.last_item.as_ref().is_none_or(|(last, is_row)| {
                         match (self.reversed, is_row) {
                             (false, true) => bound > *last,
                             (false, false) => bound >= *last,
@@ -313,15 +329,15 @@ impl PageReader {
         Ok(PageItem::PartitionEnd(progress))
     }
 
-    fn finish(&mut self, tag: u8, reader: &Reader<'_>) -> Result<PageItem> {
+    fn read_page_end(&mut self, tag: u8, reader: &Reader<'_>) -> Result<PageItem> {
         if !reader.is_empty() {
             return Err(reader.error("trailing bytes in page").into());
         }
         let end = if tag == COMPLETE { PageEnd::Complete } else { PageEnd::Stopped };
         let made_progress = self.has_partition
-            && self.from.as_ref().is_none_or(|from| {
+            && self.resume_from.as_ref().is_none_or(|from| {
                 from.progress != self.progress
-                    || self.last.as_ref().map(|(_, key)| key) != Some(&from.key)
+                    || self.last_partition.as_ref().map(|(_, key)| key) != Some(&from.key)
             });
         if end == PageEnd::Stopped && !made_progress {
             return Err(reader.error("page stopped without making progress").into());

@@ -23,8 +23,8 @@ pub enum ReconcileStatus {
     Done,
     /// The sink returned `Flow::Stop`.
     Stopped,
-    /// These pages must be added before the read can continue, since data beyond the end of a
-    /// replica's page may change any row there.
+    /// These pages must be added before the read can continue, because a replica may hold data
+    /// beyond the end of its page that changes the following rows.
     NeedsPages(Vec<PageRequest>),
 }
 
@@ -43,9 +43,9 @@ pub struct PageRequest {
 impl PageRequest {
     /// Builds the command for the replica, with the limits of `base`.
     pub fn command(&self, base: &ReplicaCommand) -> ReplicaCommand {
-        let mut command = ReplicaCommand { from: self.from.clone(), ..base.clone() };
+        let mut command = ReplicaCommand { resume_from: self.from.clone(), ..base.clone() };
         if let Some(key) = &self.only_partition {
-            command.read.partitions = Partitions::One(key.clone());
+            command.read.partitions = Partitions::Single(key.clone());
         }
         command
     }
@@ -63,23 +63,23 @@ pub struct Reconciliation {
     output_columns: ColumnSet,
     /// One stream per replica, or a single shared one while all pages have been identical.
     streams: Vec<ReplicaStream>,
-    replicas: usize,
-    repairs: Vec<MutationBatcher>,
+    replica_count: usize,
+    repair_batchers: Vec<MutationBatcher>,
     current: Option<CurrentPartition>,
     /// The partition at which the read resumes, with the rows already emitted from it.
-    from: Option<PagingPosition>,
+    resume_from: Option<PagingPosition>,
     has_unfetched_differences: bool,
     is_finished: bool,
     merged: Vec<u8>,
-    live: LiveRowState,
+    live_row_state: LiveRowState,
 }
 
 /// The partition being merged.
 struct CurrentPartition {
     /// The merged header.
-    head: PartitionHeader,
+    header: PartitionHeader,
     /// Newest open range deletion, unless shadowed by the partition deletion.
-    open: Deletion,
+    open_deletion: Deletion,
 }
 
 /// The next item in the current partition, across all replicas.
@@ -91,63 +91,67 @@ enum NextItem {
 }
 
 impl Reconciliation {
-    /// Creates a reconciliation of `replicas` replicas that starts at `from`, or at the beginning.
-    /// Read repair mutations are limited to about `mutation_bytes_max` bytes.
+    /// Creates a reconciliation of `replica_count` replicas that starts at `from`, or at the
+    /// beginning. Read repair mutations are limited to about `mutation_bytes_max` bytes.
     pub fn new(
         command: ReadCommand,
         from: Option<PagingPosition>,
         keyspace: KeyspaceId,
-        replicas: usize,
+        replica_count: usize,
         mutation_bytes_max: usize,
     ) -> Reconciliation {
         let table = command.table;
-        let mutations = |_| MutationBatcher::new(keyspace, table, mutation_bytes_max);
+        let new_batcher = |_| MutationBatcher::new(keyspace, table, mutation_bytes_max);
         Reconciliation {
-            streams: (0..replicas.min(1)).map(|_| ReplicaStream::new(from.clone())).collect(),
-            replicas,
-            repairs: (0..replicas).map(mutations).collect(),
+            streams: (0..replica_count.min(1)).map(|_| ReplicaStream::new(from.clone())).collect(),
+            replica_count,
+            repair_batchers: (0..replica_count).map(new_batcher).collect(),
             output_columns: command.columns.clone(),
             command,
             current: None,
-            from,
+            resume_from: from,
             has_unfetched_differences: false,
             is_finished: false,
             merged: Vec::new(),
-            live: LiveRowState::default(),
+            live_row_state: LiveRowState::default(),
         }
     }
 
     /// Adds a replica's response to [`PageRequest::command`]. Errors from this method and from
     /// `run` identify the replica.
-    pub fn add(&mut self, replica: usize, page: impl Into<Slice>) -> Result<()> {
+    pub fn add_page(&mut self, replica: usize, page: impl Into<Slice>) -> Result<()> {
         let page = page.into();
         if let [shared] = self.streams.as_slice() {
             let shared = shared.clone();
-            self.streams.resize(self.replicas, shared);
+            self.streams.resize(self.replica_count, shared);
         }
-        let current =
-            self.current.as_ref().map(|current| (&current.head.key, self.live.partition_rows));
+        let current = self
+            .current
+            .as_ref()
+            .map(|current| (&current.header.key, self.live_row_state.partition_rows));
         let Some(stream) = self.streams.get_mut(replica) else {
             return Err(Error::invalid(format!("replica {replica} is not part of this read")));
         };
         stream
-            .add(page, &self.command, current)
+            .add_page(page, &self.command, current)
             .map_err(|error| with_replica_context(replica, error))
     }
 
     /// Adds one page for all replicas, which must all need the same page and be known to agree on
     /// it. Until a differing page is added, this costs the same as a single replica.
-    pub fn add_for_all(&mut self, page: &Slice) -> Result<()> {
-        let current =
-            self.current.as_ref().map(|current| (&current.head.key, self.live.partition_rows));
+    pub fn add_page_for_all(&mut self, page: &Slice) -> Result<()> {
+        let current = self
+            .current
+            .as_ref()
+            .map(|current| (&current.header.key, self.live_row_state.partition_rows));
         for (replica, stream) in self.streams.iter_mut().enumerate() {
-            let added = stream.add(page.clone(), &self.command, current);
-            added.map_err(|error| with_replica_context(replica, error))?;
+            let result = stream.add_page(page.clone(), &self.command, current);
+            result.map_err(|error| with_replica_context(replica, error))?;
         }
         Ok(())
     }
 
-    /// Expects the values of all columns in subsequent pages, so that read repairs are complete.
+    /// Switches to pages that contain the values of all columns, so that read repairs are complete.
     /// The sink still receives the original selection. Call only when every replica needs a page.
     pub fn request_all_columns(&mut self) {
         self.command.columns = ColumnSet::All;
@@ -179,11 +183,11 @@ impl Reconciliation {
     /// Takes the read repair mutations for the data emitted so far. Up-to-date replicas have none.
     pub fn take_read_repairs(&mut self) -> Result<Vec<ReadRepair>> {
         let mut repairs = Vec::new();
-        for (replica, mutations) in self.repairs.iter_mut().enumerate() {
+        for (replica, batcher) in self.repair_batchers.iter_mut().enumerate() {
             if self.current.is_none() {
-                mutations.end_partition()?;
+                batcher.end_partition()?;
             }
-            let finished = mutations.take();
+            let finished = batcher.take_finished();
             repairs.extend(finished.into_iter().map(|mutation| ReadRepair { replica, mutation }));
         }
         Ok(repairs)
@@ -193,7 +197,7 @@ impl Reconciliation {
     /// an oversized cell. Reading all columns fixes the former.
     pub fn is_read_repair_incomplete(&self) -> bool {
         self.has_unfetched_differences
-            || self.repairs.iter().any(|mutations| mutations.is_incomplete)
+            || self.repair_batchers.iter().any(|batcher| batcher.is_incomplete)
     }
 
     /// Enters the first partition found on any replica.
@@ -216,50 +220,56 @@ impl Reconciliation {
             return Ok(Some(self.page_requests(&stalled, None)));
         }
         let Some((_, key)) = first else { return Ok(Some(ReconcileStatus::Done)) };
-        let heads: Vec<Option<PartitionHeader>> =
-            self.streams.iter_mut().map(|stream| stream.enter(&key)).collect();
-        self.enter(key, &heads, sink)
+        let headers: Vec<Option<PartitionHeader>> =
+            self.streams.iter_mut().map(|stream| stream.enter_partition(&key)).collect();
+        self.enter_partition(key, &headers, sink)
     }
 
-    fn enter(
+    fn enter_partition(
         &mut self,
         key: PartitionKey,
-        heads: &[Option<PartitionHeader>],
+        headers: &[Option<PartitionHeader>],
         sink: &mut dyn Sink,
     ) -> Result<Option<ReconcileStatus>> {
-        let deletion_of =
-            |head: &Option<PartitionHeader>| head.as_ref().map_or(Deletion::NONE, |h| h.deletion);
-        let deletion = heads.iter().map(deletion_of).fold(Deletion::NONE, Deletion::newer);
-        for (head, repairs) in heads.iter().zip(&mut self.repairs) {
-            if deletion_of(head) != deletion {
-                repairs.partition_deletion(&key, deletion);
+        let deletion_of = |header: &Option<PartitionHeader>| {
+            header.as_ref().map_or(Deletion::NONE, |h| h.deletion)
+        };
+        let deletion = headers.iter().map(deletion_of).fold(Deletion::NONE, Deletion::newer);
+        for (header, batcher) in headers.iter().zip(&mut self.repair_batchers) {
+            if deletion_of(header) != deletion {
+                batcher.add_partition_deletion(&key, deletion);
             }
         }
-        let from = self.from.take_if(|from| from.key == key);
-        self.live.partition_rows = from.as_ref().map_or(0, |from| from.rows);
-        let static_row = self.static_row(&key, deletion, heads)?;
-        let head = PartitionHeader { key, deletion, static_row };
-        let flow = self.live_rows(sink).partition(&head, from.is_some())?;
-        self.apply_flow(flow, CurrentPartition { head, open: Deletion::NONE }, None, sink)
+        let from = self.resume_from.take_if(|from| from.key == key);
+        self.live_row_state.partition_rows = from.as_ref().map_or(0, |from| from.partition_rows);
+        let static_row = self.merge_static_rows(&key, deletion, headers)?;
+        let header = PartitionHeader { key, deletion, static_row };
+        let flow = self.live_rows(sink).partition(&header, from.is_some())?;
+        self.apply_flow(
+            flow,
+            CurrentPartition { header, open_deletion: Deletion::NONE },
+            None,
+            sink,
+        )
     }
 
     /// Returns the consumer that filters merged data into `sink`.
     fn live_rows<'a>(&'a mut self, sink: &'a mut dyn Sink) -> LiveRows<'a> {
-        let Reconciliation { live: state, command, output_columns: columns, .. } = self;
+        let Reconciliation { live_row_state: state, command, output_columns: columns, .. } = self;
         // Replicas omit the cells of dropped columns.
-        LiveRows { state, command, columns, dropped: const { &DroppedColumns::NONE }, sink }
+        LiveRows { state, command, columns, dropped_columns: const { &DroppedColumns::NONE }, sink }
     }
 
     /// Merges the versions of the static row and records their differences.
-    fn static_row(
+    fn merge_static_rows(
         &mut self,
         key: &PartitionKey,
         covering: Deletion,
-        heads: &[Option<PartitionHeader>],
+        headers: &[Option<PartitionHeader>],
     ) -> Result<Option<Slice>> {
-        let mut versions = Vec::with_capacity(heads.len());
-        for head in heads {
-            let row = head.as_ref().and_then(|head| head.static_row.as_ref());
+        let mut versions = Vec::with_capacity(headers.len());
+        for header in headers {
+            let row = header.as_ref().and_then(|header| header.static_row.as_ref());
             versions.push(row.map(|row| RowRef::parse(row)).transpose()?);
         }
         self.merged.clear();
@@ -268,8 +278,9 @@ impl Reconciliation {
         }
         let merged = RowRef::parse(&self.merged)?;
         let columns = &self.command.columns;
-        for (version, repairs) in versions.iter().zip(&mut self.repairs) {
-            self.has_unfetched_differences |= repairs.static_row(key, merged, *version, columns)?;
+        for (version, batcher) in versions.iter().zip(&mut self.repair_batchers) {
+            self.has_unfetched_differences |=
+                batcher.add_static_row(key, merged, *version, columns)?;
         }
         Ok(Some(Slice::copy(&self.merged)))
     }
@@ -287,11 +298,11 @@ impl Reconciliation {
                 Ok(Some(requests))
             }
             NextItem::Marker(position) => {
-                self.marker(&mut current, &position)?;
+                self.merge_markers(&mut current, &position)?;
                 self.current = Some(current);
                 Ok(None)
             }
-            NextItem::Row(position) => self.row(current, &position, sink),
+            NextItem::Row(position) => self.merge_row(current, &position, sink),
         }
     }
 
@@ -313,7 +324,9 @@ impl Reconciliation {
             };
             let order = match &first {
                 None => Ordering::Less,
-                Some((position, class)) => order(next, (position.as_ref(), *class), reversed),
+                Some((position, kind)) => {
+                    cmp_read_order(next, (position.as_ref(), *kind), reversed)
+                }
             };
             if order.is_lt() {
                 first = Some((next.0.cloned(), next.1));
@@ -336,12 +349,13 @@ impl Reconciliation {
         replicas: &[usize],
         current: Option<&CurrentPartition>,
     ) -> ReconcileStatus {
-        let current = current.map(|current| (&current.head.key, self.live.partition_rows));
+        let current =
+            current.map(|current| (&current.header.key, self.live_row_state.partition_rows));
         let requests_for = |&stream: &usize| {
-            let NeededPage { from, only_partition } =
+            let NeededPage { resume_from: from, only_partition } =
                 self.streams.get(stream)?.needed_page(current)?;
             let replica_range =
-                if self.streams.len() == 1 { 0..self.replicas } else { stream..stream + 1 };
+                if self.streams.len() == 1 { 0..self.replica_count } else { stream..stream + 1 };
             Some(replica_range.map(move |replica| PageRequest {
                 replica,
                 from: from.clone(),
@@ -352,28 +366,38 @@ impl Reconciliation {
     }
 
     /// Consumes all range tombstone markers at `position`.
-    fn marker(&mut self, current: &mut CurrentPartition, position: &Slice) -> Result<()> {
+    fn merge_markers(&mut self, current: &mut CurrentPartition, position: &Slice) -> Result<()> {
         for (replica, stream) in self.streams.iter_mut().enumerate() {
-            while let Some(StreamItem::Marker { position: at, open }) = stream.head()
-                && at == position
+            while let Some(StreamItem::Marker { position: item_position, open_deletion: open }) =
+                stream.head()
+                && item_position == position
             {
-                stream.open = *open;
+                stream.open_deletion = *open;
                 stream.take();
                 stream.peek(&self.command).map_err(|error| with_replica_context(replica, error))?;
             }
         }
-        let newest = self.streams.iter().map(|stream| stream.open);
+        let newest = self.streams.iter().map(|stream| stream.open_deletion);
         let newest = newest.fold(Deletion::NONE, Deletion::newer);
-        let is_shadowed = current.head.deletion.deletes(newest.timestamp);
-        current.open = if is_shadowed { Deletion::NONE } else { newest };
-        for (stream, repairs) in self.streams.iter().zip(&mut self.repairs) {
-            let missing = if stream.open == current.open { Deletion::NONE } else { current.open };
-            repairs.range(&current.head.key, position, missing, self.command.reversed);
+        let is_shadowed = current.header.deletion.deletes(newest.timestamp);
+        current.open_deletion = if is_shadowed { Deletion::NONE } else { newest };
+        for (stream, batcher) in self.streams.iter().zip(&mut self.repair_batchers) {
+            let missing_deletion = if stream.open_deletion == current.open_deletion {
+                Deletion::NONE
+            } else {
+                current.open_deletion
+            };
+            batcher.set_range_deletion(
+                &current.header.key,
+                position,
+                missing_deletion,
+                self.command.reversed,
+            );
         }
         Ok(())
     }
 
-    fn row(
+    fn merge_row(
         &mut self,
         current: CurrentPartition,
         position: &Slice,
@@ -381,17 +405,25 @@ impl Reconciliation {
     ) -> Result<Option<ReconcileStatus>> {
         let mut rows: Vec<Option<Slice>> = Vec::with_capacity(self.streams.len());
         for stream in &mut self.streams {
-            let is_here = matches!(stream.head(), Some(StreamItem::Row { position: at, .. }) if at == position);
-            rows.push(match is_here.then(|| stream.take()).flatten() {
+            let has_row = matches!(
+                stream.head(),
+                Some(StreamItem::Row { position: head, .. }) if head == position
+            );
+            rows.push(match has_row.then(|| stream.take()).flatten() {
                 Some(StreamItem::Row { row, .. }) => Some(row),
                 _ => None,
             });
         }
         let mut versions = Vec::with_capacity(rows.len());
-        for row in &rows {
-            versions.push(row.as_ref().map(|row| RowRef::parse(row)).transpose()?);
+        for has_unfetched in &rows {
+            versions.push(
+                has_unfetched
+                    .as_ref()
+                    .map(|has_unfetched| RowRef::parse(has_unfetched))
+                    .transpose()?,
+            );
         }
-        let covering = current.head.deletion.newer(current.open);
+        let covering = current.header.deletion.newer(current.open_deletion);
         let mut buffer = std::mem::take(&mut self.merged);
         buffer.clear();
         if !merge_versions(&versions, covering, &mut buffer)? {
@@ -400,14 +432,15 @@ impl Reconciliation {
         }
         let merged = RowRef::parse(&buffer)?;
         let columns = &self.command.columns;
-        for (version, repairs) in versions.iter().zip(&mut self.repairs) {
+        for (version, batcher) in versions.iter().zip(&mut self.repair_batchers) {
             if version.is_none_or(|local| local.bytes() != merged.bytes()) {
-                let row = repairs.row(&current.head.key, position, merged, *version, columns)?;
-                self.has_unfetched_differences |= row;
+                let has_unfetched =
+                    batcher.add_row(&current.header.key, position, merged, *version, columns)?;
+                self.has_unfetched_differences |= has_unfetched;
             }
         }
-        let row = UnfilteredRow { position, row: merged, covering, is_last: false };
-        let flow = self.live_rows(sink).row(&current.head, row)?;
+        let has_unfetched = UnfilteredRow { position, row: merged, covering, is_last: false };
+        let flow = self.live_rows(sink).row(&current.header, has_unfetched)?;
         self.merged = buffer;
         self.apply_flow(flow, current, Some(position), sink)
     }
@@ -426,11 +459,11 @@ impl Reconciliation {
         }
         let reversed = self.command.reversed;
         let merged_to = last_row.map(|position| PartitionProgress::after_row(position, reversed));
-        for repairs in &mut self.repairs {
+        for batcher in &mut self.repair_batchers {
             if let Some(PartitionProgress::UpTo(bound)) = &merged_to {
-                repairs.range(&current.head.key, bound, Deletion::NONE, reversed);
+                batcher.set_range_deletion(&current.header.key, bound, Deletion::NONE, reversed);
             }
-            repairs.end_partition()?;
+            batcher.end_partition()?;
         }
         if flow == Flow::Stop {
             return Ok(Some(ReconcileStatus::Stopped));
@@ -440,7 +473,7 @@ impl Reconciliation {
                 .skip_partition(&self.command)
                 .map_err(|error| with_replica_context(replica, error))?;
         }
-        let flow = self.live_rows(sink).end_partition(&current.head);
+        let flow = self.live_rows(sink).end_partition(&current.header);
         Ok((flow == Flow::Stop).then_some(ReconcileStatus::Stopped))
     }
 }
@@ -454,7 +487,7 @@ fn merge_versions(
     let mut rows: Vec<RowRef<'_>> = Vec::with_capacity(versions.len());
     for row in versions.iter().flatten() {
         // Identical versions need no merging.
-        if rows.iter().all(|other| other.bytes() != row.bytes()) {
+        if rows.iter().all(|existing| existing.bytes() != row.bytes()) {
             rows.push(*row);
         }
     }
@@ -490,16 +523,16 @@ impl ItemKind {
 }
 
 /// Compares two items in read order. An item without a position comes first.
-fn order(
-    (a, a_class): (Option<&Slice>, ItemKind),
-    (b, b_class): (Option<&Slice>, ItemKind),
+fn cmp_read_order(
+    (a, a_kind): (Option<&Slice>, ItemKind),
+    (b, b_kind): (Option<&Slice>, ItemKind),
     reversed: bool,
 ) -> Ordering {
-    let positions = match (a, b) {
+    let position_order = match (a, b) {
         (Some(a), Some(b)) if reversed => b.cmp(a),
         _ => a.cmp(&b),
     };
-    positions.then_with(|| a_class.rank(reversed).cmp(&b_class.rank(reversed)))
+    position_order.then_with(|| a_kind.rank(reversed).cmp(&b_kind.rank(reversed)))
 }
 
 fn with_replica_context(replica: usize, error: Error) -> Error {

@@ -46,13 +46,13 @@ impl ReplicaRead {
     /// Creates a read for `command`.
     pub fn new(mut command: ReplicaCommand) -> ReplicaRead {
         let mut progress = PageProgress::default();
-        let iterator = match command.from.take() {
+        let iterator = match command.resume_from.take() {
             None => UnfilteredIterator::default(),
-            Some(from) if from.rows >= command.read.rows_per_partition_max => {
+            Some(from) if from.partition_rows >= command.read.rows_per_partition_max => {
                 UnfilteredIterator::resume(from.key, PartitionProgress::Complete)
             }
             Some(from) => {
-                progress.partition_rows = from.rows;
+                progress.partition_rows = from.partition_rows;
                 UnfilteredIterator::resume(from.key, from.progress)
             }
         };
@@ -124,9 +124,9 @@ impl ReplicaRead {
         let PageState::Writing(writer) = page else {
             return Err(Error::invalid("replica read resumed after it ended"));
         };
-        let read_to = PartitionProgress::Complete;
+        let partition_progress = PartitionProgress::Complete;
         let rows_before = progress.live_rows;
-        let mut consumer = PageConsumer { command, writer, progress, read_to };
+        let mut consumer = PageConsumer { command, writer, progress, partition_progress };
         let outcome = iterator.run(&view, &command.read, &mut consumer, budget, context);
         context.metrics.read_rows.add(consumer.progress.live_rows - rows_before);
         match &outcome {
@@ -144,25 +144,25 @@ struct PageConsumer<'a> {
     command: &'a ReplicaCommand,
     writer: &'a mut PageWriter,
     progress: &'a mut PageProgress,
-    /// How far the current partition has been read when it ends.
-    read_to: PartitionProgress,
+    /// The part of the current partition that has been read, reported when the partition ends.
+    partition_progress: PartitionProgress,
 }
 
 impl PageConsumer<'_> {
-    fn end_partition_at(&mut self, read_to: PartitionProgress) -> Flow {
-        self.read_to = read_to;
+    fn end_partition_at(&mut self, partition_progress: PartitionProgress) -> Flow {
+        self.partition_progress = partition_progress;
         Flow::NextPartition
     }
 }
 
 impl Consumer for PageConsumer<'_> {
-    fn partition(&mut self, head: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
+    fn partition(&mut self, header: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
         let (progress, read) = (&mut *self.progress, &self.command.read);
         if !is_resumed {
             progress.partition_rows = 0;
         }
-        let stats = self.writer.partition(head, self.command)?;
-        progress.tombstones += u64::from(!head.deletion.is_none()) + u64::from(stats.tombstones);
+        let stats = self.writer.begin_partition(header, self.command)?;
+        progress.tombstones += u64::from(!header.deletion.is_none()) + u64::from(stats.tombstones);
         progress.is_static_only = stats.exists && !is_resumed;
         Ok(match progress.is_static_only && read.distinct {
             true if read.slices.is_empty() => Flow::NextPartition,
@@ -171,46 +171,51 @@ impl Consumer for PageConsumer<'_> {
         })
     }
 
-    fn row(&mut self, head: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow> {
+    fn row(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow> {
         let (progress, read) = (&mut *self.progress, &self.command.read);
-        let stats = self.writer.row(&head.key, row.position, row.row, self.command)?;
+        let stats = self.writer.write_row(&header.key, row.position, row.row, self.command)?;
         progress.tombstones += u64::from(stats.tombstones);
         if stats.exists {
             progress.partition_rows = progress.partition_rows.saturating_add(1);
             progress.is_static_only = false;
-            self.writer.rows += 1;
+            self.writer.live_rows += 1;
             progress.live_rows += 1;
         }
         let is_limit_reached = stats.exists
             && (read.distinct || progress.partition_rows >= read.rows_per_partition_max);
         if is_limit_reached || stats.is_non_empty && self.writer.is_full(self.command) {
-            let read_to = PartitionProgress::after_row(row.position, read.reversed);
-            return Ok(self.end_partition_at(read_to));
+            let partition_progress = PartitionProgress::after_row(row.position, read.reversed);
+            return Ok(self.end_partition_at(partition_progress));
         }
         Ok(Flow::Continue)
     }
 
-    fn marker(&mut self, head: &PartitionHeader, position: &[u8], open: Deletion) -> Flow {
+    fn marker(
+        &mut self,
+        header: &PartitionHeader,
+        position: &[u8],
+        open_deletion: Deletion,
+    ) -> Flow {
         self.progress.tombstones += 1;
-        if self.writer.marker(&head.key, position, open, self.command) {
+        if self.writer.write_marker(&header.key, position, open_deletion, self.command) {
             return self.end_partition_at(PartitionProgress::UpTo(Slice::copy(position)));
         }
         Flow::Continue
     }
 
     /// Ends the partition, and the page if it is full.
-    fn end_partition(&mut self, head: &PartitionHeader) -> Flow {
-        let progress = std::mem::replace(&mut self.read_to, PartitionProgress::Complete);
+    fn end_partition(&mut self, header: &PartitionHeader) -> Flow {
+        let progress = std::mem::replace(&mut self.partition_progress, PartitionProgress::Complete);
         let is_written = self.writer.is_partition_started();
         self.writer.end_partition(&progress);
-        self.writer.rows += u64::from(self.progress.is_static_only);
-        let is_last = matches!(self.command.read.partitions, Partitions::One(_))
+        self.writer.live_rows += u64::from(self.progress.is_static_only);
+        let is_last = matches!(self.command.read.partitions, Partitions::Single(_))
             && progress == PartitionProgress::Complete;
         if !is_written || is_last || !self.writer.is_full(self.command) {
             return Flow::Continue;
         }
-        let (key, rows) = (head.key.clone(), self.progress.partition_rows);
-        self.progress.stopped_at = Some(PagingPosition { key, progress, rows });
+        let (key, rows) = (header.key.clone(), self.progress.partition_rows);
+        self.progress.stopped_at = Some(PagingPosition { key, progress, partition_rows: rows });
         Flow::Stop
     }
 

@@ -29,39 +29,44 @@ pub fn page_mutations(
         ));
     }
     let mut reader = PageReader::new(page, command, from)?;
-    let mut out = MutationBatcher::new(keyspace, command.table, bytes_max);
+    let mut batcher = MutationBatcher::new(keyspace, command.table, bytes_max);
     let mut partition: Option<PartitionKey> = None;
     loop {
         let item = reader.next(command)?;
         match (item, &partition) {
-            (PageItem::Partition(head), _) => {
-                if !head.deletion.is_none() {
-                    out.partition_deletion(&head.key, head.deletion);
+            (PageItem::Partition(header), _) => {
+                if !header.deletion.is_none() {
+                    batcher.add_partition_deletion(&header.key, header.deletion);
                 }
-                if let Some(row) = &head.static_row {
-                    out.static_row(&head.key, RowRef::parse(row)?, None, &ColumnSet::All)?;
+                if let Some(row) = &header.static_row {
+                    batcher.add_static_row(
+                        &header.key,
+                        RowRef::parse(row)?,
+                        None,
+                        &ColumnSet::All,
+                    )?;
                 }
-                partition = Some(head.key);
+                partition = Some(header.key);
             }
             (PageItem::Row { position, row }, Some(key)) => {
-                out.row(key, &position, RowRef::parse(&row)?, None, &ColumnSet::All)?;
+                batcher.add_row(key, &position, RowRef::parse(&row)?, None, &ColumnSet::All)?;
             }
-            (PageItem::Marker { position, open }, Some(key)) => {
-                out.range(key, &position, open, command.reversed);
+            (PageItem::Marker { position, open_deletion }, Some(key)) => {
+                batcher.set_range_deletion(key, &position, open_deletion, command.reversed);
             }
             (PageItem::PartitionEnd(progress), Some(key)) => {
                 if let PartitionProgress::UpTo(bound) = progress {
-                    out.range(key, &bound, Deletion::NONE, command.reversed);
+                    batcher.set_range_deletion(key, &bound, Deletion::NONE, command.reversed);
                 }
-                out.end_partition()?;
+                batcher.end_partition()?;
                 partition = None;
             }
             (PageItem::End(_), None) => {
-                if out.is_incomplete {
+                if batcher.is_incomplete {
                     let message = "a cell in the page exceeds the maximum mutation size";
                     return Err(Error::new(ErrorKind::TooLarge, message));
                 }
-                return Ok((out.take(), reader.stopped_at()));
+                return Ok((batcher.take_finished(), reader.stopped_at()));
             }
             _ => return Err(Error::corrupt("page has an item outside a partition")),
         }

@@ -20,19 +20,19 @@ pub(super) struct PageWriter {
     out: Vec<u8>,
     /// Tombstones with an earlier local deletion time are past their grace period.
     gc_before: i64,
-    dropped: DroppedColumns,
+    dropped_columns: DroppedColumns,
     /// Whether the current partition's header has been written.
     is_partition_started: bool,
     /// The partition deletion in the sources, even if it is purgeable.
     partition_deletion: Deletion,
     /// The open range deletion in the sources, unless shadowed by the partition deletion.
-    open: Deletion,
+    open_deletion: Deletion,
     /// The open range deletion as written to the page.
-    written: Deletion,
+    written_deletion: Deletion,
     /// Rows and markers written for this partition.
-    items: u64,
+    item_count: u64,
     /// Live rows, plus partitions with only a live static row.
-    pub(super) rows: u64,
+    pub(super) live_rows: u64,
     scratch: Vec<u8>,
 }
 
@@ -40,26 +40,26 @@ impl PageWriter {
     pub(super) fn new(
         command: &ReplicaCommand,
         gc_grace_seconds: i64,
-        dropped: &DroppedColumns,
+        dropped_columns: &DroppedColumns,
     ) -> PageWriter {
         let mut out = Vec::with_capacity(PAGE_BYTES_TYPICAL.min(command.bytes_max));
         out.put_u8(PAGE_VERSION);
         out.put_varint(u64::from(command.read.table.0));
         out.put_u8(if command.read.reversed { REVERSED } else { 0 });
-        let (gc_before, dropped) = match command.keeps_purgeable {
-            true => (i64::MIN, dropped.purgeable()),
-            false => (command.read.now.saturating_sub(gc_grace_seconds), dropped.clone()),
+        let (gc_before, dropped_columns) = match command.keeps_purgeable {
+            true => (i64::MIN, dropped_columns.purgeable()),
+            false => (command.read.now.saturating_sub(gc_grace_seconds), dropped_columns.clone()),
         };
         PageWriter {
             out,
             gc_before,
-            dropped,
+            dropped_columns,
             is_partition_started: false,
             partition_deletion: Deletion::NONE,
-            open: Deletion::NONE,
-            written: Deletion::NONE,
-            items: 0,
-            rows: 0,
+            open_deletion: Deletion::NONE,
+            written_deletion: Deletion::NONE,
+            item_count: 0,
+            live_rows: 0,
             scratch: Vec::new(),
         }
     }
@@ -69,7 +69,7 @@ impl PageWriter {
     /// Call only right after writing an item, so that no page is empty and omitted data does not
     /// affect page boundaries.
     pub(super) fn is_full(&self, command: &ReplicaCommand) -> bool {
-        self.out.len() >= command.bytes_max || self.rows >= command.rows_max
+        self.out.len() >= command.bytes_max || self.live_rows >= command.rows_max
     }
 
     pub(super) fn is_partition_started(&self) -> bool {
@@ -78,71 +78,76 @@ impl PageWriter {
 
     /// Starts a partition and returns the stats of its static row. The header is deferred until
     /// there is something to write.
-    pub(super) fn partition(
+    pub(super) fn begin_partition(
         &mut self,
-        head: &PartitionHeader,
+        header: &PartitionHeader,
         command: &ReplicaCommand,
     ) -> Result<CanonicalRowStats> {
         self.is_partition_started = false;
-        self.items = 0;
-        self.partition_deletion = head.deletion;
-        self.open = Deletion::NONE;
-        self.written = Deletion::NONE;
+        self.item_count = 0;
+        self.partition_deletion = header.deletion;
+        self.open_deletion = Deletion::NONE;
+        self.written_deletion = Deletion::NONE;
         let mut stats = CanonicalRowStats::default();
         let mut row = std::mem::take(&mut self.scratch);
         row.clear();
-        if let Some(static_row) = &head.static_row {
-            stats = self.canonical(RowRef::parse(static_row)?, head.deletion, command, &mut row)?;
+        if let Some(static_row) = &header.static_row {
+            stats = self.canonicalize_row(
+                RowRef::parse(static_row)?,
+                header.deletion,
+                command,
+                &mut row,
+            )?;
         }
-        let deletion = self.unless_purgeable(head.deletion);
+        let deletion = self.unless_purgeable(header.deletion);
         if stats.is_non_empty || !deletion.is_none() {
-            self.start_partition(&head.key, deletion, stats.is_non_empty.then_some(&row));
+            self.write_partition_header(&header.key, deletion, stats.is_non_empty.then_some(&row));
         }
         self.scratch = row;
         Ok(stats)
     }
 
     /// Writes the canonical form of the row at `position`, unless it is empty.
-    pub(super) fn row(
+    pub(super) fn write_row(
         &mut self,
         key: &PartitionKey,
         position: &[u8],
         row: RowRef<'_>,
         command: &ReplicaCommand,
     ) -> Result<CanonicalRowStats> {
-        let mut canonical = std::mem::take(&mut self.scratch);
-        canonical.clear();
-        let covering = self.partition_deletion.newer(self.open);
-        let stats = self.canonical(row, covering, command, &mut canonical)?;
+        let mut canonical_bytes = std::mem::take(&mut self.scratch);
+        canonical_bytes.clear();
+        let covering = self.partition_deletion.newer(self.open_deletion);
+        let stats = self.canonicalize_row(row, covering, command, &mut canonical_bytes)?;
         if stats.is_non_empty {
             self.start_item(key);
             self.out.put_u8(ROW);
             self.out.put_bytes_varint(position);
-            self.out.put_bytes_varint(&canonical);
+            self.out.put_bytes_varint(&canonical_bytes);
         }
-        self.scratch = canonical;
+        self.scratch = canonical_bytes;
         Ok(stats)
     }
 
-    /// Sets the open range deletion from `position` onwards, in read order. Returns `true`,
-    /// changing nothing, if that needs a marker but the page is full and must end here.
-    pub(super) fn marker(
+    /// Sets the open range deletion from `position` onwards, in read order. If that requires a
+    /// marker but the page is full, writes nothing and returns `true`; the page must then end here.
+    pub(super) fn write_marker(
         &mut self,
         key: &PartitionKey,
         position: &[u8],
-        open: Deletion,
+        open_deletion: Deletion,
         command: &ReplicaCommand,
     ) -> bool {
-        let is_shadowed = self.partition_deletion.deletes(open.timestamp);
-        let open = if is_shadowed { Deletion::NONE } else { open };
-        let retained = self.unless_purgeable(open);
-        let is_change = retained != self.written;
-        if is_change && self.items > 0 && self.is_full(command) {
+        let is_shadowed = self.partition_deletion.deletes(open_deletion.timestamp);
+        let open_deletion = if is_shadowed { Deletion::NONE } else { open_deletion };
+        let retained = self.unless_purgeable(open_deletion);
+        let is_change = retained != self.written_deletion;
+        if is_change && self.item_count > 0 && self.is_full(command) {
             return true;
         }
-        self.open = open;
+        self.open_deletion = open_deletion;
         if is_change {
-            self.written = retained;
+            self.written_deletion = retained;
             self.start_item(key);
             self.out.put_u8(if retained.is_none() { RANGE_END } else { RANGE });
             self.out.put_bytes_varint(position);
@@ -174,7 +179,7 @@ impl PageWriter {
         std::mem::take(&mut self.out)
     }
 
-    fn canonical(
+    fn canonicalize_row(
         &self,
         row: RowRef<'_>,
         covering: Deletion,
@@ -182,7 +187,7 @@ impl PageWriter {
         out: &mut Vec<u8>,
     ) -> Result<CanonicalRowStats> {
         let (now, columns) = (command.read.now, &command.read.columns);
-        canonical_row(row, covering, now, self.gc_before, columns, &self.dropped, out)
+        canonical_row(row, covering, now, self.gc_before, columns, &self.dropped_columns, out)
     }
 
     fn unless_purgeable(&self, deletion: Deletion) -> Deletion {
@@ -191,13 +196,13 @@ impl PageWriter {
     }
 
     fn start_item(&mut self, key: &PartitionKey) {
-        self.items += 1;
+        self.item_count += 1;
         if !self.is_partition_started {
-            self.start_partition(key, Deletion::NONE, None);
+            self.write_partition_header(key, Deletion::NONE, None);
         }
     }
 
-    fn start_partition(
+    fn write_partition_header(
         &mut self,
         key: &PartitionKey,
         deletion: Deletion,

@@ -19,7 +19,8 @@ pub enum ReadStop {
 }
 
 impl ReadStop {
-    /// Converts to an error, for blocking callers, to which a missing block is also a failure.
+    /// Converts this into an error. Intended for blocking callers, which treat a missing block as a
+    /// failure.
     pub fn into_error(self, table: &SsTable) -> Error {
         match self {
             ReadStop::Error(error) => error,
@@ -83,9 +84,9 @@ impl BlockAccess for CacheAccess<'_> {
         if let Some(cached) = self.cache.get(block) {
             return Ok(cached);
         }
-        let read = table.try_read_block(block)?.ok_or(ReadStop::Missing(block))?;
-        self.cache.insert(block, read.clone());
-        Ok(read)
+        let loaded_block = table.try_read_block(block)?.ok_or(ReadStop::Missing(block))?;
+        self.cache.insert(block, loaded_block.clone());
+        Ok(loaded_block)
     }
 }
 

@@ -18,15 +18,15 @@ use crate::error::Error;
 const READAHEAD_BYTES_MAX: u64 = 1 << 20;
 
 /// A pinned index block.
-struct Leaf {
-    number: usize,
+struct PinnedIndexBlock {
+    leaf_index: usize,
     block_ref: BlockRef,
     block: Arc<Block>,
 }
 
 /// A pinned data block and its position in the index.
 pub(super) struct CurrentBlock {
-    leaf: Leaf,
+    leaf: PinnedIndexBlock,
     entry: usize,
     pub block_ref: BlockRef,
     pub data: Arc<Block>,
@@ -38,7 +38,7 @@ pub(super) struct CurrentBlock {
 pub(super) struct BlockCursor {
     pub table: Arc<SsTable>,
     /// The most recently used index block, if it differs from that of `current`.
-    leaf: Option<Leaf>,
+    leaf: Option<PinnedIndexBlock>,
     pub current: Option<CurrentBlock>,
     separator: Vec<u8>,
 }
@@ -49,21 +49,32 @@ impl BlockCursor {
     }
 
     /// Adds the file location to an error from decoding a block.
-    pub(super) fn error(&self, block_ref: BlockRef, error: CodecError) -> ReadStop {
-        ReadStop::Error(self.table.block_error(block_ref, error))
+    pub(super) fn corruption_error(
+        &self,
+        block_ref: BlockRef,
+        corruption_error: CodecError,
+    ) -> ReadStop {
+        ReadStop::Error(self.table.block_error(block_ref, corruption_error))
     }
 
-    /// Returns the index block `number`, loading and pinning it if necessary.
-    fn leaf(&mut self, access: &dyn BlockAccess, number: usize) -> Result<&Leaf, ReadStop> {
-        let is_target = |leaf: &Leaf| leaf.number == number;
+    /// Returns the index block at `leaf_index`, loading and pinning it if necessary.
+    fn load_leaf(
+        &mut self,
+        access: &dyn BlockAccess,
+        leaf_index: usize,
+    ) -> Result<&PinnedIndexBlock, ReadStop> {
+        let is_target = |leaf: &PinnedIndexBlock| leaf.leaf_index == leaf_index;
         let is_current = self.current.as_ref().is_some_and(|position| is_target(&position.leaf));
         if !is_current && !self.leaf.as_ref().is_some_and(is_target) {
-            let entry = self.table.top_index().entry(number);
+            let entry = self.table.top_index().entry(leaf_index);
             let entry =
                 entry.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry"))?;
             let block_ref = self.table.block_ref(entry.offset, entry.stored_len);
-            self.leaf =
-                Some(Leaf { number, block_ref, block: access.block(&self.table, block_ref)? });
+            self.leaf = Some(PinnedIndexBlock {
+                leaf_index,
+                block_ref,
+                block: access.block(&self.table, block_ref)?,
+            });
         }
         let pinned = if is_current {
             self.current.as_ref().map(|position| &position.leaf)
@@ -80,24 +91,24 @@ impl BlockCursor {
         access: &dyn BlockAccess,
         target: &[u8],
     ) -> Result<bool, ReadStop> {
-        let top = self.table.top_index();
-        if top.count() == 0 {
+        let top_index = self.table.top_index();
+        if top_index.count() == 0 {
             return Ok(false);
         }
-        let number = top.search(target);
-        let leaf = self.leaf(access, number)?;
+        let leaf_index = top_index.search(target);
+        let leaf = self.load_leaf(access, leaf_index)?;
         let block_ref = leaf.block_ref;
         let location = leaf.block.index().and_then(|index| index.search(target));
-        let (entry, location) = location.map_err(|e| self.error(block_ref, e))?;
-        self.enter(access, number, entry, location)?;
+        let (entry, location) = location.map_err(|e| self.corruption_error(block_ref, e))?;
+        self.enter_block(access, leaf_index, entry, location)?;
         Ok(true)
     }
 
     /// Moves to a data block of a pinned index block.
-    fn enter(
+    fn enter_block(
         &mut self,
         access: &dyn BlockAccess,
-        number: usize,
+        leaf_index: usize,
         entry: usize,
         location: IndexEntry,
     ) -> Result<(), ReadStop> {
@@ -106,9 +117,10 @@ impl BlockCursor {
             return Ok(());
         }
         let data = access.block(&self.table, block_ref)?;
-        data.data().map_err(|e| self.error(block_ref, e))?;
-        let old = self.current.take().map(|position| position.leaf);
-        let leaf = old.filter(|leaf| leaf.number == number).or_else(|| self.leaf.take());
+        data.data().map_err(|e| self.corruption_error(block_ref, e))?;
+        let previous_leaf = self.current.take().map(|position| position.leaf);
+        let leaf =
+            previous_leaf.filter(|leaf| leaf.leaf_index == leaf_index).or_else(|| self.leaf.take());
         let leaf = leaf.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry"))?;
         self.current =
             Some(CurrentBlock { leaf, entry, block_ref, data, rows_before: location.rows_before });
@@ -120,22 +132,22 @@ impl BlockCursor {
     pub(super) fn readahead(&self, block: BlockRef, forward: bool, count: usize) -> Vec<BlockRef> {
         let leaves = self.leaf.iter().chain(self.current.as_ref().map(|position| &position.leaf));
         for index in leaves.filter_map(|leaf| leaf.block.index().ok()) {
-            let Some(first) = index.find_offset(block.offset) else {
+            let Some(is_first) = index.find_offset(block.offset) else {
                 continue;
             };
             let steps = 0..count.min(index.count());
-            let numbers = steps.map_while(|step| match forward {
-                true => Some(first + step).filter(|number| *number < index.count()),
-                false => first.checked_sub(step),
+            let entry_indexes = steps.map_while(|step| match forward {
+                true => Some(is_first + step).filter(|leaf_index| *leaf_index < index.count()),
+                false => is_first.checked_sub(step),
             });
-            let locations = numbers.map_while(|number| index.location(number).ok());
+            let locations = entry_indexes.map_while(|leaf_index| index.location(leaf_index).ok());
             let mut bytes = 0;
-            let bounded = locations.take_while(|position| {
-                let first = bytes == 0;
+            let within_byte_limit = locations.take_while(|position| {
+                let is_first = bytes == 0;
                 bytes += u64::from(position.stored_len);
-                first || bytes <= READAHEAD_BYTES_MAX
+                is_first || bytes <= READAHEAD_BYTES_MAX
             });
-            return bounded
+            return within_byte_limit
                 .map(|position| self.table.block_ref(position.offset, position.stored_len))
                 .collect();
         }
@@ -147,15 +159,22 @@ impl BlockCursor {
         let Some(position) = &self.current else {
             return Ok(None);
         };
-        let number = position.leaf.number;
-        let index =
-            position.leaf.block.index().map_err(|e| self.error(position.leaf.block_ref, e))?;
+        let leaf_index = position.leaf.leaf_index;
+        let index = position
+            .leaf
+            .block
+            .index()
+            .map_err(|e| self.corruption_error(position.leaf.block_ref, e))?;
         Ok(match forward {
-            true if position.entry + 1 < index.count() => Some((number, Some(position.entry + 1))),
-            true if number + 1 < self.table.top_index().count() => Some((number + 1, Some(0))),
-            false if position.entry > 0 => Some((number, Some(position.entry - 1))),
+            true if position.entry + 1 < index.count() => {
+                Some((leaf_index, Some(position.entry + 1)))
+            }
+            true if leaf_index + 1 < self.table.top_index().count() => {
+                Some((leaf_index + 1, Some(0)))
+            }
+            false if position.entry > 0 => Some((leaf_index, Some(position.entry - 1))),
             // `None` selects the last entry of the previous index block.
-            false if number > 0 => Some((number - 1, None)),
+            false if leaf_index > 0 => Some((leaf_index - 1, None)),
             _ => None,
         })
     }
@@ -166,56 +185,60 @@ impl BlockCursor {
         access: &dyn BlockAccess,
         forward: bool,
     ) -> Result<bool, ReadStop> {
-        let Some((number, entry)) = self.neighbor(forward)? else {
+        let Some((leaf_index, entry)) = self.neighbor(forward)? else {
             return Ok(false);
         };
-        let leaf = self.leaf(access, number)?;
+        let leaf = self.load_leaf(access, leaf_index)?;
         let block_ref = leaf.block_ref;
         let location = leaf.block.index().and_then(|index| {
             let entry = entry.unwrap_or(index.count().saturating_sub(1));
             Ok((entry, index.location(entry)?))
         });
-        let (entry, location) = location.map_err(|e| self.error(block_ref, e))?;
-        self.enter(access, number, entry, location)?;
+        let (entry, location) = location.map_err(|e| self.corruption_error(block_ref, e))?;
+        self.enter_block(access, leaf_index, entry, location)?;
         Ok(true)
     }
 
     /// Compares the current block's separator with `target`. The block's entries sort at or after
     /// the separator, and all earlier entries before it.
-    pub(super) fn compare_start(&mut self, target: &[u8]) -> Result<Ordering, ReadStop> {
+    pub(super) fn compare_current_separator(
+        &mut self,
+        target: &[u8],
+    ) -> Result<Ordering, ReadStop> {
         match &self.current {
             None => Ok(Ordering::Less),
             Some(position) => {
-                let (number, entry) = (position.leaf.number, position.entry);
-                self.compare(number, entry, target)
+                let (leaf_index, entry) = (position.leaf.leaf_index, position.entry);
+                self.compare_separator(leaf_index, entry, target)
             }
         }
     }
 
-    /// Like `compare_start`, for the next data block. Returns `Greater` if there is none.
-    pub(super) fn compare_next(&mut self, target: &[u8]) -> Result<Ordering, ReadStop> {
+    /// Like `compare_current_separator`, for the next data block. Returns `Greater` if there is
+    /// none.
+    pub(super) fn compare_next_separator(&mut self, target: &[u8]) -> Result<Ordering, ReadStop> {
         match self.neighbor(true)? {
-            Some((number, Some(entry))) => self.compare(number, entry, target),
+            Some((leaf_index, Some(entry))) => self.compare_separator(leaf_index, entry, target),
             _ => Ok(Ordering::Greater),
         }
     }
 
-    fn compare(
+    fn compare_separator(
         &mut self,
-        number: usize,
+        leaf_index: usize,
         entry: usize,
         target: &[u8],
     ) -> Result<Ordering, ReadStop> {
         // An index block's first separator is also in the top-level index.
         if entry == 0 {
-            return Ok(self.table.top_index().separator(number).cmp(target));
+            return Ok(self.table.top_index().separator(leaf_index).cmp(target));
         }
         let Some(leaf) = self.current.as_ref().map(|position| &position.leaf) else {
             return Ok(Ordering::Less);
         };
-        debug_assert_eq!(leaf.number, number);
-        let read = leaf.block.index().and_then(|index| index.entry(entry, &mut self.separator));
-        read.map_err(|e| self.error(leaf.block_ref, e))?;
+        debug_assert_eq!(leaf.leaf_index, leaf_index);
+        let result = leaf.block.index().and_then(|index| index.entry(entry, &mut self.separator));
+        result.map_err(|e| self.corruption_error(leaf.block_ref, e))?;
         Ok(self.separator.as_slice().cmp(target))
     }
 }

@@ -77,7 +77,7 @@ impl BlockCache {
     }
 
     /// Returns the number of cached blocks.
-    pub fn blocks(&self) -> usize {
+    pub fn block_count(&self) -> usize {
         self.blocks.len()
     }
 

@@ -13,7 +13,7 @@ use super::access::{BlockAccess, ReadStop};
 use super::block::BlockRef;
 use super::block_cursor::BlockCursor;
 use super::format::composite::{put_bound, put_partition};
-use super::slice_read::{SliceReader, SliceStep, in_block};
+use super::slice_read::{SliceReader, SliceStep, with_data_block};
 use super::table::SsTable;
 use crate::model::{
     PartitionBound, PartitionHeader, PartitionKey, PositionRange, Slice, Unfiltered, UnfilteredRef,
@@ -33,33 +33,33 @@ pub struct SsTableCursor {
 /// The cursor's current partition.
 pub(super) struct CursorPartition {
     key: PartitionKey,
-    location: HeadLocation,
+    location: HeaderLocation,
     /// The partition's composite key, followed by a seek position. Built lazily, because small
     /// partitions do not need it.
     composite: Vec<u8>,
-    composite_bytes: usize,
+    partition_prefix_len: usize,
 }
 
 /// Location of a partition's header.
-struct HeadLocation {
+struct HeaderLocation {
     /// File offset of the block.
-    block: u64,
+    block_offset: u64,
     /// Index of the partition within the block.
     index: usize,
     /// Start and end offsets of the partition's entries in this block.
-    body: usize,
-    end: usize,
+    entries_start: usize,
+    entries_end: usize,
     /// Whether the partition is entirely within this block.
     is_complete: bool,
 }
 
 impl CursorPartition {
-    fn new(key: PartitionKey, location: HeadLocation) -> CursorPartition {
-        CursorPartition { key, location, composite: Vec::new(), composite_bytes: 0 }
+    fn new(key: PartitionKey, location: HeaderLocation) -> CursorPartition {
+        CursorPartition { key, location, composite: Vec::new(), partition_prefix_len: 0 }
     }
 
     /// Reinitializes for another partition, reusing the buffers.
-    fn reset(&mut self, key: &PartitionKey, location: HeadLocation) {
+    fn reset(&mut self, key: &PartitionKey, location: HeaderLocation) {
         self.key.clone_from(key);
         self.location = location;
         self.composite.clear();
@@ -70,29 +70,29 @@ impl CursorPartition {
     }
 
     /// Returns the composite key of `position` in this partition.
-    pub(super) fn target(&mut self, position: &[u8]) -> &[u8] {
+    pub(super) fn seek_key(&mut self, position: &[u8]) -> &[u8] {
         if self.composite.is_empty() {
             put_partition(&mut self.composite, self.key.as_ref());
-            self.composite_bytes = self.composite.len();
+            self.partition_prefix_len = self.composite.len();
         }
-        self.composite.truncate(self.composite_bytes);
+        self.composite.truncate(self.partition_prefix_len);
         self.composite.extend_from_slice(position);
         &self.composite
     }
 
     /// Returns the partition's index and entry offset, if the current block contains its header.
-    pub(super) fn head_in_block(&self, block_cursor: &BlockCursor) -> Option<(usize, usize)> {
-        let is_head_block = block_cursor
+    pub(super) fn header_in_block(&self, block_cursor: &BlockCursor) -> Option<(usize, usize)> {
+        let is_header_block = block_cursor
             .current
             .as_ref()
-            .is_some_and(|current| current.block_ref.offset == self.location.block);
-        is_head_block.then_some((self.location.index, self.location.body))
+            .is_some_and(|current| current.block_ref.offset == self.location.block_offset);
+        is_header_block.then_some((self.location.index, self.location.entries_start))
     }
 
     /// Returns the range of the partition's entries, if all are in the current block.
     pub(super) fn entries_if_complete(&self, block_cursor: &BlockCursor) -> Option<Range<usize>> {
-        let is_complete = self.location.is_complete && self.head_in_block(block_cursor).is_some();
-        is_complete.then_some(self.location.body..self.location.end)
+        let is_complete = self.location.is_complete && self.header_in_block(block_cursor).is_some();
+        is_complete.then_some(self.location.entries_start..self.location.entries_end)
     }
 }
 
@@ -119,11 +119,11 @@ impl SsTableCursor {
             self.clear_partition();
             return Ok(None);
         }
-        self.seek_unchecked(access, key)
+        self.seek_without_filter(access, key)
     }
 
     /// Like `seek_partition`, for callers that have already checked `may_contain`.
-    pub(crate) fn seek_unchecked(
+    pub(crate) fn seek_without_filter(
         &mut self,
         access: &dyn BlockAccess,
         key: &PartitionKey,
@@ -134,8 +134,8 @@ impl SsTableCursor {
         if !self.block_cursor.seek(access, &self.target)? {
             return Ok(None);
         }
-        match in_block(&self.block_cursor, |data| data.find(key.token, &key.key))? {
-            Some(partition) => self.enter(partition, Some(key)),
+        match with_data_block(&self.block_cursor, |data| data.find(key.token, &key.key))? {
+            Some(partition) => self.enter_partition(partition, Some(key)),
             None => Ok(None),
         }
     }
@@ -162,7 +162,7 @@ impl SsTableCursor {
     ) -> Result<Option<PartitionHeader>, ReadStop> {
         let Some(current_partition) = &self.partition else { return Ok(None) };
         match self.next_index_in_block(current_partition)? {
-            Some(index) => self.enter_at(access, index),
+            Some(index) => self.enter_partition_at(access, index),
             None => {
                 let bound = PartitionBound::AfterKey(current_partition.key.clone());
                 self.seek_after(access, &bound)
@@ -186,19 +186,19 @@ impl SsTableCursor {
             return Ok(None);
         }
         let index = self.first_index_after(bound)?;
-        self.enter_at(access, index)
+        self.enter_partition_at(access, index)
     }
 
     /// Enters the partition at `index` in the current block, or the first partition of the next
     /// block if `index` is past the end.
-    fn enter_at(
+    fn enter_partition_at(
         &mut self,
         access: &dyn BlockAccess,
         index: usize,
     ) -> Result<Option<PartitionHeader>, ReadStop> {
         self.slice.end();
-        if index < in_block(&self.block_cursor, |data| Ok(data.partitions()))? {
-            return self.enter(index, None);
+        if index < with_data_block(&self.block_cursor, |data| Ok(data.partition_count()))? {
+            return self.enter_partition(index, None);
         }
         // The next block's separator is above the target, so that block starts with a new
         // partition.
@@ -206,7 +206,7 @@ impl SsTableCursor {
             self.clear_partition();
             return Ok(None);
         }
-        self.enter(0, None)
+        self.enter_partition(0, None)
     }
 
     /// Returns the index of the next partition if this one ends in the current block. The index may
@@ -215,13 +215,13 @@ impl SsTableCursor {
         &self,
         current_partition: &CursorPartition,
     ) -> Result<Option<usize>, ReadStop> {
-        in_block(&self.block_cursor, |data| {
-            let partition = match current_partition.head_in_block(&self.block_cursor) {
+        with_data_block(&self.block_cursor, |data| {
+            let partition = match current_partition.header_in_block(&self.block_cursor) {
                 Some((partition, _)) => Some(partition),
                 None => data.find(current_partition.key.token, &current_partition.key.key)?,
             };
             let ends_here =
-                |partition: &usize| partition + 1 < data.partitions() || !data.continues();
+                |partition: &usize| partition + 1 < data.partition_count() || !data.continues();
             Ok(partition.filter(ends_here).map(|partition| partition + 1))
         })
     }
@@ -229,16 +229,16 @@ impl SsTableCursor {
     /// Returns the index of the first partition after `bound` in the current block.
     fn first_index_after(&self, bound: &PartitionBound) -> Result<usize, ReadStop> {
         let Some(token) = bound.first_token() else {
-            return in_block(&self.block_cursor, |data| Ok(data.partitions()));
+            return with_data_block(&self.block_cursor, |data| Ok(data.partition_count()));
         };
-        let (key, after): (&[u8], bool) = match bound {
+        let (key, is_exclusive): (&[u8], bool) = match bound {
             PartitionBound::AtKey(key) => (&key.key, false),
             PartitionBound::AfterKey(key) => (&key.key, true),
             _ => (&[], false),
         };
-        in_block(&self.block_cursor, |data| {
-            let (partition, same) = data.lower_bound(token, key)?;
-            Ok(if same && after { partition + 1 } else { partition })
+        with_data_block(&self.block_cursor, |data| {
+            let (partition, is_exact_match) = data.lower_bound(token, key)?;
+            Ok(if is_exact_match && is_exclusive { partition + 1 } else { partition })
         })
     }
 
@@ -248,36 +248,45 @@ impl SsTableCursor {
     }
 
     /// Enters a partition whose header is in the current block.
-    fn enter(
+    fn enter_partition(
         &mut self,
         partition: usize,
         key: Option<&PartitionKey>,
     ) -> Result<Option<PartitionHeader>, ReadStop> {
         self.slice.end();
-        let (head, location) = in_block(&self.block_cursor, |data| {
+        let (header, location) = with_data_block(&self.block_cursor, |data| {
             let entry = data.partition(partition)?;
-            if entry.continued {
-                let what = "partition header at the indexed position";
-                return Err(CodecError { offset: entry.body, expected: what });
+            if entry.is_continuation {
+                let message = "partition header at the indexed position";
+                return Err(CodecError { offset: entry.entries_start, expected: message });
             }
-            let sub_slice = |range| data.content().sub(range);
+            let sub_slice = |range| data.content().subslice(range);
             let key = match key {
                 Some(key) => key.clone(),
                 None => PartitionKey { token: data.token(partition)?, key: sub_slice(entry.key) },
             };
             let static_row: Option<Slice> = entry.static_row.map(sub_slice);
-            let is_complete = partition + 1 < data.partitions() || !data.continues();
-            let head = PartitionHeader { key, deletion: entry.deletion, static_row };
+            let is_complete = partition + 1 < data.partition_count() || !data.continues();
+            let header = PartitionHeader { key, deletion: entry.deletion, static_row };
             let block =
                 self.block_cursor.current.as_ref().map_or(0, |current| current.block_ref.offset);
-            let (body, end) = (entry.body, entry.end);
-            Ok((head, HeadLocation { block, index: partition, body, end, is_complete }))
+            let (entries_start, end) = (entry.entries_start, entry.end);
+            Ok((
+                header,
+                HeaderLocation {
+                    block_offset: block,
+                    index: partition,
+                    entries_start,
+                    entries_end: end,
+                    is_complete,
+                },
+            ))
         })?;
         match &mut self.partition {
-            Some(current_partition) => current_partition.reset(&head.key, location),
-            None => self.partition = Some(CursorPartition::new(head.key.clone(), location)),
+            Some(current_partition) => current_partition.reset(&header.key, location),
+            None => self.partition = Some(CursorPartition::new(header.key.clone(), location)),
         }
-        Ok(Some(head))
+        Ok(Some(header))
     }
 
     /// Starts reading `range` of the current partition. `next` then yields its items in ascending

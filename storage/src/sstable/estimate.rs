@@ -33,12 +33,14 @@ impl SsTable {
     /// `token` and equals the SSTable's totals from its last token on.
     pub(crate) fn estimate_up_to(&self, token: Token) -> SizeEstimate {
         let stats = self.stats();
-        let total =
-            SizeEstimate { partitions: stats.partitions as f64, bytes: stats.content_bytes as f64 };
+        let total = SizeEstimate {
+            partitions: stats.partitions as f64,
+            bytes: stats.uncompressed_bytes as f64,
+        };
         match &stats.keys {
             Some((first, last)) if token >= first.token && token < last.token => {
-                let partitions = self.partitions_until(token, first.token, last.token);
-                let bytes = self.stored_until(token, last.token);
+                let partitions = self.partitions_up_to(token, first.token, last.token);
+                let bytes = self.stored_bytes_up_to(token, last.token);
                 let blocks = self.blocks_range();
                 let ratio = total.bytes / (blocks.end - blocks.start).max(1) as f64;
                 SizeEstimate { partitions: partitions.min(total.partitions), bytes: bytes * ratio }
@@ -48,51 +50,54 @@ impl SsTable {
         }
     }
 
-    fn partitions_until(&self, token: Token, first: Token, last: Token) -> f64 {
+    fn partitions_up_to(&self, token: Token, first: Token, last: Token) -> f64 {
         let mut segments: Vec<(Token, u64)> = self.filter().segments().collect();
         if segments.is_empty() {
             // The bloom filter is disabled.
             segments.push((first, self.stats().partitions));
         }
-        let mut before = 0.0;
+        let mut keys_before = 0.0;
         for (index, (start, keys)) in segments.iter().enumerate() {
             let next = segments.get(index + 1).map(|(next, _)| *next);
             if next.is_some_and(|next| next <= token) {
-                before += *keys as f64;
+                keys_before += *keys as f64;
                 continue;
             }
-            // A segment's first key is at its start token, and the SSTable's last key is at the
-            // end.
-            let spread = keys.saturating_sub(if next.is_some() { 1 } else { 2 }) as f64;
-            return before + 1.0 + spread * fraction_up_to(*start, next.unwrap_or(last), token);
+            // The segment's first key is at its start token, and the SSTable's last key is at its
+            // last token. Only the remaining keys are interpolated.
+            let interior_keys = keys.saturating_sub(if next.is_some() { 1 } else { 2 }) as f64;
+            return keys_before
+                + 1.0
+                + interior_keys * fraction_up_to(*start, next.unwrap_or(last), token);
         }
-        before
+        keys_before
     }
 
     /// Estimates the on-disk bytes of blocks up to `token`.
-    fn stored_until(&self, token: Token, last: Token) -> f64 {
+    fn stored_bytes_up_to(&self, token: Token, last: Token) -> f64 {
         let (index, blocks) = (self.top_index(), self.blocks_range());
-        let end = |number: usize| {
-            let entry = index.entry(number);
+        let end = |leaf_index: usize| {
+            let entry = index.entry(leaf_index);
             entry.map_or(blocks.start, |entry| entry.offset + u64::from(entry.stored_len))
         };
         let mut target = Vec::new();
         put_bound(&mut target, &PartitionBound::After(token));
-        let number = index.search(&target);
-        let start = number.checked_sub(1).map_or(blocks.start, end);
-        let first = separator_token(index.separator(number));
-        let next = match index.entry(number + 1) {
-            Some(_) => separator_token(index.separator(number + 1)),
+        let leaf_index = index.search(&target);
+        let start = leaf_index.checked_sub(1).map_or(blocks.start, end);
+        let first = separator_token(index.separator(leaf_index));
+        let next = match index.entry(leaf_index + 1) {
+            Some(_) => separator_token(index.separator(leaf_index + 1)),
             None => last,
         };
-        let within = end(number).saturating_sub(start) as f64 * fraction_up_to(first, next, token);
-        start.saturating_sub(blocks.start) as f64 + within
+        let partial_bytes =
+            end(leaf_index).saturating_sub(start) as f64 * fraction_up_to(first, next, token);
+        start.saturating_sub(blocks.start) as f64 + partial_bytes
     }
 }
 
 /// Returns the token prefix of a separator, zero-padded if the separator is shorter.
 fn separator_token(separator: &[u8]) -> Token {
     let mut bytes = [0; 8];
-    bytes.iter_mut().zip(separator).for_each(|(byte, known)| *byte = *known);
+    bytes.iter_mut().zip(separator).for_each(|(byte, separator_byte)| *byte = *separator_byte);
     read_token(&mut Reader::new(&bytes)).unwrap_or(Token(i64::MIN))
 }

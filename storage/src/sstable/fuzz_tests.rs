@@ -26,14 +26,14 @@ const ITERATIONS: u64 = 20_000;
 fn mutate(random: &SeededRandom, bytes: &[u8]) -> Vec<u8> {
     let mut out = bytes.to_vec();
     for _ in 0..1 + random.below(3) {
-        let at = random.below(out.len() as u64 + 1) as usize;
+        let offset = random.below(out.len() as u64 + 1) as usize;
         match random.below(6) {
-            0 => out.truncate(at),
-            1 => out.insert(at, random.next_u64() as u8),
+            0 => out.truncate(offset),
+            1 => out.insert(offset, random.next_u64() as u8),
             // Extreme values for lengths and offsets.
-            2 => out[at..].iter_mut().take(4).for_each(|byte| *byte = 0xff),
-            3 => out[at..].iter_mut().take(9).for_each(|byte| *byte = 0),
-            _ => out[at..].iter_mut().take(1).for_each(|byte| *byte = random.next_u64() as u8),
+            2 => out[offset..].iter_mut().take(4).for_each(|byte| *byte = 0xff),
+            3 => out[offset..].iter_mut().take(9).for_each(|byte| *byte = 0),
+            _ => out[offset..].iter_mut().take(1).for_each(|byte| *byte = random.next_u64() as u8),
         }
     }
     out
@@ -51,20 +51,24 @@ fn to_slice(bytes: &[u8]) -> Slice {
     Slice::from(Arc::<[u8]>::from(bytes))
 }
 
-fn data_content(derived: bool) -> Vec<u8> {
+fn data_content(has_derived_tokens: bool) -> Vec<u8> {
     let mut builder = DataBuilder::default();
-    let token = |key: &[u8]| if derived { murmur3_token(key) } else { Token(5) };
-    builder.continued(token(b"a"), b"a");
+    let token = |key: &[u8]| if has_derived_tokens { murmur3_token(key) } else { Token(5) };
+    builder.continue_partition(token(b"a"), b"a");
     let open = Deletion::new(7, 8);
     for number in 0..40u8 {
-        builder.row(&[0x30, number, 0x80], b"row", if number < 20 { open } else { Deletion::NONE });
+        builder.add_row(
+            &[0x30, number, 0x80],
+            b"row",
+            if number < 20 { open } else { Deletion::NONE },
+        );
         if number == 19 {
-            builder.marker(&[0x30, number, 0xff], open, Deletion::NONE);
+            builder.add_marker(&[0x30, number, 0xff], open, Deletion::NONE);
         }
     }
-    builder.partition(token(b"b"), murmur3_token(b"b"), b"b", open, Some(b"static"));
-    builder.partition(token(b"c"), murmur3_token(b"c"), b"c", Deletion::NONE, None);
-    builder.row(&[0x80], b"another row", Deletion::NONE);
+    builder.start_partition(token(b"b"), murmur3_token(b"b"), b"b", open, Some(b"static"));
+    builder.start_partition(token(b"c"), murmur3_token(b"c"), b"c", Deletion::NONE, None);
+    builder.add_row(&[0x80], b"another row", Deletion::NONE);
     let mut content = Vec::new();
     builder.finish(true, &mut content);
     content
@@ -73,12 +77,12 @@ fn data_content(derived: bool) -> Vec<u8> {
 fn read_data(content: &[u8]) -> Result<(), CodecError> {
     let block = DataBlock::parse(to_slice(content))?;
     let mut run = Run::default();
-    for partition in 0..block.partitions() {
+    for partition in 0..block.partition_count() {
         let token = block.token(partition)?;
         block.find(token, b"b")?;
-        let head = block.partition(partition)?;
-        let _ = block.bytes(head.key);
-        let runs = block.runs(partition, head.body)?;
+        let header = block.partition(partition)?;
+        let _ = block.bytes(header.key);
+        let runs = block.runs(partition, header.entries_start)?;
         block.find_run(&runs, &[0x30, 17, 0x80])?;
         for number in 0..runs.count() {
             let entries = block.run(&runs, number)?;
@@ -90,13 +94,13 @@ fn read_data(content: &[u8]) -> Result<(), CodecError> {
 }
 
 #[test]
-fn data_blocks() {
+fn fuzz_data_blocks() {
     fuzz(&data_content(true), read_data);
     fuzz(&data_content(false), read_data);
 }
 
 #[test]
-fn index_blocks() {
+fn fuzz_index_blocks() {
     let mut builder = IndexBuilder::default();
     for number in 0..50u8 {
         let (stored, rows) = (1000, 10);
@@ -111,23 +115,23 @@ fn index_blocks() {
         let block = IndexBlock::parse(to_slice(content))?;
         let mut separator = Vec::new();
         for target in [&b""[..], b"key", b"key\x02\0\0\0\0\0\0\0\x18", b"l"] {
-            let (found, _) = block.search(target)?;
-            block.entry(found, &mut separator)?;
+            let (index, _) = block.search(target)?;
+            block.entry(index, &mut separator)?;
         }
         block.entry(block.count() - 1, &mut separator).map(|_| ())
     });
 }
 
 #[test]
-fn sections() {
+fn fuzz_metadata_sections() {
     let mut top = TopIndex::default();
     (0..20u8).for_each(|n| top.add(&[b's', n], (u64::from(n) * 100, 50), u64::from(n), 3));
     let mut out = Vec::new();
     top.encode(&mut out);
     fuzz(&out, |bytes| {
         let top = TopIndex::decode(bytes)?;
-        let found = top.search(b"s\x07");
-        Ok((top.separator(found).len(), top.entry(found).copied()))
+        let index = top.search(b"s\x07");
+        Ok((top.separator(index).len(), top.entry(index).copied()))
     });
 
     let mut builder = FilterBuilder::new(0.01);
@@ -156,7 +160,7 @@ fn sections() {
         .map(|n| Section {
             name: format!("section {n}"),
             required: n % 2 == 0,
-            blocks: n == 0,
+            has_block_checksums: n == 0,
             offset: n * 10,
             length: 10,
             crc: if n == 0 { 0 } else { 77 },
@@ -166,7 +170,7 @@ fn sections() {
 }
 
 #[test]
-fn headers_with_valid_checksum() {
+fn fuzz_headers_with_valid_checksum() {
     let header = Header {
         id: crate::model::SsTableId([1; 16]),
         origin: [2; 16],
@@ -180,10 +184,10 @@ fn headers_with_valid_checksum() {
     };
     let bytes = header.encode();
     fuzz(&bytes[..bytes.len() - 4], |content| {
-        let mut whole = content.to_vec();
+        let mut with_crc = content.to_vec();
         let crc = helenus_platform::checksum::crc32(content);
-        helenus_platform::codec::Put::put_u32_le(&mut whole, crc);
-        Header::length(&whole)?;
-        Header::decode(&whole)
+        helenus_platform::codec::Put::put_u32_le(&mut with_crc, crc);
+        Header::length(&with_crc)?;
+        Header::decode(&with_crc)
     });
 }

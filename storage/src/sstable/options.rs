@@ -2,7 +2,7 @@
 
 use super::writer::ROW_BYTES_MAX;
 use crate::model::{LogPosition, TableId};
-use crate::options::{Compression, ZSTD_LEVEL};
+use crate::options::{Compression, ZSTD_LEVEL_DEFAULT};
 
 /// Default target size of an uncompressed data block: 16 KiB.
 pub const BLOCK_BYTES: usize = 16 << 10;
@@ -50,7 +50,7 @@ impl WriterOptions {
         WriterOptions {
             table,
             compression: Compression::Lz4,
-            compression_level: ZSTD_LEVEL,
+            compression_level: ZSTD_LEVEL_DEFAULT,
             compress_ratio_min: 0.0,
             block_bytes: BLOCK_BYTES,
             row_bytes_max: ROW_BYTES_MAX,

@@ -22,8 +22,8 @@ pub(super) struct FileWriter {
     compressor: Compressor,
     buffer: Vec<u8>,
     /// Bytes written to the file, excluding the buffer.
-    written: u64,
-    synced: u64,
+    bytes_written: u64,
+    bytes_synced: u64,
     sync_bytes: u64,
 }
 
@@ -39,12 +39,21 @@ impl FileWriter {
         let sync_bytes = options.sync_bytes;
         let file = disk.create(&path).map_err(|e| Error::io("creating an SSTable", &path, e))?;
         let buffer = Vec::with_capacity(BUFFER_BYTES);
-        Ok(FileWriter { path, file, id, compressor, buffer, written: 0, synced: 0, sync_bytes })
+        Ok(FileWriter {
+            path,
+            file,
+            id,
+            compressor,
+            buffer,
+            bytes_written: 0,
+            bytes_synced: 0,
+            sync_bytes,
+        })
     }
 
     /// Returns the file offset of the next byte.
     pub(super) fn offset(&self) -> u64 {
-        self.written + self.buffer.len() as u64
+        self.bytes_written + self.buffer.len() as u64
     }
 
     /// Returns the temporary path.
@@ -63,10 +72,10 @@ impl FileWriter {
     /// Appends a block and returns its file offset and on-disk length.
     pub(super) fn append_block(&mut self, kind: BlockKind, content: &[u8]) -> Result<(u64, u32)> {
         let offset = self.offset();
-        frame::put(&mut self.buffer, &self.id, offset, kind, &mut self.compressor, content);
-        let stored = (self.offset() - offset) as u32;
+        frame::encode(&mut self.buffer, &self.id, offset, kind, &mut self.compressor, content);
+        let stored_len = (self.offset() - offset) as u32;
         self.flush_if_at_least(BUFFER_BYTES)?;
-        Ok((offset, stored))
+        Ok((offset, stored_len))
     }
 
     fn flush_if_at_least(&mut self, bytes_min: usize) -> Result<()> {
@@ -74,10 +83,10 @@ impl FileWriter {
             return Ok(());
         }
         let error = |e| Error::io("writing an SSTable", &self.path, e);
-        self.file.write_all_at(self.written, &self.buffer).map_err(error)?;
-        self.written += self.buffer.len() as u64;
+        self.file.write_all_at(self.bytes_written, &self.buffer).map_err(error)?;
+        self.bytes_written += self.buffer.len() as u64;
         self.buffer.clear();
-        if self.sync_bytes > 0 && self.written - self.synced >= self.sync_bytes {
+        if self.sync_bytes > 0 && self.bytes_written - self.bytes_synced >= self.sync_bytes {
             self.sync()?;
         }
         Ok(())
@@ -85,7 +94,7 @@ impl FileWriter {
 
     fn sync(&mut self) -> Result<()> {
         self.file.sync_data().map_err(|e| Error::io("syncing an SSTable", &self.path, e))?;
-        self.synced = self.written;
+        self.bytes_synced = self.bytes_written;
         Ok(())
     }
 

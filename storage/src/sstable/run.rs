@@ -20,7 +20,7 @@ pub(super) struct Run {
     /// Reference-counted copy of `arena`, shared by the returned items.
     shared_arena: Option<Slice>,
     /// The most recently decoded position. Reused across runs.
-    current: Vec<u8>,
+    last_position: Vec<u8>,
 }
 
 struct Item {
@@ -38,13 +38,13 @@ enum PositionRef {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RunEdges {
     /// Range tombstone open just before the first item in the range.
-    pub below: Deletion,
+    pub open_before: Deletion,
     /// Range tombstone open just after the last item in the range.
-    pub above: Deletion,
+    pub open_after: Deletion,
     /// Whether the run has entries before the range.
-    pub has_entries_below: bool,
+    pub has_entries_before: bool,
     /// Whether the run has entries after the range.
-    pub has_entries_above: bool,
+    pub has_entries_after: bool,
 }
 
 impl Run {
@@ -58,40 +58,43 @@ impl Run {
         self.items.clear();
         self.arena.clear();
         self.shared_arena = None;
-        let mut at = entries.start;
+        let mut offset = entries.start;
         let mut edges = RunEdges::default();
-        while at < entries.end {
-            let entry = block.entry(at, entries.end)?;
-            let rest = block.bytes(entry.rest.clone());
-            let is_first = at == entries.start;
-            if entry.run_start != is_first || entry.shared > self.current.len() {
-                return Err(CodecError { offset: at, expected: "entry of a run" });
+        while offset < entries.end {
+            let entry = block.entry(offset, entries.end)?;
+            let suffix = block.bytes(entry.position_suffix.clone());
+            let is_first = offset == entries.start;
+            if entry.is_run_start != is_first || entry.shared_len > self.last_position.len() {
+                return Err(CodecError {
+                    offset: offset,
+                    expected: "invalid run start flag or shared prefix length",
+                });
             }
             if is_first {
-                (edges.below, edges.above) = (entry.open, entry.open);
+                (edges.open_before, edges.open_after) = (entry.open_deletion, entry.open_deletion);
             }
-            at = entry.next;
+            offset = entry.next_offset;
             // Skip the copy for a run with a single entry, whose position is stored in full.
-            if at < entries.end || !is_first {
-                self.current.truncate(entry.shared);
-                self.current.extend_from_slice(rest);
+            if offset < entries.end || !is_first {
+                self.last_position.truncate(entry.shared_len);
+                self.last_position.extend_from_slice(suffix);
             }
-            let position = if is_first { rest } else { &self.current };
-            let below = position < range.start.as_bytes();
-            if !below && position >= range.end.as_bytes() {
-                edges.has_entries_above = true;
+            let position = if is_first { suffix } else { &self.last_position };
+            let is_before_range = position < range.start.as_bytes();
+            if !is_before_range && position >= range.end.as_bytes() {
+                edges.has_entries_after = true;
                 break;
             }
             if let EntryBody::Marker { after, .. } = &entry.body {
-                edges.above = *after;
+                edges.open_after = *after;
             }
-            if below {
-                edges.below = edges.above;
-                edges.has_entries_below = true;
+            if is_before_range {
+                edges.open_before = edges.open_after;
+                edges.has_entries_before = true;
                 continue;
             }
-            let position = if entry.shared == 0 {
-                PositionRef::InBlock(entry.rest)
+            let position = if entry.shared_len == 0 {
+                PositionRef::InBlock(entry.position_suffix)
             } else {
                 let start = self.arena.len();
                 self.arena.extend_from_slice(position);
@@ -112,11 +115,11 @@ impl Run {
         range: &PositionRange,
     ) -> bool {
         let EntryBody::Row(_) = &entry.body else { return false };
-        if !entry.run_start || !entry.open.is_none() {
+        if !entry.is_run_start || !entry.open_deletion.is_none() {
             return false;
         }
-        let in_range = range.contains(block.bytes(entry.rest.clone()));
-        let item = Item { position: PositionRef::InBlock(entry.rest), body: entry.body };
+        let in_range = range.contains(block.bytes(entry.position_suffix.clone()));
+        let item = Item { position: PositionRef::InBlock(entry.position_suffix), body: entry.body };
         self.items.clear();
         if in_range {
             self.items.push(item);
@@ -166,13 +169,14 @@ impl Run {
         let item = self.items.get(index)?;
         let block = self.block.as_ref()?;
         let position = match &item.position {
-            PositionRef::InBlock(range) => block.sub(range.clone()),
-            PositionRef::InArena(range) => {
-                self.shared_arena.get_or_insert_with(|| Slice::copy(&self.arena)).sub(range.clone())
-            }
+            PositionRef::InBlock(range) => block.subslice(range.clone()),
+            PositionRef::InArena(range) => self
+                .shared_arena
+                .get_or_insert_with(|| Slice::copy(&self.arena))
+                .subslice(range.clone()),
         };
         Some(match &item.body {
-            EntryBody::Row(row) => Unfiltered::Row { position, row: block.sub(row.clone()) },
+            EntryBody::Row(row) => Unfiltered::Row { position, row: block.subslice(row.clone()) },
             EntryBody::Marker { before, after } => {
                 Unfiltered::Marker { position, before: *before, after: *after }
             }

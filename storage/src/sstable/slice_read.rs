@@ -34,14 +34,14 @@ pub(super) struct SliceReader {
     /// returned.
     at_start: bool,
     /// Range tombstone open at the next item.
-    open: Deletion,
+    open_deletion: Deletion,
     run: Run,
     /// Number of items of `run` already returned.
     consumed: usize,
     /// Index of the partition in the current block, its runs, and the index of `run` among them.
-    partition: usize,
+    partition_index: usize,
     runs: Runs,
-    current: usize,
+    run_index: usize,
     /// Whether the partition is entirely within the current block.
     is_complete: bool,
 }
@@ -70,12 +70,12 @@ impl SliceReader {
             reversed: false,
             state: SliceState::LastRun,
             at_start: false,
-            open: Deletion::NONE,
+            open_deletion: Deletion::NONE,
             run: Run::default(),
             consumed: 0,
-            partition: 0,
+            partition_index: 0,
             runs: Runs::default(),
-            current: 0,
+            run_index: 0,
             is_complete: false,
         }
     }
@@ -98,7 +98,7 @@ impl SliceReader {
     pub(super) fn end(&mut self) {
         self.state = SliceState::LastRun;
         self.at_start = false;
-        self.open = Deletion::NONE;
+        self.open_deletion = Deletion::NONE;
         self.consumed = self.run.len();
     }
 
@@ -125,13 +125,15 @@ impl SliceReader {
                         self.run.item(self.consumed).filter(|_| remaining > 0)
                     && position == range.start
                 {
-                    self.open = after;
+                    self.open_deletion = after;
                     self.consumed += 1;
                 }
-                match (self.open.is_none(), self.reversed) {
+                match (self.open_deletion.is_none(), self.reversed) {
                     (true, _) => continue,
-                    (false, false) => return marker(&range.start, Deletion::NONE, self.open),
-                    (false, true) => return marker(&range.end, self.open, Deletion::NONE),
+                    (false, false) => {
+                        return marker(&range.start, Deletion::NONE, self.open_deletion);
+                    }
+                    (false, true) => return marker(&range.end, self.open_deletion, Deletion::NONE),
                 }
             }
             let index = if self.reversed { remaining.wrapping_sub(1) } else { self.consumed };
@@ -140,11 +142,11 @@ impl SliceReader {
                 return SliceStep::Row(index);
             }
             let Some(item) = self.run.item(index).filter(|_| remaining > 0) else {
-                let open = std::mem::take(&mut self.open);
-                return match (open.is_none(), self.reversed) {
+                let open_deletion = std::mem::take(&mut self.open_deletion);
+                return match (open_deletion.is_none(), self.reversed) {
                     (true, _) => SliceStep::End,
-                    (false, false) => marker(&range.end, open, Deletion::NONE),
-                    (false, true) => marker(&range.start, Deletion::NONE, open),
+                    (false, false) => marker(&range.end, open_deletion, Deletion::NONE),
+                    (false, true) => marker(&range.start, Deletion::NONE, open_deletion),
                 };
             };
             self.consumed += 1;
@@ -153,7 +155,7 @@ impl SliceReader {
                     // Folded into the marker that closes the slice.
                     continue;
                 }
-                self.open = if self.reversed { *before } else { *after };
+                self.open_deletion = if self.reversed { *before } else { *after };
             }
             return SliceStep::Marker(item);
         }
@@ -161,7 +163,9 @@ impl SliceReader {
 
     /// Returns whether the next step is known to be `End`.
     pub(super) fn is_at_end(&self) -> bool {
-        self.state == SliceState::LastRun && self.consumed == self.run.len() && self.open.is_none()
+        self.state == SliceState::LastRun
+            && self.consumed == self.run.len()
+            && self.open_deletion.is_none()
     }
 
     /// Returns a row yielded by `step`.
@@ -201,7 +205,7 @@ impl SliceReader {
         access: &dyn BlockAccess,
         range: &PositionRange,
     ) -> Result<(), ReadStop> {
-        let edge = if self.reversed { &range.end } else { &range.start };
+        let start_bound = if self.reversed { &range.end } else { &range.start };
         let entries = cursor_partition.entries_if_complete(block_cursor);
         self.is_complete = entries.is_some();
         if let Some(entries) = entries {
@@ -209,7 +213,7 @@ impl SliceReader {
                 return Ok(());
             }
         } else {
-            block_cursor.seek(access, cursor_partition.target(edge))?;
+            block_cursor.seek(access, cursor_partition.seek_key(start_bound))?;
         }
         self.enter_block(block_cursor, cursor_partition)?;
         if self.runs.count() == 0 {
@@ -217,7 +221,7 @@ impl SliceReader {
             self.state = if self.reversed { SliceState::LastRun } else { SliceState::Reading };
             return Ok(());
         }
-        let first = in_block(block_cursor, |data| data.find_run(&self.runs, edge))?;
+        let first = with_data_block(block_cursor, |data| data.find_run(&self.runs, start_bound))?;
         self.read_run(block_cursor, first, range)
     }
 
@@ -229,9 +233,10 @@ impl SliceReader {
         range: &PositionRange,
     ) -> Result<bool, ReadStop> {
         let is_single_row = !entries.is_empty()
-            && in_block(block_cursor, |data| {
+            && with_data_block(block_cursor, |data| {
                 let entry = data.entry(entries.start, entries.end)?;
-                Ok(entry.next == entries.end && self.run.decode_single_row(data, entry, range))
+                Ok(entry.next_offset == entries.end
+                    && self.run.decode_single_row(data, entry, range))
             })?;
         if is_single_row {
             self.consumed = 0;
@@ -249,8 +254,8 @@ impl SliceReader {
         range: &PositionRange,
     ) -> Result<(), ReadStop> {
         let next = match self.reversed {
-            false => Some(self.current + 1).filter(|next| *next < self.runs.count()),
-            true => self.current.checked_sub(1),
+            false => Some(self.run_index + 1).filter(|next| *next < self.runs.count()),
+            true => self.run_index.checked_sub(1),
         };
         if let Some(next) = next {
             return self.read_run(block_cursor, next, range);
@@ -278,16 +283,20 @@ impl SliceReader {
         cursor_partition: &mut CursorPartition,
         range: &PositionRange,
     ) -> Result<bool, ReadStop> {
-        let continued = in_block(block_cursor, |data| match self.reversed {
-            false => Ok(self.partition + 1 == data.partitions() && data.continues()),
-            true => Ok(self.partition == 0 && data.partition(0)?.continued),
+        let continued = with_data_block(block_cursor, |data| match self.reversed {
+            false => Ok(self.partition_index + 1 == data.partition_count() && data.continues()),
+            true => Ok(self.partition_index == 0 && data.partition(0)?.is_continuation),
         })?;
         if !continued {
             return Ok(false);
         }
         match self.reversed {
-            false => Ok(block_cursor.compare_next(cursor_partition.target(&range.end))?.is_lt()),
-            true => Ok(block_cursor.compare_start(cursor_partition.target(&range.start))?.is_gt()),
+            false => Ok(block_cursor
+                .compare_next_separator(cursor_partition.seek_key(&range.end))?
+                .is_lt()),
+            true => Ok(block_cursor
+                .compare_current_separator(cursor_partition.seek_key(&range.start))?
+                .is_gt()),
         }
     }
 
@@ -297,15 +306,16 @@ impl SliceReader {
         block_cursor: &BlockCursor,
         cursor_partition: &CursorPartition,
     ) -> Result<(), ReadStop> {
-        (self.partition, self.runs) = in_block(block_cursor, |data| {
-            let (partition, body) = match cursor_partition.head_in_block(block_cursor) {
+        (self.partition_index, self.runs) = with_data_block(block_cursor, |data| {
+            let (partition, body) = match cursor_partition.header_in_block(block_cursor) {
                 Some(location) => location,
                 None => {
-                    let what = "partition at the indexed position";
-                    let found =
+                    let message = "partition at the indexed position";
+                    let partition_index =
                         data.find(cursor_partition.key().token, &cursor_partition.key().key)?;
-                    let partition = found.ok_or(CodecError { offset: 0, expected: what })?;
-                    (partition, data.partition(partition)?.body)
+                    let partition =
+                        partition_index.ok_or(CodecError { offset: 0, expected: message })?;
+                    (partition, data.partition(partition)?.entries_start)
                 }
             };
             Ok((partition, data.runs(partition, body)?))
@@ -320,32 +330,41 @@ impl SliceReader {
         range: &PositionRange,
     ) -> Result<(), ReadStop> {
         self.consumed = 0;
-        let edges = in_block(block_cursor, |data| {
+        let edges = with_data_block(block_cursor, |data| {
             let entries = data.run(&self.runs, run)?;
             self.run.decode(data, entries, range)
         });
         // End the slice on error, so that a retry cannot return a partially decoded run.
         let edges = edges.inspect_err(|_| self.end())?;
-        self.current = run;
+        self.run_index = run;
         if self.at_start {
-            self.open = if self.reversed { edges.above } else { edges.below };
+            self.open_deletion = if self.reversed { edges.open_after } else { edges.open_before };
         }
-        let reached = if self.reversed { edges.has_entries_below } else { edges.has_entries_above };
+        let reached_slice_end =
+            if self.reversed { edges.has_entries_before } else { edges.has_entries_after };
         // A small partition has one run, so there is no need to look for another.
         let is_only_run = self.is_complete && self.runs.count() == 1;
-        self.state = if reached || is_only_run { SliceState::LastRun } else { SliceState::Reading };
+        self.state = if reached_slice_end || is_only_run {
+            SliceState::LastRun
+        } else {
+            SliceState::Reading
+        };
         Ok(())
     }
 }
 
 /// Runs `read` on the current data block, adding the file location to errors.
 #[inline]
-pub(super) fn in_block<T>(
+pub(super) fn with_data_block<T>(
     block_cursor: &BlockCursor,
     read: impl FnOnce(&super::format::data_block::DataBlock) -> Result<T, CodecError>,
 ) -> Result<T, ReadStop> {
     let Some(current) = &block_cursor.current else {
         return Err(crate::error::Error::corrupt("SSTable without blocks").into());
     };
-    current.data.data().and_then(read).map_err(|e| block_cursor.error(current.block_ref, e))
+    current
+        .data
+        .data()
+        .and_then(read)
+        .map_err(|e| block_cursor.corruption_error(current.block_ref, e))
 }

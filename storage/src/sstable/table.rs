@@ -17,7 +17,7 @@ use super::format::filter::Filter;
 use super::format::footer::{
     DIRECTORY_BYTES_MAX, FOOTER_BYTES, Footer, FooterError, Section, decode_directory,
 };
-use super::format::frame::{CONTENT_BYTES_MAX, FRAME_BYTES, salt};
+use super::format::frame::{FRAME_BYTES, UNCOMPRESSED_BYTES_MAX, salt};
 use super::format::header::{Header, LENGTH_PREFIX_BYTES, VERSION};
 use super::format::sizes::PartitionSizes;
 use super::format::stats::SsTableStats;
@@ -80,17 +80,17 @@ pub(super) struct SectionReader<'a> {
 impl SectionReader<'_> {
     /// Converts a decoding error into a corruption error for this file.
     pub(super) fn corrupt(&self, section: &str, offset: u64, error: CodecError) -> Error {
-        let CodecError { offset: within, expected: what } = error;
-        Error::corrupt(format!("SSTable, section {section}, at byte {within}: {what}"))
-            .at_file(self.path, Some(offset.saturating_add(within as u64)))
+        let CodecError { offset: relative_offset, expected: message } = error;
+        Error::corrupt(format!("SSTable, section {section}, at byte {relative_offset}: {message}"))
+            .at_file(self.path, Some(offset.saturating_add(relative_offset as u64)))
     }
 
     /// Reads exactly `length` bytes at `offset`.
     pub(super) fn read(&self, section: &str, offset: u64, length: usize) -> Result<Vec<u8>> {
         let mut bytes = vec![0; length];
         self.file.read_exact_at(offset, &mut bytes).map_err(|error| {
-            let what = format!("reading section {section} of an SSTable");
-            Error::io(what, self.path, error).at_file(self.path, Some(offset))
+            let message = format!("reading section {section} of an SSTable");
+            Error::io(message, self.path, error).at_file(self.path, Some(offset))
         })?;
         Ok(bytes)
     }
@@ -108,16 +108,16 @@ impl SectionReader<'_> {
         let footer = match Footer::decode(&self.read("footer", offset, FOOTER_BYTES)?) {
             Ok(footer) => footer,
             Err(FooterError::Corrupt(error)) => return Err(self.corrupt("footer", offset, error)),
-            Err(FooterError::Newer(version)) => {
-                let what = format!(
+            Err(FooterError::UnsupportedVersion(version)) => {
+                let message = format!(
                     "SSTable of format version {version}; this binary reads versions up to {VERSION}"
                 );
-                return Err(Error::new(ErrorKind::Newer, what).at_file(self.path, None));
+                return Err(Error::new(ErrorKind::NewerFormat, message).at_file(self.path, None));
             }
         };
         let directory_end = offset.checked_sub(u64::from(footer.directory_length));
         if footer.file_length != length || directory_end != Some(footer.directory_offset) {
-            let error = CodecError { offset: 0, expected: "length of the file" };
+            let error = CodecError { offset: 0, expected: "file length does not match the footer" };
             return Err(self.corrupt("footer", offset, error));
         }
         Ok((footer, length))
@@ -129,7 +129,7 @@ impl SectionReader<'_> {
         let start = self.read("header", 0, LENGTH_PREFIX_BYTES)?;
         let length = Header::length(&start).map_err(corrupt)?;
         if length as u64 > limit {
-            return Err(corrupt(CodecError { offset: 12, expected: "header length" }));
+            return Err(corrupt(CodecError { offset: 12, expected: "invalid header length" }));
         }
         let header = Header::decode(&self.read("header", 0, length)?).map_err(corrupt)?;
         Ok((header, length as u64))
@@ -141,7 +141,7 @@ impl SectionReader<'_> {
         let corrupt = |error| self.corrupt("directory", offset, error);
         let length = footer.directory_length as usize;
         if length > DIRECTORY_BYTES_MAX {
-            return Err(corrupt(CodecError { offset: 0, expected: "length of the directory" }));
+            return Err(corrupt(CodecError { offset: 0, expected: "directory is too large" }));
         }
         let bytes = self.read("directory", offset, length)?;
         if crc32_salted(salt(&footer.id, offset), &bytes) != footer.directory_crc {
@@ -174,38 +174,38 @@ impl SsTable {
         }
         let sections = reader.directory(&footer, header_length)?;
         for section in &sections {
-            let known = [BLOCKS, FILTER, INDEX, STATS, SIZES].contains(&section.name.as_str());
-            if section.required && !known {
+            let is_known = [BLOCKS, FILTER, INDEX, STATS, SIZES].contains(&section.name.as_str());
+            if section.required && !is_known {
                 let name = &section.name;
-                let what = format!(
+                let message = format!(
                     "SSTable requires section `{name}`, which this binary does not support"
                 );
-                return Err(Error::new(ErrorKind::Newer, what).at_file(path, None));
+                return Err(Error::new(ErrorKind::NewerFormat, message).at_file(path, None));
             }
         }
-        let find = |name: &str| {
+        let find_section = |name: &str| {
             let error = CodecError { offset: 0, expected: "missing required section" };
             let found = sections.iter().find(|section| section.name == name);
             found.ok_or_else(|| reader.corrupt("directory", footer.directory_offset, error))
         };
-        let decoded = |name: &str| {
-            let section = find(name)?;
+        let read_section = |name: &str| {
+            let section = find_section(name)?;
             Ok::<_, Error>((section.offset, reader.section(&header.id, section)?))
         };
-        let (at, bytes) = decoded(STATS)?;
-        let stats = SsTableStats::decode(&bytes).map_err(|e| reader.corrupt(STATS, at, e))?;
+        let (offset, bytes) = read_section(STATS)?;
+        let stats = SsTableStats::decode(&bytes).map_err(|e| reader.corrupt(STATS, offset, e))?;
         let sizes = match sections.iter().any(|section| section.name == SIZES) {
             true => {
-                let (at, bytes) = decoded(SIZES)?;
-                PartitionSizes::decode(&bytes).map_err(|e| reader.corrupt(SIZES, at, e))?
+                let (offset, bytes) = read_section(SIZES)?;
+                PartitionSizes::decode(&bytes).map_err(|e| reader.corrupt(SIZES, offset, e))?
             }
             false => PartitionSizes::default(),
         };
-        let (at, bytes) = decoded(FILTER)?;
-        let filter = Filter::decode(&bytes).map_err(|e| reader.corrupt(FILTER, at, e))?;
-        let (at, bytes) = decoded(INDEX)?;
-        let index = TopIndex::decode(&bytes).map_err(|e| reader.corrupt(INDEX, at, e))?;
-        let blocks = find(BLOCKS)?;
+        let (offset, bytes) = read_section(FILTER)?;
+        let filter = Filter::decode(&bytes).map_err(|e| reader.corrupt(FILTER, offset, e))?;
+        let (offset, bytes) = read_section(INDEX)?;
+        let index = TopIndex::decode(&bytes).map_err(|e| reader.corrupt(INDEX, offset, e))?;
+        let blocks = find_section(BLOCKS)?;
         let blocks = blocks.offset..blocks.end();
         let (path, handle) = (path.to_owned(), cache.new_handle());
         Ok(Arc::new(SsTable {
@@ -295,26 +295,30 @@ impl SsTable {
     pub fn read_blocks(&self, blocks: &[BlockRef]) -> Result<Vec<(BlockRef, Arc<Block>)>> {
         let end = |block: &BlockRef| block.offset.saturating_add(u64::from(block.stored_len));
         let is_adjacent = |a: &BlockRef, b: &BlockRef| end(a) == b.offset || end(b) == a.offset;
-        let mut read = Vec::with_capacity(blocks.len());
+        let mut decoded_blocks = Vec::with_capacity(blocks.len());
         for group in blocks.chunk_by(is_adjacent) {
             group.iter().try_for_each(|block| self.checked_length(*block).map(|_| ()))?;
             let start = group.iter().map(|block| block.offset).min().unwrap_or(0);
             let length = group.iter().map(end).max().unwrap_or(0).saturating_sub(start);
             let bytes = self.reader().read(BLOCKS, start, length as usize)?;
             for block in group {
-                let at = usize::try_from(block.offset - start).unwrap_or(usize::MAX);
-                let stored = bytes.get(at..).and_then(|rest| rest.get(..block.stored_len as usize));
-                read.push((*block, self.decode_block(stored.unwrap_or_default(), *block)?));
+                let offset = usize::try_from(block.offset - start).unwrap_or(usize::MAX);
+                let stored =
+                    bytes.get(offset..).and_then(|rest| rest.get(..block.stored_len as usize));
+                decoded_blocks
+                    .push((*block, self.decode_block(stored.unwrap_or_default(), *block)?));
             }
         }
-        Ok(read)
+        Ok(decoded_blocks)
     }
 
     /// Reads a block, or returns `None` if that would block.
     pub fn try_read_block(&self, block: BlockRef) -> Result<Option<Arc<Block>>> {
         let mut stored = vec![0; self.checked_length(block)?];
         match self.file.try_read_at(block.offset, &mut stored) {
-            Ok(Some(read)) if read == stored.len() => self.decode_block(&stored, block).map(Some),
+            Ok(Some(bytes_read)) if bytes_read == stored.len() => {
+                self.decode_block(&stored, block).map(Some)
+            }
             // A short read means that the block is only partly in the page cache.
             Ok(_) => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(None),
@@ -335,9 +339,13 @@ impl SsTable {
     fn checked_length(&self, block: BlockRef) -> Result<usize> {
         let length = block.stored_len as usize;
         let end = block.offset.checked_add(u64::from(block.stored_len));
-        let inside = block.offset >= self.blocks.start && end <= Some(self.blocks.end);
-        let lengths = FRAME_BYTES..=CONTENT_BYTES_MAX + FRAME_BYTES;
-        if block.table == self.handle && inside && end.is_some() && lengths.contains(&length) {
+        let is_in_bounds = block.offset >= self.blocks.start && end <= Some(self.blocks.end);
+        let valid_lengths = FRAME_BYTES..=UNCOMPRESSED_BYTES_MAX + FRAME_BYTES;
+        if block.table == self.handle
+            && is_in_bounds
+            && end.is_some()
+            && valid_lengths.contains(&length)
+        {
             return Ok(length);
         }
         let error = CodecError { offset: 0, expected: "block location out of range" };
@@ -350,11 +358,11 @@ impl SsTable {
 
     /// Converts an error from decoding a block's content into a corruption error.
     pub(super) fn block_error(&self, block: BlockRef, error: CodecError) -> Error {
-        let CodecError { offset, expected: what } = error;
-        let what = format!(
-            "SSTable, section {BLOCKS}, at byte {offset} of the decompressed block: {what}"
+        let CodecError { offset, expected: message } = error;
+        let message = format!(
+            "SSTable, section {BLOCKS}, at byte {offset} of the decompressed block: {message}"
         );
-        Error::corrupt(what).at_file(&self.path, Some(block.offset))
+        Error::corrupt(message).at_file(&self.path, Some(block.offset))
     }
 
     pub(super) fn top_index(&self) -> &TopIndex {

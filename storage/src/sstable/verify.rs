@@ -35,7 +35,7 @@ struct ScanState {
     rows: u64,
     data_blocks: u64,
     /// Composite key of the previous partition, row or marker.
-    last: Vec<u8>,
+    previous_key: Vec<u8>,
     /// Whether the previous block's last partition continues.
     continues: bool,
 }
@@ -46,7 +46,7 @@ pub(crate) struct Verification {
     /// `None` until the metadata sections have been verified.
     scan: Option<ScanState>,
     /// The next index block.
-    leaf: usize,
+    next_leaf: usize,
 }
 
 impl SsTable {
@@ -67,9 +67,9 @@ impl SsTable {
                 Some(ScanState { offset: self.blocks_range().start, ..ScanState::default() });
             return Ok(true);
         };
-        if progress.leaf < self.top_index().count() {
-            self.verify_leaf(progress.leaf, scan)?;
-            progress.leaf += 1;
+        if progress.next_leaf < self.top_index().count() {
+            self.verify_leaf(progress.next_leaf, scan)?;
+            progress.next_leaf += 1;
             return Ok(true);
         }
         self.verify_counts(scan).map(|()| false)
@@ -80,7 +80,7 @@ impl SsTable {
         let (footer, _) = reader.footer()?;
         let (_, header_length) = reader.header(footer.directory_offset)?;
         for section in reader.directory(&footer, header_length)? {
-            if !section.blocks {
+            if !section.has_block_checksums {
                 self.verify_section(&section)?;
             }
         }
@@ -91,14 +91,14 @@ impl SsTable {
     fn verify_counts(&self, scan: &ScanState) -> Result<()> {
         let (stats, index) = (self.stats(), self.top_index());
         let counts = [
-            (scan.offset, self.blocks_range().end, "end of the blocks"),
-            (scan.partitions, stats.partitions, "number of partitions"),
-            (scan.rows, stats.rows, "number of rows"),
-            (scan.data_blocks, index.data_blocks(), "number of data blocks"),
+            (scan.offset, self.blocks_range().end, "blocks do not end at the section boundary"),
+            (scan.partitions, stats.partitions, "partition count does not match the statistics"),
+            (scan.rows, stats.rows, "row count does not match the statistics"),
+            (scan.data_blocks, index.data_blocks(), "data block count does not match the index"),
         ];
-        for (actual, expected, what) in counts {
+        for (actual, expected, message) in counts {
             if actual != expected || scan.continues {
-                let error = CodecError { offset: 0, expected: what };
+                let error = CodecError { offset: 0, expected: message };
                 return Err(self.reader().corrupt(BLOCKS, scan.offset, error));
             }
         }
@@ -108,11 +108,11 @@ impl SsTable {
     fn verify_section(&self, section: &Section) -> Result<()> {
         let reader = self.reader();
         let mut crc = Crc32::salted(salt(&self.id(), section.offset));
-        let mut at = section.offset;
-        while at < section.end() {
-            let length = (section.end() - at).min(CHUNK_BYTES as u64);
-            crc.update(&reader.read(&section.name, at, length as usize)?);
-            at += length;
+        let mut offset = section.offset;
+        while offset < section.end() {
+            let length = (section.end() - offset).min(CHUNK_BYTES as u64);
+            crc.update(&reader.read(&section.name, offset, length as usize)?);
+            offset += length;
         }
         if crc.finish() != section.crc {
             let error = CodecError { offset: 0, expected: "checksum mismatch" };
@@ -122,10 +122,10 @@ impl SsTable {
     }
 
     fn verify_leaf(&self, number: usize, scan: &mut ScanState) -> Result<()> {
-        let Some(top) = self.top_index().entry(number) else {
+        let Some(top_entry) = self.top_index().entry(number) else {
             return Ok(());
         };
-        let block_ref = self.block_ref(top.offset, top.stored_len);
+        let block_ref = self.block_ref(top_entry.offset, top_entry.stored_len);
         let leaf = self.read_block(block_ref)?;
         let count = leaf.index().map_err(|e| self.block_error(block_ref, e))?.count();
         let mut separator = Vec::new();
@@ -134,11 +134,11 @@ impl SsTable {
             let data = data.map_err(|e| self.block_error(block_ref, e))?;
             let matches_top_index = entry > 0
                 || (self.top_index().separator(number) == separator
-                    && top.rows_before == data.rows_before);
+                    && top_entry.rows_before == data.rows_before);
             if !matches_top_index || data.offset != scan.offset || data.rows_before != scan.rows {
-                let what = "index entry is inconsistent with its neighbors";
+                let message = "index entry is inconsistent with its neighbors";
                 return Err(
-                    self.block_error(block_ref, CodecError { offset: entry, expected: what })
+                    self.block_error(block_ref, CodecError { offset: entry, expected: message })
                 );
             }
             scan.offset += u64::from(data.stored_len);
@@ -147,12 +147,12 @@ impl SsTable {
             let block = self.read_block(data_ref)?;
             self.verify_data(&block, data_ref, &separator, data, scan)?;
         }
-        if top.offset != scan.offset {
+        if top_entry.offset != scan.offset {
             let error =
                 CodecError { offset: 0, expected: "index block does not follow its data blocks" };
             return Err(self.block_error(block_ref, error));
         }
-        scan.offset += u64::from(top.stored_len);
+        scan.offset += u64::from(top_entry.stored_len);
         Ok(())
     }
 
@@ -165,31 +165,35 @@ impl SsTable {
         scan: &mut ScanState,
     ) -> Result<()> {
         let block_error = |e| self.block_error(block_ref, e);
-        let invalid = |what| block_error(CodecError { offset: 0, expected: what });
+        let invalid = |message| block_error(CodecError { offset: 0, expected: message });
         let data = block.data().map_err(block_error)?;
-        if scan.last.as_slice() >= separator && !(scan.data_blocks == 1 && separator.is_empty()) {
+        if scan.previous_key.as_slice() >= separator
+            && !(scan.data_blocks == 1 && separator.is_empty())
+        {
             return Err(invalid("separator does not sort after the previous block"));
         }
         let rows_before = scan.rows;
-        let mut first = Some(separator);
-        for partition in 0..data.partitions() {
-            let head = data.partition(partition).map_err(block_error)?;
-            if head.continued != (scan.continues && partition == 0) {
+        let mut unchecked_separator = Some(separator);
+        for partition in 0..data.partition_count() {
+            let header = data.partition(partition).map_err(block_error)?;
+            if header.is_continuation != (scan.continues && partition == 0) {
                 return Err(invalid("continuation flag does not match the previous block"));
             }
             let token = data.token(partition).map_err(block_error)?;
             let mut composite = Vec::new();
-            let key = PartitionKeyRef { token, key: data.bytes(head.key.clone()) };
+            let key = PartitionKeyRef { token, key: data.bytes(header.key.clone()) };
             put_partition(&mut composite, key);
-            if !head.continued {
+            if !header.is_continuation {
                 scan.partitions += 1;
-                check_order(&mut scan.last, &composite, &mut first).map_err(invalid)?;
+                check_order(&mut scan.previous_key, &composite, &mut unchecked_separator)
+                    .map_err(invalid)?;
             }
-            if let Some(row) = head.static_row.clone() {
+            if let Some(row) = header.static_row.clone() {
                 check_row(data.bytes(row))
                     .map_err(|e| e.at_file(self.path(), Some(block_ref.offset)))?;
             }
-            let rows = self.verify_entries(data, partition, &composite, &mut first, scan);
+            let rows =
+                self.verify_entries(data, partition, &composite, &mut unchecked_separator, scan);
             scan.rows += rows.map_err(|e| match e {
                 EntryError::Codec(error) => block_error(error),
                 EntryError::Row(error) => error.at_file(self.path(), Some(block_ref.offset)),
@@ -208,34 +212,40 @@ impl SsTable {
         data: &DataBlock,
         partition: usize,
         composite: &[u8],
-        first: &mut Option<&[u8]>,
+        unchecked_separator: &mut Option<&[u8]>,
         scan: &mut ScanState,
     ) -> Result<u64, EntryError> {
-        let body = data.partition(partition)?.body;
+        let body = data.partition(partition)?.entries_start;
         let runs = data.runs(partition, body)?;
         let mut rows = 0;
         let mut position = Vec::new();
         for run in 0..runs.count() {
             let range = data.run(&runs, run)?;
-            let mut at = range.start;
-            while at < range.end {
-                let entry = data.entry(at, range.end)?;
-                if entry.run_start != (at == range.start) || entry.shared > position.len() {
-                    return Err(CodecError { offset: at, expected: "entry of a run" }.into());
+            let mut offset = range.start;
+            while offset < range.end {
+                let entry = data.entry(offset, range.end)?;
+                if entry.is_run_start != (offset == range.start)
+                    || entry.shared_len > position.len()
+                {
+                    return Err(CodecError {
+                        offset: offset,
+                        expected: "invalid run start flag or shared prefix length",
+                    }
+                    .into());
                 }
-                position.truncate(entry.shared);
-                position.extend_from_slice(data.bytes(entry.rest));
+                position.truncate(entry.shared_len);
+                position.extend_from_slice(data.bytes(entry.position_suffix));
                 let full_key = [composite, &position].concat();
                 // A row may have the same position as the preceding marker.
-                if scan.last != full_key || !matches!(entry.body, EntryBody::Row(_)) {
-                    check_order(&mut scan.last, &full_key, first)
-                        .map_err(|what| CodecError { offset: at, expected: what })?;
+                if scan.previous_key != full_key || !matches!(entry.body, EntryBody::Row(_)) {
+                    check_order(&mut scan.previous_key, &full_key, unchecked_separator)
+                        .map_err(|message| CodecError { offset: offset, expected: message })?;
                 }
                 if let EntryBody::Row(row) = entry.body {
                     check_row(data.bytes(row)).map_err(EntryError::Row)?;
                     rows += 1;
                 }
-                at = entry.next;
+                offset = entry.next_offset;
             }
         }
         Ok(rows)
@@ -258,20 +268,20 @@ fn check_row(row: &[u8]) -> Result<()> {
     RowRef::parse(row)?.validate().map_err(|e| e.context("checking a row of an SSTable"))
 }
 
-/// Checks that `next` sorts after `last`, and that a block's first entry is at or after its
+/// Checks that `key` sorts after `previous_key`, and that a block's first entry is at or after its
 /// separator.
 fn check_order(
-    last: &mut Vec<u8>,
-    next: &[u8],
-    first: &mut Option<&[u8]>,
+    previous_key: &mut Vec<u8>,
+    key: &[u8],
+    unchecked_separator: &mut Option<&[u8]>,
 ) -> Result<(), &'static str> {
-    if last.as_slice() >= next {
+    if previous_key.as_slice() >= key {
         return Err("entries are out of order");
     }
-    if first.take().is_some_and(|separator| separator > next) {
+    if unchecked_separator.take().is_some_and(|separator| separator > key) {
         return Err("separator sorts after the first entry of its block");
     }
-    last.clear();
-    last.extend_from_slice(next);
+    previous_key.clear();
+    previous_key.extend_from_slice(key);
     Ok(())
 }

@@ -45,7 +45,7 @@ const INDEX_ENTRIES_MIN: usize = 64;
 struct CurrentPartition {
     key: PartitionKey,
     /// Range tombstone open after the last marker.
-    open: Deletion,
+    open_deletion: Deletion,
     last_was_marker: bool,
 }
 
@@ -60,7 +60,7 @@ pub struct SsTableWriter {
 
     // Output so far.
     output: FileWriter,
-    top: TopIndex,
+    top_index: TopIndex,
     filter: FilterBuilder,
     collector: StatsCollector,
     /// Clustered rows in finished data blocks.
@@ -79,15 +79,16 @@ pub struct SsTableWriter {
     current: Option<CurrentPartition>,
     /// Position of the partition's last row or marker; empty before the first.
     last_position: Vec<u8>,
-    /// Composite key of the partition. Between partitions and blocks, that of the last entry added.
+    /// Composite key of the current partition. At a partition or block boundary, it is extended
+    /// with the position of the last entry added.
     composite: Vec<u8>,
-    composite_bytes: usize,
+    partition_prefix_len: usize,
     /// Reusable buffer for the next composite key.
     next_composite: Vec<u8>,
 }
 
-fn order_error(what: &'static str) -> Error {
-    Error::invalid(format!("writing an SSTable: {what}"))
+fn order_error(message: &'static str) -> Error {
+    Error::invalid(format!("writing an SSTable: {message}"))
 }
 
 impl SsTableWriter {
@@ -124,7 +125,7 @@ impl SsTableWriter {
             id,
             header_bytes: output.offset(),
             output,
-            top: TopIndex::default(),
+            top_index: TopIndex::default(),
             filter: FilterBuilder::new(options.bloom_fp_chance),
             collector: StatsCollector::default(),
             rows_before: 0,
@@ -136,7 +137,7 @@ impl SsTableWriter {
             current: None,
             last_position: Vec::new(),
             composite: Vec::new(),
-            composite_bytes: 0,
+            partition_prefix_len: 0,
             next_composite: Vec::new(),
             options,
         })
@@ -148,27 +149,27 @@ impl SsTableWriter {
     }
 
     /// Starts a partition, which must sort after the previous one.
-    pub fn partition(&mut self, head: &PartitionHeader) -> Result<()> {
-        let static_row = head.static_row.as_ref().map(|row| row.as_bytes());
+    pub fn start_partition(&mut self, header: &PartitionHeader) -> Result<()> {
+        let static_row = header.static_row.as_ref().map(|row| row.as_bytes());
         let added_bytes = static_row.map_or(0, <[u8]>::len);
-        self.begin(head.key.as_ref(), head.deletion, static_row, added_bytes)?;
+        self.write_partition_header(header.key.as_ref(), header.deletion, static_row, added_bytes)?;
         self.last_position.clear();
-        let (key, open) = (head.key.clone(), Deletion::NONE);
-        self.current = Some(CurrentPartition { key, open, last_was_marker: false });
+        let (key, open_deletion) = (header.key.clone(), Deletion::NONE);
+        self.current = Some(CurrentPartition { key, open_deletion, last_was_marker: false });
         Ok(())
     }
 
     /// Appends a complete partition that consists of a single row.
-    pub(crate) fn single_row(
+    pub(crate) fn write_single_row(
         &mut self,
         key: PartitionKeyRef<'_>,
         position: &[u8],
         row: &[u8],
     ) -> Result<()> {
         check_row_length(position.len())?;
-        self.begin(key, Deletion::NONE, None, row_entry_bytes(position, row))?;
-        self.block.row(position, row, Deletion::NONE);
-        self.collector.row(position, row)?;
+        self.write_partition_header(key, Deletion::NONE, None, row_entry_bytes(position, row))?;
+        self.block.add_row(position, row, Deletion::NONE);
+        self.collector.record_row(position, row)?;
         self.collector.end_partition();
         self.composite.extend_from_slice(position);
         Ok(())
@@ -176,7 +177,7 @@ impl SsTableWriter {
 
     /// Appends a partition header, first starting a new block if the key and `added_bytes` would
     /// overflow the current one.
-    fn begin(
+    fn write_partition_header(
         &mut self,
         key: PartitionKeyRef<'_>,
         deletion: Deletion,
@@ -202,11 +203,11 @@ impl SsTableWriter {
             self.set_separator();
         }
         let key_hash = murmur3_token(key.key);
-        self.block.partition(key.token, key_hash, key.key, deletion, static_row);
-        self.collector.partition(key, key_hash, deletion, static_row)?;
+        self.block.start_partition(key.token, key_hash, key.key, deletion, static_row);
+        self.collector.start_partition(key, key_hash, deletion, static_row)?;
         self.filter.add(key.token);
         std::mem::swap(&mut self.composite, &mut self.next_composite);
-        self.composite_bytes = self.composite.len();
+        self.partition_prefix_len = self.composite.len();
         Ok(())
     }
 
@@ -240,7 +241,7 @@ impl SsTableWriter {
                 return Err(Error::new(ErrorKind::TooLarge, "row too large for an SSTable"));
             }
             Unfiltered::Row { row, .. } => row_entry_bytes(position, row),
-            Unfiltered::Marker { before, .. } if *before != current.open => {
+            Unfiltered::Marker { before, .. } if *before != current.open_deletion => {
                 return Err(order_error(
                     "range tombstone marker does not match the open range tombstone",
                 ));
@@ -259,13 +260,13 @@ impl SsTableWriter {
         };
         match item {
             Unfiltered::Row { position, row } => {
-                self.block.row(position, row, current.open);
-                self.collector.row(position, row)?;
+                self.block.add_row(position, row, current.open_deletion);
+                self.collector.record_row(position, row)?;
             }
             Unfiltered::Marker { position, before, after } => {
-                self.block.marker(position, *before, *after);
-                self.collector.marker(position, *after);
-                current.open = *after;
+                self.block.add_marker(position, *before, *after);
+                self.collector.record_marker(position, *after);
+                current.open_deletion = *after;
             }
         }
         current.last_was_marker = !is_row;
@@ -288,13 +289,13 @@ impl SsTableWriter {
         }
         let key = current.key.clone();
         self.finish_block(true)?;
-        self.composite.truncate(self.composite_bytes);
+        self.composite.truncate(self.partition_prefix_len);
         self.next_composite.clear();
         self.next_composite.extend_from_slice(&self.composite);
         self.next_composite.extend_from_slice(position);
         self.composite.extend_from_slice(&self.last_position);
         self.set_separator();
-        self.block.continued(key.token, &key.key);
+        self.block.continue_partition(key.token, &key.key);
         Ok(())
     }
 
@@ -303,10 +304,10 @@ impl SsTableWriter {
         let Some(current) = self.current.take() else {
             return Err(order_error("partition ended without being started"));
         };
-        if !current.open.is_none() {
+        if !current.open_deletion.is_none() {
             return Err(order_error("range tombstone still open at the end of a partition"));
         }
-        self.composite.truncate(self.composite_bytes);
+        self.composite.truncate(self.partition_prefix_len);
         self.composite.extend_from_slice(&self.last_position);
         self.collector.end_partition();
         Ok(())
@@ -315,12 +316,13 @@ impl SsTableWriter {
     fn finish_block(&mut self, continues: bool) -> Result<()> {
         let rows = self.block.rows();
         self.block.finish(continues, &mut self.content);
-        self.collector.content(self.content.len());
-        let (offset, stored) = self.output.append_block(BlockKind::Data, &self.content)?;
+        self.collector.record_block_size(self.content.len());
+        let (offset, stored_len) = self.output.append_block(BlockKind::Data, &self.content)?;
         if self.leaf.count() == 0 {
             self.leaf_start = (self.block_separator.clone(), self.rows_before);
         }
-        let entry = IndexEntry { offset, stored_len: stored, rows_before: self.rows_before, rows };
+        let entry =
+            IndexEntry { offset, stored_len: stored_len, rows_before: self.rows_before, rows };
         self.leaf.add(&self.block_separator, entry);
         self.rows_before += u64::from(rows);
         if self.leaf.len() >= self.options.block_bytes && self.leaf.count() >= INDEX_ENTRIES_MIN {
@@ -334,7 +336,7 @@ impl SsTableWriter {
         self.leaf.finish(&mut self.content);
         let location = self.output.append_block(BlockKind::Index, &self.content)?;
         let (separator, rows_before) = &self.leaf_start;
-        self.top.add(separator, location, *rows_before, blocks);
+        self.top_index.add(separator, location, *rows_before, blocks);
         Ok(())
     }
 
@@ -344,23 +346,23 @@ impl SsTableWriter {
         let length = bytes.len() as u64;
         let required = name != SIZES;
         let name = name.to_owned();
-        Ok(Section { name, required, blocks: false, offset, length, crc })
+        Ok(Section { name, required, has_block_checksums: false, offset, length, crc })
     }
 
     /// Completes, syncs and renames the file, syncs the directory, and opens the SSTable. Deletes
     /// the file on failure.
     pub fn finish(self, cache: &BlockCache) -> Result<Arc<SsTable>> {
         let (disk, path) = (self.disk.clone(), self.dir.join(file_name(self.id)));
-        let unfinished = self.output.path().to_owned();
-        let finished = self.complete(cache);
-        if finished.is_err() {
+        let temp_path = self.output.path().to_owned();
+        let result = self.write_trailer_and_publish(cache);
+        if result.is_err() {
             // The file may have either name. Ignore deletion errors in favor of the original error.
-            let _ = disk.remove(&unfinished).or_else(|_| disk.remove(&path));
+            let _ = disk.remove(&temp_path).or_else(|_| disk.remove(&path));
         }
-        finished
+        result
     }
 
-    fn complete(mut self, cache: &BlockCache) -> Result<Arc<SsTable>> {
+    fn write_trailer_and_publish(mut self, cache: &BlockCache) -> Result<Arc<SsTable>> {
         if self.current.is_some() {
             return Err(order_error("the last partition was not ended"));
         }
@@ -373,19 +375,19 @@ impl SsTableWriter {
         let mut sections = vec![Section {
             name: BLOCKS.to_owned(),
             required: true,
-            blocks: true,
+            has_block_checksums: true,
             offset: self.header_bytes,
             length: self.output.offset() - self.header_bytes,
             crc: 0,
         }];
         let filter = std::mem::replace(&mut self.filter, FilterBuilder::new(1.0)).finish();
         let (stats, sizes) = std::mem::take(&mut self.collector).finish();
-        let top = std::mem::take(&mut self.top);
+        let top_index = std::mem::take(&mut self.top_index);
         for name in [FILTER, INDEX, STATS, SIZES] {
             let mut bytes = Vec::new();
             match name {
                 FILTER => filter.encode(&mut bytes),
-                INDEX => top.encode(&mut bytes),
+                INDEX => top_index.encode(&mut bytes),
                 SIZES => sizes.encode(&mut bytes),
                 _ => stats.encode(&mut bytes),
             }

@@ -18,7 +18,7 @@ use crate::harness::{KEYSPACE, TestDb, key, small_options};
 
 pub(crate) const TABLE: TableId = TableId(1);
 
-fn db(options: Options, table: TableOptions) -> TestDb {
+fn open_db(options: Options, table: TableOptions) -> TestDb {
     let mut db = TestDb::new(1, options, &[(TABLE, table)]);
     db.open().unwrap();
     db
@@ -56,17 +56,17 @@ pub(crate) fn delete(key_number: u8, n: u32, timestamp: i64, now: i64) -> Vec<u8
     })
 }
 
-pub(crate) fn read_partition(db: &TestDb, key_number: u8) -> ReadCommand {
-    ReadCommand::new(TABLE, Partitions::One(key(key_number)), db.now())
+pub(crate) fn partition_read_command(db: &TestDb, key_number: u8) -> ReadCommand {
+    ReadCommand::new(TABLE, Partitions::Single(key(key_number)), db.now())
 }
 
-pub(crate) fn rows(partitions: &[ResultPartition]) -> usize {
+pub(crate) fn row_count(partitions: &[ResultPartition]) -> usize {
     partitions.iter().map(|partition| partition.rows.len()).sum()
 }
 
 #[test]
 fn read_stops_at_tombstone_limit() {
-    let db = db(small_options(), TableOptions::default());
+    let db = open_db(small_options(), TableOptions::default());
     for n in 0..50 {
         db.write(&[&delete(0, n, 10, db.now())]).unwrap();
     }
@@ -75,12 +75,12 @@ fn read_stops_at_tombstone_limit() {
             db.flush().unwrap();
             db.write(&[&put(0, 60, 5, 10)]).unwrap();
         }
-        for (max, is_over) in [(100, false), (50, false), (49, true), (10, true)] {
-            let command = ReadCommand { tombstones_max: max, ..read_partition(&db, 0) };
+        for (max, exceeds_limit) in [(100, false), (50, false), (49, true), (10, true)] {
+            let command = ReadCommand { tombstones_max: max, ..partition_read_command(&db, 0) };
             let mut cursor = Cursor::new(&command);
             let mut sink = Collector::default();
             let result = db.engine().read_blocking(&command, &mut cursor, &mut sink).unwrap();
-            assert_eq!(matches!(result, ReadStatus::TombstoneLimit), is_over, "limit {max}");
+            assert_eq!(matches!(result, ReadStatus::TombstoneLimit), exceeds_limit, "limit {max}");
             assert_eq!(cursor.tombstones(), 50.min(max + 1));
         }
     }
@@ -88,36 +88,36 @@ fn read_stops_at_tombstone_limit() {
 
 #[test]
 fn read_reports_newest_log_position_it_observed() {
-    let db = db(small_options(), TableOptions::default());
-    let old = db.write(&[&put(0, 1, 5, 10)]).unwrap();
-    let unsynced = |mutation: &[u8]| match db.engine().write(&[mutation]).unwrap() {
+    let db = open_db(small_options(), TableOptions::default());
+    let put_position = db.write(&[&put(0, 1, 5, 10)]).unwrap();
+    let write_unsynced = |mutation: &[u8]| match db.engine().write(&[mutation]).unwrap() {
         WriteOutcome::Done { position, .. } => position,
         WriteOutcome::Full => LogPosition::START,
     };
-    let newest = |key_number| {
-        let command = read_partition(&db, key_number);
+    let newest_observed_position = |key_number| {
+        let command = partition_read_command(&db, key_number);
         let mut cursor = Cursor::new(&command);
         let mut sink = Collector::default();
         let result = db.engine().read(&command, &mut cursor, &mut sink, &mut Budget::new(1 << 20));
         assert!(matches!(result.unwrap(), ReadStatus::Done));
         cursor.newest_log_position()
     };
-    assert_eq!(newest(0), old);
-    let deletion_position = unsynced(&delete(0, 1, 20, db.now()));
+    assert_eq!(newest_observed_position(0), put_position);
+    let deletion_position = write_unsynced(&delete(0, 1, 20, db.now()));
     assert!(deletion_position > db.engine().acknowledged_position());
     // The row is absent only because of a deletion that is not yet durable.
-    assert_eq!(newest(0), deletion_position);
-    assert_eq!(newest(1), LogPosition::START);
+    assert_eq!(newest_observed_position(0), deletion_position);
+    assert_eq!(newest_observed_position(1), LogPosition::START);
     db.sync_until(Some(deletion_position)).unwrap();
     db.flush().unwrap();
-    assert_eq!(newest(0), LogPosition::START);
+    assert_eq!(newest_observed_position(0), LogPosition::START);
 }
 
 #[test]
 fn wide_partition_slice_fetches_few_blocks() {
     const ROWS: u32 = 30_000;
     let options = Options { block_bytes: 2048, block_cache_bytes: 0, ..small_options() };
-    let db = db(options, TableOptions::default());
+    let db = open_db(options, TableOptions::default());
     for n in 0..ROWS {
         db.write(&[&put(0, n, 20, 10)]).unwrap();
     }
@@ -131,11 +131,12 @@ fn wide_partition_slice_fetches_few_blocks() {
                 start: Slice::from(position(start)),
                 end: Slice::from(position(start + 100)),
             };
-            let command = ReadCommand { slices: vec![range], reversed, ..read_partition(&db, 0) };
-            let before = db.engine().metrics().blocks_fetched.get();
+            let command =
+                ReadCommand { slices: vec![range], reversed, ..partition_read_command(&db, 0) };
+            let fetched_before = db.engine().metrics().blocks_fetched.get();
             let partitions = read(db.engine(), &command, Paging::NONE).unwrap();
-            assert_eq!(rows(&partitions), 100);
-            let fetched = db.engine().metrics().blocks_fetched.get() - before;
+            assert_eq!(row_count(&partitions), 100);
+            let fetched = db.engine().metrics().blocks_fetched.get() - fetched_before;
             assert!(fetched <= 12, "{fetched} blocks for 100 rows from {start}");
         }
     }
@@ -144,7 +145,7 @@ fn wide_partition_slice_fetches_few_blocks() {
 #[test]
 fn full_memtables_block_writes_until_flush() {
     let options = Options { memtable_bytes_max: 1 << 30, ..small_options() };
-    let db = db(options, TableOptions::default());
+    let db = open_db(options, TableOptions::default());
     let mut n = 0;
     loop {
         n += 1;
@@ -153,7 +154,7 @@ fn full_memtables_block_writes_until_flush() {
             WriteOutcome::Full => break,
         }
     }
-    assert_eq!(db.engine().metrics().writes_full.get(), 1);
+    assert_eq!(db.engine().metrics().write_stalls.get(), 1);
     db.run_jobs(JobKind::Flush).unwrap();
     assert!(db.engine().metrics().memtable_bytes_now.get() < 100_000);
     db.write(&[&put(0, n, 500, 10)]).unwrap();
@@ -167,27 +168,27 @@ fn log_size_limit_triggers_flush_and_recycling() {
     db.tables.push((TableId(2), KEYSPACE, TableOptions::default()));
     db.open().unwrap();
     // A table that is written once and then pins the oldest segment.
-    let mut idle = MutationBuilder::new(KEYSPACE, key(0).as_ref());
-    idle.table(TableId(2)).partition_deletion(Deletion::new(1, 1));
-    db.write(&[&idle.finish().unwrap()]).unwrap();
+    let mut idle_table_mutation = MutationBuilder::new(KEYSPACE, key(0).as_ref());
+    idle_table_mutation.table(TableId(2)).partition_deletion(Deletion::new(1, 1));
+    db.write(&[&idle_table_mutation.finish().unwrap()]).unwrap();
     for n in 0..2000u32 {
         // Overwrites grow the log but not the memtable.
         db.write(&[&put(0, n % 10, 400, i64::from(n))]).unwrap();
         db.run_jobs(JobKind::Flush).unwrap();
     }
-    let log: u64 = db
+    let log_bytes: u64 = db
         .files()
         .iter()
         .filter(|(path, _)| path.to_string_lossy().contains("segment"))
         .map(|(_, len)| len)
         .sum();
-    assert!(log <= log_bytes_max + 3 * db.options.segment_bytes, "{log} bytes of log");
+    assert!(log_bytes <= log_bytes_max + 3 * db.options.segment_bytes, "{log_bytes} bytes of log");
     assert!(db.engine().metrics().flushes.get() >= 2);
 }
 
 #[test]
 fn full_disk_rejects_writes_serves_reads_and_recovers() {
-    let mut db = db(small_options(), TableOptions::default());
+    let mut db = open_db(small_options(), TableOptions::default());
     for n in 0..200 {
         db.write(&[&put(0, n, 100, 10)]).unwrap();
     }
@@ -212,8 +213,8 @@ fn full_disk_rejects_writes_serves_reads_and_recovers() {
     if let Some(error) = error {
         assert_eq!(error.kind(), ErrorKind::DiskFull, "{error}");
     }
-    let partitions = read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap();
-    let count = rows(&partitions);
+    let partitions = read(db.engine(), &partition_read_command(&db, 0), Paging::NONE).unwrap();
+    let count = row_count(&partitions);
     assert!(count >= 200);
     db.disk.set_full(false);
     db.clock.advance(Duration::from_secs(5));
@@ -224,14 +225,16 @@ fn full_disk_rejects_writes_serves_reads_and_recovers() {
     db.sync_until(None).unwrap();
     db.write(&[&put(0, 5000, 100, 10)]).unwrap();
     db.flush().unwrap();
-    assert!(rows(&read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap()) > 200);
+    assert!(
+        row_count(&read(db.engine(), &partition_read_command(&db, 0), Paging::NONE).unwrap()) > 200
+    );
 }
 
 /// The error lets a coordinator continue with other replicas, and retry this one once it has space.
 #[test]
 fn full_memtables_on_full_disk_report_disk_full() {
     let options = Options { segment_bytes: 4 << 20, log_bytes_max: 64 << 20, ..small_options() };
-    let db = db(options, TableOptions::default());
+    let db = open_db(options, TableOptions::default());
     db.write(&[&put(0, 0, 100, 10)]).unwrap();
     db.disk.set_full(true);
     let rejection = (1..20_000).find_map(|n| match db.engine().write(&[&put(0, n, 100, 10)]) {
@@ -254,7 +257,7 @@ fn full_memtables_on_full_disk_report_disk_full() {
 
 #[test]
 fn failed_sync_rejects_writes_and_serves_reads() {
-    let db = db(small_options(), TableOptions::default());
+    let db = open_db(small_options(), TableOptions::default());
     db.write(&[&put(0, 1, 5, 10)]).unwrap();
     db.disk.fail_sync(true);
     let _ = db.write(&[&put(0, 2, 5, 10)]).unwrap_err();
@@ -262,24 +265,24 @@ fn failed_sync_rejects_writes_and_serves_reads() {
     assert!(db.engine().failure().is_some());
     let error = db.engine().write(&[&put(0, 3, 5, 10)]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
-    let command = ReadCommand { rows_per_partition_max: 1, ..read_partition(&db, 0) };
-    assert_eq!(rows(&read(db.engine(), &command, Paging::NONE).unwrap()), 1);
+    let command = ReadCommand { rows_per_partition_max: 1, ..partition_read_command(&db, 0) };
+    assert_eq!(row_count(&read(db.engine(), &command, Paging::NONE).unwrap()), 1);
 }
 
-/// Writes and deletes rows, moves the clock and compacts. Returns the number of rows left in
-/// SSTables.
-fn rows_after_purge(jump: i64) -> u64 {
+/// Writes and deletes rows, moves the wall clock by `clock_jump_seconds` and compacts. If that is
+/// 0, time passes normally instead. Returns the number of rows left in SSTables.
+fn rows_after_purge(clock_jump_seconds: i64) -> u64 {
     let table = TableOptions { gc_grace_seconds: 100, ..TableOptions::default() };
-    let db = db(small_options(), table);
+    let db = open_db(small_options(), table);
     for n in 0..20 {
         db.write(&[&put(0, n, 5, 10)]).unwrap();
         db.write(&[&delete(0, n, 20, db.now())]).unwrap();
     }
     db.flush().unwrap();
-    if jump == 0 {
+    if clock_jump_seconds == 0 {
         db.clock.advance(Duration::from_secs(1_000_000));
     } else {
-        db.clock.set_wall_micros(db.wall_micros() + jump * 1_000_000);
+        db.clock.set_wall_micros(db.wall_micros() + clock_jump_seconds * 1_000_000);
     }
     db.compact().unwrap();
     db.engine().table_stats(TABLE).unwrap().rows
@@ -296,7 +299,7 @@ fn purge_requires_grace_period_and_ignores_clock_jump() {
 fn compaction_keeps_up_and_shards_output() {
     let options = Options { sstable_bytes_target: 8 << 10, ..small_options() };
     let compaction = CompactionOptions::with_scaling(2);
-    let db = db(options, TableOptions { compaction, ..TableOptions::default() });
+    let db = open_db(options, TableOptions { compaction, ..TableOptions::default() });
     for round in 0..60u32 {
         for n in 0..60u32 {
             db.write(&[&put((n % 60) as u8, round, 40, 10)]).unwrap();
@@ -316,43 +319,50 @@ fn compaction_keeps_up_and_shards_output() {
 }
 
 #[test]
-fn undeclared_table_is_kept_until_dropped() {
-    let mut db = db(small_options(), TableOptions::default());
+fn unlisted_table_is_kept_until_dropped() {
+    let mut db = open_db(small_options(), TableOptions::default());
     db.write(&[&put(0, 1, 5, 10)]).unwrap();
     db.flush().unwrap();
     db.write(&[&put(0, 2, 5, 10)]).unwrap();
-    let declared = std::mem::take(&mut db.tables);
-    db.crash();
+    let listed_tables = std::mem::take(&mut db.tables);
+    db.crash_and_reopen();
     let error = db.engine().write(&[&put(0, 3, 5, 10)]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
-    db.tables.clone_from(&declared);
-    db.crash();
-    assert_eq!(rows(&read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap()), 2);
+    db.tables.clone_from(&listed_tables);
+    db.crash_and_reopen();
+    assert_eq!(
+        row_count(&read(db.engine(), &partition_read_command(&db, 0), Paging::NONE).unwrap()),
+        2
+    );
     db.tables.clear();
     db.options.drop_unlisted_tables = true;
-    db.crash();
+    db.crash_and_reopen();
     assert!(db.files().iter().all(|(path, _)| !path.to_string_lossy().ends_with(".sst")));
     db.drop_engine();
-    db.tables = declared;
+    db.tables = listed_tables;
     let error = db.open().unwrap_err();
     assert!(error.to_string().contains("was already dropped"), "{error}");
 }
 
 #[test]
 fn oversized_or_malformed_mutation_has_no_effect() {
-    let db = db(small_options(), TableOptions::default());
-    let large = put(0, 1, 20 << 10, 10);
-    assert_eq!(db.engine().write(&[&large]).unwrap_err().kind(), ErrorKind::TooLarge);
-    let good = put(0, 2, 5, 10);
-    for len in 0..good.len() {
-        let _ = db.engine().write(&[&good, &good[..len]]).unwrap_err();
+    let db = open_db(small_options(), TableOptions::default());
+    let oversized_mutation = put(0, 1, 20 << 10, 10);
+    assert_eq!(db.engine().write(&[&oversized_mutation]).unwrap_err().kind(), ErrorKind::TooLarge);
+    let valid_mutation = put(0, 2, 5, 10);
+    for len in 0..valid_mutation.len() {
+        let _ = db.engine().write(&[&valid_mutation, &valid_mutation[..len]]).unwrap_err();
     }
-    let other = MutationBuilder::new(helenus_storage::model::KeyspaceId(9), key(0).as_ref());
-    let mut other = other;
-    other.table(TABLE).partition_deletion(Deletion::new(1, 1));
-    let error = db.engine().write(&[&other.finish().unwrap()]).unwrap_err();
+    let wrong_keyspace =
+        MutationBuilder::new(helenus_storage::model::KeyspaceId(9), key(0).as_ref());
+    let mut wrong_keyspace = wrong_keyspace;
+    wrong_keyspace.table(TABLE).partition_deletion(Deletion::new(1, 1));
+    let error = db.engine().write(&[&wrong_keyspace.finish().unwrap()]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
-    assert_eq!(rows(&read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap()), 0);
+    assert_eq!(
+        row_count(&read(db.engine(), &partition_read_command(&db, 0), Paging::NONE).unwrap()),
+        0
+    );
 }
 
 #[test]
@@ -363,18 +373,22 @@ fn log_larger_than_memory_flushes_during_replay() {
         log_bytes_max: 1 << 30,
         ..small_options()
     };
-    let mut db = db(options, TableOptions::default());
+    let mut db = open_db(options, TableOptions::default());
     for n in 0..3000 {
         db.write(&[&put((n % 7) as u8, n, 200, 10)]).unwrap();
     }
     db.options.memtable_total_bytes_max = 300 << 10;
     for _ in 0..2 {
-        db.crash();
+        db.crash_and_reopen();
         let memtable_bytes = db.engine().metrics().memtable_bytes_now.get();
         assert!(memtable_bytes < 500_000, "{memtable_bytes} bytes of memtables after replay");
         assert!(db.engine().metrics().flushes.get() > 0 || memtable_bytes < 300_000);
         let row_count: usize = (0..7)
-            .map(|n| rows(&read(db.engine(), &read_partition(&db, n), Paging::NONE).unwrap()))
+            .map(|n| {
+                row_count(
+                    &read(db.engine(), &partition_read_command(&db, n), Paging::NONE).unwrap(),
+                )
+            })
             .sum();
         assert_eq!(row_count, 3000);
     }
@@ -382,13 +396,13 @@ fn log_larger_than_memory_flushes_during_replay() {
 
 #[test]
 fn unordered_slices_are_rejected() {
-    let db = db(small_options(), TableOptions::default());
+    let db = open_db(small_options(), TableOptions::default());
     let slice = |start: u32, end: u32| PositionRange {
         start: Slice::from(position(start)),
         end: Slice::from(position(end)),
     };
     for slices in [vec![slice(3, 4), slice(1, 2)], vec![slice(1, 3), slice(2, 4)]] {
-        let command = ReadCommand { slices, ..read_partition(&db, 0) };
+        let command = ReadCommand { slices, ..partition_read_command(&db, 0) };
         let error = read(db.engine(), &command, Paging::NONE).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid);
     }

@@ -2,7 +2,7 @@
 //! writes.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use helenus_platform::disk::PowerCutOptions;
+use helenus_platform::disk::PowerLossOptions;
 use helenus_storage::model::{
     Cell, ColumnId, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Slice, Token,
 };
@@ -124,27 +124,27 @@ fn replay_omits_cleaned_up_ranges() {
 }
 
 #[test]
-fn cleanup_survives_power_cut_at_any_sync() {
-    let mut cuts = 0;
+fn cleanup_survives_power_loss_at_any_sync() {
+    let mut crashes = 0;
     for n in 1.. {
         let mut db = populated_db(n);
         db.engine().cleanup(TABLE, &CLEANUP_RANGES).unwrap();
         write(&db, 50..60, 3);
         write(&db, 70..71, 3);
-        db.disk.cut_at_sync(db.disk.syncs() + n);
-        let flushed = db.run_jobs(JobKind::Flush);
-        let result = flushed.and_then(|()| db.run_jobs(JobKind::Compaction));
-        db.disk.power_cut(PowerCutOptions::ALL[(n % 4) as usize]);
+        db.disk.crash_at_sync(db.disk.syncs() + n);
+        let flush_result = db.run_jobs(JobKind::Flush);
+        let result = flush_result.and_then(|()| db.run_jobs(JobKind::Compaction));
+        db.disk.power_loss(PowerLossOptions::ALL[(n % 4) as usize]);
         db.drop_engine();
         db.open().unwrap();
         finish_cleanup(&db);
         db.drop_engine();
         db.open().unwrap();
-        assert_eq!(rows(&db), expected_rows(), "cut at sync {n}");
+        assert_eq!(rows(&db), expected_rows(), "crash at sync {n}");
         if result.is_ok() {
             break;
         }
-        cuts += 1;
+        crashes += 1;
     }
-    assert!(cuts >= 5, "only {cuts} syncs");
+    assert!(crashes >= 5, "only {crashes} syncs");
 }

@@ -53,7 +53,7 @@ fn result_cell(cell: &Cell<'_>) -> ResultCell {
     let (ttl, expiry) = match cell.kind {
         CellKind::Live | CellKind::Counter => (0, i64::MAX),
         CellKind::Expiring { ttl, expiry } => (ttl, expiry),
-        dead => panic!("a read returned {dead:?}"),
+        dead_kind => panic!("a read returned {dead_kind:?}"),
     };
     let path = cell.path.map(<[u8]>::to_vec);
     (cell.column.0, path, cell.timestamp, Bytes(cell.value.to_vec()), ttl, expiry)
@@ -85,7 +85,7 @@ impl Collector {
 
     /// Returns where the last page ended: the partition, its last row if the partition is
     /// unfinished, and its row count.
-    pub(crate) fn end(&self) -> (PartitionKey, Option<Vec<u8>>, u32) {
+    pub(crate) fn page_end(&self) -> (PartitionKey, Option<Vec<u8>>, u32) {
         let last = self.partitions.last().unwrap();
         let row = last.rows.last().filter(|_| self.is_open);
         (last.key.clone(), row.map(|(position, _)| position.clone()), last.rows.len() as u32)
@@ -133,16 +133,16 @@ impl Sink for Collector {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Paging {
     /// Rows per page; `usize::MAX` disables paging.
-    pub(crate) page: usize,
+    pub(crate) page_size: usize,
     /// Budget units per call.
-    pub(crate) units: u64,
+    pub(crate) budget_units: u64,
     /// Whether to resume each page with a new cursor.
     pub(crate) fresh_cursors: bool,
 }
 
 impl Paging {
     pub(crate) const NONE: Paging =
-        Paging { page: usize::MAX, units: u64::MAX, fresh_cursors: false };
+        Paging { page_size: usize::MAX, budget_units: u64::MAX, fresh_cursors: false };
 }
 
 /// Runs a read to completion and returns all its pages.
@@ -153,9 +153,9 @@ pub(crate) fn read(
 ) -> Result<Vec<ResultPartition>> {
     let mut collector = Collector::default();
     let mut cursor = Cursor::new(command);
-    collector.begin_page(paging.page);
+    collector.begin_page(paging.page_size);
     loop {
-        let mut budget = Budget::new(paging.units);
+        let mut budget = Budget::new(paging.budget_units);
         match engine.read(command, &mut cursor, &mut collector, &mut budget)? {
             ReadStatus::Done => return Ok(collector.partitions),
             ReadStatus::NeedsBlocks(blocks) => {
@@ -168,7 +168,7 @@ pub(crate) fn read(
                 if paging.fresh_cursors {
                     cursor = resume_cursor(&collector);
                 }
-                collector.begin_page(paging.page);
+                collector.begin_page(paging.page_size);
             }
         }
     }
@@ -176,7 +176,7 @@ pub(crate) fn read(
 
 /// Returns a new cursor positioned after the collected results.
 fn resume_cursor(collector: &Collector) -> Cursor {
-    let (key, position, rows) = collector.end();
+    let (key, position, rows) = collector.page_end();
     let rows_returned = if position.is_some() { rows } else { 0 };
     Cursor::resume(key, position.map(Slice::from)).with_rows_emitted(rows_returned)
 }

@@ -73,7 +73,7 @@ fn overwrite(
     }
 }
 
-fn settle(db: &TestDb) {
+fn flush_and_compact_until_idle(db: &TestDb) {
     db.flush().unwrap();
     db.run_jobs(JobKind::Compaction).unwrap();
     assert_eq!(db.engine().table_stats(TABLE).unwrap().compactions_pending, 0);
@@ -91,36 +91,37 @@ fn random_overwrites_keep_sstable_count_and_space_bounded() {
         peak_pending = peak_pending.max(stats.compactions_pending);
         peak_bytes = peak_bytes.max(stats.sstable_bytes);
     });
-    settle(&db);
-    let settled = db.engine().table_stats(TABLE).unwrap();
+    flush_and_compact_until_idle(&db);
+    let idle_stats = db.engine().table_stats(TABLE).unwrap();
     db.compact().unwrap();
-    let live = db.engine().table_stats(TABLE).unwrap();
-    assert_eq!(live.rows, PARTITIONS * ROWS);
-    let space = settled.sstable_bytes as f64 / live.sstable_bytes as f64;
+    let compacted_stats = db.engine().table_stats(TABLE).unwrap();
+    assert_eq!(compacted_stats.rows, PARTITIONS * ROWS);
+    let space_amplification =
+        idle_stats.sstable_bytes as f64 / compacted_stats.sstable_bytes as f64;
     let metrics = db.engine().metrics();
-    let flushed = metrics.flush_bytes.get() as f64;
-    let written = metrics.compaction_bytes_written.get() as f64;
-    let amplification = (flushed + written) / flushed;
+    let flushed_bytes = metrics.flush_bytes.get() as f64;
+    let compacted_bytes = metrics.compaction_bytes_written.get() as f64;
+    let write_amplification = (flushed_bytes + compacted_bytes) / flushed_bytes;
     println!(
-        "{} flushes, {} compactions; at most {peak_sstables} SSTables, {peak_pending} compactions pending, \
-         {:.2} x live; settled: {} SSTables, space {space:.2} x live; written {:.2} x flushed; \
-         live {:.1} x flush",
+        "{} flushes, {} compactions; peak: {peak_sstables} SSTables, {peak_pending} \
+         pending compactions, {:.2}x live size; idle: {} SSTables, space amplification \
+         {space_amplification:.2}; write amplification {:.2}; live size {:.1}x flush size",
         metrics.flushes.get(),
         metrics.compactions.get(),
-        peak_bytes as f64 / live.sstable_bytes as f64,
-        settled.sstables,
-        amplification,
-        live.sstable_bytes as f64 * metrics.flushes.get() as f64 / flushed,
+        peak_bytes as f64 / compacted_stats.sstable_bytes as f64,
+        idle_stats.sstables,
+        write_amplification,
+        compacted_stats.sstable_bytes as f64 * metrics.flushes.get() as f64 / flushed_bytes,
     );
     assert!(metrics.flushes.get() > 50 && metrics.compactions.get() > 10);
-    assert!(metrics.compaction_bytes_read.get() > 0 && written > 0.0);
+    assert!(metrics.compaction_bytes_read.get() > 0 && compacted_bytes > 0.0);
     assert!(
         peak_sstables <= 24 && peak_pending <= 4,
         "{peak_sstables} SSTables, {peak_pending} pending"
     );
-    assert!(space <= 1.5, "space amplification {space:.2}");
+    assert!(space_amplification <= 1.5, "space amplification {space_amplification:.2}");
     // The write amplification of RocksDB's leveled compaction for a table of ten memtables.
-    assert!(amplification <= 6.5, "write amplification {amplification:.2}");
+    assert!(write_amplification <= 6.5, "write amplification {write_amplification:.2}");
     let (start, end) = (PartitionBound::Min, PartitionBound::Max);
     let command = ReadCommand::new(TABLE, Partitions::Range { start, end }, db.now());
     let partitions = read(db.engine(), &command, Paging::NONE).unwrap();

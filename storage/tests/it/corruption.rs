@@ -5,14 +5,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
+use helenus_platform::disk::{Disk, FaultyDisk, PowerLossOptions};
 use helenus_storage::model::{PartitionBound, Token};
 use helenus_storage::{
     CompactionOptions, Compression, ErrorKind, JobKind, Options, Partitions, ReadCommand, Result,
     TableOptions,
 };
 
-use crate::behaviors::{TABLE, delete, put, read_partition};
+use crate::behaviors::{TABLE, delete, partition_read_command, put};
 use crate::collect::{Paging, ResultPartition, read};
 use crate::harness::{TestDb, key, small_options};
 
@@ -55,8 +55,8 @@ fn db_with_two_sstables() -> (TestDb, PathBuf, PathBuf) {
         db.flush().unwrap();
         files.extend(sstables(&db).into_iter().find(|path| !files.contains(path)));
     }
-    let [low, high] = files.try_into().unwrap();
-    (db, low, high)
+    let [lower_sstable, upper_sstable] = files.try_into().unwrap();
+    (db, lower_sstable, upper_sstable)
 }
 
 fn rows(db: &TestDb, command: &ReadCommand) -> Result<usize> {
@@ -64,12 +64,12 @@ fn rows(db: &TestDb, command: &ReadCommand) -> Result<usize> {
     Ok(partitions.iter().map(|partition: &ResultPartition| partition.rows.len()).sum())
 }
 
-fn range(db: &TestDb, start: PartitionBound, end: PartitionBound) -> ReadCommand {
+fn range_scan(db: &TestDb, start: PartitionBound, end: PartitionBound) -> ReadCommand {
     ReadCommand::new(TABLE, Partitions::Range { start, end }, db.now())
 }
 
-fn all(db: &TestDb) -> ReadCommand {
-    range(db, PartitionBound::Min, PartitionBound::Max)
+fn full_scan(db: &TestDb) -> ReadCommand {
+    range_scan(db, PartitionBound::Min, PartitionBound::Max)
 }
 
 fn read_file(disk: &FaultyDisk, path: &Path) -> Vec<u8> {
@@ -121,13 +121,14 @@ const CORRUPTIONS: [Corruption; 6] = [
 
 #[test]
 fn errors_and_reports_name_the_table() {
-    let (db, low, _) = db_with_two_sstables();
+    let (db, lower_sstable, _) = db_with_two_sstables();
     let options = TableOptions { name: Some("shop.orders".into()), ..table_options() };
     db.engine().alter_table(TABLE, options).unwrap();
     // The first data block follows the header.
-    db.disk.flip_bit(&low, 200 * 8).unwrap();
+    db.disk.flip_bit(&lower_sstable, 200 * 8).unwrap();
     db.engine().compact(TABLE).unwrap();
-    let errors = [db.run_jobs(JobKind::Compaction).unwrap_err(), rows(&db, &all(&db)).unwrap_err()];
+    let errors =
+        [db.run_jobs(JobKind::Compaction).unwrap_err(), rows(&db, &full_scan(&db)).unwrap_err()];
     for error in errors {
         assert!(error.to_string().starts_with("table shop.orders: "), "{error}");
     }
@@ -137,35 +138,35 @@ fn errors_and_reports_name_the_table() {
 #[test]
 fn corrupt_sstable_fails_only_affected_reads() {
     for (label, corrupt) in CORRUPTIONS {
-        let (mut db, low, _) = db_with_two_sstables();
-        let original = read_file(&db.disk, &low);
+        let (mut db, lower_sstable, _) = db_with_two_sstables();
+        let original = read_file(&db.disk, &lower_sstable);
         db.close().unwrap();
-        corrupt(&db.disk, &low);
+        corrupt(&db.disk, &lower_sstable);
         db.open().unwrap_or_else(|error| panic!("{label}: {error}"));
         let assert_fails = |db: &TestDb, command: &ReadCommand| {
             let error = rows(db, command).expect_err(label);
             assert_eq!(error.kind(), ErrorKind::Corrupt, "{label}");
-            assert!(error.to_string().contains(file_name(&low)), "{label}: {error}");
+            assert!(error.to_string().contains(file_name(&lower_sstable)), "{label}: {error}");
         };
         let keys = keys();
         let token = |n: usize| key(keys[n]).token;
-        keys[..20].iter().for_each(|&n| assert_fails(&db, &read_partition(&db, n)));
+        keys[..20].iter().for_each(|&n| assert_fails(&db, &partition_read_command(&db, n)));
         for &n in &keys[20..] {
-            assert_eq!(rows(&db, &read_partition(&db, n)).unwrap(), 1, "{label}");
+            assert_eq!(rows(&db, &partition_read_command(&db, n)).unwrap(), 1, "{label}");
         }
-        assert_fails(&db, &all(&db));
-        assert_fails(&db, &range(&db, PartitionBound::Min, PartitionBound::Before(token(1))));
-        let upper = range(&db, PartitionBound::Before(token(20)), PartitionBound::Max);
-        assert_eq!(rows(&db, &upper).unwrap(), 20, "{label}");
+        assert_fails(&db, &full_scan(&db));
+        assert_fails(&db, &range_scan(&db, PartitionBound::Min, PartitionBound::Before(token(1))));
+        let upper_scan = range_scan(&db, PartitionBound::Before(token(20)), PartitionBound::Max);
+        assert_eq!(rows(&db, &upper_scan).unwrap(), 20, "{label}");
         // A multi-partition read fails when it reaches an affected partition.
         let key_at = |n: usize| key(keys[n]);
-        let listed = Partitions::Many(vec![key_at(30), key_at(3)]);
-        assert_fails(&db, &ReadCommand::new(TABLE, listed, db.now()));
+        let partitions = Partitions::Many(vec![key_at(30), key_at(3)]);
+        assert_fails(&db, &ReadCommand::new(TABLE, partitions, db.now()));
 
         let corruptions = db.engine().corrupt_sstables();
         assert_eq!(corruptions.len(), 1, "{label}: {corruptions:?}");
         assert!(
-            corruptions[0].is_unreadable && corruptions[0].path == low,
+            corruptions[0].is_unreadable && corruptions[0].path == lower_sstable,
             "{label}: {corruptions:?}"
         );
         assert_eq!(corruptions[0].file_bytes, original.len() as u64);
@@ -178,38 +179,39 @@ fn corrupt_sstable_fails_only_affected_reads() {
             db.write(&[&put(n, 2, 100, 20)]).unwrap();
         }
         db.flush().unwrap();
-        assert_fails(&db, &read_partition(&db, keys[0]));
+        assert_fails(&db, &partition_read_command(&db, keys[0]));
         db.compact().unwrap();
         assert_eq!(db.engine().table_stats(TABLE).unwrap().sstables, 2, "{label}");
-        assert_eq!(db.disk.exists(&low).unwrap(), label != "removed");
-        assert_eq!(rows(&db, &upper).unwrap(), 40, "{label}");
+        assert_eq!(db.disk.exists(&lower_sstable).unwrap(), label != "removed");
+        assert_eq!(rows(&db, &upper_scan).unwrap(), 40, "{label}");
 
         // Restoring the file from a backup recovers all data.
         db.close().unwrap();
-        overwrite(&db.disk, &low, &original);
+        overwrite(&db.disk, &lower_sstable, &original);
         db.open().unwrap();
         assert_eq!(db.engine().corrupt_sstables(), []);
-        assert_eq!(rows(&db, &all(&db)).unwrap(), 80, "{label}");
+        assert_eq!(rows(&db, &full_scan(&db)).unwrap(), 80, "{label}");
     }
 }
 
 #[test]
 fn scan_succeeds_up_to_corrupt_sstable() {
-    let (mut db, _, high) = db_with_two_sstables();
+    let (mut db, _, upper_sstable) = db_with_two_sstables();
     db.close().unwrap();
-    db.disk.flip_bit(&high, 20 * 8).unwrap();
+    db.disk.flip_bit(&upper_sstable, 20 * 8).unwrap();
     db.open().unwrap();
-    let first = key(keys()[20]).token;
-    let lower = range(&db, PartitionBound::Min, PartitionBound::Before(first));
-    assert_eq!(rows(&db, &lower).unwrap(), 20);
-    let overlapping = range(&db, PartitionBound::Min, PartitionBound::After(first));
+    let first_token = key(keys()[20]).token;
+    let lower_scan = range_scan(&db, PartitionBound::Min, PartitionBound::Before(first_token));
+    assert_eq!(rows(&db, &lower_scan).unwrap(), 20);
+    let overlapping = range_scan(&db, PartitionBound::Min, PartitionBound::After(first_token));
     assert!(rows(&db, &overlapping).is_err());
     // Ranges after the file's last key are unaffected.
-    let last = key(*keys().last().unwrap()).token;
-    let beyond = range(&db, PartitionBound::After(last), PartitionBound::Max);
-    assert_eq!(rows(&db, &beyond).unwrap(), 0);
-    let between = range(&db, PartitionBound::After(Token(first.0)), PartitionBound::Max);
-    assert!(rows(&db, &between).is_err());
+    let last_token = key(*keys().last().unwrap()).token;
+    let scan_after_file = range_scan(&db, PartitionBound::After(last_token), PartitionBound::Max);
+    assert_eq!(rows(&db, &scan_after_file).unwrap(), 0);
+    let scan_within_file =
+        range_scan(&db, PartitionBound::After(Token(first_token.0)), PartitionBound::Max);
+    assert!(rows(&db, &scan_within_file).is_err());
 }
 
 /// Creates a row in one SSTable and its tombstone, past the grace period, in another.
@@ -218,13 +220,13 @@ fn db_with_deleted_row() -> (TestDb, PathBuf) {
     db.write(&[&put(0, 1, 100, 10)]).unwrap();
     db.write(&[&put(2, 1, 100, 10)]).unwrap();
     db.flush().unwrap();
-    let old = sstables(&db).pop().unwrap();
+    let data_sstable = sstables(&db).pop().unwrap();
     db.write(&[&delete(0, 1, 20, db.now())]).unwrap();
     db.write(&[&put(4, 1, 100, 10)]).unwrap();
     db.flush().unwrap();
     db.clock.advance(Duration::from_secs(3600));
     db.engine().trust_clock();
-    (db, old)
+    (db, data_sstable)
 }
 
 fn tombstones(db: &TestDb) -> u64 {
@@ -234,28 +236,28 @@ fn tombstones(db: &TestDb) -> u64 {
 #[test]
 fn tombstone_overlapping_unreadable_sstable_is_kept() {
     for (label, corrupt) in CORRUPTIONS {
-        let (mut db, old) = db_with_deleted_row();
-        let original = read_file(&db.disk, &old);
+        let (mut db, data_sstable) = db_with_deleted_row();
+        let original = read_file(&db.disk, &data_sstable);
         db.close().unwrap();
-        corrupt(&db.disk, &old);
+        corrupt(&db.disk, &data_sstable);
         db.open().unwrap();
         db.engine().trust_clock();
         db.compact().unwrap();
         assert_eq!(tombstones(&db), 1, "{label}");
         db.close().unwrap();
-        overwrite(&db.disk, &old, &original);
+        overwrite(&db.disk, &data_sstable, &original);
         db.open().unwrap();
         assert_eq!(
-            rows(&db, &read_partition(&db, 0)).unwrap(),
+            rows(&db, &partition_read_command(&db, 0)).unwrap(),
             0,
             "{label}: a deleted row was resurrected"
         );
-        assert_eq!(rows(&db, &read_partition(&db, 2)).unwrap(), 1, "{label}");
+        assert_eq!(rows(&db, &partition_read_command(&db, 2)).unwrap(), 1, "{label}");
         // Once the file is restored or quarantined, the tombstone can be purged.
         db.engine().trust_clock();
         db.compact().unwrap();
         assert_eq!(tombstones(&db), 0, "{label}");
-        assert_eq!(rows(&db, &read_partition(&db, 0)).unwrap(), 0, "{label}");
+        assert_eq!(rows(&db, &partition_read_command(&db, 0)).unwrap(), 0, "{label}");
     }
 }
 
@@ -269,23 +271,23 @@ fn corrupt_block_is_located_and_not_cached() {
     db.flush().unwrap();
     let path = sstables(&db).pop().unwrap();
     reopen(&mut db);
-    let before = db.engine().block_cache().blocks();
+    let cached_blocks_before = db.engine().block_cache().block_count();
     db.disk.flip_bit(&path, 4000 * 8).unwrap();
-    let failed = |db: &TestDb| -> Vec<u8> {
-        let failed = (0..40).filter(|n| {
-            rows(db, &read_partition(db, n * 2)).is_err_and(|error| {
+    let failing = |db: &TestDb| -> Vec<u8> {
+        let failing = (0..40).filter(|n| {
+            rows(db, &partition_read_command(db, n * 2)).is_err_and(|error| {
                 assert_eq!(error.kind(), ErrorKind::Corrupt);
                 let text = error.to_string();
                 assert!(text.contains(file_name(&path)) && text.contains("at byte"), "{text}");
                 true
             })
         });
-        failed.collect()
+        failing.collect()
     };
-    let first = failed(&db);
-    assert!(!first.is_empty() && first.len() < 10, "{first:?}");
-    assert_eq!(failed(&db), first);
-    assert!(rows(&db, &all(&db)).is_err());
+    let initial_failures = failing(&db);
+    assert!(!initial_failures.is_empty() && initial_failures.len() < 10, "{initial_failures:?}");
+    assert_eq!(failing(&db), initial_failures);
+    assert!(rows(&db, &full_scan(&db)).is_err());
     let corruptions = db.engine().corrupt_sstables();
     assert_eq!(corruptions.len(), 1, "{corruptions:?}");
     assert!(!corruptions[0].is_unreadable && corruptions[0].path == path, "{corruptions:?}");
@@ -298,12 +300,12 @@ fn corrupt_block_is_located_and_not_cached() {
     let remaining = sstables(&db);
     assert_eq!(remaining.len(), 2, "{remaining:?}");
     assert!(remaining.contains(&path));
-    assert_eq!(failed(&db), first);
+    assert_eq!(failing(&db), initial_failures);
     // If the corrupt block had been cached, reads would still fail after the bit is restored.
-    assert!(db.engine().block_cache().blocks() > before);
+    assert!(db.engine().block_cache().block_count() > cached_blocks_before);
     db.disk.flip_bit(&path, 4000 * 8).unwrap();
-    assert!(failed(&db).is_empty());
-    assert_eq!(rows(&db, &all(&db)).unwrap(), 41);
+    assert!(failing(&db).is_empty());
+    assert_eq!(rows(&db, &full_scan(&db)).unwrap(), 41);
 }
 
 #[test]
@@ -330,34 +332,34 @@ fn compaction_skips_sstable_after_finding_corrupt_block() {
     let remaining = sstables(&db);
     assert_eq!(remaining.len(), 2, "{remaining:?}");
     assert!(remaining.contains(&path));
-    assert_eq!(rows(&db, &read_partition(&db, 1)).unwrap(), 0);
+    assert_eq!(rows(&db, &partition_read_command(&db, 1)).unwrap(), 0);
 }
 
 #[test]
 fn quarantine_persists_across_restart() {
     for (label, corrupt) in CORRUPTIONS {
-        let (mut db, low, high) = db_with_two_sstables();
+        let (mut db, lower_sstable, upper_sstable) = db_with_two_sstables();
         db.close().unwrap();
-        corrupt(&db.disk, &low);
+        corrupt(&db.disk, &lower_sstable);
         db.open().unwrap();
         let engine = db.engine();
-        let error = engine.quarantine(file_name(&high)).unwrap_err();
+        let error = engine.quarantine(file_name(&upper_sstable)).unwrap_err();
         assert!(error.to_string().contains("passes verification"), "{error}");
         let error = engine.quarantine("letters.txt").unwrap_err();
         assert!(error.to_string().contains("not a valid SSTable file name"), "{error}");
         let unknown = "00112233445566778899aabbccddeeff.sst";
         assert_eq!(engine.quarantine(unknown).unwrap_err().kind(), ErrorKind::NotFound);
         // Accepts the full path, as shown in log messages.
-        let quarantined = engine.quarantine(&low.display().to_string()).unwrap();
+        let quarantined = engine.quarantine(&lower_sstable.display().to_string()).unwrap();
         assert!(quarantined.starts_with(db.options.dir.join("quarantine")), "{quarantined:?}");
         for _ in 0..2 {
-            assert!(!db.disk.exists(&low).unwrap(), "{label}");
+            assert!(!db.disk.exists(&lower_sstable).unwrap(), "{label}");
             assert_eq!(db.disk.exists(&quarantined).unwrap(), label != "removed", "{label}");
             assert_eq!(db.engine().corrupt_sstables(), []);
-            assert_eq!(rows(&db, &all(&db)).unwrap(), 20, "{label}");
-            assert_eq!(rows(&db, &read_partition(&db, keys()[0])).unwrap(), 0, "{label}");
+            assert_eq!(rows(&db, &full_scan(&db)).unwrap(), 20, "{label}");
+            assert_eq!(rows(&db, &partition_read_command(&db, keys()[0])).unwrap(), 0, "{label}");
             assert_eq!(
-                db.engine().quarantine(file_name(&low)).unwrap_err().kind(),
+                db.engine().quarantine(file_name(&lower_sstable)).unwrap_err().kind(),
                 ErrorKind::NotFound
             );
             reopen(&mut db);
@@ -366,58 +368,62 @@ fn quarantine_persists_across_restart() {
 }
 
 #[test]
-fn quarantine_survives_power_cut_at_any_call() {
-    let prepared = || {
-        let (mut db, low, _) = db_with_two_sstables();
+fn quarantine_survives_power_loss_at_any_io_op() {
+    let setup = || {
+        let (mut db, lower_sstable, _) = db_with_two_sstables();
         db.close().unwrap();
-        db.disk.flip_bit(&low, 20 * 8).unwrap();
+        db.disk.flip_bit(&lower_sstable, 20 * 8).unwrap();
         db.open().unwrap();
-        (db, low)
+        (db, lower_sstable)
     };
     let calls = {
-        let (db, low) = prepared();
-        let before = db.disk.calls();
-        db.engine().quarantine(file_name(&low)).unwrap();
-        db.disk.calls() - before
+        let (db, lower_sstable) = setup();
+        let calls_before = db.disk.io_ops();
+        db.engine().quarantine(file_name(&lower_sstable)).unwrap();
+        db.disk.io_ops() - calls_before
     };
     let (mut completed, mut rolled_back) = (0, 0);
     for call in 1..=calls {
-        let (mut db, low) = prepared();
-        db.disk.cut_at_call(db.disk.calls() + call);
-        drop(db.engine().quarantine(file_name(&low)));
-        db.disk.power_cut(PowerCutOptions::default());
+        let (mut db, lower_sstable) = setup();
+        db.disk.crash_at_io_op(db.disk.io_ops() + call);
+        drop(db.engine().quarantine(file_name(&lower_sstable)));
+        db.disk.power_loss(PowerLossOptions::default());
         db.drop_engine();
-        db.open().unwrap_or_else(|error| panic!("cut at call {call}: {error}"));
-        let quarantined = db.options.dir.join("quarantine/00000001").join(file_name(&low));
+        db.open().unwrap_or_else(|error| panic!("crash at I/O operation {call}: {error}"));
+        let quarantined =
+            db.options.dir.join("quarantine/00000001").join(file_name(&lower_sstable));
         let is_quarantined = db.disk.exists(&quarantined).unwrap();
         if db.engine().corrupt_sstables().is_empty() {
             completed += 1;
-            assert!(is_quarantined, "cut at call {call}: the file is gone");
+            assert!(is_quarantined, "crash at I/O operation {call}: the file is missing");
         } else {
             rolled_back += 1;
-            assert!(db.disk.exists(&low).unwrap(), "cut at call {call}: the file is gone");
-            db.engine().quarantine(file_name(&low)).unwrap();
+            assert!(
+                db.disk.exists(&lower_sstable).unwrap(),
+                "crash at I/O operation {call}: the file is missing"
+            );
+            db.engine().quarantine(file_name(&lower_sstable)).unwrap();
         }
-        assert!(db.disk.exists(&quarantined).unwrap() && !db.disk.exists(&low).unwrap());
-        assert_eq!(rows(&db, &all(&db)).unwrap(), 20, "cut at call {call}");
+        assert!(db.disk.exists(&quarantined).unwrap() && !db.disk.exists(&lower_sstable).unwrap());
+        assert_eq!(rows(&db, &full_scan(&db)).unwrap(), 20, "crash at I/O operation {call}");
     }
     assert!(completed > 0 && rolled_back > 2, "{completed} completed, {rolled_back} rolled back");
 }
 
 #[test]
 fn truncate_and_drop_remove_corrupt_sstable() {
-    for drops in [true, false] {
+    for drop_table in [true, false] {
         for (label, corrupt) in CORRUPTIONS {
-            let (mut db, low, _) = db_with_two_sstables();
+            let (mut db, lower_sstable, _) = db_with_two_sstables();
             db.close().unwrap();
-            corrupt(&db.disk, &low);
+            corrupt(&db.disk, &lower_sstable);
             db.open().unwrap();
-            if drops {
+            if drop_table {
                 db.engine().drop_table(TABLE).unwrap();
                 db.tables.clear();
             } else {
                 db.engine().truncate(TABLE, 1).unwrap();
-                assert_eq!(rows(&db, &all(&db)).unwrap(), 0, "{label}");
+                assert_eq!(rows(&db, &full_scan(&db)).unwrap(), 0, "{label}");
             }
             assert!(sstables(&db).is_empty(), "{label}");
             reopen(&mut db);
@@ -428,28 +434,28 @@ fn truncate_and_drop_remove_corrupt_sstable() {
 
 #[test]
 fn snapshot_includes_corrupt_sstable_or_reports_it_missing() {
-    let (mut db, low, _) = db_with_two_sstables();
+    let (mut db, lower_sstable, _) = db_with_two_sstables();
     db.close().unwrap();
-    db.disk.flip_bit(&low, 20 * 8).unwrap();
+    db.disk.flip_bit(&lower_sstable, 20 * 8).unwrap();
     db.open().unwrap();
     let dir = db.options.dir.join("../kept");
     db.disk.create_dir_all(&dir).unwrap();
     let snapshot = db.engine().begin_snapshot(&[(TABLE, dir.clone())]).unwrap();
     let files = snapshot.poll().unwrap().unwrap();
-    assert!(files.iter().any(|file| file.path.ends_with(file_name(&low))), "{files:?}");
-    db.disk.remove(&low).unwrap();
+    assert!(files.iter().any(|file| file.path.ends_with(file_name(&lower_sstable))), "{files:?}");
+    db.disk.remove(&lower_sstable).unwrap();
     db.disk.remove_dir_all(&dir).unwrap();
     db.disk.create_dir_all(&dir).unwrap();
     let snapshot = db.engine().begin_snapshot(&[(TABLE, dir)]).unwrap();
     let error = snapshot.poll().unwrap().unwrap_err();
-    assert!(error.to_string().contains(file_name(&low)), "{error}");
+    assert!(error.to_string().contains(file_name(&lower_sstable)), "{error}");
 }
 
 #[test]
 fn missing_table_directory_fails_open() {
-    let (mut db, low, _) = db_with_two_sstables();
+    let (mut db, lower_sstable, _) = db_with_two_sstables();
     db.close().unwrap();
-    db.disk.remove_dir_all(low.parent().unwrap()).unwrap();
+    db.disk.remove_dir_all(lower_sstable.parent().unwrap()).unwrap();
     let error = db.open().unwrap_err();
     assert!(error.to_string().contains("tables/00000001"), "{error}");
 }
@@ -457,28 +463,31 @@ fn missing_table_directory_fails_open() {
 /// With a stale manifest, the orphan files may be the only copy of the table's rows.
 #[test]
 fn orphans_are_kept_while_an_sstable_is_missing() {
-    let (mut db, low, _) = db_with_two_sstables();
-    let leftover = read_file(&db.disk, &low);
+    let (mut db, lower_sstable, _) = db_with_two_sstables();
+    let leftover = read_file(&db.disk, &lower_sstable);
     db.compact().unwrap();
     let merged = sstables(&db).pop().unwrap();
     db.close().unwrap();
-    overwrite(&db.disk, &low, &leftover);
+    overwrite(&db.disk, &lower_sstable, &leftover);
     let original = read_file(&db.disk, &merged);
     db.disk.remove(&merged).unwrap();
     db.open().unwrap();
     assert_eq!(db.engine().corrupt_sstables().len(), 1);
-    assert!(db.disk.exists(&low).unwrap());
+    assert!(db.disk.exists(&lower_sstable).unwrap());
     db.close().unwrap();
     overwrite(&db.disk, &merged, &original);
     db.open().unwrap();
-    assert!(!db.disk.exists(&low).unwrap(), "orphans must be removed once the table is intact");
-    assert_eq!(rows(&db, &all(&db)).unwrap(), 40);
+    assert!(
+        !db.disk.exists(&lower_sstable).unwrap(),
+        "orphans must be removed once the table is intact"
+    );
+    assert_eq!(rows(&db, &full_scan(&db)).unwrap(), 40);
 }
 
 /// Verification covers data that no request has read, and continues after each corrupt file.
 #[test]
 fn verification_finds_corruption_in_unread_data() {
-    let (db, low, high) = db_with_two_sstables();
+    let (db, lower_sstable, upper_sstable) = db_with_two_sstables();
     let verify = || {
         db.engine().verify(TABLE).unwrap();
         assert!(db.engine().is_verifying(TABLE));
@@ -487,13 +496,13 @@ fn verification_finds_corruption_in_unread_data() {
         db.engine().corrupt_sstables()
     };
     assert!(verify().is_empty());
-    for path in [&low, &high] {
+    for path in [&lower_sstable, &upper_sstable] {
         db.disk.flip_bit(path, 200 * 8).unwrap();
     }
     assert!(db.engine().corrupt_sstables().is_empty(), "nothing has read the files yet");
     let corruptions = verify();
     assert_eq!(corruptions.len(), 2, "{corruptions:?}");
-    for path in [low, high] {
+    for path in [lower_sstable, upper_sstable] {
         let corruption = corruptions.iter().find(|corruption| corruption.path == path).unwrap();
         assert!(
             !corruption.is_unreadable && corruption.kind == ErrorKind::Corrupt,

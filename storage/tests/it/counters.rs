@@ -7,7 +7,7 @@ use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{Cell, ColumnId, RowBuilder};
 use helenus_storage::{CompactionOptions, JobKind, TableOptions};
 
-use crate::behaviors::{TABLE, delete, mutation, position, read_partition};
+use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position};
 use crate::collect::{Paging, read};
 use crate::harness::{TestDb, small_options};
 
@@ -27,9 +27,9 @@ fn counter_mutation(shards: &[(u8, i64, i64)]) -> Vec<u8> {
         let id = CounterId { host: [host; 16], generation: 1 };
         Shard { id, clock, count }.encode(&mut value);
     }
-    let newest = shards.iter().map(|shard| shard.1).max().unwrap();
+    let newest_clock = shards.iter().map(|shard| shard.1).max().unwrap();
     let mut row = RowBuilder::new();
-    row.cell(Cell::counter(ColumnId(1), newest, &value));
+    row.cell(Cell::counter(ColumnId(1), newest_clock, &value));
     let row = row.finish().unwrap();
     mutation(0, |mutation| {
         mutation.table(TABLE).row(&position(0), &row);
@@ -37,7 +37,7 @@ fn counter_mutation(shards: &[(u8, i64, i64)]) -> Vec<u8> {
 }
 
 fn total(db: &TestDb) -> i64 {
-    let partitions = read(db.engine(), &read_partition(db, 0), Paging::NONE).unwrap();
+    let partitions = read(db.engine(), &partition_read_command(db, 0), Paging::NONE).unwrap();
     counter::total(&partitions[0].rows[0].1.cells[0].3.0).unwrap()
 }
 
@@ -60,26 +60,28 @@ fn tombstone_is_kept_while_it_shadows_a_counter_shard() {
         let mut db = db();
         db.write(&[&delete(0, 0, 20, db.now())]).unwrap();
         db.flush().unwrap();
-        let deletion = sstable_names(&db);
+        let tombstone_sstables = sstable_names(&db);
         if location == "an SSTable" {
             for shard in [DELETED, LATER] {
                 db.write(&[&counter_mutation(&[shard])]).unwrap();
                 db.flush().unwrap();
             }
-            let others: Vec<String> =
-                sstable_names(&db).into_iter().filter(|name| *name != deletion[0]).collect();
-            assert_eq!(others.len(), 2);
-            compact(&db, &others);
+            let counter_sstables: Vec<String> = sstable_names(&db)
+                .into_iter()
+                .filter(|name| *name != tombstone_sstables[0])
+                .collect();
+            assert_eq!(counter_sstables.len(), 2);
+            compact(&db, &counter_sstables);
             assert_eq!(sstable_names(&db).len(), 2);
         } else {
             db.write(&[&counter_mutation(&[DELETED, LATER])]).unwrap();
         }
         if location == "a replayed memtable" {
-            db.crash();
+            db.crash_and_reopen();
         }
         assert_eq!(total(&db), 1, "{location}");
         db.clock.advance(Duration::from_secs(1_000_000));
-        compact(&db, &deletion);
+        compact(&db, &tombstone_sstables);
         assert_eq!(total(&db), 1, "{location}, after the grace period");
     }
 }

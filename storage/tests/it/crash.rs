@@ -1,145 +1,152 @@
 //! Runs the crash script with a fault at every possible point.
 //!
-//! By default, every third disk call of a short script is tested. `HELENUS_CRASH_CALLS=5000`
-//! extends the script to at least that many calls and tests each one in every durability mode.
+//! By default, a fault is injected at every third I/O operation of a short script.
+//! `HELENUS_CRASH_CALLS=5000` extends the script to at least that many operations and tests each
+//! one in every durability mode.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::io::ErrorKind;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use helenus_platform::disk::PowerCutOptions;
+use helenus_platform::disk::PowerLossOptions;
 use helenus_storage::options::InjectedFault;
 use helenus_storage::{Budget, Durability, JobKind, JobStep, Options, TableOptions};
 
-use crate::behaviors::{TABLE, put, read_partition, rows};
+use crate::behaviors::{TABLE, partition_read_command, put, row_count};
 use crate::collect::{Paging, read};
 use crate::crash_script::Script;
 use crate::harness::{TestDb, small_options};
 
 const MODES: [Durability; 3] = [Durability::GROUP, Durability::PERIODIC, Durability::Batch];
 
-/// Returns the number of script rounds and the stride between tested calls.
-fn size() -> (u32, u64) {
+/// Returns the number of script rounds and the stride between tested I/O operations.
+fn rounds_and_stride() -> (u32, u64) {
     static SIZE: OnceLock<(u32, u64)> = OnceLock::new();
     *SIZE.get_or_init(|| {
         let Ok(calls) = std::env::var("HELENUS_CRASH_CALLS") else {
             return (0, MODES.len() as u64);
         };
         let calls: u64 = calls.parse().unwrap();
-        let is_enough = |rounds: &u32| MODES.iter().all(|mode| length(*mode, *rounds).1 >= calls);
+        let is_enough =
+            |rounds: &u32| MODES.iter().all(|mode| fault_free_counts(*mode, *rounds).1 >= calls);
         ((0..).find(is_enough).unwrap(), 1)
     })
 }
 
-/// Returns the number of syncs and disk calls in a fault-free run.
-fn length(mode: Durability, rounds: u32) -> (u64, u64) {
+/// Returns the number of syncs and I/O operations in a fault-free run.
+fn fault_free_counts(mode: Durability, rounds: u32) -> (u64, u64) {
     let mut script = Script::new(1, mode, true, rounds, None);
     script.run().unwrap();
-    let length = (script.disk().syncs(), script.disk().calls());
+    let counts = (script.disk().syncs(), script.disk().io_ops());
     script.verify().unwrap();
-    length
+    counts
 }
 
-/// For each tested disk call: schedules a fault with `inject`, runs the script, crashes with
+/// For each tested I/O operation: schedules a fault with `inject`, runs the script, crashes with
 /// `crash`, and verifies recovery.
-fn at_every_call(
+fn at_every_io_op(
     label: &str,
     loses_power: bool,
     inject: impl Fn(&Script, u64),
     crash: impl Fn(&Script, u64),
 ) {
-    let (rounds, step) = size();
+    let (rounds, stride) = rounds_and_stride();
     for (index, mode) in MODES.into_iter().enumerate() {
-        let (_, calls) = length(mode, rounds);
-        for n in (1..=calls).filter(|n| n % step == index as u64 % step) {
+        let (_, calls) = fault_free_counts(mode, rounds);
+        for n in (1..=calls).filter(|n| n % stride == index as u64 % stride) {
             let mut script = Script::new(n, mode, loses_power, rounds, None);
             inject(&script, n);
             let _ = script.run();
             crash(&script, n);
-            let verified = script.verify();
-            verified.map_err(|error| format!("{mode:?}, {label}, call {n}: {error}")).unwrap();
+            let result = script.verify();
+            result.map_err(|error| format!("{mode:?}, {label}, call {n}: {error}")).unwrap();
         }
     }
 }
 
-fn cut_power(script: &Script, n: u64) {
-    script.disk().power_cut(PowerCutOptions::ALL[(n / 3) as usize % 4]);
+fn simulate_power_loss(script: &Script, n: u64) {
+    script.disk().power_loss(PowerLossOptions::ALL[(n / 3) as usize % 4]);
 }
 
-/// Runs the script up to the `n`th sync, cuts the power and verifies recovery.
-fn cut_at_sync(
+/// Runs the script up to the `n`th sync, simulates a power loss and verifies recovery.
+fn check_power_loss_at_sync(
     n: u64,
     mode: Durability,
-    options: PowerCutOptions,
+    options: PowerLossOptions,
     fault: Option<InjectedFault>,
 ) -> Result<(), String> {
     let mut script = Script::new(n, mode, true, 0, fault);
-    script.disk().cut_at_sync(n);
+    script.disk().crash_at_sync(n);
     let _ = script.run();
-    script.disk().power_cut(options);
+    script.disk().power_loss(options);
     script.verify().map_err(|error| format!("{mode:?}, sync {n}, {options:?}: {error}"))
 }
 
 #[test]
-fn power_cut_at_any_sync_keeps_durable_writes() {
+fn power_loss_at_any_sync_keeps_durable_writes() {
     for mode in MODES {
-        let (syncs, _) = length(mode, 0);
+        let (syncs, _) = fault_free_counts(mode, 0);
         assert!(syncs > 60, "the script has only {syncs} syncs");
         for n in 1..=syncs + 1 {
-            for options in PowerCutOptions::ALL {
-                cut_at_sync(n, mode, options, None).unwrap();
+            for options in PowerLossOptions::ALL {
+                check_power_loss_at_sync(n, mode, options, None).unwrap();
             }
         }
     }
 }
 
 #[test]
-fn power_cut_at_any_call_keeps_durable_writes() {
-    at_every_call("power cut", true, |script, n| script.disk().cut_at_call(n), cut_power);
+fn power_loss_at_any_io_op_keeps_durable_writes() {
+    at_every_io_op(
+        "power loss",
+        true,
+        |script, n| script.disk().crash_at_io_op(n),
+        simulate_power_loss,
+    );
 }
 
 #[test]
-fn power_cut_on_slow_disk_keeps_durable_writes() {
+fn power_loss_on_slow_disk_keeps_durable_writes() {
     let inject = |script: &Script, n| {
         let clock = script.db.clock.clone();
         script
             .disk()
             .set_delay_hook(Some(Arc::new(move |_| clock.advance(Duration::from_millis(30)))));
-        script.disk().cut_at_call(n);
+        script.disk().crash_at_io_op(n);
     };
-    at_every_call("power cut of a slow disk", true, inject, cut_power);
+    at_every_io_op("power loss on a slow disk", true, inject, simulate_power_loss);
 }
 
 #[test]
-fn kill_at_any_call_keeps_acknowledged_writes() {
+fn kill_at_any_io_op_keeps_acknowledged_writes() {
     let kill = |script: &Script, _| {
         script.disk().crash_process();
         // Recovery must tolerate short reads.
         script.disk().set_short_reads(0.3);
     };
-    at_every_call("kill -9", false, |script, n| script.disk().cut_at_call(n), kill);
+    at_every_io_op("kill -9", false, |script, n| script.disk().crash_at_io_op(n), kill);
 }
 
 #[test]
 fn single_io_error_keeps_durable_writes() {
     for kind in [ErrorKind::StorageFull, ErrorKind::Other] {
-        let inject = |script: &Script, n| script.disk().fail_one_call_after(n - 1, kind);
-        at_every_call(&format!("{kind} once"), true, inject, cut_power);
+        let inject = |script: &Script, n| script.disk().fail_one_io_op_after(n - 1, kind);
+        at_every_io_op(&format!("{kind} once"), true, inject, simulate_power_loss);
     }
 }
 
 #[test]
 fn permanent_io_error_keeps_durable_writes() {
     for kind in [ErrorKind::StorageFull, ErrorKind::Other] {
-        let inject = |script: &Script, n| script.disk().fail_after_calls(n - 1, kind);
-        at_every_call(&format!("{kind} permanently"), true, inject, cut_power);
+        let inject = |script: &Script, n| script.disk().fail_after_io_ops(n - 1, kind);
+        at_every_io_op(&format!("{kind} permanently"), true, inject, simulate_power_loss);
     }
 }
 
 /// An idle log writes a marker without syncing it. A flush must not treat that marker as durable.
 #[test]
-fn power_cut_after_flush_tolerates_lost_idle_marker() {
+fn power_loss_after_flush_tolerates_lost_idle_marker() {
     for durability in MODES {
         let options = Options { durability, ..small_options() };
         let mut db = TestDb::new(1, options, &[(TABLE, TableOptions::default())]);
@@ -151,17 +158,19 @@ fn power_cut_after_flush_tolerates_lost_idle_marker() {
         }
         drop(job);
         db.flush().unwrap();
-        db.disk.power_cut(PowerCutOptions::default());
+        db.disk.power_loss(PowerLossOptions::default());
         db.drop_engine();
         db.open().unwrap();
-        let partitions = read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap();
-        assert_eq!(rows(&partitions), 1, "{durability:?}");
+        let partitions = read(db.engine(), &partition_read_command(&db, 0), Paging::NONE).unwrap();
+        assert_eq!(row_count(&partitions), 1, "{durability:?}");
     }
 }
 
 fn is_detected(mode: Durability, fault: InjectedFault) -> bool {
-    let (syncs, _) = length(mode, 0);
-    (1..=syncs + 1).any(|n| cut_at_sync(n, mode, PowerCutOptions::default(), Some(fault)).is_err())
+    let (syncs, _) = fault_free_counts(mode, 0);
+    (1..=syncs + 1).any(|n| {
+        check_power_loss_at_sync(n, mode, PowerLossOptions::default(), Some(fault)).is_err()
+    })
 }
 
 #[test]

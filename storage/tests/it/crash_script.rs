@@ -26,15 +26,15 @@ use crate::collect::{Paging, read};
 use crate::harness::{KEYSPACE, TestDb, key, small_options};
 
 /// The table that the script truncates.
-pub(crate) const FIRST: TableId = TableId(1);
+pub(crate) const FIRST_TABLE: TableId = TableId(1);
 /// The table that is never truncated.
-pub(crate) const SECOND: TableId = TableId(2);
+pub(crate) const SECOND_TABLE: TableId = TableId(2);
 /// First id of the temporary tables that the script creates and drops.
-const TEMPORARY: TableId = TableId(3);
+const FIRST_TEMPORARY_TABLE: TableId = TableId(3);
 
 const GRACE_SECONDS: i64 = 100;
 /// A row that the script never writes.
-const LAST_ROW: u32 = 0xff00;
+const PROBE_ROW: u32 = 0xff00;
 
 /// An operation issued by the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,10 +49,10 @@ pub(crate) struct Script {
     pub(crate) db: TestDb,
     events: Vec<(Event, Option<LogPosition>)>,
     /// Number of leading events that must survive a crash.
-    guaranteed: usize,
+    guaranteed_events: usize,
     /// Whether only synced records are guaranteed, as after a power loss.
     requires_durable: bool,
-    next: u32,
+    next_row: u32,
     /// Number of rounds after the fixed prologue.
     rounds: u32,
     /// The latest complete snapshot, and the number of events that precede it.
@@ -78,10 +78,10 @@ impl Script {
             ..small_options()
         };
         let table = TableOptions { gc_grace_seconds: GRACE_SECONDS, ..TableOptions::default() };
-        let db = TestDb::new(seed, options, &[(FIRST, table.clone()), (SECOND, table)]);
+        let db = TestDb::new(seed, options, &[(FIRST_TABLE, table.clone()), (SECOND_TABLE, table)]);
         let requires_durable = loses_power || durability.acknowledges_after_sync();
         let (events, snapshot) = (Vec::new(), None);
-        Script { db, events, guaranteed: 0, requires_durable, next: 0, rounds, snapshot }
+        Script { db, events, guaranteed_events: 0, requires_durable, next_row: 0, rounds, snapshot }
     }
 
     pub(crate) fn disk(&self) -> &FaultyDisk {
@@ -91,39 +91,39 @@ impl Script {
     /// Runs the script to its end or first error.
     pub(crate) fn run(&mut self) -> Result<()> {
         self.db.open()?;
-        self.puts(12)?;
-        self.job(JobKind::Flush, 3)?;
-        self.puts(8)?;
-        self.deletes(4)?;
-        self.job(JobKind::Flush, 2)?;
-        self.db.engine().compact(FIRST)?;
-        self.db.engine().compact(SECOND)?;
-        self.job(JobKind::Compaction, 4)?;
+        self.put_rows(12)?;
+        self.run_jobs(JobKind::Flush, 3)?;
+        self.put_rows(8)?;
+        self.delete_rows(4)?;
+        self.run_jobs(JobKind::Flush, 2)?;
+        self.db.engine().compact(FIRST_TABLE)?;
+        self.db.engine().compact(SECOND_TABLE)?;
+        self.run_jobs(JobKind::Compaction, 4)?;
         self.create_and_drop_table()?;
         self.truncate()?;
-        self.puts(6)?;
-        self.job(JobKind::Flush, 1)?;
-        self.puts(3)?;
+        self.put_rows(6)?;
+        self.run_jobs(JobKind::Flush, 1)?;
+        self.put_rows(3)?;
         self.db.clock.advance(Duration::from_secs(1000));
-        self.job(JobKind::Flush, 0)?;
-        self.db.engine().compact(SECOND)?;
-        self.job(JobKind::Compaction, 0)?;
+        self.run_jobs(JobKind::Flush, 0)?;
+        self.db.engine().compact(SECOND_TABLE)?;
+        self.run_jobs(JobKind::Compaction, 0)?;
         self.db.close()?;
         self.db.open()?;
-        self.deletes(2)?;
-        self.puts(5)?;
+        self.delete_rows(2)?;
+        self.put_rows(5)?;
         self.snapshot()?;
         (0..self.rounds).try_for_each(|round| self.round(round))
     }
 
     /// Runs writes and a flush, followed by one of the other operations.
     fn round(&mut self, round: u32) -> Result<()> {
-        self.puts(7)?;
-        self.job(JobKind::Flush, 2)?;
-        self.deletes(3)?;
+        self.put_rows(7)?;
+        self.run_jobs(JobKind::Flush, 2)?;
+        self.delete_rows(3)?;
         match round % 6 {
-            0 => self.compact(FIRST),
-            3 => self.compact(SECOND),
+            0 => self.compact(FIRST_TABLE),
+            3 => self.compact(SECOND_TABLE),
             1 => self.snapshot(),
             2 => self.kill(),
             4 => {
@@ -141,12 +141,12 @@ impl Script {
     fn compact(&mut self, table: TableId) -> Result<()> {
         self.db.clock.advance(Duration::from_secs(1000));
         self.db.engine().compact(table)?;
-        self.job(JobKind::Compaction, 3)
+        self.run_jobs(JobKind::Compaction, 3)
     }
 
     /// Kills and restarts the process with unflushed writes.
     fn kill(&mut self) -> Result<()> {
-        self.puts(2)?;
+        self.put_rows(2)?;
         if self.disk().is_powered_off() {
             return Err(Error::invalid("the disk is powered off"));
         }
@@ -158,28 +158,28 @@ impl Script {
     /// Takes a snapshot concurrently with writes.
     fn snapshot(&mut self) -> Result<()> {
         let dir = format!("/snapshots/{}", self.events.len());
-        let io = |error| Error::io("creating a snapshot directory", Path::new(&dir), error);
-        let targets =
-            [FIRST, SECOND].map(|table| (table, Path::new(&dir).join(table.0.to_string())));
+        let io_error = |error| Error::io("creating a snapshot directory", Path::new(&dir), error);
+        let targets = [FIRST_TABLE, SECOND_TABLE]
+            .map(|table| (table, Path::new(&dir).join(table.0.to_string())));
         for (_, target) in &targets {
-            self.disk().create_dir_all(target).map_err(io)?;
+            self.disk().create_dir_all(target).map_err(io_error)?;
             let mut ancestors = target.ancestors().skip(1);
-            ancestors.try_for_each(|dir| self.disk().sync_dir(dir)).map_err(io)?;
+            ancestors.try_for_each(|dir| self.disk().sync_dir(dir)).map_err(io_error)?;
         }
-        let before = self.events.len();
+        let event_count = self.events.len();
         let snapshot = self.db.engine().begin_snapshot(&targets)?;
-        self.job(JobKind::Flush, 1)?;
+        self.run_jobs(JobKind::Flush, 1)?;
         let files =
             snapshot.poll().unwrap_or_else(|| Err(Error::invalid("the snapshot did not complete")));
-        self.snapshot = Some((files?, before));
+        self.snapshot = Some((files?, event_count));
         Ok(())
     }
 
     /// Writes `count` rows, syncing the log after every third and at the end.
-    fn puts(&mut self, count: u32) -> Result<()> {
+    fn put_rows(&mut self, count: u32) -> Result<()> {
         for n in 0..count {
-            let number = self.next;
-            self.next += 1;
+            let number = self.next_row;
+            self.next_row += 1;
             self.write(Event::Put(number))?;
             if n % 3 == 2 {
                 self.sync()?;
@@ -188,9 +188,9 @@ impl Script {
         self.sync()
     }
 
-    fn deletes(&mut self, count: u32) -> Result<()> {
+    fn delete_rows(&mut self, count: u32) -> Result<()> {
         for n in 0..count {
-            let number = (self.next * 7 + n * 5) % self.next;
+            let number = (self.next_row * 7 + n * 5) % self.next_row;
             self.write(Event::Delete(number))?;
         }
         self.sync()
@@ -199,7 +199,8 @@ impl Script {
     fn write(&mut self, event: Event) -> Result<()> {
         let timestamp = 1000 + self.events.len() as i64;
         let now = self.db.now();
-        let mutations = [FIRST, SECOND].map(|table| mutation(table, event, timestamp, now));
+        let mutations =
+            [FIRST_TABLE, SECOND_TABLE].map(|table| mutation(table, event, timestamp, now));
         // From here on, the record may or may not survive a crash.
         self.events.push((event, None));
         match self.db.engine().write(&[&mutations[0], &mutations[1]])? {
@@ -209,16 +210,16 @@ impl Script {
                 }
                 Ok(())
             }
-            WriteOutcome::Full => Err(Error::invalid("unexpected Write::Full")),
+            WriteOutcome::Full => Err(Error::invalid("unexpected WriteOutcome::Full")),
         }
     }
 
-    /// Runs the log job until all writes are acknowledged, and updates `guaranteed`.
+    /// Runs the log job until all writes are acknowledged, and updates `guaranteed_events`.
     fn sync(&mut self) -> Result<()> {
         let last = self.events.iter().filter_map(|(_, position)| *position).max();
-        let synced = self.db.sync_until(last);
+        let result = self.db.sync_until(last);
         self.update_guaranteed();
-        synced
+        result
     }
 
     fn update_guaranteed(&mut self) {
@@ -228,15 +229,16 @@ impl Script {
         } else {
             engine.acknowledged_position()
         };
-        let last_safe = self
+        let last_guaranteed = self
             .events
             .iter()
             .rposition(|(_, position)| position.is_some_and(|position| position <= watermark));
-        self.guaranteed = self.guaranteed.max(last_safe.map_or(0, |index| index + 1));
+        self.guaranteed_events =
+            self.guaranteed_events.max(last_guaranteed.map_or(0, |index| index + 1));
     }
 
     /// Runs jobs of one kind in small steps, interleaving `writes` writes.
-    fn job(&mut self, kind: JobKind, writes: u32) -> Result<()> {
+    fn run_jobs(&mut self, kind: JobKind, writes: u32) -> Result<()> {
         let mut remaining = writes;
         if kind == JobKind::Flush {
             self.db.engine().flush(None)?;
@@ -247,7 +249,7 @@ impl Script {
                 self.update_guaranteed();
                 if remaining > 0 {
                     remaining -= 1;
-                    self.puts(1)?;
+                    self.put_rows(1)?;
                 }
                 match step {
                     JobStep::Again => {}
@@ -263,8 +265,8 @@ impl Script {
 
     fn truncate(&mut self) -> Result<()> {
         self.events.push((Event::TruncateFirst, None));
-        self.db.engine().truncate(FIRST, 1)?;
-        self.guaranteed = self.guaranteed.max(self.events.len());
+        self.db.engine().truncate(FIRST_TABLE, 1)?;
+        self.guaranteed_events = self.guaranteed_events.max(self.events.len());
         if self.requires_durable {
             // A truncation does not make earlier records durable, so sync them if necessary.
             let last_durable = self.events.iter().rposition(|(_, position)| {
@@ -282,11 +284,11 @@ impl Script {
     fn create_and_drop_table(&mut self) -> Result<()> {
         let engine = self.db.engine().clone();
         // Table ids cannot be reused.
-        let table = TableId(TEMPORARY.0 + self.events.len() as u32);
+        let table = TableId(FIRST_TEMPORARY_TABLE.0 + self.events.len() as u32);
         engine.create_table(table, KEYSPACE, TableOptions::default())?;
         let mutation = mutation(table, Event::Put(0), 1, self.db.now());
         let WriteOutcome::Done { position, .. } = engine.write(&[&mutation])? else {
-            return Err(Error::invalid("unexpected Write::Full"));
+            return Err(Error::invalid("unexpected WriteOutcome::Full"));
         };
         self.db.sync_until(Some(position))?;
         engine.drop_table(table)
@@ -298,9 +300,10 @@ impl Script {
         self.db.drop_engine();
         self.db.open().map_err(|error| format!("cannot open: {error}"))?;
         let actual = self.rows().map_err(|error| format!("cannot read: {error}"))?;
-        let outcomes: Vec<Rows> =
-            (self.guaranteed..=self.events.len()).map(|count| self.state_after(count)).collect();
-        let is_truncating = (self.guaranteed..self.events.len())
+        let outcomes: Vec<Rows> = (self.guaranteed_events..=self.events.len())
+            .map(|count| self.state_after(count))
+            .collect();
+        let is_truncating = (self.guaranteed_events..self.events.len())
             .any(|index| self.events[index].0 == Event::TruncateFirst);
         let is_valid = outcomes.contains(&actual)
             // A truncation can become durable before the log records that precede it.
@@ -318,17 +321,18 @@ impl Script {
 
     /// Checks that the latest snapshot restores to exactly the state at which it was taken.
     fn check_snapshot(&self) -> Result<()> {
-        let Some((files, before)) = &self.snapshot else { return Ok(()) };
+        let Some((files, event_count)) = &self.snapshot else { return Ok(()) };
         let disk: Arc<dyn Disk> = Arc::new(self.db.disk.for_process());
         let paths = |table| files.iter().filter(move |f| f.table == table).map(|f| f.path.clone());
-        let tables = [FIRST, SECOND].map(|table| (table, KEYSPACE, paths(table).collect()));
+        let tables =
+            [FIRST_TABLE, SECOND_TABLE].map(|table| (table, KEYSPACE, paths(table).collect()));
         let options = Options { dir: "/restored".into(), ..self.db.options.clone() };
         restore(&disk, Arc::new(SeededRandom::new(99)), &options.dir, &tables)?;
         let mut restored =
             TestDb::with_disk(self.db.disk.clone(), 99, options, &[]).with_tables_of(&self.db);
         restored.open()?;
-        let rows = (row_numbers(&restored, FIRST)?, row_numbers(&restored, SECOND)?);
-        let expected = self.state_after(*before);
+        let rows = (row_numbers(&restored, FIRST_TABLE)?, row_numbers(&restored, SECOND_TABLE)?);
+        let expected = self.state_after(*event_count);
         if rows != expected {
             return Err(Error::invalid(format!("{rows:?} instead of {expected:?}")));
         }
@@ -337,16 +341,16 @@ impl Script {
 
     /// Checks that the recovered engine can write, flush, compact and reopen.
     fn check_usable(&mut self, actual: &Rows) -> Result<()> {
-        let mutations = [FIRST, SECOND]
-            .map(|table| mutation(table, Event::Put(LAST_ROW), 1 << 40, self.db.now()));
+        let mutations = [FIRST_TABLE, SECOND_TABLE]
+            .map(|table| mutation(table, Event::Put(PROBE_ROW), 1 << 40, self.db.now()));
         self.db.write(&[&mutations[0], &mutations[1]])?;
         self.db.flush()?;
         self.db.compact()?;
         self.db.close()?;
         self.db.open()?;
         let mut expected = actual.clone();
-        expected.0.insert(LAST_ROW);
-        expected.1.insert(LAST_ROW);
+        expected.0.insert(PROBE_ROW);
+        expected.1.insert(PROBE_ROW);
         let rows = self.rows()?;
         if rows != expected {
             return Err(Error::invalid(format!("{rows:?} instead of {expected:?}")));
@@ -374,7 +378,7 @@ impl Script {
     }
 
     fn rows(&self) -> Result<Rows> {
-        Ok((row_numbers(&self.db, FIRST)?, row_numbers(&self.db, SECOND)?))
+        Ok((row_numbers(&self.db, FIRST_TABLE)?, row_numbers(&self.db, SECOND_TABLE)?))
     }
 }
 

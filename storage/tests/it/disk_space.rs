@@ -4,15 +4,15 @@
 use helenus_storage::model::{Cell, ColumnId, RowBuilder};
 use helenus_storage::{CompactionOptions, ErrorKind, JobKind, Options, TableOptions};
 
-use crate::behaviors::{TABLE, mutation, position, put, read_partition, rows};
+use crate::behaviors::{TABLE, mutation, partition_read_command, position, put, row_count};
 use crate::collect::{Paging, read};
 use crate::harness::{TestDb, small_options};
 
-fn db() -> TestDb {
-    db_with(small_options())
+fn open_db() -> TestDb {
+    open_db_with(small_options())
 }
 
-fn db_with(options: Options) -> TestDb {
+fn open_db_with(options: Options) -> TestDb {
     let compaction = CompactionOptions { enabled: false, ..CompactionOptions::default() };
     let table = TableOptions { compaction, ..TableOptions::default() };
     let mut db = TestDb::new(1, options, &[(TABLE, table)]);
@@ -28,26 +28,27 @@ fn flush_rows(db: &TestDb, first: u32, count: u32) {
     db.flush().unwrap();
 }
 
-fn sstables(db: &TestDb) -> u64 {
+fn sstable_count(db: &TestDb) -> u64 {
     db.engine().table_stats(TABLE).unwrap().sstables
 }
 
-/// The free space in the manifest's last block varies by round, so that in some rounds a small edit
-/// would fit but the truncation's does not.
+/// The free space in the manifest's last block varies by round. In some rounds there is enough for
+/// a small edit, but not for the truncation's edit.
 #[test]
 fn truncate_on_full_disk_is_atomic() {
-    let db = db();
+    let db = open_db();
     let (mut rejected, mut succeeded) = (0, 0);
     for round in 0..30 {
         for n in 0..12 {
             flush_rows(&db, n, 1);
         }
         db.disk.set_full(true);
-        let truncated = db.engine().truncate(TABLE, round + 1);
-        assert!(db.engine().failure().is_none(), "round {round}: {truncated:?}");
+        let truncate_result = db.engine().truncate(TABLE, round + 1);
+        assert!(db.engine().failure().is_none(), "round {round}: {truncate_result:?}");
         db.disk.set_full(false);
-        let remaining = rows(&read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap());
-        match truncated {
+        let remaining =
+            row_count(&read(db.engine(), &partition_read_command(&db, 0), Paging::NONE).unwrap());
+        match truncate_result {
             Ok(()) => {
                 assert_eq!(remaining, 0);
                 succeeded += 1;
@@ -64,7 +65,7 @@ fn truncate_on_full_disk_is_atomic() {
 
 #[test]
 fn compaction_without_space_fails_before_writing() {
-    let db = db();
+    let db = open_db();
     for n in 0..3 {
         flush_rows(&db, n * 40, 40);
     }
@@ -78,27 +79,28 @@ fn compaction_without_space_fails_before_writing() {
     db.disk.set_free_bytes(1 << 30);
     db.clock.advance(std::time::Duration::from_secs(61));
     db.compact().unwrap();
-    assert_eq!(sstables(&db), 1);
+    assert_eq!(sstable_count(&db), 1);
 }
 
-/// Fails each disk call in turn, covering both the temporary and the final file name.
+/// Fails each I/O operation in turn, so that failures occur both before and after the file is
+/// renamed.
 #[test]
 fn failed_flush_or_compaction_leaves_no_file() {
-    let prepared = || {
-        let db = db();
+    let setup = || {
+        let db = open_db();
         flush_rows(&db, 0, 40);
         flush_rows(&db, 20, 40);
         db.write(&[&put(0, 100, 100, 10)]).unwrap();
         db
     };
     for run in [TestDb::flush, TestDb::compact] {
-        let db = prepared();
-        let before = db.disk.calls();
+        let db = setup();
+        let calls_before = db.disk.io_ops();
         run(&db).unwrap();
-        let mut failed = 0;
-        for n in 0..db.disk.calls() - before {
-            let db = prepared();
-            db.disk.fail_one_call_after(n, std::io::ErrorKind::StorageFull);
+        let mut failures = 0;
+        for n in 0..db.disk.io_ops() - calls_before {
+            let db = setup();
+            db.disk.fail_one_io_op_after(n, std::io::ErrorKind::StorageFull);
             let Err(error) = run(&db) else { continue };
             // A file stays if the manifest may reference it or if its removal failed.
             if db.engine().failure().is_some() || error.to_string().contains("removing") {
@@ -107,17 +109,21 @@ fn failed_flush_or_compaction_leaves_no_file() {
             let files = db.files();
             let remaining =
                 files.iter().filter(|(path, _)| path.to_string_lossy().contains(".sst"));
-            assert_eq!(remaining.count() as u64, sstables(&db), "call {n}: {error}: {files:?}");
-            failed += 1;
+            assert_eq!(
+                remaining.count() as u64,
+                sstable_count(&db),
+                "call {n}: {error}: {files:?}"
+            );
+            failures += 1;
         }
-        assert!(failed >= 4, "{failed}");
+        assert!(failures >= 4, "{failures}");
     }
 }
 
-/// Otherwise the same merge would be retried forever and block smaller ones.
+/// A merge that does not fit must shrink, or it would be retried forever and block smaller ones.
 #[test]
 fn largest_input_is_omitted_when_space_is_short() {
-    let db = db();
+    let db = open_db();
     flush_rows(&db, 0, 60);
     for n in 0..3 {
         flush_rows(&db, n * 20, 20);
@@ -128,29 +134,32 @@ fn largest_input_is_omitted_when_space_is_short() {
         sizes.sort_unstable();
         sizes
     };
-    let before = sizes();
+    let sizes_before = sizes();
     // Enough for the three small SSTables plus the log's reservation.
-    db.disk.set_free_bytes(db.options.segment_bytes + before.iter().sum::<u64>() - 1);
+    db.disk.set_free_bytes(db.options.segment_bytes + sizes_before.iter().sum::<u64>() - 1);
     db.engine().alter_table(TABLE, TableOptions::default()).unwrap();
     db.run_jobs(JobKind::Compaction).unwrap();
-    let after = sizes();
-    assert!(after.len() == 2 && after.contains(&before[3]), "{before:?} became {after:?}");
+    let sizes_after = sizes();
+    assert!(
+        sizes_after.len() == 2 && sizes_after.contains(&sizes_before[3]),
+        "{sizes_before:?} became {sizes_after:?}"
+    );
 }
 
 #[test]
 fn oversized_row_does_not_block_other_compactions() {
-    let db = db_with(Options { merged_row_bytes_max: 2500, ..small_options() });
-    let grow = |column| {
+    let db = open_db_with(Options { merged_row_bytes_max: 2500, ..small_options() });
+    let add_column = |column| {
         let mut row = RowBuilder::new();
         row.cell(Cell::live(ColumnId(column), 10, &[column as u8; 1000]));
         let row = row.finish().unwrap();
-        let grown = mutation(0, |mutation| {
+        let row_mutation = mutation(0, |mutation| {
             mutation.table(TABLE).row(&position(0), &row);
         });
-        db.write(&[&grown]).unwrap();
+        db.write(&[&row_mutation]).unwrap();
     };
     for column in 0..3 {
-        grow(column);
+        add_column(column);
         db.flush().unwrap();
         // Write partitions on both sides of the oversized one.
         for key in 2..20 {
@@ -160,11 +169,11 @@ fn oversized_row_does_not_block_other_compactions() {
     }
     assert_eq!(db.compact().unwrap_err().kind(), ErrorKind::TooLarge);
     db.compact().unwrap();
-    assert_eq!(sstables(&db), 3 + 1);
+    assert_eq!(sstable_count(&db), 3 + 1);
     // A flush must succeed regardless of the row's size.
-    (10..15).for_each(grow);
+    (10..15).for_each(add_column);
     db.flush().unwrap();
-    let partitions = read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap();
+    let partitions = read(db.engine(), &partition_read_command(&db, 0), Paging::NONE).unwrap();
     assert_eq!(partitions[0].rows[0].1.cells.len(), 8);
     // The merge is retried after a day.
     db.clock.advance(std::time::Duration::from_secs(24 * 3600));

@@ -6,7 +6,7 @@ use helenus_storage::read::ReadStatus;
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
 use helenus_storage::{Budget, CompactionOptions, TableOptions};
 
-use crate::behaviors::{TABLE, mutation, position, read_partition};
+use crate::behaviors::{TABLE, mutation, partition_read_command, position};
 use crate::collect::{Paging, read};
 use crate::harness::{TestDb, small_options};
 
@@ -45,8 +45,9 @@ fn write_element(db: &TestDb, timestamp: i64) {
     db.write(&[&mutation]).unwrap();
 }
 
-fn page(db: &TestDb, keeps_purgeable: bool) -> Vec<u8> {
-    let command = ReplicaCommand { keeps_purgeable, ..ReplicaCommand::new(read_partition(db, 0)) };
+fn replica_page(db: &TestDb, keeps_purgeable: bool) -> Vec<u8> {
+    let command =
+        ReplicaCommand { keeps_purgeable, ..ReplicaCommand::new(partition_read_command(db, 0)) };
     let (mut read, mut budget) = (ReplicaRead::new(command), Budget::UNLIMITED);
     while let ReadStatus::NeedsBlocks(blocks) =
         db.engine().read_replica(&mut read, &mut budget).unwrap()
@@ -58,9 +59,10 @@ fn page(db: &TestDb, keeps_purgeable: bool) -> Vec<u8> {
 
 #[track_caller]
 fn assert_same_reads(db: &TestDb, expected: &TestDb, layout: &str) {
-    let local = |db: &TestDb| read(db.engine(), &read_partition(db, 0), Paging::NONE).unwrap();
-    assert_eq!(local(db), local(expected), "{layout}");
-    assert_eq!(page(db, false), page(expected, false), "{layout}");
+    let local_read =
+        |db: &TestDb| read(db.engine(), &partition_read_command(db, 0), Paging::NONE).unwrap();
+    assert_eq!(local_read(db), local_read(expected), "{layout}");
+    assert_eq!(replica_page(db, false), replica_page(expected, false), "{layout}");
 }
 
 #[test]
@@ -82,7 +84,11 @@ fn only_cells_newer_than_the_drop_reappear() {
             db.compact().unwrap();
         }
         assert_same_reads(&db, &empty, layout);
-        assert_eq!(page(&db, true), page(&only_newer, true), "streaming from {layout}");
+        assert_eq!(
+            replica_page(&db, true),
+            replica_page(&only_newer, true),
+            "streaming from {layout}"
+        );
         drop_column(&db, true);
         assert_same_reads(&db, &only_newer, layout);
     }

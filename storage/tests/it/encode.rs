@@ -48,8 +48,8 @@ pub(crate) fn encode(model: &mut Model, write: &WriteOp, wall_micros: i64, now: 
                 table.row(&position(prefix), &row);
             }
             Update::Overwrite(prefix, cells) => {
-                let before = Some(Deletion::new(timestamp - 1, now));
-                let row = build_row(None, before, cells, timestamp, now);
+                let column_deletion = Some(Deletion::new(timestamp - 1, now));
+                let row = build_row(None, column_deletion, cells, timestamp, now);
                 table.row(&position(prefix), &row);
             }
             Update::RowDeletion(prefix) => {
@@ -147,7 +147,7 @@ pub(crate) fn expected(op: &ReadOp, model: &Model, now: i64) -> Vec<ResultPartit
 
 fn resolve_partitions(op: &ReadOp, model: &Model) -> (Partitions, Vec<PartitionKey>) {
     match &op.keys {
-        Keys::One(n) => (Partitions::One(key(*n)), vec![key(*n)]),
+        Keys::One(n) => (Partitions::Single(key(*n)), vec![key(*n)]),
         Keys::Many(numbers) => {
             let mut keys = Vec::new();
             for n in numbers {
@@ -169,9 +169,9 @@ fn resolve_partitions(op: &ReadOp, model: &Model) -> (Partitions, Vec<PartitionK
                 Some((n, false)) => PartitionBound::AtKey(key(*n)),
             };
             let keys = model.keys();
-            let inside =
+            let keys_in_range =
                 keys.filter(|key| start.is_before(key.as_ref()) && !end.is_before(key.as_ref()));
-            let keys = inside.cloned().collect();
+            let keys = keys_in_range.cloned().collect();
             (Partitions::Range { start, end }, keys)
         }
     }
@@ -179,9 +179,9 @@ fn resolve_partitions(op: &ReadOp, model: &Model) -> (Partitions, Vec<PartitionK
 
 /// Pairs the operation's bounds into ascending, disjoint slices.
 fn resolve_slices(op: &ReadOp) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let Some(ends) = &op.slices else { return vec![(vec![0x00], vec![0xFF])] };
-    let mut ends: Vec<Vec<u8>> = ends.iter().map(bound).collect();
-    ends.sort();
-    ends.dedup();
-    ends.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()
+    let Some(bounds) = &op.slices else { return vec![(vec![0x00], vec![0xFF])] };
+    let mut bounds: Vec<Vec<u8>> = bounds.iter().map(bound).collect();
+    bounds.sort();
+    bounds.dedup();
+    bounds.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()
 }

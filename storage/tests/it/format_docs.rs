@@ -20,35 +20,35 @@ use helenus_storage::replica::{
 };
 use helenus_storage::{Partitions, ReadCommand};
 
-const ROW: &str = include_str!("../../../docs/format/row.md");
-const MUTATION: &str = include_str!("../../../docs/format/mutation.md");
+const ROW_DOC: &str = include_str!("../../../docs/format/row.md");
+const MUTATION_DOC: &str = include_str!("../../../docs/format/mutation.md");
 
-const PAGE: &str = include_str!("../../../docs/format/replica-page.md");
+const PAGE_DOC: &str = include_str!("../../../docs/format/replica-page.md");
 
-const READ: &str = include_str!("../../../docs/format/replica-read.md");
+const READ_DOC: &str = include_str!("../../../docs/format/replica-read.md");
 
-const T: i64 = 1_700_000_000_000_000;
+const TIMESTAMP: i64 = 1_700_000_000_000_000;
 const NOW: i64 = 1_700_000_000;
 
 /// Returns the bytes of a document's dump, checking each line against its annotation.
-fn dump(document: &str) -> Vec<u8> {
+fn parse_hex_dump(document: &str) -> Vec<u8> {
     let (_, rest) = document.split_once("```hex\n").expect("missing hex block");
     let (dump, _) = rest.split_once("```").expect("unterminated hex block");
-    let mut all = Vec::new();
+    let mut dump_bytes = Vec::new();
     for line in dump.lines() {
-        let mut parts = line.split('|');
-        let (hex, field) = (parts.next().unwrap(), parts.next().expect(line));
+        let mut columns = line.split('|');
+        let (hex, field) = (columns.next().unwrap(), columns.next().expect(line));
         let bytes: Vec<u8> =
             hex.split_whitespace().map(|byte| u8::from_str_radix(byte, 16).expect(line)).collect();
         let (ty, rest) = field.trim().split_once(' ').expect(line);
         let (_, value) = rest.split_once(" = ").expect(line);
-        check(ty, value, &bytes, line);
-        all.extend_from_slice(&bytes);
+        check_field(ty, value, &bytes, line);
+        dump_bytes.extend_from_slice(&bytes);
     }
-    all
+    dump_bytes
 }
 
-fn check(ty: &str, value: &str, bytes: &[u8], line: &str) {
+fn check_field(ty: &str, value: &str, bytes: &[u8], line: &str) {
     let mut reader = Reader::new(bytes);
     let decoded = match ty {
         "u8" => i64::from(reader.u8().unwrap()),
@@ -73,28 +73,29 @@ fn check(ty: &str, value: &str, bytes: &[u8], line: &str) {
 
 #[test]
 fn row_example_matches_decoder() {
-    let bytes = dump(ROW);
+    let bytes = parse_hex_dump(ROW_DOC);
     let row = RowRef::parse(&bytes).unwrap();
     row.validate().unwrap();
-    assert_eq!(row.liveness(), Some(Liveness::new(T)));
+    assert_eq!(row.liveness(), Some(Liveness::new(TIMESTAMP)));
     assert!(row.deletion().is_none());
     assert_eq!(row.original_key(), Some(&b"1.00"[..]));
     let entries: Vec<_> = row.entries().map(Result::unwrap).collect();
-    let eye = Cell::expiring(ColumnId(7), T, 60, NOW + 60, b"blue").with_path(b"0eye\0");
+    let map_cell =
+        Cell::expiring(ColumnId(7), TIMESTAMP, 60, NOW + 60, b"blue").with_path(b"0eye\0");
     assert_eq!(
         entries,
         [
-            Entry::Cell(Cell::live(ColumnId(4), T, b"Ada")),
-            Entry::Cell(Cell::tombstone(ColumnId(5), T + 2, NOW)),
-            Entry::ColumnDeletion(ColumnId(7), Deletion::new(T - 1, NOW)),
-            Entry::Cell(eye),
+            Entry::Cell(Cell::live(ColumnId(4), TIMESTAMP, b"Ada")),
+            Entry::Cell(Cell::tombstone(ColumnId(5), TIMESTAMP + 2, NOW)),
+            Entry::ColumnDeletion(ColumnId(7), Deletion::new(TIMESTAMP - 1, NOW)),
+            Entry::Cell(map_cell),
         ]
     );
 }
 
 #[test]
 fn mutation_example_matches_decoder() {
-    let bytes = dump(MUTATION);
+    let bytes = parse_hex_dump(MUTATION_DOC);
     let mutation = MutationRef::parse(&bytes).unwrap();
     mutation.validate().unwrap();
     assert_eq!(mutation.keyspace(), KeyspaceId(3));
@@ -104,18 +105,18 @@ fn mutation_example_matches_decoder() {
     assert_eq!(updates.len(), 1);
     let update = &updates[0];
     assert_eq!(update.table(), TableId(12));
-    assert_eq!(update.partition_deletion(), Deletion::new(T - 1, NOW));
+    assert_eq!(update.partition_deletion(), Deletion::new(TIMESTAMP - 1, NOW));
     let mut static_row = RowBuilder::new();
-    static_row.cell(Cell::live(ColumnId(9), T, b"s"));
+    static_row.cell(Cell::live(ColumnId(9), TIMESTAMP, b"s"));
     assert_eq!(update.static_row(), Some(&static_row.finish().unwrap()[..]));
     let mut row = RowBuilder::new();
-    row.liveness(Liveness::new(T)).cell(Cell::live(ColumnId(4), T, b"Ada"));
+    row.liveness(Liveness::new(TIMESTAMP)).cell(Cell::live(ColumnId(4), TIMESTAMP, b"Ada"));
     let rows: Vec<_> = update.rows().map(Result::unwrap).collect();
     assert_eq!(rows.len(), 1);
     assert_eq!(rows[0].0, b"\x30\x80\x00\x00\x07\x80");
     assert_eq!(rows[0].1.bytes(), row.finish().unwrap());
     let ranges: Vec<_> = update.range_tombstones().map(Result::unwrap).collect();
-    let deletion = Deletion::new(T, NOW);
+    let deletion = Deletion::new(TIMESTAMP, NOW);
     assert_eq!(
         ranges,
         [(&b"\x30\x80\x00\x00\x09\x00"[..], &b"\x30\x80\x00\x00\x09\xff"[..], deletion)]
@@ -124,25 +125,31 @@ fn mutation_example_matches_decoder() {
 
 #[test]
 fn page_example_matches_decoder() {
-    let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-    let command = ReadCommand::new(TableId(12), all, NOW);
-    let mut reader = PageReader::new(dump(PAGE), &command, None).unwrap();
+    let all_partitions = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+    let command = ReadCommand::new(TableId(12), all_partitions, NOW);
+    let mut reader = PageReader::new(parse_hex_dump(PAGE_DOC), &command, None).unwrap();
     let mut static_row = RowBuilder::new();
-    static_row.cell(Cell::live(ColumnId(9), T, b"s"));
+    static_row.cell(Cell::live(ColumnId(9), TIMESTAMP, b"s"));
     let mut row = RowBuilder::new();
-    row.liveness(Liveness::new(T)).cell(Cell::live(ColumnId(4), T, b"Ada"));
-    let head = PartitionHeader {
+    row.liveness(Liveness::new(TIMESTAMP)).cell(Cell::live(ColumnId(4), TIMESTAMP, b"Ada"));
+    let header = PartitionHeader {
         key: PartitionKeyRef { token: Token(-4_069_959_284_402_364_209), key: b"k1" }.to_key(),
-        deletion: Deletion::new(T - 1, NOW),
+        deletion: Deletion::new(TIMESTAMP - 1, NOW),
         static_row: Some(Slice::from(static_row.finish().unwrap())),
     };
-    let at = |position: &[u8]| Slice::copy(position);
+    let to_slice = |position: &[u8]| Slice::copy(position);
     let expected = [
-        PageItem::Partition(head),
-        PageItem::Marker { position: at(b"\x30\x80\0\0\x05\0"), open: Deletion::new(T, NOW) },
-        PageItem::Marker { position: at(b"\x30\x80\0\0\x05\xff"), open: Deletion::NONE },
+        PageItem::Partition(header),
+        PageItem::Marker {
+            position: to_slice(b"\x30\x80\0\0\x05\0"),
+            open_deletion: Deletion::new(TIMESTAMP, NOW),
+        },
+        PageItem::Marker {
+            position: to_slice(b"\x30\x80\0\0\x05\xff"),
+            open_deletion: Deletion::NONE,
+        },
         PageItem::Row {
-            position: at(b"\x30\x80\0\0\x07\x80"),
+            position: to_slice(b"\x30\x80\0\0\x07\x80"),
             row: Slice::from(row.finish().unwrap()),
         },
         PageItem::PartitionEnd(PartitionProgress::Complete),
@@ -155,26 +162,30 @@ fn page_example_matches_decoder() {
 
 #[test]
 fn command_example_matches_codec() {
-    let command = ReplicaCommand::decode(&dump(READ)).unwrap();
+    let command = ReplicaCommand::decode(&parse_hex_dump(READ_DOC)).unwrap();
     let token = Token(-4_069_959_284_402_364_209);
     let key = PartitionKeyRef { token, key: b"k1" }.to_key();
-    let mut read = ReadCommand::new(TableId(12), Partitions::One(key.clone()), NOW);
+    let mut read = ReadCommand::new(TableId(12), Partitions::Single(key.clone()), NOW);
     read.columns = ColumnSet::new([ColumnId(4), ColumnId(9)]);
     read.tombstones_max = 100_000;
     let progress = PartitionProgress::UpTo(Slice::copy(b"\x30\x80\0\0\x07\x80\0"));
-    let from = Some(PagingPosition { key, progress, rows: 1 });
-    let expected =
-        ReplicaCommand { from, rows_max: 101, bytes_max: 1 << 20, ..ReplicaCommand::new(read) };
+    let from = Some(PagingPosition { key, progress, partition_rows: 1 });
+    let expected = ReplicaCommand {
+        resume_from: from,
+        rows_max: 101,
+        bytes_max: 1 << 20,
+        ..ReplicaCommand::new(read)
+    };
     assert_eq!(format!("{command:?}"), format!("{expected:?}"));
     let mut bytes = Vec::new();
     expected.encode(&mut bytes);
-    assert_eq!(bytes, dump(READ));
+    assert_eq!(bytes, parse_hex_dump(READ_DOC));
 }
 
 #[test]
 fn documented_limits_match_constants() {
     let maximum = helenus_storage::model::mutation::MAX_MUTATION_BYTES;
-    assert!(MUTATION.contains(&format!("({maximum} bytes)")));
-    assert!(PAGE.contains(&format!("({} bytes)", helenus_storage::replica::PAGE_BYTES_MAX)));
-    assert!(MUTATION.contains(&format!("at most {}", helenus_storage::model::MAX_KEY_BYTES)));
+    assert!(MUTATION_DOC.contains(&format!("({maximum} bytes)")));
+    assert!(PAGE_DOC.contains(&format!("({} bytes)", helenus_storage::replica::PAGE_BYTES_MAX)));
+    assert!(MUTATION_DOC.contains(&format!("at most {}", helenus_storage::model::MAX_KEY_BYTES)));
 }

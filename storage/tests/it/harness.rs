@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::FaultyDisk;
-use helenus_platform::fork::Interleaved;
+use helenus_platform::fork_join::InterleavedExecutor;
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice, TableId, Token};
 use helenus_storage::{
@@ -16,7 +16,7 @@ use helenus_storage::{
 
 pub(crate) const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// 2023-11-14, in seconds.
-pub(crate) const START: i64 = 1_700_000_000;
+pub(crate) const START_SECONDS: i64 = 1_700_000_000;
 
 /// An engine with its disk, clock and configuration.
 pub(crate) struct TestDb {
@@ -44,7 +44,7 @@ pub(crate) fn small_options() -> Options {
         sstable_bytes_target: 64 << 10,
         sstable_bytes_min: 4 << 10,
         // Replay in a shuffled but deterministic order.
-        fork: Arc::new(Interleaved::new(7, 3)),
+        executor: Arc::new(InterleavedExecutor::new(7, 3)),
         ..Options::new("/data/engine")
     }
 }
@@ -64,7 +64,7 @@ impl TestDb {
         let tables = tables.iter().map(|(id, options)| (*id, KEYSPACE, options.clone())).collect();
         TestDb {
             disk,
-            clock: Arc::new(ManualClock::new(START * 1_000_000)),
+            clock: Arc::new(ManualClock::new(START_SECONDS * 1_000_000)),
             random: Arc::new(SeededRandom::new(seed)),
             options,
             tables,
@@ -92,7 +92,7 @@ impl TestDb {
     }
 
     /// Simulates `kill -9` and a restart.
-    pub(crate) fn crash(&mut self) {
+    pub(crate) fn crash_and_reopen(&mut self) {
         self.disk.crash_process();
         self.drop_engine();
         self.open().unwrap();
@@ -140,16 +140,16 @@ impl TestDb {
             match step {
                 JobStep::Again => {}
                 JobStep::WaitUntil(_) | JobStep::Done if position.is_none() => break,
-                JobStep::WaitUntil(at) => self.wait_until(at),
+                JobStep::WaitUntil(deadline) => self.wait_until(deadline),
                 JobStep::Done => assert!(position <= Some(engine.acknowledged_position())),
             }
         }
         Ok(())
     }
 
-    fn wait_until(&self, at: Duration) {
+    fn wait_until(&self, deadline: Duration) {
         let now = self.clock.monotonic();
-        self.clock.advance(at.saturating_sub(now).max(Duration::from_micros(1)));
+        self.clock.advance(deadline.saturating_sub(now).max(Duration::from_micros(1)));
     }
 
     /// Runs jobs of one kind until none remain.
@@ -158,7 +158,7 @@ impl TestDb {
             loop {
                 match job.step(&mut Budget::new(200))? {
                     JobStep::Again => {}
-                    JobStep::WaitUntil(at) => self.wait_until(at),
+                    JobStep::WaitUntil(deadline) => self.wait_until(deadline),
                     JobStep::Done => break,
                 }
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use helenus_platform::clock::Clock as _;
 use helenus_platform::disk::Disk as _;
-use helenus_platform::disk::faulty::CallKind;
+use helenus_platform::disk::faulty::IoOpKind;
 use helenus_storage::error::ErrorKind;
 use helenus_storage::log::{AppendOutcome, Durability, LogOptions, SyncStep};
 use helenus_storage::model::{LogPosition, TableId};
@@ -47,114 +47,120 @@ fn records_replay_in_order_with_tables() {
 
 #[test]
 fn watermarks_follow_durability_mode() {
-    for (durability, durable) in
+    for (durability, is_durable) in
         [(Durability::GROUP, true), (Durability::Batch, true), (PERIODIC, false)]
     {
         let disk = disk(1);
         let options = LogOptions { durability, ..small_options() };
         let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
-        fixture.settle();
-        let before = fixture.log.signal().epoch();
+        fixture.run_until_idle();
+        let version_before = fixture.log.signal().version();
         let appended = fixture.append(b"x", 1);
         assert!(fixture.log.written() < appended.end && fixture.log.durable() < appended.end);
-        fixture.settle();
+        fixture.run_until_idle();
         assert!(fixture.log.written() >= appended.end);
-        assert_eq!(fixture.log.durable() >= appended.end, durable, "{durability:?}");
+        assert_eq!(fixture.log.durable() >= appended.end, is_durable, "{durability:?}");
         assert!(fixture.log.acknowledged_position() >= appended.end);
-        assert!(fixture.log.signal().epoch() > before);
-        if !durable {
-            let SyncStep::WaitUntil(at) = fixture.log.sync_step() else {
+        assert!(fixture.log.signal().version() > version_before);
+        if !is_durable {
+            let SyncStep::WaitUntil(deadline) = fixture.log.sync_step() else {
                 panic!("no sync planned")
             };
-            assert_eq!(at, fixture.clock.monotonic() + Duration::from_secs(10));
+            assert_eq!(deadline, fixture.clock.monotonic() + Duration::from_secs(10));
             fixture.clock.advance(Duration::from_secs(10));
-            fixture.settle();
+            fixture.run_until_idle();
             assert!(fixture.log.durable() >= appended.end);
         }
     }
 }
 
 #[test]
-fn single_write_syncs_immediately_and_groups_are_paced() {
+fn single_write_syncs_immediately_and_group_commit_is_delayed() {
     let disk = disk(1);
-    let pace = Duration::from_micros(500);
-    let options =
-        LogOptions { durability: Durability::Group { interval: pace }, ..small_options() };
+    let group_commit_delay = Duration::from_micros(500);
+    let options = LogOptions {
+        durability: Durability::Group { interval: group_commit_delay },
+        ..small_options()
+    };
     let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     let start = fixture.clock.monotonic();
     for _ in 0..3 {
-        let single = fixture.append(b"alone", 1);
+        let single_record = fixture.append(b"alone", 1);
         fixture.log.sync_step();
-        assert!(fixture.log.durable() >= single.end);
+        assert!(fixture.log.durable() >= single_record.end);
     }
-    let work = fixture.log.work_signal().epoch();
+    let work_version = fixture.log.work_signal().version();
     fixture.append(b"one", 1);
-    let two = fixture.append(b"two", 1);
+    let second_record = fixture.append(b"two", 1);
     assert_eq!(
-        fixture.log.work_signal().epoch(),
-        work + 1,
+        fixture.log.work_signal().version(),
+        work_version + 1,
         "expected one wake-up for both appends"
     );
-    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(start + pace));
+    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(start + group_commit_delay));
     fixture.clock.advance(Duration::from_micros(499));
-    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(start + pace));
+    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(start + group_commit_delay));
     fixture.clock.advance(Duration::from_micros(1));
     let syncs = fixture.log.stats().syncs;
     fixture.log.sync_step();
-    assert!(fixture.log.durable() >= two.end);
+    assert!(fixture.log.durable() >= second_record.end);
     assert_eq!(fixture.log.stats().syncs, syncs + 1);
 }
 
 #[test]
 fn first_of_several_writers_waits_for_group() {
     let disk = disk(1);
-    let pace = Duration::from_micros(500);
-    let options =
-        LogOptions { durability: Durability::Group { interval: pace }, ..small_options() };
+    let group_commit_delay = Duration::from_micros(500);
+    let options = LogOptions {
+        durability: Durability::Group { interval: group_commit_delay },
+        ..small_options()
+    };
     let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
-    fixture.settle();
-    fixture.clock.advance(pace);
+    fixture.run_until_idle();
+    fixture.clock.advance(group_commit_delay);
     fixture.append(b"one", 1);
     fixture.append(b"two", 1);
     fixture.log.sync_step();
-    let due = fixture.clock.monotonic() + pace;
-    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(due));
+    let deadline = fixture.clock.monotonic() + group_commit_delay;
+    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(deadline));
     // The worker wakes on its timer, not on a signal, and syncs everything appended until then as
     // one group.
-    let (work, syncs) = (fixture.log.work_signal().epoch(), fixture.log.stats().syncs);
-    let three = fixture.append(b"three", 1);
-    fixture.clock.advance(pace - Duration::from_micros(1));
-    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(due));
-    assert_eq!(fixture.log.work_signal().epoch(), work);
+    let (work_version, syncs) = (fixture.log.work_signal().version(), fixture.log.stats().syncs);
+    let third_record = fixture.append(b"three", 1);
+    fixture.clock.advance(group_commit_delay - Duration::from_micros(1));
+    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(deadline));
+    assert_eq!(fixture.log.work_signal().version(), work_version);
     fixture.clock.advance(Duration::from_micros(1));
     fixture.log.sync_step();
-    assert!(fixture.log.durable() >= three.end);
+    assert!(fixture.log.durable() >= third_record.end);
     assert_eq!(fixture.log.stats().syncs, syncs + 1);
     // After a full idle interval the worker sleeps. The next append wakes it and is synced
     // immediately.
-    fixture.clock.advance(pace);
-    fixture.settle();
-    let work = fixture.log.work_signal().epoch();
-    let single = fixture.append(b"alone", 1);
-    assert_eq!(fixture.log.work_signal().epoch(), work + 1);
+    fixture.clock.advance(group_commit_delay);
+    fixture.run_until_idle();
+    let work_version = fixture.log.work_signal().version();
+    let single_record = fixture.append(b"alone", 1);
+    assert_eq!(fixture.log.work_signal().version(), work_version + 1);
     fixture.log.sync_step();
-    assert!(fixture.log.durable() >= single.end);
+    assert!(fixture.log.durable() >= single_record.end);
 }
 
 #[test]
 fn sync_starts_once_all_writers_have_appended() {
-    let pace = Duration::from_micros(500);
-    let options =
-        LogOptions { durability: Durability::Group { interval: pace }, ..small_options() };
+    let group_commit_delay = Duration::from_micros(500);
+    let options = LogOptions {
+        durability: Durability::Group { interval: group_commit_delay },
+        ..small_options()
+    };
     for sync_duration in [Duration::ZERO, Duration::from_millis(5)] {
         let disk = disk(1);
         let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
-        fixture.settle();
-        fixture.clock.advance(pace);
+        fixture.run_until_idle();
+        fixture.clock.advance(group_commit_delay);
         let clock = fixture.clock.clone();
         disk.set_delay_hook(Some(Arc::new(move |call| {
-            if call == CallKind::Sync {
+            if call == IoOpKind::Sync {
                 clock.advance(sync_duration);
             }
         })));
@@ -164,13 +170,18 @@ fn sync_starts_once_all_writers_have_appended() {
         fixture.log.sync_step();
         assert!(matches!(fixture.log.sync_step(), SyncStep::WaitUntil(_)));
         for _ in 0..4 {
-            let (work, syncs) = (fixture.log.work_signal().epoch(), fixture.log.stats().syncs);
+            let (work_version, syncs) =
+                (fixture.log.work_signal().version(), fixture.log.stats().syncs);
             fixture.append(b"back", 1);
             fixture.append(b"back", 1);
-            assert_eq!(fixture.log.work_signal().epoch(), work, "one writer has not appended yet");
+            assert_eq!(
+                fixture.log.work_signal().version(),
+                work_version,
+                "one writer has not appended yet"
+            );
             assert!(matches!(fixture.log.sync_step(), SyncStep::WaitUntil(_)));
             let last = fixture.append(b"the last", 1);
-            assert_eq!(fixture.log.work_signal().epoch(), work + 1);
+            assert_eq!(fixture.log.work_signal().version(), work_version + 1);
             fixture.log.sync_step();
             assert!(fixture.log.durable() >= last.end);
             assert_eq!(fixture.log.stats().syncs, syncs + 1);
@@ -181,15 +192,17 @@ fn sync_starts_once_all_writers_have_appended() {
 #[test]
 fn append_during_sync_waits_for_previous_writers() {
     let disk = disk(1);
-    let pace = Duration::from_micros(500);
-    let options =
-        LogOptions { durability: Durability::Group { interval: pace }, ..small_options() };
+    let group_commit_delay = Duration::from_micros(500);
+    let options = LogOptions {
+        durability: Durability::Group { interval: group_commit_delay },
+        ..small_options()
+    };
     let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     let fixture = Arc::new(fixture);
     let (appender, has_appended) = (fixture.clone(), AtomicBool::new(false));
     disk.set_delay_hook(Some(Arc::new(move |call| {
-        if call == CallKind::Sync && !has_appended.swap(true, Ordering::SeqCst) {
+        if call == IoOpKind::Sync && !has_appended.swap(true, Ordering::SeqCst) {
             appender.append(b"meanwhile", 1);
         }
     })));
@@ -217,10 +230,10 @@ impl Wake for ImmediateWriter {
 }
 
 #[test]
-fn single_closed_loop_writer_is_not_paced() {
+fn single_closed_loop_writer_is_not_delayed() {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &small_options()).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     let fixture = Arc::new(fixture);
     fixture.append(b"first", 1);
     for _ in 0..3 {
@@ -235,18 +248,22 @@ fn single_closed_loop_writer_is_not_paced() {
 }
 
 #[test]
-fn pacing_delay_is_capped_at_one_millisecond() {
+fn group_commit_delay_is_capped_at_one_millisecond() {
     let disk = disk(1);
-    let pace = Duration::from_secs(60);
-    let options =
-        LogOptions { durability: Durability::Group { interval: pace }, ..small_options() };
+    let group_commit_delay = Duration::from_secs(60);
+    let options = LogOptions {
+        durability: Durability::Group { interval: group_commit_delay },
+        ..small_options()
+    };
     let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
     fixture.append(b"x", 1);
-    fixture.settle();
+    fixture.run_until_idle();
     fixture.append(b"y", 1);
     fixture.append(b"z", 1);
-    let SyncStep::WaitUntil(at) = fixture.log.sync_step() else { panic!("not paced") };
-    assert_eq!(at, fixture.clock.monotonic() + Duration::from_millis(1));
+    let SyncStep::WaitUntil(deadline) = fixture.log.sync_step() else {
+        panic!("expected a group commit delay")
+    };
+    assert_eq!(deadline, fixture.clock.monotonic() + Duration::from_millis(1));
 }
 
 #[test]
@@ -266,7 +283,7 @@ fn batch_mode_syncs_immediately() {
 fn records_span_many_segments() {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &small_options()).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     let mut expected = Vec::new();
     let mut last = LogPosition::START;
     for i in 0..200u32 {
@@ -276,7 +293,7 @@ fn records_span_many_segments() {
         last = appended.end;
         expected.push(mutation);
         if i % 3 == 0 {
-            fixture.settle();
+            fixture.run_until_idle();
         }
     }
     fixture.log.close().unwrap();
@@ -290,10 +307,10 @@ fn records_span_many_segments() {
 fn record_is_limited_to_half_a_segment() {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &small_options()).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     for _ in 0..5 {
         fixture.append(&[1; 2048], 1);
-        fixture.settle();
+        fixture.run_until_idle();
     }
     let error = fixture.log.append(&[&[1; 2000], &[1; 49]], &[], |_| ()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TooLarge);
@@ -315,22 +332,22 @@ fn full_buffer_rejects_appends_until_written() {
     let disk = disk(1);
     let options = LogOptions { buffer_bytes_max: 1000, ..small_options() };
     let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     let mut accepted = 0;
-    let full = loop {
-        let mut ran = false;
-        match fixture.log.append(&[&[0; 100]], &[TableId(1)], |_| ran = true).unwrap() {
+    let callback_skipped = loop {
+        let mut callback_ran = false;
+        match fixture.log.append(&[&[0; 100]], &[TableId(1)], |_| callback_ran = true).unwrap() {
             AppendOutcome::Done(_) => accepted += 1,
-            AppendOutcome::Full => break !ran,
+            AppendOutcome::Full => break !callback_ran,
             AppendOutcome::PreconditionFailed => panic!("unexpected rejection"),
         }
         assert!(accepted < 100);
     };
-    assert!(full, "the callback must not run for a rejected append");
+    assert!(callback_skipped, "the callback must not run for a rejected append");
     assert_eq!(accepted, 8);
-    fixture.settle();
+    fixture.run_until_idle();
     fixture.append(&[0; 100], 1);
-    fixture.settle();
+    fixture.run_until_idle();
     // A record larger than the buffer limit is accepted when the buffer is empty.
     fixture.append(&[0; 1500], 1);
 }
@@ -346,7 +363,7 @@ fn appends_stall_until_next_segment_is_ready() {
         assert!(accepted < 100);
     }
     assert_eq!(accepted, 7);
-    fixture.settle();
+    fixture.run_until_idle();
     fixture.append(&[0; 500], 1);
 }
 
@@ -354,13 +371,13 @@ fn appends_stall_until_next_segment_is_ready() {
 fn tail_under_lock_separates_earlier_and_later_records() {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &small_options()).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     for i in 0..50 {
-        let before = fixture.append(&[0; 300], 1);
+        let earlier_record = fixture.append(&[0; 300], 1);
         let tail = fixture.log.with_lock(|tail| tail);
-        let after = fixture.append(&[0; 300], 1);
-        assert!(before.end <= tail && tail <= after.start, "{i}");
-        fixture.settle();
+        let later_record = fixture.append(&[0; 300], 1);
+        assert!(earlier_record.end <= tail && tail <= later_record.start, "{i}");
+        fixture.run_until_idle();
     }
 }
 
@@ -384,26 +401,27 @@ fn positions_increase_across_restarts() {
 fn only_flushed_segments_are_recycled() {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &small_options()).unwrap();
-    fixture.settle();
-    let cold = fixture.append(b"cold", 2);
+    fixture.run_until_idle();
+    let cold_record = fixture.append(b"cold", 2);
     for _ in 0..60 {
         fixture.append(&[1; 500], 1);
-        fixture.settle();
+        fixture.run_until_idle();
     }
     let segments = fixture.log.stats().segments;
     assert_eq!(fixture.log.recycle(&|_, _, _| false, &|_| Ok(())).unwrap(), 0);
     assert_eq!(fixture.log.oldest_dirty().unwrap().1, [TableId(1), TableId(2)]);
     // Table 1 is flushed; table 2 pins only the first segment.
-    let flushed = fixture.log.with_lock(|tail| tail);
-    let covered = |table, start: LogPosition, end| {
-        assert!(start < end && end <= flushed);
+    let flushed_position = fixture.log.with_lock(|tail| tail);
+    let is_flushed = |table, start: LogPosition, end| {
+        assert!(start < end && end <= flushed_position);
         table == TableId(1)
     };
-    assert_eq!(fixture.log.recycle(&covered, &|_| Ok(())).unwrap() as u64, segments - 2);
+    assert_eq!(fixture.log.recycle(&is_flushed, &|_| Ok(())).unwrap() as u64, segments - 2);
     assert_eq!(fixture.log.stats().segments, 2);
-    let interval =
-        |table, start, end| table == TableId(1) || (start, end) == (cold.start, cold.end);
-    assert_eq!(fixture.log.recycle(&interval, &|_| Ok(())).unwrap(), 1);
+    let is_interval_flushed = |table, start, end| {
+        table == TableId(1) || (start, end) == (cold_record.start, cold_record.end)
+    };
+    assert_eq!(fixture.log.recycle(&is_interval_flushed, &|_| Ok(())).unwrap(), 1);
     fixture.log.close().unwrap();
     let remaining = replay_mutations(&disk, &small_options()).unwrap();
     assert!(remaining.iter().all(|mutation| mutation == &[1; 500]));
@@ -415,13 +433,13 @@ fn only_flushed_segments_are_recycled() {
 fn unsynced_segment_is_not_recycled() {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &small_options()).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     for _ in 0..10 {
         fixture.append(&[1; 500], 1);
     }
     assert_eq!(fixture.log.stats().segments, 2);
     assert_eq!(fixture.log.recycle(&|_, _, _| true, &|_| Ok(())).unwrap(), 0);
-    fixture.settle();
+    fixture.run_until_idle();
     assert_eq!(fixture.log.recycle(&|_, _, _| true, &|_| Ok(())).unwrap(), 1);
 }
 
@@ -434,13 +452,13 @@ fn recycled_file_never_replays_stale_records() {
             LogFixture::open_seeded(&disk, &small_options(), round.into()).unwrap();
         assert_eq!(records(replay).unwrap().len(), expected.len());
         expected.clear();
-        fixture.settle();
+        fixture.run_until_idle();
         assert!(fixture.log.recycle(&|_, _, _| true, &|_| Ok(())).unwrap() > 0 || round == 0);
         for i in 0..(round % 5 + 1) * 4 {
             fixture.append(&[round, i], 1);
             expected.push(vec![round, i]);
         }
-        fixture.settle();
+        fixture.run_until_idle();
         disk.crash_process();
     }
 }
@@ -453,9 +471,9 @@ fn first_write_to_recycled_page_fills_it() {
     let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
     let mut recycled = 0;
     for round in 0..240 {
-        fixture.settle();
+        fixture.run_until_idle();
         let LogPosition(end) = fixture.append(&[7; 500], 1).end;
-        fixture.settle();
+        fixture.run_until_idle();
         let base = end - end % options.segment_bytes;
         let file = disk.open(&dir().join(format!("segment-{base:016x}.log"))).unwrap();
         let mut bytes = vec![0; options.segment_bytes as usize];
@@ -474,17 +492,17 @@ fn first_write_to_recycled_page_fills_it() {
 fn old_segments_are_recycled_after_replay() {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &small_options()).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     let appended = fixture.append(b"x", 5);
     fixture.log.close().unwrap();
     let (fixture, replay) = LogFixture::open(&disk, &small_options()).unwrap();
     assert_eq!(fixture.log.recycle(&|_, _, _| true, &|_| Ok(())).unwrap(), 0, "not replayed yet");
     records(replay).unwrap();
-    let interval = |table, start, end| {
+    let is_interval_flushed = |table, start, end| {
         assert_eq!((table, start, end), (TableId(5), appended.start, appended.end));
         true
     };
-    assert_eq!(fixture.log.recycle(&interval, &|_| Ok(())).unwrap(), 1);
+    assert_eq!(fixture.log.recycle(&is_interval_flushed, &|_| Ok(())).unwrap(), 1);
     drop(fixture);
     assert!(replay_mutations(&disk, &small_options()).unwrap().is_empty());
 }
@@ -499,7 +517,7 @@ fn closed_log_rejects_appends_and_reopens_cleanly() {
     let error = fixture.log.append(&[b"y"], &[], |_| ()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Closed);
     assert_eq!(fixture.log.sync_step(), SyncStep::Idle);
-    disk.power_cut(Default::default());
+    disk.power_loss(Default::default());
     assert_eq!(replay_mutations(&disk, &small_options()).unwrap(), [b"x"]);
 }
 
@@ -509,7 +527,7 @@ fn idle_restarts_do_not_accumulate_files() {
     for _ in 0..20 {
         let (fixture, replay) = LogFixture::open(&disk, &small_options()).unwrap();
         assert!(records(replay).unwrap().is_empty());
-        fixture.settle();
+        fixture.run_until_idle();
         disk.crash_process();
     }
     assert!(disk.list(crate::log_fixture::dir()).unwrap().len() <= 4);
@@ -532,11 +550,11 @@ fn segments_of_other_sizes_are_replayed_and_reused() {
         let options = LogOptions { segment_bytes, ..small_options() };
         let (fixture, replay) = LogFixture::open(&disk, &options).unwrap();
         assert_eq!(records(replay).unwrap().len(), if round == 0 { 0 } else { 40 });
-        fixture.settle();
+        fixture.run_until_idle();
         fixture.log.recycle(&|_, _, _| true, &|_| Ok(())).unwrap();
         for _ in 0..40 {
             fixture.append(&[7; 300], 1);
-            fixture.settle();
+            fixture.run_until_idle();
         }
         disk.crash_process();
     }

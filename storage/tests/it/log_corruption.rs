@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use helenus_platform::disk::{Disk as _, FaultyDisk, PowerCutOptions};
+use helenus_platform::disk::{Disk as _, FaultyDisk, PowerLossOptions};
 use helenus_platform::random::{Random as _, SeededRandom};
 use helenus_storage::error::{Error, ErrorKind, ErrorLocation};
 use helenus_storage::log::{LogOptions, SyncStep, inspect};
@@ -33,20 +33,20 @@ enum Shutdown {
     Killed,
 }
 
-/// A log of 40 records in groups of one to three, over several segments.
-fn written_log(shutdown: Shutdown) -> (FaultyDisk, Vec<Vec<u8>>) {
+/// Writes a log of 40 records in groups of one to three, over several segments.
+fn populated_log(shutdown: Shutdown) -> (FaultyDisk, Vec<Vec<u8>>) {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &options()).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     let mut expected = Vec::new();
     for i in 0..40 {
         fixture.append(&mutation(i), i % 3);
         expected.push(mutation(i));
         if i % 7 % 3 != 0 {
-            fixture.settle();
+            fixture.run_until_idle();
         }
     }
-    fixture.settle();
+    fixture.run_until_idle();
     match shutdown {
         Shutdown::Closed => fixture.log.close().unwrap(),
         Shutdown::KilledIdle => {
@@ -77,7 +77,7 @@ fn check_replay(disk: &FaultyDisk, expected: &[Vec<u8>], file: &Path, context: &
             assert!(expected.starts_with(&replayed), "{context}: incorrect record");
             expected.len() - replayed.len()
         }
-        Err(error) if error.kind() == ErrorKind::Newer => 0,
+        Err(error) if error.kind() == ErrorKind::NewerFormat => 0,
         Err(error) => {
             assert_corrupt_at(&error, file, context);
             0
@@ -87,16 +87,16 @@ fn check_replay(disk: &FaultyDisk, expected: &[Vec<u8>], file: &Path, context: &
 
 /// Returns the most records lost to one flip, and the number of flips that lost any.
 fn flip_every_bit(shutdown: Shutdown, stride: usize) -> (usize, usize) {
-    let (disk, expected) = written_log(shutdown);
-    assert_eq!(replay_mutations(&disk.fork(1), &options()).unwrap(), expected);
+    let (disk, expected) = populated_log(shutdown);
+    assert_eq!(replay_mutations(&disk.deep_copy(1), &options()).unwrap(), expected);
     let (mut max_lost, mut lossy_flips) = (0, 0);
     for file in files(&disk) {
         let bits = disk.open(&file).unwrap().len().unwrap() * 8;
         for bit in (0..bits).step_by(stride) {
-            let copy = disk.fork(bit);
-            copy.flip_bit(&file, bit).unwrap();
+            let disk_copy = disk.deep_copy(bit);
+            disk_copy.flip_bit(&file, bit).unwrap();
             let context = format!("{shutdown:?}, {} bit {bit}", file.display());
-            let missing = check_replay(&copy, &expected, &file, &context);
+            let missing = check_replay(&disk_copy, &expected, &file, &context);
             max_lost = max_lost.max(missing);
             lossy_flips += usize::from(missing > 0);
         }
@@ -128,65 +128,68 @@ fn bit_flip_in_killed_log_loses_at_most_last_group() {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &options()).unwrap();
     fixture.append(b"before", 1);
-    fixture.settle();
+    fixture.run_until_idle();
     // This record spans sectors in which corruption is indistinguishable from a torn write.
     fixture.append(&[7; 900], 1);
     fixture.append(b"behind", 1);
-    fixture.settle();
+    fixture.run_until_idle();
     disk.crash_process();
     drop(fixture);
     let file = &files(&disk)[0];
     let mut outcomes = [0; 4];
     for bit in (0..1200 * 8).step_by(7) {
-        let copy = disk.fork(bit);
-        copy.flip_bit(file, bit).unwrap();
-        match replay_mutations(&copy, &options()) {
+        let disk_copy = disk.deep_copy(bit);
+        disk_copy.flip_bit(file, bit).unwrap();
+        match replay_mutations(&disk_copy, &options()) {
             Ok(records) => outcomes[records.len()] += 1,
-            Err(error) if error.kind() == ErrorKind::Newer => {}
+            Err(error) if error.kind() == ErrorKind::NewerFormat => {}
             Err(error) => assert_corrupt_at(&error, file, &format!("bit {bit}")),
         }
     }
-    let [none, one, two, all] = outcomes;
-    assert_eq!((none, two), (0, 0), "a group was partially replayed");
+    let [none_replayed, one_replayed, two_replayed, all_replayed] = outcomes;
+    assert_eq!((none_replayed, two_replayed), (0, 0), "a group was partially replayed");
     // One 512-byte sector is ambiguous. Flips after the end of the log are harmless.
-    assert!((400..=600).contains(&one) && all < 300, "{outcomes:?}");
+    assert!((400..=600).contains(&one_replayed) && all_replayed < 300, "{outcomes:?}");
 }
 
 #[test]
 fn truncated_segment_is_reported() {
-    let (disk, expected) = written_log(Shutdown::Closed);
+    let (disk, expected) = populated_log(Shutdown::Closed);
     for file in files(&disk) {
         let file_len = disk.open(&file).unwrap().len().unwrap();
         for len in (0..file_len).step_by(3) {
-            let copy = disk.fork(len);
-            copy.open_write(&file).unwrap().set_len(len).unwrap();
-            let context = format!("{} cut to {len}", file.display());
-            assert_eq!(check_replay(&copy, &expected, &file, &context), 0, "{context}");
+            let disk_copy = disk.deep_copy(len);
+            disk_copy.open_write(&file).unwrap().set_len(len).unwrap();
+            let context = format!("{} truncated to {len}", file.display());
+            assert_eq!(check_replay(&disk_copy, &expected, &file, &context), 0, "{context}");
         }
     }
 }
 
-/// Overwriting the last sectors also destroys the record of how much was durable. In that case the
+/// Overwriting the last sectors also destroys the record of the durable position. In that case the
 /// only guarantee is that no incorrect record is returned.
 #[test]
 fn overwritten_sectors_are_reported() {
-    let (disk, expected) = written_log(Shutdown::Closed);
+    let (disk, expected) = populated_log(Shutdown::Closed);
     let random = SeededRandom::new(1);
     let files = files(&disk);
-    let last = &files[files.len() - 2];
+    let last_segment = &files[files.len() - 2];
     for file in files.clone() {
         let file_len = disk.open(&file).unwrap().len().unwrap();
-        for at in (0..file_len).step_by(64) {
+        for offset in (0..file_len).step_by(64) {
             for garbage in [false, true] {
-                let copy = disk.fork(at);
-                let mut bytes = vec![0; 512.min((file_len - at) as usize)];
+                let disk_copy = disk.deep_copy(offset);
+                let mut bytes = vec![0; 512.min((file_len - offset) as usize)];
                 if garbage {
                     random.fill(&mut bytes);
                 }
-                copy.open_write(&file).unwrap().write_all_at(at, &bytes).unwrap();
-                let context = format!("{} at {at}, garbage {garbage}", file.display());
-                let missing = check_replay(&copy, &expected, &file, &context);
-                assert!(missing == 0 || file == *last, "{context}: {missing} records are missing");
+                disk_copy.open_write(&file).unwrap().write_all_at(offset, &bytes).unwrap();
+                let context = format!("{} at {offset}, garbage {garbage}", file.display());
+                let missing = check_replay(&disk_copy, &expected, &file, &context);
+                assert!(
+                    missing == 0 || file == *last_segment,
+                    "{context}: {missing} records are missing"
+                );
             }
         }
     }
@@ -194,7 +197,7 @@ fn overwritten_sectors_are_reported() {
 
 #[test]
 fn misnamed_segment_is_rejected() {
-    let (disk, _) = written_log(Shutdown::Closed);
+    let (disk, _) = populated_log(Shutdown::Closed);
     let files = files(&disk);
     disk.rename(&files[0], &files[1]).unwrap();
     assert_corrupt_at(&replay_mutations(&disk, &options()).unwrap_err(), &files[1], "swapped");
@@ -202,26 +205,26 @@ fn misnamed_segment_is_rejected() {
 
 #[test]
 fn newer_format_is_rejected_even_when_skipping_corruption() {
-    let (disk, _) = written_log(Shutdown::Closed);
+    let (disk, _) = populated_log(Shutdown::Closed);
     let file = &files(&disk)[1];
     disk.open_write(file).unwrap().write_all_at(8, &[9]).unwrap();
     let options = LogOptions { skip_corrupt: true, ..options() };
     let error = LogFixture::open(&disk, &options).err().unwrap();
-    assert_eq!(error.kind(), ErrorKind::Newer);
+    assert_eq!(error.kind(), ErrorKind::NewerFormat);
     let text = error.to_string();
     assert!(text.contains("version 9") && text.contains("segment-"), "{text}");
 }
 
 #[test]
 fn skipping_corruption_loses_only_affected_group() {
-    let (disk, expected) = written_log(Shutdown::Closed);
-    let skipping = LogOptions { skip_corrupt: true, ..options() };
+    let (disk, expected) = populated_log(Shutdown::Closed);
+    let skip_options = LogOptions { skip_corrupt: true, ..options() };
     let file = &files(&disk)[1];
     for bit in (64 * 8..1800 * 8).step_by(41) {
-        let copy = disk.fork(bit);
-        copy.flip_bit(file, bit).unwrap();
-        assert!(replay_mutations(&copy, &options()).is_err());
-        let replayed = replay_mutations(&copy, &skipping).unwrap();
+        let disk_copy = disk.deep_copy(bit);
+        disk_copy.flip_bit(file, bit).unwrap();
+        assert!(replay_mutations(&disk_copy, &options()).is_err());
+        let replayed = replay_mutations(&disk_copy, &skip_options).unwrap();
         assert!(
             replayed.len() + 3 >= expected.len() && replayed.len() < expected.len(),
             "bit {bit}"
@@ -233,11 +236,11 @@ fn skipping_corruption_loses_only_affected_group() {
 
 #[test]
 fn segment_with_corrupt_header_is_skipped_and_quarantined() {
-    let (disk, expected) = written_log(Shutdown::Closed);
-    let skipping = LogOptions { skip_corrupt: true, ..options() };
+    let (disk, expected) = populated_log(Shutdown::Closed);
+    let skip_options = LogOptions { skip_corrupt: true, ..options() };
     let file = files(&disk)[1].clone();
     disk.flip_bit(&file, 20 * 8).unwrap();
-    let (fixture, replay) = LogFixture::open(&disk, &skipping).unwrap();
+    let (fixture, replay) = LogFixture::open(&disk, &skip_options).unwrap();
     assert_corrupt_at(&replay.skipped()[0], &file, "header");
     let replayed = records(replay).unwrap();
     assert!(!replayed.is_empty() && replayed.len() < expected.len());
@@ -252,10 +255,10 @@ fn segment_with_corrupt_header_is_skipped_and_quarantined() {
 
 #[test]
 fn corrupt_segment_is_quarantined_instead_of_recycled() {
-    let (disk, _) = written_log(Shutdown::Closed);
-    let skipping = LogOptions { skip_corrupt: true, ..options() };
+    let (disk, _) = populated_log(Shutdown::Closed);
+    let skip_options = LogOptions { skip_corrupt: true, ..options() };
     disk.flip_bit(&files(&disk)[1], 200 * 8).unwrap();
-    let (fixture, replay) = LogFixture::open(&disk, &skipping).unwrap();
+    let (fixture, replay) = LogFixture::open(&disk, &skip_options).unwrap();
     let mut skipped = 0;
     for segment in replay.into_segments() {
         let mut records = segment.records().unwrap();
@@ -289,15 +292,15 @@ fn failed_sync_closes_log_and_wakes_waiters() {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &options()).unwrap();
     fixture.append(b"safe", 1);
-    fixture.settle();
-    let waiting = fixture.append(b"waiting", 1);
-    let epoch = fixture.log.signal().epoch();
+    fixture.run_until_idle();
+    let pending_record = fixture.append(b"waiting", 1);
+    let version = fixture.log.signal().version();
     disk.fail_sync(true);
     fixture.log.sync_step();
-    assert!(fixture.log.durable() < waiting.end);
-    let cause = fixture.log.failed().unwrap();
+    assert!(fixture.log.durable() < pending_record.end);
+    let cause = fixture.log.failure().unwrap();
     assert_eq!(cause.kind(), ErrorKind::Io);
-    assert!(fixture.log.signal().epoch() > epoch, "waiters must be woken");
+    assert!(fixture.log.signal().version() > version, "waiters must be woken");
     disk.fail_sync(false);
     // A later successful sync proves nothing, because the data may already be lost.
     let error = fixture.log.append(&[b"later"], &[], |_| ()).unwrap_err();
@@ -305,7 +308,7 @@ fn failed_sync_closes_log_and_wakes_waiters() {
     assert!(error.to_string().contains("syncing the commit log"), "{error}");
     assert!(fixture.log.sync().is_err() && fixture.log.close().is_err());
     assert_eq!(fixture.log.sync_step(), SyncStep::Idle);
-    disk.power_cut(PowerCutOptions::default());
+    disk.power_loss(PowerLossOptions::default());
     let replayed = replay_mutations(&disk, &options()).unwrap();
     assert_eq!(replayed[0], b"safe");
 }
@@ -314,7 +317,7 @@ fn failed_sync_closes_log_and_wakes_waiters() {
 fn full_disk_rejects_appends_until_space_is_freed() {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &options()).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     disk.set_full(true);
     let mut accepted = 0;
     let error = loop {
@@ -322,16 +325,16 @@ fn full_disk_rejects_appends_until_space_is_freed() {
             Ok(_) => accepted += 1,
             Err(error) => break error,
         }
-        fixture.settle();
+        fixture.run_until_idle();
         assert!(accepted < 100);
     };
     assert_eq!(error.kind(), ErrorKind::DiskFull);
     assert!(error.to_string().contains("no disk space for a new commit log segment"), "{error}");
     assert_eq!(accepted, 10, "expected both preallocated segments to be filled");
-    assert!(fixture.log.failed().is_none());
+    assert!(fixture.log.failure().is_none());
     disk.set_full(false);
     fixture.clock.advance(Duration::from_secs(2));
-    fixture.settle();
+    fixture.run_until_idle();
     fixture.append(&[6; 300], 1);
     fixture.log.close().unwrap();
     assert_eq!(replay_mutations(&disk, &options()).unwrap().len(), 11);
@@ -339,7 +342,7 @@ fn full_disk_rejects_appends_until_space_is_freed() {
 
 #[test]
 fn inspect_reports_corruption_and_continues() {
-    let (disk, _) = written_log(Shutdown::Closed);
+    let (disk, _) = populated_log(Shutdown::Closed);
     let file = files(&disk)[0].clone();
     let lines = |disk: &FaultyDisk| {
         let mut lines = Vec::new();

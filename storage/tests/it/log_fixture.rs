@@ -71,14 +71,14 @@ impl LogFixture {
         }
     }
 
-    /// Steps the sync worker until it is idle, advancing the clock over pacing delays.
-    pub(crate) fn settle(&self) {
+    /// Steps the sync worker until it is idle, advancing the clock through group commit delays.
+    pub(crate) fn run_until_idle(&self) {
         loop {
             match self.log.sync_step() {
                 SyncStep::Again => {}
                 SyncStep::Idle => return,
-                SyncStep::WaitUntil(at) => {
-                    let wait = at.saturating_sub(self.clock.monotonic());
+                SyncStep::WaitUntil(deadline) => {
+                    let wait = deadline.saturating_sub(self.clock.monotonic());
                     if wait > Duration::from_millis(1) {
                         return;
                     }
@@ -113,6 +113,6 @@ pub(crate) fn records(replay: Replay) -> Result<Vec<LogRecord>> {
 /// Reopens the log and returns the first mutation of every record.
 pub(crate) fn replay_mutations(disk: &FaultyDisk, options: &LogOptions) -> Result<Vec<Vec<u8>>> {
     let (_, replay) = LogFixture::open_seeded(disk, options, 99)?;
-    let first = |record: LogRecord| record.mutations[0].to_vec();
-    Ok(records(replay)?.into_iter().map(first).collect())
+    let first_mutation = |record: LogRecord| record.mutations[0].to_vec();
+    Ok(records(replay)?.into_iter().map(first_mutation).collect())
 }

@@ -19,16 +19,16 @@ fn options() -> LogOptions {
 const EXAMPLE_BYTES: usize = 197;
 
 /// Returns the lines of the document's code block tagged `kind`.
-fn block(kind: &str) -> Vec<&'static str> {
+fn code_block(kind: &str) -> Vec<&'static str> {
     let opening = format!("```{kind}");
     let lines = DOCUMENT.lines().skip_while(|line| *line != opening).skip(1);
     lines.take_while(|line| *line != "```").collect()
 }
 
 /// Parses the document's hex dump: sixteen bytes per line, between the offset and `|`.
-fn example() -> Vec<u8> {
+fn example_bytes() -> Vec<u8> {
     let mut bytes = Vec::new();
-    for line in block("hex") {
+    for line in code_block("hex") {
         let (offset, rest) = line.split_once("  ").unwrap();
         assert_eq!(usize::from_str_radix(offset, 16).unwrap(), bytes.len(), "{line}");
         let digits = rest.split('|').next().unwrap().split_whitespace();
@@ -37,7 +37,7 @@ fn example() -> Vec<u8> {
     bytes
 }
 
-fn dump(bytes: &[u8]) -> String {
+fn hex_dump(bytes: &[u8]) -> String {
     let mut out = String::new();
     for (line, chunk) in bytes.chunks(16).enumerate() {
         let hex: Vec<String> = chunk.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -51,7 +51,7 @@ fn example_log() -> FaultyDisk {
     let disk = disk(1);
     let (fixture, _) = LogFixture::open(&disk, &options()).unwrap();
     fixture.log.append(&[b"hello"], &[TableId(3)], |_| ()).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     fixture.log.append(&[b"abc", b"de"], &[TableId(3), TableId(300)], |_| ()).unwrap();
     fixture.log.close().unwrap();
     disk
@@ -63,7 +63,7 @@ fn writer_output_matches_example() {
     let file = disk.open(&files(&disk)[0]).unwrap();
     let mut bytes = vec![0; EXAMPLE_BYTES];
     file.read_exact_at(0, &mut bytes).unwrap();
-    assert_eq!(example(), bytes, "the document should show:\n{}", dump(&bytes));
+    assert_eq!(example_bytes(), bytes, "the document should show:\n{}", hex_dump(&bytes));
 }
 
 #[test]
@@ -71,11 +71,11 @@ fn example_decodes_as_documented() {
     let disk = disk(1);
     let path = dir().join("segment-0000000000000000.log");
     let file = disk.create(&path).unwrap();
-    file.write_all_at(0, &example()).unwrap();
+    file.write_all_at(0, &example_bytes()).unwrap();
     file.set_len(1024).unwrap();
     let mut lines = Vec::new();
     inspect(&disk, &path, &mut |line| lines.push(line.to_owned())).unwrap();
-    assert_eq!(block("text"), lines, "the document should show:\n{}", lines.join("\n"));
+    assert_eq!(code_block("text"), lines, "the document should show:\n{}", lines.join("\n"));
     let (_, replay) = LogFixture::open(&disk, &options()).unwrap();
     let records = records(replay).unwrap();
     assert_eq!(&*records[0].mutations[0], b"hello");

@@ -55,18 +55,18 @@ struct AppendedRecord {
 pub(crate) struct Oracle {
     /// Every accepted record, by start position.
     records: BTreeMap<LogPosition, AppendedRecord>,
-    /// Records that end at or before this position must survive a power cut.
+    /// Records that end at or before this position must survive a power loss.
     durable: LogPosition,
     /// Records that end at or before this position must survive `kill -9`.
     written: LogPosition,
     /// Records that end at or before this position count as flushed and may be missing.
-    covered: LogPosition,
+    flushed: LogPosition,
 }
 
 /// The type of crash before a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CrashKind {
-    PowerCut,
+    PowerLoss,
     Kill,
 }
 
@@ -79,16 +79,16 @@ impl Oracle {
         forbids_gaps: bool,
     ) -> Result<(), String> {
         let guaranteed = match crash {
-            CrashKind::PowerCut => self.durable,
+            CrashKind::PowerLoss => self.durable,
             CrashKind::Kill => self.written.max(self.durable),
         };
-        let mut last = LogPosition::START;
-        let mut present = BTreeSet::new();
+        let mut last_end = LogPosition::START;
+        let mut replayed_starts = BTreeSet::new();
         for record in replayed {
-            if record.start < last {
-                return Err(format!("a record at {:?} came after {last:?}", record.start));
+            if record.start < last_end {
+                return Err(format!("a record at {:?} came after {last_end:?}", record.start));
             }
-            last = record.end;
+            last_end = record.end;
             let Some(appended) = self.records.get(&record.start) else {
                 return Err(format!("a record at {:?} was never written", record.start));
             };
@@ -99,27 +99,28 @@ impl Oracle {
                     record.start
                 ));
             }
-            present.insert(record.start);
+            replayed_starts.insert(record.start);
         }
-        let uncovered =
-            |(_, appended): &(&LogPosition, &AppendedRecord)| appended.end > self.covered;
-        for (start, appended) in self.records.iter().filter(uncovered) {
-            if present.contains(start) {
+        let is_unflushed =
+            |(_, appended): &(&LogPosition, &AppendedRecord)| appended.end > self.flushed;
+        for (start, appended) in self.records.iter().filter(is_unflushed) {
+            if replayed_starts.contains(start) {
                 continue;
             }
             if appended.end <= guaranteed {
                 return Err(format!("the acknowledged record at {start:?} was lost"));
             }
-            if forbids_gaps && present.range(start..).next().is_some() {
+            if forbids_gaps && replayed_starts.range(start..).next().is_some() {
                 return Err(format!("gap in the log at {start:?}"));
             }
         }
-        // Flushed records may reappear after a power cut if their removal was not durable.
-        let covered = self.covered;
-        self.records.retain(|start, w| present.contains(start) || w.end <= covered);
+        // Flushed records may reappear after a power loss if their removal was not durable.
+        let flushed = self.flushed;
+        self.records
+            .retain(|start, record| replayed_starts.contains(start) || record.end <= flushed);
         // Replayed records may have been read, so they must not be lost later.
-        self.durable = self.durable.max(last);
-        self.written = self.written.max(last);
+        self.durable = self.durable.max(last_end);
+        self.written = self.written.max(last_end);
         Ok(())
     }
 
@@ -131,15 +132,15 @@ impl Oracle {
 /// State of a script run.
 pub(crate) struct Script {
     pub(crate) disk: FaultyDisk,
-    wrap: DiskWrapper,
+    wrap_disk: DiskWrapper,
     options: LogOptions,
     fault: InjectedFault,
     random: SeededRandom,
     clock: Arc<ManualClock>,
     pub(crate) oracle: Oracle,
-    starts: u64,
+    start_count: u64,
     /// Whether disk errors are expected, in which case a failed open is not a violation.
-    pub(crate) calls_fail: bool,
+    pub(crate) expects_io_errors: bool,
 }
 
 /// The outcome of a script run.
@@ -153,7 +154,7 @@ pub(crate) enum ScriptEnd {
 impl Script {
     pub(crate) fn new(
         disk: FaultyDisk,
-        wrap: DiskWrapper,
+        wrap_disk: DiskWrapper,
         durability: Durability,
         seed: u64,
     ) -> Self {
@@ -165,14 +166,14 @@ impl Script {
         };
         Script {
             disk,
-            wrap,
+            wrap_disk,
             options,
             fault: InjectedFault::None,
             random: SeededRandom::new(seed),
             clock: Arc::new(ManualClock::new(1)),
             oracle: Oracle::default(),
-            starts: 0,
-            calls_fail: false,
+            start_count: 0,
+            expects_io_errors: false,
         }
     }
 
@@ -183,20 +184,20 @@ impl Script {
 
     /// Opens the log and checks its replay. Returns `Ok(None)` if a disk fault prevented that.
     fn start(&mut self, crash: CrashKind) -> Result<Option<CommitLog>, String> {
-        self.starts += 1;
-        let seed = self.starts ^ (self.random.next_u64() << 8);
+        self.start_count += 1;
+        let seed = self.start_count ^ (self.random.next_u64() << 8);
         let random = Arc::new(SeededRandom::new(seed));
-        let disk = (self.wrap)(&self.disk);
+        let disk = (self.wrap_disk)(&self.disk);
         let opened = CommitLog::open(disk, dir(), &self.options, random, self.clock.clone());
         let (log, replay) = match opened {
             Ok(opened) => opened,
-            Err(_) if self.disk.is_powered_off() || self.calls_fail => return Ok(None),
+            Err(_) if self.disk.is_powered_off() || self.expects_io_errors => return Ok(None),
             Err(error) => return Err(format!("failed to open the log: {error}")),
         };
         let mut replayed = Vec::new();
-        match read(replay, &mut replayed) {
+        match collect_records(replay, &mut replayed) {
             Ok(()) => {}
-            Err(_) if self.disk.is_powered_off() || self.calls_fail => return Ok(None),
+            Err(_) if self.disk.is_powered_off() || self.expects_io_errors => return Ok(None),
             Err(error) => return Err(format!("failed to replay the log: {error}")),
         }
         let is_fault_free = self.fault == InjectedFault::None;
@@ -205,10 +206,14 @@ impl Script {
     }
 
     /// Restarts the log after a crash and runs `steps` steps, or until the disk fails.
-    pub(crate) fn run(&mut self, after: CrashKind, steps: usize) -> Result<ScriptEnd, String> {
-        let Some(mut log) = self.start(after)? else { return Ok(ScriptEnd::Failed) };
+    pub(crate) fn run(
+        &mut self,
+        previous_crash: CrashKind,
+        steps: usize,
+    ) -> Result<ScriptEnd, String> {
+        let Some(mut log) = self.start(previous_crash)? else { return Ok(ScriptEnd::Failed) };
         for _ in 0..steps {
-            if log.failed().is_some() || self.disk.is_powered_off() {
+            if log.failure().is_some() || self.disk.is_powered_off() {
                 return Ok(ScriptEnd::Failed);
             }
             match self.random.below(100) {
@@ -220,19 +225,19 @@ impl Script {
                 98 => {
                     // A clean shutdown. If it fails, the earlier guarantees still hold.
                     if log.close().is_ok() {
-                        self.observe(&log);
+                        self.record_watermarks(&log);
                     }
-                    let Some(next) = self.start(CrashKind::Kill)? else {
+                    let Some(reopened) = self.start(CrashKind::Kill)? else {
                         return Ok(ScriptEnd::Failed);
                     };
-                    log = next;
+                    log = reopened;
                 }
                 _ => {
                     self.disk.crash_process();
-                    let Some(next) = self.start(CrashKind::Kill)? else {
+                    let Some(reopened) = self.start(CrashKind::Kill)? else {
                         return Ok(ScriptEnd::Failed);
                     };
-                    log = next;
+                    log = reopened;
                 }
             }
         }
@@ -247,22 +252,22 @@ impl Script {
             bytes
         };
         let mutations: Vec<Vec<u8>> = (0..1 + number % 3).map(mutation).collect();
-        let borrowed: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
+        let mutation_refs: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
         let table = TableId((number % 4) as u32);
         // Some writers write out their own records, immediately or later.
         let deferred = number % 16 < 8;
         let appended = if deferred {
-            log.append_deferred(&borrowed, &[table], |_| ())
+            log.append_deferred(&mutation_refs, &[table], |_| ())
         } else {
-            log.append(&borrowed, &[table], |_| ())
+            log.append(&mutation_refs, &[table], |_| ())
         };
         if let Ok(AppendOutcome::Done(appended)) = appended {
             self.oracle
                 .records
                 .insert(appended.start, AppendedRecord { end: appended.end, mutations });
             if deferred && number % 5 < 3 {
-                log.write_out(appended.end);
-                self.observe(log);
+                log.submit_deferred(appended.end);
+                self.record_watermarks(log);
             }
         }
     }
@@ -271,19 +276,19 @@ impl Script {
         for _ in 0..3 {
             match log.sync_step() {
                 SyncStep::Again => {}
-                SyncStep::WaitUntil(at) if self.random.next_bool(0.7) => {
-                    let wait = at.saturating_sub(self.clock.monotonic());
+                SyncStep::WaitUntil(deadline) if self.random.next_bool(0.7) => {
+                    let wait = deadline.saturating_sub(self.clock.monotonic());
                     self.clock.advance(wait.min(Duration::from_millis(5)));
                 }
                 SyncStep::Idle | SyncStep::WaitUntil(_) => break,
             }
-            self.observe(log);
+            self.record_watermarks(log);
         }
-        self.observe(log);
+        self.record_watermarks(log);
     }
 
     /// Records the guarantees implied by the current watermarks.
-    fn observe(&mut self, log: &CommitLog) {
+    fn record_watermarks(&mut self, log: &CommitLog) {
         let durable = match self.fault {
             InjectedFault::AcknowledgesTooEarly => log.written(),
             _ => log.durable(),
@@ -294,20 +299,23 @@ impl Script {
 
     /// Treats everything up to a random durable position as flushed, and recycles.
     fn recycle(&mut self, log: &CommitLog) {
-        let past = log.durable().0.saturating_sub(self.random.below(6000));
-        let covered = match self.fault {
+        let flush_position = log.durable().0.saturating_sub(self.random.below(6000));
+        let flushed = match self.fault {
             InjectedFault::RecyclesTooEarly => LogPosition(u64::MAX),
             _ => {
-                self.oracle.covered = self.oracle.covered.max(LogPosition(past));
-                self.oracle.covered
+                self.oracle.flushed = self.oracle.flushed.max(LogPosition(flush_position));
+                self.oracle.flushed
             }
         };
         // Fails only on a disk fault.
-        let _ = log.recycle(&|_, _, end| end <= covered, &|_| Ok(()));
+        let _ = log.recycle(&|_, _, end| end <= flushed, &|_| Ok(()));
     }
 }
 
-fn read(replay: Replay, replayed: &mut Vec<LogRecord>) -> helenus_storage::error::Result<()> {
+fn collect_records(
+    replay: Replay,
+    replayed: &mut Vec<LogRecord>,
+) -> helenus_storage::error::Result<()> {
     replay.for_each(|record| {
         replayed.push(record);
         Ok(())

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use helenus_platform::clock::{Clock, RealClock};
-use helenus_platform::disk::faulty::CallKind;
+use helenus_platform::disk::faulty::IoOpKind;
 use helenus_platform::disk::{Disk, RealDisk};
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::block_on;
@@ -58,10 +58,10 @@ fn run_polling_worker(log: &CommitLog, stop: &AtomicBool) {
     let clock = RealClock::new();
     while !stop.load(Ordering::SeqCst) {
         if log.sync_step() != SyncStep::Again {
-            let epoch = log.work_signal().epoch();
+            let version = log.work_signal().version();
             let start = clock.monotonic();
-            // Spin until there is work, for about one pacing interval at most.
-            while log.work_signal().epoch() == epoch
+            // Spin until there is work, for at most about one group commit delay.
+            while log.work_signal().version() == version
                 && (clock.monotonic() - start).as_micros() < 300
             {
                 thread::yield_now();
@@ -70,18 +70,18 @@ fn run_polling_worker(log: &CommitLog, stop: &AtomicBool) {
     }
 }
 
-fn write(log: &CommitLog, writer: u64, newest: &AtomicU64) {
+fn write(log: &CommitLog, writer: u64, newest_position: &AtomicU64) {
     for number in 0..RECORDS {
         let mut mutation = format!("{writer} {number} ").into_bytes();
         mutation.resize(mutation.len() + (number % 90) as usize, b'.');
         // Positions observed under the lock increase across all threads.
-        let in_lock = |end: LogPosition| {
-            let before = newest.swap(end.0, Ordering::Relaxed);
-            assert!(before < end.0);
+        let check_order_under_lock = |end: LogPosition| {
+            let previous = newest_position.swap(end.0, Ordering::Relaxed);
+            assert!(previous < end.0);
         };
         let end = loop {
             let tables = [TableId(writer as u32)];
-            match log.append(&[&mutation], &tables, in_lock).unwrap() {
+            match log.append(&[&mutation], &tables, check_order_under_lock).unwrap() {
                 AppendOutcome::Done(appended) => break appended.end,
                 AppendOutcome::Full | AppendOutcome::PreconditionFailed => thread::yield_now(),
             }
@@ -95,7 +95,7 @@ fn write(log: &CommitLog, writer: u64, newest: &AtomicU64) {
 }
 
 /// Returns each writer's record numbers in log order.
-fn numbers(records: impl Iterator<Item = LogRecord>) -> Vec<Vec<u64>> {
+fn record_numbers_by_writer(records: impl Iterator<Item = LogRecord>) -> Vec<Vec<u64>> {
     let mut numbers = vec![Vec::new(); WRITERS as usize];
     for record in records {
         let text = String::from_utf8(record.mutations[0].to_vec()).unwrap();
@@ -118,14 +118,14 @@ fn concurrent_writers_lose_nothing_in_any_mode() {
     for (name, durability) in ["group", "periodic", "batch"].into_iter().zip(modes) {
         let directory = TempDir::new(name);
         let (log, _) = directory.open(durability);
-        let (stop, newest) = (AtomicBool::new(false), AtomicU64::new(0));
+        let (stop, newest_position) = (AtomicBool::new(false), AtomicU64::new(0));
         thread::scope(|scope| {
             let worker = scope.spawn(|| run_polling_worker(&log, &stop));
             let writers: Vec<_> = (0..WRITERS)
                 .map(|writer| {
                     scope.spawn({
-                        let (log, newest) = (&log, &newest);
-                        move || write(log, writer, newest)
+                        let (log, newest_position) = (&log, &newest_position);
+                        move || write(log, writer, newest_position)
                     })
                 })
                 .collect();
@@ -146,9 +146,9 @@ fn concurrent_writers_lose_nothing_in_any_mode() {
                 .collect();
             segments.into_iter().map(|segment| segment.join().unwrap()).collect()
         });
-        let in_order: Vec<u64> = (0..RECORDS).collect();
-        for numbers in numbers(replayed.into_iter().flatten()) {
-            assert_eq!(numbers, in_order, "{durability:?}");
+        let expected: Vec<u64> = (0..RECORDS).collect();
+        for numbers in record_numbers_by_writer(replayed.into_iter().flatten()) {
+            assert_eq!(numbers, expected, "{durability:?}");
         }
         assert!(log.recycle(&|_, _, _| true, &|_| Ok(())).unwrap() > 5);
     }
@@ -157,12 +157,12 @@ fn concurrent_writers_lose_nothing_in_any_mode() {
 /// Steps the sync worker only when it is signaled.
 fn run_signaled_worker(log: &CommitLog, stop: &AtomicBool) {
     loop {
-        let epoch = log.work_signal().epoch();
+        let version = log.work_signal().version();
         if stop.load(Ordering::SeqCst) {
             return;
         }
         if log.sync_step() != SyncStep::Again {
-            block_on(log.work_signal().wait_past(epoch));
+            block_on(log.work_signal().changed_since(version));
         }
     }
 }
@@ -178,9 +178,9 @@ fn append_deferred(log: &CommitLog, mutation: &[u8]) -> LogPosition {
 
 #[test]
 fn write_out_delegated_to_another_writer_completes() {
-    let long = Duration::from_secs(1000);
-    let periodic = Durability::Periodic { sync_every: long, interval: Duration::ZERO };
-    for (name, durability) in [("left", periodic), ("left-group", Durability::Batch)] {
+    let sync_period = Duration::from_secs(1000);
+    let periodic = Durability::Periodic { sync_every: sync_period, interval: Duration::ZERO };
+    for (name, durability) in [("delegated", periodic), ("delegated-batch", Durability::Batch)] {
         let directory = TempDir::new(name);
         let (log, _) = directory.open(durability);
         let (stop, clock) = (AtomicBool::new(false), RealClock::new());
@@ -195,8 +195,8 @@ fn write_out_delegated_to_another_writer_completes() {
                             if number % 3 == 1 {
                                 continue;
                             }
-                            log.write_out(end);
-                            // One `write_out` call must suffice for the record to be written.
+                            log.submit_deferred(end);
+                            // One `submit_deferred` call must suffice for the record to be written.
                             let start = clock.monotonic();
                             while log.written() < end {
                                 let waited = clock.monotonic() - start;
@@ -226,11 +226,11 @@ fn active_writer_writes_records_delegated_to_it() {
     let durability = Durability::Periodic { sync_every, interval: Duration::ZERO };
     let options = LogOptions { durability, ..LogOptions::default() };
     let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     let (entered, release) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let (entered_flag, release_flag) = (entered.clone(), release.clone());
     disk.set_delay_hook(Some(Arc::new(move |call| {
-        if call == CallKind::Write && !entered_flag.swap(true, Ordering::SeqCst) {
+        if call == IoOpKind::Write && !entered_flag.swap(true, Ordering::SeqCst) {
             while !release_flag.load(Ordering::SeqCst) {
                 thread::yield_now();
             }
@@ -238,13 +238,13 @@ fn active_writer_writes_records_delegated_to_it() {
     })));
     let first = append_deferred(&fixture.log, b"first");
     thread::scope(|scope| {
-        let writer = scope.spawn(|| fixture.log.write_out(first));
+        let writer = scope.spawn(|| fixture.log.submit_deferred(first));
         while !entered.load(Ordering::SeqCst) {
             thread::yield_now();
         }
         let second = append_deferred(&fixture.log, b"second");
         // Returns without waiting for the active writer.
-        fixture.log.write_out(second);
+        fixture.log.submit_deferred(second);
         assert!(fixture.log.written() < first);
         release.store(true, Ordering::SeqCst);
         writer.join().unwrap();
@@ -259,36 +259,36 @@ fn slow_disk_moves_writes_to_worker() {
     let durability = Durability::Periodic { sync_every, interval: Duration::ZERO };
     let options = LogOptions { durability, ..LogOptions::default() };
     let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
-    fixture.settle();
+    fixture.run_until_idle();
     let clock = fixture.clock.clone();
-    let slow = Arc::new(move |_| clock.advance(Duration::from_millis(5)));
+    let slow_disk_hook = Arc::new(move |_| clock.advance(Duration::from_millis(5)));
     let write = |record| {
         let position = append_deferred(&fixture.log, record);
-        fixture.log.write_out(position);
+        fixture.log.submit_deferred(position);
         assert!(fixture.log.written() >= position);
-        fixture.settle();
+        fixture.run_until_idle();
     };
     // One or two slow writes may be due to scheduling delays.
-    disk.set_delay_hook(Some(slow.clone()));
+    disk.set_delay_hook(Some(slow_disk_hook.clone()));
     write(b"slow");
     write(b"slow");
     disk.set_delay_hook(None);
     write(b"fast");
-    disk.set_delay_hook(Some(slow));
+    disk.set_delay_hook(Some(slow_disk_hook));
     for _ in 0..3 {
         write(b"slow");
     }
     disk.set_delay_hook(None);
-    let work_epoch = fixture.log.work_signal().epoch();
+    let work_version = fixture.log.work_signal().version();
     let next = append_deferred(&fixture.log, b"next");
-    fixture.log.write_out(next);
+    fixture.log.submit_deferred(next);
     assert!(fixture.log.written() < next);
-    assert!(fixture.log.work_signal().epoch() > work_epoch, "the worker must be signaled");
-    fixture.settle();
+    assert!(fixture.log.work_signal().version() > work_version, "the worker must be signaled");
+    fixture.run_until_idle();
     assert!(fixture.log.written() >= next);
     fixture.clock.advance(Duration::from_secs(2));
     let later = append_deferred(&fixture.log, b"later");
-    fixture.log.write_out(later);
+    fixture.log.submit_deferred(later);
     assert!(fixture.log.written() >= later);
 }
 
@@ -300,12 +300,12 @@ fn second_worker_writes_during_long_sync() {
     let options = LogOptions { durability, ..LogOptions::default() };
     let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
     fixture.append(b"first", 1);
-    fixture.settle();
+    fixture.run_until_idle();
     fixture.clock.advance(sync_every);
     let (entered, release) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let (entered_flag, release_flag) = (entered.clone(), release.clone());
     disk.set_delay_hook(Some(Arc::new(move |call| {
-        if call == CallKind::Sync {
+        if call == IoOpKind::Sync {
             entered_flag.store(true, Ordering::SeqCst);
             while !release_flag.load(Ordering::SeqCst) {
                 thread::yield_now();

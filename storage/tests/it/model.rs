@@ -15,16 +15,16 @@ use crate::collect::{Bytes, ResultCell, ResultPartition, ResultRow};
 use crate::ops::{CellOp, Update, Value};
 
 /// Timestamp that represents no deletion.
-const NEVER: i64 = i64::MIN;
+const NO_DELETION: i64 = i64::MIN;
 
 /// A written cell. The derived ordering is the reconciliation order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ModelCell {
     timestamp: i64,
     /// 0 live, 1 expiring, 2 tombstone.
-    class: u8,
+    kind: u8,
     /// Expiry, or local deletion time of a tombstone.
-    end: i64,
+    expiry_or_deletion_time: i64,
     ttl: Reverse<u32>,
     value: Bytes,
 }
@@ -44,7 +44,7 @@ struct Row {
 impl Default for Row {
     fn default() -> Row {
         Row {
-            deletion: NEVER,
+            deletion: NO_DELETION,
             liveness: None,
             cells: BTreeMap::new(),
             column_deletions: BTreeMap::new(),
@@ -106,7 +106,7 @@ impl Model {
     /// Applies one update at `timestamp` (microseconds) and `now` (seconds).
     pub(crate) fn write(&mut self, key: &PartitionKey, update: &Update, timestamp: i64, now: i64) {
         let partition = self.partitions.entry(key.clone()).or_insert_with(|| Partition {
-            deletion: NEVER,
+            deletion: NO_DELETION,
             static_row: Row::default(),
             rows: BTreeMap::new(),
             ranges: Vec::new(),
@@ -189,7 +189,9 @@ impl Model {
         for (position, row) in &partition.rows {
             let is_selected =
                 query.slices.iter().any(|(start, end)| start <= position && position < end);
-            if is_selected && let Some(row) = row.visible(partition.covering(position), query) {
+            if is_selected
+                && let Some(row) = row.visible(partition.covering_deletion(position), query)
+            {
                 rows.push((position.clone(), row));
             }
         }
@@ -208,7 +210,7 @@ impl Model {
 }
 
 impl Partition {
-    fn covering(&self, position: &[u8]) -> i64 {
+    fn covering_deletion(&self, position: &[u8]) -> i64 {
         let covering_ranges = self
             .ranges
             .iter()
@@ -219,18 +221,24 @@ impl Partition {
 
 impl Row {
     fn delete_column(&mut self, column: u32, timestamp: i64) {
-        let deletion = self.column_deletions.entry(column).or_insert(NEVER);
+        let deletion = self.column_deletions.entry(column).or_insert(NO_DELETION);
         *deletion = timestamp.max(*deletion);
     }
 
     fn set(&mut self, cells: &[CellOp], timestamp: i64, now: i64) {
         for CellOp { column, path, value } in cells {
-            let (class, end, ttl, value) = match value {
+            let (kind, end, ttl, value) = match value {
                 Value::Live(value) => (0, 0, 0, value.clone()),
                 Value::Expiring(value, ttl) => (1, now + i64::from(*ttl), *ttl, value.clone()),
                 Value::Tombstone => (2, now, 0, Bytes(Vec::new())),
             };
-            let new = ModelCell { timestamp, class, end, ttl: Reverse(ttl), value };
+            let new = ModelCell {
+                timestamp,
+                kind,
+                expiry_or_deletion_time: end,
+                ttl: Reverse(ttl),
+                value,
+            };
             let current = self.cells.entry((*column, path.clone())).or_insert_with(|| new.clone());
             if *current < new {
                 *current = new;
@@ -238,30 +246,32 @@ impl Row {
         }
     }
 
-    fn visible(&self, covering: i64, query: &ModelQuery<'_>) -> Option<ResultRow> {
+    fn visible(&self, covering_deletion: i64, query: &ModelQuery<'_>) -> Option<ResultRow> {
         let now = query.now;
-        let shadow = covering.max(self.deletion);
+        let deleted_through = covering_deletion.max(self.deletion);
         let liveness = self
             .liveness
             .filter(|(timestamp, expiring, expiry, _)| {
-                *timestamp > shadow && (!expiring || now < *expiry)
+                *timestamp > deleted_through && (!expiring || now < *expiry)
             })
             .map(|(timestamp, _, expiry, Reverse(ttl))| (timestamp, ttl, expiry));
         let mut exists = liveness.is_some();
         let mut visible_cells: Vec<ResultCell> = Vec::new();
-        let is_selected = |column: u32| query.columns.is_none_or(|all| all.contains(&column));
+        let is_selected = |column: u32| {
+            query.columns.is_none_or(|selected_columns| selected_columns.contains(&column))
+        };
         for ((column, path), cell) in &self.cells {
-            let deletion = self.column_deletions.get(column).copied().unwrap_or(NEVER);
-            let is_live = cell.timestamp > shadow.max(deletion)
-                && (cell.class == 0 || cell.class == 1 && now < cell.end);
+            let deletion = self.column_deletions.get(column).copied().unwrap_or(NO_DELETION);
+            let is_live = cell.timestamp > deleted_through.max(deletion)
+                && (cell.kind == 0 || cell.kind == 1 && now < cell.expiry_or_deletion_time);
             exists |= is_live;
             if is_live && is_selected(*column) {
-                let end = if cell.class == 0 { i64::MAX } else { cell.end };
+                let end = if cell.kind == 0 { i64::MAX } else { cell.expiry_or_deletion_time };
                 let (value, Reverse(ttl)) = (cell.value.clone(), cell.ttl);
                 visible_cells.push((*column, path.clone(), cell.timestamp, value, ttl, end));
             }
         }
-        if let Some(counter) = self.counter(crate::ops::COUNTER_COLUMN, shadow) {
+        if let Some(counter) = self.counter(crate::ops::COUNTER_COLUMN, deleted_through) {
             exists = true;
             if is_selected(counter.0) {
                 visible_cells.push(counter);
@@ -270,18 +280,18 @@ impl Row {
         exists.then_some(ResultRow { liveness, cells: visible_cells })
     }
 
-    fn counter(&self, column: u32, shadow: i64) -> Option<ResultCell> {
+    fn counter(&self, column: u32, deleted_through: i64) -> Option<ResultCell> {
         if self.deleted_counters.contains(&column) {
             return None;
         }
         let mut value = Vec::new();
-        let mut newest = NEVER;
+        let mut newest = NO_DELETION;
         for ((shard_column, host), (clock, count)) in &self.shards {
-            if *shard_column == column && *clock > shadow {
+            if *shard_column == column && *clock > deleted_through {
                 newest = newest.max(*clock);
                 Shard { id: counter_id(*host), clock: *clock, count: *count }.encode(&mut value);
             }
         }
-        (newest > NEVER).then_some((column, None, newest, Bytes(value), 0, i64::MAX))
+        (newest > NO_DELETION).then_some((column, None, newest, Bytes(value), 0, i64::MAX))
     }
 }

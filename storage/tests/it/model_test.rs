@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use helenus_platform::disk::PowerCutOptions;
+use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::TableId;
 use helenus_storage::options::InjectedFault;
@@ -35,7 +35,7 @@ pub(crate) struct ModelHarness {
     pub(crate) db: TestDb,
     models: BTreeMap<TableId, Model>,
     jobs: BTreeMap<JobKind, Job>,
-    wall_highest: i64,
+    max_wall_micros: i64,
     /// Whether to compare all data after every compaction.
     checks_compactions: bool,
     totals: MetricTotals,
@@ -57,14 +57,14 @@ impl ModelHarness {
         compaction: CompactionOptions,
     ) -> ModelHarness {
         let random = SeededRandom::new(seed);
-        let coin = || random.next_bool(0.5);
+        let coin_flip = || random.next_bool(0.5);
         let options = Options {
             durability: [Durability::GROUP, Durability::PERIODIC, Durability::Batch]
                 [random.below(3) as usize],
             block_bytes: [64, 512, 4096][random.below(3) as usize],
-            block_cache_bytes: if coin() { 0 } else { 64 << 10 },
+            block_cache_bytes: if coin_flip() { 0 } else { 64 << 10 },
             memtable_bytes_max: [8 << 10, 64 << 10][random.below(2) as usize],
-            sstable_bytes_target: if coin() { 2 << 10 } else { 64 << 10 },
+            sstable_bytes_target: if coin_flip() { 2 << 10 } else { 64 << 10 },
             clock_jump_max_seconds: 150,
             expiry_margin_seconds: CLOCK_LAG_MAX_SECONDS,
             injected_fault: fault,
@@ -73,20 +73,20 @@ impl ModelHarness {
         let table = TableOptions {
             gc_grace_seconds: GRACE_SECONDS,
             compression: Compression::ALL[random.below(5) as usize],
-            bloom_fp_chance: if coin() { 0.3 } else { 1.0 },
+            bloom_fp_chance: if coin_flip() { 0.3 } else { 1.0 },
             compaction,
             ..TableOptions::default()
         };
         let tables = [(WIDE, table.clone()), (COUNTERS, table)];
         let mut db = TestDb::new(seed, options, &tables);
-        if coin() {
+        if coin_flip() {
             db.disk.set_cache_miss_probability(random.below(11) as f64 / 10.0);
         }
         db.open().unwrap();
         let models = tables.iter().map(|(table, _)| (*table, Model::default())).collect();
-        let wall_highest = db.wall_micros();
+        let max_wall_micros = db.wall_micros();
         let (jobs, totals) = (BTreeMap::new(), MetricTotals::new());
-        ModelHarness { db, models, jobs, wall_highest, checks_compactions: false, totals }
+        ModelHarness { db, models, jobs, max_wall_micros, checks_compactions: false, totals }
     }
 
     /// Adds the engine's metrics to the totals. Call before dropping the engine.
@@ -97,7 +97,7 @@ impl ModelHarness {
     }
 
     /// Enables comparing all data after every compaction.
-    pub(crate) fn checking_compactions(mut self) -> ModelHarness {
+    pub(crate) fn with_compaction_checks(mut self) -> ModelHarness {
         self.checks_compactions = true;
         self
     }
@@ -118,14 +118,14 @@ impl ModelHarness {
     }
 
     pub(crate) fn run(&mut self, op: &Op) {
-        if matches!(op, Op::Reopen | Op::Crash | Op::PowerCut { .. }) {
+        if matches!(op, Op::Reopen | Op::Crash | Op::PowerLoss { .. }) {
             self.accumulate_metrics();
         }
         match op {
             Op::Write(writes) => self.write(writes),
             Op::Read(read) => self.compare(read),
-            Op::FlushSteps(steps) => self.steps(JobKind::Flush, *steps),
-            Op::CompactionSteps(steps) => self.steps(JobKind::Compaction, *steps),
+            Op::FlushSteps(steps) => self.run_job_steps(JobKind::Flush, *steps),
+            Op::CompactionSteps(steps) => self.run_job_steps(JobKind::Compaction, *steps),
             Op::Flush => {
                 self.jobs.remove(&JobKind::Flush);
                 self.db.flush().unwrap();
@@ -142,12 +142,12 @@ impl ModelHarness {
             }
             Op::Crash => {
                 self.jobs.clear();
-                self.db.crash();
+                self.db.crash_and_reopen();
             }
-            Op::PowerCut { torn, reorder } => {
+            Op::PowerLoss { torn, reorder } => {
                 if self.db.options.durability.acknowledges_after_sync() {
                     self.jobs.clear();
-                    self.db.disk.power_cut(PowerCutOptions { torn: *torn, reorder: *reorder });
+                    self.db.disk.power_loss(PowerLossOptions { torn: *torn, reorder: *reorder });
                     self.db.drop_engine();
                     self.db.open().unwrap();
                 }
@@ -160,16 +160,16 @@ impl ModelHarness {
                 self.db.clock.advance(Duration::from_secs(u64::from(*seconds)));
             }
             Op::ClockJump(seconds) => {
-                let to = self.db.wall_micros() + i64::from(*seconds) * 1_000_000;
-                let lowest = self.wall_highest - CLOCK_LAG_MAX_SECONDS * 1_000_000;
-                self.db.clock.set_wall_micros(to.max(lowest));
+                let target_micros = self.db.wall_micros() + i64::from(*seconds) * 1_000_000;
+                let min_wall_micros = self.max_wall_micros - CLOCK_LAG_MAX_SECONDS * 1_000_000;
+                self.db.clock.set_wall_micros(target_micros.max(min_wall_micros));
             }
         }
-        self.wall_highest = self.wall_highest.max(self.db.wall_micros());
+        self.max_wall_micros = self.max_wall_micros.max(self.db.wall_micros());
     }
 
-    fn steps(&mut self, kind: JobKind, steps: u32) {
-        for _ in 0..steps {
+    fn run_job_steps(&mut self, kind: JobKind, run_job_steps: u32) {
+        for _ in 0..run_job_steps {
             if !self.jobs.contains_key(&kind) {
                 let Some(job) = self.db.engine().next_job(kind) else { return };
                 self.jobs.insert(kind, job);
@@ -191,7 +191,7 @@ impl ModelHarness {
     fn write(&mut self, writes: &[WriteOp]) {
         let mutations: Vec<Vec<u8>> = writes.iter().map(|write| self.mutation(write)).collect();
         let slices: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
-        // On `Write::Full` the harness flushes, and a table cannot run two flushes at once.
+        // On `WriteOutcome::Full` the harness flushes, and a table cannot run two flushes at once.
         self.jobs.remove(&JobKind::Flush);
         self.db.write(&slices).unwrap();
     }
@@ -206,7 +206,11 @@ impl ModelHarness {
         let model = &self.models[&op.table];
         let command = read_command(op, model, self.db.now());
         let expected = expected(op, model, self.db.now());
-        let paging = Paging { page: op.page, units: op.units, fresh_cursors: op.fresh_cursors };
+        let paging = Paging {
+            page_size: op.page_size,
+            budget_units: op.budget_units,
+            fresh_cursors: op.fresh_cursors,
+        };
         let actual = read(self.db.engine(), &command, paging).unwrap();
         assert_eq!(actual, expected, "{command:#?}");
     }
@@ -223,8 +227,8 @@ impl ModelHarness {
                     columns: None,
                     limit: u32::MAX,
                     distinct: false,
-                    page: usize::MAX,
-                    units: u64::MAX,
+                    page_size: usize::MAX,
+                    budget_units: u64::MAX,
                     fresh_cursors: false,
                 });
             }
@@ -275,13 +279,13 @@ pub(crate) fn env_or(name: &str, default: u64) -> u64 {
 fn check(seed: u64, count: usize) -> MetricTotals {
     let ops = generate(&SeededRandom::new(seed), count);
     let outcome = run(seed, &ops, None);
-    outcome.unwrap_or_else(|first| {
+    outcome.unwrap_or_else(|original_error| {
         std::panic::set_hook(Box::new(|_| {}));
         let shrunk = shrink(seed, ops, None);
         let message = run(seed, &shrunk, None).err().unwrap_or_default();
         drop(std::panic::take_hook());
         let list: Vec<String> = shrunk.iter().map(|op| format!("  {op:?}")).collect();
-        panic!("seed {seed}: {first}\nshrunk to\n{}\n{message}", list.join("\n"));
+        panic!("seed {seed}: {original_error}\nshrunk to\n{}\n{message}", list.join("\n"));
     })
 }
 
@@ -325,9 +329,9 @@ fn engine_matches_model() {
 #[test]
 fn premature_tombstone_purge_is_detected() {
     let fault = Some(InjectedFault::PurgeTooEarly);
-    let caught = (0..20).any(|seed| {
+    let is_detected = (0..20).any(|seed| {
         let ops = generate(&SeededRandom::new(seed), 2000);
         run(seed, &ops, fault).is_err()
     });
-    assert!(caught, "the model test did not detect a prematurely purged tombstone");
+    assert!(is_detected, "the model test did not detect a prematurely purged tombstone");
 }

@@ -84,8 +84,8 @@ pub(crate) struct ReadOp {
     pub(crate) columns: Option<Vec<u32>>,
     pub(crate) limit: u32,
     pub(crate) distinct: bool,
-    pub(crate) page: usize,
-    pub(crate) units: u64,
+    pub(crate) page_size: usize,
+    pub(crate) budget_units: u64,
     pub(crate) fresh_cursors: bool,
 }
 
@@ -104,7 +104,7 @@ pub(crate) enum Op {
     Reopen,
     Crash,
     /// Ignored in periodic mode, where it may lose acknowledged writes.
-    PowerCut {
+    PowerLoss {
         torn: bool,
         reorder: bool,
     },
@@ -119,7 +119,7 @@ fn pick<T: Clone>(random: &SeededRandom, choices: &[T]) -> T {
     choices[random.below(choices.len() as u64) as usize].clone()
 }
 
-fn below(random: &SeededRandom, n: u64) -> u8 {
+fn random_byte_below(random: &SeededRandom, n: u64) -> u8 {
     random.below(n) as u8
 }
 
@@ -130,22 +130,22 @@ fn component(first: bool, n: u8) -> Vec<u8> {
 }
 
 fn row_prefix(random: &SeededRandom) -> Prefix {
-    let mut prefix = component(true, below(random, 5));
-    prefix.extend(component(false, below(random, 8)));
+    let mut prefix = component(true, random_byte_below(random, 5));
+    prefix.extend(component(false, random_byte_below(random, 8)));
     prefix
 }
 
 fn any_prefix(random: &SeededRandom) -> Prefix {
     match random.below(5) {
         0 => Vec::new(),
-        1 | 2 => component(true, below(random, 5)),
+        1 | 2 => component(true, random_byte_below(random, 5)),
         _ => row_prefix(random),
     }
 }
 
 fn value(random: &SeededRandom) -> Value {
     let len = if random.next_bool(0.05) { random.below(700) } else { random.below(12) };
-    let byte = below(random, 256);
+    let byte = random_byte_below(random, 256);
     let bytes = Bytes(vec![byte; len as usize]);
     match random.below(10) {
         0 | 1 => Value::Tombstone,
@@ -164,7 +164,7 @@ fn elements(random: &SeededRandom) -> Vec<CellOp> {
     let count = random.below(4);
     let element = |_| CellOp {
         column: COLLECTION,
-        path: Some(vec![0x30, below(random, 4)]),
+        path: Some(vec![0x30, random_byte_below(random, 4)]),
         value: value(random),
     };
     (0..count).map(element).collect()
@@ -178,9 +178,9 @@ fn random_update(random: &SeededRandom) -> Update {
                 0 => 1 + random.below(120) as u32,
                 _ => 0,
             });
-            let mut all = cells(random, &COLUMNS);
-            all.extend(elements(random));
-            Update::Row(row_prefix(random), liveness, all)
+            let mut row_cells = cells(random, &COLUMNS);
+            row_cells.extend(elements(random));
+            Update::Row(row_prefix(random), liveness, row_cells)
         }
         60..=69 => Update::Overwrite(row_prefix(random), elements(random)),
         70..=79 => Update::RowDeletion(row_prefix(random)),
@@ -200,7 +200,7 @@ fn counter_update(random: &SeededRandom) -> Update {
         3 if random.next_bool(0.2) => Update::PartitionDeletion,
         _ => {
             let delta = random.below(100) as i64 - 50;
-            Update::Increment(row_prefix(random), below(random, 3), delta)
+            Update::Increment(row_prefix(random), random_byte_below(random, 3), delta)
         }
     }
 }
@@ -211,18 +211,18 @@ pub(crate) fn write(random: &SeededRandom, keys: u64) -> WriteOp {
     let count = 1 + random.below(if random.next_bool(0.05) { 40 } else { 3 });
     let updates = (0..count)
         .map(|_| if table == COUNTERS { counter_update(random) } else { random_update(random) });
-    let spread = if random.next_bool(0.3) { 3 } else { 20_000_000 };
+    let max_offset_micros = if random.next_bool(0.3) { 3 } else { 20_000_000 };
     WriteOp {
         table,
-        key: below(random, keys),
-        timestamp_offset: random.below(2 * spread) as i64 - spread as i64,
+        key: random_byte_below(random, keys),
+        timestamp_offset: random.below(2 * max_offset_micros) as i64 - max_offset_micros as i64,
         updates: updates.collect(),
     }
 }
 
 /// Generates a read over some of `keys` partitions.
 pub(crate) fn read(random: &SeededRandom, keys: u64) -> ReadOp {
-    let key = || below(random, keys);
+    let key = || random_byte_below(random, keys);
     let table = if random.next_bool(0.15) { COUNTERS } else { WIDE };
     let slices = random.next_bool(0.7).then(|| {
         let count = 2 * (1 + random.below(3));
@@ -245,8 +245,8 @@ pub(crate) fn read(random: &SeededRandom, keys: u64) -> ReadOp {
         columns: random.next_bool(0.3).then_some(columns),
         limit: if random.next_bool(0.2) { 1 + random.below(5) as u32 } else { u32::MAX },
         distinct: random.next_bool(0.08),
-        page: if random.next_bool(0.5) { usize::MAX } else { 1 + random.below(6) as usize },
-        units: if random.next_bool(0.5) { u64::MAX } else { 1 + random.below(30) },
+        page_size: if random.next_bool(0.5) { usize::MAX } else { 1 + random.below(6) as usize },
+        budget_units: if random.next_bool(0.5) { u64::MAX } else { 1 + random.below(30) },
         fresh_cursors: random.next_bool(0.7),
     }
 }
@@ -266,7 +266,7 @@ pub(crate) fn generate(random: &SeededRandom, count: usize) -> Vec<Op> {
         945..=950 => Op::Compact,
         951..=956 => Op::Reopen,
         957..=962 => Op::Crash,
-        963..=968 => Op::PowerCut { torn: random.next_bool(0.5), reorder: random.next_bool(0.5) },
+        963..=968 => Op::PowerLoss { torn: random.next_bool(0.5), reorder: random.next_bool(0.5) },
         969 => Op::Truncate(pick(random, &[WIDE, COUNTERS])),
         970..=992 => {
             Op::AdvanceClock(random.below(if random.next_bool(0.2) { 300 } else { 15 }) as u32)

@@ -9,14 +9,14 @@ use helenus_storage::model::{
 };
 use helenus_storage::{ErrorKind, Options, TableOptions};
 
-use crate::behaviors::{TABLE, read_partition, rows};
+use crate::behaviors::{TABLE, partition_read_command, row_count};
 use crate::collect::{Paging, read};
 use crate::harness::{KEYSPACE, TestDb, key, small_options};
 
-const LONGEST: usize = 1 << 20;
+const POSITION_BYTES_MAX: usize = 1 << 20;
 
 /// Returns a row position of the given length.
-fn long(bytes: usize) -> Vec<u8> {
+fn row_position_of_len(bytes: usize) -> Vec<u8> {
     position::row(&vec![0x30; bytes - 1]).to_vec()
 }
 
@@ -26,7 +26,7 @@ fn row() -> Vec<u8> {
     row.finish().unwrap()
 }
 
-fn builder(fill: impl FnOnce(&mut MutationBuilder)) -> helenus_storage::Result<Vec<u8>> {
+fn build_mutation(fill: impl FnOnce(&mut MutationBuilder)) -> helenus_storage::Result<Vec<u8>> {
     let key = key(0);
     let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
     fill(&mut mutation);
@@ -34,10 +34,10 @@ fn builder(fill: impl FnOnce(&mut MutationBuilder)) -> helenus_storage::Result<V
 }
 
 /// Encodes a row or range tombstone mutation without validation, as a faulty peer might.
-fn unchecked(row_at: Option<&[u8]>, range: Option<(&[u8], &[u8])>) -> Vec<u8> {
+fn encode_unchecked(row_position: Option<&[u8]>, range: Option<(&[u8], &[u8])>) -> Vec<u8> {
     let mut update = vec![0];
-    update.put_varint(u64::from(row_at.is_some()));
-    if let Some(position) = row_at {
+    update.put_varint(u64::from(row_position.is_some()));
+    if let Some(position) = row_position {
         update.put_bytes_varint(position);
         update.put_bytes_varint(&row());
     }
@@ -67,11 +67,11 @@ fn oversized_position_is_rejected_before_logging() {
     };
     let mut db = TestDb::new(1, options, &[(TABLE, TableOptions::default())]);
     db.open().unwrap();
-    let longest = long(LONGEST);
+    let longest = row_position_of_len(POSITION_BYTES_MAX);
     // A read repair produces this bound for a range that ends just after the row.
     let after_row = [longest.as_slice(), &[0]].concat();
     let range = |start: &[u8], end: &[u8]| PositionRange::new(Slice::copy(start), Slice::copy(end));
-    let accepted = builder(|mutation| {
+    let accepted = build_mutation(|mutation| {
         let table = mutation.table(TABLE);
         table
             .row(&longest, &row())
@@ -79,31 +79,37 @@ fn oversized_position_is_rejected_before_logging() {
     });
     db.write(&[&accepted.unwrap()]).unwrap();
 
-    let too_long = long(LONGEST + 100);
-    let (before, after) = ([0x00], [0xFF]);
-    let at = too_long.as_slice();
-    for (row_at, bounds) in
-        [(Some(at), None), (None, Some((&before[..], at))), (None, Some((at, &after)))]
-    {
-        let built = builder(|mutation| {
+    let too_long = row_position_of_len(POSITION_BYTES_MAX + 100);
+    let (min_bound, max_bound) = ([0x00], [0xFF]);
+    let oversized = too_long.as_slice();
+    for (row_position, bounds) in [
+        (Some(oversized), None),
+        (None, Some((&min_bound[..], oversized))),
+        (None, Some((oversized, &max_bound))),
+    ] {
+        let builder_result = build_mutation(|mutation| {
             let table = mutation.table(TABLE);
-            if let Some(position) = row_at {
+            if let Some(position) = row_position {
                 table.row(position, &row());
             }
             if let Some((start, end)) = bounds {
                 table.range_tombstone(&range(start, end), Deletion::new(5, 5));
             }
         });
-        let received = db.engine().write(&[&unchecked(row_at, bounds)]).map(drop);
-        for error in [built.unwrap_err(), received.unwrap_err()] {
+        let write_result = db.engine().write(&[&encode_unchecked(row_position, bounds)]).map(drop);
+        for error in [builder_result.unwrap_err(), write_result.unwrap_err()] {
             assert_eq!(error.kind(), ErrorKind::TooLarge);
             assert!(error.to_string().contains("1048676 bytes exceeds the maximum"), "{error}");
         }
     }
     // The unchecked encoding is valid apart from the length.
-    db.write(&[&unchecked(Some(&long(5)), Some((&before, &[0x10])))]).unwrap();
-    db.crash();
+    db.write(&[&encode_unchecked(Some(&row_position_of_len(5)), Some((&min_bound, &[0x10])))])
+        .unwrap();
+    db.crash_and_reopen();
     db.flush().unwrap();
     db.compact().unwrap();
-    assert_eq!(rows(&read(db.engine(), &read_partition(&db, 0), Paging::NONE).unwrap()), 2);
+    assert_eq!(
+        row_count(&read(db.engine(), &partition_read_command(&db, 0), Paging::NONE).unwrap()),
+        2
+    );
 }

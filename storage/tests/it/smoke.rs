@@ -51,7 +51,7 @@ fn writes_survive_flush_compaction_restart_and_crash() {
         expected[n as usize].1 = value;
     }
     assert_eq!(values(&db), expected);
-    db.crash();
+    db.crash_and_reopen();
     assert_eq!(values(&db), expected);
     db.flush().unwrap();
     assert_eq!(db.engine().table_stats(TABLE).unwrap().sstables, 2);
@@ -63,6 +63,6 @@ fn writes_survive_flush_compaction_restart_and_crash() {
     assert_eq!(values(&db), expected);
     db.engine().truncate(TABLE, 1).unwrap();
     assert_eq!(values(&db), []);
-    db.crash();
+    db.crash_and_reopen();
     assert_eq!(values(&db), []);
 }

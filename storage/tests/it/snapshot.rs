@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_platform::disk::{Disk, PowerCutOptions};
+use helenus_platform::disk::{Disk, PowerLossOptions};
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{
     Cell, ColumnId, LogPosition, MutationBuilder, PartitionBound, RowBuilder, TableId,
@@ -18,14 +18,17 @@ use helenus_storage::{
 use crate::collect::{Paging, read};
 use crate::harness::{KEYSPACE, TestDb, key, small_options};
 
-const A: TableId = TableId(1);
-const B: TableId = TableId(2);
-const IDLE: TableId = TableId(3);
-const ALL: [TableId; 3] = [A, B, IDLE];
+const TABLE_A: TableId = TableId(1);
+const TABLE_B: TableId = TableId(2);
+const IDLE_TABLE: TableId = TableId(3);
+const ALL_TABLES: [TableId; 3] = [TABLE_A, TABLE_B, IDLE_TABLE];
 
-fn db(seed: u64) -> TestDb {
-    let mut db =
-        TestDb::new(seed, small_options(), &ALL.map(|table| (table, TableOptions::default())));
+fn open_db(seed: u64) -> TestDb {
+    let mut db = TestDb::new(
+        seed,
+        small_options(),
+        &ALL_TABLES.map(|table| (table, TableOptions::default())),
+    );
     db.open().unwrap();
     db
 }
@@ -40,7 +43,7 @@ fn row(table: TableId, n: u8) -> Vec<u8> {
 
 /// Writes row `n` to tables A and B in one record.
 fn put(db: &TestDb, n: u8) -> LogPosition {
-    db.write(&[&row(A, n), &row(B, n)]).unwrap()
+    db.write(&[&row(TABLE_A, n), &row(TABLE_B, n)]).unwrap()
 }
 
 fn rows(db: &TestDb, table: TableId) -> BTreeSet<u8> {
@@ -51,8 +54,8 @@ fn rows(db: &TestDb, table: TableId) -> BTreeSet<u8> {
 }
 
 fn targets(db: &TestDb, name: &str) -> Vec<(TableId, PathBuf)> {
-    let dirs =
-        ALL.map(|table| (table, Path::new("/snapshots").join(name).join(table.0.to_string())));
+    let dirs = ALL_TABLES
+        .map(|table| (table, Path::new("/snapshots").join(name).join(table.0.to_string())));
     dirs.iter().for_each(|(_, dir)| db.disk.create_dir_all(dir).unwrap());
     dirs.iter().for_each(|(_, dir)| {
         dir.ancestors().skip(1).for_each(|ancestor| db.disk.sync_dir(ancestor).unwrap());
@@ -64,10 +67,10 @@ fn targets(db: &TestDb, name: &str) -> Vec<(TableId, PathBuf)> {
 fn restore_db(db: &TestDb, files: &[SnapshotFile]) -> Result<TestDb> {
     let disk: Arc<dyn Disk> = Arc::new(db.disk.for_process());
     let paths = |table| files.iter().filter(move |f| f.table == table).map(|f| f.path.clone());
-    let tables = ALL.map(|table| (table, KEYSPACE, paths(table).collect()));
+    let tables = ALL_TABLES.map(|table| (table, KEYSPACE, paths(table).collect()));
     let options = Options { dir: "/back/engine".into(), ..small_options() };
     restore(&disk, Arc::new(SeededRandom::new(99)), &options.dir, &tables)?;
-    let tables = ALL.map(|table| (table, TableOptions::default()));
+    let tables = ALL_TABLES.map(|table| (table, TableOptions::default()));
     let mut restored = TestDb::with_disk(db.disk.clone(), 99, options, &tables);
     restored.open()?;
     Ok(restored)
@@ -75,11 +78,11 @@ fn restore_db(db: &TestDb, files: &[SnapshotFile]) -> Result<TestDb> {
 
 #[test]
 fn snapshot_contains_only_earlier_writes() {
-    let db = db(1);
+    let db = open_db(1);
     for n in 0..20 {
         put(&db, n);
     }
-    db.engine().flush(Some(A)).unwrap();
+    db.engine().flush(Some(TABLE_A)).unwrap();
     db.run_jobs(JobKind::Flush).unwrap();
     for n in 20..40 {
         put(&db, n);
@@ -93,37 +96,37 @@ fn snapshot_contains_only_earlier_writes() {
     db.engine().flush(None).unwrap();
     db.run_jobs(JobKind::Flush).unwrap();
     let files = snapshot.poll().unwrap().unwrap();
-    db.engine().compact(A).unwrap();
+    db.engine().compact(TABLE_A).unwrap();
     db.run_jobs(JobKind::Compaction).unwrap();
-    db.engine().truncate(B, 1).unwrap();
+    db.engine().truncate(TABLE_B, 1).unwrap();
 
     db.disk.crash_process();
-    db.disk.power_cut(PowerCutOptions::default());
+    db.disk.power_loss(PowerLossOptions::default());
     let mut restored = restore_db(&db, &files).unwrap();
-    for table in [A, B] {
+    for table in [TABLE_A, TABLE_B] {
         assert_eq!(rows(&restored, table), (0..40).collect(), "{table:?}");
     }
-    assert_eq!(rows(&restored, IDLE), BTreeSet::new());
+    assert_eq!(rows(&restored, IDLE_TABLE), BTreeSet::new());
     // The restored engine is independent: its log positions start after those recorded in its
     // SSTables.
     put(&restored, 77);
-    restored.crash();
-    assert!(rows(&restored, A).contains(&77));
+    restored.crash_and_reopen();
+    assert!(rows(&restored, TABLE_A).contains(&77));
     restored.engine().flush(None).unwrap();
     restored.run_jobs(JobKind::Flush).unwrap();
-    restored.crash();
-    assert_eq!(rows(&restored, B).len(), 41);
+    restored.crash_and_reopen();
+    assert_eq!(rows(&restored, TABLE_B).len(), 41);
 }
 
-/// The second snapshot finds a table's memtable empty while the previous one is still flushing. The
-/// third switches out the writes that follow.
+/// When the second snapshot starts, table A's active memtable is empty and its previous memtable is
+/// still flushing. The third snapshot then switches to a new memtable after further writes.
 #[test]
 fn overlapping_snapshots_are_independent() {
-    let db = db(5);
+    let db = open_db(5);
     let begin = |name| db.engine().begin_snapshot(&targets(&db, name)).unwrap();
     put(&db, 1);
     let first = begin("first");
-    db.write(&[&row(B, 2)]).unwrap();
+    db.write(&[&row(TABLE_B, 2)]).unwrap();
     let second = begin("second");
     put(&db, 3);
     let third = begin("third");
@@ -134,22 +137,22 @@ fn overlapping_snapshots_are_independent() {
     {
         let files = snapshot.poll().unwrap().unwrap();
         let restored =
-            restore_db(&TestDb::with_disk(db.disk.fork(7), 7, small_options(), &[]), &files)
+            restore_db(&TestDb::with_disk(db.disk.deep_copy(7), 7, small_options(), &[]), &files)
                 .unwrap();
-        assert_eq!(rows(&restored, A), expected_a.iter().copied().collect());
-        assert_eq!(rows(&restored, B), expected_b.iter().copied().collect());
+        assert_eq!(rows(&restored, TABLE_A), expected_a.iter().copied().collect());
+        assert_eq!(rows(&restored, TABLE_B), expected_b.iter().copied().collect());
     }
 }
 
 #[test]
 fn concurrent_truncate_fails_snapshot() {
-    let db = db(2);
+    let db = open_db(2);
     put(&db, 1);
     let snapshot = db.engine().begin_snapshot(&targets(&db, "s")).unwrap();
     let signal = db.engine().work_signal(JobKind::Flush);
-    let epoch = signal.epoch();
-    db.engine().truncate(A, 1).unwrap();
-    assert_ne!(signal.epoch(), epoch, "waiters on the snapshot must be woken");
+    let version = signal.version();
+    db.engine().truncate(TABLE_A, 1).unwrap();
+    assert_ne!(signal.version(), version, "waiters on the snapshot must be woken");
     db.run_jobs(JobKind::Flush).unwrap();
     let error = snapshot.poll().unwrap().unwrap_err();
     assert!(error.to_string().contains("truncated or dropped during"), "{error}");
@@ -159,7 +162,7 @@ fn concurrent_truncate_fails_snapshot() {
 
 #[test]
 fn restore_rejects_corrupt_file() {
-    let db = db(3);
+    let db = open_db(3);
     for n in 0..30 {
         put(&db, n);
     }
@@ -167,28 +170,28 @@ fn restore_rejects_corrupt_file() {
     db.run_jobs(JobKind::Flush).unwrap();
     let files = snapshot.poll().unwrap().unwrap();
     let file = db.disk.open_write(&files[0].path).unwrap();
-    let at = files[0].bytes / 2;
+    let offset = files[0].bytes / 2;
     let mut byte = [0];
-    file.read_exact_at(at, &mut byte).unwrap();
-    file.write_all_at(at, &[byte[0] ^ 1]).unwrap();
+    file.read_exact_at(offset, &mut byte).unwrap();
+    file.write_all_at(offset, &[byte[0] ^ 1]).unwrap();
     let error = restore_db(&db, &files).err().unwrap().to_string();
     assert!(error.contains(files[0].path.file_name().unwrap().to_str().unwrap()), "{error}");
 }
 
 #[test]
 fn drained_engine_rejects_writes_but_flushes_and_reads() {
-    let db = db(4);
+    let db = open_db(4);
     put(&db, 1);
     db.engine().drain();
     let mut row = RowBuilder::new();
     row.cell(Cell::live(ColumnId(1), 9, &[9]));
     let mut mutation = MutationBuilder::new(KEYSPACE, key(1).as_ref());
-    mutation.table(A).row(&[0x30, 9, 0x80], &row.finish().unwrap());
+    mutation.table(TABLE_A).row(&[0x30, 9, 0x80], &row.finish().unwrap());
     let error = db.engine().write(&[&mutation.finish().unwrap()]).unwrap_err();
     assert!(error.to_string().contains("drained"), "{error}");
     assert!(!db.engine().is_flushed(None, LogPosition(u64::MAX)));
     db.engine().flush(None).unwrap();
     db.run_jobs(JobKind::Flush).unwrap();
     assert!(db.engine().is_flushed(None, LogPosition(u64::MAX)));
-    assert_eq!(rows(&db, A), BTreeSet::from([1]));
+    assert_eq!(rows(&db, TABLE_A), BTreeSet::from([1]));
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use helenus_platform::disk::PowerCutOptions;
+use helenus_platform::disk::PowerLossOptions;
 use helenus_storage::model::counter::{CounterId, Shard};
 use helenus_storage::model::{
     Cell, ColumnId, Deletion, Liveness, MutationBuilder, PartitionBound, RowBuilder,
@@ -20,7 +20,7 @@ use crate::harness::{KEYSPACE, TestDb, key, small_options};
 
 const HOUR: i64 = 3600;
 
-fn windows() -> CompactionOptions {
+fn time_window_options() -> CompactionOptions {
     let windows = TimeWindowOptions { window_seconds: 3600, ..TimeWindowOptions::default() };
     CompactionOptions {
         strategy: StrategyOptions::TimeWindow(windows),
@@ -30,13 +30,13 @@ fn windows() -> CompactionOptions {
     }
 }
 
-fn table(compaction: CompactionOptions) -> TableOptions {
+fn table_options(compaction: CompactionOptions) -> TableOptions {
     TableOptions { gc_grace_seconds: 0, compaction, ..TableOptions::default() }
 }
 
 fn open_db(compaction: CompactionOptions) -> TestDb {
     let options = Options { expiry_margin_seconds: 10, ..small_options() };
-    let mut db = TestDb::new(1, options, &[(TABLE, table(compaction))]);
+    let mut db = TestDb::new(1, options, &[(TABLE, table_options(compaction))]);
     db.open().unwrap();
     db
 }
@@ -100,7 +100,7 @@ fn compaction_counts(db: &TestDb) -> (u64, u64) {
 
 #[test]
 fn window_is_merged_then_dropped_when_expired() {
-    let db = open_db(windows());
+    let db = open_db(time_window_options());
     for hour in 0..4u8 {
         for batch in 0..3 {
             flush_rows(&db, hour * 3 + batch, 5 * 3600, 0);
@@ -110,7 +110,7 @@ fn window_is_merged_then_dropped_when_expired() {
         assert_eq!(compact_and_count(&db), u64::from(hour) + 3);
         advance(&db, HOUR - 180);
     }
-    let written = db.engine().metrics().compaction_bytes_written.get();
+    let bytes_written = db.engine().metrics().compaction_bytes_written.get();
     assert_eq!((rows(&db), compaction_counts(&db)), (120, (3, 0)));
     // The first window is dropped five hours plus the margin after its last write, and each later
     // window an hour after that.
@@ -123,13 +123,13 @@ fn window_is_merged_then_dropped_when_expired() {
     // Dropping the windows wrote nothing.
     assert_eq!(
         (compaction_counts(&db).1, db.engine().metrics().compaction_bytes_written.get()),
-        (6, written)
+        (6, bytes_written)
     );
 }
 
 #[test]
 fn expired_sstable_is_kept_while_shadowing_older_data() {
-    let db = open_db(windows());
+    let db = open_db(time_window_options());
     // Rows without a TTL, overwritten an hour later by expiring rows.
     flush_rows(&db, 1, 0, 0);
     advance(&db, HOUR);
@@ -137,14 +137,15 @@ fn expired_sstable_is_kept_while_shadowing_older_data() {
     advance(&db, HOUR);
     assert_eq!((compact_and_count(&db), rows(&db), compaction_counts(&db).1), (2, 0, 0));
     // With overlap checks disabled, the SSTable is dropped and the old rows are resurrected.
-    let aggressive = CompactionOptions { expired_ignores_overlaps: true, ..windows() };
-    db.engine().alter_table(TABLE, table(aggressive)).unwrap();
+    let aggressive =
+        CompactionOptions { unsafe_aggressive_expiration: true, ..time_window_options() };
+    db.engine().alter_table(TABLE, table_options(aggressive)).unwrap();
     assert_eq!((compact_and_count(&db), rows(&db), compaction_counts(&db).1), (1, 10, 1));
 }
 
 #[test]
 fn expired_sstable_is_kept_while_shadowing_memtable_data() {
-    let db = open_db(windows());
+    let db = open_db(time_window_options());
     flush_rows(&db, 1, 60, 0);
     advance(&db, HOUR);
     let key = key(0);
@@ -160,7 +161,7 @@ fn expired_sstable_is_kept_while_shadowing_memtable_data() {
 
 #[test]
 fn clock_jump_does_not_drop_sstables() {
-    let db = open_db(windows());
+    let db = open_db(time_window_options());
     flush_rows(&db, 1, 60, 0);
     db.clock.set_wall_micros(db.wall_micros() + 400 * 24 * HOUR * 1_000_000);
     assert_eq!((compact_and_count(&db), compaction_counts(&db).1), (1, 0));
@@ -187,7 +188,7 @@ fn only_purge_repaired_keeps_tombstones() {
     db.compact().unwrap();
     let stats = db.engine().table_stats(TABLE).unwrap();
     assert!(stats.tombstones >= 20, "{stats:?}");
-    db.engine().alter_table(TABLE, table(CompactionOptions::with_scaling(0))).unwrap();
+    db.engine().alter_table(TABLE, table_options(CompactionOptions::with_scaling(0))).unwrap();
     db.compact().unwrap();
     assert_eq!(db.engine().table_stats(TABLE).unwrap().sstables, 0);
 }
@@ -216,9 +217,11 @@ fn unpurgeable_tombstones_are_rewritten_only_if_unchecked() {
     advance(&db, 25 * HOUR);
     compact_and_count(&db);
     assert_eq!(compaction_counts(&db).0, 0);
-    let unchecked =
-        CompactionOptions { tombstone_unchecked: true, ..CompactionOptions::with_scaling(8) };
-    db.engine().alter_table(TABLE, table(unchecked)).unwrap();
+    let unchecked = CompactionOptions {
+        unchecked_tombstone_compaction: true,
+        ..CompactionOptions::with_scaling(8)
+    };
+    db.engine().alter_table(TABLE, table_options(unchecked)).unwrap();
     compact_and_count(&db);
     assert_eq!(compaction_counts(&db).0, 1);
     assert_eq!((db.engine().table_stats(TABLE).unwrap().tombstones, rows(&db)), (10, 0));
@@ -231,13 +234,13 @@ fn strategy_change_takes_effect_immediately() {
         flush_rows(&db, row, 0, 0);
     }
     assert_eq!((compact_and_count(&db), compaction_counts(&db).0), (5, 0));
-    db.engine().alter_table(TABLE, table(CompactionOptions::with_scaling(-2))).unwrap();
+    db.engine().alter_table(TABLE, table_options(CompactionOptions::with_scaling(-2))).unwrap();
     compact_and_count(&db);
     assert_eq!(compaction_counts(&db).0, 1);
     flush_rows(&db, 9, 0, 5 * HOUR);
-    db.engine().alter_table(TABLE, table(windows())).unwrap();
-    let before = db.engine().table_stats(TABLE).unwrap().sstables;
-    assert_eq!(compact_and_count(&db), before);
+    db.engine().alter_table(TABLE, table_options(time_window_options())).unwrap();
+    let sstables_before = db.engine().table_stats(TABLE).unwrap().sstables;
+    assert_eq!(compact_and_count(&db), sstables_before);
     assert_eq!(rows(&db), 60);
 }
 
@@ -254,51 +257,55 @@ fn compaction_reports_progress() {
     assert_eq!((progress().0, progress().1), (0, 0));
     db.engine().compact(TABLE).unwrap();
     let mut job = db.engine().next_job(JobKind::Compaction).unwrap();
-    let (mut last, mut steps) = (0, 0);
+    let (mut previous_done, mut steps) = (0, 0);
     while job.step(&mut Budget::new(5)).unwrap() != JobStep::Done {
-        let (bytes, done, total) = progress();
+        let (bytes, bytes_done, total) = progress();
         assert_eq!(bytes, total);
-        assert!(last <= done && done <= bytes, "{last}, {done} of {bytes}");
-        steps += u32::from(done > last);
-        last = done;
+        assert!(
+            previous_done <= bytes_done && bytes_done <= bytes,
+            "{previous_done}, {bytes_done} of {bytes}"
+        );
+        steps += u32::from(bytes_done > previous_done);
+        previous_done = bytes_done;
     }
     assert!(steps >= 5, "progress advanced in only {steps} steps");
     drop(job);
     assert_eq!((progress().0, progress().1), (0, 0));
 }
 
-/// Cuts the power at every sync of a compaction with several outputs, including the removal of its
-/// inputs. The table's rows must be unchanged.
+/// Simulates a power loss at every sync of a compaction with several outputs, including the removal
+/// of its inputs. The table's rows must be unchanged.
 #[test]
 fn multiple_outputs_are_installed_atomically() {
-    let mut cuts = 0;
+    let mut crashes = 0;
     for n in 1.. {
         let options =
             Options { sstable_bytes_target: 1 << 10, sstable_bytes_min: 64, ..small_options() };
-        let mut db = TestDb::new(n, options, &[(TABLE, table(CompactionOptions::with_scaling(0)))]);
+        let mut db =
+            TestDb::new(n, options, &[(TABLE, table_options(CompactionOptions::with_scaling(0)))]);
         db.open().unwrap();
         for row in 0..4 {
             flush_rows(&db, row, if row == 3 { 60 } else { 0 }, 0);
         }
         advance(&db, 2 * HOUR);
         let syncs = db.disk.syncs();
-        db.disk.cut_at_sync(syncs + n);
+        db.disk.crash_at_sync(syncs + n);
         let result = db.compact();
-        let options = PowerCutOptions::ALL[(n % 4) as usize];
-        db.disk.power_cut(options);
+        let options = PowerLossOptions::ALL[(n % 4) as usize];
+        db.disk.power_loss(options);
         db.drop_engine();
         db.open().unwrap();
-        assert_eq!(rows(&db), 30, "cut at sync {n}, {options:?}");
+        assert_eq!(rows(&db), 30, "crash at sync {n}, {options:?}");
         db.compact().unwrap();
         let stats = db.engine().table_stats(TABLE).unwrap();
-        assert_eq!((rows(&db), stats.rows), (30, 30), "cut at sync {n}");
+        assert_eq!((rows(&db), stats.rows), (30, 30), "crash at sync {n}");
         assert!(stats.sstables >= 4, "the output was not sharded: {stats:?}");
         if result.is_ok() {
             break;
         }
-        cuts += 1;
+        crashes += 1;
     }
-    assert!(cuts >= 8, "only {cuts} syncs");
+    assert!(crashes >= 8, "only {crashes} syncs");
 }
 
 /// A counter tombstone also shadows newer increments, so its SSTable must outlive them.

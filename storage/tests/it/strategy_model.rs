@@ -30,7 +30,7 @@ fn strategy(random: &SeededRandom) -> CompactionOptions {
         0 => StrategyOptions::TimeWindow(TimeWindowOptions {
             window_seconds: [5, 60, 400][pick(3)],
             timestamps_per_second: 1_000_000,
-            tier: 2 + random.below(3) as u32,
+            min_threshold: 2 + random.below(3) as u32,
             files_max: 2 + pick(6),
         }),
         _ => StrategyOptions::Unified(UnifiedOptions {
@@ -39,9 +39,9 @@ fn strategy(random: &SeededRandom) -> CompactionOptions {
             min_bytes: [None, Some(0), Some(1 << 10)][pick(3)],
             flush_bytes: [None, Some(500), Some(4 << 10)][pick(3)],
             base_shards: 1 + random.below(6) as u32,
-            growth: [0.0, 0.333, 1.0][pick(3)],
+            sstable_growth: [0.0, 0.333, 1.0][pick(3)],
             overlap_max: 2 + pick(30),
-            overlaps: [
+            overlap_inclusion: [
                 OverlapInclusion::None,
                 OverlapInclusion::Single,
                 OverlapInclusion::Transitive,
@@ -53,10 +53,10 @@ fn strategy(random: &SeededRandom) -> CompactionOptions {
         strategy,
         tombstone_ratio_max: [None, Some(0.0), Some(0.2)][pick(3)],
         tombstone_interval_seconds: [0, 50, 1000][pick(3)],
-        tombstone_unchecked: random.next_bool(0.5),
+        unchecked_tombstone_compaction: random.next_bool(0.5),
         only_purge_repaired: random.next_bool(0.1),
         expired_check_seconds: [0, 30][pick(2)],
-        expired_ignores_overlaps: false,
+        unsafe_aggressive_expiration: false,
     }
 }
 
@@ -92,7 +92,7 @@ fn step(random: &SeededRandom, keys: u64, all_expiring: bool) -> Step {
         880..=884 => Op::Compact,
         885..=892 => Op::Reopen,
         893..=899 => Op::Crash,
-        900..=904 => Op::PowerCut { torn: random.next_bool(0.5), reorder: random.next_bool(0.5) },
+        900..=904 => Op::PowerLoss { torn: random.next_bool(0.5), reorder: random.next_bool(0.5) },
         905..=984 => {
             Op::AdvanceClock(random.below(if random.next_bool(0.3) { 400 } else { 20 }) as u32)
         }
@@ -107,9 +107,9 @@ fn step(random: &SeededRandom, keys: u64, all_expiring: bool) -> Step {
 enum Fault {
     None,
     /// Tombstones are purged even if they shadow data.
-    Purge,
+    PrematurePurge,
     /// Expired SSTables are dropped even if they shadow data.
-    Drop,
+    PrematureDrop,
 }
 
 fn run(seed: u64, fault: Fault) -> Result<MetricTotals, String> {
@@ -119,10 +119,10 @@ fn run(seed: u64, fault: Fault) -> Result<MetricTotals, String> {
     // shadow.
     let expiring_fraction = [0.0, 0.9, 1.0][random.below(3) as usize];
     let strategy = || CompactionOptions {
-        expired_ignores_overlaps: fault == Fault::Drop,
+        unsafe_aggressive_expiration: fault == Fault::PrematureDrop,
         ..strategy(&random)
     };
-    let first = strategy();
+    let initial_strategy = strategy();
     let step = |_| {
         let all_expiring = random.next_bool(expiring_fraction);
         if random.next_bool(0.015) {
@@ -132,9 +132,10 @@ fn run(seed: u64, fault: Fault) -> Result<MetricTotals, String> {
         }
     };
     let steps: Vec<Step> = (0..OPS).map(step).collect();
-    let fault = (fault == Fault::Purge).then_some(InjectedFault::PurgeTooEarly);
+    let fault = (fault == Fault::PrematurePurge).then_some(InjectedFault::PurgeTooEarly);
     let outcome = catch_unwind(AssertUnwindSafe(|| {
-        let mut harness = ModelHarness::with_compaction(seed, fault, first).checking_compactions();
+        let mut harness =
+            ModelHarness::with_compaction(seed, fault, initial_strategy).with_compaction_checks();
         for step in &steps {
             match step {
                 Step::Op(op) => harness.run(op),
@@ -168,6 +169,6 @@ fn every_strategy_matches_model() {
 #[test]
 fn premature_purge_or_drop_is_detected() {
     let is_detected = |fault| (0..100).any(|seed| run(seed, fault).is_err());
-    assert!(is_detected(Fault::Purge), "a prematurely purged tombstone was not detected");
-    assert!(is_detected(Fault::Drop), "a prematurely dropped SSTable was not detected");
+    assert!(is_detected(Fault::PrematurePurge), "a prematurely purged tombstone was not detected");
+    assert!(is_detected(Fault::PrematureDrop), "a prematurely dropped SSTable was not detected");
 }

@@ -21,11 +21,11 @@ fn key(number: u32) -> PartitionKey {
 
 /// Inserts `rows` rows into one partition.
 fn insert(db: &TestDb, number: u32, rows: u8, value_bytes: usize) {
-    insert_part(db, number, 0, rows, value_bytes);
+    insert_batch(db, number, 0, rows, value_bytes);
 }
 
-/// Inserts a batch of rows that sort after those of the partition's earlier parts.
-fn insert_part(db: &TestDb, number: u32, part: u8, rows: u8, value_bytes: usize) {
+/// Inserts rows that sort after those of the partition's lower-numbered batches.
+fn insert_batch(db: &TestDb, number: u32, batch: u8, rows: u8, value_bytes: usize) {
     let key = key(number);
     let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
     let table = mutation.table(TABLE);
@@ -33,7 +33,7 @@ fn insert_part(db: &TestDb, number: u32, part: u8, rows: u8, value_bytes: usize)
         let mut row = RowBuilder::new();
         row.liveness(Liveness::new(1000));
         row.cell(Cell::live(ColumnId(3), 1000, &vec![position; value_bytes]));
-        table.row(&[0x30, part, position, 0x80], &row.finish().unwrap());
+        table.row(&[0x30, batch, position, 0x80], &row.finish().unwrap());
     }
     db.write(&[&mutation.finish().unwrap()]).unwrap();
 }
@@ -48,7 +48,7 @@ fn db() -> TestDb {
 }
 
 /// Returns the end tokens of sixteen unequal ranges that cover the ring.
-fn ends() -> Vec<Token> {
+fn range_end_tokens() -> Vec<Token> {
     let mut ends: Vec<Token> = (0..15).map(|n| murmur3_token(&[n])).collect();
     ends.push(Token(i64::MAX));
     ends.sort();
@@ -56,24 +56,24 @@ fn ends() -> Vec<Token> {
 }
 
 /// Returns each range's estimated partitions, actual partitions and estimated bytes.
-fn ranges(db: &TestDb, partitions: u32) -> Vec<(f64, f64, f64)> {
-    let ends = ends();
+fn estimates_by_range(db: &TestDb, partitions: u32) -> Vec<(f64, f64, f64)> {
+    let ends = range_end_tokens();
     let mut actual = vec![0.0; ends.len()];
     for number in 0..partitions {
         actual[ends.partition_point(|end| *end < key(number).token)] += 1.0;
     }
-    let estimates = db.engine().extents(TABLE, &ends).unwrap();
-    let mut before = (0.0, 0.0);
+    let estimates = db.engine().size_estimates(TABLE, &ends).unwrap();
+    let mut previous = (0.0, 0.0);
     let range = |(cumulative, actual): (&helenus_storage::sstable::SizeEstimate, f64)| {
-        let estimate = (cumulative.partitions - before.0, actual, cumulative.bytes - before.1);
-        before = (cumulative.partitions, cumulative.bytes);
+        let estimate = (cumulative.partitions - previous.0, actual, cumulative.bytes - previous.1);
+        previous = (cumulative.partitions, cumulative.bytes);
         estimate
     };
     estimates.iter().zip(actual).map(range).collect()
 }
 
 /// Asserts that every estimate is within `tolerance` partitions of the actual count.
-fn check(ranges: &[(f64, f64, f64)], tolerance: f64) {
+fn assert_estimates_within(ranges: &[(f64, f64, f64)], tolerance: f64) {
     for (estimated, actual, _) in ranges {
         assert!(
             (estimated - actual).abs() <= tolerance,
@@ -87,16 +87,16 @@ fn partition_estimates_cover_memtables_and_sstables() {
     let db = db();
     (0..600).for_each(|number| insert(&db, number, 1, 20));
     // Small memtable shards are counted exactly.
-    check(&ranges(&db, 600), 0.0);
+    assert_estimates_within(&estimates_by_range(&db, 600), 0.0);
     db.flush().unwrap();
-    check(&ranges(&db, 600), 20.0);
-    let total: f64 = ranges(&db, 600).iter().map(|range| range.0).sum();
+    assert_estimates_within(&estimates_by_range(&db, 600), 20.0);
+    let total: f64 = estimates_by_range(&db, 600).iter().map(|range| range.0).sum();
     assert_eq!(total, 600.0);
     // Overwrites must not double the estimate.
     (0..600).for_each(|number| insert(&db, number, 1, 20));
     db.flush().unwrap();
     assert!(db.engine().table_stats(TABLE).unwrap().sstables > 1);
-    check(&ranges(&db, 600), 25.0);
+    assert_estimates_within(&estimates_by_range(&db, 600), 25.0);
 }
 
 #[test]
@@ -104,11 +104,11 @@ fn size_estimate_reflects_large_partition() {
     let db = db();
     (1..200).for_each(|number| insert(&db, number, 1, 20));
     // Much larger than one index block's coverage, which is the estimate's resolution.
-    (0..4).for_each(|part| insert_part(&db, 0, part, 200, 250));
+    (0..4).for_each(|batch| insert_batch(&db, 0, batch, 200, 250));
     db.flush().unwrap();
-    let large = ends().partition_point(|end| *end < key(0).token);
-    for (at, (_, _, bytes)) in ranges(&db, 200).into_iter().enumerate() {
-        assert_eq!(at == large, bytes > 100_000.0, "range {at}: {bytes} bytes");
+    let large_range = range_end_tokens().partition_point(|end| *end < key(0).token);
+    for (index, (_, _, bytes)) in estimates_by_range(&db, 200).into_iter().enumerate() {
+        assert_eq!(index == large_range, bytes > 100_000.0, "range {index}: {bytes} bytes");
     }
     let sizes = db.engine().partition_sizes(TABLE).unwrap();
     assert_eq!((sizes.cells.count(), sizes.cells.quantile(0.5)), (200, 1));
@@ -127,7 +127,7 @@ fn operations_and_sstables_per_read_are_counted() {
         insert(&db, 7, 2, 20);
         db.flush().unwrap();
     });
-    (0..100).for_each(|_| assert_eq!(reads(Partitions::One(key(7))).len(), 1));
+    (0..100).for_each(|_| assert_eq!(reads(Partitions::Single(key(7))).len(), 1));
     reads(Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max });
     let stats = db.engine().table_stats(TABLE).unwrap();
     assert_eq!((stats.reads, stats.scans, stats.writes), (100, 1, 3));

@@ -22,7 +22,7 @@ use crate::collect::{Paging, read, single_row_range};
 use crate::harness::{KEYSPACE, key, small_options};
 
 const TABLE: TableId = TableId(1);
-const OTHER: TableId = TableId(2);
+const OTHER_TABLE: TableId = TableId(2);
 const WRITERS: u8 = 3;
 const ROUNDS: u32 = 1500;
 
@@ -32,7 +32,7 @@ fn position(n: u32) -> [u8; 4] {
 
 /// Returns a record that writes to both tables, which must therefore always agree.
 fn mutations(key: &PartitionKey, n: u32, timestamp: i64) -> [Vec<u8>; 2] {
-    [TABLE, OTHER].map(|table| {
+    [TABLE, OTHER_TABLE].map(|table| {
         let mut row = RowBuilder::new();
         row.cell(Cell::live(ColumnId(1), timestamp, &timestamp.to_be_bytes()));
         let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
@@ -42,7 +42,7 @@ fn mutations(key: &PartitionKey, n: u32, timestamp: i64) -> [Vec<u8>; 2] {
 }
 
 fn delete(key: &PartitionKey, timestamp: i64) -> [Vec<u8>; 2] {
-    [TABLE, OTHER].map(|table| {
+    [TABLE, OTHER_TABLE].map(|table| {
         let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
         mutation.table(table).partition_deletion(Deletion::new(timestamp, 0));
         mutation.finish().unwrap()
@@ -66,23 +66,23 @@ fn write(engine: &Engine, mutations: &[Vec<u8>; 2]) {
 fn value(engine: &Engine, table: TableId, key: &PartitionKey, n: u32) -> Option<i64> {
     let command = ReadCommand {
         slices: vec![single_row_range(&position(n))],
-        ..ReadCommand::new(table, Partitions::One(key.clone()), 1)
+        ..ReadCommand::new(table, Partitions::Single(key.clone()), 1)
     };
     let partitions = read(engine, &command, Paging::NONE).unwrap();
     let row = partitions.first()?.rows.first()?;
     Some(i64::from_be_bytes(row.1.cells[0].3.0.as_slice().try_into().unwrap()))
 }
 
-fn all(engine: &Engine, table: TableId) -> Vec<(PartitionKey, Vec<u8>, i64)> {
+fn read_all(engine: &Engine, table: TableId) -> Vec<(PartitionKey, Vec<u8>, i64)> {
     let (start, end) = (PartitionBound::Min, PartitionBound::Max);
     let command = ReadCommand::new(table, Partitions::Range { start, end }, 1);
-    let mut all = Vec::new();
+    let mut rows = Vec::new();
     for partition in read(engine, &command, Paging::NONE).unwrap() {
         for (position, row) in partition.rows {
-            all.push((partition.key.clone(), position, row.cells[0].2));
+            rows.push((partition.key.clone(), position, row.cells[0].2));
         }
     }
-    all
+    rows
 }
 
 fn run_jobs(engine: &Engine, kind: JobKind, stop: &AtomicBool) {
@@ -106,22 +106,25 @@ fn run_jobs(engine: &Engine, kind: JobKind, stop: &AtomicBool) {
 
 /// Writes to this writer's own partitions and checks read-your-writes.
 fn run_writer(engine: &Engine, writer: u8) {
-    let own_keys = [key(writer * 4), key(writer * 4 + 1)];
-    let mut written = [[0i64; 40]; 2];
+    let writer_keys = [key(writer * 4), key(writer * 4 + 1)];
+    let mut expected_values = [[0i64; 40]; 2];
     for round in 1..=ROUNDS {
         let timestamp = i64::from(round);
         let (index, n) = ((round % 2) as usize, (round * 7) % 40);
         if round % 301 == 0 {
-            write(engine, &delete(&own_keys[index], timestamp));
-            written[index] = [0; 40];
+            write(engine, &delete(&writer_keys[index], timestamp));
+            expected_values[index] = [0; 40];
         } else {
-            write(engine, &mutations(&own_keys[index], n, timestamp));
-            written[index][n as usize] = timestamp;
+            write(engine, &mutations(&writer_keys[index], n, timestamp));
+            expected_values[index][n as usize] = timestamp;
         }
         let read_row = (round * 3) % 40;
-        for table in [TABLE, OTHER] {
-            let actual = value(engine, table, &own_keys[index], read_row).unwrap_or(0);
-            assert_eq!(actual, written[index][read_row as usize], "round {round}, row {read_row}");
+        for table in [TABLE, OTHER_TABLE] {
+            let actual = value(engine, table, &writer_keys[index], read_row).unwrap_or(0);
+            assert_eq!(
+                actual, expected_values[index][read_row as usize],
+                "round {round}, row {read_row}"
+            );
         }
     }
 }
@@ -134,7 +137,7 @@ fn open(disk: &FaultyDisk) -> Engine {
     };
     let compaction = CompactionOptions::with_scaling(-2);
     let table = TableOptions { compaction, ..TableOptions::default() };
-    let tables = [(TABLE, KEYSPACE, table.clone()), (OTHER, KEYSPACE, table)];
+    let tables = [(TABLE, KEYSPACE, table.clone()), (OTHER_TABLE, KEYSPACE, table)];
     let (clock, random) = (Arc::new(RealClock::new()), Arc::new(SeededRandom::new(3)));
     Engine::open(options, Arc::new(disk.for_process()), clock, random, &tables).unwrap()
 }
@@ -161,7 +164,7 @@ fn writers_read_own_writes_during_background_work() {
             while !stop.load(Ordering::SeqCst)
                 && clock.monotonic() - start < Duration::from_secs(60)
             {
-                let rows = all(&engine, TABLE);
+                let rows = read_all(&engine, TABLE);
                 assert!(rows.windows(2).all(|pair| pair[0] < pair[1]), "a scan is out of order");
                 scans += 1;
             }
@@ -174,13 +177,13 @@ fn writers_read_own_writes_during_background_work() {
     });
     assert!(engine.metrics().flushes.get() > 5, "{:?}", engine.metrics().all());
     assert!(engine.metrics().compactions.get() > 2);
-    let before = all(&engine, TABLE);
-    assert_eq!(all(&engine, OTHER), before);
+    let rows_before_crash = read_all(&engine, TABLE);
+    assert_eq!(read_all(&engine, OTHER_TABLE), rows_before_crash);
     disk.crash_process();
     drop(engine);
     let engine = open(&disk);
-    assert_eq!(all(&engine, TABLE), before);
-    assert_eq!(all(&engine, OTHER), before);
+    assert_eq!(read_all(&engine, TABLE), rows_before_crash);
+    assert_eq!(read_all(&engine, OTHER_TABLE), rows_before_crash);
 }
 
 /// A flush is requested only once, so the request must persist while an earlier flush is in flight.
@@ -212,14 +215,14 @@ fn flush_requested_during_flush_is_not_lost() {
 fn flush_completion_ignores_later_writes() {
     let disk = FaultyDisk::new(13);
     let engine = open(&disk);
-    let [first, other] = mutations(&key(1), 1, 1);
-    assert!(matches!(engine.write(&[&other]).unwrap(), WriteOutcome::Done { .. }));
+    let [table_mutation, other_table_mutation] = mutations(&key(1), 1, 1);
+    assert!(matches!(engine.write(&[&other_table_mutation]).unwrap(), WriteOutcome::Done { .. }));
     let position = engine.flush(None).unwrap();
     while let Some(mut flush) = engine.next_job(JobKind::Flush) {
         while !matches!(flush.step(&mut Budget::new(50)).unwrap(), JobStep::Done) {}
     }
     assert!(engine.is_flushed(None, position));
-    assert!(matches!(engine.write(&[&first]).unwrap(), WriteOutcome::Done { .. }));
+    assert!(matches!(engine.write(&[&table_mutation]).unwrap(), WriteOutcome::Done { .. }));
     assert!(engine.is_flushed(None, position));
     let later = engine.flush(None).unwrap();
     assert!(!engine.is_flushed(None, later));

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
-use helenus_platform::disk::PowerCutOptions;
+use helenus_platform::disk::PowerLossOptions;
 use helenus_storage::compaction::Reason;
 use helenus_storage::model::{
     Cell, ColumnId, Deletion, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Slice,
@@ -22,7 +22,7 @@ use crate::collect::{Paging, read};
 use crate::harness::{KEYSPACE, TestDb, small_options};
 
 /// Returns options that split outputs into at least four shards.
-fn table(enabled: bool) -> TableOptions {
+fn table_options(enabled: bool) -> TableOptions {
     let strategy = StrategyOptions::Unified(UnifiedOptions {
         target_bytes: Some(64 << 10),
         min_bytes: Some(0),
@@ -34,7 +34,7 @@ fn table(enabled: bool) -> TableOptions {
 
 /// Opens an engine with automatic compaction disabled.
 fn open_db(seed: u64) -> TestDb {
-    open_db_with(seed, table(false))
+    open_db_with(seed, table_options(false))
 }
 
 fn open_db_with(seed: u64, table: TableOptions) -> TestDb {
@@ -131,14 +131,14 @@ fn major_compaction_needs_space_for_one_shard() {
 fn space_reclaiming_merges_shards_that_fit() {
     let db = open_db(1);
     for _ in 0..2 {
-        let old = db.engine().table_files(TABLE);
+        let old_files = db.engine().table_files(TABLE);
         for row in 0..5 {
             flush(&db, 0..200, row, false);
         }
-        let mut new: Vec<String> =
+        let mut new_files: Vec<String> =
             db.engine().table_files(TABLE).into_iter().map(|(path, _)| path).collect();
-        new.retain(|path| !old.iter().any(|(known, _)| known == path));
-        db.engine().compact_files(&new).unwrap();
+        new_files.retain(|path| !old_files.iter().any(|(old_path, _)| old_path == path));
+        db.engine().compact_files(&new_files).unwrap();
         db.run_jobs(JobKind::Compaction).unwrap();
     }
     let copy_bytes = sizes(&db).iter().sum::<u64>() / 2;
@@ -148,7 +148,7 @@ fn space_reclaiming_merges_shards_that_fit() {
     db.flush().unwrap();
     assert_eq!(rows(&db), 1000);
     db.disk.set_free_bytes(db.options.segment_bytes + copy_bytes * 3 / 4);
-    db.engine().alter_table(TABLE, table(true)).unwrap();
+    db.engine().alter_table(TABLE, table_options(true)).unwrap();
     let error = db.run_jobs(JobKind::Compaction).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::DiskFull);
     let disk_bytes = sizes(&db).iter().sum::<u64>();
@@ -163,26 +163,26 @@ fn space_reclaiming_merges_shards_that_fit() {
 
 /// Completed shards stay compacted.
 #[test]
-fn major_compaction_survives_power_cut_at_any_sync() {
-    let mut cuts = 0;
+fn major_compaction_survives_power_loss_at_any_sync() {
+    let mut crashes = 0;
     for n in 1.. {
         let mut db = sharded_db(n);
         let syncs = db.disk.syncs();
-        db.disk.cut_at_sync(syncs + n);
+        db.disk.crash_at_sync(syncs + n);
         let result = db.compact();
-        db.disk.power_cut(PowerCutOptions::ALL[(n % 4) as usize]);
+        db.disk.power_loss(PowerLossOptions::ALL[(n % 4) as usize]);
         db.drop_engine();
         db.open().unwrap();
-        assert_eq!(rows(&db), 1100, "cut at sync {n}");
+        assert_eq!(rows(&db), 1100, "crash at sync {n}");
         db.compact().unwrap();
         let stats = db.engine().table_stats(TABLE).unwrap();
-        assert_eq!((rows(&db), stats.rows, stats.tombstones), (1100, 1100, 0), "cut at sync {n}");
+        assert_eq!((rows(&db), stats.rows, stats.tombstones), (1100, 1100, 0), "crash at sync {n}");
         if result.is_ok() {
             break;
         }
-        cuts += 1;
+        crashes += 1;
     }
-    assert!(cuts >= 12, "only {cuts} syncs");
+    assert!(crashes >= 12, "only {crashes} syncs");
 }
 
 #[test]
@@ -206,23 +206,23 @@ fn only_selected_files_and_ranges_are_compacted() {
 
     let db = sharded_db(1);
     let before = sizes(&db);
-    let last = db.engine().metrics().compactions.get();
+    let compactions_before = db.engine().metrics().compactions.get();
     let lowest = Token(i64::MIN + 1);
     db.engine().compact_tokens(TABLE, Token(i64::MIN), lowest).unwrap();
     db.run_jobs(JobKind::Compaction).unwrap();
     // The flushed SSTable spans half the ring, so it is split first. Then the lowest shard is
     // merged.
-    assert_eq!(db.engine().metrics().compactions.get() - last, 2);
+    assert_eq!(db.engine().metrics().compactions.get() - compactions_before, 2);
     assert!(sizes(&db).len() >= before.len());
     assert_eq!(rows(&db), 1100);
 }
 
-/// Flushed SSTables would otherwise pile up during a long major compaction. A small backlog waits,
-/// though, or the request would never finish under heavy writes.
+/// Without preemption, flushed SSTables would accumulate during a long major compaction. A small
+/// backlog does not preempt it, or the request would never finish under heavy writes.
 #[test]
 fn large_flush_backlog_preempts_next_shard() {
-    let next = |flushes: u8| {
-        let db = populate_shards(open_db_with(1, table(true)));
+    let next_reason_after = |flushes: u8| {
+        let db = populate_shards(open_db_with(1, table_options(true)));
         db.engine().compact(TABLE).unwrap();
         let mut first = db.engine().next_job(JobKind::Compaction).unwrap();
         while first.step(&mut Budget::new(200)).unwrap() != JobStep::Done {}
@@ -233,8 +233,8 @@ fn large_flush_backlog_preempts_next_shard() {
         let _next = db.engine().next_job(JobKind::Compaction).unwrap();
         db.engine().running_compactions()[0].reason
     };
-    assert_eq!(next(12), Reason::Request);
-    assert_eq!(next(60), Reason::Overlap);
+    assert_eq!(next_reason_after(12), Reason::Request);
+    assert_eq!(next_reason_after(60), Reason::Overlap);
 }
 
 #[test]
@@ -253,11 +253,11 @@ fn stopped_compaction_has_no_effect() {
     assert!(db.engine().next_job(JobKind::Compaction).is_none());
     assert_eq!(db.files(), before);
     assert_eq!(db.engine().metrics().compactions_stopped.get(), 1);
-    let ended_early = || db.engine().aborted_compactions()[&TABLE];
-    assert_eq!(ended_early(), AbortedCompactions { failed: 0, stopped: 1 });
+    let aborted = || db.engine().aborted_compactions()[&TABLE];
+    assert_eq!(aborted(), AbortedCompactions { failed: 0, stopped: 1 });
     db.engine().compact(TABLE).unwrap();
     assert_eq!(db.engine().stop_compactions(None).unwrap(), 1);
-    assert_eq!(ended_early().stopped, 2);
+    assert_eq!(aborted().stopped, 2);
     assert!(!db.engine().is_compacting(TABLE));
     // A new request starts without a backoff delay.
     db.compact().unwrap();
@@ -269,10 +269,10 @@ fn compaction_respects_throughput_limit() {
     let measure = |rate| {
         let db = sharded_db(1);
         db.engine().set_compaction_rate(rate);
-        let (start, written) =
+        let (start, bytes_before) =
             (db.clock.monotonic(), db.engine().metrics().compaction_bytes_written.get());
         db.compact().unwrap();
-        let bytes = db.engine().metrics().compaction_bytes_written.get() - written;
+        let bytes = db.engine().metrics().compaction_bytes_written.get() - bytes_before;
         ((db.clock.monotonic() - start).as_secs_f64(), bytes as f64)
     };
     let (unthrottled, _) = measure(0);

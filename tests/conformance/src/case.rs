@@ -25,9 +25,9 @@ pub struct Step {
     pub(crate) bind: Option<String>,
     pub(crate) page_size: Option<i32>,
     pub(crate) elapse_seconds: i32,
-    pub(crate) header: bool,
-    pub(crate) message: bool,
-    pub(crate) warnings: bool,
+    pub(crate) compare_header: bool,
+    pub(crate) compare_message: bool,
+    pub(crate) compare_warnings: bool,
     pub(crate) unordered: bool,
     pub(crate) volatile: bool,
     pub(crate) retry: bool,
@@ -61,14 +61,14 @@ impl fmt::Display for Outcome {
 }
 
 impl Step {
-    pub(crate) fn agrees(&self, expected: &Outcome, observed: &Outcome) -> bool {
+    pub(crate) fn outcomes_match(&self, expected: &Outcome, observed: &Outcome) -> bool {
         match expected.error_class() {
-            Some(class) if !self.message => observed.error_class() == Some(class),
+            Some(class) if !self.compare_message => observed.error_class() == Some(class),
             _ => expected == observed,
         }
     }
 
-    /// The statement with its bound values and page size, as lines of a case.
+    /// Returns the statement with its bound values and page size, as lines of a case.
     pub(crate) fn request(&self) -> String {
         let mut lines = vec![format!("cql {}", self.cql)];
         lines.extend(self.bind.as_ref().map(|values| format!("bind {values}")));
@@ -81,9 +81,9 @@ impl Step {
             ("bind", _) => self.bind = Some(argument.to_owned()),
             ("page", _) => self.page_size = Some(argument.parse()?),
             ("elapse", _) => self.elapse_seconds = argument.parse()?,
-            ("header", "") => self.header = true,
-            ("message", "") => self.message = true,
-            ("warnings", "") => self.warnings = true,
+            ("header", "") => self.compare_header = true,
+            ("message", "") => self.compare_message = true,
+            ("warnings", "") => self.compare_warnings = true,
             ("unordered", "") => self.unordered = true,
             ("volatile", "") => self.volatile = true,
             ("retry", "") => self.retry = true,

@@ -104,9 +104,9 @@ pub fn compare(
 ) -> Result<Vec<String>> {
     let (mut cassandra, mut helenus) = (Session::open(cassandra)?, Session::open(helenus)?);
     let (mut reports, mut last_write) = (Vec::new(), String::new());
-    let mut deferred = Vec::new();
+    let mut deferred_writes = Vec::new();
     for mut step in case.steps {
-        step.header = true;
+        step.compare_header = true;
         let (request, is_read) = (step.request(), step.cql.starts_with("SELECT"));
         let mut expected = cassandra.execute(&step)?;
         // Only Helenus must respect the page size (`group-by-paging`).
@@ -117,11 +117,13 @@ pub fn compare(
         if !is_read && let Some(id) = known.find(&request, &expected, None) {
             *stats.known.entry(id.to_owned()).or_default() += 1;
             helenus.advance_clock(&step);
-            deferred.push(step);
+            deferred_writes.push(step);
             continue;
         }
         let observed = helenus.execute(&step)?;
-        if !step.agrees(&expected, &observed) || observed.error_class() == Some("ServerError") {
+        if !step.outcomes_match(&expected, &observed)
+            || observed.error_class() == Some("ServerError")
+        {
             match known.find(&request, &expected, Some(&observed)) {
                 Some(id) => *stats.known.entry(id.to_owned()).or_default() += 1,
                 None => reports.push(format!(
@@ -138,7 +140,7 @@ pub fn compare(
             last_write = request.replace('\n', " ");
         }
     }
-    for step in deferred {
+    for step in deferred_writes {
         let observed = helenus.execute(&step)?;
         if observed.error_class() == Some("ServerError") {
             let (line, request) = (step.last_line, step.request());

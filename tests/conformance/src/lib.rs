@@ -49,11 +49,11 @@ pub fn check(address: &str, server: Server, case: &Case) -> Result<Vec<String>> 
         };
         let deadline = Instant::now() + RETRY_TIMEOUT;
         let mut observed = session.execute(step)?;
-        while step.retry && !step.agrees(expected, &observed) && Instant::now() < deadline {
+        while step.retry && !step.outcomes_match(expected, &observed) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(100));
             observed = session.execute(step)?;
         }
-        if !step.agrees(expected, &observed) {
+        if !step.outcomes_match(expected, &observed) {
             let (line, name, request) = (step.last_line, &case.name, step.request());
             failures.push(format!(
                 "{line}: {name}\n{request}\n  expected:\n{expected}  observed:\n{observed}"

@@ -11,7 +11,8 @@ use helenus_conformance::{Result, Server};
 
 /// Below this share of successful statements, a differential run mostly tests error handling.
 const MIN_SUCCESS_PERCENT: usize = 70;
-/// Smaller runs, such as a reduced failure, may have any share.
+/// Runs with fewer statements, such as a minimized failing case, are exempt from
+/// `MIN_SUCCESS_PERCENT`.
 const MIN_SAMPLE: usize = 2_000;
 const PROGRESS_INTERVAL: usize = 10_000;
 
@@ -104,11 +105,11 @@ fn compare(cassandra: &str, helenus: &str, file: &str, known: &str) -> Result<()
     let known = KnownDifferences::parse(&read(known)?)?;
     let mut stats = Stats::default();
     for case in load(file)?.1 {
-        let before = stats.statements;
+        let statements_before = stats.statements;
         for report in differential::compare(cassandra, helenus, case, &known, &mut stats)? {
             println!("{file}:{report}");
         }
-        if before / PROGRESS_INTERVAL != stats.statements / PROGRESS_INTERVAL {
+        if statements_before / PROGRESS_INTERVAL != stats.statements / PROGRESS_INTERVAL {
             eprintln!("{} statements compared", stats.statements);
         }
     }

@@ -74,7 +74,7 @@ impl Session {
             None => self.fetch_pages(step, &text, None),
         };
         let mut lines = lines.map_err(|error| format!("{}\n{error}", step.request()))?;
-        if step.warnings {
+        if step.compare_warnings {
             lines.extend(self.warnings.iter().map(|warning| format!("warning {warning}")));
         }
         let normalize = |line: &String| {
@@ -89,14 +89,14 @@ impl Session {
             Response::Error(error) => return Ok(error_lines(&error)),
             other => return Err(format!("unexpected response to PREPARE: {other:?}").into()),
         };
-        let markers = header(&prepared.bindings);
+        let markers = format_header(&prepared.bindings);
         let values = match value::bind(literals, &prepared.bindings) {
             Ok(values) => values,
             Err(error) => return Ok(vec![format!("error ClientBind -- {error} ({markers})")]),
         };
         let mut outcome =
             Outcome(self.fetch_pages(step, text, Some((&prepared, values.values())))?);
-        if step.header && outcome.error_class().is_none() {
+        if step.compare_header && outcome.error_class().is_none() {
             outcome.0.insert(0, format!("markers {markers}; key {:?}", prepared.key_indexes));
         }
         Ok(outcome.0)
@@ -159,13 +159,13 @@ fn result_lines(step: &Step, columns: &[ColumnSpec], mut rows: Vec<String>) -> V
     } else if step.unordered {
         rows.sort();
     }
-    if step.header {
-        rows.insert(0, header(columns));
+    if step.compare_header {
+        rows.insert(0, format_header(columns));
     }
     rows
 }
 
-fn header(columns: &[ColumnSpec]) -> String {
+fn format_header(columns: &[ColumnSpec]) -> String {
     let columns = columns.iter().map(|column| format!("{}: {}", column.name, column.ty));
     columns.collect::<Vec<_>>().join(" | ")
 }

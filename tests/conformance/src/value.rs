@@ -2,7 +2,7 @@
 
 use cql_lite::ast::{InsertSource, Statement, Term};
 use cql_lite::types::CqlType;
-use cql_lite::types::frames::{self, put_framed, put_vector_element};
+use cql_lite::types::serialization::{self, put_length_prefixed, put_vector_element};
 use cql_lite::types::text::{self, encode_constant, hex, to_literal};
 use cql_lite::wire::{BoundValue, ColumnSpec, ValuesBuilder};
 
@@ -33,11 +33,11 @@ fn parse_terms(literals: &str) -> Result<Vec<Term>> {
     if literals.is_empty() {
         return Ok(Vec::new());
     }
-    let mut parts: Vec<String> = literals.split('\'').map(str::to_owned).collect();
-    for unquoted in parts.iter_mut().step_by(2) {
+    let mut segments: Vec<String> = literals.split('\'').map(str::to_owned).collect();
+    for unquoted in segments.iter_mut().step_by(2) {
         *unquoted = unquoted.replace("UNSET", "?");
     }
-    let statement = format!("INSERT INTO t (c) VALUES ({})", parts.join("'"));
+    let statement = format!("INSERT INTO t (c) VALUES ({})", segments.join("'"));
     if let Statement::Insert(insert) = cql_lite::parser::parse(&statement)?
         && let InsertSource::Values { values, .. } = insert.source
     {
@@ -48,7 +48,7 @@ fn parse_terms(literals: &str) -> Result<Vec<Term>> {
 
 fn serialize(term: &Term, ty: &CqlType) -> Result<Option<Vec<u8>>> {
     let mut out = Vec::new();
-    let parts: Vec<(Option<&Term>, &CqlType)> = match (term, ty.unfrozen()) {
+    let components: Vec<(Option<&Term>, &CqlType)> = match (term, ty.unfrozen()) {
         (Term::Null(_), _) => return Ok(None),
         (Term::Literal(literal), ty) => {
             return Ok(Some(encode_constant(literal.kind, &literal.text, ty)?));
@@ -79,9 +79,9 @@ fn serialize(term: &Term, ty: &CqlType) -> Result<Option<Vec<u8>>> {
         }
         _ => return Err(format!("cannot bind {term} as {ty}").into()),
     };
-    for (part, ty) in parts {
-        let bytes = part.map(|part| serialize(part, ty)).transpose()?.flatten();
-        put_framed(&mut out, bytes.as_deref());
+    for (component, ty) in components {
+        let bytes = component.map(|component| serialize(component, ty)).transpose()?.flatten();
+        put_length_prefixed(&mut out, bytes.as_deref());
     }
     Ok(Some(out))
 }
@@ -89,46 +89,47 @@ fn serialize(term: &Term, ty: &CqlType) -> Result<Option<Vec<u8>>> {
 /// Formats a value as a literal, or as hexadecimal if it is empty or malformed.
 pub(crate) fn display(ty: &CqlType, value: Option<&[u8]>) -> String {
     let Some(bytes) = value else { return "null".to_owned() };
-    literal(ty, bytes).unwrap_or_else(|_| format!("0x{}", hex(bytes)))
+    format_literal(ty, bytes).unwrap_or_else(|_| format!("0x{}", hex(bytes)))
 }
 
-fn literal(ty: &CqlType, bytes: &[u8]) -> Result<String> {
-    let (open, parts, close): (_, Vec<String>, _) = match ty.unfrozen() {
+fn format_literal(ty: &CqlType, bytes: &[u8]) -> Result<String> {
+    let (open, items, close): (_, Vec<String>, _) = match ty.unfrozen() {
         CqlType::Ascii | CqlType::Text => return Ok(to_literal(ty, Some(bytes))?),
         _ if bytes.is_empty() => return Ok("0x".to_owned()),
         CqlType::List(element) | CqlType::Set(element) => {
-            let elements = frames::nullable_list_elements(bytes)?.into_iter();
-            let parts = elements.map(|value| display(element, value)).collect();
-            if let CqlType::Set(_) = ty.unfrozen() { ('{', parts, '}') } else { ('[', parts, ']') }
+            let elements = serialization::nullable_list_elements(bytes)?.into_iter();
+            let items = elements.map(|value| display(element, value)).collect();
+            if let CqlType::Set(_) = ty.unfrozen() { ('{', items, '}') } else { ('[', items, ']') }
         }
         CqlType::Vector(element, dimension) => {
-            let elements = frames::vector_elements(bytes, element, *dimension)?.into_iter();
+            let elements = serialization::vector_elements(bytes, element, *dimension)?.into_iter();
             ('[', elements.map(|value| display(element, Some(value))).collect(), ']')
         }
         CqlType::Map(key, value) => {
             let entry = |(k, v)| format!("{}: {}", display(key, Some(k)), display(value, Some(v)));
-            ('{', frames::map_entries(bytes)?.into_iter().map(entry).collect(), '}')
+            ('{', serialization::map_entries(bytes)?.into_iter().map(entry).collect(), '}')
         }
         CqlType::Tuple(types) => {
-            let components = types.iter().zip(frames::tuple_components(bytes, types.len())?);
+            let components = types.iter().zip(serialization::tuple_components(bytes, types.len())?);
             ('(', components.map(|(ty, value)| display(ty, value)).collect(), ')')
         }
         CqlType::Udt(udt) => {
-            let fields = udt.fields.iter().zip(frames::udt_fields(bytes, udt)?);
+            let fields = udt.fields.iter().zip(serialization::udt_fields(bytes, udt)?);
             let fields = fields.map(|((name, ty), v)| format!("{name}: {}", display(ty, v)));
             ('{', fields.collect(), '}')
         }
         CqlType::Blob => return Ok(format!("0x{}", hex(bytes))),
         CqlType::Custom(class) if class.ends_with(".LegacyTimeUUIDType") => {
-            return scalar(&CqlType::Timeuuid, bytes);
+            return format_scalar(&CqlType::Timeuuid, bytes);
         }
-        ty => return scalar(ty, bytes),
+        ty => return format_scalar(ty, bytes),
     };
-    Ok(format!("{open}{}{close}", parts.join(", ")))
+    Ok(format!("{open}{}{close}", items.join(", ")))
 }
 
-/// Appends the bytes unless the literal determines them, so that formatting hides no difference.
-fn scalar(ty: &CqlType, bytes: &[u8]) -> Result<String> {
+/// Formats a scalar as a literal. Appends the bytes in hexadecimal if the literal does not parse
+/// back to them, so that formatting hides no difference.
+fn format_scalar(ty: &CqlType, bytes: &[u8]) -> Result<String> {
     let literal = to_literal(ty, Some(bytes))?;
     let parsed = text::parse(ty, literal.trim_matches('\''));
     // The sign and payload of a NaN depend on the processor.

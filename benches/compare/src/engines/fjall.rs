@@ -88,9 +88,9 @@ impl Engine for Fjall {
     }
 
     fn slice(&self, from: &Key, rows_max: usize) -> Result<usize> {
-        let mut last = [0xFF; 16];
-        last[..from.partition_bytes].copy_from_slice(from.parts().0);
-        let range = (Bound::Included(from.bytes), Bound::Included(last));
+        let mut end_key = [0xFF; 16];
+        end_key[..from.partition_bytes].copy_from_slice(from.split().0);
+        let range = (Bound::Included(from.bytes), Bound::Included(end_key));
         Ok(self.count(self.pairs.range(range), rows_max)?.0)
     }
 
@@ -98,7 +98,7 @@ impl Engine for Fjall {
         Ok(self.count(self.pairs.iter(), usize::MAX)?.0 as u64)
     }
 
-    fn settle(&self) -> Result<()> {
+    fn flush_and_wait_idle(&self) -> Result<()> {
         self.pairs.rotate_memtable_and_wait()?;
         // Fjall does not report pending compactions, so wait until it stays idle for 50 ms.
         let mut idle_polls = 0;
@@ -111,8 +111,8 @@ impl Engine for Fjall {
     }
 
     fn compact(&self) -> Result<()> {
-        self.settle()?;
+        self.flush_and_wait_idle()?;
         self.pairs.major_compact()?;
-        self.settle()
+        self.flush_and_wait_idle()
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::disk::RealDisk;
-use helenus_platform::fork::Threads;
+use helenus_platform::fork_join::ThreadExecutor;
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::block_on;
 use helenus_platform::signal::Signal;
@@ -35,7 +35,7 @@ const STEP_UNITS: u64 = 1_000;
 /// Maximum time between polls for background work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Descriptor byte of an 8-byte clustering column in an encoded position.
-const PRESENT: u8 = 0x30;
+const CLUSTERING_DESCRIPTOR: u8 = 0x30;
 
 pub struct Helenus {
     engine: helenus_storage::Engine,
@@ -55,7 +55,7 @@ impl Helenus {
             memtable_bytes_max: settings.memtable_bytes,
             memtable_total_bytes_max: 4 * settings.memtable_bytes,
             block_cache_bytes: settings.cache_bytes,
-            fork: Arc::new(Threads),
+            executor: Arc::new(ThreadExecutor),
             ..Options::new(&settings.dir)
         };
         let clock = Arc::new(RealClock::new());
@@ -66,22 +66,22 @@ impl Helenus {
         if durability == Durability::Written {
             kinds.push(JobKind::LogSync);
         }
-        let work = |kind| {
+        let spawn_worker = |kind| {
             let (engine, clock) = (engine.clone(), clock.clone());
             thread::spawn(move || run_jobs(&engine, kind, &clock))
         };
-        let workers = kinds.into_iter().map(work).collect();
+        let workers = kinds.into_iter().map(spawn_worker).collect();
         Ok(Helenus { engine, clock, shape, durability, workers })
     }
 
     fn write(&self, mutation: &[u8]) -> Result<()> {
         let engine = &self.engine;
         let position = loop {
-            let written = match self.durability {
+            let outcome = match self.durability {
                 Durability::Written => engine.write_deferred(&[mutation])?,
                 Durability::Synced => engine.write(&[mutation])?,
             };
-            match written {
+            match outcome {
                 WriteOutcome::Done { position, .. } => break position,
                 WriteOutcome::Full => thread::sleep(Duration::from_micros(500)),
             }
@@ -89,20 +89,20 @@ impl Helenus {
         if self.durability == Durability::Written {
             engine.submit_deferred_writes(position);
         }
-        self.wait_for(position)
+        self.wait_until_acknowledged(position)
     }
 
-    fn wait_for(&self, position: LogPosition) -> Result<()> {
+    fn wait_until_acknowledged(&self, position: LogPosition) -> Result<()> {
         let signal = self.engine.watermark_signal();
         loop {
-            let epoch = signal.epoch();
+            let version = signal.version();
             if self.engine.acknowledged_position() >= position {
                 return Ok(());
             }
             if let Some(error) = self.engine.failure() {
                 return Err(error.to_string().into());
             }
-            block_on(signal.wait_past(epoch));
+            block_on(signal.changed_since(version));
         }
     }
 
@@ -115,10 +115,10 @@ impl Helenus {
         let now = self.clock.wall_micros() / 1_000_000;
         let command =
             ReadCommand { slices: vec![slice], ..ReadCommand::new(TABLE, partitions, now) };
-        let mut count = CountingSink { rows_max, rows: 0, bytes: 0 };
+        let mut sink = CountingSink { rows_max, rows: 0, bytes: 0 };
         let mut cursor = Cursor::new(&command);
-        match self.engine.read_blocking(&command, &mut cursor, &mut count)? {
-            ReadStatus::Done | ReadStatus::Stopped => Ok(count),
+        match self.engine.read_blocking(&command, &mut cursor, &mut sink)? {
+            ReadStatus::Done | ReadStatus::Stopped => Ok(sink),
             other => Err(format!("a read ended with {other:?}").into()),
         }
     }
@@ -128,14 +128,18 @@ impl Helenus {
 fn run_jobs(engine: &helenus_storage::Engine, kind: JobKind, clock: &RealClock) {
     let signal = engine.work_signal(kind);
     while !is_closed(engine) {
-        let mut epoch = signal.epoch();
+        let mut version = signal.version();
         if let Some(mut job) = engine.next_job(kind) {
             loop {
-                epoch = signal.epoch();
+                version = signal.version();
                 match job.step(&mut Budget::new(STEP_UNITS)) {
                     Ok(JobStep::Again) => {}
-                    Ok(JobStep::WaitUntil(at)) => {
-                        wait(signal, epoch, at.saturating_sub(clock.monotonic()));
+                    Ok(JobStep::WaitUntil(deadline)) => {
+                        wait_for_signal(
+                            signal,
+                            version,
+                            deadline.saturating_sub(clock.monotonic()),
+                        );
                     }
                     Ok(JobStep::Done) => break,
                     Err(error) => {
@@ -150,7 +154,7 @@ fn run_jobs(engine: &helenus_storage::Engine, kind: JobKind, clock: &RealClock) 
             }
         }
         // Use a timeout: some work becomes due without a signal.
-        wait(signal, epoch, POLL_INTERVAL);
+        wait_for_signal(signal, version, POLL_INTERVAL);
     }
 }
 
@@ -162,10 +166,10 @@ impl Wake for Unpark {
     }
 }
 
-/// Waits until `timeout` elapses or `signal` advances past `epoch`. May return early.
-fn wait(signal: &Signal, epoch: u64, timeout: Duration) {
+/// Waits until `timeout` elapses or `signal` changes from `version`. May return early.
+fn wait_for_signal(signal: &Signal, version: u64, timeout: Duration) {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let notified = pin!(signal.wait_past(epoch));
+    let notified = pin!(signal.changed_since(version));
     if notified.poll(&mut Context::from_waker(&waker)).is_pending() {
         thread::park_timeout(timeout);
     }
@@ -206,7 +210,7 @@ impl Sink for CountingSink {
 fn row_position(clustering: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(10);
     if !clustering.is_empty() {
-        encoded.push(PRESENT);
+        encoded.push(CLUSTERING_DESCRIPTOR);
         encoded.extend_from_slice(clustering);
     }
     encoded.push(position::ROW);
@@ -237,31 +241,32 @@ impl Engine for Helenus {
     }
 
     fn get(&self, key: &Key) -> Result<usize> {
-        let (partition, clustering) = key.parts();
+        let (partition, clustering) = key.split();
         if clustering.is_empty() {
-            let partition = Partitions::One(partition_key(partition));
+            let partition = Partitions::Single(partition_key(partition));
             return Ok(self.read(partition, PositionRange::full(), 1)?.bytes);
         }
         let start = row_position(clustering);
         let mut end = start.clone();
         end.push(0);
         let range = PositionRange::new(Slice::from(start), Slice::from(end));
-        Ok(self.read(Partitions::One(partition_key(partition)), range, 1)?.bytes)
+        Ok(self.read(Partitions::Single(partition_key(partition)), range, 1)?.bytes)
     }
 
     fn slice(&self, from: &Key, rows_max: usize) -> Result<usize> {
-        let (partition, clustering) = from.parts();
+        let (partition, clustering) = from.split();
         let range =
             PositionRange { start: Slice::from(row_position(clustering)), ..PositionRange::full() };
-        Ok(self.read(Partitions::One(partition_key(partition)), range, rows_max)?.rows)
+        Ok(self.read(Partitions::Single(partition_key(partition)), range, rows_max)?.rows)
     }
 
     fn scan(&self) -> Result<u64> {
-        let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-        Ok(self.read(all, PositionRange::full(), usize::MAX)?.rows as u64)
+        let all_partitions =
+            Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+        Ok(self.read(all_partitions, PositionRange::full(), usize::MAX)?.rows as u64)
     }
 
-    fn settle(&self) -> Result<()> {
+    fn flush_and_wait_idle(&self) -> Result<()> {
         let position = self.engine.flush(None)?;
         let is_busy = || {
             let stats = self.engine.table_stats(TABLE).unwrap_or_default();
@@ -274,15 +279,15 @@ impl Engine for Helenus {
     }
 
     fn compact(&self) -> Result<()> {
-        self.settle()?;
+        self.flush_and_wait_idle()?;
         self.engine.compact(TABLE)?;
-        self.settle()
+        self.flush_and_wait_idle()
     }
 }
 
 impl Helenus {
     fn write_row(&self, key: &Key, row: &[u8]) -> Result<()> {
-        let (partition, clustering) = key.parts();
+        let (partition, clustering) = key.split();
         let partition = PartitionKeyRef { token: murmur3_token(partition), key: partition };
         let mut mutation = MutationBuilder::new(KEYSPACE, partition);
         mutation.table(TABLE).row(&row_position(clustering), row);

@@ -37,7 +37,7 @@ pub trait Engine: Sync {
     /// Scans all rows and returns the row count.
     fn scan(&self) -> Result<u64>;
     /// Flushes memtables and waits until no compaction is pending.
-    fn settle(&self) -> Result<()>;
+    fn flush_and_wait_idle(&self) -> Result<()>;
     /// Runs a major compaction.
     fn compact(&self) -> Result<()>;
 }

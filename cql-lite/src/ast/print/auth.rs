@@ -2,9 +2,9 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::table::with_clause;
-use super::term::enclosed;
-use super::{separated, separated_by, string, write_if};
+use super::table::write_with_clause;
+use super::term::write_enclosed;
+use super::{write_if, write_separated, write_separated_by, write_string_literal};
 use crate::ast::{
     AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, DropIdentity, DropRole,
     ListPermissions, ListRoles, Permission, PermissionGrant, Permissions, Resource, RoleGrant,
@@ -16,7 +16,7 @@ impl Display for CreateRole {
         f.write_str("CREATE ROLE ")?;
         write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         self.name.fmt(f)?;
-        with_clause(f, &self.options)
+        write_with_clause(f, &self.options)
     }
 }
 
@@ -25,7 +25,7 @@ impl Display for AlterRole {
         f.write_str("ALTER ROLE ")?;
         write_if(f, self.if_exists, "IF EXISTS ")?;
         self.name.fmt(f)?;
-        with_clause(f, &self.options)
+        write_with_clause(f, &self.options)
     }
 }
 
@@ -41,11 +41,11 @@ impl Display for RoleOption {
         match self {
             RoleOption::Password(password) => {
                 f.write_str("PASSWORD = ")?;
-                string(f, password)
+                write_string_literal(f, password)
             }
             RoleOption::HashedPassword(password) => {
                 f.write_str("HASHED PASSWORD = ")?;
-                string(f, password)
+                write_string_literal(f, password)
             }
             RoleOption::Options(options) => write!(f, "OPTIONS = {options}"),
             RoleOption::Superuser(superuser) => write!(f, "SUPERUSER = {superuser}"),
@@ -62,7 +62,7 @@ impl Display for RoleOption {
 
 fn write_name_set(f: &mut Formatter<'_>, prefix: &str, names: &[String]) -> Result {
     write!(f, "{prefix} {{")?;
-    separated_by(f, names, ", ", |f, name| string(f, name))?;
+    write_separated_by(f, names, ", ", |f, name| write_string_literal(f, name))?;
     f.write_str("}")
 }
 
@@ -71,7 +71,7 @@ impl Display for CreateUser {
         f.write_str("CREATE USER ")?;
         write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         self.name.fmt(f)?;
-        user_options(f, self.password.as_ref(), self.superuser)
+        write_user_options(f, self.password.as_ref(), self.superuser)
     }
 }
 
@@ -80,11 +80,11 @@ impl Display for AlterUser {
         f.write_str("ALTER USER ")?;
         write_if(f, self.if_exists, "IF EXISTS ")?;
         self.name.fmt(f)?;
-        user_options(f, self.password.as_ref(), self.superuser)
+        write_user_options(f, self.password.as_ref(), self.superuser)
     }
 }
 
-fn user_options(
+fn write_user_options(
     f: &mut Formatter<'_>,
     password: Option<&UserPassword>,
     superuser: Option<bool>,
@@ -95,7 +95,7 @@ fn user_options(
             UserPassword::Hashed(text) => ("HASHED PASSWORD", text),
         };
         write!(f, " WITH {word} ")?;
-        string(f, text)?;
+        write_string_literal(f, text)?;
     }
     f.write_str(match superuser {
         None => "",
@@ -121,7 +121,7 @@ impl Display for DropIdentity {
 }
 
 /// Writes `<verb> role <preposition> role`.
-pub(super) fn role_grant(
+pub(super) fn write_role_grant(
     f: &mut Formatter<'_>,
     verb: &str,
     preposition: &str,
@@ -131,7 +131,7 @@ pub(super) fn role_grant(
 }
 
 /// Writes `<verb> permissions ON resource <preposition> role`.
-pub(super) fn permission_grant(
+pub(super) fn write_permission_grant(
     f: &mut Formatter<'_>,
     verb: &str,
     preposition: &str,
@@ -145,7 +145,7 @@ impl Display for Permissions {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
             Permissions::All => f.write_str("ALL PERMISSIONS"),
-            Permissions::List(list) => separated(f, list, ", "),
+            Permissions::List(list) => write_separated(f, list, ", "),
         }
     }
 }
@@ -171,16 +171,16 @@ impl Display for Resource {
             }
             Resource::Function { name, arguments } => {
                 write!(f, "FUNCTION {name}")?;
-                enclosed(f, "(", arguments, ")")
+                write_enclosed(f, "(", arguments, ")")
             }
             Resource::AllMbeans => f.write_str("ALL MBEANS"),
             Resource::Mbean(name) => {
                 f.write_str("MBEAN ")?;
-                string(f, name)
+                write_string_literal(f, name)
             }
             Resource::Mbeans(pattern) => {
                 f.write_str("MBEANS ")?;
-                string(f, pattern)
+                write_string_literal(f, pattern)
             }
         }
     }

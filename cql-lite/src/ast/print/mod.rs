@@ -15,12 +15,12 @@ use std::fmt::{Display, Formatter, Result, Write};
 use super::{Identifier, QualifiedName, Quoting, RoleName, Statement, TypeKind, TypeName};
 
 /// Writes a list with `separator` between its elements.
-fn separated<T: Display>(f: &mut Formatter<'_>, list: &[T], separator: &str) -> Result {
-    separated_by(f, list, separator, |f, element| element.fmt(f))
+fn write_separated<T: Display>(f: &mut Formatter<'_>, list: &[T], separator: &str) -> Result {
+    write_separated_by(f, list, separator, |f, element| element.fmt(f))
 }
 
-/// Like [`separated`], but writes each element with `write`.
-fn separated_by<T>(
+/// Like [`write_separated`], but writes each element with `write`.
+fn write_separated_by<T>(
     f: &mut Formatter<'_>,
     list: &[T],
     separator: &str,
@@ -41,7 +41,7 @@ fn write_if(f: &mut Formatter<'_>, condition: bool, text: &str) -> Result {
 }
 
 /// Writes `text` in quotes, doubling any embedded quotes.
-fn quoted(f: &mut Formatter<'_>, text: &str, quote: char) -> Result {
+fn write_quoted(f: &mut Formatter<'_>, text: &str, quote: char) -> Result {
     f.write_char(quote)?;
     for (index, part) in text.split(quote).enumerate() {
         if index > 0 {
@@ -54,13 +54,13 @@ fn quoted(f: &mut Formatter<'_>, text: &str, quote: char) -> Result {
 }
 
 /// Writes a string literal.
-fn string(f: &mut Formatter<'_>, text: &str) -> Result {
-    quoted(f, text, '\'')
+fn write_string_literal(f: &mut Formatter<'_>, text: &str) -> Result {
+    write_quoted(f, text, '\'')
 }
 
 impl Display for Identifier {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        if self.quoted { quoted(f, &self.name, '"') } else { f.write_str(&self.name) }
+        if self.quoted { write_quoted(f, &self.name, '"') } else { f.write_str(&self.name) }
     }
 }
 
@@ -77,8 +77,8 @@ impl Display for RoleName {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self.quoting {
             Quoting::Bare => f.write_str(&self.name),
-            Quoting::Identifier => quoted(f, &self.name, '"'),
-            Quoting::String => string(f, &self.name),
+            Quoting::Identifier => write_quoted(f, &self.name, '"'),
+            Quoting::String => write_string_literal(f, &self.name),
         }
     }
 }
@@ -92,14 +92,14 @@ impl Display for TypeName {
             TypeKind::Map(key, value) => write!(f, "map<{key}, {value}>"),
             TypeKind::Tuple(components) => {
                 f.write_str("tuple<")?;
-                separated(f, components, ", ")?;
+                write_separated(f, components, ", ")?;
                 f.write_str(">")
             }
             TypeKind::Vector(element, dimension) => write!(f, "vector<{element}, {dimension}>"),
             TypeKind::Frozen(inner) => write!(f, "frozen<{inner}>"),
             TypeKind::User { keyspace: Some(keyspace), name } => write!(f, "{keyspace}.{name}"),
             TypeKind::User { keyspace: None, name } => name.fmt(f),
-            TypeKind::Custom(class) => string(f, class),
+            TypeKind::Custom(class) => write_string_literal(f, class),
         }
     }
 }
@@ -131,9 +131,9 @@ impl Display for Statement {
             Statement::CreateTrigger(create) => create.fmt(f),
             Statement::DropTrigger(drop) => drop.fmt(f),
             Statement::CreateFunction(create) => create.fmt(f),
-            Statement::DropFunction(drop) => schema::drop_routine(f, "FUNCTION", drop),
+            Statement::DropFunction(drop) => schema::write_drop_routine(f, "FUNCTION", drop),
             Statement::CreateAggregate(create) => create.fmt(f),
-            Statement::DropAggregate(drop) => schema::drop_routine(f, "AGGREGATE", drop),
+            Statement::DropAggregate(drop) => schema::write_drop_routine(f, "AGGREGATE", drop),
             Statement::CreateRole(create) => create.fmt(f),
             Statement::AlterRole(alter) => alter.fmt(f),
             Statement::DropRole(drop) => auth::write_drop(f, "ROLE", drop),
@@ -142,10 +142,10 @@ impl Display for Statement {
             Statement::DropUser(drop) => auth::write_drop(f, "USER", drop),
             Statement::AddIdentity(add) => add.fmt(f),
             Statement::DropIdentity(drop) => drop.fmt(f),
-            Statement::GrantRole(grant) => auth::role_grant(f, "GRANT", "TO", grant),
-            Statement::RevokeRole(grant) => auth::role_grant(f, "REVOKE", "FROM", grant),
-            Statement::Grant(grant) => auth::permission_grant(f, "GRANT", "TO", grant),
-            Statement::Revoke(grant) => auth::permission_grant(f, "REVOKE", "FROM", grant),
+            Statement::GrantRole(grant) => auth::write_role_grant(f, "GRANT", "TO", grant),
+            Statement::RevokeRole(grant) => auth::write_role_grant(f, "REVOKE", "FROM", grant),
+            Statement::Grant(grant) => auth::write_permission_grant(f, "GRANT", "TO", grant),
+            Statement::Revoke(grant) => auth::write_permission_grant(f, "REVOKE", "FROM", grant),
             Statement::ListPermissions(list) => list.fmt(f),
             Statement::ListRoles(list) => list.fmt(f),
             Statement::ListUsers => f.write_str("LIST USERS"),

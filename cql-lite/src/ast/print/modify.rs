@@ -2,8 +2,8 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::term::{enclosed, where_clause};
-use super::{separated, write_if};
+use super::term::{write_enclosed, write_where_clause};
+use super::{write_if, write_separated};
 use crate::ast::{
     Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind, Delete, DeleteTarget,
     IfClause, Insert, InsertSource, JsonDefault, JsonValue, Modification, Update,
@@ -15,7 +15,7 @@ impl Display for Attributes {
             return Ok(());
         }
         f.write_str(" USING ")?;
-        separated(f, &self.list, " AND ")
+        write_separated(f, &self.list, " AND ")
     }
 }
 
@@ -40,8 +40,8 @@ impl Display for InsertSource {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
             InsertSource::Values { columns, values } => {
-                enclosed(f, "(", columns, ") VALUES ")?;
-                enclosed(f, "(", values, ")")
+                write_enclosed(f, "(", columns, ") VALUES ")?;
+                write_enclosed(f, "(", values, ")")
             }
             InsertSource::Json { value, default } => {
                 write!(f, "JSON {value}")?;
@@ -63,9 +63,9 @@ impl Display for JsonValue {
 impl Display for Update {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write!(f, "UPDATE {}{} SET ", self.table, self.attributes)?;
-        separated(f, &self.assignments, ", ")?;
-        where_clause(f, &self.relations)?;
-        condition(f, self.condition.as_ref())
+        write_separated(f, &self.assignments, ", ")?;
+        write_where_clause(f, &self.relations)?;
+        write_if_clause(f, self.condition.as_ref())
     }
 }
 
@@ -90,11 +90,11 @@ impl Display for Assignment {
 impl Display for Delete {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("DELETE ")?;
-        separated(f, &self.targets, ", ")?;
+        write_separated(f, &self.targets, ", ")?;
         write_if(f, !self.targets.is_empty(), " ")?;
         write!(f, "FROM {}{}", self.table, self.attributes)?;
-        where_clause(f, &self.relations)?;
-        condition(f, self.condition.as_ref())
+        write_where_clause(f, &self.relations)?;
+        write_if_clause(f, self.condition.as_ref())
     }
 }
 
@@ -133,9 +133,9 @@ impl Display for Modification {
     }
 }
 
-fn condition(f: &mut Formatter<'_>, condition: Option<&IfClause>) -> Result {
-    match condition {
-        Some(condition) => write!(f, " {condition}"),
+fn write_if_clause(f: &mut Formatter<'_>, write_if_clause: Option<&IfClause>) -> Result {
+    match write_if_clause {
+        Some(write_if_clause) => write!(f, " {write_if_clause}"),
         None => Ok(()),
     }
 }

@@ -2,9 +2,9 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::table::with_clause;
-use super::term::enclosed;
-use super::{separated_by, string, write_if};
+use super::table::write_with_clause;
+use super::term::write_enclosed;
+use super::{write_if, write_separated_by, write_string_literal};
 use crate::ast::{
     AlterKeyspace, AlterType, CreateAggregate, CreateFunction, CreateIndex, CreateKeyspace,
     CreateTrigger, CreateType, Drop, DropFunction, DropKeyspace, DropTrigger, IndexTarget,
@@ -19,7 +19,7 @@ impl Display for CreateKeyspace {
         f.write_str("CREATE KEYSPACE ")?;
         write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         self.keyspace.fmt(f)?;
-        with_clause(f, &self.properties)
+        write_with_clause(f, &self.properties)
     }
 }
 
@@ -28,7 +28,7 @@ impl Display for AlterKeyspace {
         f.write_str("ALTER KEYSPACE ")?;
         write_if(f, self.if_exists, IF_EXISTS)?;
         self.keyspace.fmt(f)?;
-        with_clause(f, &self.properties)
+        write_with_clause(f, &self.properties)
     }
 }
 
@@ -48,7 +48,7 @@ pub(super) fn write_drop(f: &mut Formatter<'_>, object_type: &str, drop: &Drop) 
 }
 
 /// Writes `DROP <object_type> [IF EXISTS] name[(types)]`.
-pub(super) fn drop_routine(
+pub(super) fn write_drop_routine(
     f: &mut Formatter<'_>,
     object_type: &str,
     drop: &DropFunction,
@@ -57,7 +57,7 @@ pub(super) fn drop_routine(
     write_if(f, drop.if_exists, IF_EXISTS)?;
     drop.name.fmt(f)?;
     match &drop.arguments {
-        Some(arguments) => enclosed(f, "(", arguments, ")"),
+        Some(arguments) => write_enclosed(f, "(", arguments, ")"),
         None => Ok(()),
     }
 }
@@ -67,7 +67,7 @@ impl Display for CreateType {
         f.write_str("CREATE TYPE ")?;
         write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         write!(f, "{} (", self.name)?;
-        separated_by(f, &self.fields, ", ", |f, (name, kind)| write!(f, "{name} {kind}"))?;
+        write_separated_by(f, &self.fields, ", ", |f, (name, kind)| write!(f, "{name} {kind}"))?;
         f.write_str(")")
     }
 }
@@ -94,7 +94,7 @@ impl Display for TypeAlteration {
             TypeAlteration::Rename { if_exists, renames } => {
                 f.write_str("RENAME ")?;
                 write_if(f, *if_exists, IF_EXISTS)?;
-                separated_by(f, renames, " AND ", |f, (from, to)| write!(f, "{from} TO {to}"))
+                write_separated_by(f, renames, " AND ", |f, (from, to)| write!(f, "{from} TO {to}"))
             }
         }
     }
@@ -108,12 +108,12 @@ impl Display for CreateIndex {
             write!(f, "{name} ")?;
         }
         write!(f, "ON {} ", self.table)?;
-        enclosed(f, "(", &self.targets, ")")?;
+        write_enclosed(f, "(", &self.targets, ")")?;
         if let Some(class) = &self.class {
             f.write_str(" USING ")?;
-            string(f, class)?;
+            write_string_literal(f, class)?;
         }
-        with_clause(f, &self.properties)
+        write_with_clause(f, &self.properties)
     }
 }
 
@@ -135,7 +135,7 @@ impl Display for CreateTrigger {
         f.write_str("CREATE TRIGGER ")?;
         write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         write!(f, "{} ON {} USING ", self.name, self.table)?;
-        string(f, &self.class)
+        write_string_literal(f, &self.class)
     }
 }
 
@@ -154,12 +154,12 @@ impl Display for CreateFunction {
         f.write_str("FUNCTION ")?;
         write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         write!(f, "{}(", self.name)?;
-        separated_by(f, &self.arguments, ", ", |f, (name, kind)| write!(f, "{name} {kind}"))?;
+        write_separated_by(f, &self.arguments, ", ", |f, (name, kind)| write!(f, "{name} {kind}"))?;
         f.write_str(if self.called_on_null { ") CALLED" } else { ") RETURNS NULL" })?;
         let (returns, language) = (&self.returns, &self.language);
         write!(f, " ON NULL INPUT RETURNS {returns} LANGUAGE {language} AS ")?;
         if self.body.contains("$$") || self.body.ends_with('$') {
-            return string(f, &self.body);
+            return write_string_literal(f, &self.body);
         }
         write!(f, "$${}$$", self.body)
     }
@@ -172,7 +172,7 @@ impl Display for CreateAggregate {
         f.write_str("AGGREGATE ")?;
         write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
         self.name.fmt(f)?;
-        enclosed(f, "(", &self.arguments, ")")?;
+        write_enclosed(f, "(", &self.arguments, ")")?;
         write!(f, " SFUNC {} STYPE {}", self.state_function, self.state_type)?;
         if let Some(function) = &self.final_function {
             write!(f, " FINALFUNC {function}")?;

@@ -2,8 +2,8 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::term::{enclosed, entries, where_clause};
-use super::{separated, write_if};
+use super::term::{write_enclosed, write_entries, write_where_clause};
+use super::{write_if, write_separated};
 use crate::ast::{
     AliasedSelector, CellInfo, Describe, DescribeTarget, Direction, Ordering, PathStep, Select,
     Selection, Selector,
@@ -15,14 +15,14 @@ impl Display for Select {
         write_if(f, self.json, "JSON ")?;
         write_if(f, self.distinct, "DISTINCT ")?;
         write!(f, "{} FROM {}", self.selection, self.table)?;
-        where_clause(f, &self.relations)?;
+        write_where_clause(f, &self.relations)?;
         if !self.group_by.is_empty() {
             f.write_str(" GROUP BY ")?;
-            separated(f, &self.group_by, ", ")?;
+            write_separated(f, &self.group_by, ", ")?;
         }
         if !self.order_by.is_empty() {
             f.write_str(" ORDER BY ")?;
-            separated(f, &self.order_by, ", ")?;
+            write_separated(f, &self.order_by, ", ")?;
         }
         if let Some(limit) = &self.per_partition_limit {
             write!(f, " PER PARTITION LIMIT {limit}")?;
@@ -38,7 +38,7 @@ impl Display for Selection {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
             Selection::All => f.write_str("*"),
-            Selection::List(list) => separated(f, list, ", "),
+            Selection::List(list) => write_separated(f, list, ", "),
         }
     }
 }
@@ -65,17 +65,17 @@ impl Display for Selector {
             }
             Selector::Function(call) => {
                 call.name.fmt(f)?;
-                enclosed(f, "(", &call.arguments, ")")
+                write_enclosed(f, "(", &call.arguments, ")")
             }
             Selector::TypeHint(hint) => write!(f, "({}){}", hint.type_name, hint.selector),
-            Selector::Parenthesized(sequence) => enclosed(f, "(", &sequence.elements, ")"),
-            Selector::List(sequence) => enclosed(f, "[", &sequence.elements, "]"),
-            Selector::Set(sequence) => enclosed(f, "{", &sequence.elements, "}"),
-            Selector::MapOrUdt(map) => entries(f, &map.entries),
+            Selector::Parenthesized(sequence) => write_enclosed(f, "(", &sequence.elements, ")"),
+            Selector::List(sequence) => write_enclosed(f, "[", &sequence.elements, "]"),
+            Selector::Set(sequence) => write_enclosed(f, "{", &sequence.elements, "}"),
+            Selector::MapOrUdt(map) => write_entries(f, &map.entries),
             Selector::Path(path) => {
                 path.base.fmt(f)?;
                 write_if(f, ends_with_constant(&path.base), " ")?;
-                separated(f, &path.steps, "")
+                write_separated(f, &path.steps, "")
             }
             Selector::Arithmetic(arithmetic) => arithmetic.fmt(f),
             Selector::Negate(negate) => write!(f, "- {}", negate.operand),
@@ -95,7 +95,7 @@ fn ends_with_constant(selector: &Selector) -> bool {
 impl Display for CellInfo {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write!(f, "{}({}", self.kind.name(), self.column)?;
-        separated(f, &self.path, "")?;
+        write_separated(f, &self.path, "")?;
         f.write_str(")")
     }
 }

@@ -2,8 +2,8 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::term::{enclosed, entries, where_clause};
-use super::{separated, separated_by, write_if};
+use super::term::{write_enclosed, write_entries, write_where_clause};
+use super::{write_if, write_separated, write_separated_by};
 use crate::ast::{
     AlterTable, AlterView, ColumnDefinition, ColumnMask, CreateTable, CreateView, PrimaryKey,
     Property, PropertyMap, PropertyValue, TableAlteration, TableOption,
@@ -27,14 +27,14 @@ impl Display for PropertyValue {
 
 impl Display for PropertyMap {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        entries(f, &self.entries)
+        write_entries(f, &self.entries)
     }
 }
 
 /// Writes ` WITH a AND b`, or nothing if `options` is empty.
-pub(super) fn with_clause<T: Display>(f: &mut Formatter<'_>, options: &[T]) -> Result {
+pub(super) fn write_with_clause<T: Display>(f: &mut Formatter<'_>, options: &[T]) -> Result {
     write_if(f, !options.is_empty(), " WITH ")?;
-    separated(f, options, " AND ")
+    write_separated(f, options, " AND ")
 }
 
 impl Display for TableOption {
@@ -44,7 +44,7 @@ impl Display for TableOption {
             TableOption::CompactStorage(_) => f.write_str("COMPACT STORAGE"),
             TableOption::ClusteringOrder { columns, .. } => {
                 f.write_str("CLUSTERING ORDER BY (")?;
-                separated_by(f, columns, ", ", |f, (column, direction)| {
+                write_separated_by(f, columns, ", ", |f, (column, direction)| {
                     write!(f, "{column} {direction}")
                 })?;
                 f.write_str(")")
@@ -58,11 +58,11 @@ impl Display for CreateTable {
         f.write_str("CREATE TABLE ")?;
         write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         write!(f, "{} (", self.table)?;
-        separated(f, &self.columns, ", ")?;
+        write_separated(f, &self.columns, ", ")?;
         write_if(f, !self.columns.is_empty() && !self.primary_keys.is_empty(), ", ")?;
-        separated(f, &self.primary_keys, ", ")?;
+        write_separated(f, &self.primary_keys, ", ")?;
         f.write_str(")")?;
-        with_clause(f, &self.options)
+        write_with_clause(f, &self.options)
     }
 }
 
@@ -83,7 +83,7 @@ impl Display for ColumnMask {
             None => f.write_str("MASKED WITH DEFAULT"),
             Some(function) => {
                 write!(f, "MASKED WITH {function}")?;
-                enclosed(f, "(", &self.arguments, ")")
+                write_enclosed(f, "(", &self.arguments, ")")
             }
         }
     }
@@ -94,10 +94,10 @@ impl Display for PrimaryKey {
         f.write_str("PRIMARY KEY (")?;
         match self.partition.as_slice() {
             [single] => single.fmt(f)?,
-            several => enclosed(f, "(", several, ")")?,
+            columns => write_enclosed(f, "(", columns, ")")?,
         }
         write_if(f, !self.clustering.is_empty(), ", ")?;
-        separated(f, &self.clustering, ", ")?;
+        write_separated(f, &self.clustering, ", ")?;
         f.write_str(")")
     }
 }
@@ -127,12 +127,12 @@ impl Display for TableAlteration {
             TableAlteration::Add { if_not_exists, columns } => {
                 f.write_str("ADD ")?;
                 write_if(f, *if_not_exists, "IF NOT EXISTS ")?;
-                one_or_more(f, columns)
+                write_one_or_parenthesized(f, columns)
             }
             TableAlteration::Drop { if_exists, columns, timestamp } => {
                 f.write_str("DROP ")?;
                 write_if(f, *if_exists, "IF EXISTS ")?;
-                one_or_more(f, columns)?;
+                write_one_or_parenthesized(f, columns)?;
                 match timestamp {
                     Some(timestamp) => write!(f, " USING TIMESTAMP {timestamp}"),
                     None => Ok(()),
@@ -141,22 +141,22 @@ impl Display for TableAlteration {
             TableAlteration::Rename { if_exists, renames } => {
                 f.write_str("RENAME ")?;
                 write_if(f, *if_exists, "IF EXISTS ")?;
-                separated_by(f, renames, " AND ", |f, (from, to)| write!(f, "{from} TO {to}"))
+                write_separated_by(f, renames, " AND ", |f, (from, to)| write!(f, "{from} TO {to}"))
             }
             TableAlteration::DropCompactStorage => f.write_str("DROP COMPACT STORAGE"),
             TableAlteration::Properties(properties) => {
                 f.write_str("WITH ")?;
-                separated(f, properties, " AND ")
+                write_separated(f, properties, " AND ")
             }
         }
     }
 }
 
 /// Writes `a` for one element, and `(a, b)` otherwise.
-fn one_or_more<T: Display>(f: &mut Formatter<'_>, list: &[T]) -> Result {
+fn write_one_or_parenthesized<T: Display>(f: &mut Formatter<'_>, list: &[T]) -> Result {
     match list {
         [single] => single.fmt(f),
-        several => enclosed(f, "(", several, ")"),
+        elements => write_enclosed(f, "(", elements, ")"),
     }
 }
 
@@ -165,9 +165,9 @@ impl Display for CreateView {
         f.write_str("CREATE MATERIALIZED VIEW ")?;
         write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         write!(f, "{} AS SELECT {} FROM {}", self.view, self.selection, self.base_table)?;
-        where_clause(f, &self.relations)?;
+        write_where_clause(f, &self.relations)?;
         write!(f, " {}", self.primary_key)?;
-        with_clause(f, &self.options)
+        write_with_clause(f, &self.options)
     }
 }
 
@@ -176,6 +176,6 @@ impl Display for AlterView {
         f.write_str("ALTER MATERIALIZED VIEW ")?;
         write_if(f, self.if_exists, "IF EXISTS ")?;
         self.view.fmt(f)?;
-        with_clause(f, &self.properties)
+        write_with_clause(f, &self.properties)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::{separated, separated_by, string};
+use super::{write_separated, write_separated_by, write_string_literal};
 use crate::ast::{
     Arithmetic, BindMarker, Condition, ConditionPart, FunctionCall, IfClause, InValues, Literal,
     LiteralKind, Predicate, Relation, RelationTarget, Term,
@@ -14,11 +14,11 @@ impl Display for Term {
             Term::Literal(literal) => literal.fmt(f),
             Term::Null(_) => f.write_str("null"),
             Term::Marker(marker) => marker.fmt(f),
-            Term::List(list) => enclosed(f, "[", &list.elements, "]"),
-            Term::Set(set) => enclosed(f, "{", &set.elements, "}"),
-            Term::Tuple(tuple) => enclosed(f, "(", &tuple.elements, ")"),
-            Term::Map(map) => entries(f, &map.entries),
-            Term::Udt(udt) => entries(f, &udt.fields),
+            Term::List(list) => write_enclosed(f, "[", &list.elements, "]"),
+            Term::Set(set) => write_enclosed(f, "{", &set.elements, "}"),
+            Term::Tuple(tuple) => write_enclosed(f, "(", &tuple.elements, ")"),
+            Term::Map(map) => write_entries(f, &map.entries),
+            Term::Udt(udt) => write_entries(f, &udt.fields),
             Term::Function(call) => call.fmt(f),
             Term::TypeHint(hint) => write!(f, "({}){}", hint.type_name, hint.term),
             Term::Cast(cast) => write!(f, "CAST({} AS {})", cast.term, cast.target.name()),
@@ -32,7 +32,7 @@ impl Display for Term {
 impl Display for Literal {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self.kind {
-            LiteralKind::String => string(f, &self.text),
+            LiteralKind::String => write_string_literal(f, &self.text),
             _ => f.write_str(&self.text),
         }
     }
@@ -50,7 +50,7 @@ impl Display for BindMarker {
 impl Display for FunctionCall {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         self.name.fmt(f)?;
-        enclosed(f, "(", &self.arguments, ")")
+        write_enclosed(f, "(", &self.arguments, ")")
     }
 }
 
@@ -65,21 +65,24 @@ impl<T: Display> Display for Arithmetic<T> {
 }
 
 /// Writes a comma-separated list between `open` and `close`.
-pub(super) fn enclosed<T: Display>(
+pub(super) fn write_enclosed<T: Display>(
     f: &mut Formatter<'_>,
     open: &str,
     elements: &[T],
     close: &str,
 ) -> Result {
     f.write_str(open)?;
-    separated(f, elements, ", ")?;
+    write_separated(f, elements, ", ")?;
     f.write_str(close)
 }
 
-/// `{key: value, …}`
-pub(super) fn entries<K: Display, V: Display>(f: &mut Formatter<'_>, entries: &[(K, V)]) -> Result {
+/// Writes `{key: value, …}`.
+pub(super) fn write_entries<K: Display, V: Display>(
+    f: &mut Formatter<'_>,
+    write_entries: &[(K, V)],
+) -> Result {
     f.write_str("{")?;
-    separated_by(f, entries, ", ", |f, (key, value)| write!(f, "{key}: {value}"))?;
+    write_separated_by(f, write_entries, ", ", |f, (key, value)| write!(f, "{key}: {value}"))?;
     f.write_str("}")
 }
 
@@ -97,8 +100,8 @@ impl Display for RelationTarget {
         match self {
             RelationTarget::Column(column) => column.fmt(f),
             RelationTarget::Element { column, key } => write!(f, "{column}[{key}]"),
-            RelationTarget::Tuple { columns, .. } => enclosed(f, "(", columns, ")"),
-            RelationTarget::Token { columns, .. } => enclosed(f, "token(", columns, ")"),
+            RelationTarget::Tuple { columns, .. } => write_enclosed(f, "(", columns, ")"),
+            RelationTarget::Token { columns, .. } => write_enclosed(f, "token(", columns, ")"),
         }
     }
 }
@@ -109,7 +112,7 @@ impl Display for Predicate {
             Predicate::Compare { operator, value } => write!(f, "{} {value}", operator.symbol()),
             Predicate::Between { low, high } => write!(f, "BETWEEN {low} AND {high}"),
             Predicate::In(InValues::Marker(marker)) => write!(f, "IN {marker}"),
-            Predicate::In(InValues::List(values)) => enclosed(f, "IN (", values, ")"),
+            Predicate::In(InValues::List(values)) => write_enclosed(f, "IN (", values, ")"),
             Predicate::Contains(value) => write!(f, "CONTAINS {value}"),
             Predicate::ContainsKey(value) => write!(f, "CONTAINS KEY {value}"),
             Predicate::Like(value) => write!(f, "LIKE {value}"),
@@ -136,17 +139,17 @@ impl Display for IfClause {
             IfClause::Exists => f.write_str("IF EXISTS"),
             IfClause::Conditions(conditions) => {
                 f.write_str("IF ")?;
-                separated(f, conditions, " AND ")
+                write_separated(f, conditions, " AND ")
             }
         }
     }
 }
 
 /// Writes ` WHERE …`, or nothing if `relations` is empty.
-pub(super) fn where_clause(f: &mut Formatter<'_>, relations: &[Relation]) -> Result {
+pub(super) fn write_where_clause(f: &mut Formatter<'_>, relations: &[Relation]) -> Result {
     if relations.is_empty() {
         return Ok(());
     }
     f.write_str(" WHERE ")?;
-    separated(f, relations, " AND ")
+    write_separated(f, relations, " AND ")
 }

@@ -6,7 +6,7 @@
 
 use num_bigint::BigInt;
 
-use super::arithmetic::{Operator, decimals, divide_with_scale};
+use super::arithmetic::{Operator, apply_to_decimals, divide_with_scale};
 use super::number::Number;
 use crate::types::decimal::Decimal;
 use crate::types::error::Result;
@@ -67,17 +67,17 @@ impl AggregateFunction {
     }
 
     /// Creates an empty accumulator.
-    pub fn start(&self) -> Aggregate {
+    pub fn accumulator(&self) -> Accumulator {
         let state = match (self.aggregation, &self.argument) {
             (Aggregation::Min, Some(_)) => State::Min(None),
             (Aggregation::Max, Some(_)) => State::Max(None),
-            (Aggregation::Sum | Aggregation::Avg, Some(ty)) => self.start_sum(ty),
+            (Aggregation::Sum | Aggregation::Avg, Some(ty)) => self.initial_sum_state(ty),
             _ => State::Count,
         };
-        Aggregate { function: self.clone(), count: 0, state }
+        Accumulator { function: self.clone(), count: 0, state }
     }
 
-    fn start_sum(&self, ty: &CqlType) -> State {
+    fn initial_sum_state(&self, ty: &CqlType) -> State {
         match ty {
             CqlType::Float | CqlType::Double => State::Float(KahanSum::default()),
             CqlType::Varint => State::Varint(BigInt::ZERO),
@@ -89,7 +89,7 @@ impl AggregateFunction {
 
 /// The running state of an aggregate function.
 #[derive(Clone, Debug)]
-pub struct Aggregate {
+pub struct Accumulator {
     function: AggregateFunction,
     count: i64,
     state: State,
@@ -114,17 +114,17 @@ struct KahanSum {
     sum: f64,
     compensation: f64,
     /// The uncompensated sum, used when compensation turns an infinity into NaN.
-    simple: f64,
+    naive_sum: f64,
     /// The sum divided by [`OVERFLOW_SCALE`], for the mean of values whose sum overflows.
-    scaled: f64,
+    scaled_sum: f64,
 }
 
 const OVERFLOW_SCALE: f64 = (1_u128 << 64) as f64;
 
 impl KahanSum {
     fn add(&mut self, value: f64) {
-        self.simple += value;
-        self.scaled += value / OVERFLOW_SCALE;
+        self.naive_sum += value;
+        self.scaled_sum += value / OVERFLOW_SCALE;
         let corrected = value - self.compensation;
         let sum = self.sum + corrected;
         self.compensation = (sum - self.sum) - corrected;
@@ -133,16 +133,16 @@ impl KahanSum {
 
     fn total(self) -> f64 {
         let sum = self.sum + self.compensation;
-        if sum.is_nan() && self.simple.is_infinite() { self.simple } else { sum }
+        if sum.is_nan() && self.naive_sum.is_infinite() { self.naive_sum } else { sum }
     }
 
     fn mean(self, count: f64) -> f64 {
         let total = self.total();
-        if total.is_finite() { total / count } else { self.scaled / count * OVERFLOW_SCALE }
+        if total.is_finite() { total / count } else { self.scaled_sum / count * OVERFLOW_SCALE }
     }
 }
 
-impl Aggregate {
+impl Accumulator {
     /// Accumulates one value, or one row for `count(*)`.
     pub fn add(&mut self, value: Option<&[u8]>) -> Result<()> {
         let Some(ty) = self.function.argument.as_ref() else {
@@ -183,13 +183,13 @@ impl Aggregate {
             State::Varint(sum) => *sum += number.to_varint(),
             State::Float(sum) => sum.add(number.to_f64()),
             State::Decimal(sum) if self.function.aggregation == Aggregation::Sum => {
-                *sum = decimals(Operator::Add, sum, &number.to_decimal()?)?;
+                *sum = apply_to_decimals(Operator::Add, sum, &number.to_decimal()?)?;
             }
             State::Decimal(mean) => {
-                let delta = decimals(Operator::Subtract, &number.to_decimal()?, mean)?;
+                let delta = apply_to_decimals(Operator::Subtract, &number.to_decimal()?, mean)?;
                 let count = Decimal::from(BigInt::from(self.count));
                 let step = divide_with_scale(&delta, &count, delta.scale, true)?;
-                *mean = decimals(Operator::Add, mean, &step)?;
+                *mean = apply_to_decimals(Operator::Add, mean, &step)?;
             }
             State::Count | State::Min(_) | State::Max(_) => {}
         }
@@ -198,15 +198,15 @@ impl Aggregate {
 
     /// Returns the aggregate of all values accumulated so far.
     pub fn result(&self) -> Result<Option<Vec<u8>>> {
-        let mean = self.function.aggregation == Aggregation::Avg;
-        let divisor = if mean { self.count.max(1) } else { 1 };
+        let is_avg = self.function.aggregation == Aggregation::Avg;
+        let divisor = if is_avg { self.count.max(1) } else { 1 };
         let number = match &self.state {
             State::Count => return Ok(Some(fixed::from_i64(self.count))),
             State::Min(bytes) | State::Max(bytes) => return Ok(bytes.clone()),
             // A mean always fits the result type; a sum wraps.
             State::Integer(sum) => Number::Integer((sum / i128::from(divisor)) as i64),
             State::Varint(sum) => Number::Varint(sum / divisor),
-            State::Float(sum) if mean => Number::Double(sum.mean(divisor as f64)),
+            State::Float(sum) if is_avg => Number::Double(sum.mean(divisor as f64)),
             State::Float(sum) => Number::Double(sum.total()),
             State::Decimal(value) => Number::Decimal(value.clone()),
         };

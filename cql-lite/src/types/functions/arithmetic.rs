@@ -43,10 +43,10 @@ pub enum Operator {
 pub const NEGATE: &str = "_negate";
 
 impl Operator {
-    /// Returns the operator whose [function](Self::function) is called `name`.
-    pub fn named(name: &str) -> Option<Operator> {
+    /// Returns the operator whose [function](Self::function_name) is called `name`.
+    pub fn from_function_name(name: &str) -> Option<Operator> {
         use Operator::*;
-        [Add, Subtract, Multiply, Divide, Modulo].into_iter().find(|op| op.function() == name)
+        [Add, Subtract, Multiply, Divide, Modulo].into_iter().find(|op| op.function_name() == name)
     }
 
     pub(super) fn overloads(self) -> &'static [ScalarFunction] {
@@ -71,7 +71,7 @@ impl Operator {
     }
 
     /// Returns the name of the function that implements the operator.
-    pub fn function(self) -> &'static str {
+    pub fn function_name(self) -> &'static str {
         match self {
             Operator::Add => "_add",
             Operator::Subtract => "_substract",
@@ -85,21 +85,22 @@ impl Operator {
 /// Returns the function for `left operator right`, or `None` if the types are not supported.
 pub fn operation(operator: Operator, left: &CqlType, right: &CqlType) -> Option<ScalarFunction> {
     if left.is_numeric() && right.is_numeric() {
-        return Some(numeric(operator, left, right));
+        return Some(numeric_operation(operator, left, right));
     }
     let is_text = |ty: &CqlType| matches!(ty, CqlType::Ascii | CqlType::Text);
     if operator == Operator::Add && is_text(left) && is_text(right) {
         return Some(concatenation(left, right));
     }
-    let temporal = matches!(left, CqlType::Timestamp | CqlType::Date);
-    let shifts = matches!(operator, Operator::Add | Operator::Subtract);
-    (temporal && shifts && *right == CqlType::Duration).then(|| shift(operator, left))
+    let is_temporal = matches!(left, CqlType::Timestamp | CqlType::Date);
+    let is_additive = matches!(operator, Operator::Add | Operator::Subtract);
+    (is_temporal && is_additive && *right == CqlType::Duration)
+        .then(|| temporal_operation(operator, left))
 }
 
 fn concatenation(left: &CqlType, right: &CqlType) -> ScalarFunction {
     let returns = if left == right { left.clone() } else { CqlType::Text };
     let arguments = vec![left.clone(), right.clone()];
-    ScalarFunction::new(Operator::Add.function(), arguments, returns, |values| {
+    ScalarFunction::new(Operator::Add.function_name(), arguments, returns, |values| {
         let [Some(left), Some(right)] = values else { return Ok(None) };
         check_text_length(left.len() + right.len())?;
         Ok(Some([*left, *right].concat()))
@@ -131,15 +132,15 @@ pub fn negation(ty: &CqlType) -> Option<ScalarFunction> {
 /// Returns the result type of a numeric operation.
 fn result_type(left: &CqlType, right: &CqlType) -> CqlType {
     use CqlType::*;
-    let floating = |ty: &CqlType| matches!(ty, Float | Double | Decimal);
-    let bytes = |ty: &CqlType| match ty {
+    let is_floating = |ty: &CqlType| matches!(ty, Float | Double | Decimal);
+    let width = |ty: &CqlType| match ty {
         Tinyint => 1,
         Smallint => 2,
         Int | Float => 4,
         Bigint | Counter | Double => 8,
         _ => usize::MAX,
     };
-    match (floating(left) || floating(right), bytes(left).max(bytes(right))) {
+    match (is_floating(left) || is_floating(right), width(left).max(width(right))) {
         (true, ..=4) => Float,
         (true, 5..=8) => Double,
         (true, _) => Decimal,
@@ -161,11 +162,11 @@ fn operation_error(
     ValueError::execution(format!("the operation '{left} {symbol} {right}' failed: {reason}"))
 }
 
-fn numeric(operator: Operator, left: &CqlType, right: &CqlType) -> ScalarFunction {
+fn numeric_operation(operator: Operator, left: &CqlType, right: &CqlType) -> ScalarFunction {
     let result = result_type(left, right);
     let (left_type, right_type, returns) = (left.clone(), right.clone(), result.clone());
     let arguments = vec![left.clone(), right.clone()];
-    ScalarFunction::new(operator.function(), arguments, result, move |values| {
+    ScalarFunction::new(operator.function_name(), arguments, result, move |values| {
         let [Some(left), Some(right)] = values else { return Ok(None) };
         let (Some(a), Some(b)) =
             (Number::read(&left_type, left)?, Number::read(&right_type, right)?)
@@ -199,11 +200,15 @@ fn compute(operator: Operator, ty: &CqlType, a: &Number, b: &Number) -> Result<N
             // same result as rounding once.
             Number::Double(result)
         }
-        CqlType::Decimal => {
-            Number::Decimal(decimals(operator, &decimal_operand(a)?, &decimal_operand(b)?)?)
+        CqlType::Decimal => Number::Decimal(apply_to_decimals(
+            operator,
+            &decimal_operand(a)?,
+            &decimal_operand(b)?,
+        )?),
+        CqlType::Varint => {
+            Number::Varint(apply_to_varints(operator, &a.to_varint(), &b.to_varint())?)
         }
-        CqlType::Varint => Number::Varint(varints(operator, &a.to_varint(), &b.to_varint())?),
-        _ => Number::Integer(integers(operator, a.to_i64(), b.to_i64())?),
+        _ => Number::Integer(apply_to_integers(operator, a.to_i64(), b.to_i64())?),
     })
 }
 
@@ -220,9 +225,9 @@ fn decimal_operand(number: &Number) -> Result<Decimal> {
     }
 }
 
-fn integers(operator: Operator, a: i64, b: i64) -> Result<i64> {
-    let dividing = matches!(operator, Operator::Divide | Operator::Modulo);
-    if dividing && b == 0 {
+fn apply_to_integers(operator: Operator, a: i64, b: i64) -> Result<i64> {
+    let is_division = matches!(operator, Operator::Divide | Operator::Modulo);
+    if is_division && b == 0 {
         return Err(ValueError::execution("/ by zero"));
     }
     Ok(match operator {
@@ -234,9 +239,9 @@ fn integers(operator: Operator, a: i64, b: i64) -> Result<i64> {
     })
 }
 
-fn varints(operator: Operator, a: &BigInt, b: &BigInt) -> Result<BigInt> {
-    let dividing = matches!(operator, Operator::Divide | Operator::Modulo);
-    if dividing && b.sign() == Sign::NoSign {
+fn apply_to_varints(operator: Operator, a: &BigInt, b: &BigInt) -> Result<BigInt> {
+    let is_division = matches!(operator, Operator::Divide | Operator::Modulo);
+    if is_division && b.sign() == Sign::NoSign {
         return Err(ValueError::execution("BigInteger divide by zero"));
     }
     Ok(match operator {
@@ -249,7 +254,11 @@ fn varints(operator: Operator, a: &BigInt, b: &BigInt) -> Result<BigInt> {
 }
 
 /// Applies an operator to decimals, with Cassandra's rounding.
-pub(in crate::types) fn decimals(operator: Operator, a: &Decimal, b: &Decimal) -> Result<Decimal> {
+pub(in crate::types) fn apply_to_decimals(
+    operator: Operator,
+    a: &Decimal,
+    b: &Decimal,
+) -> Result<Decimal> {
     match operator {
         Operator::Add => sum(a, &b.unscaled, b.scale),
         Operator::Subtract => sum(a, &-b.unscaled.clone(), b.scale),
@@ -264,9 +273,9 @@ pub(in crate::types) fn decimals(operator: Operator, a: &Decimal, b: &Decimal) -
                 return Err(ValueError::execution("Division by zero"));
             }
             let scale = a.scale.max(b.scale);
-            let (dividend, divisor) = aligned(a, b, scale)?;
+            let (dividend, divisor) = align_scales(a, b, scale)?;
             // The scale is that of `a - quotient * b`, with no trailing zeros in the quotient.
-            let quotient = Decimal::from(&dividend / &divisor).stripped();
+            let quotient = Decimal::from(&dividend / &divisor).strip_trailing_zeros();
             if quotient.is_zero() {
                 return Ok(a.clone());
             }
@@ -281,7 +290,7 @@ pub(super) fn too_many_digits() -> ValueError {
     ValueError::execution("the result has too many digits")
 }
 
-fn aligned(a: &Decimal, b: &Decimal, scale: i32) -> Result<(BigInt, BigInt)> {
+fn align_scales(a: &Decimal, b: &Decimal, scale: i32) -> Result<(BigInt, BigInt)> {
     let at_scale = |number: &Decimal| number.with_scale(scale).ok_or_else(too_many_digits);
     Ok((at_scale(a)?.unscaled, at_scale(b)?.unscaled))
 }
@@ -289,7 +298,7 @@ fn aligned(a: &Decimal, b: &Decimal, scale: i32) -> Result<(BigInt, BigInt)> {
 fn sum(a: &Decimal, unscaled: &BigInt, scale: i32) -> Result<Decimal> {
     let b = Decimal { unscaled: unscaled.clone(), scale };
     let scale = a.scale.max(b.scale);
-    let (left, right) = aligned(a, &b, scale)?;
+    let (left, right) = align_scales(a, &b, scale)?;
     Ok(Decimal { unscaled: left + right, scale }.rounded(PRECISION_MAX))
 }
 
@@ -299,13 +308,13 @@ fn quotient(a: &Decimal, b: &Decimal) -> Result<Decimal> {
         return Err(ValueError::execution(reason));
     }
     let integer_digits = |n: &Decimal| n.precision() as i64 - i64::from(n.scale);
-    let first_digit = integer_digits(a) - integer_digits(b);
-    let scale = (QUOTIENT_DIGITS - first_digit)
+    let first_digit_position = integer_digits(a) - integer_digits(b);
+    let scale = (QUOTIENT_DIGITS - first_digit_position)
         .max(i64::from(a.scale))
         .max(i64::from(b.scale))
         .clamp(QUOTIENT_DIGITS, SCALE_MAX);
     let scale = i32::try_from(scale).map_err(|_| too_many_digits())?;
-    Ok(divide_with_scale(a, b, scale, false)?.stripped())
+    Ok(divide_with_scale(a, b, scale, false)?.strip_trailing_zeros())
 }
 
 /// Returns `a / b` at `scale`, rounding half to even if `half_even` and half away from zero
@@ -344,17 +353,17 @@ pub(in crate::types) fn divide_with_scale(
 }
 
 /// Returns the function that adds a duration to, or subtracts it from, a timestamp or date.
-fn shift(operator: Operator, ty: &CqlType) -> ScalarFunction {
+fn temporal_operation(operator: Operator, ty: &CqlType) -> ScalarFunction {
     let temporal = ty.clone();
-    let backwards = operator == Operator::Subtract;
+    let subtract = operator == Operator::Subtract;
     let arguments = vec![ty.clone(), CqlType::Duration];
-    ScalarFunction::new(operator.function(), arguments, ty.clone(), move |values| {
+    ScalarFunction::new(operator.function_name(), arguments, ty.clone(), move |values| {
         let [Some(left), Some(right)] = values else { return Ok(None) };
         if left.is_empty() || right.is_empty() {
             return Ok(None);
         }
         let duration = Duration::from_bytes(right)?;
-        apply_duration(&temporal, left, duration, backwards)
+        apply_duration(&temporal, left, duration, subtract)
             .map(Some)
             .map_err(|reason| operation_error(operator, &temporal, &CqlType::Duration, &reason))
     })
@@ -364,7 +373,7 @@ fn apply_duration(
     ty: &CqlType,
     bytes: &[u8],
     duration: Duration,
-    backwards: bool,
+    subtract: bool,
 ) -> std::result::Result<Vec<u8>, String> {
     let out_of_range = || "the result is out of range".to_owned();
     if let Some(date) = fixed::to_u32(bytes) {
@@ -372,12 +381,12 @@ fn apply_duration(
             return Err(format!("The duration must have a day precision. Was: {duration}"));
         }
         let millis = days_from_date(date) * DAY_MILLIS;
-        let result = duration.shift(millis, backwards).and_then(date_from_millis);
+        let result = duration.shift(millis, subtract).and_then(date_from_millis);
         return result.map(fixed::from_u32).ok_or_else(out_of_range);
     }
     if !duration.has_millisecond_precision() {
         return Err(format!("The duration must have a millisecond precision. Was: {duration}"));
     }
     let millis = fixed::to_i64(bytes).ok_or_else(|| format!("invalid {ty} value"))?;
-    duration.shift(millis, backwards).map(fixed::from_i64).ok_or_else(out_of_range)
+    duration.shift(millis, subtract).map(fixed::from_i64).ok_or_else(out_of_range)
 }

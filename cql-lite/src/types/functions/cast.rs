@@ -8,11 +8,11 @@ use crate::types::{CqlType, validate};
 /// Returns the overloads of `cast_as_<type>`. There is none from the type itself.
 pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     use CqlType::*;
-    let Some(to) = name.strip_prefix("cast_as_").and_then(CqlType::plain) else {
+    let Some(to) = name.strip_prefix("cast_as_").and_then(CqlType::from_native_name) else {
         return Vec::new();
     };
-    let others = [Ascii, Boolean, Date, Inet, Time, Timestamp, Timeuuid, Uuid];
-    let sources = NUMERIC.into_iter().chain(others).filter(|from| *from != to);
+    let non_numeric = [Ascii, Boolean, Date, Inet, Time, Timestamp, Timeuuid, Uuid];
+    let sources = NUMERIC.into_iter().chain(non_numeric).filter(|from| *from != to);
     sources.filter_map(|from| cast(&from, &to)).collect()
 }
 
@@ -39,7 +39,7 @@ pub fn cast(from: &CqlType, to: &CqlType) -> Option<ScalarFunction> {
         }));
     }
     match (from, to) {
-        (_, CqlType::Text | CqlType::Ascii) if has_text(from) => {
+        (_, CqlType::Text | CqlType::Ascii) if can_cast_to_text(from) => {
             let print = move |bytes: &[u8]| Ok(Some(cast_text(&source, bytes)?.into_bytes()));
             Some(ScalarFunction::unary(&name, from.clone(), to.clone(), print))
         }
@@ -53,7 +53,7 @@ pub fn cast(from: &CqlType, to: &CqlType) -> Option<ScalarFunction> {
     }
 }
 
-fn has_text(from: &CqlType) -> bool {
+fn can_cast_to_text(from: &CqlType) -> bool {
     use CqlType::*;
     match from {
         Boolean | Date | Inet | Time | Timestamp | Timeuuid | Uuid => true,

@@ -2,7 +2,7 @@
 
 use super::ScalarFunction;
 use super::aggregates::{AggregateFunction, Aggregation};
-use crate::types::frames::{self, CollectionBuilder};
+use crate::types::serialization::{self, CollectionBuilder};
 use crate::types::{CqlType, fixed};
 
 /// Describes the argument type that a collection function requires, or returns `None` for other
@@ -32,8 +32,8 @@ pub(super) fn function(name: &str, ty: &CqlType) -> Option<ScalarFunction> {
             let collection = ty.clone();
             Some(ScalarFunction::unary(name, ty.clone(), CqlType::Int, move |bytes| {
                 let count = match collection.unfrozen() {
-                    CqlType::Map(..) => frames::map_elements(bytes)?.remaining() / 2,
-                    _ => frames::list_elements(bytes)?.remaining(),
+                    CqlType::Map(..) => serialization::map_elements(bytes)?.remaining() / 2,
+                    _ => serialization::list_elements(bytes)?.remaining(),
                 };
                 Ok(Some(fixed::from_i32(count as i32)))
             }))
@@ -55,7 +55,7 @@ pub(super) fn function(name: &str, ty: &CqlType) -> Option<ScalarFunction> {
 fn map_projection(name: &str, ty: &CqlType, result: CqlType, keys: bool) -> ScalarFunction {
     ScalarFunction::unary(name, ty.clone(), result, move |bytes| {
         let mut builder = CollectionBuilder::new();
-        for (key, value) in frames::map_entries(bytes)? {
+        for (key, value) in serialization::map_entries(bytes)? {
             builder.element(if keys { key } else { value });
         }
         Ok(Some(builder.finish()))
@@ -65,9 +65,9 @@ fn map_projection(name: &str, ty: &CqlType, result: CqlType, keys: bool) -> Scal
 fn aggregate(name: &str, ty: &CqlType, function: AggregateFunction) -> Option<ScalarFunction> {
     let result = function.returns.clone();
     Some(ScalarFunction::unary(name, ty.clone(), result, move |bytes| {
-        let mut state = function.start();
+        let mut state = function.accumulator();
         // The lists of `ttl` and `writetime` can contain nulls.
-        for element in frames::nullable_list_elements(bytes)? {
+        for element in serialization::nullable_list_elements(bytes)? {
             state.add(element)?;
         }
         state.result()

@@ -15,9 +15,9 @@ pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     }
     let mut overloads = Vec::new();
     for (input, result) in [(Timeuuid, Timestamp), (Timestamp, Timestamp), (Date, Date)] {
-        let plain = vec![input.clone(), CqlType::Duration];
+        let without_start = vec![input.clone(), CqlType::Duration];
         let with_start = vec![input, CqlType::Duration, result.clone()];
-        overloads.push(temporal_floor(plain, result.clone()));
+        overloads.push(temporal_floor(without_start, result.clone()));
         overloads.push(temporal_floor(with_start, result));
     }
     let arguments = vec![CqlType::Time, CqlType::Duration];
@@ -55,11 +55,11 @@ fn temporal_floor(arguments: Vec<CqlType>, result: CqlType) -> ScalarFunction {
 }
 
 fn check_precision(ty: &CqlType, duration: Duration) -> Result<()> {
-    let (fits, unit) = match ty {
+    let (is_precise_enough, unit) = match ty {
         CqlType::Date => (duration.has_day_precision(), "1 day"),
         _ => (duration.has_millisecond_precision(), "1 millisecond"),
     };
-    if fits {
+    if is_precise_enough {
         return Ok(());
     }
     Err(ValueError::invalid(format!(
@@ -93,7 +93,7 @@ fn floor_millis(millis: i64, duration: Duration, start: i64) -> Result<i64> {
         });
     }
     // Months vary in length, so binary search for n. The resulting time is monotonic in n.
-    let at = |n: i64| {
+    let nth_boundary = |n: i64| {
         let multiple = Duration {
             months: i32::try_from(i64::from(duration.months).checked_mul(n)?).ok()?,
             days: i32::try_from(i64::from(duration.days).checked_mul(n)?).ok()?,
@@ -101,7 +101,7 @@ fn floor_millis(millis: i64, duration: Duration, start: i64) -> Result<i64> {
         };
         multiple.shift(start, false)
     };
-    let not_after = |n: i64| at(n).is_some_and(|candidate| candidate <= millis);
+    let not_after = |n: i64| nth_boundary(n).is_some_and(|candidate| candidate <= millis);
     let (mut low, mut high) = (0, i64::from(i32::MAX));
     while low < high {
         let middle = low + (high - low + 1) / 2;
@@ -111,7 +111,7 @@ fn floor_millis(millis: i64, duration: Duration, start: i64) -> Result<i64> {
             high = middle - 1;
         }
     }
-    Ok(at(low).unwrap_or(start))
+    Ok(nth_boundary(low).unwrap_or(start))
 }
 
 fn floor_time(nanos: i64, duration: Duration) -> Result<i64> {

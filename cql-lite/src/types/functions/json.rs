@@ -22,14 +22,14 @@ pub(super) fn from_json_function(name: &str, ty: &CqlType) -> ScalarFunction {
     let (target, function_name) = (ty.clone(), name.to_owned());
     ScalarFunction::new(name, vec![CqlType::Text], ty.clone(), move |values| {
         let Some(bytes) = values.first().copied().flatten() else { return Ok(None) };
-        read(&target, bytes).map_err(|error| {
+        parse_json_value(&target, bytes).map_err(|error| {
             let message = format!("execution of 'system.{function_name}[text]' failed: {error}");
             ValueError { kind: ValueErrorKind::Execution, message }
         })
     })
 }
 
-fn read(ty: &CqlType, bytes: &[u8]) -> Result<Option<Vec<u8>>> {
+fn parse_json_value(ty: &CqlType, bytes: &[u8]) -> Result<Option<Vec<u8>>> {
     let text =
         std::str::from_utf8(bytes).map_err(|_| ValueError::invalid("String didn't validate."))?;
     from_json(ty, &parse_json(text)?)

@@ -6,10 +6,10 @@ use sha1::Sha1;
 use sha2::{Digest, Sha224, Sha256, Sha384, Sha512, Sha512_224, Sha512_256};
 
 use super::ScalarFunction;
-use super::resolve::{Argument, known_type};
+use super::resolve::{Argument, require_type};
 use super::time::min_timeuuid;
 use crate::types::error::{Result, ValueError};
-use crate::types::frames::{CollectionBuilder, put_framed, put_vector_element};
+use crate::types::serialization::{CollectionBuilder, put_length_prefixed, put_vector_element};
 use crate::types::{CqlType, fixed};
 
 /// The default mask for text values.
@@ -27,31 +27,31 @@ pub(super) fn resolve(
 ) -> Result<Option<ScalarFunction>> {
     let function = match (name, arguments) {
         ("mask_null", [value]) => {
-            let ty = known_type(name, value)?;
+            let ty = require_type(name, value)?;
             ScalarFunction::new(name, vec![ty.clone()], ty, |_| Ok(None))
         }
         ("mask_default", [value]) => {
-            let ty = known_type(name, value)?;
+            let ty = require_type(name, value)?;
             let mask = default_mask(&ty)?;
             ScalarFunction::new(name, vec![ty.clone()], ty, move |_| Ok(Some(mask.clone())))
         }
         ("mask_replace", [value, replacement]) => {
-            let ty = known_type(name, value).or_else(|error| receiver.cloned().ok_or(error))?;
-            check(name, replacement, &ty)?;
+            let ty = require_type(name, value).or_else(|error| receiver.cloned().ok_or(error))?;
+            check_argument_type(name, replacement, &ty)?;
             ScalarFunction::new(name, vec![ty.clone(), ty.clone()], ty, |values| {
                 Ok(values.get(1).copied().flatten().map(<[u8]>::to_vec))
             })
         }
         ("mask_inner", [value, rest @ ..]) if matches!(rest.len(), 2 | 3) => {
-            partial(name, value, rest, |index, begin, end| index >= begin && index <= end)?
+            partial_mask(name, value, rest, |index, begin, end| index >= begin && index <= end)?
         }
         ("mask_outer", [value, rest @ ..]) if matches!(rest.len(), 2 | 3) => {
-            partial(name, value, rest, |index, begin, end| index < begin || index > end)?
+            partial_mask(name, value, rest, |index, begin, end| index < begin || index > end)?
         }
         ("mask_hash", [value, rest @ ..]) if rest.len() < 2 => {
-            let mut types = vec![known_type(name, value)?];
+            let mut types = vec![require_type(name, value)?];
             for algorithm in rest {
-                check(name, algorithm, &CqlType::Text)?;
+                check_argument_type(name, algorithm, &CqlType::Text)?;
                 types.push(CqlType::Text);
             }
             ScalarFunction::new(name, types, CqlType::Blob, |values| {
@@ -93,13 +93,17 @@ fn wrong_type(name: &str, expected: &str, argument: &Argument) -> ValueError {
     ))
 }
 
-fn check(name: &str, argument: &Argument, ty: &CqlType) -> Result<()> {
-    if argument.fits(ty) { Ok(()) } else { Err(wrong_type(name, &ty.to_string(), argument)) }
+fn check_argument_type(name: &str, argument: &Argument, ty: &CqlType) -> Result<()> {
+    if argument.is_assignable_to(ty) {
+        Ok(())
+    } else {
+        Err(wrong_type(name, &ty.to_string(), argument))
+    }
 }
 
 /// Builds `mask_inner` or `mask_outer`. `is_masked` receives a character's index and the first and
 /// last indexes of the inner range.
-fn partial(
+fn partial_mask(
     name: &str,
     value: &Argument,
     rest: &[Argument],
@@ -111,7 +115,7 @@ fn partial(
     }
     let mut types = vec![ty.clone()];
     for (argument, expected) in rest.iter().zip([CqlType::Int, CqlType::Int, CqlType::Text]) {
-        check(name, argument, &expected)?;
+        check_argument_type(name, argument, &expected)?;
         types.push(expected);
     }
     let (function_name, is_ascii) = (name.to_owned(), ty == CqlType::Ascii);
@@ -178,10 +182,10 @@ fn check_length(mask: &[u8]) -> Result<()> {
 
 /// Returns the fixed value that `mask_default` yields for a type.
 fn default_mask(ty: &CqlType) -> Result<Vec<u8>> {
-    let framed = |parts: &mut dyn Iterator<Item = &CqlType>| {
+    let mask_components = |components: &mut dyn Iterator<Item = &CqlType>| {
         let mut out = Vec::new();
-        for part in parts {
-            put_framed(&mut out, Some(&default_mask(part)?));
+        for component in components {
+            put_length_prefixed(&mut out, Some(&default_mask(component)?));
             check_length(&out)?;
         }
         Ok(out)
@@ -202,12 +206,12 @@ fn default_mask(ty: &CqlType) -> Result<Vec<u8>> {
         CqlType::Uuid => vec![0; 16],
         CqlType::Timeuuid => min_timeuuid(0).to_vec(),
         CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..) => CollectionBuilder::new().finish(),
-        CqlType::Tuple(parts) => framed(&mut parts.iter())?,
-        CqlType::Udt(udt) => framed(&mut udt.fields.iter().map(|(_, ty)| ty))?,
+        CqlType::Tuple(components) => mask_components(&mut components.iter())?,
+        CqlType::Udt(udt) => mask_components(&mut udt.fields.iter().map(|(_, ty)| ty))?,
         CqlType::Vector(element, dimensions) => {
-            let (mut out, part) = (Vec::new(), default_mask(element)?);
+            let (mut out, component) = (Vec::new(), default_mask(element)?);
             for _ in 0..*dimensions {
-                put_vector_element(&mut out, element, &part);
+                put_vector_element(&mut out, element, &component);
                 check_length(&out)?;
             }
             out
@@ -226,20 +230,20 @@ mod tests {
     fn default_mask_is_valid_for_every_type() {
         use CqlType::*;
         let boxed = |ty: CqlType| Box::new(ty);
-        let plain = [
+        let native_types = [
             Ascii, Bigint, Blob, Boolean, Date, Decimal, Double, Duration, Float, Inet, Int,
             Smallint, Text, Time, Timestamp, Timeuuid, Tinyint, Uuid, Varint,
         ];
-        for ty in &plain {
+        for ty in &native_types {
             validate(ty, &default_mask(ty).unwrap()).unwrap();
         }
-        let all = Tuple(plain.to_vec());
-        validate(&all, &default_mask(&all).unwrap()).unwrap();
+        let tuple = Tuple(native_types.to_vec());
+        validate(&tuple, &default_mask(&tuple).unwrap()).unwrap();
         let vector = |dimensions| Vector(boxed(Text), dimensions);
         validate(&vector(3), &default_mask(&vector(3)).unwrap()).unwrap();
         assert!(default_mask(&vector(2_000_000_000)).is_err());
         assert!(default_mask(&Vector(boxed(vector(1000)), 1000)).is_err());
-        let list = List(boxed(all.clone()));
+        let list = List(boxed(tuple.clone()));
         assert_eq!(default_mask(&Frozen(boxed(list))).unwrap(), [0; 4]);
     }
 

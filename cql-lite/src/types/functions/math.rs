@@ -58,8 +58,8 @@ fn apply(
 fn round(number: &Number) -> Result<Number> {
     // Round half towards positive infinity, like `Math.round`. NaN becomes 0.
     let half_up = |value: f64| {
-        let below = value.floor();
-        if value - below >= 0.5 { (below + 1.0) as i64 } else { below as i64 }
+        let floor = value.floor();
+        if value - floor >= 0.5 { (floor + 1.0) as i64 } else { floor as i64 }
     };
     Ok(match number {
         Number::Float(value) => {
@@ -67,6 +67,6 @@ fn round(number: &Number) -> Result<Number> {
         }
         Number::Double(value) => Number::Integer(half_up(*value)),
         Number::Decimal(value) => Number::Decimal(value.with_scale(0).ok_or_else(too_many_digits)?),
-        whole => whole.clone(),
+        integer => integer.clone(),
     })
 }

@@ -5,7 +5,7 @@ use super::{ScalarFunction, blobs, cast, collections, floor, json, masks, math, 
 use crate::ast::LiteralKind;
 use crate::types::CqlType;
 use crate::types::error::{Result, ValueError};
-use crate::types::text::{accepts_constant, exact_type};
+use crate::types::text::{accepts_constant, infer_constant_type};
 
 /// Maximum vector dimension that the similarity functions accept.
 const DIMENSION_MAX: usize = 8_192;
@@ -26,8 +26,9 @@ pub enum ArgumentKind {
     Typed(CqlType),
     /// A constant, which may fit several types.
     Constant(LiteralKind),
-    /// An expression that adapts to its parameter, such as `1 + 2`, `{1}` or null, with the type
-    /// that it has on its own, if any. The caller checks it against the chosen parameter.
+    /// An expression whose type depends on the parameter it is passed to, such as `1 + 2`, `{1}` or
+    /// null. Holds the type inferred without context, if any. The caller checks the expression
+    /// against the chosen parameter.
     Contextual(Option<CqlType>),
     /// A bind marker, which can be of any type.
     Untyped,
@@ -40,8 +41,8 @@ pub fn common_type(types: &[CqlType]) -> Option<CqlType> {
 }
 
 impl Argument {
-    /// Returns whether the argument can be a value of this type.
-    pub fn fits(&self, parameter: &CqlType) -> bool {
+    /// Returns whether the argument is assignable to a parameter of type `parameter`.
+    pub fn is_assignable_to(&self, parameter: &CqlType) -> bool {
         match &self.kind {
             ArgumentKind::Typed(ty) => parameter.is_value_compatible_with(ty),
             ArgumentKind::Constant(kind) => accepts_constant(*kind, parameter),
@@ -53,7 +54,7 @@ impl Argument {
     pub fn inferred_type(&self) -> Option<CqlType> {
         match &self.kind {
             ArgumentKind::Typed(ty) => Some(ty.clone()),
-            ArgumentKind::Constant(kind) => Some(exact_type(*kind, &self.text)),
+            ArgumentKind::Constant(kind) => Some(infer_constant_type(*kind, &self.text)),
             ArgumentKind::Contextual(ty) => ty.clone(),
             ArgumentKind::Untyped => None,
         }
@@ -70,7 +71,7 @@ pub fn resolve(
     arguments: &[Argument],
     receiver: Option<&CqlType>,
 ) -> Result<Option<ScalarFunction>> {
-    if let Some(operator) = Operator::named(name) {
+    if let Some(operator) = Operator::from_function_name(name) {
         return resolve_operator(operator, arguments, receiver).map(Some);
     }
     if let Some(expected) = collections::expected_argument(name) {
@@ -79,7 +80,7 @@ pub fn resolve(
     match name {
         "to_json" | "tojson" => {
             let [argument] = expect_arguments(name, arguments)?;
-            let ty = known_type(name, argument)?;
+            let ty = require_type(name, argument)?;
             return Ok(Some(json::to_json_function(name, &ty)));
         }
         "from_json" | "fromjson" => {
@@ -105,7 +106,7 @@ pub fn resolve(
     if candidates.is_empty() {
         return Ok(None);
     }
-    choose(name, &candidates, arguments, receiver).map(Some)
+    select_overload(name, &candidates, arguments, receiver).map(Some)
 }
 
 fn expect_arguments<'a, const N: usize>(
@@ -121,7 +122,7 @@ fn expect_arguments<'a, const N: usize>(
     })
 }
 
-pub(super) fn known_type(name: &str, argument: &Argument) -> Result<CqlType> {
+pub(super) fn require_type(name: &str, argument: &Argument) -> Result<CqlType> {
     argument.inferred_type().ok_or_else(|| cannot_infer(name, argument))
 }
 
@@ -139,7 +140,7 @@ fn resolve_collection(
     arguments: &[Argument],
 ) -> Result<ScalarFunction> {
     let [argument] = expect_arguments(name, arguments)?;
-    let ty = known_type(name, argument)?;
+    let ty = require_type(name, argument)?;
     collections::function(name, &ty).ok_or_else(|| {
         let text = &argument.text;
         ValueError::invalid(format!(
@@ -198,26 +199,30 @@ fn best_matches<'a>(
     let viable = candidates.iter().filter(|candidate| {
         candidate.arguments.len() == arguments.len()
             && receiver.is_none_or(|ty| ty.is_value_compatible_with(&candidate.returns))
-            && arguments.iter().zip(&candidate.arguments).all(|(argument, ty)| argument.fits(ty))
+            && arguments
+                .iter()
+                .zip(&candidate.arguments)
+                .all(|(argument, ty)| argument.is_assignable_to(ty))
     });
-    let exact = |type_of: &dyn Fn(&Argument) -> Option<CqlType>| {
+    let find_exact_match = |type_of: &dyn Fn(&Argument) -> Option<CqlType>| {
         let types: Vec<_> = arguments.iter().map(type_of).collect::<Option<_>>()?;
         viable.clone().find(|candidate| candidate.arguments == types)
     };
-    let in_context = |argument: &Argument| match argument.kind {
+    let contextual_type = |argument: &Argument| match argument.kind {
         ArgumentKind::Contextual(Some(_)) => receiver.cloned(),
         _ => argument.inferred_type(),
     };
-    // A varint receiver also accepts the narrower results, which could overflow.
+    // A varint receiver also accepts narrower result types, which could overflow, so try varint
+    // arguments first.
     let as_varint = |argument: &Argument| match (&argument.kind, receiver) {
         (ArgumentKind::Contextual(Some(CqlType::Int | CqlType::Bigint)), Some(CqlType::Varint)) => {
             receiver.cloned()
         }
         _ => argument.inferred_type(),
     };
-    match exact(&as_varint)
-        .or_else(|| exact(&Argument::inferred_type))
-        .or_else(|| exact(&in_context))
+    match find_exact_match(&as_varint)
+        .or_else(|| find_exact_match(&Argument::inferred_type))
+        .or_else(|| find_exact_match(&contextual_type))
     {
         Some(function) => vec![function],
         None => viable.collect(),
@@ -230,13 +235,13 @@ fn resolve_operator(
     receiver: Option<&CqlType>,
 ) -> Result<ScalarFunction> {
     use ArgumentKind::{Typed, Untyped};
-    let [left, right] = expect_arguments(operator.function(), arguments)?;
-    let in_receiver_type = || {
+    let [left, right] = expect_arguments(operator.function_name(), arguments)?;
+    let overload_for_receiver = || {
         let has_marker = arguments.iter().any(|argument| matches!(argument.kind, Untyped));
         let receiver = receiver.filter(|_| !has_marker)?;
         let ty = if *receiver == CqlType::Timestamp { &CqlType::Bigint } else { receiver };
         let parameter = |argument: &Argument| match &argument.kind {
-            _ if argument.fits(ty) => Some(ty.clone()),
+            _ if argument.is_assignable_to(ty) => Some(ty.clone()),
             Typed(actual) => Some(actual.clone()),
             _ => None,
         };
@@ -246,7 +251,7 @@ fn resolve_operator(
     // Cassandra computes `2147483647 + 1` for a varint as an int, which overflows.
     if receiver == Some(&CqlType::Varint)
         && !arguments.iter().all(|argument| matches!(argument.kind, Typed(_)))
-        && let Some(function) = in_receiver_type()
+        && let Some(function) = overload_for_receiver()
     {
         return Ok(function);
     }
@@ -255,8 +260,10 @@ fn resolve_operator(
         [] => Err(ValueError::invalid(format!(
             "the '{symbol}' operation is not supported between {left} and {right}"
         ))),
-        [only] => Ok(widen_nested(operator, only, arguments).unwrap_or_else(|| (*only).clone())),
-        _ => in_receiver_type().ok_or_else(|| {
+        [function] => {
+            Ok(widen_nested(operator, function, arguments).unwrap_or_else(|| (*function).clone()))
+        }
+        _ => overload_for_receiver().ok_or_else(|| {
             ValueError::invalid(format!(
                 "Ambiguous '{symbol}' operation with args {left} and {right}: use type hint to \
                  disambiguate, example '(int) ?'"
@@ -286,37 +293,37 @@ fn widen_nested(
 }
 
 /// Selects an overload as Cassandra does: an exact match, or else the only compatible one.
-fn choose(
+fn select_overload(
     name: &str,
     candidates: &[ScalarFunction],
     arguments: &[Argument],
     receiver: Option<&CqlType>,
 ) -> Result<ScalarFunction> {
     if let [single] = candidates {
-        check_single(name, single, arguments)?;
+        check_arguments(name, single, arguments)?;
         return Ok(single.clone());
     }
-    let list = |functions: &[&ScalarFunction]| {
+    let format_signatures = |functions: &[&ScalarFunction]| {
         functions.iter().map(|f| f.to_string()).collect::<Vec<_>>().join(", ")
     };
     match best_matches(candidates, arguments, receiver).as_slice() {
         [] => {
-            let known = list(&candidates.iter().collect::<Vec<_>>());
+            let signatures = format_signatures(&candidates.iter().collect::<Vec<_>>());
             Err(ValueError::invalid(format!(
                 "Invalid call to function {name}, none of its type signatures match (known type \
-                 signatures: {known})"
+                 signatures: {signatures})"
             )))
         }
-        [only] => Ok((*only).clone()),
-        several => Err(ValueError::invalid(format!(
+        [function] => Ok((*function).clone()),
+        matches => Err(ValueError::invalid(format!(
             "Ambiguous call to function {name} (can be matched by following signatures: {}): use \
              type casts to disambiguate",
-            list(several)
+            format_signatures(matches)
         ))),
     }
 }
 
-fn check_single(name: &str, function: &ScalarFunction, arguments: &[Argument]) -> Result<()> {
+fn check_arguments(name: &str, function: &ScalarFunction, arguments: &[Argument]) -> Result<()> {
     let (required, provided) = (function.arguments.len(), arguments.len());
     if required != provided {
         return Err(ValueError::invalid(format!(
@@ -325,7 +332,7 @@ fn check_single(name: &str, function: &ScalarFunction, arguments: &[Argument]) -
         )));
     }
     for (index, (parameter, argument)) in function.arguments.iter().zip(arguments).enumerate() {
-        if !argument.fits(parameter) {
+        if !argument.is_assignable_to(parameter) {
             let text = &argument.text;
             return Err(ValueError::invalid(format!(
                 "Type error: {text} cannot be passed as argument {index} of function \

@@ -48,8 +48,8 @@ pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
             };
             vec![ScalarFunction::impure(name, CqlType::Time, now)]
         }
-        "min_timeuuid" | "mintimeuuid" => vec![bound(name, min_timeuuid)],
-        "max_timeuuid" | "maxtimeuuid" => vec![bound(name, max_timeuuid)],
+        "min_timeuuid" | "mintimeuuid" => vec![timeuuid_bound(name, min_timeuuid)],
+        "max_timeuuid" | "maxtimeuuid" => vec![timeuuid_bound(name, max_timeuuid)],
         "to_date" | "todate" => conversions(&[Timeuuid, Timestamp], Date),
         "to_timestamp" | "totimestamp" => conversions(&[Timeuuid, Date], Timestamp),
         "to_unix_timestamp" | "tounixtimestamp" => {
@@ -73,9 +73,9 @@ fn conversion(name: &str, from: &CqlType, to: &CqlType) -> ScalarFunction {
     })
 }
 
-fn bound(name: &str, make: fn(i64) -> [u8; 16]) -> ScalarFunction {
+fn timeuuid_bound(name: &str, build_uuid: fn(i64) -> [u8; 16]) -> ScalarFunction {
     ScalarFunction::unary(name, CqlType::Timestamp, CqlType::Timeuuid, move |bytes| {
-        Ok(fixed::to_i64(bytes).map(|millis| make(millis).to_vec()))
+        Ok(fixed::to_i64(bytes).map(|millis| build_uuid(millis).to_vec()))
     })
 }
 
@@ -109,21 +109,21 @@ pub fn timeuuid_millis(uuid: &[u8; 16]) -> i64 {
 pub fn timeuuid_at(ticks: i64, clock_and_node: [u8; 8]) -> [u8; 16] {
     let [first, rest @ ..] = clock_and_node;
     let [i, j, k, l, m, n, o] = rest;
-    with_time(ticks, [VARIANT | first & 0x3f, i, j, k, l, m, n, o])
+    build_timeuuid(ticks, [VARIANT | first & 0x3f, i, j, k, l, m, n, o])
 }
 
 /// Returns the smallest timeuuid of a millisecond, in Cassandra's order.
 pub fn min_timeuuid(millis: i64) -> [u8; 16] {
-    with_time(millis.saturating_mul(TICKS_PER_MILLI), [0x80; 8])
+    build_timeuuid(millis.saturating_mul(TICKS_PER_MILLI), [0x80; 8])
 }
 
 /// Returns the largest timeuuid of a millisecond, in Cassandra's order.
 pub fn max_timeuuid(millis: i64) -> [u8; 16] {
     let last = millis.saturating_add(1).saturating_mul(TICKS_PER_MILLI).saturating_sub(1);
-    with_time(last, [0x7f; 8])
+    build_timeuuid(last, [0x7f; 8])
 }
 
-fn with_time(ticks: i64, low: [u8; 8]) -> [u8; 16] {
+fn build_timeuuid(ticks: i64, low: [u8; 8]) -> [u8; 16] {
     // Saturates, so that `max_timeuuid('9999-12-31')` is an upper bound for every timeuuid.
     let bits = ticks.saturating_add(EPOCH_TICKS).clamp(0, TICKS_MAX);
     let byte = |index: u32| (bits >> (8 * index)) as u8;

@@ -11,7 +11,8 @@ use crate::types::error::{Result, ValueError};
 const PRECISION_MIN: usize = 32;
 /// Bounds the CPU time, which grows with the cube of the precision.
 const PRECISION_MAX: usize = 100;
-/// Covers the truncation errors of a series, multiplied by an exponent of up to ten digits.
+/// Extra digits that absorb the truncation error of a series, even after it is multiplied by a
+/// ten-digit exponent.
 const GUARD_DIGITS: usize = 24;
 
 /// Fixed-point arithmetic on integers scaled by `one`, which is `10^scale`.
@@ -68,7 +69,7 @@ fn ln_ratio(a: &BigInt, b: &BigInt, one: &BigInt) -> BigInt {
 
 /// Returns `n` if the argument is `10^n`.
 fn exact_log10(argument: &Decimal) -> Option<i64> {
-    let stripped = argument.stripped();
+    let stripped = argument.strip_trailing_zeros();
     (stripped.unscaled == BigInt::from(1)).then(|| -i64::from(stripped.scale))
 }
 

@@ -2,7 +2,7 @@
 
 use super::ScalarFunction;
 use crate::types::error::{Result, ValueError};
-use crate::types::{CqlType, fixed, frames};
+use crate::types::{CqlType, fixed, serialization};
 
 /// Returns the similarity function `name` for two `vector<float, dimension>` arguments.
 pub(super) fn similarity(name: &str, dimension: usize) -> Option<ScalarFunction> {
@@ -22,7 +22,7 @@ pub(super) fn similarity(name: &str, dimension: usize) -> Option<ScalarFunction>
 }
 
 fn floats(bytes: &[u8], dimension: usize) -> Result<Vec<f32>> {
-    let elements = frames::vector_elements(bytes, &CqlType::Float, dimension)?;
+    let elements = serialization::vector_elements(bytes, &CqlType::Float, dimension)?;
     Ok(elements.into_iter().filter_map(fixed::to_f32).collect())
 }
 
@@ -35,8 +35,8 @@ fn cosine(a: &[f32], b: &[f32]) -> Result<f32> {
         let message = "Function system.similarity_cosine doesn't support all-zero vectors.";
         return Err(ValueError::invalid(message));
     }
-    let lengths = (f64::from(dot(a, a)) * f64::from(dot(b, b))).sqrt();
-    Ok((1.0 + (f64::from(dot(a, b)) / lengths) as f32) / 2.0)
+    let norm_product = (f64::from(dot(a, a)) * f64::from(dot(b, b))).sqrt();
+    Ok((1.0 + (f64::from(dot(a, b)) / norm_product) as f32) / 2.0)
 }
 
 fn euclidean(a: &[f32], b: &[f32]) -> Result<f32> {

@@ -11,7 +11,7 @@
 
 use helenus_platform::codec::{Put, Reader};
 
-use super::{KeySource, decode_component, encode_component, needs_original_key};
+use super::{KeyReader, decode_component, encode_component, needs_original_key};
 use crate::types::CqlType;
 use crate::types::error::{Result, ValueError};
 
@@ -90,7 +90,7 @@ pub struct ClusteringReader<'a> {
     original_key: Reader<'a>,
     /// The index of the next column.
     index: u64,
-    original: Option<(u64, &'a [u8])>,
+    pending_original: Option<(u64, &'a [u8])>,
 }
 
 impl<'a> ClusteringReader<'a> {
@@ -98,13 +98,13 @@ impl<'a> ClusteringReader<'a> {
     pub fn new(position: &'a [u8], original_key: Option<&'a [u8]>) -> Result<ClusteringReader<'a>> {
         let original_key = Reader::new(original_key.unwrap_or_default());
         let mut reader =
-            ClusteringReader { rest: position, original_key, index: 0, original: None };
-        reader.next_original()?;
+            ClusteringReader { rest: position, original_key, index: 0, pending_original: None };
+        reader.read_next_original()?;
         Ok(reader)
     }
 
-    fn next_original(&mut self) -> Result<()> {
-        self.original = None;
+    fn read_next_original(&mut self) -> Result<()> {
+        self.pending_original = None;
         if !self.original_key.is_empty() {
             let read =
                 |reader: &mut Reader<'a>| Ok((reader.varint()?, reader.bytes_varint(usize::MAX)?));
@@ -113,7 +113,7 @@ impl<'a> ClusteringReader<'a> {
                     ValueError::corrupt(format!("malformed original key: {error}"))
                 },
             )?;
-            self.original = Some(original);
+            self.pending_original = Some(original);
         }
         Ok(())
     }
@@ -127,15 +127,15 @@ impl<'a> ClusteringReader<'a> {
     /// null. Columns must be passed in order.
     pub fn next(&mut self, column: KeyColumn<'_>, out: &mut Vec<u8>) -> Result<bool> {
         let start = out.len();
-        let mut source = KeySource::new(self.rest, column.descending);
+        let mut source = KeyReader::new(self.rest, column.descending);
         let present = decode_component(column.ty, &mut source, out)?;
         self.rest = source.rest();
-        if let Some((index, bytes)) = self.original
+        if let Some((index, bytes)) = self.pending_original
             && index == self.index
         {
             out.truncate(start);
             out.put_bytes(bytes);
-            self.next_original()?;
+            self.read_next_original()?;
         }
         self.index += 1;
         Ok(present)
@@ -153,7 +153,7 @@ impl<'a> ClusteringReader<'a> {
 }
 
 /// Decodes a row's clustering values from its position and original key.
-pub fn split_row(
+pub fn decode_row(
     columns: &[KeyColumn<'_>],
     position: &[u8],
     original_key: Option<&[u8]>,

@@ -49,7 +49,7 @@ mod source;
 
 use super::CqlType;
 use super::error::{Result, ValueError};
-pub use source::KeySource;
+pub use source::KeyReader;
 
 /// The marker of a null component.
 pub const NULL: u8 = 0x10;
@@ -90,7 +90,7 @@ pub fn encode_component(
 /// Reads a component and appends its canonical wire form to `out`. Returns `false` for null.
 pub fn decode_component(
     ty: &CqlType,
-    source: &mut KeySource<'_>,
+    source: &mut KeyReader<'_>,
     out: &mut Vec<u8>,
 ) -> Result<bool> {
     match source.byte()? {
@@ -116,7 +116,7 @@ pub fn needs_original_key(ty: &CqlType, bytes: &[u8]) -> bool {
             let mut canonical = Vec::with_capacity(bytes.len());
             let encoded = encode_component(ty, Some(bytes), false, &mut key);
             let decoded = encoded.and_then(|()| {
-                decode_component(ty, &mut KeySource::new(&key, false), &mut canonical)
+                decode_component(ty, &mut KeyReader::new(&key, false), &mut canonical)
             });
             decoded.is_err() || canonical != bytes
         }
@@ -162,7 +162,7 @@ fn encode_body(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
     }
 }
 
-fn decode_body(ty: &CqlType, source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn decode_body(ty: &CqlType, source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
     match ty {
         CqlType::Frozen(inner) => decode_body(inner, source, out),
         CqlType::List(_)

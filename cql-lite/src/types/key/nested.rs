@@ -3,25 +3,33 @@
 
 use helenus_platform::codec::Put;
 
-use super::{END, KeySource, decode_component, encode_component};
+use super::{END, KeyReader, decode_component, encode_component};
 use crate::types::error::{Result, ValueError};
-use crate::types::frames::{self, put_vector_element};
+use crate::types::serialization::{self, put_vector_element};
 use crate::types::{CqlType, UdtType};
 
 pub(super) fn encode(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
     match ty {
-        CqlType::List(element) => elements(&[element], frames::list_elements(bytes)?, out),
-        CqlType::Set(element) => elements(&[element], frames::set_elements(bytes)?, out),
-        CqlType::Map(key, value) => elements(&[key, value], frames::map_elements(bytes)?, out),
-        CqlType::Tuple(types) => {
-            components(types.iter(), frames::tuple_components(bytes, types.len())?, out)
+        CqlType::List(element) => {
+            encode_elements(&[element], serialization::list_elements(bytes)?, out)
         }
+        CqlType::Set(element) => {
+            encode_elements(&[element], serialization::set_elements(bytes)?, out)
+        }
+        CqlType::Map(key, value) => {
+            encode_elements(&[key, value], serialization::map_elements(bytes)?, out)
+        }
+        CqlType::Tuple(types) => encode_components(
+            types.iter(),
+            serialization::tuple_components(bytes, types.len())?,
+            out,
+        ),
         CqlType::Udt(udt) => {
             let types = udt.fields.iter().map(|(_, ty)| ty);
-            components(types, frames::udt_fields(bytes, udt)?, out)
+            encode_components(types, serialization::udt_fields(bytes, udt)?, out)
         }
         CqlType::Vector(element, dimension) => {
-            for bytes in frames::vector_elements(bytes, element, *dimension)? {
+            for bytes in serialization::vector_elements(bytes, element, *dimension)? {
                 encode_component(element, Some(bytes), false, out)?;
             }
             Ok(())
@@ -30,28 +38,33 @@ pub(super) fn encode(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()
     }
 }
 
-fn elements(types: &[&CqlType], elements: frames::Elements<'_>, out: &mut Vec<u8>) -> Result<()> {
-    for (ty, bytes) in types.iter().cycle().zip(elements) {
+fn encode_elements(
+    types: &[&CqlType],
+    encode_elements: serialization::Elements<'_>,
+    out: &mut Vec<u8>,
+) -> Result<()> {
+    for (ty, bytes) in types.iter().cycle().zip(encode_elements) {
         encode_component(ty, Some(bytes?), false, out)?;
     }
     out.push(END);
     Ok(())
 }
 
-fn components<'a>(
+fn encode_components<'a>(
     types: impl Iterator<Item = &'a CqlType>,
     components: Vec<Option<&[u8]>>,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    let filled = components.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
-    for (ty, component) in types.zip(components).take(filled) {
+    let len_without_trailing_nulls =
+        components.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
+    for (ty, component) in types.zip(components).take(len_without_trailing_nulls) {
         encode_component(ty, component, false, out)?;
     }
     out.push(END);
     Ok(())
 }
 
-pub(super) fn decode(ty: &CqlType, source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
+pub(super) fn decode(ty: &CqlType, source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
     match ty {
         CqlType::List(element) | CqlType::Set(element) => decode_elements(&[element], source, out),
         CqlType::Map(key, value) => decode_elements(&[key, value], source, out),
@@ -61,7 +74,7 @@ pub(super) fn decode(ty: &CqlType, source: &mut KeySource<'_>, out: &mut Vec<u8>
             let mut bytes = Vec::new();
             for _ in 0..*dimension {
                 bytes.clear();
-                not_null(decode_component(element, source, &mut bytes)?)?;
+                ensure_not_null(decode_component(element, source, &mut bytes)?)?;
                 put_vector_element(out, element, &bytes);
             }
             Ok(())
@@ -70,35 +83,35 @@ pub(super) fn decode(ty: &CqlType, source: &mut KeySource<'_>, out: &mut Vec<u8>
     }
 }
 
-fn decode_udt(udt: &UdtType, source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn decode_udt(udt: &UdtType, source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
     decode_components(udt.fields.iter().map(|(_, ty)| ty), source, out)
 }
 
 fn decode_elements(
     types: &[&CqlType],
-    source: &mut KeySource<'_>,
+    source: &mut KeyReader<'_>,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    let count_at = out.len();
+    let count_offset = out.len();
     out.put_i32_be(0);
     let mut count = 0usize;
     while source.peek()? != END {
         for ty in types {
-            let length_at = out.len();
+            let length_offset = out.len();
             out.put_i32_be(0);
-            not_null(decode_component(ty, source, out)?)?;
-            patch_length(out, length_at);
+            ensure_not_null(decode_component(ty, source, out)?)?;
+            patch_length(out, length_offset);
         }
         count += 1;
     }
     source.byte()?;
-    patch_i32(out, count_at, count);
+    patch_i32(out, count_offset, count);
     Ok(())
 }
 
 fn decode_components<'a>(
     types: impl Iterator<Item = &'a CqlType>,
-    source: &mut KeySource<'_>,
+    source: &mut KeyReader<'_>,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     let start = out.len();
@@ -107,10 +120,10 @@ fn decode_components<'a>(
         let Some(ty) = types.next() else {
             return Err(ValueError::corrupt("tuple in key has more components than its type"));
         };
-        let length_at = out.len();
+        let length_offset = out.len();
         out.put_i32_be(-1);
         if decode_component(ty, source, out)? {
-            patch_length(out, length_at);
+            patch_length(out, length_offset);
         }
     }
     source.byte()?;
@@ -121,22 +134,22 @@ fn decode_components<'a>(
     Ok(())
 }
 
-fn not_null(present: bool) -> Result<()> {
+fn ensure_not_null(present: bool) -> Result<()> {
     if present {
         return Ok(());
     }
     Err(ValueError::corrupt("null collection element in key"))
 }
 
-/// Overwrites the four bytes at `at` with the length of the data that follows them.
-fn patch_length(out: &mut [u8], at: usize) {
-    let length = out.len() - at - 4;
-    patch_i32(out, at, length);
+/// Overwrites the four bytes at `offset` with the length of the data that follows them.
+fn patch_length(out: &mut [u8], offset: usize) {
+    let length = out.len() - offset - 4;
+    patch_i32(out, offset, length);
 }
 
-/// Overwrites the four bytes at `at` with a big-endian count or length.
-fn patch_i32(out: &mut [u8], at: usize, value: usize) {
+/// Overwrites the four bytes at `offset` with a big-endian count or length.
+fn patch_i32(out: &mut [u8], offset: usize, value: usize) {
     let mut bytes = Vec::with_capacity(4);
     bytes.put_i32_be(value as i32);
-    out.iter_mut().skip(at).zip(bytes).for_each(|(slot, byte)| *slot = byte);
+    out.iter_mut().skip(offset).zip(bytes).for_each(|(slot, byte)| *slot = byte);
 }

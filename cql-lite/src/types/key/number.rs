@@ -19,14 +19,14 @@
 use helenus_platform::codec::{Put, Reader};
 use num_bigint::{BigInt, Sign};
 
-use super::{END, KeySource};
+use super::{END, KeyReader};
 use crate::types::decimal::{Decimal, NUMBER_BYTES_MAX, NUMBER_DIGITS_MAX, power_of_ten};
 use crate::types::error::{Result, ValueError};
 
 /// Varint lengths below this are encoded in the header byte.
-const SHORT_LENGTHS: usize = 0x70;
-const SHORT_LENGTH: u8 = 0x80;
-const LONG_LENGTH: u8 = 0xf0;
+const INLINE_LENGTH_LIMIT: usize = 0x70;
+const INLINE_LENGTH_BASE: u8 = 0x80;
+const LONG_LENGTH_MARKER: u8 = 0xf0;
 
 const NEGATIVE: u8 = 1;
 const ZERO: u8 = 2;
@@ -34,10 +34,10 @@ const POSITIVE: u8 = 3;
 const EXPONENT_BIAS: i64 = 1 << 39;
 
 /// Integers with at most this many trailing zeros are decoded without an exponent.
-const ZEROS_MAX: i64 = 32;
+const TRAILING_ZEROS_MAX: i64 = 32;
 
 /// Strips redundant sign-extension bytes.
-fn shortest(bytes: &[u8]) -> &[u8] {
+fn strip_sign_extension(bytes: &[u8]) -> &[u8] {
     let mut rest = bytes;
     while let [first, second, ..] = rest
         && (*first == 0 && second >> 7 == 0 || *first == 0xff && second >> 7 == 1)
@@ -49,17 +49,17 @@ fn shortest(bytes: &[u8]) -> &[u8] {
 
 /// Returns whether the varint has a shorter encoding.
 pub(super) fn is_noncanonical_varint(bytes: &[u8]) -> bool {
-    shortest(bytes).len() != bytes.len()
+    strip_sign_extension(bytes).len() != bytes.len()
 }
 
 pub(super) fn encode_varint(bytes: &[u8], out: &mut Vec<u8>) {
-    let number = shortest(bytes);
+    let number = strip_sign_extension(bytes);
     let start = out.len();
     let length = number.len();
-    if length < SHORT_LENGTHS {
-        out.put_u8(SHORT_LENGTH + length as u8);
+    if length < INLINE_LENGTH_LIMIT {
+        out.put_u8(INLINE_LENGTH_BASE + length as u8);
     } else {
-        out.put_u8(LONG_LENGTH);
+        out.put_u8(LONG_LENGTH_MARKER);
         out.put_u32_be(length as u32);
     }
     if number.first().is_some_and(|first| first >> 7 == 1) {
@@ -68,18 +68,18 @@ pub(super) fn encode_varint(bytes: &[u8], out: &mut Vec<u8>) {
     out.put_bytes(number);
 }
 
-pub(super) fn decode_varint(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
+pub(super) fn decode_varint(source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
     let header = source.byte()?;
-    let negative = header < SHORT_LENGTH;
+    let negative = header < INLINE_LENGTH_BASE;
     let unmask = |byte: u8| if negative { !byte } else { byte };
     let length = match unmask(header) {
-        LONG_LENGTH => {
+        LONG_LENGTH_MARKER => {
             let length = source.array::<4>()?.map(unmask);
             Reader::new(&length).u32_be().map_or(0, |length| length as usize)
         }
-        short => usize::from(short - SHORT_LENGTH),
+        inline_header => usize::from(inline_header - INLINE_LENGTH_BASE),
     };
-    if length == 0 || unmask(header) > LONG_LENGTH {
+    if length == 0 || unmask(header) > LONG_LENGTH_MARKER {
         return Err(ValueError::corrupt("invalid varint length in key"));
     }
     source.copy(length, out)
@@ -131,7 +131,7 @@ fn put_exponent(exponent: i64, out: &mut Vec<u8>) {
     out.put_u32_be(biased as u32);
 }
 
-pub(super) fn decode_decimal(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
+pub(super) fn decode_decimal(source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
     let malformed = || ValueError::corrupt("malformed decimal in key");
     let negative = match source.byte()? {
         ZERO => {
@@ -166,8 +166,8 @@ pub(super) fn decode_decimal(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> R
 
 /// Returns the canonical form of `unscaled × 10^-scale`.
 fn canonical(unscaled: BigInt, scale: i64) -> Option<Decimal> {
-    let lowest = if scale >= -ZEROS_MAX { 0 } else { i64::from(i32::MIN) };
-    let zeros = usize::try_from(lowest.max(scale) - scale).ok()?;
+    let min_scale = if scale >= -TRAILING_ZEROS_MAX { 0 } else { i64::from(i32::MIN) };
+    let zeros = usize::try_from(min_scale.max(scale) - scale).ok()?;
     if zeros > NUMBER_DIGITS_MAX {
         return None;
     }
@@ -177,6 +177,6 @@ fn canonical(unscaled: BigInt, scale: i64) -> Option<Decimal> {
     if let (true, Ok(scale)) = (is_too_long, i32::try_from(scale)) {
         return Some(Decimal { unscaled, scale });
     }
-    let scale = i32::try_from(lowest.max(scale)).ok()?;
+    let scale = i32::try_from(min_scale.max(scale)).ok()?;
     Some(Decimal { unscaled: expanded, scale })
 }

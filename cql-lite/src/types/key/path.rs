@@ -12,7 +12,7 @@
 
 use helenus_platform::codec::{Put, Reader};
 
-use super::{KeySource, decode_component, encode_component, needs_original_key};
+use super::{KeyReader, decode_component, encode_component, needs_original_key};
 use crate::types::CqlType;
 use crate::types::error::{Result, ValueError};
 
@@ -39,7 +39,7 @@ pub fn decode_element(
         out.put_bytes(original);
         return Ok(());
     }
-    let mut source = KeySource::new(path, false);
+    let mut source = KeyReader::new(path, false);
     let present = decode_component(ty, &mut source, out)?;
     if present && source.rest().is_empty() {
         return Ok(());

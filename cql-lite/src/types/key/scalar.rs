@@ -3,7 +3,7 @@
 
 use helenus_platform::codec::{Put, Reader};
 
-use super::KeySource;
+use super::KeyReader;
 use crate::types::error::{Result, ValueError};
 use crate::types::{CqlType, fixed};
 
@@ -40,7 +40,7 @@ pub(super) fn encode(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Option<()
 }
 
 /// Reads the body and appends the wire form.
-pub(super) fn decode(ty: &CqlType, source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
+pub(super) fn decode(ty: &CqlType, source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
     match ty {
         CqlType::Tinyint => get_signed::<1>(source, out)?,
         CqlType::Smallint => get_signed::<2>(source, out)?,
@@ -85,7 +85,7 @@ fn put_signed<const N: usize>(bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-fn get_signed<const N: usize>(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn get_signed<const N: usize>(source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
     let mut body = source.array::<N>()?;
     body.iter_mut().take(1).for_each(|byte| *byte ^= 0x80);
     out.put_bytes(&body);
@@ -103,9 +103,9 @@ fn put_escaped(bytes: &[u8], out: &mut Vec<u8>) {
     out.put_bytes(&[0x00, 0x00]);
 }
 
-fn get_escaped(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn get_escaped(source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
     loop {
-        source.copy_to_zero(out)?;
+        source.copy_until_zero(out)?;
         match source.byte()? {
             0x00 => return Ok(()),
             0xff => out.push(0),
@@ -114,8 +114,8 @@ fn get_escaped(source: &mut KeySource<'_>, out: &mut Vec<u8>) -> Result<()> {
     }
 }
 
-/// Version 1 encodes as time | remaining bytes. Other versions encode the version before the other
-/// 60 bits of the first half.
+/// Encodes a version 1 UUID as its timestamp followed by the remaining bytes. For other versions,
+/// the version nibble moves in front of the other 60 bits of the first half.
 fn uuid_to_key(uuid: &[u8; 16]) -> [u8; 16] {
     let [a, b, c, d, e, f, g, h, rest @ ..] = *uuid;
     let [i, j, k, l, m, n, o, p] = rest;
@@ -124,9 +124,9 @@ fn uuid_to_key(uuid: &[u8; 16]) -> [u8; 16] {
     }
     let version = g & 0xf0;
     // Shift the 48 bits before the version right by four.
-    let down = |high: u8, low: u8| high << 4 | low >> 4;
-    let (v0, v1, v2) = (version | a >> 4, down(a, b), down(b, c));
-    let (v3, v4, v5) = (down(c, d), down(d, e), down(e, f));
+    let join_nibbles = |high: u8, low: u8| high << 4 | low >> 4;
+    let (v0, v1, v2) = (version | a >> 4, join_nibbles(a, b), join_nibbles(b, c));
+    let (v3, v4, v5) = (join_nibbles(c, d), join_nibbles(d, e), join_nibbles(e, f));
     [v0, v1, v2, v3, v4, v5, f << 4 | g & 0x0f, h, i, j, k, l, m, n, o, p]
 }
 
@@ -136,9 +136,9 @@ fn key_to_uuid(key: &[u8; 16]) -> [u8; 16] {
     if a >> 4 == 1 {
         return [e, f, g, h, c, d, a, b, i, j, k, l, m, n, o, p];
     }
-    let up = |high: u8, low: u8| high << 4 | low >> 4;
-    let (v0, v1, v2) = (up(a, b), up(b, c), up(c, d));
-    let (v3, v4, v5) = (up(d, e), up(e, f), up(f, g));
+    let join_nibbles = |high: u8, low: u8| high << 4 | low >> 4;
+    let (v0, v1, v2) = (join_nibbles(a, b), join_nibbles(b, c), join_nibbles(c, d));
+    let (v3, v4, v5) = (join_nibbles(d, e), join_nibbles(e, f), join_nibbles(f, g));
     [v0, v1, v2, v3, v4, v5, a & 0xf0 | g & 0x0f, h, i, j, k, l, m, n, o, p]
 }
 

@@ -5,7 +5,7 @@ use crate::types::error::{Result, ValueError};
 
 /// A cursor over the unread bytes of a key.
 #[derive(Clone, Debug)]
-pub struct KeySource<'a> {
+pub struct KeyReader<'a> {
     rest: &'a [u8],
     mask: u8,
 }
@@ -14,10 +14,10 @@ fn truncated() -> ValueError {
     ValueError::corrupt("key is truncated inside a component")
 }
 
-impl<'a> KeySource<'a> {
+impl<'a> KeyReader<'a> {
     /// Creates a reader at the start of a component of an ascending or descending column.
-    pub fn new(bytes: &'a [u8], descending: bool) -> KeySource<'a> {
-        KeySource { rest: bytes, mask: if descending { 0xff } else { 0 } }
+    pub fn new(bytes: &'a [u8], descending: bool) -> KeyReader<'a> {
+        KeyReader { rest: bytes, mask: if descending { 0xff } else { 0 } }
     }
 
     /// Returns the unread bytes, as stored.
@@ -53,7 +53,7 @@ impl<'a> KeySource<'a> {
     }
 
     /// Appends the bytes up to the next 00, which is consumed but not appended.
-    pub(super) fn copy_to_zero(&mut self, out: &mut Vec<u8>) -> Result<()> {
+    pub(super) fn copy_until_zero(&mut self, out: &mut Vec<u8>) -> Result<()> {
         let zero = self.mask;
         let length = self.rest.iter().position(|byte| *byte == zero).ok_or_else(truncated)?;
         self.copy(length, out)?;

@@ -36,7 +36,8 @@ static ABBREVIATIONS: LazyLock<Vec<(String, TimeZone)>> = LazyLock::new(|| {
     let seasons = [Timestamp::constant(1_577_836_800, 0), Timestamp::constant(1_593_561_600, 0)];
     let zones = ABBREVIATED_REGIONS.split(' ').filter_map(|name| TimeZone::get(name).ok());
     let abbreviate = |zone: TimeZone| {
-        seasons.map(|at| (zone.to_offset_info(at).abbreviation().to_owned(), zone.clone()))
+        seasons
+            .map(|instant| (zone.to_offset_info(instant).abbreviation().to_owned(), zone.clone()))
     };
     zones.flat_map(abbreviate).collect()
 });
@@ -60,9 +61,9 @@ fn is_integer(text: &str) -> bool {
 }
 
 /// A cursor over the unparsed remainder of a date or time string.
-struct Fields<'a>(&'a str);
+struct FieldCursor<'a>(&'a str);
 
-impl Fields<'_> {
+impl FieldCursor<'_> {
     /// Parses a number of 1 to `digits_max` digits.
     fn number(&mut self, digits_max: usize) -> Option<i64> {
         let length = self.0.bytes().take_while(u8::is_ascii_digit).count();
@@ -92,9 +93,9 @@ impl Fields<'_> {
 
     /// Parses a fraction of a second with 1 to 9 digits, as nanoseconds.
     fn fraction(&mut self) -> Option<i64> {
-        let before = self.0.len();
+        let len_before = self.0.len();
         let digits = self.number(9)?;
-        Some(digits * 10_i64.pow(9 - (before - self.0.len()) as u32))
+        Some(digits * 10_i64.pow(9 - (len_before - self.0.len()) as u32))
     }
 
     /// Parses `h:m[:s[.f]]` to milliseconds since midnight, up to and including `24:00`.
@@ -116,7 +117,7 @@ fn starts_with_digit(text: &str) -> bool {
 }
 
 fn parse_date_time(text: &str) -> Option<i64> {
-    let mut fields = Fields(text);
+    let mut fields = FieldCursor(text);
     let negative = !fields.consume("+") && fields.consume("-");
     // A shorter year, as in `01-02-03`, is ambiguous.
     fields.0.find('-').filter(|digits| *digits >= 4)?;
@@ -125,11 +126,11 @@ fn parse_date_time(text: &str) -> Option<i64> {
     let day = fields.consume("-").then(|| fields.number_below(32))?? as u32;
     // Cassandra reads February 30 as the last day of February.
     let date = CivilDate::new(year, month, day.min(days_in_month(year, month)))?;
-    let spaced = fields.0.strip_prefix(' ').is_some_and(starts_with_digit);
-    let has_time = fields.consume(if spaced { " " } else { "T" });
+    let has_space_separator = fields.0.strip_prefix(' ').is_some_and(starts_with_digit);
+    let has_time = fields.consume(if has_space_separator { " " } else { "T" });
     let millis = if has_time { fields.time_of_day()? } else { 0 };
     let local = i128::from(date.to_days()) * i128::from(DAY_MILLIS) + i128::from(millis);
-    local_to_utc(local, &zone(fields.0)?)
+    local_to_utc(local, &parse_zone(fields.0)?)
 }
 
 /// Converts local milliseconds since the epoch. A time that a transition skips or repeats takes
@@ -147,12 +148,12 @@ fn local_to_utc(local: i128, zone: &TimeZone) -> Option<i64> {
 }
 
 /// Parses the text that follows the date and time.
-fn zone(text: &str) -> Option<TimeZone> {
+fn parse_zone(text: &str) -> Option<TimeZone> {
     let Some(name) = text.strip_prefix(' ') else { return fixed_zone(text) };
     let offset = ["GMT", "UTC", "UT"].iter().find_map(|prefix| name.strip_prefix(prefix));
     fixed_zone(offset.unwrap_or(name)).filter(|_| !name.is_empty()).or_else(|| match ABBREVIATIONS
         .iter()
-        .find(|(short, _)| short.eq_ignore_ascii_case(name))
+        .find(|(abbreviation, _)| abbreviation.eq_ignore_ascii_case(name))
     {
         Some((_, zone)) => Some(zone.clone()),
         None => TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()),
@@ -178,9 +179,9 @@ pub fn parse_date(text: &str) -> Result<u32> {
             ValueError::invalid(message)
         });
     }
-    let coerce =
+    let coercion_error =
         || ValueError::invalid(format!("Unable to coerce '{text}' to a formatted date (long)"));
-    let days = parse_day(text).ok_or_else(coerce)?;
+    let days = parse_day(text).ok_or_else(coercion_error)?;
     date_from_days(days).ok_or_else(|| {
         let (relation, bound) = if days < 0 {
             ("less than min", "-5877641-06-23T00:00Z")
@@ -193,16 +194,17 @@ pub fn parse_date(text: &str) -> Result<u32> {
 
 /// Parses `yyyy-mm-dd`. Years with more than four digits require a sign.
 fn parse_day(text: &str) -> Option<i64> {
-    let mut fields = Fields(text);
+    let mut fields = FieldCursor(text);
     let negative = fields.consume("-");
     let signed = negative || fields.consume("+");
     let digits = fields.0.bytes().take_while(u8::is_ascii_digit).count();
-    let year_fits = if negative { digits >= 4 } else { (digits > 4) == signed && digits >= 4 };
-    let year = fields.number(9).filter(|_| year_fits)?;
+    let is_valid_year_width =
+        if negative { digits >= 4 } else { (digits > 4) == signed && digits >= 4 };
+    let year = fields.number(9).filter(|_| is_valid_year_width)?;
     let mut two_digits = || {
-        let width_fits =
+        let is_valid_width =
             fields.consume("-") && fields.0.bytes().take_while(u8::is_ascii_digit).count() == 2;
-        fields.number(2).filter(|_| width_fits).and_then(|number| u32::try_from(number).ok())
+        fields.number(2).filter(|_| is_valid_width).and_then(|number| u32::try_from(number).ok())
     };
     let (month, day) = (two_digits()?, two_digits()?);
     let date = CivilDate::new(if negative { -year } else { year }, month, day)?;
@@ -217,13 +219,13 @@ pub fn parse_time(text: &str) -> Result<i64> {
         (text.parse().ok().filter(in_day), message)
     } else {
         let message = format!("(TimeType) Unable to coerce '{text}' to a formatted time (long)");
-        (parse_clock(text.trim()), message)
+        (parse_time_of_day(text.trim()), message)
     };
     nanos.ok_or_else(|| ValueError::invalid(error_message))
 }
 
-fn parse_clock(text: &str) -> Option<i64> {
-    let mut fields = Fields(text);
+fn parse_time_of_day(text: &str) -> Option<i64> {
+    let mut fields = FieldCursor(text);
     let hours = fields.number_below(24)?;
     let minutes = fields.consume(":").then(|| fields.number_below(60))??;
     let seconds = fields.consume(":").then(|| fields.number_below(60))??;

@@ -3,20 +3,20 @@
 /// Java's `Double.toString`: the shortest digits that round-trip.
 pub fn java_double(value: f64) -> String {
     if value.is_finite() {
-        return java_form(&format!("{value:e}"));
+        return to_java_notation(&format!("{value:e}"));
     }
-    not_finite(value).to_owned()
+    non_finite_name(value).to_owned()
 }
 
 /// Java's `Float.toString`.
 pub fn java_float(value: f32) -> String {
     if value.is_finite() {
-        return java_form(&format!("{value:e}"));
+        return to_java_notation(&format!("{value:e}"));
     }
-    not_finite(f64::from(value)).to_owned()
+    non_finite_name(f64::from(value)).to_owned()
 }
 
-fn not_finite(value: f64) -> &'static str {
+fn non_finite_name(value: f64) -> &'static str {
     if value.is_nan() {
         "NaN"
     } else if value > 0.0 {
@@ -28,7 +28,7 @@ fn not_finite(value: f64) -> &'static str {
 
 /// Converts Rust's `-1.234e-5` notation to Java's: plain from 10^-3 up to 10^7, otherwise with `E`,
 /// and always with a fractional digit.
-fn java_form(scientific: &str) -> String {
+fn to_java_notation(scientific: &str) -> String {
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((scientific, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
     let (sign, unsigned) = match mantissa.strip_prefix('-') {
@@ -42,8 +42,8 @@ fn java_form(scientific: &str) -> String {
         0..=6 => {
             let places = exponent as usize + 1;
             let padded = format!("{digits:0<places$}");
-            let (whole, fraction) = padded.split_at(places);
-            format!("{sign}{whole}.{}", or_zero(fraction))
+            let (integer_part, fraction) = padded.split_at(places);
+            format!("{sign}{integer_part}.{}", or_zero(fraction))
         }
         _ => {
             let (first, fraction) = digits.split_at(digits.len().min(1));

@@ -40,7 +40,7 @@ pub fn encode_constant(kind: LiteralKind, text: &str, ty: &CqlType) -> Result<Ve
 }
 
 /// Returns a constant's type in the absence of context.
-pub fn exact_type(kind: LiteralKind, text: &str) -> CqlType {
+pub fn infer_constant_type(kind: LiteralKind, text: &str) -> CqlType {
     match kind {
         LiteralKind::String if text.is_ascii() => CqlType::Ascii,
         LiteralKind::String => CqlType::Text,

@@ -14,7 +14,7 @@ pub use datetime::{
     print_timestamp_json,
 };
 pub use floats::{java_double, java_float};
-pub use literal::{accepts_constant, encode_constant, exact_type};
+pub use literal::{accepts_constant, encode_constant, infer_constant_type};
 pub use parse::{parse, parse_uuid};
 pub use print::{cast_text, to_literal};
 

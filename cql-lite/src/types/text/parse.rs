@@ -12,41 +12,45 @@ use super::{datetime, parse_hex};
 
 /// Parses `text` to a serialized value of type `ty`. Nested types are not supported.
 pub fn parse(ty: &CqlType, text: &str) -> Result<Vec<u8>> {
-    let takes_empty = ty.allows_empty() || matches!(ty, CqlType::Duration | CqlType::Counter);
-    if text.is_empty() && takes_empty && !matches!(ty, CqlType::Boolean) {
+    let accepts_empty = ty.allows_empty() || matches!(ty, CqlType::Duration | CqlType::Counter);
+    if text.is_empty() && accepts_empty && !matches!(ty, CqlType::Boolean) {
         return Ok(Vec::new());
     }
-    let unable = |prefix: &str| ValueError::invalid(format!("{prefix} from '{text}'"));
+    let parse_error = |prefix: &str| ValueError::invalid(format!("{prefix} from '{text}'"));
     match ty {
         CqlType::Text => Ok(text.as_bytes().to_vec()),
         CqlType::Ascii => {
             super::super::validate(ty, text.as_bytes())?;
             Ok(text.as_bytes().to_vec())
         }
-        CqlType::Boolean => parse_boolean(text).ok_or_else(|| unable("Unable to make boolean")),
+        CqlType::Boolean => {
+            parse_boolean(text).ok_or_else(|| parse_error("Unable to make boolean"))
+        }
         CqlType::Tinyint => match text.parse::<i8>() {
             Ok(value) => Ok(vec![value as u8]),
-            Err(_) => Err(unable("Unable to make byte")),
+            Err(_) => Err(parse_error("Unable to make byte")),
         },
         CqlType::Smallint => {
-            text.parse().map(fixed::from_i16).map_err(|_| unable("Unable to make short"))
+            text.parse().map(fixed::from_i16).map_err(|_| parse_error("Unable to make short"))
         }
-        CqlType::Int => text.parse().map(fixed::from_i32).map_err(|_| unable("Unable to make int")),
+        CqlType::Int => {
+            text.parse().map(fixed::from_i32).map_err(|_| parse_error("Unable to make int"))
+        }
         CqlType::Bigint | CqlType::Counter => {
-            text.parse().map(fixed::from_i64).map_err(|_| unable("Unable to make long"))
+            text.parse().map(fixed::from_i64).map_err(|_| parse_error("Unable to make long"))
         }
-        CqlType::Varint => parse_varint(text).ok_or_else(|| unable("unable to make int")),
+        CqlType::Varint => parse_varint(text).ok_or_else(|| parse_error("unable to make int")),
         CqlType::Decimal => match Decimal::parse(text) {
             Some(decimal) => Ok(decimal.to_bytes()),
-            None => Err(unable("unable to make BigDecimal")),
+            None => Err(parse_error("unable to make BigDecimal")),
         },
         CqlType::Float => match java_number(text).and_then(|text| text.parse().ok()) {
             Some(value) => Ok(fixed::from_f32(value)),
-            None => Err(unable("Unable to make float")),
+            None => Err(parse_error("Unable to make float")),
         },
         CqlType::Double => match java_number(text).and_then(|text| text.parse().ok()) {
             Some(value) => Ok(fixed::from_f64(value)),
-            None => Err(unable("Unable to make double")),
+            None => Err(parse_error("Unable to make double")),
         },
         _ => parse_other(ty, text),
     }
@@ -105,8 +109,8 @@ fn java_number(text: &str) -> Option<&str> {
         "NaN" => Some("NaN"),
         "Infinity" => Some(trimmed),
         _ => {
-            let plain = |byte: u8| byte.is_ascii_digit() || b".eE+-".contains(&byte);
-            unsigned.bytes().all(plain).then_some(trimmed)
+            let is_number_char = |byte: u8| byte.is_ascii_digit() || b".eE+-".contains(&byte);
+            unsigned.bytes().all(is_number_char).then_some(trimmed)
         }
     }
 }

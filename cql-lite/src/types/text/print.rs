@@ -23,7 +23,9 @@ pub fn cast_text(ty: &CqlType, bytes: &[u8]) -> Result<String> {
     let value = decode(ty, bytes)?;
     Ok(match &value {
         Value::Ascii(text) | Value::Text(text) => text.clone(),
-        Value::Date(_) | Value::Time(_) | Value::Timestamp(_) | Value::Inet(_) => plain(&value),
+        Value::Date(_) | Value::Time(_) | Value::Timestamp(_) | Value::Inet(_) => {
+            format_scalar(&value)
+        }
         Value::Decimal(decimal) => decimal.to_string(),
         other => literal(ty, other),
     })
@@ -51,9 +53,9 @@ fn literal(ty: &CqlType, value: &Value) -> String {
         (Value::Udt(fields), CqlType::Udt(udt)) => udt_literal(udt, fields),
         (Value::Ascii(text) | Value::Text(text), _) => quoted(text),
         (Value::Date(_) | Value::Time(_) | Value::Timestamp(_) | Value::Inet(_), _) => {
-            quoted(&plain(value))
+            quoted(&format_scalar(value))
         }
-        _ => plain(value),
+        _ => format_scalar(value),
     }
 }
 
@@ -75,7 +77,7 @@ fn udt_literal(udt: &UdtType, fields: &[Option<Value>]) -> String {
 }
 
 /// Formats a scalar value without quotes.
-fn plain(value: &Value) -> String {
+fn format_scalar(value: &Value) -> String {
     match value {
         Value::Ascii(text) | Value::Text(text) => text.clone(),
         Value::Blob(bytes) => format!("0x{}", hex(bytes)),

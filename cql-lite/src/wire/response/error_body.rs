@@ -177,12 +177,12 @@ impl ErrorBody {
     pub fn put(&self, version: ProtocolVersion, out: &mut impl Put) {
         match self.kind.downgrade(version) {
             Some(downgraded) => ErrorBody { message: self.message.clone(), kind: downgraded }
-                .put_unchanged(version, out),
-            None => self.put_unchanged(version, out),
+                .put_without_downgrade(version, out),
+            None => self.put_without_downgrade(version, out),
         }
     }
 
-    fn put_unchanged(&self, version: ProtocolVersion, out: &mut impl Put) {
+    fn put_without_downgrade(&self, version: ProtocolVersion, out: &mut impl Put) {
         out.put_u32_be(self.kind.code());
         out.put_string(&self.message);
         self.kind.put_details(version, out);

@@ -155,8 +155,8 @@ impl SchemaChange {
     /// Appends the encoded change. Version 3 has no functions, so their changes are sent as
     /// keyspace updates.
     pub fn put(&self, version: ProtocolVersion, out: &mut impl Put) {
-        let callable = matches!(self.target, SchemaTarget::Function | SchemaTarget::Aggregate);
-        if callable && version < ProtocolVersion::V4 {
+        let is_routine = matches!(self.target, SchemaTarget::Function | SchemaTarget::Aggregate);
+        if is_routine && version < ProtocolVersion::V4 {
             out.put_string(SchemaChangeKind::Updated.name());
             out.put_string(SchemaTarget::Keyspace.name());
             out.put_string(&self.keyspace);
@@ -168,7 +168,7 @@ impl SchemaChange {
         if self.target != SchemaTarget::Keyspace {
             out.put_string(&self.name);
         }
-        if callable {
+        if is_routine {
             out.put_string_list(&self.arguments);
         }
     }

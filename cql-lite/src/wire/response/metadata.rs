@@ -19,7 +19,7 @@ use crate::wire::type_spec::{put_type, read_type};
 use crate::wire::version::ProtocolVersion;
 
 /// Metadata flag bits.
-pub(super) mod bit {
+pub(super) mod metadata_flag {
     pub(crate) const GLOBAL_TABLE: u32 = 0x0001;
     pub(crate) const HAS_MORE_PAGES: u32 = 0x0002;
     pub(crate) const NO_METADATA: u32 = 0x0004;
@@ -80,22 +80,22 @@ impl EncodedColumns {
         self
     }
 
-    /// Appends the rows metadata; `skip` omits the column specs. Returns the offset within the
-    /// appended bytes at which a paging state belongs.
+    /// Appends the rows metadata; `skip_columns` omits the column specs. Returns the offset within
+    /// the appended bytes at which a paging state must be inserted.
     pub(super) fn put_rows_metadata(
         &self,
-        skip: bool,
+        skip_columns: bool,
         new_metadata_id: Option<&[u8]>,
         out: &mut impl Put,
     ) -> usize {
-        let changed = if new_metadata_id.is_some() { bit::METADATA_CHANGED } else { 0 };
-        let flags = if skip { bit::NO_METADATA } else { self.flags };
+        let changed = if new_metadata_id.is_some() { metadata_flag::METADATA_CHANGED } else { 0 };
+        let flags = if skip_columns { metadata_flag::NO_METADATA } else { self.flags };
         out.put_u32_be(flags | changed);
         out.put_u32_be(self.count);
         if let Some(id) = new_metadata_id {
             out.put_short_bytes(id);
         }
-        if !skip {
+        if !skip_columns {
             out.put_bytes(&self.bytes);
         }
         8
@@ -119,15 +119,18 @@ fn put_columns(columns: &[ColumnSpec], version: ProtocolVersion, out: &mut impl 
         out.put_string(&column.name);
         put_type(&column.ty, version, out);
     }
-    if global.is_some() { bit::GLOBAL_TABLE } else { 0 }
+    if global.is_some() { metadata_flag::GLOBAL_TABLE } else { 0 }
 }
 
 fn read_columns(reader: &mut Reader<'_>, flags: u32, count: u32) -> Result<Vec<ColumnSpec>> {
     let table = |reader: &mut Reader<'_>| -> Result<(String, String)> {
         Ok((reader.string()?.to_owned(), reader.string()?.to_owned()))
     };
-    let global =
-        if flags & bit::GLOBAL_TABLE != 0 && count > 0 { Some(table(reader)?) } else { None };
+    let global = if flags & metadata_flag::GLOBAL_TABLE != 0 && count > 0 {
+        Some(table(reader)?)
+    } else {
+        None
+    };
     let mut columns = Vec::new();
     for _ in 0..count {
         let (keyspace, table) = match &global {
@@ -168,17 +171,17 @@ impl RowsMetadata {
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self> {
         let flags = reader.u32_be()?;
         let count = read_count(reader)?;
-        let has_state = flags & bit::HAS_MORE_PAGES != 0;
+        let has_state = flags & metadata_flag::HAS_MORE_PAGES != 0;
         let paging_state = if has_state { reader.bytes_or_null()? } else { None };
-        let changed = flags & bit::METADATA_CHANGED != 0;
-        if changed && flags & bit::NO_METADATA != 0 {
+        let changed = flags & metadata_flag::METADATA_CHANGED != 0;
+        if changed && flags & metadata_flag::NO_METADATA != 0 {
             // §4.2.5.2: without the columns, a client would associate the new id with the old ones.
             return Err(WireError::malformed(
                 "result has both METADATA_CHANGED and NO_METADATA set",
             ));
         }
         let new_metadata_id = if changed { Some(reader.short_bytes()?.to_vec()) } else { None };
-        let columns = if flags & bit::NO_METADATA == 0 {
+        let columns = if flags & metadata_flag::NO_METADATA == 0 {
             Some(read_columns(reader, flags, count)?)
         } else {
             None

@@ -190,11 +190,11 @@ fn decode(
     shared: Option<&Bytes>,
 ) -> Result<ResponseBody> {
     let mut reader = Reader::new(body);
-    let has = |flag: u8| frame_flags & flag != 0;
-    let tracing_id = if has(flags::TRACING) { Some(reader.uuid()?) } else { None };
-    let warnings = if has(flags::WARNING) { reader.string_list()? } else { Vec::new() };
+    let has_flag = |flag: u8| frame_flags & flag != 0;
+    let tracing_id = if has_flag(flags::TRACING) { Some(reader.uuid()?) } else { None };
+    let warnings = if has_flag(flags::WARNING) { reader.string_list()? } else { Vec::new() };
     let mut custom_payload = Vec::new();
-    if has(flags::CUSTOM_PAYLOAD) {
+    if has_flag(flags::CUSTOM_PAYLOAD) {
         let map = BytesMap::read(&mut reader)?;
         let owned = |(key, value): (&str, Option<&[u8]>)| {
             (key.to_owned(), value.unwrap_or_default().to_vec())

@@ -7,7 +7,7 @@
 use bytes::{Bytes, BytesMut};
 use helenus_platform::codec::{Put, Reader};
 
-use super::metadata::{EncodedColumns, RowsMetadata, bit};
+use super::metadata::{EncodedColumns, RowsMetadata, metadata_flag};
 use super::result_kind;
 use crate::wire::error::{Result, WireError};
 use crate::wire::notation::{PutNotation, ReadNotation, insert, patch_u32};
@@ -17,11 +17,11 @@ use crate::wire::notation::{PutNotation, ReadNotation, insert, patch_u32};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RowsEncoder {
     /// Offset of the metadata flags.
-    flags_at: usize,
+    flags_offset: usize,
     /// Offset at which a paging state is inserted.
-    paging_state_at: usize,
+    paging_state_offset: usize,
     /// Offset of the row count.
-    count_at: usize,
+    count_offset: usize,
     rows: u32,
 }
 
@@ -39,12 +39,17 @@ impl RowsEncoder {
     ) -> Self {
         debug_assert!(start <= out.len());
         out.put_u32_be(result_kind::ROWS);
-        let flags_at = out.len() - start;
+        let flags_offset = out.len() - start;
         let skip = skip_metadata && new_metadata_id.is_none();
         let state_offset = columns.put_rows_metadata(skip, new_metadata_id, out);
-        let count_at = out.len() - start;
+        let count_offset = out.len() - start;
         out.put_u32_be(0);
-        RowsEncoder { flags_at, paging_state_at: flags_at + state_offset, count_at, rows: 0 }
+        RowsEncoder {
+            flags_offset,
+            paging_state_offset: flags_offset + state_offset,
+            count_offset,
+            rows: 0,
+        }
     }
 
     /// Appends a cell; `None` is null.
@@ -66,14 +71,14 @@ impl RowsEncoder {
 
     /// Fills in the count, and the paging state if more pages follow.
     pub fn finish(self, out: &mut BytesMut, start: usize, paging_state: Option<&[u8]>) {
-        patch_u32(out, start + self.count_at, self.rows);
+        patch_u32(out, start + self.count_offset, self.rows);
         let Some(state) = paging_state else { return };
         let mut bytes = Vec::with_capacity(4 + state.len());
         bytes.put_bytes_or_null(Some(state));
-        insert(out, start + self.paging_state_at, &bytes);
+        insert(out, start + self.paging_state_offset, &bytes);
         // The flag is in the lowest byte of the big-endian flags.
-        if let Some(flags) = out.get_mut(start + self.flags_at + 3) {
-            *flags |= bit::HAS_MORE_PAGES as u8;
+        if let Some(flags) = out.get_mut(start + self.flags_offset + 3) {
+            *flags |= metadata_flag::HAS_MORE_PAGES as u8;
         }
     }
 }

@@ -33,7 +33,7 @@ fn messages_match_cassandra() {
 
 #[test]
 fn empty_input_is_an_error() {
-    for text in ["", " \n", "-- only a remark", "/* and */ // nothing"] {
+    for text in ["", " \n", "-- only a comment", "/* and */ // nothing"] {
         assert_eq!(error(text).message, "line 0:-1 no viable alternative at input '<EOF>'");
     }
 }
@@ -62,9 +62,9 @@ fn errors_report_expected_token_and_position() {
     let missing = error("SELECT a b");
     assert_eq!(missing.expected.as_deref(), Some("K_FROM"));
     assert_eq!(missing.near.as_deref(), Some("b"));
-    let ended = error("SELECT a");
-    assert_eq!((ended.line, ended.column, ended.near), (1, 8, None));
-    assert_eq!(ended.expected.as_deref(), Some("K_FROM"));
+    let at_eof = error("SELECT a");
+    assert_eq!((at_eof.line, at_eof.column, at_eof.near), (1, 8, None));
+    assert_eq!(at_eof.expected.as_deref(), Some("K_FROM"));
     let unclosed = error("SELECT * FROM t WHERE a = 'x\ny");
     assert_eq!((unclosed.line, unclosed.column, unclosed.near), (2, 1, None));
     assert_eq!(unclosed.expected.as_deref(), Some("'"));

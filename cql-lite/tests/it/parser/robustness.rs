@@ -119,14 +119,14 @@ proptest! {
     #[test]
     fn replacing_one_character_does_not_panic(
         Generated(statement) in generated(),
-        place in any::<prop::sample::Index>(),
-        with in any::<char>(),
+        index in any::<prop::sample::Index>(),
+        replacement in any::<char>(),
     ) {
         let mut text: Vec<char> = statement.to_string().chars().collect();
-        let place = place.index(text.len());
-        text[place] = with;
+        let index = index.index(text.len());
+        text[index] = replacement;
         parse_all(&text.iter().collect::<String>());
-        text.truncate(place);
+        text.truncate(index);
         parse_all(&text.iter().collect::<String>());
     }
 }
@@ -156,7 +156,7 @@ fn long_inputs(count: usize) -> Vec<String> {
         format!("BEGIN BATCH {} APPLY BATCH", "INSERT INTO t (a) VALUES (1); ".repeat(count)),
         format!("ALTER ROLE r WITH {}", vec!["ACCESS TO ALL DATACENTERS"; count].join(" AND ")),
         format!("SELECT * FROM t{}", ";".repeat(count)),
-        format!("{}SELECT * FROM t", "-- a remark\n/* and another */ ".repeat(count)),
+        format!("{}SELECT * FROM t", "-- a comment\n/* and another */ ".repeat(count)),
         // These fail, most of them at the end.
         insert(format!("'{}", "x''\n".repeat(count))),
         insert(format!("{} b", vec!["1"; count].join(" + "))),
@@ -177,9 +177,9 @@ fn long_inputs(count: usize) -> Vec<String> {
 fn parse_time_is_linear() {
     let clock = RealClock::new();
     let time = |text: &str| {
-        let before = clock.monotonic();
+        let start = clock.monotonic();
         let _ = parse(text);
-        clock.monotonic() - before
+        clock.monotonic() - start
     };
     for text in long_inputs(100_000) {
         // Each takes tens of milliseconds; anything quadratic takes at least half a minute.

@@ -56,8 +56,8 @@ fn split_only_at_terminating_semicolons() {
     assert_eq!(split.complete.len(), 3);
     assert_eq!(split.rest, "SELECT \"a;b\" FROM t");
     let parsed = parse_statements(SCRIPT).unwrap();
-    for (cut, parsed) in split.complete.iter().zip(&parsed) {
-        assert_eq!(*cut, parsed.text);
+    for (split_text, parsed) in split.complete.iter().zip(&parsed) {
+        assert_eq!(*split_text, parsed.text);
     }
 }
 

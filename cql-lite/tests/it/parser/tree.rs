@@ -104,12 +104,12 @@ fn subtracting_without_a_space_adds_a_negative_number() {
     let text = "UPDATE t SET c = c -1, d = d - 1, e = e-1, f -= 1 WHERE k = 1";
     let statement = parse(text).unwrap();
     let Statement::Update(update) = statement else { panic!("expected UPDATE") };
-    let adds: Vec<bool> = update
+    let is_addition: Vec<bool> = update
         .assignments
         .iter()
         .map(|assignment| matches!(assignment.operation, AssignmentOperation::Add(_)))
         .collect();
-    assert_eq!(adds, [true, false, true, false]);
+    assert_eq!(is_addition, [true, false, true, false]);
 }
 
 #[test]
@@ -140,8 +140,8 @@ fn type_hint_backtracking_does_not_duplicate_markers() {
 
 #[test]
 fn nodes_record_positions() {
-    let statement = parse("SELECT a,\n  ttl(b) FROM ks.t\nWHERE 'é' = 1").unwrap_err();
-    assert_eq!((statement.line, statement.column), (3, 6));
+    let error = parse("SELECT a,\n  ttl(b) FROM ks.t\nWHERE 'é' = 1").unwrap_err();
+    assert_eq!((error.line, error.column), (3, 6));
     let text = "SELECT a,\n  ttl(b) FROM ks.t\nWHERE c = 'é' AND token(d) > ?";
     let statement = parse(text).unwrap();
     let Statement::Select(select) = statement else { panic!("expected SELECT") };

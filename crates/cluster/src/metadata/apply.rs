@@ -21,7 +21,7 @@ pub(super) enum ApplyTask {
     Snapshot(Snapshot),
     /// Preparation for a local proposal.
     Prepare {
-        before: Arc<ClusterState>,
+        old_state: Arc<ClusterState>,
         changes: Vec<helenus_schema::Change>,
         id: ProposalId,
         reply: Sender<Result<()>>,
@@ -34,7 +34,9 @@ pub(super) fn check_decodable(message: &Message) -> Result<(), StateError> {
     match message {
         Message::AppendEntries { entries, .. } => {
             let payloads = entries.iter().filter(|entry| !entry.payload.is_empty());
-            payloads.map(|entry| decode_payload(&entry.payload)).try_for_each(|read| read.map(drop))
+            payloads
+                .map(|entry| decode_payload(&entry.payload))
+                .try_for_each(|result| result.map(drop))
         }
         Message::InstallSnapshot { snapshot, .. } => {
             ClusterState::decode(&snapshot.state, snapshot.index).map(drop)
@@ -49,30 +51,30 @@ pub(super) struct ApplyWorker {
     inner: Arc<Inner>,
     applier: Arc<dyn Applier>,
     /// The proposal already prepared on this node. Only the latest local proposal matters.
-    prepared: ProposalId,
+    prepared_proposal: ProposalId,
 }
 
 impl ApplyWorker {
     pub(super) fn new(inner: Arc<Inner>, applier: Arc<dyn Applier>) -> ApplyWorker {
-        ApplyWorker { inner, applier, prepared: ProposalId::default() }
+        ApplyWorker { inner, applier, prepared_proposal: ProposalId::default() }
     }
 
     pub(super) async fn run(mut self) {
         loop {
-            let seen = self.inner.apply_signal.epoch();
+            let seen_version = self.inner.apply_signal.version();
             if self.inner.is_stopping() {
                 return;
             }
             let next = self.inner.apply_queue.lock().pop_front();
             let result = match next {
                 None => {
-                    self.inner.apply_signal.wait_past(seen).await;
+                    self.inner.apply_signal.changed_since(seen_version).await;
                     continue;
                 }
-                Some(ApplyTask::Prepare { before, changes, id, reply }) => {
-                    let result = self.applier.prepare(&before, &changes);
+                Some(ApplyTask::Prepare { old_state, changes, id, reply }) => {
+                    let result = self.applier.prepare(&old_state, &changes);
                     if result.is_ok() {
-                        self.prepared = id;
+                        self.prepared_proposal = id;
                     }
                     drop(reply.try_send(result.map_err(MetadataError::Applier)));
                     continue;
@@ -119,44 +121,48 @@ impl ApplyWorker {
     }
 
     fn apply_entry(&self, entry: &Entry, is_retry: bool) -> Result<()> {
-        let _applying = self.inner.apply_lock.lock();
-        let before = self.inner.state.load_full();
-        if entry.index != before.epoch + 1 {
-            return Err(StateError::OutOfOrder { index: entry.index, epoch: before.epoch }.into());
+        let _apply_guard = self.inner.apply_lock.lock();
+        let old_state = self.inner.state.load_full();
+        if entry.index != old_state.epoch + 1 {
+            return Err(
+                StateError::OutOfOrder { index: entry.index, epoch: old_state.epoch }.into()
+            );
         }
-        let (after, changes) = before.apply_entry(entry)?;
+        let (new_state, changes) = old_state.apply_entry(entry)?;
         let schema_delta = schema_changes(&changes);
         if !schema_delta.is_empty()
             && !is_retry
-            && after.commit_epoch_of(&self.prepared) != Some(entry.index)
-            && let Err(error) = self.applier.prepare(&before, &schema_delta)
+            && new_state.commit_epoch_of(&self.prepared_proposal) != Some(entry.index)
+            && let Err(error) = self.applier.prepare(&old_state, &schema_delta)
         {
             tracing::warn!(%error, "failed to prepare committed change");
         }
         if !changes.is_empty() {
-            self.applier.apply(&before, &after, &schema_delta).map_err(MetadataError::Applier)?;
+            self.applier
+                .apply(&old_state, &new_state, &schema_delta)
+                .map_err(MetadataError::Applier)?;
         }
-        self.publish(&before, after);
+        self.publish(&old_state, new_state);
         Ok(())
     }
 
     fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
-        let _applying = self.inner.apply_lock.lock();
-        let before = self.inner.state.load_full();
-        let after = ClusterState::decode(&snapshot.state, snapshot.index)?;
-        let changes = after.schema_changes_since(&before);
-        self.applier.apply(&before, &after, &changes).map_err(MetadataError::Applier)?;
-        self.publish(&before, after);
+        let _apply_guard = self.inner.apply_lock.lock();
+        let old_state = self.inner.state.load_full();
+        let new_state = ClusterState::decode(&snapshot.state, snapshot.index)?;
+        let changes = new_state.schema_changes_since(&old_state);
+        self.applier.apply(&old_state, &new_state, &changes).map_err(MetadataError::Applier)?;
+        self.publish(&old_state, new_state);
         Ok(())
     }
 
-    fn publish(&self, before: &ClusterState, after: ClusterState) {
-        if after.schema.version != before.schema.version {
+    fn publish(&self, old_state: &ClusterState, new_state: ClusterState) {
+        if new_state.schema.epoch != old_state.schema.epoch {
             let now = u64::try_from(self.inner.clock.monotonic().as_millis()).unwrap_or(0);
             self.inner.schema_changed_at.store(now, Ordering::Relaxed);
         }
-        let after = Arc::new(after);
-        self.inner.state.store(after.clone());
-        self.applier.on_published(before, &after);
+        let new_state = Arc::new(new_state);
+        self.inner.state.store(new_state.clone());
+        self.applier.on_published(old_state, &new_state);
     }
 }

@@ -71,9 +71,9 @@ pub async fn join(
 ///
 /// # Errors
 ///
-/// Fails if the transition is invalid or the cluster cannot yet do without the member.
+/// Fails if the transition is invalid or would remove the last member or the last voter.
 pub fn transition_member(
-    current: &ClusterState,
+    cluster_state: &ClusterState,
     existing: &Member,
     state: MemberState,
 ) -> Result<Member, MembershipError> {
@@ -90,14 +90,14 @@ pub fn transition_member(
     }
     let mut member = Member { state, ..Member::clone(existing) };
     if matches!(state, MemberState::LeftRing | MemberState::Left) {
-        let is_other = |other: &&Arc<Member>| {
+        let is_normal_peer = |other: &&Arc<Member>| {
             other.host_id != existing.host_id && other.state == MemberState::Normal
         };
-        let mut others = current.members.active().filter(is_other).peekable();
-        if others.peek().is_none() {
+        let mut normal_peers = cluster_state.members.active().filter(is_normal_peer).peekable();
+        if normal_peers.peek().is_none() {
             return Err(MembershipError::LastMember);
         }
-        if existing.voter && !others.any(|other| other.voter) {
+        if existing.voter && !normal_peers.any(|other| other.voter) {
             return Err(MembershipError::LastVoter);
         }
     }
@@ -120,25 +120,29 @@ pub(super) async fn register(
     }
     let (host, address) = (candidate.host_id, candidate.internode_address);
     let (token_seed, liveness) = (proposer.context.random.next_u64(), &proposer.context.liveness);
-    let plan = |current: &ClusterState| -> Result<Vec<Change>> {
+    let plan = |cluster_state: &ClusterState| -> Result<Vec<Change>> {
         let has_same_address =
             |other: &&Arc<Member>| other.internode_address == address && other.host_id != host;
-        if let Some(other) = current.members.active().find(has_same_address)
+        if let Some(other) = cluster_state.members.active().find(has_same_address)
             && liveness.is_up(&other.host_id)
         {
             return Err(MembershipError::AddressInUse { host: other.host_id, address }.into());
         }
-        let (cluster, node) = (current.feature_level, candidate.feature_level);
-        if node < cluster {
-            return Err(MembershipError::FeatureLevelTooLow { cluster, node }.into());
+        let (cluster_level, node_level) = (cluster_state.feature_level, candidate.feature_level);
+        if node_level < cluster_level {
+            return Err(MembershipError::FeatureLevelTooLow {
+                cluster: cluster_level,
+                node: node_level,
+            }
+            .into());
         }
-        if let Some(existing) = current.members.get(&host) {
+        if let Some(existing) = cluster_state.members.get(&host) {
             return Ok(handle_repeated_join(existing, &candidate, liveness.is_up(&host))?);
         }
-        if current.members.all().count() >= MEMBERS_MAX {
+        if cluster_state.members.all().count() >= MEMBERS_MAX {
             return Err(MembershipError::TooManyMembers.into());
         }
-        let ring = current.members.full_ring().map_err(StateError::from)?;
+        let ring = cluster_state.members.full_ring().map_err(StateError::from)?;
         let tokens =
             allocate_tokens(&ring, &candidate.to_ring_member(), TOKENS_DEFAULT, token_seed);
         let state = MemberState::Registered;
@@ -169,7 +173,8 @@ fn handle_repeated_join(
         _ if is_up && !same_address => {
             Err(MembershipError::HostIdInUse(existing.internode_address))
         }
-        // It crashed before learning of its registration and restarted at another location.
+        // The node crashed before receiving the join response and restarted with a different
+        // address, data center or rack.
         MemberState::Registered => {
             let (tokens, state) = (existing.tokens.clone(), existing.state);
             let member = Member { tokens, state, voter: existing.voter, ..candidate.clone() };

@@ -25,47 +25,47 @@ const VOTER_DEMOTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
     let Ok(proposer) = Proposer::new(&inner) else { return };
-    let mut down = DownVoters::default();
+    let mut down_voters = DownVoters::default();
     loop {
-        let seen = inner.changed.epoch();
+        let seen_version = inner.changed.version();
         let liveness_changed =
-            context.liveness.changed().map(|signal| signal.wait_past(signal.epoch()));
+            context.liveness.changed().map(|signal| signal.changed_since(signal.version()));
         if inner.is_stopping() || inner.failure.get().is_some() {
             return;
         }
         let is_leader = inner.raft_status.load().role == Role::Leader;
         let state = inner.state.load_full();
-        let current = inner.clock.monotonic();
-        let track_liveness = is_leader && can_spare_a_voter(&state);
-        down.update(&state, track_liveness.then_some(&*context.liveness), current);
+        let latest_state = inner.clock.monotonic();
+        let track_liveness = is_leader && can_demote_voter(&state);
+        down_voters.update(&state, track_liveness.then_some(&*context.liveness), latest_state);
         let timeout = VOTER_DEMOTION_TIMEOUT;
         #[cfg(feature = "fault-injection")]
         let timeout =
             helenus_common::fault_injection::VOTER_DEMOTION_TIMEOUT.get().unwrap_or(timeout);
-        let dead = down.down_longer_than(timeout, current);
+        let dead_voter = down_voters.down_longer_than(timeout, latest_state);
         let (action, should_retry) = match local_member_update(&state, &context, inner.host_id) {
             None if is_leader && !inner.has_left() => {
-                next_leader_action(&inner, &proposer, &state, dead).await
+                next_leader_action(&inner, &proposer, &state, dead_voter).await
             }
-            local => (local, false),
+            local_update => (local_update, false),
         };
         let Some(action) = action else {
             let liveness_changed = match liveness_changed.filter(|_| track_liveness) {
                 Some(changed) => Either::Left(changed),
                 None => Either::Right(pending()),
             };
-            let changed = select(inner.changed.wait_past(seen), liveness_changed);
+            let changed = select(inner.changed.changed_since(seen_version), liveness_changed);
             // Retry actions that are needed but not yet possible.
-            let retry = should_retry.then_some(RETRY_INTERVAL);
-            match retry.or(down.next_expiry(timeout, current)) {
+            let retry_delay = should_retry.then_some(RETRY_INTERVAL);
+            match retry_delay.or(down_voters.next_expiry(timeout, latest_state)) {
                 Some(delay) => drop(context.runtime.timeout(delay, changed).await),
                 None => drop(changed.await),
             }
             continue;
         };
-        let plan = |current: &ClusterState| -> Result<_> {
+        let plan = |latest_state: &ClusterState| -> Result<_> {
             // If the state has changed, the action may be obsolete.
-            let unchanged = current.epoch == state.epoch;
+            let unchanged = latest_state.epoch == state.epoch;
             Ok(if unchanged { vec![action.change()] } else { Vec::new() })
         };
         if let Err(error) = proposer.commit(COMMIT_TIMEOUT, plan).await {
@@ -103,11 +103,12 @@ struct DownVoters(BTreeMap<HostId, Duration>);
 impl DownVoters {
     /// Refreshes the set of down voters. Clears it if `liveness` is `None`.
     fn update(&mut self, state: &ClusterState, liveness: Option<&dyn Liveness>, now: Duration) {
-        let before = std::mem::take(&mut self.0);
+        let previous = std::mem::take(&mut self.0);
         let Some(liveness) = liveness else { return };
         let voters = state.members.active().filter(|member| member.voter);
-        let down = voters.map(|member| member.host_id).filter(|host| !liveness.is_up(host));
-        self.0 = down.map(|host| (host, before.get(&host).copied().unwrap_or(now))).collect();
+        let down_hosts = voters.map(|member| member.host_id).filter(|host| !liveness.is_up(host));
+        self.0 =
+            down_hosts.map(|host| (host, previous.get(&host).copied().unwrap_or(now))).collect();
     }
 
     fn down_longer_than(&self, timeout: Duration, now: Duration) -> Option<HostId> {
@@ -124,7 +125,7 @@ impl DownVoters {
 
 /// Returns whether demoting a dead voter could help. With three voters, as with two, the quorum is
 /// two.
-fn can_spare_a_voter(state: &ClusterState) -> bool {
+fn can_demote_voter(state: &ClusterState) -> bool {
     state.members.active().count() > 3
 }
 
@@ -142,43 +143,44 @@ fn local_member_update(
 }
 
 /// Returns the leader's next action, and whether to retry later for a promotion that is not yet
-/// possible. `dead` is a voter that has exceeded the demotion timeout.
+/// possible. `dead_voter` is a voter that has exceeded the demotion timeout.
 async fn next_leader_action(
     inner: &Inner,
     proposer: &Proposer<'_>,
     state: &ClusterState,
-    dead: Option<HostId>,
+    dead_voter: Option<HostId>,
 ) -> (Option<Action>, bool) {
     let members = &state.members;
-    let dead = dead.and_then(|host| members.get(&host)).map(|dead| Member::clone(dead));
-    let voters = members.active().filter(|member| member.voter).count();
+    let dead_voter =
+        dead_voter.and_then(|host| members.get(&host)).map(|dead_voter| Member::clone(dead_voter));
+    let voter_count = members.active().filter(|member| member.voter).count();
     let is_ready = |member: &&Arc<Member>| {
         let is_learner = member.state == MemberState::Normal && !member.voter;
         is_learner && proposer.context.liveness.is_up(&member.host_id)
     };
     let mut should_retry = false;
-    if voters < VOTERS_MAX || dead.is_some() {
+    if voter_count < VOTERS_MAX || dead_voter.is_some() {
         for candidate in members.active().filter(is_ready) {
             // A lagging voter would be no more useful than a dead one.
-            let until = inner.clock.monotonic() + CATCH_UP_TIMEOUT;
-            let status = proposer.await_member(candidate.host_id, state.epoch, until).await;
-            match (status == AckStatus::Applied, &dead) {
+            let deadline = inner.clock.monotonic() + CATCH_UP_TIMEOUT;
+            let status = proposer.await_member(candidate.host_id, state.epoch, deadline).await;
+            match (status == AckStatus::Applied, &dead_voter) {
                 (false, _) => should_retry = true,
-                (true, Some(dead)) if voters >= VOTERS_MAX => {
-                    return (Some(Action::Demote(dead.clone())), false);
+                (true, Some(dead_voter)) if voter_count >= VOTERS_MAX => {
+                    return (Some(Action::Demote(dead_voter.clone())), false);
                 }
                 (true, _) => return (Some(Action::Promote(Member::clone(candidate))), false),
             }
         }
     }
-    // Dropping from an even number of voters is equally safe and shrinks the quorum. With an odd
-    // number, a dead voter is demoted only if it can be replaced, since it may return while another
-    // is down.
-    if let Some(dead) = dead.filter(|_| voters % 2 == 0) {
-        return (Some(Action::Demote(dead)), false);
+    // Demoting one of an even number of voters shrinks the quorum without reducing fault tolerance.
+    // With an odd number, a dead voter is demoted only if it can be replaced, since it may return
+    // while another voter is down.
+    if let Some(dead_voter) = dead_voter.filter(|_| voter_count % 2 == 0) {
+        return (Some(Action::Demote(dead_voter)), false);
     }
-    let supported = members.active().map(|member| member.feature_level).min();
-    let level = supported.filter(|supported| *supported > state.feature_level);
+    let supported_level = members.active().map(|member| member.feature_level).min();
+    let level = supported_level.filter(|supported_level| *supported_level > state.feature_level);
     (level.map(Action::RaiseFeatureLevel), should_retry)
 }
 

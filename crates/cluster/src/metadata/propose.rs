@@ -60,7 +60,7 @@ enum ProposalOutcome {
 
 /// Encodes `changes` and verifies that they decode. An undecodable entry would stop every member
 /// and prevent it from restarting.
-fn checked_payload(
+fn encode_and_validate_payload(
     id: &ProposalId,
     changes: &[Change],
     schema_delta: &[helenus_schema::Change],
@@ -80,9 +80,9 @@ fn checked_payload(
 const STATE_BYTES_MAX: usize = 16 << 20;
 
 /// Rejects changes that grow the state beyond [`STATE_BYTES_MAX`]. Shrinking it is always allowed.
-fn check_size(before: &ClusterState, after: &ClusterState) -> Result<()> {
-    let bytes = after.encode().len();
-    if bytes <= STATE_BYTES_MAX || bytes <= before.encode().len() {
+fn check_size(old_state: &ClusterState, new_state: &ClusterState) -> Result<()> {
+    let bytes = new_state.encode().len();
+    if bytes <= STATE_BYTES_MAX || bytes <= old_state.encode().len() {
         return Ok(());
     }
     Err(MetadataError::StateTooLarge { bytes, max: STATE_BYTES_MAX })
@@ -106,8 +106,8 @@ impl<'a> Proposer<'a> {
         commit_timeout: Duration,
         agreement_timeout: Duration,
     ) -> Result<ChangeOutcome, E> {
-        let committed = self.commit(commit_timeout, plan).await?;
-        let members = match committed {
+        let commit_epoch = self.commit(commit_timeout, plan).await?;
+        let members = match commit_epoch {
             Some(epoch) => self.await_members(epoch, agreement_timeout).await,
             None => Vec::new(),
         };
@@ -132,12 +132,12 @@ impl<'a> Proposer<'a> {
             return Err(self.commit_timeout_error(false, timeout).into());
         };
         let id = ProposalId(self.context.random.uuid_v4());
-        let mut prepared: Option<Vec<helenus_schema::Change>> = None;
+        let mut prepared_changes: Option<Vec<helenus_schema::Change>> = None;
         let mut proposed = false;
         loop {
             inner.check_failure()?;
-            let before = inner.state.load_full();
-            if let Some(epoch) = before.commit_epoch_of(&id) {
+            let old_state = inner.state.load_full();
+            if let Some(epoch) = old_state.commit_epoch_of(&id) {
                 return Ok(Some(epoch));
             }
             if inner.has_left() {
@@ -147,33 +147,34 @@ impl<'a> Proposer<'a> {
             if remaining.is_zero() || inner.is_stopping() {
                 return Err(self.commit_timeout_error(proposed, timeout).into());
             }
-            let changes = plan(&before)?;
+            let changes = plan(&old_state)?;
             if changes.is_empty() {
                 return Ok(None);
             }
             let schema_delta = schema_changes(&changes);
-            let payload = Bytes::from(checked_payload(&id, &changes, &schema_delta)?);
-            let base = before.epoch;
-            let after = before.with_changes(base + 1, id, &changes).map_err(MetadataError::from)?;
+            let payload = Bytes::from(encode_and_validate_payload(&id, &changes, &schema_delta)?);
+            let base = old_state.epoch;
+            let new_state =
+                old_state.with_changes(base + 1, id, &changes).map_err(MetadataError::from)?;
             if !schema_delta.is_empty() {
-                check_size(&before, &after)?;
+                check_size(&old_state, &new_state)?;
             }
-            if prepared.as_ref() != Some(&schema_delta) && !schema_delta.is_empty() {
-                let prepare = self.prepare(before.clone(), schema_delta.clone(), id);
+            if prepared_changes.as_ref() != Some(&schema_delta) && !schema_delta.is_empty() {
+                let prepare = self.prepare(old_state.clone(), schema_delta.clone(), id);
                 match runtime.timeout(remaining, prepare).await {
                     Some(result) => result?,
                     None => return Err(self.commit_timeout_error(proposed, timeout).into()),
                 }
-                prepared = Some(schema_delta);
+                prepared_changes = Some(schema_delta);
             }
-            let config = after.members.raft_config();
-            let config = (config != before.members.raft_config()).then_some(config);
+            let config = new_state.members.raft_config();
+            let config = (config != old_state.members.raft_config()).then_some(config);
             let outcome = self.propose(base, config, payload).await;
             proposed |= matches!(outcome, ProposalOutcome::Accepted | ProposalOutcome::Unknown);
-            let wait = match outcome {
+            let wait_timeout = match outcome {
                 // This node never receives the entry that removes it; it learns of it from the
                 // reply to a retry.
-                ProposalOutcome::Accepted if after.members.has_left(&inner.host_id) => {
+                ProposalOutcome::Accepted if new_state.members.has_left(&inner.host_id) => {
                     remaining.min(RETRY_INTERVAL)
                 }
                 ProposalOutcome::Accepted => remaining,
@@ -184,18 +185,18 @@ impl<'a> Proposer<'a> {
                     return Err(MetadataError::Rejected(reason).into());
                 }
             };
-            inner.wait_for_epoch(base + 1, wait).await;
+            inner.wait_for_epoch(base + 1, wait_timeout).await;
         }
     }
 
     async fn prepare(
         &self,
-        before: Arc<ClusterState>,
+        old_state: Arc<ClusterState>,
         changes: Vec<helenus_schema::Change>,
         id: ProposalId,
     ) -> Result<()> {
         let (reply, mut receiver) = helenus_platform::channel::bounded(1);
-        self.inner.enqueue_apply(ApplyTask::Prepare { before, changes, id, reply });
+        self.inner.enqueue_apply(ApplyTask::Prepare { old_state, changes, id, reply });
         match receiver.recv().await {
             Some(result) => result,
             None => self.inner.check_failure().and(Err(MetadataError::Stopping)),
@@ -262,7 +263,7 @@ impl<'a> Proposer<'a> {
         let waits = join_all(hosts.filter(|host| *host != inner.host_id).map(wait));
         let members = waits.await;
         for (host, _) in members.iter().filter(|(_, status)| *status == AckStatus::Lagging) {
-            let peer = inner.describe(host);
+            let peer = inner.describe_peer(host);
             tracing::warn!(%peer, epoch, "live member did not apply metadata change in time");
             inner.ack_timeouts.fetch_add(1, Ordering::Relaxed);
         }
@@ -287,7 +288,8 @@ impl<'a> Proposer<'a> {
             if self.has_applied(host, epoch, remaining.min(FORWARD_TIMEOUT)).await {
                 return AckStatus::Applied;
             }
-            // The peer holds the request until it has applied the epoch, so this one failed.
+            // The peer delays its response until it has applied the epoch, so a negative result
+            // means that the request failed or timed out. Back off before retrying.
             self.context.runtime.sleep(remaining.min(RETRY_INTERVAL)).await;
         }
     }

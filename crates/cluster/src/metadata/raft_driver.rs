@@ -67,11 +67,11 @@ impl RaftDriver {
         inbox: Receiver<Input>,
         sender: Sender<Input>,
     ) -> RaftDriver {
-        let Recovered { log: entries, vote, commit, .. } = recovered;
+        let Recovered { log: entries, vote, commit_index: commit, .. } = recovered;
         let last_dispatched = inner.state.load().epoch;
         let now = inner.clock.monotonic();
         let (id, random) = (inner.host_id, context.random.clone());
-        let raft = Raft::new(id, context.timing, random, vote, entries, commit, now);
+        let raft = Raft::new(id, context.raft_timeouts, random, vote, entries, commit, now);
         let driver = RaftDriver {
             inner,
             context,
@@ -90,10 +90,12 @@ impl RaftDriver {
     pub(super) async fn run(mut self) {
         while !self.inner.is_stopping() {
             let now = self.inner.clock.monotonic();
-            let wait = self.raft.next_tick().map(|at| at.saturating_sub(now));
-            let input = match (self.deferred.pop_front(), wait) {
+            let tick_delay = self.raft.next_tick().map(|tick_at| tick_at.saturating_sub(now));
+            let input = match (self.deferred.pop_front(), tick_delay) {
                 (Some(input), _) => Some(Some(input)),
-                (None, Some(wait)) => self.context.runtime.timeout(wait, self.inbox.recv()).await,
+                (None, Some(tick_delay)) => {
+                    self.context.runtime.timeout(tick_delay, self.inbox.recv()).await
+                }
                 (None, None) => Some(self.inbox.recv().await),
             };
             let response = match input {
@@ -125,8 +127,8 @@ impl RaftDriver {
         let now = self.inner.clock.monotonic();
         match input {
             Input::Propose { base, config, payload, reply } => {
-                let wall = self.inner.clock.wall_micros();
-                let response = match self.raft.propose(base, payload, config, wall, now) {
+                let wall_micros = self.inner.clock.wall_micros();
+                let response = match self.raft.propose(base, payload, config, wall_micros, now) {
                     Ok(index) => Response::Accepted(index),
                     Err(ProposeError::Conflict(last)) => Response::Conflict(last),
                     Err(ProposeError::NotLeader(leader)) => Response::NotLeader(leader),
@@ -150,13 +152,13 @@ impl RaftDriver {
         }
     }
 
-    /// Persists Raft state before any of it is revealed. While the disk is full, this member sends
-    /// nothing and appears down to its peers.
+    /// Persists Raft state before any message that depends on it is sent. While the disk is full,
+    /// this member sends nothing and appears down to its peers.
     async fn persist(&mut self) -> Result<(), MetadataLogError> {
-        let unsaved = self.raft.take_unpersisted();
+        let unpersisted = self.raft.take_unpersisted();
         let mut logged = false;
         loop {
-            match self.try_persist(&unsaved) {
+            match self.try_persist(&unpersisted) {
                 Err(error @ MetadataLogError::DiskFull { .. }) if !self.inner.is_stopping() => {
                     if !std::mem::replace(&mut logged, true) {
                         tracing::warn!(%error, "disk full, metadata log is waiting for space");
@@ -187,16 +189,16 @@ impl RaftDriver {
         }
     }
 
-    fn try_persist(&mut self, unsaved: &Unpersisted) -> Result<(), MetadataLogError> {
+    fn try_persist(&mut self, unpersisted: &Unpersisted) -> Result<(), MetadataLogError> {
         let now = self.inner.clock.monotonic();
-        if let Some(snapshot) = &unsaved.snapshot {
+        if let Some(snapshot) = &unpersisted.snapshot {
             let (vote, commit) = (self.raft.hard_state(), self.raft.commit_index());
-            self.log.replace(snapshot, &vote, &unsaved.entries, commit)?;
+            self.log.replace(snapshot, &vote, &unpersisted.entries, commit)?;
             self.raft.on_persisted(now);
             self.last_dispatched = snapshot.index;
             self.inner.enqueue_apply(ApplyTask::Snapshot(snapshot.clone()));
-        } else if unsaved.hard_state.is_some() || !unsaved.entries.is_empty() {
-            self.log.save(unsaved.hard_state.as_ref(), &unsaved.entries)?;
+        } else if unpersisted.hard_state.is_some() || !unpersisted.entries.is_empty() {
+            self.log.save(unpersisted.hard_state.as_ref(), &unpersisted.entries)?;
             self.raft.on_persisted(now);
             // A skipped marker is covered by the next one.
             ignore_disk_full(self.log.write_marker(self.raft.commit_index()))?;
@@ -212,8 +214,13 @@ impl RaftDriver {
     fn compact(&mut self) -> Result<(), MetadataLogError> {
         let Some(snapshot) = self.snapshot() else { return Ok(()) };
         let index = snapshot.index;
-        let rest = self.raft.log().entries_from(index + 1).to_vec();
-        self.log.replace(&snapshot, &self.raft.hard_state(), &rest, self.raft.commit_index())?;
+        let remaining_entries = self.raft.log().entries_from(index + 1).to_vec();
+        self.log.replace(
+            &snapshot,
+            &self.raft.hard_state(),
+            &remaining_entries,
+            self.raft.commit_index(),
+        )?;
         self.raft.compact(index);
         Ok(())
     }
@@ -242,7 +249,7 @@ impl RaftDriver {
         }
         // A sole member elects itself at every start.
         if status.leader != previous.leader && raft.log().config().members().count() > 1 {
-            match status.leader.map(|leader| self.inner.describe(&leader)) {
+            match status.leader.map(|leader| self.inner.describe_peer(&leader)) {
                 Some(leader) => {
                     tracing::info!(%leader, term = status.term, "metadata leader changed")
                 }

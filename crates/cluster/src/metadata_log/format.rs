@@ -46,8 +46,8 @@ pub(super) fn cluster_salt(cluster_id: &ClusterId) -> u32 {
     crc32_salted(0, &cluster_id.0)
 }
 
-fn append_checksum(bytes: &mut Vec<u8>, salt: u32, from: usize) {
-    let checksum = crc32_salted(salt, bytes.get(from..).unwrap_or_default());
+fn append_checksum(bytes: &mut Vec<u8>, salt: u32, start: usize) {
+    let checksum = crc32_salted(salt, bytes.get(start..).unwrap_or_default());
     bytes.put_u32_le(checksum);
 }
 
@@ -69,21 +69,21 @@ pub(super) fn encode_header(
 }
 
 pub(super) fn put_entry(out: &mut Vec<u8>, entry: &Entry, salt: u32) {
-    let from = out.len();
+    let start = out.len();
     let mut body = Vec::new();
     entry.encode(&mut body);
     out.put_u8(ENTRY);
     out.put_u32_le(u32::try_from(body.len()).unwrap_or(u32::MAX));
     out.put_bytes(&body);
-    append_checksum(out, salt, from);
+    append_checksum(out, salt, start);
 }
 
 pub(super) fn put_vote(out: &mut Vec<u8>, vote: &HardState, salt: u32) {
-    let from = out.len();
+    let start = out.len();
     out.put_u8(VOTE);
     out.put_u64_le(vote.term);
     out.put_bytes(&vote.voted_for.unwrap_or(HostId::NIL).0);
-    append_checksum(out, salt, from);
+    append_checksum(out, salt, start);
 }
 
 /// Encodes a marker to be written at `offset`.
@@ -97,13 +97,13 @@ pub(super) fn encode_marker(commit: u64, offset: u64, salt: u32) -> Vec<u8> {
 
 pub(super) fn encode_snapshot_file(snapshot: &Snapshot, cluster_id: &ClusterId) -> Vec<u8> {
     let mut bytes = encode_header(SNAPSHOT_MAGIC, cluster_id, snapshot.index, snapshot.term);
-    let from = bytes.len();
+    let start = bytes.len();
     let mut body = Vec::with_capacity(snapshot.state.len() + 64);
     snapshot.config.encode(&mut body);
     body.put_bytes(&snapshot.state);
     bytes.put_u64_le(body.len() as u64);
     bytes.put_bytes(&body);
-    append_checksum(&mut bytes, cluster_salt(cluster_id), from);
+    append_checksum(&mut bytes, cluster_salt(cluster_id), start);
     bytes
 }
 
@@ -112,11 +112,11 @@ pub(super) fn encode_snapshot_file(snapshot: &Snapshot, cluster_id: &ClusterId) 
 pub(super) struct ScannedLog {
     pub(super) log: Log,
     pub(super) vote: HardState,
-    pub(super) commit: u64,
+    pub(super) commit_index: u64,
     /// Offset at which the next record is appended.
-    pub(super) end: u64,
+    pub(super) end_offset: u64,
     /// Whether the last record is a marker.
-    pub(super) is_marked: bool,
+    pub(super) ends_with_marker: bool,
     /// Offset of the last marker, or of the first record if there is none. All preceding bytes are
     /// durable.
     pub(super) durable_end: u64,
@@ -138,7 +138,7 @@ impl FileScanner<'_> {
     /// Validates the header and returns the term of the base entry.
     fn read_header(&self, reader: &mut Reader<'_>, magic: &[u8; 4]) -> Result<u64> {
         let truncated = |_: CodecError| self.corrupt(0, "truncated header");
-        let mut whole = reader.clone();
+        let mut header_reader = reader.clone();
         if reader.bytes(4).map_err(truncated)? != magic {
             return Err(self.corrupt(0, "bad magic number"));
         }
@@ -152,8 +152,8 @@ impl FileScanner<'_> {
                 supported: FORMAT_VERSION,
             });
         }
-        let bytes = whole.bytes(HEADER_BYTES - 4).map_err(truncated)?;
-        if whole.u32_le().map_err(truncated)? != crc32(bytes) {
+        let bytes = header_reader.bytes(HEADER_BYTES - 4).map_err(truncated)?;
+        if header_reader.u32_le().map_err(truncated)? != crc32(bytes) {
             return Err(self.corrupt(0, "header checksum mismatch"));
         }
         reader.skip(2).map_err(truncated)?;
@@ -177,12 +177,14 @@ impl FileScanner<'_> {
         let term = self.read_header(&mut reader, SNAPSHOT_MAGIC)?;
         let start = reader.position();
         let truncated = |_: CodecError| self.corrupt(start, "file truncated");
-        let mut checksummed = reader.clone();
+        let mut checksum_reader = reader.clone();
         let length = usize::try_from(reader.u64_le().map_err(truncated)?)
             .map_err(|_| self.corrupt(start, "invalid length"))?;
         let body = reader.bytes(length).map_err(truncated)?;
-        let all = checksummed.bytes(8 + length).map_err(truncated)?;
-        if crc32_salted(cluster_salt(self.cluster_id), all) != reader.u32_le().map_err(truncated)? {
+        let checksummed_bytes = checksum_reader.bytes(8 + length).map_err(truncated)?;
+        if crc32_salted(cluster_salt(self.cluster_id), checksummed_bytes)
+            != reader.u32_le().map_err(truncated)?
+        {
             return Err(self.corrupt(start, "state checksum mismatch"));
         }
         if !reader.is_empty() {
@@ -206,9 +208,9 @@ impl FileScanner<'_> {
         let mut scanned = ScannedLog {
             log: Log::new(self.index, term, config),
             vote: HardState::default(),
-            commit: self.index,
-            end: reader.position() as u64,
-            is_marked: true,
+            commit_index: self.index,
+            end_offset: reader.position() as u64,
+            ends_with_marker: true,
             durable_end: reader.position() as u64,
         };
         while !reader.is_empty() {
@@ -219,7 +221,7 @@ impl FileScanner<'_> {
                 }
                 break;
             };
-            scanned.end = reader.position() as u64;
+            scanned.end_offset = reader.position() as u64;
         }
         Ok(scanned)
     }
@@ -228,7 +230,7 @@ impl FileScanner<'_> {
 /// Reads one record into `scanned`. Returns `None` if it is incomplete or invalid.
 fn read_record(reader: &mut Reader<'_>, salt: u32, scanned: &mut ScannedLog) -> Option<()> {
     let offset = reader.position();
-    let whole = reader.rest();
+    let record_bytes = reader.rest();
     let kind = reader.u8().ok()?;
     let length = match kind {
         ENTRY => {
@@ -240,29 +242,30 @@ fn read_record(reader: &mut Reader<'_>, salt: u32, scanned: &mut ScannedLog) -> 
         _ => return None,
     };
     let body = reader.bytes(length).ok()?;
-    let checksummed = whole.get(..reader.position() - offset)?;
+    let checksummed = record_bytes.get(..reader.position() - offset)?;
     (reader.u32_le().ok()? == crc32_salted(salt, checksummed)).then_some(())?;
     let mut body = Reader::new(body);
     match kind {
         ENTRY => {
             let entry = Entry::decode(&mut body).ok().filter(|_| body.is_empty())?;
-            let fits = entry.index > scanned.commit && entry.index <= scanned.log.last_index() + 1;
-            fits.then_some(())?;
+            let is_valid_index =
+                entry.index > scanned.commit_index && entry.index <= scanned.log.last_index() + 1;
+            is_valid_index.then_some(())?;
             scanned.log.replace_from(entry);
-            scanned.is_marked = false;
+            scanned.ends_with_marker = false;
         }
         VOTE => {
             let term = body.u64_le().ok()?;
             let voted_for = HostId(body.array().ok()?).non_nil();
             scanned.vote = HardState { term, voted_for };
-            scanned.is_marked = false;
+            scanned.ends_with_marker = false;
         }
         _ => {
             let commit = body.u64_le().ok()?;
             (body.u64_le().ok()? == offset as u64).then_some(())?;
             (commit <= scanned.log.last_index()).then_some(())?;
-            scanned.commit = scanned.commit.max(commit);
-            scanned.is_marked = true;
+            scanned.commit_index = scanned.commit_index.max(commit);
+            scanned.ends_with_marker = true;
             scanned.durable_end = offset as u64;
         }
     }
@@ -270,13 +273,13 @@ fn read_record(reader: &mut Reader<'_>, salt: u32, scanned: &mut ScannedLog) -> 
 }
 
 fn has_marker_after(bytes: &[u8], start: usize, salt: u32) -> bool {
-    (start..bytes.len()).any(|at| {
-        let Some(rest) = bytes.get(at..) else { return false };
+    (start..bytes.len()).any(|offset| {
+        let Some(rest) = bytes.get(offset..) else { return false };
         let mut reader = Reader::new(rest);
         if reader.u8() != Ok(MARKER) {
             return false;
         }
         let Ok(commit) = reader.u64_le() else { return false };
-        rest.starts_with(&encode_marker(commit, at as u64, salt))
+        rest.starts_with(&encode_marker(commit, offset as u64, salt))
     })
 }

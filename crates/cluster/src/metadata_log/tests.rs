@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use helenus_common::{ClusterId, HostId};
-use helenus_platform::disk::{Disk, FaultyDisk, MemoryDisk, PowerCutOptions};
+use helenus_platform::disk::{Disk, FaultyDisk, MemoryDisk, PowerLossOptions};
 
 use super::*;
 use crate::state::ClusterState;
@@ -74,7 +74,7 @@ fn entries_and_votes_survive_reopen() {
     drop(log);
     let (_, recovered) = open(&disk).unwrap();
     assert_eq!(payloads(&recovered), (1..=5u8).map(|i| vec![i; 10]).collect::<Vec<_>>());
-    assert_eq!((recovered.vote, recovered.commit), (vote, 5));
+    assert_eq!((recovered.vote, recovered.commit_index), (vote, 5));
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn entry_overwrites_uncommitted_suffix() {
     drop(log);
     let (_, recovered) = open(&disk).unwrap();
     assert_eq!(payloads(&recovered), [b"one".to_vec(), b"two".to_vec()]);
-    assert_eq!((recovered.log.last_term(), recovered.commit), (2, 2));
+    assert_eq!((recovered.log.last_term(), recovered.commit_index), (2, 2));
 }
 
 #[test]
@@ -104,7 +104,10 @@ fn snapshot_replaces_earlier_entries() {
     drop(log);
     let (_, recovered) = open(&disk).unwrap();
     assert_eq!(payloads(&recovered), [b"three".to_vec(), b"four".to_vec()]);
-    assert_eq!((recovered.snapshot, recovered.vote, recovered.commit), (Some(state), vote, 4));
+    assert_eq!(
+        (recovered.snapshot, recovered.vote, recovered.commit_index),
+        (Some(state), vote, 4)
+    );
     let names = list_file_names(disk.as_ref(), Path::new(DIR)).unwrap();
     assert_eq!(names, ["log-0000000000000002", "snapshot-0000000000000002"]);
 }
@@ -117,12 +120,12 @@ fn torn_tail_is_dropped_at_every_length() {
     append(&mut log, 2, b"torn");
     drop(log);
     let original = contents(&disk, "log-0000000000000000");
-    let unmarked = original.len() - MARKER_BYTES;
+    let marker_offset = original.len() - MARKER_BYTES;
     for end in intact_len..original.len() {
         overwrite(&disk, "log-0000000000000000", &original[..end]);
         let (mut log, recovered) = open(&disk).unwrap();
-        let expected = if end >= unmarked { 2 } else { 1 };
-        assert_eq!(recovered.log.last_index(), expected, "cut at {end}");
+        let expected = if end >= marker_offset { 2 } else { 1 };
+        assert_eq!(recovered.log.last_index(), expected, "truncated at {end}");
         append(&mut log, expected + 1, b"next");
         drop(log);
         let (_, recovered) = open(&disk).unwrap();
@@ -147,8 +150,8 @@ fn bit_flips_never_alter_recovered_entries() {
             match open(&disk) {
                 Ok((_, recovered)) => {
                     // Only a flip in the last marker is tolerated: the entry before it is intact.
-                    let last = original.len() - MARKER_BYTES;
-                    assert!(name.starts_with("log") && bit / 8 >= last, "bit {bit}");
+                    let last_marker_offset = original.len() - MARKER_BYTES;
+                    assert!(name.starts_with("log") && bit / 8 >= last_marker_offset, "bit {bit}");
                     assert_eq!(payloads(&recovered), [b"second".to_vec(), b"third".to_vec()]);
                 }
                 Err(error) => assert!(error.to_string().contains(name), "{error}"),
@@ -159,7 +162,7 @@ fn bit_flips_never_alter_recovered_entries() {
 }
 
 #[test]
-fn saved_records_survive_power_cuts() {
+fn saved_records_survive_power_loss() {
     let workload = |disk: &FaultyDisk, saved: &mut u64| -> Result<()> {
         let handle: Arc<dyn Disk> = Arc::new(disk.for_process());
         let (mut log, _) = MetadataLog::open(handle, Path::new(DIR), CLUSTER, 0)?;
@@ -175,29 +178,29 @@ fn saved_records_survive_power_cuts() {
         }
         Ok(())
     };
-    let fresh = |seed| {
+    let new_disk = |seed| {
         let disk = FaultyDisk::new(seed);
         disk.create_dir_all(Path::new(DIR)).unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
         create(&disk, None, &HardState::default());
         disk
     };
-    let disk = fresh(0);
-    let before = disk.syncs();
+    let disk = new_disk(0);
+    let initial_syncs = disk.syncs();
     workload(&disk, &mut 0).unwrap();
-    let syncs = disk.syncs() - before;
+    let syncs = disk.syncs() - initial_syncs;
     assert!(syncs > 12);
-    for cut in 1..=syncs {
+    for crash_sync in 1..=syncs {
         for (torn, reorder) in [(false, false), (true, false), (true, true)] {
-            let disk = fresh(cut);
-            disk.cut_at_sync(disk.syncs() + cut);
+            let disk = new_disk(crash_sync);
+            disk.crash_at_sync(disk.syncs() + crash_sync);
             let mut saved = 0;
-            assert!(workload(&disk, &mut saved).is_err() || cut == syncs);
-            disk.power_cut(PowerCutOptions { torn, reorder });
+            assert!(workload(&disk, &mut saved).is_err() || crash_sync == syncs);
+            disk.power_loss(PowerLossOptions { torn, reorder });
             disk.heal();
             let handle: Arc<dyn Disk> = Arc::new(disk.for_process());
             let (_, recovered) = MetadataLog::open(handle, Path::new(DIR), CLUSTER, 0).unwrap();
-            let case = format!("cut {cut} {torn} {reorder}");
+            let case = format!("crash at sync {crash_sync} {torn} {reorder}");
             assert!(recovered.log.last_index() >= saved, "{case}");
             assert!(recovered.vote.term >= saved, "{case}");
         }
@@ -207,32 +210,32 @@ fn saved_records_survive_power_cuts() {
 /// A failed sync may lose data that reads still return from the page cache. Recovery must not treat
 /// such records or markers as durable without rewriting them.
 #[test]
-fn records_recovered_after_failed_sync_survive_power_cut() {
+fn records_recovered_after_failed_sync_survive_power_loss() {
     for seed in 0..16 {
         for fail_at_marker in [false, true] {
-            let faulty = FaultyDisk::new(seed);
-            faulty.create_dir_all(Path::new(DIR)).unwrap();
-            faulty.sync_dir(Path::new("/")).unwrap();
-            create(&faulty, None, &HardState::default());
-            let process = || -> Arc<dyn Disk> { Arc::new(faulty.for_process()) };
-            let (mut log, _) = open(&process()).unwrap();
+            let disk = FaultyDisk::new(seed);
+            disk.create_dir_all(Path::new(DIR)).unwrap();
+            disk.sync_dir(Path::new("/")).unwrap();
+            create(&disk, None, &HardState::default());
+            let process_disk = || -> Arc<dyn Disk> { Arc::new(disk.for_process()) };
+            let (mut log, _) = open(&process_disk()).unwrap();
             append(&mut log, 1, b"one");
             if fail_at_marker {
                 log.save(None, &[entry(2, 1, b"two")]).unwrap();
-                faulty.fail_sync(true);
+                disk.fail_sync(true);
                 assert!(log.write_marker(2).is_err());
             } else {
-                faulty.fail_sync(true);
+                disk.fail_sync(true);
                 assert!(log.save(None, &[entry(2, 1, b"two")]).is_err());
             }
             assert!(matches!(log.write_marker(2), Err(MetadataLogError::Failed)));
-            faulty.crash_process();
-            faulty.heal();
-            let (mut log, recovered) = open(&process()).unwrap();
+            disk.crash_process();
+            disk.heal();
+            let (mut log, recovered) = open(&process_disk()).unwrap();
             assert_eq!(payloads(&recovered), [b"one", b"two"]);
             append(&mut log, 3, b"three");
-            faulty.power_cut(PowerCutOptions::default());
-            let (_, recovered) = open(&process()).unwrap();
+            disk.power_loss(PowerLossOptions::default());
+            let (_, recovered) = open(&process_disk()).unwrap();
             assert_eq!(payloads(&recovered), [&b"one"[..], b"two", b"three"], "seed {seed}");
         }
     }
@@ -244,8 +247,8 @@ fn missing_or_foreign_files_are_rejected() {
     append(&mut log, 1, b"one");
     log.replace(&snapshot(1, b"one"), &HardState::default(), &[], 1).unwrap();
     drop(log);
-    let other = MetadataLog::open(disk.clone(), Path::new(DIR), ClusterId([8; 16]), 0);
-    assert!(other.is_err_and(|e| e.to_string().contains("another cluster")));
+    let foreign_result = MetadataLog::open(disk.clone(), Path::new(DIR), ClusterId([8; 16]), 0);
+    assert!(foreign_result.is_err_and(|e| e.to_string().contains("another cluster")));
     disk.remove(&Path::new(DIR).join("log-0000000000000001")).unwrap();
     assert!(open(&disk).is_err_and(|e| e.to_string().contains("missing")));
 }
@@ -268,7 +271,7 @@ fn unsupported_version_error_names_file() {
 fn truncated_log_is_rejected_and_left_untouched() {
     let (disk, mut log) = new_log();
     append(&mut log, 1, b"one");
-    let first = contents(&disk, "log-0000000000000000").len();
+    let first_entry_end = contents(&disk, "log-0000000000000000").len();
     append(&mut log, 2, b"two");
     drop(log);
     let original = contents(&disk, "log-0000000000000000");
@@ -277,7 +280,7 @@ fn truncated_log_is_rejected_and_left_untouched() {
         overwrite(&disk, "log-0000000000000000", &original[..end]);
         let message = open_with(2).err().unwrap().to_string();
         assert!(message.contains("log-0000000000000000"), "{message}");
-        if end >= first {
+        if end >= first_entry_end {
             assert!(message.contains("ends at epoch 1, but epoch 2"), "{message}");
         }
         assert_eq!(contents(&disk, "log-0000000000000000").len(), end);
@@ -324,7 +327,7 @@ fn format_document_matches_implementation() {
     // Schema version 3, next ids 65 and 1024, and all collections empty.
     let mut state = vec![4, 3, 0, 0, 0, 0, 0, 0, 0, 65, 0, 0, 0, 0, 4];
     state.resize(39, 0);
-    assert_eq!(ClusterState::decode(&state, 4).unwrap().schema.version, 3);
+    assert_eq!(ClusterState::decode(&state, 4).unwrap().schema.epoch, 3);
     create(disk.as_ref(), Some(&snapshot(4, &state)), &vote);
     let (mut log, _) = MetadataLog::open(disk.clone(), dir, CLUSTER, 4).unwrap();
     let mut payload = vec![2];
@@ -343,6 +346,6 @@ fn format_document_matches_implementation() {
     let mut line = |line: &str| text.push(line.to_owned());
     crate::inspect::metadata(&disk, &dir.join(names[1]), &mut line).unwrap();
     assert_eq!(code_block("text"), text);
-    let read = read(disk.as_ref(), &dir.join(names[0])).unwrap();
-    assert_eq!(read.snapshot.unwrap().state, &state[..]);
+    let snapshot_file = read(disk.as_ref(), &dir.join(names[0])).unwrap();
+    assert_eq!(snapshot_file.snapshot.unwrap().state, &state[..]);
 }

@@ -48,7 +48,7 @@ impl Config {
 
     /// Decodes a configuration written by [`Config::encode`].
     pub fn decode(reader: &mut Reader<'_>) -> Result<Config, CodecError> {
-        let mut set = || -> Result<BTreeSet<HostId>, CodecError> {
+        let mut read_hosts = || -> Result<BTreeSet<HostId>, CodecError> {
             let error = reader.error("number of members");
             let count = reader.varint()?;
             if count > MEMBERS_MAX {
@@ -56,6 +56,6 @@ impl Config {
             }
             (0..count).map(|_| reader.array().map(HostId)).collect()
         };
-        Ok(Config { voters: set()?, learners: set()? })
+        Ok(Config { voters: read_hosts()?, learners: read_hosts()? })
     }
 }

@@ -28,8 +28,8 @@ impl Raft {
             last_log_index: last_index,
             last_log_term: last_term,
         };
-        let others = self.config().voters.iter().filter(|voter| **voter != self.id);
-        let requests: Vec<_> = others.map(|voter| (*voter, request.clone())).collect();
+        let other_voters = self.config().voters.iter().filter(|voter| **voter != self.id);
+        let requests: Vec<_> = other_voters.map(|voter| (*voter, request.clone())).collect();
         self.outbox.extend(requests);
         self.count_votes(now);
     }
@@ -98,13 +98,14 @@ impl Raft {
         from: HostId,
         pre_vote: bool,
         term: u64,
-        last: (u64, u64),
+        candidate_last_entry: (u64, u64),
         now: Duration,
     ) -> Message {
-        let recent_contact =
-            self.last_leader_contact.is_some_and(|at| at + self.timeouts.election > now);
+        let recent_contact = self
+            .last_leader_contact
+            .is_some_and(|contact_time| contact_time + self.timeouts.election > now);
         let has_leader = recent_contact || (self.role == Role::Leader && !self.is_sole_voter());
-        let is_up_to_date = last >= (self.log.last_term(), self.log.last_index());
+        let is_up_to_date = candidate_last_entry >= (self.log.last_term(), self.log.last_index());
         if pre_vote {
             let granted = term > self.hard_state.term && !has_leader && is_up_to_date;
             let term = if granted { term } else { self.hard_state.term };

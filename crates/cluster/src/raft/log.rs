@@ -87,14 +87,16 @@ impl Log {
 
     /// Returns the entry at `index`.
     pub fn get(&self, index: u64) -> Option<&Entry> {
-        let at = index.checked_sub(self.base_index + 1)?;
-        self.entries.get(usize::try_from(at).ok()?)
+        let position = index.checked_sub(self.base_index + 1)?;
+        self.entries.get(usize::try_from(position).ok()?)
     }
 
     /// Returns the entries from `index` on, or an empty slice if `index` is compacted.
     pub fn entries_from(&self, index: u64) -> &[Entry] {
-        let at = index.checked_sub(self.base_index + 1).and_then(|at| usize::try_from(at).ok());
-        at.and_then(|at| self.entries.get(at..)).unwrap_or_default()
+        let position = index
+            .checked_sub(self.base_index + 1)
+            .and_then(|position| usize::try_from(position).ok());
+        position.and_then(|position| self.entries.get(position..)).unwrap_or_default()
     }
 
     /// Appends an entry, whose index must be `last_index() + 1`.
@@ -115,8 +117,8 @@ impl Log {
 
     /// Removes all entries from `index` on.
     pub(super) fn truncate(&mut self, index: u64) {
-        let keep = index.saturating_sub(self.base_index + 1);
-        self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
+        let retained_count = index.saturating_sub(self.base_index + 1);
+        self.entries.truncate(usize::try_from(retained_count).unwrap_or(usize::MAX));
         self.config = self.config_at(u64::MAX).clone();
     }
 

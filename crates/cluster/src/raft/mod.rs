@@ -92,7 +92,7 @@ pub struct Unpersisted {
     pub snapshot: Option<Snapshot>,
     /// Replaces the term and vote.
     pub hard_state: Option<HardState>,
-    /// Overwrite the log from the first entry's index on.
+    /// Entries that overwrite the log, starting at the first entry's index.
     pub entries: Vec<Entry>,
 }
 
@@ -288,32 +288,32 @@ impl Raft {
         if self.role != Role::Leader {
             return Err(ProposeError::NotLeader(self.leader));
         }
-        let last = self.log.last_index();
-        if base != last || self.commit_index != last {
-            return Err(ProposeError::Conflict(last));
+        let last_index = self.log.last_index();
+        if base != last_index || self.commit_index != last_index {
+            return Err(ProposeError::Conflict(last_index));
         }
         if config.as_ref().is_some_and(|config| self.config().voter_difference(config) > 1) {
             return Err(ProposeError::MultipleVoterChanges);
         }
         let config = config.map(Arc::new);
         let term = self.hard_state.term;
-        self.log.push(Entry { index: last + 1, term, wall_micros, config, payload });
+        self.log.push(Entry { index: last_index + 1, term, wall_micros, config, payload });
         self.sync_peers_with_config(now);
         self.broadcast_append(now);
-        Ok(last + 1)
+        Ok(last_index + 1)
     }
 
     /// Handles a message. Send the returned response only after persisting all state.
     pub fn receive(&mut self, from: HostId, message: Message, now: Duration) -> Option<Message> {
         match message {
             Message::RequestVote {
-                pre_vote: pre,
+                pre_vote: pre_vote,
                 term,
                 last_log_index: last_index,
                 last_log_term: last_term,
-            } => Some(self.handle_request_vote(from, pre, term, (last_term, last_index), now)),
-            Message::RequestVoteResponse { pre_vote: pre, term, granted } => {
-                self.handle_vote_response(from, pre, term, granted, now);
+            } => Some(self.handle_request_vote(from, pre_vote, term, (last_term, last_index), now)),
+            Message::RequestVoteResponse { pre_vote: pre_vote, term, granted } => {
+                self.handle_vote_response(from, pre_vote, term, granted, now);
                 None
             }
             Message::AppendEntries {
@@ -330,8 +330,8 @@ impl Raft {
                 entries,
                 now,
             )),
-            Message::AppendEntriesResponse { term, success: match_index, index } => {
-                self.handle_append_response(from, term, match_index, index, now);
+            Message::AppendEntriesResponse { term, success: success, index } => {
+                self.handle_append_response(from, term, success, index, now);
                 None
             }
             Message::InstallSnapshot { term, snapshot } => {
@@ -360,10 +360,10 @@ impl Raft {
         if self.role != Role::Leader {
             return self.can_campaign().then_some(self.deadline);
         }
-        let peers =
+        let peer_deadlines =
             self.peers.values().map(|peer| peer.in_flight_until.unwrap_or(peer.next_heartbeat));
         let quorum_check = (!self.is_sole_voter()).then_some(self.deadline);
-        peers.chain(quorum_check).min()
+        peer_deadlines.chain(quorum_check).min()
     }
 
     /// Takes the state that must be durable before messages are sent.
@@ -407,8 +407,9 @@ impl Raft {
     }
 
     fn reset_election_timer(&mut self, now: Duration) {
-        let election = u64::try_from(self.timeouts.election.as_micros()).unwrap_or(u64::MAX / 2);
-        let jitter = Duration::from_micros(self.random.below(election.max(1)));
+        let election_micros =
+            u64::try_from(self.timeouts.election.as_micros()).unwrap_or(u64::MAX / 2);
+        let jitter = Duration::from_micros(self.random.below(election_micros.max(1)));
         self.deadline = now + self.timeouts.election + jitter;
     }
 

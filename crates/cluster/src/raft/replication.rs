@@ -71,7 +71,7 @@ impl Raft {
         &mut self,
         from: HostId,
         term: u64,
-        prev: (u64, u64),
+        prev_entry: (u64, u64),
         leader_commit: u64,
         entries: Vec<Entry>,
         now: Duration,
@@ -81,11 +81,12 @@ impl Raft {
             success: false,
             index,
         };
-        let (prev_log_index, prev_log_term) = prev;
-        let mut last = (prev_log_index, prev_log_term);
+        let (prev_log_index, prev_log_term) = prev_entry;
+        let mut last_entry = (prev_log_index, prev_log_term);
         let in_order = entries.iter().all(|entry| {
-            let follows = entry.index == last.0 + 1 && (last.1..=term).contains(&entry.term);
-            last = (entry.index, entry.term);
+            let follows =
+                entry.index == last_entry.0 + 1 && (last_entry.1..=term).contains(&entry.term);
+            last_entry = (entry.index, entry.term);
             follows
         });
         if !in_order || !self.accept_leader(from, term, now) {
@@ -107,8 +108,12 @@ impl Raft {
         }
         // The log is only known to match the leader's up to the last entry of this request.
         self.commit_index =
-            self.commit_index.max(leader_commit.min(last.0).min(self.log.last_index()));
-        Message::AppendEntriesResponse { term: self.hard_state.term, success: true, index: last.0 }
+            self.commit_index.max(leader_commit.min(last_entry.0).min(self.log.last_index()));
+        Message::AppendEntriesResponse {
+            term: self.hard_state.term,
+            success: true,
+            index: last_entry.0,
+        }
     }
 
     pub(super) fn handle_install_snapshot(
@@ -151,7 +156,7 @@ impl Raft {
             self.become_follower(term, None, now);
             return;
         }
-        let last = self.log.last_index();
+        let last_index = self.log.last_index();
         if self.role != Role::Leader || term < self.hard_state.term {
             return;
         }
@@ -159,10 +164,10 @@ impl Raft {
         peer.last_response = now;
         peer.in_flight_until = None;
         if success {
-            peer.match_index = peer.match_index.max(index.min(last));
+            peer.match_index = peer.match_index.max(index.min(last_index));
             peer.next_index = peer.match_index + 1;
         } else {
-            peer.next_index = (index.min(last) + 1).max(peer.match_index + 1);
+            peer.next_index = (index.min(last_index) + 1).max(peer.match_index + 1);
             peer.sent_commit_index = 0;
         }
         self.advance_commit_index(now);

@@ -35,7 +35,7 @@ fn persist(raft: &mut Raft, now: Duration) -> Unpersisted {
     unpersisted
 }
 
-fn at(millis: u64) -> Duration {
+fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
@@ -79,9 +79,9 @@ fn elect(members: &mut BTreeMap<HostId, Raft>, candidate: u8) -> Duration {
 fn sole_voter_leads_immediately_and_commits_once_persisted() {
     let mut raft = member(1, config(&[1], &[]));
     assert_eq!((raft.role(), raft.next_tick()), (Role::Leader, None));
-    assert_eq!(raft.propose(0, Bytes::from("a"), None, 0, at(1)), Ok(1));
+    assert_eq!(raft.propose(0, Bytes::from("a"), None, 0, millis(1)), Ok(1));
     assert_eq!(raft.commit_index(), 0);
-    let unpersisted = persist(&mut raft, at(1));
+    let unpersisted = persist(&mut raft, millis(1));
     assert_eq!(unpersisted.hard_state, Some(HardState { term: 1, voted_for: Some(id(1)) }));
     assert_eq!((unpersisted.entries.len(), raft.commit_index()), (1, 1));
 }
@@ -111,7 +111,7 @@ fn leader_without_majority_steps_down() {
     persist(&mut leader, now);
     assert_eq!((leader.commit_index(), leader.role()), (1, Role::Leader));
     for step in 1..40 {
-        leader.tick(now + at(100 * step));
+        leader.tick(now + millis(100 * step));
     }
     assert_ne!(leader.role(), Role::Leader);
 }
@@ -124,17 +124,20 @@ fn votes_are_denied_while_leader_is_active() {
         |pre_vote| Message::RequestVote { pre_vote, term: 9, last_log_index: 9, last_log_term: 9 };
     let follower = members.get_mut(&id(2)).unwrap();
     for pre_vote in [true, false] {
-        let reply = follower.receive(id(3), request(pre_vote), now + at(10)).unwrap();
+        let reply = follower.receive(id(3), request(pre_vote), now + millis(10)).unwrap();
         assert_eq!(reply, Message::RequestVoteResponse { pre_vote, term: 1, granted: false });
     }
-    let reply = follower.receive(id(3), request(false), now + at(3000)).unwrap();
+    let reply = follower.receive(id(3), request(false), now + millis(3000)).unwrap();
     assert_eq!(reply, Message::RequestVoteResponse { pre_vote: false, term: 9, granted: true });
     assert_eq!(
         persist(follower, now).hard_state,
         Some(HardState { term: 9, voted_for: Some(id(3)) })
     );
-    let other = follower.receive(id(1), request(false), now + at(3001)).unwrap();
-    assert_eq!(other, Message::RequestVoteResponse { pre_vote: false, term: 9, granted: false });
+    let second_reply = follower.receive(id(1), request(false), now + millis(3001)).unwrap();
+    assert_eq!(
+        second_reply,
+        Message::RequestVoteResponse { pre_vote: false, term: 9, granted: false }
+    );
 }
 
 #[test]
@@ -144,25 +147,25 @@ fn candidate_with_stale_log_is_denied() {
     let follower = members.get_mut(&id(2)).unwrap();
     let request =
         Message::RequestVote { pre_vote: false, term: 2, last_log_index: 0, last_log_term: 0 };
-    let reply = follower.receive(id(3), request, now + at(9000)).unwrap();
+    let reply = follower.receive(id(3), request, now + millis(9000)).unwrap();
     assert_eq!(reply, Message::RequestVoteResponse { pre_vote: false, term: 2, granted: false });
 }
 
 #[test]
 fn voters_change_one_at_a_time() {
     let mut raft = member(1, config(&[1], &[2, 3]));
-    let both = Some(config(&[1, 2, 3], &[]));
+    let two_new_voters = Some(config(&[1, 2, 3], &[]));
     assert_eq!(
-        raft.propose(0, Bytes::new(), both, 0, at(0)),
+        raft.propose(0, Bytes::new(), two_new_voters, 0, millis(0)),
         Err(ProposeError::MultipleVoterChanges)
     );
-    let one = Some(config(&[1, 2], &[3]));
-    assert_eq!(raft.propose(0, Bytes::new(), one, 0, at(0)), Ok(1));
-    persist(&mut raft, at(0));
+    let one_new_voter = Some(config(&[1, 2], &[3]));
+    assert_eq!(raft.propose(0, Bytes::new(), one_new_voter, 0, millis(0)), Ok(1));
+    persist(&mut raft, millis(0));
     // A configuration takes effect as soon as it is appended.
     assert_eq!(raft.commit_index(), 0);
     let reply = Message::AppendEntriesResponse { term: 1, success: true, index: 1 };
-    raft.receive(id(2), reply, at(1));
+    raft.receive(id(2), reply, millis(1));
     assert_eq!(raft.commit_index(), 1);
 }
 
@@ -171,20 +174,20 @@ fn removed_leader_campaigns_until_removal_commits() {
     let mut members = group(&[1, 2]);
     let start = elect(&mut members, 1);
     let leader = members.get_mut(&id(1)).unwrap();
-    let without = config(&[2], &[]);
-    leader.propose(1, Bytes::new(), Some(without.clone()), 0, start).unwrap();
+    let config_without_leader = config(&[2], &[]);
+    leader.propose(1, Bytes::new(), Some(config_without_leader.clone()), 0, start).unwrap();
     persist(leader, start);
     // The leader crashes before sending anything, then restarts.
     let (vote, log, commit) = (leader.hard_state(), leader.log().clone(), leader.commit_index());
     let random = Arc::new(SeededRandom::new(7));
     *leader = Raft::new(id(1), RaftTimeouts::default(), random, vote, log, commit, start);
     for step in 1..100 {
-        let now = start + at(100 * step);
+        let now = start + millis(100 * step);
         members.values_mut().for_each(|raft| raft.tick(now));
         deliver_all(&mut members, now);
     }
     let survivor = &members[&id(2)];
-    assert_eq!((survivor.role(), &**survivor.config()), (Role::Leader, &without));
+    assert_eq!((survivor.role(), &**survivor.config()), (Role::Leader, &config_without_leader));
     assert_eq!(survivor.commit_index(), survivor.log().last_index());
     assert_ne!(members[&id(1)].role(), Role::Leader);
 }
@@ -206,15 +209,15 @@ fn conflicting_entry_is_overwritten_unless_committed() {
         leader_commit: commit,
         entries,
     };
-    let old = vec![entry(1, 1, "a"), entry(2, 1, "b")];
-    raft.receive(id(1), append(1, 0, 0, 1, old), at(0)).unwrap();
-    persist(&mut raft, at(0));
-    let new = append(2, 1, 1, 1, vec![entry(2, 2, "c")]);
-    let reply = raft.receive(id(3), new, at(1)).unwrap();
+    let old_entries = vec![entry(1, 1, "a"), entry(2, 1, "b")];
+    raft.receive(id(1), append(1, 0, 0, 1, old_entries), millis(0)).unwrap();
+    persist(&mut raft, millis(0));
+    let new_request = append(2, 1, 1, 1, vec![entry(2, 2, "c")]);
+    let reply = raft.receive(id(3), new_request, millis(1)).unwrap();
     assert_eq!(reply, Message::AppendEntriesResponse { term: 2, success: true, index: 2 });
-    assert_eq!(persist(&mut raft, at(1)).entries, [entry(2, 2, "c")]);
+    assert_eq!(persist(&mut raft, millis(1)).entries, [entry(2, 2, "c")]);
     // Entry 1 is committed and can never be overwritten.
-    raft.receive(id(3), append(2, 0, 0, 2, vec![entry(1, 2, "z")]), at(2)).unwrap();
+    raft.receive(id(3), append(2, 0, 0, 2, vec![entry(1, 2, "z")]), millis(2)).unwrap();
     assert_eq!(raft.log().get(1).unwrap().payload, "a");
     // A gap, out-of-order entries and a stale leader are all rejected.
     for invalid in [
@@ -223,7 +226,7 @@ fn conflicting_entry_is_overwritten_unless_committed() {
         append(2, 2, 2, 2, vec![entry(3, 9, "x")]),
         append(1, 2, 2, 2, vec![entry(3, 1, "x")]),
     ] {
-        let reply = raft.receive(id(3), invalid, at(3)).unwrap();
+        let reply = raft.receive(id(3), invalid, millis(3)).unwrap();
         assert!(
             matches!(reply, Message::AppendEntriesResponse { success: false, .. }),
             "{reply:?}"
@@ -241,9 +244,9 @@ fn snapshot_replaces_log_only_if_not_covered() {
     };
     let mut raft = member(2, Config::default());
     let install = |index| Message::InstallSnapshot { term: 1, snapshot: snapshot(index) };
-    let reply = raft.receive(id(1), install(5), at(0)).unwrap();
+    let reply = raft.receive(id(1), install(5), millis(0)).unwrap();
     assert_eq!(reply, Message::AppendEntriesResponse { term: 1, success: true, index: 5 });
-    assert_eq!(persist(&mut raft, at(0)).snapshot, Some(snapshot(5)));
+    assert_eq!(persist(&mut raft, millis(0)).snapshot, Some(snapshot(5)));
     assert_eq!(
         (raft.commit_index(), raft.log().last_index(), raft.config().voters.len()),
         (5, 5, 2)
@@ -258,11 +261,11 @@ fn snapshot_replaces_log_only_if_not_covered() {
         leader_commit: 5,
         entries,
     };
-    raft.receive(id(1), append, at(1)).unwrap();
-    persist(&mut raft, at(1));
-    raft.receive(id(1), install(6), at(2)).unwrap();
+    raft.receive(id(1), append, millis(1)).unwrap();
+    persist(&mut raft, millis(1));
+    raft.receive(id(1), install(6), millis(2)).unwrap();
     assert_eq!((raft.commit_index(), raft.log().last_index()), (6, 7));
-    assert!(persist(&mut raft, at(2)).is_empty());
+    assert!(persist(&mut raft, millis(2)).is_empty());
 }
 
 #[test]
@@ -293,8 +296,8 @@ fn messages_round_trip_and_decoder_survives_corruption() {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         assert_eq!(Message::decode(&bytes), Ok(message));
-        for cut in 0..bytes.len() {
-            assert!(Message::decode(&bytes[..cut]).is_err());
+        for len in 0..bytes.len() {
+            assert!(Message::decode(&bytes[..len]).is_err());
         }
         for bit in 0..bytes.len() * 8 {
             let mut corrupted = bytes.clone();
@@ -302,7 +305,7 @@ fn messages_round_trip_and_decoder_survives_corruption() {
             drop(Message::decode(&corrupted));
         }
     }
-    let mut term = vec![1];
-    helenus_platform::codec::Put::put_u64_le(&mut term, u64::MAX);
-    assert!(Message::decode(&term).is_err());
+    let mut oversized_term = vec![1];
+    helenus_platform::codec::Put::put_u64_le(&mut oversized_term, u64::MAX);
+    assert!(Message::decode(&oversized_term).is_err());
 }

@@ -38,15 +38,15 @@ pub fn allocate_tokens(ring: &Ring, joining: &Member, count: usize, seed: u64) -
     let in_rack = |member: &Member| in_data_center(member) && member.rack == joining.rack;
     let dc_members = ring.members.iter().filter(|member| in_data_center(member));
     let racks: BTreeSet<&str> = dc_members.map(|member| member.rack.as_str()).collect();
-    let mut owned = OwnedRanges::from_ring(ring, in_data_center);
+    let mut owned_ranges = OwnedRanges::from_ring(ring, in_data_center);
     let mut candidates_max = CANDIDATES_MAX;
     if racks.len() == ASSUMED_REPLICATION_FACTOR {
         let rack_ranges = OwnedRanges::from_ring(ring, in_rack);
         if !rack_ranges.is_empty() {
-            (owned, candidates_max) = (rack_ranges, 1);
+            (owned_ranges, candidates_max) = (rack_ranges, 1);
         }
     }
-    if owned.is_empty() {
+    if owned_ranges.is_empty() {
         let step = u64::MAX / count.max(1) as u64;
         let mut tokens = Vec::with_capacity(count);
         for i in 0..count as u64 {
@@ -56,30 +56,31 @@ pub fn allocate_tokens(ring: &Ring, joining: &Member, count: usize, seed: u64) -
         return tokens;
     }
     let rng = SeededRandom::new(seed);
-    let candidates = (TOKEN_BUDGET / (ring.tokens.len() + count)).clamp(1, candidates_max);
-    if candidates == 1 {
-        return allocate_candidate(ring, owned, count, None);
+    let candidate_count = (TOKEN_BUDGET / (ring.tokens.len() + count)).clamp(1, candidates_max);
+    if candidate_count == 1 {
+        return allocate_candidate(ring, owned_ranges, count, None);
     }
-    let candidate =
-        |number| allocate_candidate(ring, owned.clone(), count, (number > 0).then_some(&rng));
-    let allocations = (0..candidates).map(candidate);
+    let candidate = |number| {
+        allocate_candidate(ring, owned_ranges.clone(), count, (number > 0).then_some(&rng))
+    };
+    let allocations = (0..candidate_count).map(candidate);
     let scored = allocations.map(|tokens| (imbalance(ring, joining, &tokens), tokens));
-    scored.min_by(|(one, _), (other, _)| one.total_cmp(other)).map_or_else(Vec::new, |(_, t)| t)
+    scored.min_by(|(a, _), (b, _)| a.total_cmp(b)).map_or_else(Vec::new, |(_, t)| t)
 }
 
 /// Computes one candidate allocation: deterministic without `rng`, randomized with it.
 fn allocate_candidate(
     ring: &Ring,
-    mut owned: OwnedRanges,
+    mut owned_ranges: OwnedRanges,
     count: usize,
     rng: Option<&SeededRandom>,
 ) -> Vec<i64> {
-    let fair_share = TOKEN_SPACE / (owned.nodes.len() as u128 + 1);
-    let (mut tokens, mut acquired) = (Vec::with_capacity(count), 0);
+    let fair_share = TOKEN_SPACE / (owned_ranges.nodes.len() as u128 + 1);
+    let (mut tokens, mut acquired_width) = (Vec::with_capacity(count), 0);
     for remaining in (1..=count as u128).rev() {
-        let target_width = fair_share.saturating_sub(acquired) / remaining;
-        let Some((end, split_width)) = owned.split_range(target_width, rng) else { break };
-        acquired += split_width;
+        let target_width = fair_share.saturating_sub(acquired_width) / remaining;
+        let Some((end, split_width)) = owned_ranges.split_range(target_width, rng) else { break };
+        acquired_width += split_width;
         tokens.push(next_free_token(ring, &tokens, end));
     }
     tokens.sort_unstable();
@@ -154,12 +155,13 @@ impl OwnedRanges {
             None => value as f64,
             Some(rng) => value as f64 * (1.0 + fraction * (rng.below(2001) as f64 / 1e3 - 1.0)),
         };
-        let total = |ranges: &Vec<(i64, u128)>| ranges.iter().map(|(_, width)| width).sum::<u128>();
-        let nodes = self.nodes.iter_mut().map(|ranges| (jitter(total(ranges), 0.3), ranges));
-        let (_, heaviest) = nodes.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
+        let total_width =
+            |ranges: &Vec<(i64, u128)>| ranges.iter().map(|(_, width)| width).sum::<u128>();
+        let nodes = self.nodes.iter_mut().map(|ranges| (jitter(total_width(ranges), 0.3), ranges));
+        let (_, heaviest) = nodes.max_by(|(a, _), (b, _)| a.total_cmp(b))?;
         let ranges = heaviest.iter_mut().filter(|(_, width)| *width > 1);
         let ranges = ranges.map(|range| (jitter(range.1, 1.0), range));
-        let (_, (start, width)) = ranges.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
+        let (_, (start, width)) = ranges.max_by(|(a, _), (b, _)| a.total_cmp(b))?;
         let split_width = target_width.clamp(1, (*width - *width / 8).min(*width - 1));
         let end = start.wrapping_add(u64::try_from(split_width).ok()?.cast_signed());
         *start = end;

@@ -20,7 +20,7 @@ use helenus_common::HostId;
 
 pub use allocation::allocate_tokens;
 pub use replica_map::ReplicaMap;
-pub use strategy::{PACKAGE, Strategy, StrategyError, parse_replication_factor};
+pub use strategy::{STRATEGY_PACKAGE, Strategy, StrategyError, parse_replication_factor};
 
 /// Maximum number of members in a ring.
 pub const MEMBERS_MAX: usize = 10_000;
@@ -113,18 +113,18 @@ impl Ring {
         if members.windows(2).any(|pair| matches!(pair, [a, b] if a.host_id == b.host_id)) {
             return Err(RingError::DuplicateMember);
         }
-        let mut owned: Vec<(i64, MemberIndex)> = Vec::new();
+        let mut token_owners: Vec<(i64, MemberIndex)> = Vec::new();
         for (index, member) in (0..).map(MemberIndex).zip(&members) {
-            owned.extend(member.tokens.iter().map(|token| (*token, index)));
+            token_owners.extend(member.tokens.iter().map(|token| (*token, index)));
         }
-        owned.sort_unstable();
-        if let Some([(token, _), _]) = owned.windows(2).find_map(|pair| match pair {
+        token_owners.sort_unstable();
+        if let Some([(token, _), _]) = token_owners.windows(2).find_map(|pair| match pair {
             [a, b] if a.0 == b.0 => Some([*a, *b]),
             _ => None,
         }) {
             return Err(RingError::DuplicateToken(token));
         }
-        let (tokens, owners) = owned.into_iter().unzip();
+        let (tokens, owners) = token_owners.into_iter().unzip();
         Ok(Ring { members, tokens, owners })
     }
 
@@ -149,8 +149,8 @@ impl Ring {
 
     /// Returns the index of the member with the given host id.
     pub fn index_of(&self, host_id: &HostId) -> Option<MemberIndex> {
-        let at = self.members.binary_search_by_key(host_id, |member| member.host_id).ok()?;
-        u16::try_from(at).ok().map(MemberIndex)
+        let position = self.members.binary_search_by_key(host_id, |member| member.host_id).ok()?;
+        u16::try_from(position).ok().map(MemberIndex)
     }
 
     /// Returns the number of members in each data center.
@@ -165,9 +165,9 @@ impl Ring {
     /// Iterates over the ranges in order of end token. Empty if the ring has no tokens.
     pub fn ranges(&self) -> impl ExactSizeIterator<Item = TokenRange> + '_ {
         let ends = self.tokens.iter().zip(&self.owners);
-        ends.enumerate().map(|(at, (end, owner))| {
-            let before = at.checked_sub(1).unwrap_or(self.tokens.len() - 1);
-            let start = self.tokens.get(before).copied().unwrap_or(*end);
+        ends.enumerate().map(|(position, (end, owner))| {
+            let previous_position = position.checked_sub(1).unwrap_or(self.tokens.len() - 1);
+            let start = self.tokens.get(previous_position).copied().unwrap_or(*end);
             TokenRange { start, end: *end, owner: *owner }
         })
     }
@@ -176,20 +176,20 @@ impl Ring {
     fn range_index(&self, token: i64) -> usize {
         match self.tokens.partition_point(|end| *end < token) {
             past_end if past_end == self.tokens.len() => 0,
-            at => at,
+            position => position,
         }
     }
 
     /// Returns the fraction of the ring that each member owns as primary owner. The fractions sum
     /// to 1 unless the ring has no tokens.
     pub fn primary_ownership(&self) -> Vec<f64> {
-        let mut owned = vec![0; self.members.len()];
+        let mut owned_widths = vec![0; self.members.len()];
         for range in self.ranges() {
-            if let Some(sum) = owned.get_mut(range.owner.get()) {
+            if let Some(sum) = owned_widths.get_mut(range.owner.get()) {
                 *sum += range.width();
             }
         }
-        owned.into_iter().map(ring_fraction).collect()
+        owned_widths.into_iter().map(ring_fraction).collect()
     }
 }
 

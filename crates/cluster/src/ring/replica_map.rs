@@ -23,14 +23,14 @@ impl ReplicaMap {
     /// The cost is the number of ranges times the walk to the last replica: milliseconds for 1,000
     /// nodes of 16 tokens, unless a data center or rack has very few nodes.
     pub fn new(ring: Arc<Ring>, strategy: &Strategy, local: Option<MemberIndex>) -> ReplicaMap {
-        let ranges = ring.tokens.len();
-        let mut members = Vec::with_capacity(ranges * strategy.replica_count(&ring));
+        let range_count = ring.tokens.len();
+        let mut members = Vec::with_capacity(range_count * strategy.replica_count(&ring));
         let placement = Placement::new(strategy, &ring, local);
-        for range in 0..ranges {
+        for range in 0..range_count {
             placement.append_replicas(&ring, range, &mut members);
         }
         drop(placement);
-        let replicas_per_range = members.len().checked_div(ranges).unwrap_or(0);
+        let replicas_per_range = members.len().checked_div(range_count).unwrap_or(0);
         ReplicaMap { ring, replicas_per_range, members }
     }
 

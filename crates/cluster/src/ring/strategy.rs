@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Member, MemberIndex, Ring};
 
 /// The Java package prefix of the strategy class names.
-pub const PACKAGE: &str = "org.apache.cassandra.locator.";
+pub const STRATEGY_PACKAGE: &str = "org.apache.cassandra.locator.";
 const REPLICATION_FACTOR_OPTION: &str = "replication_factor";
 
 /// A keyspace's replication strategy.
@@ -75,7 +75,7 @@ impl Strategy {
     /// Fails on a missing or unknown class or an invalid replication factor.
     pub fn parse(options: &BTreeMap<String, String>) -> Result<Strategy, StrategyError> {
         let class = options.get("class").ok_or(StrategyError::MissingClass)?;
-        match class.strip_prefix(PACKAGE).unwrap_or(class) {
+        match class.strip_prefix(STRATEGY_PACKAGE).unwrap_or(class) {
             "LocalStrategy" => Ok(Strategy::Local),
             "EverywhereStrategy" => Ok(Strategy::Everywhere),
             "SimpleStrategy" => {
@@ -146,7 +146,7 @@ impl<'a> Placement<'a> {
     pub(super) fn append_replicas(&self, ring: &Ring, range: usize, out: &mut Vec<MemberIndex>) {
         match self {
             Placement::Local(local) => out.extend(local),
-            Placement::FirstN(count) => walk(ring, range, *count, |_| true, out),
+            Placement::FirstN(count) => walk_ring(ring, range, *count, |_| true, out),
             Placement::PerDataCenter(data_centers) => {
                 let total = data_centers.values().map(|placement| placement.remaining).sum();
                 let mut remaining = data_centers.clone();
@@ -154,7 +154,7 @@ impl<'a> Placement<'a> {
                     let member = ring.member(index)?;
                     Some(remaining.get_mut(member.data_center.as_str())?.accept(&member.rack))
                 };
-                walk(ring, range, total, |index| accept(index).unwrap_or(false), out);
+                walk_ring(ring, range, total, |index| accept(index).unwrap_or(false), out);
             }
         }
     }
@@ -162,20 +162,20 @@ impl<'a> Placement<'a> {
 
 /// Walks the ring from a range's owner and appends up to `count` distinct members for which
 /// `accept` returns true.
-fn walk(
+fn walk_ring(
     ring: &Ring,
     range: usize,
     count: usize,
     mut accept: impl FnMut(MemberIndex) -> bool,
     out: &mut Vec<MemberIndex>,
 ) {
-    let first = out.len();
-    let (before, after) = ring.owners.split_at(range.min(ring.owners.len()));
-    for index in after.iter().chain(before) {
-        if out.len() - first >= count {
+    let start_len = out.len();
+    let (wrapped_owners, following_owners) = ring.owners.split_at(range.min(ring.owners.len()));
+    for index in following_owners.iter().chain(wrapped_owners) {
+        if out.len() - start_len >= count {
             return;
         }
-        let chosen = out.get(first..).unwrap_or_default();
+        let chosen = out.get(start_len..).unwrap_or_default();
         if !chosen.contains(index) && accept(*index) {
             out.push(*index);
         }
@@ -186,7 +186,7 @@ fn walk(
 #[derive(Clone)]
 pub(super) struct DataCenterPlacement<'a> {
     remaining: usize,
-    racks: BTreeSet<&'a str>,
+    unused_racks: BTreeSet<&'a str>,
     /// Replicas that may share a rack with another: the replication factor minus the number of
     /// racks.
     rack_repeats: usize,
@@ -200,7 +200,7 @@ impl<'a> DataCenterPlacement<'a> {
         DataCenterPlacement {
             remaining: dc_members.count().min(factor),
             rack_repeats: factor.saturating_sub(racks.len()),
-            racks,
+            unused_racks: racks,
         }
     }
 
@@ -209,7 +209,7 @@ impl<'a> DataCenterPlacement<'a> {
         if self.remaining == 0 {
             return false;
         }
-        if !self.racks.remove(rack) {
+        if !self.unused_racks.remove(rack) {
             if self.rack_repeats == 0 {
                 return false;
             }

@@ -13,37 +13,38 @@ fn member(number: u16, data_center: &str, rack: &str, tokens: Vec<i64>) -> Membe
     Member { host_id, data_center: data_center.into(), rack: rack.into(), tokens }
 }
 
-fn below(random: &SeededRandom, bound: usize) -> usize {
+fn random_below(random: &SeededRandom, bound: usize) -> usize {
     (random.next_u64() % bound as u64) as usize
 }
 
 /// Builds a ring of 1 to 30 nodes with random tokens, in up to 3 data centers of up to 4 racks.
 fn random_ring(random: &SeededRandom) -> Arc<Ring> {
-    let (data_centers, racks) = (1 + below(random, 3), 1 + below(random, 4));
-    let members = (0..1 + below(random, 30) as u16).map(|number| {
-        let data_center = format!("dc{}", below(random, data_centers));
-        let rack = format!("r{}", below(random, racks));
-        let tokens = (0..1 + below(random, 5)).map(|_| random.next_u64().cast_signed()).collect();
+    let (data_centers, racks) = (1 + random_below(random, 3), 1 + random_below(random, 4));
+    let members = (0..1 + random_below(random, 30) as u16).map(|number| {
+        let data_center = format!("dc{}", random_below(random, data_centers));
+        let rack = format!("r{}", random_below(random, racks));
+        let tokens =
+            (0..1 + random_below(random, 5)).map(|_| random.next_u64().cast_signed()).collect();
         member(number, &data_center, &rack, tokens)
     });
     Arc::new(Ring::new(members.collect()).unwrap())
 }
 
-fn numbers(replicas: &[MemberIndex]) -> Vec<u16> {
+fn member_numbers(replicas: &[MemberIndex]) -> Vec<u16> {
     replicas.iter().map(|index| index.0).collect()
 }
 
 /// Returns the distinct members in ring order, starting at `token`.
 fn ring_order(ring: &Ring, token: i64) -> Vec<usize> {
-    let mut all: Vec<(u64, usize)> = Vec::new();
+    let mut distances: Vec<(u64, usize)> = Vec::new();
     for (number, member) in ring.members().iter().enumerate() {
         // Clockwise distance from `token`.
         let distance = |t: &i64| (t.wrapping_sub(token).cast_unsigned(), number);
-        all.extend(member.tokens.iter().map(distance));
+        distances.extend(member.tokens.iter().map(distance));
     }
-    all.sort_unstable();
+    distances.sort_unstable();
     let mut seen = BTreeSet::new();
-    all.into_iter().map(|(_, number)| number).filter(|number| seen.insert(*number)).collect()
+    distances.into_iter().map(|(_, number)| number).filter(|number| seen.insert(*number)).collect()
 }
 
 #[test]
@@ -67,7 +68,7 @@ fn range_ends_at_owner_token_and_first_range_wraps() {
         (i64::MAX, [0, 1]),
     ];
     for (token, expected) in cases {
-        assert_eq!(numbers(map.replicas(token)), expected, "token {token}");
+        assert_eq!(member_numbers(map.replicas(token)), expected, "token {token}");
     }
 }
 
@@ -77,8 +78,12 @@ fn invalid_rings_are_rejected() {
     assert_eq!(Ring::new(duplicates), Err(RingError::DuplicateToken(5)));
     let duplicates = vec![member(0, "dc1", "r1", vec![5]), member(0, "dc1", "r1", vec![6])];
     assert_eq!(Ring::new(duplicates), Err(RingError::DuplicateMember));
-    let many = (0..=MEMBERS_MAX as u16).map(|number| member(number, "dc1", "r1", vec![]));
-    assert_eq!(Ring::new(many.collect()), Err(RingError::TooManyMembers(MEMBERS_MAX + 1)));
+    let too_many_members =
+        (0..=MEMBERS_MAX as u16).map(|number| member(number, "dc1", "r1", vec![]));
+    assert_eq!(
+        Ring::new(too_many_members.collect()),
+        Err(RingError::TooManyMembers(MEMBERS_MAX + 1))
+    );
 }
 
 #[test]
@@ -88,16 +93,16 @@ fn empty_and_single_node_rings_are_valid() {
     for strategy in [Strategy::Everywhere, Strategy::Simple { factor: 3 }] {
         assert_eq!(ReplicaMap::new(empty.clone(), &strategy, None).replicas(7), []);
     }
-    let two = member(0, "dc1", "r1", vec![9, 7]);
-    assert_eq!(Ring::single_node(two.clone()).ranges().len(), 2);
-    assert_eq!(Ring::single_node(two).primary_ownership(), [1.0]);
-    let one = member(0, "dc1", "r1", vec![7]);
-    let one = Arc::new(Ring::new(vec![one]).unwrap());
-    let ranges: Vec<TokenRange> = one.ranges().collect();
+    let two_token_member = member(0, "dc1", "r1", vec![9, 7]);
+    assert_eq!(Ring::single_node(two_token_member.clone()).ranges().len(), 2);
+    assert_eq!(Ring::single_node(two_token_member).primary_ownership(), [1.0]);
+    let one_token_ring = member(0, "dc1", "r1", vec![7]);
+    let one_token_ring = Arc::new(Ring::new(vec![one_token_ring]).unwrap());
+    let ranges: Vec<TokenRange> = one_token_ring.ranges().collect();
     assert_eq!(ranges, [TokenRange { start: 7, end: 7, owner: MemberIndex(0) }]);
-    assert_eq!(one.primary_ownership(), [1.0]);
-    let map = ReplicaMap::new(one, &Strategy::Simple { factor: 3 }, None);
-    assert_eq!(numbers(map.replicas(i64::MIN)), [0]);
+    assert_eq!(one_token_ring.primary_ownership(), [1.0]);
+    let map = ReplicaMap::new(one_token_ring, &Strategy::Simple { factor: 3 }, None);
+    assert_eq!(member_numbers(map.replicas(i64::MIN)), [0]);
     assert_eq!(map.effective_ownership(), [1.0]);
 }
 
@@ -106,7 +111,7 @@ fn simple_strategy_picks_first_nodes_in_ring_order() {
     for seed in 0..200 {
         let random = SeededRandom::new(seed);
         let ring = random_ring(&random);
-        let factor = below(&random, 5);
+        let factor = random_below(&random, 5);
         let map = ReplicaMap::new(ring.clone(), &Strategy::Simple { factor }, None);
         for _ in 0..50 {
             let token = random.next_u64().cast_signed();
@@ -126,7 +131,7 @@ fn network_topology_strategy_spreads_replicas_over_racks() {
         let random = SeededRandom::new(seed);
         let ring = random_ring(&random);
         let factors: BTreeMap<String, usize> =
-            (0..3).map(|number| (format!("dc{number}"), below(&random, 5))).collect();
+            (0..3).map(|number| (format!("dc{number}"), random_below(&random, 5))).collect();
         let strategy = Strategy::NetworkTopology { factors: factors.clone() };
         let map = ReplicaMap::new(ring.clone(), &strategy, None);
         for _ in 0..30 {
@@ -148,11 +153,11 @@ fn network_topology_strategy_spreads_replicas_over_racks() {
                 let racks = |indexes: &[usize]| -> BTreeSet<String> {
                     indexes.iter().map(|number| member(number).rack.clone()).collect()
                 };
-                let spread = racks(&nodes).len().min(replicas.len());
-                assert_eq!(racks(&replicas).len(), spread, "seed {seed}, {name}");
-                if let Some(first) = replicas.first() {
+                let expected_racks = racks(&nodes).len().min(replicas.len());
+                assert_eq!(racks(&replicas).len(), expected_racks, "seed {seed}, {name}");
+                if let Some(expected) = replicas.first() {
                     assert_eq!(
-                        first, &nodes[0],
+                        expected, &nodes[0],
                         "seed {seed}: first replica must be the data center's first node"
                     );
                 }
@@ -160,9 +165,9 @@ fn network_topology_strategy_spreads_replicas_over_racks() {
                     // Within a rack, nodes are chosen in ring order.
                     let in_rack = |number: &&usize| member(number).rack == rack;
                     let chosen: Vec<&usize> = replicas.iter().filter(in_rack).collect();
-                    let first: Vec<&usize> =
+                    let expected: Vec<&usize> =
                         nodes.iter().filter(in_rack).take(chosen.len()).collect();
-                    assert_eq!(chosen, first, "seed {seed}, {name}, {rack}");
+                    assert_eq!(chosen, expected, "seed {seed}, {name}, {rack}");
                 }
             }
         }
@@ -180,8 +185,9 @@ fn local_and_everywhere_strategies() {
     for _ in 0..50 {
         let token = random.next_u64().cast_signed();
         assert_eq!(local.replicas(token), [local_index]);
-        let all: Vec<usize> = everywhere.replicas(token).iter().map(|index| index.get()).collect();
-        assert_eq!(all, ring_order(&ring, token));
+        let replicas: Vec<usize> =
+            everywhere.replicas(token).iter().map(|index| index.get()).collect();
+        assert_eq!(replicas, ring_order(&ring, token));
     }
     assert_eq!(everywhere.effective_ownership(), vec![1.0; count]);
 }
@@ -196,9 +202,10 @@ fn parses_replication_options() {
         parse("class=SimpleStrategy replication_factor=3"),
         Ok(Strategy::Simple { factor: 3 })
     );
-    let full = "class=org.apache.cassandra.locator.NetworkTopologyStrategy east=3 west=2";
+    let qualified_options =
+        "class=org.apache.cassandra.locator.NetworkTopologyStrategy east=3 west=2";
     let factors = BTreeMap::from([("east".to_owned(), 3), ("west".to_owned(), 2)]);
-    assert_eq!(parse(full), Ok(Strategy::NetworkTopology { factors }));
+    assert_eq!(parse(qualified_options), Ok(Strategy::NetworkTopology { factors }));
     assert_eq!(parse("class=LocalStrategy"), Ok(Strategy::Local));
     assert_eq!(parse("class=EverywhereStrategy"), Ok(Strategy::Everywhere));
     assert_eq!(parse("replication_factor=3"), Err(StrategyError::MissingClass));
@@ -226,26 +233,28 @@ fn growing_ring_stays_balanced() {
         let random = SeededRandom::new(seed);
         let mut members: Vec<Member> = Vec::new();
         for number in 0..60 {
-            let before = Ring::new(members.clone()).unwrap();
+            let old_ring = Ring::new(members.clone()).unwrap();
             let mut joining = member(number, "dc1", &format!("r{}", number % racks), vec![]);
-            joining.tokens = allocate_tokens(&before, &joining, 16, random.next_u64());
+            joining.tokens = allocate_tokens(&old_ring, &joining, 16, random.next_u64());
             assert_eq!(joining.tokens.len(), 16);
             members.push(joining);
             let nodes = members.len();
             let ring = Arc::new(Ring::new(members.clone()).unwrap());
-            let owned = max_over_mean(&ring.primary_ownership());
+            let primary_imbalance = max_over_mean(&ring.primary_ownership());
             let factors = BTreeMap::from([("dc1".to_owned(), 3)]);
             let map = ReplicaMap::new(ring, &Strategy::NetworkTopology { factors }, None);
-            let replicated = max_over_mean(&map.effective_ownership());
-            let message =
-                format!("seed {seed}: {owned} and {replicated} × the mean with {nodes} nodes");
+            let replicated_imbalance = max_over_mean(&map.effective_ownership());
+            let message = format!(
+                "seed {seed}: {primary_imbalance} and {replicated_imbalance} × the mean with {nodes} nodes"
+            );
             if racks == 1 {
                 assert!(
-                    owned < 1.1 && replicated < if nodes < 6 { 1.2 } else { 1.15 },
+                    primary_imbalance < 1.1
+                        && replicated_imbalance < if nodes < 6 { 1.2 } else { 1.15 },
                     "{message}"
                 );
             } else if nodes.is_multiple_of(3) {
-                assert!(replicated < 1.06, "{message}");
+                assert!(replicated_imbalance < 1.06, "{message}");
             }
         }
     }
@@ -262,20 +271,22 @@ fn join_moves_ranges_only_to_new_node() {
         joining.tokens = allocate_tokens(&ring, &joining, 16, random.next_u64());
         members.push(joining);
     }
-    let mut grown = members.clone();
-    let before = Arc::new(Ring::new(members).unwrap());
+    let mut new_members = members.clone();
+    let old_ring = Arc::new(Ring::new(members).unwrap());
     let mut joining = member(6, "even", "r1", vec![]);
-    joining.tokens = allocate_tokens(&before, &joining, 16, 0);
-    grown.push(joining);
-    let after = Arc::new(Ring::new(grown).unwrap());
+    joining.tokens = allocate_tokens(&old_ring, &joining, 16, 0);
+    new_members.push(joining);
+    let new_ring = Arc::new(Ring::new(new_members).unwrap());
     let factors = BTreeMap::from([("even".to_owned(), 1), ("odd".to_owned(), 1)]);
     let strategy = Strategy::NetworkTopology { factors };
-    let (old, new) =
-        (ReplicaMap::new(before, &strategy, None), ReplicaMap::new(after.clone(), &strategy, None));
+    let (old, new) = (
+        ReplicaMap::new(old_ring, &strategy, None),
+        ReplicaMap::new(new_ring.clone(), &strategy, None),
+    );
     let mut moved = 0;
     for _ in 0..10_000 {
         let token = random.next_u64().cast_signed();
-        let (old, new) = (numbers(old.replicas(token)), numbers(new.replicas(token)));
+        let (old, new) = (member_numbers(old.replicas(token)), member_numbers(new.replicas(token)));
         for removed in old.iter().filter(|number| !new.contains(number)) {
             assert!(removed % 2 == 0, "a node in the other data center lost a range");
             assert!(new.contains(&6));
@@ -288,12 +299,12 @@ fn join_moves_ranges_only_to_new_node() {
 
 #[test]
 fn allocation_avoids_tokens_in_use() {
-    let crowded = Ring::new(vec![member(0, "dc1", "r1", (0..100).collect())]).unwrap();
-    let tokens = allocate_tokens(&crowded, &member(1, "dc1", "r1", vec![]), 16, 0);
-    let all: BTreeSet<i64> = tokens.iter().copied().collect();
-    assert_eq!(all.len(), 16);
+    let dense_ring = Ring::new(vec![member(0, "dc1", "r1", (0..100).collect())]).unwrap();
+    let tokens = allocate_tokens(&dense_ring, &member(1, "dc1", "r1", vec![]), 16, 0);
+    let unique_tokens: BTreeSet<i64> = tokens.iter().copied().collect();
+    assert_eq!(unique_tokens.len(), 16);
     assert!(tokens.iter().all(|token| !(0..100).contains(token) && *token != i64::MIN));
     // A second data center whose evenly spaced tokens would collide.
-    let other = allocate_tokens(&crowded, &member(1, "dc2", "r1", vec![]), 16, 0);
-    assert!(other.iter().all(|token| !(0..100).contains(token)));
+    let dc2_tokens = allocate_tokens(&dense_ring, &member(1, "dc2", "r1", vec![]), 16, 0);
+    assert!(dc2_tokens.iter().all(|token| !(0..100).contains(token)));
 }

@@ -258,7 +258,7 @@ const SPECIAL_THRESHOLDS: &[Key] = &[
 pub(super) const ALL: &[&[Key]] = &[THRESHOLDS, SPECIAL_THRESHOLDS, SWITCHES, LISTS];
 
 /// Rejects warn thresholds that can never trigger because the fail threshold is reached first.
-pub(super) fn check(guardrails: &Guardrails) -> Result<(), String> {
+pub(super) fn validate(guardrails: &Guardrails) -> Result<(), String> {
     let size = [("coordinator_read_size_warn_threshold", guardrails.coordinator_read_size)];
     let pairs = PAIRS.iter().map(|(name, threshold)| (*name, threshold(guardrails))).chain(size);
     for (name, Threshold { warn, fail }) in pairs {
@@ -320,14 +320,14 @@ mod tests {
     fn warn_threshold_beyond_fail_threshold_is_rejected() {
         let mut config = Config::default();
         config.set("guardrails.tables_warn_threshold", "50").unwrap();
-        config.check().unwrap();
+        config.validate().unwrap();
         config.set("guardrails.tables_fail_threshold", "30").unwrap();
         let message = "The warn threshold 50 for tables_warn_threshold should be lower than the \
                         fail threshold 30";
-        assert!(config.check().unwrap_err().ends_with(message));
+        assert!(config.validate().unwrap_err().ends_with(message));
         let mut config = Config::default();
         config.set("guardrails.minimum_replication_factor_warn_threshold", "2").unwrap();
         config.set("guardrails.minimum_replication_factor_fail_threshold", "3").unwrap();
-        assert!(config.check().unwrap_err().contains("should be greater than"));
+        assert!(config.validate().unwrap_err().contains("should be greater than"));
     }
 }

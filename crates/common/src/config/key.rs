@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{Config, DurabilityMode, guardrail_key, policies, seed, units};
-use crate::suggest::distance;
+use crate::suggest::edit_distance;
 
 /// A configuration key.
 #[derive(Clone, Copy)]
@@ -92,7 +92,7 @@ impl Key {
     /// Looks up a key by name. The error suggests the closest match.
     pub(super) fn by_name(name: &str) -> Result<&'static Key, String> {
         keys().find(|key| key.name == name).ok_or_else(|| {
-            let nearest = keys().min_by_key(|key| distance(key.name, name));
+            let nearest = keys().min_by_key(|key| edit_distance(key.name, name));
             let nearest = nearest.map_or("", |key| key.name);
             format!("unknown key '{name}'; the closest match is '{nearest}'")
         })
@@ -106,12 +106,12 @@ impl Key {
 
     /// Formats the key's current value in the syntax that `set` accepts.
     #[must_use]
-    pub fn show(&self, config: &Config) -> String {
+    pub fn format_value(&self, config: &Config) -> String {
         (self.show)(config)
     }
 
     /// Returns whether `value` is written without quotes in TOML.
-    pub(super) fn is_bare(&self, value: &str) -> bool {
+    pub(super) fn is_unquoted(&self, value: &str) -> bool {
         match self.range {
             ValueRange::Number(..) | ValueRange::Switch => true,
             ValueRange::Optional(range) => matches!(range, ValueRange::Number(..)) || value == "-1",

@@ -28,7 +28,7 @@ pub enum CommitFailurePolicy {
     Die,
 }
 
-const DISK: [(&str, DiskFailurePolicy); 5] = [
+const DISK_POLICIES: [(&str, DiskFailurePolicy); 5] = [
     ("best_effort", DiskFailurePolicy::Ignore),
     ("ignore", DiskFailurePolicy::Ignore),
     ("stop", DiskFailurePolicy::Stop),
@@ -36,7 +36,7 @@ const DISK: [(&str, DiskFailurePolicy); 5] = [
     ("die", DiskFailurePolicy::Die),
 ];
 
-const COMMIT: [(&str, CommitFailurePolicy); 3] = [
+const COMMIT_POLICIES: [(&str, CommitFailurePolicy); 3] = [
     ("stop_commit", CommitFailurePolicy::StopCommit),
     ("stop", CommitFailurePolicy::Stop),
     ("die", CommitFailurePolicy::Die),
@@ -47,7 +47,11 @@ fn parse_policy<T: Copy>(policies: &[(&str, T)], text: &str) -> Option<T> {
 }
 
 fn policy_name<T: PartialEq>(policies: &[(&'static str, T)], policy: &T) -> String {
-    policies.iter().find(|(_, other)| other == policy).map_or("", |(name, _)| *name).to_owned()
+    policies
+        .iter()
+        .find(|(_, candidate)| candidate == policy)
+        .map_or("", |(name, _)| *name)
+        .to_owned()
 }
 
 pub(super) const DISK_FAILURE_POLICY: Key = Key {
@@ -58,10 +62,10 @@ pub(super) const DISK_FAILURE_POLICY: Key = Key {
         also on corruption. die: exit the process in either case.",
     range: ValueRange::Choice(&["best_effort", "ignore", "stop", "stop_paranoid", "die"]),
     set: |config, text| {
-        config.disk_failure_policy = parse_policy(&DISK, text)?;
+        config.disk_failure_policy = parse_policy(&DISK_POLICIES, text)?;
         Some(())
     },
-    show: |config| policy_name(&DISK, &config.disk_failure_policy),
+    show: |config| policy_name(&DISK_POLICIES, &config.disk_failure_policy),
 };
 
 pub(super) const COMMIT_FAILURE_POLICY: Key = Key {
@@ -73,8 +77,8 @@ pub(super) const COMMIT_FAILURE_POLICY: Key = Key {
         freed.",
     range: ValueRange::Choice(&["stop_commit", "stop", "die"]),
     set: |config, text| {
-        config.commit_failure_policy = parse_policy(&COMMIT, text)?;
+        config.commit_failure_policy = parse_policy(&COMMIT_POLICIES, text)?;
         Some(())
     },
-    show: |config| policy_name(&COMMIT, &config.commit_failure_policy),
+    show: |config| policy_name(&COMMIT_POLICIES, &config.commit_failure_policy),
 };

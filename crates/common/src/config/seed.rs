@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::Config;
 
-/// Matches gossip's limit.
+/// Maximum number of seeds. Matches the limit in the gossip crate.
 const SEEDS_MAX: usize = 64;
 /// Maximum length of a DNS name.
 const HOST_CHARS_MAX: usize = 253;
@@ -19,15 +19,16 @@ pub enum Seed {
 }
 
 impl Seed {
-    /// Parses `host` or `host:port`, where `host` is an IP address or name. `port` is the default
-    /// port.
+    /// Parses `host` or `host:port`, where `host` is an IP address or name. Uses `port` if `text`
+    /// has no port.
     #[must_use]
     pub fn parse(text: &str, port: u16) -> Option<Seed> {
         if let Ok(address) = text.parse::<SocketAddr>() {
             return (address.port() != 0).then_some(Seed::Address(address));
         }
-        let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
-        if let Ok(ip) = bare.parse::<IpAddr>() {
+        let unbracketed =
+            text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+        if let Ok(ip) = unbracketed.parse::<IpAddr>() {
             return Some(Seed::Address(SocketAddr::new(ip, port)));
         }
         let (host, port) = match text.rsplit_once(':') {
@@ -57,7 +58,7 @@ pub(super) fn parse_list(text: &str) -> Option<Vec<String>> {
     let mut seeds: Vec<String> = Vec::new();
     for seed in text.split(',').map(str::trim).filter(|seed| !seed.is_empty()) {
         Seed::parse(seed, 1)?;
-        if !seeds.iter().any(|other| other == seed) {
+        if !seeds.iter().any(|existing| existing == seed) {
             seeds.push(seed.to_owned());
         }
     }
@@ -65,7 +66,7 @@ pub(super) fn parse_list(text: &str) -> Option<Vec<String>> {
 }
 
 /// Rejects a configuration that has seeds but leaves the node unreachable for its peers.
-pub(super) fn check(config: &Config) -> Result<(), String> {
+pub(super) fn validate(config: &Config) -> Result<(), String> {
     if config.seeds.is_empty() {
         return Ok(());
     }
@@ -116,20 +117,20 @@ mod tests {
         assert!(config.set("cluster.seeds", "a b").unwrap_err().contains("host names"));
         config.set("cluster.seeds", "").unwrap();
         assert!(config.seeds.is_empty());
-        let many: Vec<String> = (0..65).map(|number| format!("n{number}")).collect();
-        assert!(config.set("cluster.seeds", &many.join(",")).is_err());
+        let too_many_seeds: Vec<String> = (0..65).map(|number| format!("n{number}")).collect();
+        assert!(config.set("cluster.seeds", &too_many_seeds.join(",")).is_err());
     }
 
     #[test]
     fn seeds_require_reachable_address() {
         let mut config = Config::default();
         config.set("listen.address", "0.0.0.0").unwrap();
-        config.check().unwrap();
+        config.validate().unwrap();
         config.set("cluster.seeds", "10.0.0.1").unwrap();
-        assert!(config.check().unwrap_err().contains("set cluster.broadcast_address"));
+        assert!(config.validate().unwrap_err().contains("set cluster.broadcast_address"));
         config.set("cluster.broadcast_address", "node1").unwrap();
-        config.check().unwrap();
+        config.validate().unwrap();
         config.set("listen.storage_port", "0").unwrap();
-        assert!(config.check().unwrap_err().contains("listen.storage_port is 0"));
+        assert!(config.validate().unwrap_err().contains("listen.storage_port is 0"));
     }
 }

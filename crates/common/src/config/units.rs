@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 
-const SIZES: &[(&str, u64)] =
+const SIZE_UNITS: &[(&str, u64)] =
     &[("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 /// Time units in nanoseconds, largest first.
-const TIMES: &[(&str, u64)] = &[
+const TIME_UNITS: &[(&str, u64)] = &[
     ("d", 86_400_000_000_000),
     ("h", 3_600_000_000_000),
     ("m", 60_000_000_000),
@@ -28,7 +28,7 @@ pub(super) fn parse_number(text: &str) -> Option<u64> {
     if is_plain { digits.parse().ok() } else { None }
 }
 
-fn largest_unit(value: u64, units: &[(&str, u64)]) -> String {
+fn format_in_largest_unit(value: u64, units: &[(&str, u64)]) -> String {
     let divides = |(_, scale): &&(&str, u64)| value > 0 && value.is_multiple_of(*scale);
     match units.iter().find(divides) {
         Some((unit, scale)) => format!("{}{unit}", value / scale),
@@ -41,7 +41,7 @@ fn largest_unit(value: u64, units: &[(&str, u64)]) -> String {
 /// Only binary units are accepted: `MB` means 2^20 bytes in Cassandra and 10^6 elsewhere.
 pub fn parse_size(text: &str) -> Option<u64> {
     let unit = text.trim_start_matches(|c: char| !c.is_ascii_alphabetic());
-    if !SIZES.iter().any(|(name, _)| *name == unit) {
+    if !SIZE_UNITS.iter().any(|(name, _)| *name == unit) {
         return parse_number(text);
     }
     let bytes = text.replace('_', "").parse::<ByteSize>().ok()?.as_u64();
@@ -53,7 +53,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
 pub fn parse_duration(text: &str) -> Option<Duration> {
     // `humantime` also accepts months (`5M`) and years, and panics on some sums of huge values.
     let mut units = text.split(|c: char| !c.is_alphabetic()).filter(|unit| !unit.is_empty());
-    if text.len() > 20 || !units.all(|unit| TIMES.iter().any(|(name, _)| *name == unit)) {
+    if text.len() > 20 || !units.all(|unit| TIME_UNITS.iter().any(|(name, _)| *name == unit)) {
         return None;
     }
     humantime::parse_duration(&text.replace('_', "")).ok()
@@ -61,12 +61,12 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 
 /// Formats a size in the largest unit that represents it exactly.
 pub(super) fn format_size(bytes: u64) -> String {
-    largest_unit(bytes, SIZES)
+    format_in_largest_unit(bytes, SIZE_UNITS)
 }
 
 /// Formats a duration in the largest unit that represents it exactly.
 pub(super) fn format_duration(duration: Duration) -> String {
-    largest_unit(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX), TIMES)
+    format_in_largest_unit(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX), TIME_UNITS)
 }
 
 #[cfg(test)]
@@ -102,10 +102,10 @@ mod tests {
     #[test]
     fn formatted_values_round_trip_exactly() {
         for base in [0, 1, 7, 999, 1000, 1023, 1025, 123_456_789] {
-            for (_, scale) in SIZES.iter().filter(|(_, scale)| base <= (1 << 50) / scale) {
+            for (_, scale) in SIZE_UNITS.iter().filter(|(_, scale)| base <= (1 << 50) / scale) {
                 assert_eq!(parse_size(&format_size(base * scale)), Some(base * scale));
             }
-            for nanos in TIMES.iter().filter_map(|(_, scale)| scale.checked_mul(base)) {
+            for nanos in TIME_UNITS.iter().filter_map(|(_, scale)| scale.checked_mul(base)) {
                 let duration = Duration::from_nanos(nanos);
                 assert_eq!(parse_duration(&format_duration(duration)), Some(duration));
             }

@@ -106,13 +106,13 @@ impl CounterLeader {
         let coordinator = self.coordinator.upgrade();
         let coordinator = coordinator.ok_or_else(|| Error::from(CoordinatorError::Stopping))?;
         let Coordinator { clock, metadata, replica, .. } = &*coordinator;
-        let remaining = message.deadline.saturating_sub(clock.monotonic());
-        replica.catch_up(request.placement_epoch, remaining).await?;
-        let (planned, changed) = (request.placement_epoch, metadata.ring_epoch());
+        let time_remaining = message.deadline.saturating_sub(clock.monotonic());
+        replica.catch_up(request.placement_epoch, time_remaining).await?;
+        let (placement_epoch, ring_epoch) = (request.placement_epoch, metadata.ring_epoch());
         if !coordinator.is_counter_leader(mutation.keyspace(), mutation.key().token)? {
             // The sender used an outdated ring, or the local disk is full. Another replica must
             // lead.
-            return Err(ReplicaError::StaleRing { planned, changed }.into());
+            return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch }.into());
         }
         // The message's deadline does not apply: once the local shard is written, replicating it
         // is useful even if the sender has stopped waiting.
@@ -145,7 +145,7 @@ impl Coordinator {
                 let (update, key) = (update?, partition_key(&mutation));
                 let rows = selection.partition(mutation.keyspace(), update.table(), key);
                 for row in update.rows() {
-                    rows.row(row?.0);
+                    rows.select_row(row?.0);
                 }
             }
         }
@@ -225,11 +225,11 @@ impl LocalShards<'_> {
         let table = out.table(update.table());
         table.partition_deletion(update.partition_deletion());
         if let Some(row) = update.static_row() {
-            table.static_row(&self.row(None, RowRef::parse(row)?)?)?;
+            table.static_row(&self.convert_row(None, RowRef::parse(row)?)?)?;
         }
         for row in update.rows() {
             let (position, row) = row?;
-            table.row(position, &self.row(Some(position), row)?);
+            table.row(position, &self.convert_row(Some(position), row)?);
         }
         for range in update.range_tombstones() {
             let (start, end, deletion) = range?;
@@ -241,17 +241,17 @@ impl LocalShards<'_> {
         Ok(())
     }
 
-    fn row(&self, position: Option<&[u8]>, row: RowRef<'_>) -> Result<Vec<u8>> {
+    fn convert_row(&self, position: Option<&[u8]>, convert_row: RowRef<'_>) -> Result<Vec<u8>> {
         let mut builder = RowBuilder::new();
-        if let Some(liveness) = row.liveness() {
+        if let Some(liveness) = convert_row.liveness() {
             builder.liveness(liveness);
         }
-        builder.deletion(row.deletion());
-        if let Some(original_key) = row.original_key() {
+        builder.deletion(convert_row.deletion());
+        if let Some(original_key) = convert_row.original_key() {
             builder.original_key(original_key);
         }
         let mut value = Vec::new();
-        for entry in row.entries() {
+        for entry in convert_row.entries() {
             match entry? {
                 Entry::ColumnDeletion(column, deletion) => {
                     builder.column_deletion(column, deletion);

@@ -62,12 +62,12 @@ impl<'a> CounterMutation<'a> {
     /// Fails on an unknown version, an invalid consistency level or truncated input.
     pub fn decode(payload: &'a [u8]) -> Result<CounterMutation<'a>, CodecError> {
         let mut reader = Reader::new(payload);
-        let invalid = reader.error("counter mutation version 1");
+        let invalid_request = reader.error("counter mutation version 1");
         if reader.u8()? != VERSION {
-            return Err(invalid);
+            return Err(invalid_request);
         }
         let (placement_epoch, code) = (reader.u64_le()?, reader.u16_le()?);
-        let consistency = Consistency::decode(code).map_err(|_| invalid)?;
+        let consistency = Consistency::decode(code).map_err(|_| invalid_request)?;
         Ok(CounterMutation { placement_epoch, consistency, mutation: reader.rest() })
     }
 }
@@ -75,7 +75,7 @@ impl<'a> CounterMutation<'a> {
 /// Encodes the response to a failed update.
 pub(super) fn encode_error(error: Error) -> Bytes {
     let mut response = DetachedResponse::new(FRAME_VERSION, 0);
-    response.with(|out| out.error(&ErrorBody::from(error)));
+    response.with_writer(|out| out.error(&ErrorBody::from(error)));
     response.finish().0.freeze()
 }
 
@@ -121,10 +121,9 @@ mod tests {
         }
 
         assert!(decode_leader_response(&[]).is_ok());
-        let progress =
-            ResponseCounts { consistency: Consistency::Quorum, received: 1, block_for: 2 };
+        let counts = ResponseCounts { consistency: Consistency::Quorum, received: 1, block_for: 2 };
         let write_type = WriteType::Counter;
-        let kind = ErrorKind::WriteTimeout { counts: progress, write_type, contentions: None };
+        let kind = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
         let response = encode_error(Error::new(kind.clone(), "late"));
         let error = decode_leader_response(&response).unwrap_err();
         assert_eq!((*error.kind, error.message.as_str()), (kind, "late"));

@@ -65,9 +65,10 @@ impl Coordinator {
         let state = self.metadata.state();
         let placement = self.locator.placement(&state, keyspace)?;
         let natural = &placement.replicas(token.0).natural;
-        let is_replica = placement.local_number().is_some_and(|own| natural.contains(&own));
-        let is_full = || self.replica.engine().disk_full().is_some();
-        Ok(is_replica && !(is_full() && self.locator.alive(&placement, natural).len() > 1))
+        let is_replica =
+            placement.local_index().is_some_and(|local_number| natural.contains(&local_number));
+        let is_disk_full = || self.replica.engine().disk_full().is_some();
+        Ok(is_replica && !(is_disk_full() && self.locator.alive(&placement, natural).len() > 1))
     }
 
     fn forward_to_counter_leaders(
@@ -78,13 +79,13 @@ impl Coordinator {
     ) -> Result<ReplicatedWrite> {
         self.check_open()?;
         let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-        let progress = self.check_replicas(&self.metadata.state(), &slices, params.consistency)?;
+        let counts = self.check_replicas(&self.metadata.state(), &slices, params.consistency)?;
         let (coordinator, context) = (self.clone(), context.clone());
         Ok(ReplicatedWrite::from_future(async move {
             let results = records
                 .iter()
                 .map(|record| coordinator.forward_counter_mutation(&context, record, params));
-            combine_results(join_all(results).await, progress)
+            combine_results(join_all(results).await, counts)
         }))
     }
 
@@ -110,7 +111,7 @@ impl Coordinator {
                 return Box::pin(self.apply_as_leader(context, record, params)).await;
             }
             let leaders = self.leader_candidates(&placement, mutation.key().token);
-            let block_for = || self.initial_progress(&[record], consistency).block_for;
+            let block_for = || self.initial_response_counts(&[record], consistency).block_for;
             if leaders.is_empty() {
                 let required = block_for();
                 let kind = ErrorKind::Unavailable { consistency, required, alive: 0 };
@@ -158,7 +159,7 @@ impl Coordinator {
 /// that holds for every update.
 fn combine_results(
     results: Vec<Result<Option<LogPosition>>>,
-    progress: ResponseCounts,
+    counts: ResponseCounts,
 ) -> Result<Option<LogPosition>> {
     let is_unapplied = |error: &Error| {
         use ErrorKind::{Bootstrapping, Overloaded, Unavailable};
@@ -166,19 +167,19 @@ fn combine_results(
     };
     let any_may_be_applied =
         results.iter().any(|result| result.as_ref().err().is_none_or(|e| !is_unapplied(e)));
-    let mut last = None;
+    let mut last_position = None;
     for result in results {
         match result {
-            Ok(position) => last = last.max(position),
+            Ok(position) => last_position = last_position.max(position),
             Err(error) if any_may_be_applied && is_unapplied(&error) => {
                 let reason =
                     format!("part of the counter batch was not applied: {}", error.message);
-                return Err(indeterminate_error(&reason, WriteType::Counter, progress));
+                return Err(indeterminate_error(&reason, WriteType::Counter, counts));
             }
             Err(error) => return Err(error),
         }
     }
-    Ok(last)
+    Ok(last_position)
 }
 
 /// Returns whether the leader certainly did not apply the update, so another may be tried.
@@ -200,15 +201,15 @@ fn to_client_error(
     consistency: Consistency,
     block_for: i32,
 ) -> Error {
-    let progress = ResponseCounts { consistency, received: 0, block_for };
+    let counts = ResponseCounts { consistency, received: 0, block_for };
     let write_type = WriteType::Counter;
     if let RequestError::Failed(remote_failure) = error {
-        let failed = [(leader.target.address, failure::reason(remote_failure.code))];
-        let (failures, message) = failure::describe_failures(0, &failed);
-        let kind = ErrorKind::WriteFailure { counts: progress, failures, write_type };
+        let failed_replicas = [(leader.target.address, failure::reason(remote_failure.code))];
+        let (failures, message) = failure::describe_failures(0, &failed_replicas);
+        let kind = ErrorKind::WriteFailure { counts: counts, failures, write_type };
         return Error::new(kind, format!("{message} ({})", remote_failure.text));
     }
-    let kind = ErrorKind::WriteTimeout { counts: progress, write_type, contentions: None };
+    let kind = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
     Error::new(kind, "Operation timed out - received only 0 responses.")
 }
 
@@ -218,12 +219,12 @@ mod tests {
 
     #[test]
     fn partially_applied_batch_is_not_retryable() {
-        let progress = ResponseCounts { consistency: Consistency::One, received: 0, block_for: 1 };
+        let counts = ResponseCounts { consistency: Consistency::One, received: 0, block_for: 1 };
         let unapplied = || Err(Error::new(ErrorKind::Bootstrapping, "node is leaving"));
-        let kind = |results| combine_results(results, progress).map_err(|error| *error.kind);
+        let kind = |results| combine_results(results, counts).map_err(|error| *error.kind);
         assert_eq!(kind(vec![unapplied(), unapplied()]), Err(ErrorKind::Bootstrapping));
         let write_type = WriteType::Counter;
-        let timeout = ErrorKind::WriteTimeout { counts: progress, write_type, contentions: None };
+        let timeout = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
         assert_eq!(kind(vec![Ok(None), unapplied()]), Err(timeout.clone()));
         let timed_out = || Err(Error::new(timeout.clone(), "late"));
         assert_eq!(kind(vec![unapplied(), timed_out()]), Err(timeout.clone()));

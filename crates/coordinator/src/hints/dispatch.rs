@@ -1,10 +1,10 @@
 //! Hint delivery scheduling: an I/O-free state machine.
 //!
-//! The caller reports liveness and delivery results and polls [`HintDispatch::next`] for work. For
-//! each returned batch it reads roughly that many bytes of the target's hints
-//! ([`super::HintStore::read`]), sends them, calls [`HintDispatch::sent`], and then calls
-//! [`HintDispatch::delivered`] or [`HintDispatch::failed`]. Each target has at most one batch in
-//! flight, so hints arrive in order and acknowledgements have no gaps.
+//! The caller reports liveness and delivery results and polls [`HintDispatch::next_batches`] for
+//! work. For each returned batch it reads up to about `bytes_max` of the target's hints
+//! ([`super::HintStore::read`]), sends them, calls [`HintDispatch::on_sent`], and then calls
+//! [`HintDispatch::on_delivered`] or [`HintDispatch::on_failed`]. Each target has at most one batch
+//! in flight, so hints arrive in order and acknowledgements have no gaps.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -25,9 +25,9 @@ pub struct DispatchOptions {
     /// Maximum number of batches in flight across all targets.
     pub in_flight_max: usize,
     /// Initial backoff after a failure. Doubles with each consecutive failure.
-    pub retry_after: Duration,
+    pub initial_backoff: Duration,
     /// Maximum backoff.
-    pub retry_after_max: Duration,
+    pub max_backoff: Duration,
 }
 
 impl Default for DispatchOptions {
@@ -37,10 +37,10 @@ impl Default for DispatchOptions {
             bytes_per_second: 1 << 20,
             batch_bytes: 128 << 10,
             in_flight_max: 8,
-            retry_after: Duration::from_secs(1),
+            initial_backoff: Duration::from_secs(1),
             // Short, so that a target whose disk was full for hours gets its hints soon after it
             // recovers.
-            retry_after_max: Duration::from_secs(10),
+            max_backoff: Duration::from_secs(10),
         }
     }
 }
@@ -60,7 +60,7 @@ pub struct HintDispatch {
     options: DispatchOptions,
     targets: BTreeMap<HostId, TargetState>,
     /// The last target served, for round-robin ordering.
-    last: Option<HostId>,
+    last_served: Option<HostId>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -71,7 +71,7 @@ struct TargetState {
     is_in_flight: bool,
     /// Earliest time of the next batch.
     not_before: Duration,
-    failures: u32,
+    consecutive_failures: u32,
     /// Toggled by each failure.
     uses_alternate_route: bool,
 }
@@ -79,7 +79,7 @@ struct TargetState {
 impl HintDispatch {
     /// Creates a scheduler with no targets.
     pub fn new(options: DispatchOptions) -> HintDispatch {
-        HintDispatch { options, targets: BTreeMap::new(), last: None }
+        HintDispatch { options, targets: BTreeMap::new(), last_served: None }
     }
 
     /// Records that hints for `target` were found at startup or flushed.
@@ -91,7 +91,7 @@ impl HintDispatch {
     pub fn mark_up(&mut self, target: HostId, now: Duration) {
         let state = self.targets.entry(target).or_default();
         if !state.is_up {
-            (state.is_up, state.failures, state.not_before) = (true, 0, now);
+            (state.is_up, state.consecutive_failures, state.not_before) = (true, 0, now);
             state.uses_alternate_route = false;
         }
     }
@@ -101,7 +101,8 @@ impl HintDispatch {
         self.targets.entry(target).or_default().is_up = false;
     }
 
-    /// Returns whether the next batch should take the alternate route, if there is one.
+    /// Returns whether the next batch should take the alternate route: a leaving node can transfer
+    /// hints to a peer instead of delivering them to the target.
     ///
     /// Each failure switches routes, and a route that works is kept.
     pub fn uses_alternate_route(&self, target: HostId) -> bool {
@@ -110,32 +111,40 @@ impl HintDispatch {
 
     /// Returns the batches to send now, round-robin by host id. The caller must report the result
     /// of each.
-    pub fn next(&mut self, now: Duration) -> Vec<ScheduledBatch> {
+    pub fn next_batches(&mut self, now: Duration) -> Vec<ScheduledBatch> {
         let in_flight = self.targets.values().filter(|target| target.is_in_flight).count();
         let free_slots = self.options.in_flight_max.saturating_sub(in_flight);
-        let last = self.last;
-        let after = self.targets.iter().filter(|(id, _)| last.is_none_or(|last| **id > last));
-        let before = self.targets.iter().filter(|(id, _)| last.is_some_and(|last| **id <= last));
-        let due: Vec<HostId> = after
-            .chain(before)
+        let last_served = self.last_served;
+        let later_targets = self
+            .targets
+            .iter()
+            .filter(|(id, _)| last_served.is_none_or(|last_served| **id > last_served));
+        let earlier_targets = self
+            .targets
+            .iter()
+            .filter(|(id, _)| last_served.is_some_and(|last_served| **id <= last_served));
+        let due_targets: Vec<HostId> = later_targets
+            .chain(earlier_targets)
             .filter(|(_, target)| target.is_ready() && target.not_before <= now)
             .map(|(id, _)| *id)
             .take(free_slots)
             .collect();
-        let mut batches = Vec::with_capacity(due.len());
-        for id in due {
-            self.last = Some(id);
+        let mut batches = Vec::with_capacity(due_targets.len());
+        for id in due_targets {
+            self.last_served = Some(id);
             let Some(target) = self.targets.get_mut(&id) else { continue };
             target.is_in_flight = true;
             // Shrink the batch: the target may accept a smaller one, and a failed probe should be
             // cheap.
-            let bytes_max = self.options.batch_bytes >> target.failures.min(BATCH_HALVINGS_MAX);
+            let bytes_max =
+                self.options.batch_bytes >> target.consecutive_failures.min(BATCH_HALVINGS_MAX);
             batches.push(ScheduledBatch { target: id, bytes_max: bytes_max.max(1) });
         }
         batches
     }
 
-    /// Returns when `next` will have work if no further events occur, or `None` if it never will.
+    /// Returns when `next_batches` will have work if no further events occur, or `None` if it never
+    /// will.
     pub fn wake_at(&self) -> Option<Duration> {
         let in_flight = self.targets.values().filter(|target| target.is_in_flight).count();
         if in_flight >= self.options.in_flight_max {
@@ -147,7 +156,7 @@ impl HintDispatch {
 
     /// Records that `bytes` were sent to `target`. Zero means that no hints remain and completes
     /// the batch.
-    pub fn sent(&mut self, target: HostId, bytes: u64, now: Duration) {
+    pub fn on_sent(&mut self, target: HostId, bytes: u64, now: Duration) {
         let throttle_delay = self.throttle_delay(bytes);
         let Some(state) = self.targets.get_mut(&target) else { return };
         if bytes == 0 {
@@ -157,23 +166,25 @@ impl HintDispatch {
     }
 
     /// Records that `target` acknowledged its batch.
-    pub fn delivered(&mut self, target: HostId) {
+    pub fn on_delivered(&mut self, target: HostId) {
         if let Some(state) = self.targets.get_mut(&target) {
-            (state.is_in_flight, state.failures) = (false, 0);
+            (state.is_in_flight, state.consecutive_failures) = (false, 0);
         }
     }
 
     /// Records that the batch was rejected or timed out.
     ///
     /// It will be sent again, so the caller must call [`super::HintStore::rewind`].
-    pub fn failed(&mut self, target: HostId, now: Duration) {
-        let DispatchOptions { retry_after, retry_after_max, .. } = self.options;
+    pub fn on_failed(&mut self, target: HostId, now: Duration) {
+        let DispatchOptions { initial_backoff: retry_after, max_backoff: retry_after_max, .. } =
+            self.options;
         if let Some(state) = self.targets.get_mut(&target) {
-            let wait = retry_after.saturating_mul(1 << state.failures.min(16));
-            state.failures = state.failures.saturating_add(1);
+            let backoff = retry_after.saturating_mul(1 << state.consecutive_failures.min(16));
+            state.consecutive_failures = state.consecutive_failures.saturating_add(1);
             state.uses_alternate_route = !state.uses_alternate_route;
             (state.is_in_flight, state.has_hints) = (false, true);
-            state.not_before = state.not_before.max(now.saturating_add(wait.min(retry_after_max)));
+            state.not_before =
+                state.not_before.max(now.saturating_add(backoff.min(retry_after_max)));
         }
     }
 
@@ -200,7 +211,7 @@ mod tests {
     const B: HostId = HostId([2; 16]);
     const C: HostId = HostId([3; 16]);
 
-    fn at(ms: u64) -> Duration {
+    fn millis(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
@@ -223,49 +234,52 @@ mod tests {
     #[test]
     fn sends_round_robin_to_live_targets_within_in_flight_limit() {
         let mut dispatch = dispatch();
-        assert_eq!(dispatch.next(at(0)), []);
+        assert_eq!(dispatch.next_batches(millis(0)), []);
         assert_eq!(dispatch.wake_at(), None);
-        [A, B, C].into_iter().for_each(|target| dispatch.mark_up(target, at(5)));
-        assert_eq!(dispatch.wake_at(), Some(at(5)));
-        assert_eq!(targets(&dispatch.next(at(5))), [A, B]);
-        assert_eq!(dispatch.next(at(5)), []);
-        dispatch.sent(A, 100, at(5));
-        dispatch.delivered(A);
-        assert_eq!(targets(&dispatch.next(at(10_000))), [C]);
+        [A, B, C].into_iter().for_each(|target| dispatch.mark_up(target, millis(5)));
+        assert_eq!(dispatch.wake_at(), Some(millis(5)));
+        assert_eq!(targets(&dispatch.next_batches(millis(5))), [A, B]);
+        assert_eq!(dispatch.next_batches(millis(5)), []);
+        dispatch.on_sent(A, 100, millis(5));
+        dispatch.on_delivered(A);
+        assert_eq!(targets(&dispatch.next_batches(millis(10_000))), [C]);
         dispatch.mark_down(A);
-        dispatch.sent(B, 0, at(10_000));
-        assert_eq!(dispatch.next(at(20_000)), []);
+        dispatch.on_sent(B, 0, millis(10_000));
+        assert_eq!(dispatch.next_batches(millis(20_000)), []);
     }
 
     #[test]
     fn targets_share_throughput() {
         let mut dispatch = dispatch();
-        dispatch.mark_up(A, at(0));
-        dispatch.mark_up(B, at(0));
-        let mut sent = BTreeMap::<HostId, u64>::new();
+        dispatch.mark_up(A, millis(0));
+        dispatch.mark_up(B, millis(0));
+        let mut bytes_sent = BTreeMap::<HostId, u64>::new();
         for ms in 0..20_000 {
-            for ScheduledBatch { target, bytes_max } in dispatch.next(at(ms)) {
-                *sent.entry(target).or_default() += bytes_max;
-                dispatch.sent(target, bytes_max, at(ms));
-                dispatch.delivered(target);
+            for ScheduledBatch { target, bytes_max } in dispatch.next_batches(millis(ms)) {
+                *bytes_sent.entry(target).or_default() += bytes_max;
+                dispatch.on_sent(target, bytes_max, millis(ms));
+                dispatch.on_delivered(target);
             }
         }
-        let all: u64 = sent.values().sum();
-        assert!((19_000..=20_400).contains(&all), "sent {all} bytes in 20 s at 1000 bytes/s");
-        assert!(sent[&A].abs_diff(sent[&B]) <= 100, "{sent:?}");
+        let total_bytes: u64 = bytes_sent.values().sum();
+        assert!(
+            (19_000..=20_400).contains(&total_bytes),
+            "sent {total_bytes} bytes in 20 s at 1000 bytes/s"
+        );
+        assert!(bytes_sent[&A].abs_diff(bytes_sent[&B]) <= 100, "{bytes_sent:?}");
     }
 
     #[test]
     fn failures_back_off_and_shrink_batches() {
         let mut dispatch = dispatch();
-        dispatch.mark_up(A, at(0));
+        dispatch.mark_up(A, millis(0));
         let (mut waits, mut sizes) = (Vec::new(), Vec::new());
-        let mut now = at(0);
+        let mut now = millis(0);
         for _ in 0..8 {
-            let batches = dispatch.next(now);
+            let batches = dispatch.next_batches(now);
             assert_eq!(targets(&batches), [A]);
             sizes.push(batches[0].bytes_max);
-            dispatch.failed(A, now);
+            dispatch.on_failed(A, now);
             let next = dispatch.wake_at().unwrap();
             waits.push((next - now).as_secs());
             now = next;
@@ -275,27 +289,27 @@ mod tests {
         // A target that comes back up is retried immediately.
         dispatch.mark_down(A);
         dispatch.mark_up(A, now);
-        assert_eq!(targets(&dispatch.next(now)), [A]);
-        dispatch.sent(A, 0, now);
+        assert_eq!(targets(&dispatch.next_batches(now)), [A]);
+        dispatch.on_sent(A, 0, now);
         assert_eq!(dispatch.wake_at(), None);
     }
 
     #[test]
     fn failure_switches_route() {
         let mut dispatch = dispatch();
-        dispatch.mark_up(A, at(0));
+        dispatch.mark_up(A, millis(0));
         let mut routes = vec![dispatch.uses_alternate_route(A)];
         for is_delivered in [false, true, true, false, false] {
             if is_delivered {
-                dispatch.delivered(A)
+                dispatch.on_delivered(A)
             } else {
-                dispatch.failed(A, at(0))
+                dispatch.on_failed(A, millis(0))
             }
             routes.push(dispatch.uses_alternate_route(A));
         }
         assert_eq!(routes, [false, true, true, true, false, true]);
         dispatch.mark_down(A);
-        dispatch.mark_up(A, at(0));
+        dispatch.mark_up(A, millis(0));
         assert!(!dispatch.uses_alternate_route(A));
     }
 }

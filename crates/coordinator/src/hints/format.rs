@@ -123,14 +123,14 @@ impl Header {
             let (path, supported) = (path.to_owned(), FORMAT_VERSION);
             return Err(HintFileError::UnsupportedVersion { path, found: version, supported });
         }
-        let zero = reader.u16_le().map_err(codec_error)?;
+        let reserved = reader.u16_le().map_err(codec_error)?;
         let mut target = [0; 16];
         target.copy_from_slice(reader.bytes(16).map_err(codec_error)?);
         let sequence = reader.u64_le().map_err(codec_error)?;
         let nonce = reader.u32_le().map_err(codec_error)?;
         let expected_crc = crc32(header.get(..reader.position()).unwrap_or_default());
         let salt = reader.u32_le().map_err(codec_error)?;
-        if salt != expected_crc || version != FORMAT_VERSION || zero != 0 {
+        if salt != expected_crc || version != FORMAT_VERSION || reserved != 0 {
             return Err(corrupt(8, "header checksum mismatch"));
         }
         Ok(Some((Header { target: HostId(target), sequence, nonce }, salt)))
@@ -138,15 +138,15 @@ impl Header {
 }
 
 /// Appends a hint.
-pub(super) fn put_hint(out: &mut Vec<u8>, salt: u32, synced: u64, hint: &NewHint<'_>) {
+pub(super) fn put_hint(out: &mut Vec<u8>, salt: u32, synced_len: u64, hint: &NewHint<'_>) {
     let mutation = hint.mutation;
-    let begin = out.len();
+    let start = out.len();
     out.put_u8(HINT_TAG);
     out.put_u32_le(u32::try_from(mutation.len()).unwrap_or(u32::MAX));
-    out.put_u64_le(synced);
+    out.put_u64_le(synced_len);
     out.put_i64_le(hint.created_micros);
     out.put_u64_le(hint.write_epoch);
-    let crc = crc32_salted(salt, out.get(begin..).unwrap_or_default());
+    let crc = crc32_salted(salt, out.get(start..).unwrap_or_default());
     out.put_u32_le(crc);
     out.put_bytes(mutation);
     out.put_u32_le(crc32_salted(salt, mutation));
@@ -156,7 +156,7 @@ pub(super) fn put_hint(out: &mut Vec<u8>, salt: u32, synced: u64, hint: &NewHint
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct HintHeader {
     pub(super) length: usize,
-    pub(super) synced: u64,
+    pub(super) synced_len: u64,
     pub(super) created_micros: i64,
     pub(super) write_epoch: u64,
 }
@@ -170,11 +170,11 @@ impl HintHeader {
             return None;
         }
         let length = reader.u32_le().ok()? as usize;
-        let (synced, created_micros) = (reader.u64_le().ok()?, reader.i64_le().ok()?);
+        let (synced_len, created_micros) = (reader.u64_le().ok()?, reader.i64_le().ok()?);
         let write_epoch = reader.u64_le().ok()?;
         let expected_crc = crc32_salted(salt, header.get(..reader.position())?);
         let is_valid = reader.u32_le().ok()? == expected_crc && length <= MUTATION_BYTES_MAX;
-        is_valid.then_some(HintHeader { length, synced, created_micros, write_epoch })
+        is_valid.then_some(HintHeader { length, synced_len, created_micros, write_epoch })
     }
 }
 
@@ -217,7 +217,7 @@ pub(super) fn read_record(bytes: &[u8], offset: usize, salt: u32) -> HintRecord<
 fn was_synced(bytes: &[u8], offset: usize, salt: u32) -> bool {
     let rest = bytes.get(offset + 1..).unwrap_or_default();
     let headers = rest.iter().enumerate().filter(|(_, byte)| **byte == HINT_TAG);
-    let mut headers =
-        headers.filter_map(|(at, _)| HintHeader::decode(rest.get(at..).unwrap_or_default(), salt));
-    headers.any(|header| header.synced > offset as u64)
+    let mut headers = headers
+        .filter_map(|(index, _)| HintHeader::decode(rest.get(index..).unwrap_or_default(), salt));
+    headers.any(|header| header.synced_len > offset as u64)
 }

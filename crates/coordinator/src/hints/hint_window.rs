@@ -108,14 +108,14 @@ impl DowntimeTracker {
         }
         let seconds = u32::try_from(downtime.down_for(now).as_secs()).unwrap_or(u32::MAX);
         let path = self.dir.join(file_name(target, seconds));
-        let persisted = match &downtime.file {
+        let persist_result = match &downtime.file {
             Some(old_path) => self.disk.rename(old_path, &path),
             None => self.disk.create(&path).map(drop),
         };
         // On failure (a full disk, for example), retry at the next interval.
-        let file = if persisted.is_ok() { Some(path) } else { downtime.file };
-        let synced = self.disk.sync_dir(&self.dir);
-        if let Err(error) = persisted.and(synced) {
+        let file = if persist_result.is_ok() { Some(path) } else { downtime.file };
+        let sync_result = self.disk.sync_dir(&self.dir);
+        if let Err(error) = persist_result.and(sync_result) {
             tracing::debug!(%error, "failed to persist peer downtime");
         }
         if let Some(downtime) = self.lock().get_mut(&target) {
@@ -128,8 +128,8 @@ impl DowntimeTracker {
         let Some(path) = self.lock().remove(target).and_then(|downtime| downtime.file) else {
             return;
         };
-        let removed = self.disk.remove(&path).and_then(|()| self.disk.sync_dir(&self.dir));
-        if let Err(error) = removed {
+        let result = self.disk.remove(&path).and_then(|()| self.disk.sync_dir(&self.dir));
+        if let Err(error) = result {
             let path = path.display();
             tracing::warn!(%error, %path, "failed to remove downtime marker");
         }
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn downtime_persists_across_restart_until_peer_returns() {
         let seconds = Duration::from_secs;
-        let (down, other) = (HostId([1; 16]), HostId([0xf2; 16]));
+        let (down_peer, recovered_peer) = (HostId([1; 16]), HostId([0xf2; 16]));
         let (disk, dir): (Arc<dyn Disk>, _) = (Arc::new(MemoryDisk::new()), Path::new("/hints"));
         disk.create_dir_all(dir).unwrap();
         let open = |now| DowntimeTracker::open(disk.clone(), dir, seconds(now)).unwrap();
@@ -157,16 +157,16 @@ mod tests {
             disk.list(dir).unwrap().into_iter().map(|entry| entry.name).collect()
         };
         let tracker = open(5);
-        tracker.record_down(down, seconds(6));
-        tracker.record_down(other, seconds(6));
-        tracker.record_down(down, seconds(65));
+        tracker.record_down(down_peer, seconds(6));
+        tracker.record_down(recovered_peer, seconds(6));
+        tracker.record_down(down_peer, seconds(65));
         assert!(names().is_empty(), "short outages write no marker");
         for now in [66, 100, 130] {
-            tracker.record_down(down, seconds(now));
+            tracker.record_down(down_peer, seconds(now));
         }
-        tracker.record_down(other, seconds(130));
-        tracker.clear(&other);
-        assert_eq!(tracker.down_for(&down, seconds(131)), seconds(125));
+        tracker.record_down(recovered_peer, seconds(130));
+        tracker.clear(&recovered_peer);
+        assert_eq!(tracker.down_for(&down_peer, seconds(131)), seconds(125));
         assert_eq!(names(), [format!("{}-0000007c.away", "01".repeat(16))]);
         let description = describe_downtime_marker(&names()[0]).unwrap();
         assert!(
@@ -176,11 +176,11 @@ mod tests {
         assert_eq!(describe_downtime_marker(&names()[0].replace("-0", "-")), None);
 
         let tracker = open(1000);
-        assert_eq!(tracker.down_for(&down, seconds(1002)), seconds(126));
-        assert_eq!(tracker.down_for(&other, seconds(1002)), seconds(0));
-        tracker.record_down(down, seconds(1060));
+        assert_eq!(tracker.down_for(&down_peer, seconds(1002)), seconds(126));
+        assert_eq!(tracker.down_for(&recovered_peer, seconds(1002)), seconds(0));
+        tracker.record_down(down_peer, seconds(1060));
         assert_eq!(names(), [format!("{}-000000b8.away", "01".repeat(16))]);
-        tracker.clear(&down);
+        tracker.clear(&down_peer);
         assert!(names().is_empty());
     }
 }

@@ -20,7 +20,7 @@ pub fn inspect(
     disk: &dyn Disk,
     path: &Path,
     verbose: bool,
-    line: &mut dyn FnMut(&str),
+    write_line: &mut dyn FnMut(&str),
 ) -> Result<(), HintFileError> {
     let io_error =
         |source| HintFileError::Io { operation: "reading", path: path.to_owned(), source };
@@ -37,18 +37,18 @@ pub fn inspect(
     let mut bytes = vec![0; length as usize];
     file.read_exact_at(0, &mut bytes).map_err(io_error)?;
     let Some((header, salt)) = Header::decode(path, &bytes)? else {
-        line("hint file with a truncated header; it contains no durable hints");
+        write_line("hint file with a truncated header; it contains no durable hints");
         return Ok(());
     };
     let target = header.target;
-    line(&format!("hints for host {target}, file {}, {length} bytes", header.sequence));
+    write_line(&format!("hints for host {target}, file {}, {length} bytes", header.sequence));
     let (mut count, mut offset) = (0_u64, HEADER_BYTES);
     loop {
         match read_record(&bytes, offset, salt) {
             HintRecord::Hint { header, mutation, end } => {
                 count += 1;
                 if verbose {
-                    line(&format!("  at {offset}: {}", describe(&header, mutation)));
+                    write_line(&format!("  at {offset}: {}", describe(&header, mutation)));
                 }
                 offset = end;
             }
@@ -59,11 +59,11 @@ pub fn inspect(
                 return Err(corrupt(offset, "invalid hint header"));
             }
             HintRecord::Unreadable { is_corruption: false } => {
-                line(&format!("  {count} hints, then a torn tail at {offset}"));
+                write_line(&format!("  {count} hints, then a torn tail at {offset}"));
                 return Ok(());
             }
             HintRecord::End => {
-                line(&format!("  {count} hints"));
+                write_line(&format!("  {count} hints"));
                 return Ok(());
             }
         }

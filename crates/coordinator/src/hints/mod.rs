@@ -5,12 +5,12 @@
 //! state machine that schedules delivery.
 //!
 //! An accepted hint survives `kill -9` and power loss once [`HintStore::flush`] returns, which must
-//! be called at least once per second. Hints accepted since the last flush may be lost, because a
-//! hint promises nothing to the client. Delivery is at least once: after a restart, hints in a
-//! target's oldest file may be sent again.
+//! be called at least once per second. Hints accepted since the last flush may be lost, because
+//! hinted handoff is best effort. Delivery is at least once: after a restart, hints in a target's
+//! oldest file may be sent again.
 
 mod dispatch;
-mod flushes;
+mod flush_tracker;
 mod format;
 mod hint_window;
 mod inspect;

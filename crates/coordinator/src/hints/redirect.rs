@@ -10,7 +10,7 @@ use bytes::Bytes;
 use helenus_common::HostId;
 use helenus_storage::model::{LogPosition, MutationRef};
 
-use super::service::{Hints, InFlightBatch, without_dropped};
+use super::service::{Hints, InFlightBatch, without_dropped_tables};
 use super::store::Hint;
 use crate::error::CoordinatorError;
 use crate::locator::ReplicaLocator;
@@ -50,14 +50,14 @@ pub(super) fn redirect_targets(
 /// A hint and its current replicas.
 pub(super) type RedirectedHint = (Hint, Vec<ReplicaNode>);
 
-/// Changes whenever any range's replicas may have changed.
+/// A value that changes whenever any range's replicas may have changed.
 pub(super) type OwnershipVersion = (u64, u64, bool);
 
 pub(super) fn ownership_version(state: &ClusterState) -> OwnershipVersion {
     (state.ring_epoch, state.ownership_epoch, state.transition.is_some())
 }
 
-/// Redirects hints to their replicas in `state`, then completes them in `batch`.
+/// Redirects hints to their replicas in `state`, then records the outcome of each in `batch`.
 pub(super) async fn redirect_hints(
     hints: Arc<Hints>,
     redirected: Vec<RedirectedHint>,
@@ -86,13 +86,13 @@ async fn store_all(
     target: HostId,
     state: &ClusterState,
 ) -> Result<(), CoordinatorError> {
-    let mut newest = None;
+    let mut last_position = None;
     for (hint, _) in
         redirected.iter().filter(|(_, replicas)| replicas.iter().any(|node| node.is_self))
     {
-        newest = newest.max(apply_locally(&hints.context.replica, state, hint)?);
+        last_position = last_position.max(apply_locally(&hints.context.replica, state, hint)?);
     }
-    if let Some(position) = newest {
+    if let Some(position) = last_position {
         hints.context.replica.wait_until_logged(position).await?;
     }
     for (hint, replicas) in redirected {
@@ -103,8 +103,8 @@ async fn store_all(
                 flush_with_retry(hints).await?;
                 is_stored = hints.store_redirected(node.host_id, &hint.as_new());
                 if is_stored || !state.members.has_left(&target) {
-                    // Drop it like any hint that does not fit, rather than block the target's
-                    // remaining hints.
+                    // Drop the hint, as for any other that exceeds the store's limits, so that it
+                    // does not block the target's remaining hints.
                     break;
                 }
                 hints.context.runtime.sleep(RETRY_INTERVAL).await;
@@ -130,14 +130,14 @@ async fn flush_with_retry(hints: &Hints) -> Result<(), CoordinatorError> {
 
 /// Applies the hint as if a peer had delivered it.
 ///
-/// Uses the ring that selected the replicas, so the write is rejected if a newer stream from this
-/// node may already have passed its token.
+/// Uses the epoch of the ring that selected the replicas, so the write is rejected if this node may
+/// since have streamed the token's range to a new replica.
 fn apply_locally(
     replica: &LocalReplica,
     state: &ClusterState,
     hint: &Hint,
 ) -> Result<Option<LogPosition>, ReplicaError> {
-    let filtered = without_dropped(state, hint);
+    let filtered = without_dropped_tables(state, hint);
     let origin = WriteOrigin::Hint { placement_epoch: state.required_epoch() };
     match replica.apply(&[filtered.as_ref().unwrap_or(&hint.mutation)], hint.write_epoch, origin) {
         Err(error) if matches!(error.code(), failure::UNKNOWN_TABLE | failure::MALFORMED) => {

@@ -15,7 +15,7 @@ use helenus_storage::model::MutationRef;
 use parking_lot::Mutex;
 
 use super::dispatch::{DispatchOptions, HintDispatch};
-use super::flushes::FlushTracker;
+use super::flush_tracker::FlushTracker;
 use super::hint_window::DowntimeTracker;
 use super::store::{
     AcceptResult, GcGraceLookup, Hint, HintBacklog, HintCursor, HintError, HintStore, NewHint,
@@ -61,7 +61,7 @@ pub struct Hints {
     pub(super) context: HintsContext,
     pub(super) local_host: HostId,
     // Internally synchronized.
-    work: Signal,
+    wakeup: Signal,
     stopping: AtomicBool,
     /// Set by an operator. No new hints are accepted, but stored ones are still delivered.
     disabled: AtomicBool,
@@ -100,7 +100,7 @@ pub struct HintStats {
 struct DeliveryResult {
     target: HostId,
     cursor: HintCursor,
-    hints: u64,
+    hint_count: u64,
     succeeded: bool,
 }
 
@@ -119,7 +119,11 @@ impl ResponseCallback for InFlightBatch {
         let needs_retry = match &response {
             Ok(_) => false,
             // The table was dropped on the target, so there is nothing to deliver.
-            Err(RequestError::Failed(failed)) if failed.code == failure::UNKNOWN_TABLE => false,
+            Err(RequestError::Failed(remote_failure))
+                if remote_failure.code == failure::UNKNOWN_TABLE =>
+            {
+                false
+            }
             Err(error) if failure::is_permanent(error) => {
                 // Do not block the remaining hints.
                 tracing::warn!(%error, "dropping hint permanently rejected by its target");
@@ -144,10 +148,10 @@ impl InFlightBatch {
         hints.delivery_results.lock().push(DeliveryResult {
             target,
             cursor,
-            hints: count,
+            hint_count: count,
             succeeded,
         });
-        hints.work.notify_all();
+        hints.wakeup.notify_all();
     }
 }
 
@@ -157,20 +161,20 @@ pub(crate) struct SchemaGcGrace(pub(crate) Arc<Schema>);
 impl GcGraceLookup for SchemaGcGrace {
     fn smallest_grace_seconds(&self, mutation: &[u8]) -> Option<i64> {
         let mutation = MutationRef::parse(mutation).ok()?;
-        let mut smallest = None;
+        let mut min_grace = None;
         for update in mutation.tables() {
             let table = self.0.table_by_id(update.ok()?.table());
             let Some(table) = table else { continue };
             let grace = i64::from(table.options.gc_grace_seconds);
-            smallest = Some(smallest.map_or(grace, |current: i64| current.min(grace)));
+            min_grace = Some(min_grace.map_or(grace, |current: i64| current.min(grace)));
         }
-        smallest
+        min_grace
     }
 }
 
 impl std::fmt::Debug for Hints {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Hints").field("counts", &self.stats).finish_non_exhaustive()
+        formatter.debug_struct("Hints").field("stats", &self.stats).finish_non_exhaustive()
     }
 }
 
@@ -186,7 +190,7 @@ impl Hints {
             store,
             context,
             local_host,
-            work: Signal::new(),
+            wakeup: Signal::new(),
             stopping: AtomicBool::new(false),
             disabled: AtomicBool::new(false),
             flush_requested: AtomicBool::new(false),
@@ -219,8 +223,8 @@ impl Hints {
     /// Stores a redirected hint, ignoring the hint window. Returns `false` if the store is full.
     pub(super) fn store_redirected(&self, target: HostId, hint: &NewHint<'_>) -> bool {
         let is_stored = self.store.accept(target, hint, Duration::ZERO) == AcceptResult::Accepted;
-        let count = if is_stored { &self.stats.accepted } else { &self.stats.rejected };
-        count.fetch_add(1, Ordering::Relaxed);
+        let counter = if is_stored { &self.stats.accepted } else { &self.stats.rejected };
+        counter.fetch_add(1, Ordering::Relaxed);
         is_stored
     }
 
@@ -235,15 +239,17 @@ impl Hints {
 
     fn is_redirected(&self, batch: &InFlightBatch, ownership: redirect::OwnershipVersion) -> bool {
         let redirected = self.redirected.lock().get(&batch.target).copied();
-        redirected.is_some_and(|(until, recorded)| batch.cursor <= until && ownership == recorded)
+        redirected.is_some_and(|(redirected_until, recorded_version)| {
+            batch.cursor <= redirected_until && ownership == recorded_version
+        })
     }
 
     /// Accepts a hint by calling `accept` and updates the stats. Returns whether the hint is
     /// guaranteed to be retained.
     pub fn accept_with(&self, accept: impl FnOnce() -> bool) -> bool {
         let is_accepted = accept();
-        let count = if is_accepted { &self.stats.accepted } else { &self.stats.rejected };
-        count.fetch_add(1, Ordering::Relaxed);
+        let counter = if is_accepted { &self.stats.accepted } else { &self.stats.rejected };
+        counter.fetch_add(1, Ordering::Relaxed);
         // Check last: a leaving node that has finished its transfer may not transfer this hint.
         is_accepted && !batchlog::is_closed(&self.context.metadata.state(), &self.local_host)
     }
@@ -264,24 +270,24 @@ impl Hints {
     ///
     /// Fails if the flush fails or the service is stopping.
     pub async fn wait_for_flush(&self) -> Result<(), CoordinatorError> {
-        let awaited = self.flushes.next();
+        let flush_number = self.flushes.next_flush_number();
         loop {
-            let epoch = self.flush_ended.epoch();
-            match self.flushes.has_succeeded(awaited) {
+            let version = self.flush_ended.version();
+            match self.flushes.has_succeeded(flush_number) {
                 Some(true) => return Ok(()),
                 Some(false) => return Err(CoordinatorError::HintFlush),
                 None if self.is_stopping() => return Err(CoordinatorError::Stopping),
                 None => {}
             }
-            self.flush_soon();
-            self.flush_ended.wait_past(epoch).await;
+            self.request_flush();
+            self.flush_ended.changed_since(version).await;
         }
     }
 
     /// Wakes the worker to flush.
-    fn flush_soon(&self) {
+    fn request_flush(&self) {
         self.flush_requested.store(true, Ordering::SeqCst);
-        self.work.notify_all();
+        self.wakeup.notify_all();
     }
 
     pub(super) fn now(&self) -> Duration {
@@ -315,7 +321,7 @@ impl Hints {
     /// Stops the worker after a final flush.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
-        self.work.notify_all();
+        self.wakeup.notify_all();
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -329,8 +335,8 @@ impl Hints {
         let mut next_flush = self.context.clock.monotonic() + FLUSH_INTERVAL;
         let mut error_logged = false;
         loop {
-            let liveness_changed = self.context.liveness.changed().unwrap_or(&self.work);
-            let notified = any_notified([&self.work, liveness_changed]);
+            let liveness_changed = self.context.liveness.changed().unwrap_or(&self.wakeup);
+            let notified = any_notified([&self.wakeup, liveness_changed]);
             let now = self.context.clock.monotonic();
             let is_final = self.is_stopping();
             let state = self.context.metadata.state();
@@ -343,13 +349,13 @@ impl Hints {
                 return self.round_ended.notify_all();
             }
             self.process_delivery_results(&mut dispatch, now);
-            for send in dispatch.next(now) {
-                self.send(&mut dispatch, send.target, send.bytes_max, now);
+            for batch in dispatch.next_batches(now) {
+                self.send_batch(&mut dispatch, batch.target, batch.bytes_max, now);
             }
             self.round_ended.notify_all();
-            let until = dispatch.wake_at().map_or(next_flush, |at| at.min(next_flush));
-            let pause = until.saturating_sub(now).max(Duration::from_millis(1));
-            self.context.runtime.timeout(pause, notified).await;
+            let wake_time = dispatch.wake_at().map_or(next_flush, |time| time.min(next_flush));
+            let timeout = wake_time.saturating_sub(now).max(Duration::from_millis(1));
+            self.context.runtime.timeout(timeout, notified).await;
         }
     }
 
@@ -394,24 +400,24 @@ impl Hints {
     }
 
     fn process_delivery_results(&self, dispatch: &mut HintDispatch, now: Duration) {
-        let delivered = std::mem::take(&mut *self.delivery_results.lock());
-        for DeliveryResult { target, cursor, hints, succeeded } in delivered {
+        let results = std::mem::take(&mut *self.delivery_results.lock());
+        for DeliveryResult { target, cursor, hint_count: hints, succeeded } in results {
             if !succeeded {
                 self.stats.failed_batches.fetch_add(1, Ordering::Relaxed);
                 self.store.rewind(target);
-                dispatch.failed(target, now);
+                dispatch.on_failed(target, now);
                 continue;
             }
             self.stats.delivered.fetch_add(hints, Ordering::Relaxed);
             if let Err(error) = self.store.acknowledge(target, cursor) {
                 tracing::warn!(%error, "cannot remove delivered hints");
             }
-            dispatch.delivered(target);
+            dispatch.on_delivered(target);
         }
     }
 
     /// Sends the next batch for `target`.
-    fn send(
+    fn send_batch(
         self: &Arc<Self>,
         dispatch: &mut HintDispatch,
         target: HostId,
@@ -420,13 +426,13 @@ impl Hints {
     ) {
         // Reload the state: the preceding flush may have been slow.
         let state = self.context.metadata.state();
-        let graces = SchemaGcGrace(state.schema.clone());
-        let wall = self.context.clock.wall_micros();
-        let batch = match self.store.read(target, bytes_max, wall, &graces) {
+        let gc_grace = SchemaGcGrace(state.schema.clone());
+        let now_micros = self.context.clock.wall_micros();
+        let batch = match self.store.read(target, bytes_max, now_micros, &gc_grace) {
             Ok(batch) => batch,
             Err(error) => {
                 tracing::warn!(%error, "cannot read hints");
-                return dispatch.failed(target, now);
+                return dispatch.on_failed(target, now);
             }
         };
         for corruption in &batch.corruptions {
@@ -438,7 +444,7 @@ impl Hints {
             if let Err(error) = self.store.acknowledge(target, batch.cursor) {
                 tracing::warn!(%error, "cannot remove expired or delivered hints");
             }
-            return dispatch.sent(target, 0, now);
+            return dispatch.on_sent(target, 0, now);
         }
         let is_leaving = transfer::is_leaving(&state, &self.local_host);
         // A live target may still reject hints, for example on a full disk.
@@ -450,7 +456,7 @@ impl Hints {
         };
         let Some(member) = member else {
             self.store.rewind(target);
-            return dispatch.failed(target, now);
+            return dispatch.on_failed(target, now);
         };
         // A leaving node effectively bypasses the throttle.
         let throttle_cost = |hint: &Hint| if is_leaving { 1 } else { hint.mutation.len() as u64 };
@@ -488,13 +494,13 @@ impl Hints {
                 false => (Verb::HintedMutation, encode_delivery(&state, &hint)),
             };
             let request = Request { verb, payload, deadline, trace: None };
-            let sent = self.context.internode.request_with_callback(
+            let result = self.context.internode.request_with_callback(
                 &address,
                 request,
                 in_flight_batch.clone(),
                 0,
             );
-            if let Err(error) = sent {
+            if let Err(error) = result {
                 in_flight_batch.respond(0, Err(error));
             }
         }
@@ -503,14 +509,14 @@ impl Hints {
             let redirect_task = redirect::redirect_hints(self.clone(), redirected, batch, state);
             self.context.runtime.spawn("redirect hints", Box::pin(redirect_task));
         }
-        dispatch.sent(target, bytes, now);
+        dispatch.on_sent(target, bytes, now);
         in_flight_batch.complete_one();
     }
 }
 
 /// Encodes the payload that delivers a hint, with the current placement epoch.
 fn encode_delivery(state: &ClusterState, hint: &Hint) -> Bytes {
-    let filtered = without_dropped(state, hint);
+    let filtered = without_dropped_tables(state, hint);
     mutation_message::encode(&MutationMessage {
         placement_epoch: state.required_epoch(),
         write_epoch: hint.write_epoch,
@@ -518,14 +524,15 @@ fn encode_delivery(state: &ClusterState, hint: &Hint) -> Bytes {
     })
 }
 
-/// Returns the mutation without updates to dropped tables, if it has both those and others. A
-/// replica applies a mutation atomically and would reject all of it.
-pub(super) fn without_dropped(state: &ClusterState, hint: &Hint) -> Option<Vec<u8>> {
+/// Returns the mutation without updates to dropped tables, or `None` if there are no such updates
+/// or nothing else remains. A replica applies a mutation atomically and would otherwise reject all
+/// of it.
+pub(super) fn without_dropped_tables(state: &ClusterState, hint: &Hint) -> Option<Vec<u8>> {
     let is_dropped = |table| state.schema.table_by_id(table).is_none();
     let mutation = MutationRef::parse(&hint.mutation).ok()?;
     let mut tables = mutation.tables().flatten();
     if state.epoch < hint.write_epoch || !tables.any(|update| is_dropped(update.table())) {
         return None;
     }
-    mutation.without(is_dropped).ok()?
+    mutation.without_tables(is_dropped).ok()?
 }

@@ -173,13 +173,13 @@ struct HintFiles {
 
 #[derive(Default)]
 struct TargetFiles {
-    /// Oldest first; the last one may be `open`.
+    /// Oldest first; the last one may be `open_file`.
     files: VecDeque<HintFile>,
-    open: Option<OpenFile>,
-    read: HintCursor,
-    acknowledged: HintCursor,
+    open_file: Option<OpenFile>,
+    read_cursor: HintCursor,
+    acknowledged_cursor: HintCursor,
     /// The file currently being read.
-    loaded: Option<LoadedFile>,
+    loaded_file: Option<LoadedFile>,
 }
 
 struct HintFile {
@@ -203,7 +203,7 @@ struct LoadedFile {
     salt: Option<u32>,
 }
 
-fn io<'p>(
+fn io_error<'p>(
     operation: &'static str,
     path: &'p Path,
 ) -> impl FnOnce(std::io::Error) -> HintFileError + use<'p> {
@@ -226,18 +226,18 @@ impl HintStore {
         options: HintOptions,
     ) -> Result<HintStore> {
         let dir = &options.dir;
-        disk.create_dir_all(dir).map_err(io("creating", dir))?;
+        disk.create_dir_all(dir).map_err(io_error("creating", dir))?;
         if let Some(parent) = dir.parent() {
-            disk.sync_dir(parent).map_err(io("syncing", parent))?;
+            disk.sync_dir(parent).map_err(io_error("syncing", parent))?;
         }
         let mut files = HintFiles::default();
         let mut pending = PendingHints::default();
-        for entry in disk.list(dir).map_err(io("listing", dir))? {
+        for entry in disk.list(dir).map_err(io_error("listing", dir))? {
             let Some((target, sequence)) = parse_name(&entry.name) else { continue };
             let path = dir.join(&entry.name);
-            let file = disk.open(&path).map_err(io("opening", &path))?;
+            let file = disk.open(&path).map_err(io_error("opening", &path))?;
             let mut head = vec![0; (HEADER_BYTES + HINT_HEADER_BYTES).min(entry.len as usize)];
-            file.read_exact_at(0, &mut head).map_err(io("reading", &path))?;
+            file.read_exact_at(0, &mut head).map_err(io_error("reading", &path))?;
             let first_hint_micros = match Header::decode(&path, &head) {
                 Err(error @ HintFileError::UnsupportedVersion { .. }) => return Err(error),
                 // Corruption is reported when the file is read.
@@ -311,7 +311,7 @@ impl HintStore {
                     Err(error) => {
                         // The state of the file's tail is unknown, so stop appending to it.
                         let entry = files.targets.entry(target).or_default();
-                        entry.open = None;
+                        entry.open_file = None;
                         result = Err(error);
                     }
                 }
@@ -334,14 +334,15 @@ impl HintStore {
     fn write_hints(&self, files: &mut HintFiles, target: HostId, hints: &[Hint]) -> Result<usize> {
         let is_new = self.open_file(files, target)?;
         let target_files = files.targets.entry(target).or_default();
-        let (Some(open), Some(last)) = (&mut target_files.open, target_files.files.back_mut())
+        let (Some(open), Some(last_file)) =
+            (&mut target_files.open_file, target_files.files.back_mut())
         else {
             return Ok(0);
         };
         let mut out = Vec::new();
         let mut count = 0;
-        if last.first_hint_micros.is_none() {
-            last.first_hint_micros = hints.first().map(|hint| hint.created_micros);
+        if last_file.first_hint_micros.is_none() {
+            last_file.first_hint_micros = hints.first().map(|hint| hint.created_micros);
         }
         for hint in hints {
             if count > 0 && open.end + out.len() as u64 >= self.options.file_bytes_max {
@@ -351,16 +352,16 @@ impl HintStore {
             put_hint(&mut out, open.salt, open.end, &hint.as_new());
             count += 1;
         }
-        open.file.write_all_at(open.end, &out).map_err(io("writing", &last.path))?;
-        open.file.sync_data().map_err(io("syncing", &last.path))?;
+        open.file.write_all_at(open.end, &out).map_err(io_error("writing", &last_file.path))?;
+        open.file.sync_data().map_err(io_error("syncing", &last_file.path))?;
         if is_new {
             let dir = &self.options.dir;
-            self.disk.sync_dir(dir).map_err(io("syncing", dir))?;
+            self.disk.sync_dir(dir).map_err(io_error("syncing", dir))?;
         }
         open.end += out.len() as u64;
-        last.bytes = open.end;
+        last_file.bytes = open.end;
         if open.end >= self.options.file_bytes_max {
-            target_files.open = None;
+            target_files.open_file = None;
         }
         Ok(count)
     }
@@ -368,14 +369,14 @@ impl HintStore {
     /// Ensures that the target has an open file. Returns whether one was created.
     fn open_file(&self, files: &mut HintFiles, target: HostId) -> Result<bool> {
         let target_files = files.targets.entry(target).or_default();
-        if target_files.open.is_some() {
+        if target_files.open_file.is_some() {
             return Ok(false);
         }
         let sequence = files.next_sequence;
         files.next_sequence = sequence.saturating_add(1);
         let header = Header { target, sequence, nonce: self.random.next_u64() as u32 };
         let path = self.options.dir.join(file_name(target, sequence));
-        let file = self.disk.create(&path).map_err(io("creating", &path))?;
+        let file = self.disk.create(&path).map_err(io_error("creating", &path))?;
         let (bytes, salt) = header.encode();
         let end = bytes.len() as u64;
         target_files.files.push_back(HintFile {
@@ -384,8 +385,8 @@ impl HintStore {
             bytes: end,
             first_hint_micros: None,
         });
-        file.write_all_at(0, &bytes).map_err(io("writing", &path))?;
-        target_files.open = Some(OpenFile { file, salt, end });
+        file.write_all_at(0, &bytes).map_err(io_error("writing", &path))?;
+        target_files.open_file = Some(OpenFile { file, salt, end });
         Ok(true)
     }
 
@@ -406,15 +407,18 @@ impl HintStore {
         let mut files = self.files();
         let mut batch = HintBatch::default();
         let Some(target) = files.targets.get_mut(&target) else { return Ok(batch) };
-        let (mut bytes, start_cursor) = (0, target.read);
+        let (mut bytes, start_cursor) = (0, target.read_cursor);
         while bytes < bytes_max {
             match self.load(target) {
                 Ok(true) => {}
-                Err(error) if target.read == start_cursor => return Err(error),
+                Err(error) if target.read_cursor == start_cursor => return Err(error),
                 // Return the hints read so far. The next call hits the error again.
                 Ok(false) | Err(_) => break,
             }
-            let TargetFiles { loaded: Some(loaded), read, files, .. } = target else { break };
+            let TargetFiles { loaded_file: Some(loaded), read_cursor: read, files, .. } = target
+            else {
+                break;
+            };
             let path = files.iter().find(|file| file.sequence == loaded.sequence);
             let path = path.map(|file| file.path.clone()).unwrap_or_default();
             let offset = read.offset as usize;
@@ -430,14 +434,14 @@ impl HintStore {
                 reason,
             };
             match record {
-                HintRecord::Hint { header: head, mutation, end } => {
+                HintRecord::Hint { header: header, mutation, end } => {
                     read.offset = end as u64;
-                    if is_expired(head.created_micros, mutation, now_micros, grace) {
+                    if is_expired(header.created_micros, mutation, now_micros, grace) {
                         batch.expired += 1;
                         continue;
                     }
                     bytes += hint_bytes(mutation);
-                    let HintHeader { created_micros, write_epoch, .. } = head;
+                    let HintHeader { created_micros, write_epoch, .. } = header;
                     let mutation = mutation.to_owned();
                     batch.hints.push(Hint { created_micros, write_epoch, mutation });
                 }
@@ -458,41 +462,41 @@ impl HintStore {
                 HintRecord::End => target.next_file(),
             }
         }
-        batch.cursor = target.read;
+        batch.cursor = target.read_cursor;
         Ok(batch)
     }
 
     /// Loads the next file to read into memory. Returns `false` if there is none.
     fn load(&self, target: &mut TargetFiles) -> Result<bool> {
-        let next = target.files.iter().find(|file| file.sequence >= target.read.sequence);
+        let next = target.files.iter().find(|file| file.sequence >= target.read_cursor.sequence);
         let Some(file) = next else {
-            target.loaded = None;
+            target.loaded_file = None;
             return Ok(false);
         };
-        if target.loaded.as_ref().is_some_and(|loaded| loaded.sequence == file.sequence) {
+        if target.loaded_file.as_ref().is_some_and(|loaded| loaded.sequence == file.sequence) {
             return Ok(true);
         }
         // Never append to a file that is being read.
         if target.files.back().is_some_and(|last| last.sequence == file.sequence) {
-            target.open = None;
+            target.open_file = None;
         }
         let path = &file.path;
-        let opened = self.disk.open(path).map_err(io("opening", path))?;
-        let length = opened.len().map_err(io("reading", path))?;
+        let handle = self.disk.open(path).map_err(io_error("opening", path))?;
+        let length = handle.len().map_err(io_error("reading", path))?;
         let length_max = self.options.file_bytes_max + (2 * MUTATION_BYTES_MAX) as u64;
         let mut bytes = vec![0; length.min(length_max) as usize];
-        opened.read_exact_at(0, &mut bytes).map_err(io("reading", path))?;
+        handle.read_exact_at(0, &mut bytes).map_err(io_error("reading", path))?;
         let salt = match Header::decode(path, &bytes) {
             Ok(header) => header.map(|(_, salt)| salt),
             Err(HintFileError::Corrupt { .. }) => None,
             Err(error) => return Err(error),
         };
         let sequence = file.sequence;
-        if target.read.sequence != sequence || target.read.offset == 0 {
+        if target.read_cursor.sequence != sequence || target.read_cursor.offset == 0 {
             let offset = if salt.is_some() { HEADER_BYTES as u64 } else { 0 };
-            target.read = HintCursor { sequence, offset };
+            target.read_cursor = HintCursor { sequence, offset };
         }
-        target.loaded = Some(LoadedFile { sequence, bytes, salt });
+        target.loaded_file = Some(LoadedFile { sequence, bytes, salt });
         Ok(true)
     }
 
@@ -504,13 +508,15 @@ impl HintStore {
     pub fn acknowledge(&self, target: HostId, cursor: HintCursor) -> Result<()> {
         let mut files = self.files();
         let Some(target_files) = files.targets.get_mut(&target) else { return Ok(()) };
-        target_files.acknowledged = target_files.acknowledged.max(cursor.min(target_files.read));
+        target_files.acknowledged_cursor =
+            target_files.acknowledged_cursor.max(cursor.min(target_files.read_cursor));
         let mut outcome = Ok(());
-        let first_retained = target_files.acknowledged.sequence;
+        let first_retained = target_files.acknowledged_cursor.sequence;
         while let Some(file) =
             target_files.files.pop_front_if(|file| file.sequence < first_retained)
         {
-            outcome = outcome.and(self.disk.remove(&file.path).map_err(io("removing", &file.path)));
+            outcome =
+                outcome.and(self.disk.remove(&file.path).map_err(io_error("removing", &file.path)));
         }
         if let Some(queue) = self.pending().targets.get_mut(&target) {
             queue.stored_bytes = target_files.bytes();
@@ -521,8 +527,8 @@ impl HintStore {
     /// Resets the read position to the last acknowledged cursor after a failed delivery.
     pub fn rewind(&self, target: HostId) {
         if let Some(target) = self.files().targets.get_mut(&target) {
-            target.read = target.acknowledged;
-            target.loaded = None;
+            target.read_cursor = target.acknowledged_cursor;
+            target.loaded_file = None;
         }
     }
 
@@ -543,30 +549,31 @@ impl HintStore {
         let mut outcome = Ok(());
         for (_, target) in files.targets.extract_if(.., |id, _| is_selected(id)) {
             for file in target.files {
-                let removed = self.disk.remove(&file.path).map_err(io("removing", &file.path));
+                let removed =
+                    self.disk.remove(&file.path).map_err(io_error("removing", &file.path));
                 outcome = outcome.and(removed);
             }
         }
         let dir = &self.options.dir;
-        outcome.and(self.disk.sync_dir(dir).map_err(io("syncing", dir)))
+        outcome.and(self.disk.sync_dir(dir).map_err(io_error("syncing", dir)))
     }
 
     /// Returns the backlog of each target that has hints.
     pub fn backlog(&self) -> BTreeMap<HostId, HintBacklog> {
         let mut backlog: BTreeMap<HostId, HintBacklog> = BTreeMap::new();
         for (id, target) in &self.files().targets {
-            let count = backlog.entry(*id).or_default();
-            count.files = target.files.len() as u64;
-            count.bytes = target.bytes();
-            count.oldest_micros = target.files.iter().find_map(|file| file.first_hint_micros);
-            count.newest_micros = target.files.iter().rev().find_map(|file| file.first_hint_micros);
+            let entry = backlog.entry(*id).or_default();
+            entry.files = target.files.len() as u64;
+            entry.bytes = target.bytes();
+            entry.oldest_micros = target.files.iter().find_map(|file| file.first_hint_micros);
+            entry.newest_micros = target.files.iter().rev().find_map(|file| file.first_hint_micros);
         }
         for (id, queue) in &self.pending().targets {
-            let count = backlog.entry(*id).or_default();
-            count.pending = queue.hints.len() as u64;
-            count.pending_bytes = queue.bytes;
+            let entry = backlog.entry(*id).or_default();
+            entry.pending = queue.hints.len() as u64;
+            entry.pending_bytes = queue.bytes;
         }
-        backlog.retain(|_, count| *count != HintBacklog::default());
+        backlog.retain(|_, entry| *entry != HintBacklog::default());
         backlog
     }
 
@@ -586,8 +593,9 @@ impl TargetFiles {
 
     /// Advances the read position to the next file.
     fn next_file(&mut self) {
-        self.loaded = None;
-        self.read = HintCursor { sequence: self.read.sequence.saturating_add(1), offset: 0 };
+        self.loaded_file = None;
+        self.read_cursor =
+            HintCursor { sequence: self.read_cursor.sequence.saturating_add(1), offset: 0 };
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_common::HostId;
-use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
+use helenus_platform::disk::{Disk, FaultyDisk, PowerLossOptions};
 use helenus_platform::random::{Random, SeededRandom};
 
 use super::*;
@@ -15,10 +15,10 @@ const A: HostId = HostId([0xa1; 16]);
 const B: HostId = HostId([0xb2; 16]);
 const NOW: i64 = 1_700_000_000_000_000;
 
-/// Reports a grace of ten days, or a dropped table for mutations that start with `x`.
-struct TenDays;
+/// Reports a `gc_grace_seconds` of ten days, or a dropped table for mutations that start with `x`.
+struct TenDayGcGrace;
 
-impl GcGraceLookup for TenDays {
+impl GcGraceLookup for TenDayGcGrace {
     fn smallest_grace_seconds(&self, mutation: &[u8]) -> Option<i64> {
         (mutation.first() != Some(&b'x')).then_some(10 * 86_400)
     }
@@ -52,10 +52,10 @@ fn accept(store: &HintStore, target: HostId, mutation: &[u8]) {
 }
 
 fn read(store: &HintStore, target: HostId, bytes: u64) -> HintBatch {
-    store.read(target, bytes, NOW, &TenDays).unwrap()
+    store.read(target, bytes, NOW, &TenDayGcGrace).unwrap()
 }
 
-fn texts(batch: &HintBatch) -> Vec<String> {
+fn mutation_strings(batch: &HintBatch) -> Vec<String> {
     batch.hints.iter().map(|hint| String::from_utf8(hint.mutation.clone()).unwrap()).collect()
 }
 
@@ -77,23 +77,23 @@ fn hints_are_read_in_order_and_removed_when_acknowledged() {
 
     let first = read(&store, A, 100);
     let second = read(&store, A, 100);
-    assert_eq!(texts(&first), ["hint 00", "hint 01", "hint 02"]);
-    assert_eq!(texts(&second), ["hint 03", "hint 04", "hint 05"]);
+    assert_eq!(mutation_strings(&first), ["hint 00", "hint 01", "hint 02"]);
+    assert_eq!(mutation_strings(&second), ["hint 03", "hint 04", "hint 05"]);
     // The second batch was not acknowledged, so it is read again.
     store.acknowledge(A, first.cursor).unwrap();
     store.rewind(A);
-    let mut seen = Vec::new();
+    let mut delivered = Vec::new();
     loop {
         let batch = read(&store, A, 100);
         if batch.hints.is_empty() {
             store.acknowledge(A, batch.cursor).unwrap();
             break;
         }
-        seen.extend(texts(&batch));
+        delivered.extend(mutation_strings(&batch));
         store.acknowledge(A, batch.cursor).unwrap();
     }
     let expected: Vec<String> = (3..40).map(|n| format!("hint {n:02}")).collect();
-    assert_eq!(seen, expected);
+    assert_eq!(delivered, expected);
     assert_eq!(store.backlog().keys().collect::<Vec<_>>(), [&B]);
     store.truncate(Some(B)).unwrap();
     assert!(store.backlog().is_empty());
@@ -105,8 +105,11 @@ fn enforces_window_size_limits_and_gc_grace() {
     let disk = FaultyDisk::new(2);
     let limits = HintOptions { target_bytes_max: 400, pending_bytes_max: 300, ..options() };
     let store = open_with(&disk, limits.clone());
-    let late = limits.window + Duration::from_secs(1);
-    assert_eq!(store.accept(A, &new_hint(b"late", NOW), late), AcceptResult::WindowExpired);
+    let beyond_window = limits.window + Duration::from_secs(1);
+    assert_eq!(
+        store.accept(A, &new_hint(b"late", NOW), beyond_window),
+        AcceptResult::WindowExpired
+    );
     assert_eq!(store.accept(A, &new_hint(&[0; 250], NOW), limits.window), AcceptResult::Accepted);
     assert_eq!(
         store.accept(B, &new_hint(&[0; 50], NOW), Duration::ZERO),
@@ -120,8 +123,11 @@ fn enforces_window_size_limits_and_gc_grace() {
         AcceptResult::Full,
         "per-target limit"
     );
-    let old = NOW - 11 * 86_400 * 1_000_000;
-    assert_eq!(store.accept(B, &new_hint(b"old", old), Duration::ZERO), AcceptResult::Accepted);
+    let expired_micros = NOW - 11 * 86_400 * 1_000_000;
+    assert_eq!(
+        store.accept(B, &new_hint(b"old", expired_micros), Duration::ZERO),
+        AcceptResult::Accepted
+    );
     assert_eq!(
         store.accept(B, &new_hint(b"x: dropped table", NOW), Duration::ZERO),
         AcceptResult::Accepted
@@ -149,8 +155,8 @@ fn failed_flush_loses_no_accepted_hints() {
     disk.fail_sync(false);
     accept(&store, A, b"three");
     store.flush().unwrap();
-    disk.power_cut(PowerCutOptions { torn: true, reorder: true });
-    let texts = texts(&read(&open(&disk), A, u64::MAX));
+    disk.power_loss(PowerLossOptions { torn: true, reorder: true });
+    let texts = mutation_strings(&read(&open(&disk), A, u64::MAX));
     // "two" may appear twice, depending on whether its first write survived.
     let unique: BTreeSet<&str> = texts.iter().map(String::as_str).collect();
     assert_eq!(unique, BTreeSet::from(["one", "three", "two"]));
@@ -167,15 +173,15 @@ fn run_power_loss_scenario(seed: u64) {
     let mut accepted: BTreeMap<HostId, Vec<u32>> = BTreeMap::new();
     let mut delivered: BTreeSet<u32> = BTreeSet::new();
     let mut deliveries_since_restart: BTreeMap<u32, u32> = BTreeMap::new();
-    let mut next = 0;
+    let mut next_number = 0;
     for _ in 0..300 {
         let target = if random.next_bool(0.5) { A } else { B };
         match random.below(100) {
             0..=44 => {
                 let filler = "=".repeat(random.below(90) as usize);
-                accept(&store, target, format!("{next} {filler}").as_bytes());
-                accepted.entry(target).or_default().push(next);
-                next += 1;
+                accept(&store, target, format!("{next_number} {filler}").as_bytes());
+                accepted.entry(target).or_default().push(next_number);
+                next_number += 1;
             }
             45..=64 => {
                 store.flush().unwrap();
@@ -186,7 +192,7 @@ fn run_power_loss_scenario(seed: u64) {
             65..=89 => {
                 let batch = read(&store, target, 1 + random.below(400));
                 assert!(batch.corruptions.is_empty(), "seed {seed}: {:?}", batch.corruptions);
-                let numbers: Vec<u32> = texts(&batch)
+                let numbers: Vec<u32> = mutation_strings(&batch)
                     .iter()
                     .map(|text| text.split(' ').next().unwrap().parse().unwrap())
                     .collect();
@@ -194,10 +200,10 @@ fn run_power_loss_scenario(seed: u64) {
                 if random.next_bool(0.7) {
                     store.acknowledge(target, batch.cursor).unwrap();
                     for number in &numbers {
-                        let times = deliveries_since_restart.entry(*number).or_default();
-                        *times += 1;
+                        let delivery_count = deliveries_since_restart.entry(*number).or_default();
+                        *delivery_count += 1;
                         assert_eq!(
-                            *times, 1,
+                            *delivery_count, 1,
                             "seed {seed}: hint {number} redelivered after acknowledgement"
                         );
                     }
@@ -208,7 +214,7 @@ fn run_power_loss_scenario(seed: u64) {
             }
             _ => {
                 if random.next_bool(0.5) {
-                    disk.power_cut(PowerCutOptions {
+                    disk.power_loss(PowerLossOptions {
                         torn: random.next_bool(0.5),
                         reorder: random.next_bool(0.5),
                     });
@@ -226,7 +232,7 @@ fn run_power_loss_scenario(seed: u64) {
         flushed.entry(target).or_default().extend(numbers);
     }
     for (target, numbers) in flushed {
-        let remaining: BTreeSet<u32> = texts(&read(&store, target, u64::MAX))
+        let remaining: BTreeSet<u32> = mutation_strings(&read(&store, target, u64::MAX))
             .iter()
             .map(|text| text.split(' ').next().unwrap().parse().unwrap())
             .collect();
@@ -265,7 +271,7 @@ fn bit_flip_is_detected_and_reported() {
         }
         only_file(&disk).1
     };
-    let third = bytes.len() - (format::HINT_OVERHEAD_BYTES + 5);
+    let last_hint_offset = bytes.len() - (format::HINT_OVERHEAD_BYTES + 5);
     for bit in 0..bytes.len() * 8 {
         let disk = FaultyDisk::new(5);
         let store = open(&disk);
@@ -278,20 +284,20 @@ fn bit_flip_is_detected_and_reported() {
         assert_eq!(rewritten, bytes);
         disk.flip_bit(&path, bit as u64).unwrap();
         let random = Arc::new(SeededRandom::new(3));
-        let opened = HintStore::open(Arc::new(disk.for_process()), random, options());
-        let Ok(store) = opened else {
-            assert!(matches!(opened, Err(HintFileError::UnsupportedVersion { .. })));
+        let open_result = HintStore::open(Arc::new(disk.for_process()), random, options());
+        let Ok(store) = open_result else {
+            assert!(matches!(open_result, Err(HintFileError::UnsupportedVersion { .. })));
             continue;
         };
-        let batch = store.read(A, u64::MAX, NOW, &TenDays).unwrap();
-        let recovered = texts(&batch);
+        let batch = store.read(A, u64::MAX, NOW, &TenDayGcGrace).unwrap();
+        let recovered = mutation_strings(&batch);
         assert!(recovered.len() < 3, "bit {bit} went unnoticed");
         assert!(
             recovered.iter().all(|hint| hints.contains(&hint.as_str())),
             "bit {bit}: {recovered:?}"
         );
         // In the last hint, corruption is indistinguishable from a torn tail.
-        if bit / 8 < third {
+        if bit / 8 < last_hint_offset {
             assert_eq!(batch.corruptions.len(), 1, "bit {bit}");
             assert!(batch.corrupt_bytes > 0);
         }
@@ -323,10 +329,10 @@ fn hex(bytes: &[u8]) -> String {
 fn file_age_is_first_hint_time_across_restart() {
     let disk = FaultyDisk::new(11);
     let store = open(&disk);
-    let long = [b'm'; 300];
-    for at in 0..3 {
+    let large_mutation = [b'm'; 300];
+    for index in 0..3 {
         assert_eq!(
-            store.accept(A, &new_hint(&long, NOW + at), Duration::ZERO),
+            store.accept(A, &new_hint(&large_mutation, NOW + index), Duration::ZERO),
             AcceptResult::Accepted
         );
         store.flush().unwrap();
@@ -363,12 +369,12 @@ fn io_error_between_files_loses_no_hints() {
             accept(&store, A, hint.as_bytes());
             store.flush().unwrap();
         }
-        disk.fail_one_call_after(calls, std::io::ErrorKind::Other);
+        disk.fail_one_io_op_after(calls, std::io::ErrorKind::Other);
         let mut delivered = Vec::new();
         for _ in 0..3 {
             // Like the service, acknowledge each batch that was read.
-            let Ok(batch) = store.read(A, u64::MAX, NOW, &TenDays) else { continue };
-            delivered.extend(texts(&batch));
+            let Ok(batch) = store.read(A, u64::MAX, NOW, &TenDayGcGrace) else { continue };
+            delivered.extend(mutation_strings(&batch));
             store.acknowledge(A, batch.cursor).unwrap();
         }
         assert_eq!(delivered, accepted, "injected failure after {calls} calls");

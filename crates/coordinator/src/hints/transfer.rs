@@ -65,9 +65,9 @@ fn decode(payload: &[u8]) -> Result<(HostId, NewHint<'_>), CodecError> {
 }
 
 /// Returns whether the node is leaving the cluster and must transfer its hints.
-pub(super) fn is_leaving(state: &ClusterState, local: &HostId) -> bool {
+pub(super) fn is_leaving(state: &ClusterState, local_host: &HostId) -> bool {
     let is_departing = |state| matches!(state, MemberState::Leaving | MemberState::LeftRing);
-    state.members.get(local).is_some_and(|local| is_departing(local.state))
+    state.members.get(local_host).is_some_and(|member| is_departing(member.state))
 }
 
 impl Hints {
@@ -83,8 +83,10 @@ impl Hints {
                 && self.context.liveness.is_up(&member.host_id)
         };
         let candidates: Vec<_> = state.members.active().filter(is_candidate).collect();
-        let turn = self.transfer_cursor.fetch_add(1, Ordering::Relaxed);
-        candidates.get(usize::try_from(turn).unwrap_or_default() % candidates.len().max(1)).copied()
+        let index = self.transfer_cursor.fetch_add(1, Ordering::Relaxed);
+        candidates
+            .get(usize::try_from(index).unwrap_or_default() % candidates.len().max(1))
+            .copied()
     }
 
     /// Stores a hint for this node on a peer, because the local disk is full.
@@ -109,26 +111,27 @@ impl Hints {
     ///
     /// Fails if the node is stopping.
     pub async fn wait_for_transfer(&self) -> Result<(), CoordinatorError> {
-        let mut delivered = 0;
-        let mut give_up_at = Duration::ZERO;
+        let mut last_delivered = 0;
+        let mut stall_deadline = Duration::ZERO;
         let mut can_flush = true;
         loop {
             let round_ended = any_notified([&self.round_ended]);
-            let stored = self.backlog();
-            if stored.is_empty() {
+            let backlog = self.backlog();
+            if backlog.is_empty() {
                 return Ok(());
             }
             if self.is_stopping() {
                 return Err(CoordinatorError::Stopping);
             }
-            let (now, count) = (self.now(), self.stats().delivered.load(Ordering::Relaxed));
-            if give_up_at.is_zero() || count != delivered {
-                (delivered, give_up_at) = (count, now + TRANSFER_STALL_TIMEOUT);
+            let (now, delivered_count) =
+                (self.now(), self.stats().delivered.load(Ordering::Relaxed));
+            if stall_deadline.is_zero() || delivered_count != last_delivered {
+                (last_delivered, stall_deadline) = (delivered_count, now + TRANSFER_STALL_TIMEOUT);
             }
-            if now >= give_up_at {
+            if now >= stall_deadline {
                 let bytes: u64 =
-                    stored.values().map(|stored| stored.bytes + stored.pending_bytes).sum();
-                let targets = stored.len();
+                    backlog.values().map(|backlog| backlog.bytes + backlog.pending_bytes).sum();
+                let targets = backlog.len();
                 tracing::error!(
                     targets,
                     bytes,
@@ -138,7 +141,7 @@ impl Hints {
                 return Ok(());
             }
             // After a failed flush, leave the retries to the worker's schedule.
-            if can_flush && stored.values().any(|stored| stored.pending_bytes > 0) {
+            if can_flush && backlog.values().any(|backlog| backlog.pending_bytes > 0) {
                 can_flush = self.wait_for_flush().await.is_ok();
             }
             round_ended.await;

@@ -1,38 +1,41 @@
-//! Estimates how many parts to read concurrently from the rows seen so far, like Cassandra's range
-//! reads.
+//! Estimates how many subreads to read concurrently from the rows seen so far, like Cassandra's
+//! range reads.
 //!
 //! A sparse table spans many ranges, and reading them sequentially would cost a round trip each. In
 //! a dense table the first range fills a page, and prefetching would be wasted.
 
-/// Maximum number of parts read concurrently.
-const PARTS_MAX: usize = 32;
+/// Maximum number of subreads read concurrently.
+const CONCURRENT_SUBREADS_MAX: usize = 32;
 
-/// Row statistics that determine how many parts to prefetch.
+/// Row statistics that determine how many subreads to prefetch.
 #[derive(Debug)]
 pub(super) struct ConcurrencyFactor {
     /// Rows requested by the client.
     page_rows: u64,
     /// Rows emitted so far.
-    pub(super) rows: u64,
-    /// Parts completed so far.
-    pub(super) parts: u64,
+    pub(super) rows_emitted: u64,
+    /// Subreads completed so far.
+    pub(super) subreads_completed: u64,
 }
 
 impl ConcurrencyFactor {
     pub(super) fn new(page_rows: u64) -> ConcurrencyFactor {
-        ConcurrencyFactor { page_rows: page_rows.max(1), rows: 0, parts: 0 }
+        ConcurrencyFactor { page_rows: page_rows.max(1), rows_emitted: 0, subreads_completed: 0 }
     }
 
-    /// Returns the number of parts to prefetch beyond the active one.
+    /// Returns the number of subreads to prefetch beyond the active one.
     pub(super) fn prefetch_count(&self) -> usize {
-        if self.parts == 0 {
+        if self.subreads_completed == 0 {
             return 0;
         }
         // A sink that continues past a full page is assumed to need another one.
-        let remaining = self.page_rows - self.rows % self.page_rows;
-        let needed = remaining.saturating_mul(self.parts).checked_div(self.rows);
-        let needed = needed.map_or(PARTS_MAX, |parts| usize::try_from(parts).unwrap_or(PARTS_MAX));
-        needed.clamp(1, PARTS_MAX) - 1
+        let remaining = self.page_rows - self.rows_emitted % self.page_rows;
+        let needed =
+            remaining.saturating_mul(self.subreads_completed).checked_div(self.rows_emitted);
+        let needed = needed.map_or(CONCURRENT_SUBREADS_MAX, |count| {
+            usize::try_from(count).unwrap_or(CONCURRENT_SUBREADS_MAX)
+        });
+        needed.clamp(1, CONCURRENT_SUBREADS_MAX) - 1
     }
 }
 
@@ -40,15 +43,16 @@ impl ConcurrencyFactor {
 mod tests {
     use super::*;
 
-    fn prefetch_count(page_rows: u64, rows: u64, parts: u64) -> usize {
-        ConcurrencyFactor { rows, parts, ..ConcurrencyFactor::new(page_rows) }.prefetch_count()
+    fn prefetch_count(page_rows: u64, rows_emitted: u64, subreads_completed: u64) -> usize {
+        ConcurrencyFactor { rows_emitted, subreads_completed, ..ConcurrencyFactor::new(page_rows) }
+            .prefetch_count()
     }
 
     #[test]
-    fn prefetch_count_follows_rows_per_part() {
+    fn prefetch_count_follows_rows_per_subread() {
         assert_eq!(prefetch_count(100, 0, 0), 0, "no estimate yet");
-        assert_eq!(prefetch_count(100, 0, 1), 31, "all parts were empty");
-        assert_eq!(prefetch_count(100, 10, 1), 8, "90 rows remain at 10 per part");
+        assert_eq!(prefetch_count(100, 0, 1), 31, "all subreads were empty");
+        assert_eq!(prefetch_count(100, 10, 1), 8, "90 rows remain at 10 per subread");
         assert_eq!(prefetch_count(100, 90, 9), 0);
         assert_eq!(prefetch_count(100, 99, 1), 0);
         assert_eq!(prefetch_count(100, 1, 20), 31);

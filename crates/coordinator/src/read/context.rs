@@ -1,5 +1,5 @@
-//! State shared by all parts of a read: request sending, the deadline, read repairs in flight, and
-//! the commit log position that the response must wait for.
+//! State shared by all subreads of a read: request sending, the deadline, read repairs in flight,
+//! and the commit log position that the response must wait for.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use helenus_storage::ReadTracker;
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef};
 
 use super::response_queue::{ReplicaResponse, ResponseQueue};
-use super::{Contact, Planner, ReadOptions, ReadServices, Speculation};
+use super::{Planner, ReadOptions, ReadReplica, ReadServices, SpeculativeRetryPolicy};
 use helenus_common::context::RequestContext;
 use helenus_internode::{Request, RequestError, Verb};
 use helenus_replica::mutation_message::{self, MutationMessage};
@@ -27,12 +27,12 @@ struct ReadRepair {
     replica: HostId,
     /// The node that the mutation was last sent to.
     recipient: HostId,
-    /// Fallback replicas, preferred first. Emitted rows must be on enough distinct replicas, so a
-    /// spare substitutes for at most one.
-    spares: Vec<Contact>,
+    /// Fallback replicas, preferred first. Emitted rows must be on enough distinct replicas, so
+    /// each spare substitutes for at most one stale replica.
+    spares: Vec<ReadReplica>,
 }
 
-/// Per-read state shared by all its parts.
+/// Per-read state shared by all its subreads.
 pub(super) struct ReadContext {
     pub(super) services: Arc<ReadServices>,
     pub(super) responses: Arc<ResponseQueue>,
@@ -46,13 +46,13 @@ pub(super) struct ReadContext {
     pub(super) request: RequestContext,
     /// The read's full timeout.
     timeout: Duration,
-    speculation: Speculation,
+    speculation: SpeculativeRetryPolicy,
     /// Resolves pending replicas.
     planner: Option<Arc<dyn Planner>>,
     /// Whether to yield to the caller after each page.
-    pub(super) by_page: bool,
+    pub(super) yield_per_page: bool,
     /// Statistics already recorded locally, consumed by the next local read.
-    pub(super) accounting: ReadTracker,
+    pub(super) tracker: ReadTracker,
     /// Whether the caller flushes outbound requests after this call.
     pub(super) deferred: bool,
     /// Commit log position that the client response must wait for.
@@ -83,8 +83,8 @@ impl ReadContext {
             timeout,
             speculation: options.speculation,
             planner: options.planner.as_ref().map(|(planner, _)| planner.clone()),
-            by_page: options.by_page,
-            accounting: options.accounting,
+            yield_per_page: options.yield_per_page,
+            tracker: options.tracker,
             deferred: options.deferred,
             hold_until: LogPosition::START,
             tombstones: 0,
@@ -113,31 +113,32 @@ impl ReadContext {
 
     /// Returns whether speculative retry is enabled.
     pub(super) fn speculation_enabled(&self) -> bool {
-        self.speculation != Speculation::Never
+        self.speculation != SpeculativeRetryPolicy::Never
     }
 
     /// Returns when to speculate for a request sent at `now`, or `None` if speculation is disabled.
     pub(super) fn speculation_deadline(
         &self,
-        contact: &Contact,
+        contact: &ReadReplica,
         now: Duration,
     ) -> Option<Duration> {
         let latencies = &self.services.latencies;
-        let delay = latencies.delay(&contact.host_id, self.speculation, self.timeout)?;
+        let delay =
+            latencies.speculation_delay(&contact.host_id, self.speculation, self.timeout)?;
         Some(now + delay)
     }
 
     /// Sends a request whose response will carry `tag`.
-    pub(super) fn send(&mut self, contact: &Contact, verb: Verb, payload: Bytes, tag: u32) {
+    pub(super) fn send(&mut self, contact: &ReadReplica, verb: Verb, payload: Bytes, tag: u32) {
         let (deadline, trace) = (self.request.deadline, self.request.trace_id());
         let request = Request { verb, payload, deadline, trace };
         let handler = self.responses.clone();
         let internode = &self.services.internode;
-        let sent = match self.deferred {
+        let result = match self.deferred {
             true => internode.request_deferred(&contact.target, request, handler, tag),
             false => internode.request_with_callback(&contact.target, request, handler, tag),
         };
-        if let Err(error) = sent {
+        if let Err(error) = result {
             self.send_failures.push((tag, ReplicaResponse::Remote(Err(error))));
         }
     }
@@ -159,9 +160,9 @@ impl ReadContext {
             false
         });
         let now = self.now();
-        for (read_repair, is_outdated) in rejected {
+        for (read_repair, is_plan_stale) in rejected {
             self.services.latencies.mark_stale(&read_repair.recipient, now);
-            if is_outdated || !self.redirect_read_repair(read_repair) {
+            if is_plan_stale || !self.redirect_read_repair(read_repair) {
                 self.has_read_repair_failed = true;
                 self.services.metrics.read_repair_failures.increment();
             }
@@ -181,9 +182,9 @@ impl ReadContext {
     /// replica rejects it.
     pub(super) fn read_repair(
         &mut self,
-        contact: &Contact,
+        contact: &ReadReplica,
         mutation: &[u8],
-        spares: Vec<Contact>,
+        spares: Vec<ReadReplica>,
     ) -> Result<(), ReplicaError> {
         self.services.metrics.read_repairs.increment();
         // Use the read's epoch: the data may predate a truncation that the replica has already
@@ -221,11 +222,12 @@ impl ReadContext {
     /// Sends the read repair to pending replicas, possibly including this node, which may already
     /// have streamed the partition. Does not wait.
     fn repair_pending_replicas(&mut self, mutation: &[u8], payload: &dyn Fn() -> Bytes) {
-        let (Some(planner), Ok(parsed)) = (self.planner.clone(), MutationRef::parse(mutation))
+        let (Some(planner), Ok(parsed_mutation)) =
+            (self.planner.clone(), MutationRef::parse(mutation))
         else {
             return;
         };
-        for replica in planner.pending_replicas(self.keyspace, parsed.key().token) {
+        for replica in planner.pending_replicas(self.keyspace, parsed_mutation.key().token) {
             if !replica.is_self {
                 drop(self.services.internode.send(&replica.target, Verb::Mutation, payload()));
                 continue;
@@ -237,18 +239,18 @@ impl ReadContext {
     /// Sends the read repair to the next eligible spare. Returns `false` if there is none.
     fn redirect_read_repair(&mut self, mut read_repair: ReadRepair) -> bool {
         let substitutes = &self.substitutes;
-        let is_free = |spare: &Contact| {
+        let is_free = |spare: &ReadReplica| {
             substitutes.get(&spare.host_id).is_none_or(|replica| *replica == read_repair.replica)
         };
         let Some(index) = read_repair.spares.iter().position(is_free) else { return false };
-        let next = read_repair.spares.remove(index);
-        self.substitutes.insert(next.host_id, read_repair.replica);
-        read_repair.recipient = next.host_id;
-        self.send_read_repair(&next, read_repair);
+        let spare = read_repair.spares.remove(index);
+        self.substitutes.insert(spare.host_id, read_repair.replica);
+        read_repair.recipient = spare.host_id;
+        self.send_read_repair(&spare, read_repair);
         true
     }
 
-    fn send_read_repair(&mut self, contact: &Contact, read_repair: ReadRepair) {
+    fn send_read_repair(&mut self, contact: &ReadReplica, read_repair: ReadRepair) {
         let (tag, payload) = (self.next_tag(), read_repair.payload.clone());
         self.read_repair_bytes += payload.len();
         self.read_repairs.insert(tag, read_repair);
@@ -277,5 +279,5 @@ impl Drop for ReadContext {
 /// Returns whether the range moved or the table was truncated, so that no other planned replica
 /// should get the repair.
 fn is_stale_plan(error: &RequestError) -> bool {
-    matches!(error, RequestError::Failed(cause) if failure::is_outdated(cause))
+    matches!(error, RequestError::Failed(cause) if failure::requires_replan(cause))
 }

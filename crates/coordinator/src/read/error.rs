@@ -57,16 +57,16 @@ impl ReadError {
         match self {
             ReadError::Timeout { received, block_for, data_present } => {
                 let (received, block_for) = (to_i32(received), to_i32(block_for));
-                let progress = ResponseCounts { consistency, received, block_for };
+                let counts = ResponseCounts { consistency, received, block_for };
                 let message = format!("Operation timed out - received only {received} responses.");
-                Error::new(ErrorKind::ReadTimeout { counts: progress, data_present }, message)
+                Error::new(ErrorKind::ReadTimeout { counts: counts, data_present }, message)
             }
             ReadError::Failure { received, block_for, data_present, failures } => {
                 let (failures, message) = failure::describe_failures(received, &failures);
                 let (received, block_for) = (to_i32(received), to_i32(block_for));
-                let progress = ResponseCounts { consistency, received, block_for };
+                let counts = ResponseCounts { consistency, received, block_for };
                 Error::new(
-                    ErrorKind::ReadFailure { counts: progress, failures, data_present },
+                    ErrorKind::ReadFailure { counts: counts, failures, data_present },
                     message,
                 )
             }

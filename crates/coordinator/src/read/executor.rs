@@ -1,4 +1,4 @@
-//! Executes one part of a read: fetches rounds of pages and reconciles them until the part is
+//! Executes one subread of a read: fetches rounds of pages and reconciles them until the subread is
 //! exhausted or the sink stops.
 
 use std::collections::VecDeque;
@@ -15,21 +15,21 @@ use super::context::ReadContext;
 use super::local::{LocalRead, trace_local_sources};
 use super::response_queue::RemoteResult;
 use super::round::{ReplicaPageRequest, RequestState, Round, RoundStatus};
-use super::{Contact, Contacts, ReadError, ReadPart};
+use super::{ReadError, ReadReplica, ReplicaCandidates, Subread};
 use helenus_internode::{RequestError, Verb};
 use helenus_replica::ReplicaError;
-use helenus_replica::failure::{OVERLOADED, ReplicaFailure, is_outdated, reason};
+use helenus_replica::failure::{OVERLOADED, ReplicaFailure, reason, requires_replan};
 use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest};
 
 /// Approximate maximum size of a read repair mutation.
 const READ_REPAIR_MUTATION_BYTES_MAX: usize = 1 << 20;
 
-/// Reads one part from its replicas and reconciles the results.
+/// Reads one subread from its replicas and reconciles the results.
 pub(super) struct ReadExecutor {
-    contacts: Contacts,
+    contacts: ReplicaCandidates,
     /// Template for replica requests, without the paging position.
-    base: ReplicaCommand,
-    merge: Reconciliation,
+    base_command: ReplicaCommand,
+    reconciliation: Reconciliation,
     /// Contact index of each merge input.
     inputs: Vec<usize>,
     /// Contacts that are not inputs and have not failed.
@@ -40,13 +40,13 @@ pub(super) struct ReadExecutor {
     needed_pages: Option<Vec<PageRequest>>,
     round: Option<Round>,
     /// The local read, unless it is on a worker pool.
-    local: Option<LocalRead>,
+    local_read: Option<LocalRead>,
     failures: Vec<ReplicaFailure>,
     local_error: Option<ReplicaError>,
     /// Whether replicas have confirmed ownership by responding. Later pages skip the check.
-    is_confirmed: bool,
+    is_ownership_confirmed: bool,
     /// Whether a replica rejected the plan as stale.
-    is_outdated: bool,
+    is_plan_stale: bool,
     /// Tombstones scanned locally in this round.
     round_tombstones: u64,
     /// The client's column selection, saved when the read widens to all columns.
@@ -54,21 +54,21 @@ pub(super) struct ReadExecutor {
     /// Work units needed to merge the pages received.
     merge_cost: u64,
     has_yielded: bool,
-    /// Outcome reached during prefetch, returned once this part is active.
+    /// Outcome reached during prefetch, returned once this subread is active.
     deferred_status: Option<ReadStatus>,
     /// Tombstones scanned locally during prefetch.
-    tombstones: u64,
+    prefetch_tombstones: u64,
 }
 
 impl ReadExecutor {
     /// Creates an executor whose first pages are limited to `bytes_max` bytes.
     pub(super) fn new(
-        part: ReadPart,
+        subread: Subread,
         from: Option<PagingPosition>,
         bytes_max: usize,
         context: &ReadContext,
     ) -> ReadExecutor {
-        let ReadPart { command, contacts } = part;
+        let Subread { command, contacts } = subread;
         let block_for = contacts.block_for.max(1);
         let mutation_bytes_max = READ_REPAIR_MUTATION_BYTES_MAX
             .min(context.services.replica.engine().write_bytes_max() / 2);
@@ -87,35 +87,35 @@ impl ReadExecutor {
         ReadExecutor {
             inputs: (0..block_for).collect(),
             spares: (block_for..contacts.replicas.len()).collect(),
-            contacts: Contacts { block_for, ..contacts },
-            base,
-            merge,
+            contacts: ReplicaCandidates { block_for, ..contacts },
+            base_command: base,
+            reconciliation: merge,
             has_diverged: false,
             needed_pages: None,
             round: None,
-            local: None,
+            local_read: None,
             failures: Vec::new(),
             local_error: None,
-            is_confirmed: false,
-            is_outdated: false,
+            is_ownership_confirmed: false,
+            is_plan_stale: false,
             round_tombstones: 0,
             client_columns: None,
             merge_cost: 0,
             has_yielded: false,
             deferred_status: None,
-            tombstones: 0,
+            prefetch_tombstones: 0,
         }
     }
 
-    /// Requests the first pages before this part becomes active.
+    /// Requests the first pages before this subread becomes active.
     pub(super) fn start_prefetch(&mut self, context: &mut ReadContext) -> Result<(), ReadError> {
         // No rows can be emitted before any page arrives.
-        let mut no_sink = |_: &[u8], _: RowRef<'_>| Flow::Stop;
-        match self.merge.run(&mut no_sink)? {
+        let mut empty_sink = |_: &[u8], _: RowRef<'_>| Flow::Stop;
+        match self.reconciliation.run(&mut empty_sink)? {
             ReconcileStatus::NeedsPages(needed_pages) if self.has_enough_replicas() => {
                 self.begin_round(needed_pages, context)
             }
-            // Too few replicas is an error only if the read reaches this part.
+            // Too few replicas is an error only if the read reaches this subread.
             ReconcileStatus::NeedsPages(needed_pages) => {
                 self.needed_pages = Some(needed_pages);
                 Ok(())
@@ -127,7 +127,7 @@ impl ReadExecutor {
         }
     }
 
-    /// Advances a prefetching part. Returns `false` if the budget is exhausted.
+    /// Advances a prefetching subread. Returns `false` if the budget is exhausted.
     pub(super) fn advance_prefetch(
         &mut self,
         context: &mut ReadContext,
@@ -140,10 +140,11 @@ impl ReadExecutor {
         if self.deferred_status.is_some() {
             return true;
         }
-        // Prefetched tombstones count only once the part is active.
-        let before = context.tombstones;
+        // Prefetched tombstones count only once the subread is active.
+        let previous_tombstones = context.tombstones;
         let status = self.advance_local_read(context, budget);
-        self.tombstones += std::mem::replace(&mut context.tombstones, before) - before;
+        self.prefetch_tombstones +=
+            std::mem::replace(&mut context.tombstones, previous_tombstones) - previous_tombstones;
         match status {
             Some(ReadStatus::Yield) => return false,
             status => self.deferred_status = status,
@@ -151,10 +152,10 @@ impl ReadExecutor {
         true
     }
 
-    /// Makes this the active part.
+    /// Makes this the active subread.
     pub(super) fn activate(&mut self, context: &mut ReadContext) {
-        context.tombstones += std::mem::take(&mut self.tombstones);
-        if context.tombstones > self.base.read.tombstones_max {
+        context.tombstones += std::mem::take(&mut self.prefetch_tombstones);
+        if context.tombstones > self.base_command.read.tombstones_max {
             self.deferred_status = Some(ReadStatus::TombstoneLimit);
         }
     }
@@ -186,7 +187,7 @@ impl ReadExecutor {
                     return Ok(Poll::Ready(status));
                 }
                 self.speculate_on_slow_replicas(context);
-                if self.local.is_some() {
+                if self.local_read.is_some() {
                     continue;
                 }
                 if !self.try_finish_round(context)? {
@@ -207,14 +208,14 @@ impl ReadExecutor {
             }
             self.has_yielded = false;
             budget.units = budget.units.saturating_sub(std::mem::take(&mut self.merge_cost));
-            let merged = self.merge.run(sink)?;
+            let status = self.reconciliation.run(sink)?;
             self.send_read_repairs(context)?;
-            match merged {
+            match status {
                 ReconcileStatus::Done => return Ok(Poll::Ready(ReadStatus::Done)),
                 ReconcileStatus::Stopped => return Ok(Poll::Ready(ReadStatus::Stopped)),
                 ReconcileStatus::NeedsPages(needed_pages) => {
                     self.needed_pages = Some(needed_pages);
-                    if context.by_page && self.is_confirmed {
+                    if context.yield_per_page && self.is_ownership_confirmed {
                         return Ok(Poll::Ready(ReadStatus::Yield));
                     }
                 }
@@ -222,8 +223,9 @@ impl ReadExecutor {
         }
     }
 
-    /// Returns when to wake without a response: at the next speculative retry if a spare exists, or
-    /// else at the deadline if a local read is pending, since those have no timeout of their own.
+    /// Returns when to wake if no response arrives: at the next speculative retry if a spare
+    /// exists. Otherwise, at the deadline if a local read is pending, since local reads have no
+    /// timeout of their own.
     pub(super) fn next_wakeup(&self, deadline: Duration) -> Option<Duration> {
         let round = self.round.as_ref()?;
         let speculate_at = round.next_speculation().filter(|_| !self.spares.is_empty());
@@ -238,13 +240,14 @@ impl ReadExecutor {
     /// Returns the command and position to replan, if the plan was rejected as stale before any
     /// rows were emitted.
     pub(super) fn replan_request(&self) -> Option<(ReadCommand, Option<PagingPosition>)> {
-        let round = self.round.as_ref().filter(|_| self.is_outdated && !self.is_confirmed)?;
+        let round =
+            self.round.as_ref().filter(|_| self.is_plan_stale && !self.is_ownership_confirmed)?;
         Some((self.command(), round.needed_pages.first()?.from.clone()))
     }
 
     /// Returns the command with the client's column selection.
     pub(super) fn command(&self) -> ReadCommand {
-        let mut command = self.base.read.clone();
+        let mut command = self.base_command.read.clone();
         if let Some(client_columns) = &self.client_columns {
             command.columns = client_columns.clone();
         }
@@ -276,42 +279,43 @@ impl ReadExecutor {
         if !self.has_enough_replicas() {
             return Err(ReadError::Timeout { received: 0, block_for, data_present: false });
         }
-        let is_same = |pair: &[PageRequest]| match pair {
+        let is_same_page = |pair: &[PageRequest]| match pair {
             [a, b] => a.from == b.from && a.only_partition == b.only_partition,
             _ => true,
         };
-        let is_shared = !self.has_diverged
+        let uses_digests = !self.has_diverged
             && block_for > 1
             && needed_pages.len() == block_for
-            && needed_pages.windows(2).all(is_same);
-        if !is_shared && block_for > 1 {
+            && needed_pages.windows(2).all(is_same_page);
+        if !uses_digests && block_for > 1 {
             self.has_diverged = true;
         }
-        let inputs: Vec<usize> = needed_pages.iter().map(|needed| needed.replica).collect();
-        self.round = Some(Round::new(needed_pages, is_shared));
+        let inputs: Vec<usize> =
+            needed_pages.iter().map(|page_request| page_request.replica).collect();
+        self.round = Some(Round::new(needed_pages, uses_digests));
         self.round_tombstones = 0;
         let is_self = |input: &&usize| self.input_contact(**input).is_some_and(|c| c.is_self);
         let data_input = inputs.iter().find(is_self).or(inputs.first()).copied();
-        let mut local = None;
+        let mut local_request = None;
         for input in inputs {
-            let kind = match is_shared && Some(input) != data_input {
+            let kind = match uses_digests && Some(input) != data_input {
                 true => ReadKind::Digest,
                 false => ReadKind::Page,
             };
             let Some(contact) = self.inputs.get(input).copied() else { continue };
             match self.input_contact(input).is_some_and(|contact| contact.is_self) {
                 // Issue the local read last, so that remote replicas work concurrently.
-                true => local = Some((contact, input)),
+                true => local_request = Some((contact, input)),
                 false => self.send_request(contact, input, kind, context),
             }
         }
-        if let Some((contact, input)) = local {
+        if let Some((contact, input)) = local_request {
             self.send_request(contact, input, ReadKind::Page, context);
         }
         Ok(())
     }
 
-    fn input_contact(&self, input: usize) -> Option<&Contact> {
+    fn input_contact(&self, input: usize) -> Option<&ReadReplica> {
         self.contacts.replicas.get(*self.inputs.get(input)?)
     }
 
@@ -327,10 +331,12 @@ impl ReadExecutor {
         else {
             return;
         };
-        let Some(needed) = round.needed_pages.iter().find(|needed| needed.replica == input) else {
+        let Some(page_request) =
+            round.needed_pages.iter().find(|page_request| page_request.replica == input)
+        else {
             return;
         };
-        let mut command = needed.command(&self.base);
+        let mut command = page_request.command(&self.base_command);
         let (tag, sent_at) = (context.next_tag(), context.now());
         // A local read triggers speculation only once it needs disk I/O.
         let speculate_at =
@@ -347,10 +353,9 @@ impl ReadExecutor {
             trace_local_sources(&context.request, context.services.replica.engine(), &command.read);
             let limit = &mut command.read.tombstones_max;
             *limit = limit.saturating_sub(context.tombstones);
-            let read =
-                ReplicaRead::new(command).with_tracker(std::mem::take(&mut context.accounting));
+            let read = ReplicaRead::new(command).with_tracker(std::mem::take(&mut context.tracker));
             let (read, host_id) = (Box::new(read), replica.host_id);
-            self.local = Some(LocalRead {
+            self.local_read = Some(LocalRead {
                 tag,
                 read,
                 pool_result: None,
@@ -360,7 +365,7 @@ impl ReadExecutor {
             });
             return;
         }
-        let (epoch, is_initial) = (context.placement_epoch, !self.is_confirmed);
+        let (epoch, is_initial) = (context.placement_epoch, !self.is_ownership_confirmed);
         let payload = ReadRequest::encode(epoch, is_initial, kind, &command);
         context.request.trace_event(|| {
             let suffix = if matches!(kind, ReadKind::Digest) { " (digest)" } else { "" };
@@ -390,7 +395,7 @@ impl ReadExecutor {
             let (input, contact) = (overdue.input, overdue.contact);
             let elapsed = now.saturating_sub(overdue.sent_at);
             // A local read always completes and records its actual latency then.
-            let is_failure = |contact: &&Contact| !elapsed.is_zero() && !contact.is_self;
+            let is_failure = |contact: &&ReadReplica| !elapsed.is_zero() && !contact.is_self;
             if let Some(contact) = self.contacts.replicas.get(contact).filter(is_failure) {
                 context.services.latencies.record_failure(&contact.host_id, elapsed, now);
             }
@@ -429,7 +434,7 @@ impl ReadExecutor {
                 request.state = RequestState::Failed;
                 let (input, is_timeout) = (request.input, error == RequestError::Timeout);
                 if let RequestError::Failed(failure) = error {
-                    self.is_outdated |= is_outdated(&failure);
+                    self.is_plan_stale |= requires_replan(&failure);
                     self.failures.push((contact.target.address, reason(failure.code)));
                 }
                 // The request may have timed out on an earlier page's deadline.
@@ -449,7 +454,7 @@ impl ReadExecutor {
         context: &mut ReadContext,
     ) {
         match result {
-            Ok(local) => self.local = Some(local),
+            Ok(local) => self.local_read = Some(local),
             Err(error) => self.on_local_failure(tag, error, context),
         }
     }
@@ -460,7 +465,7 @@ impl ReadExecutor {
         context: &mut ReadContext,
         budget: &mut Budget,
     ) -> Option<ReadStatus> {
-        let mut local = self.local.take()?;
+        let mut local = self.local_read.take()?;
         let is_from_pool = local.pool_result.is_some();
         let outcome = match local.pool_result.take() {
             Some(result) => Ok(result),
@@ -476,17 +481,17 @@ impl ReadExecutor {
         let tag = local.tag;
         match outcome {
             Ok(ReadStatus::Yield) if !is_from_pool => {
-                self.local = Some(local);
+                self.local_read = Some(local);
                 return Some(ReadStatus::Yield);
             }
-            Ok(next @ (ReadStatus::Yield | ReadStatus::NeedsBlocks(_))) => {
+            Ok(status @ (ReadStatus::Yield | ReadStatus::NeedsBlocks(_))) => {
                 if !is_from_pool && let Some(contact) = self.contacts.replicas.get(request.contact)
                 {
                     request.speculate_at = context.speculation_deadline(contact, request.sent_at);
                 }
                 let can_shed = !self.spares.is_empty() && context.speculation_enabled();
-                let submitted = local.submit(next, &context.services, &context.responses, can_shed);
-                if let Err(error) = submitted {
+                let result = local.submit(status, &context.services, &context.responses, can_shed);
+                if let Err(error) = result {
                     self.on_local_failure(tag, error, context);
                 }
             }
@@ -533,21 +538,21 @@ impl ReadExecutor {
             RoundStatus::Failed(received) => return Err(self.failure_error(received)),
             RoundStatus::Matched(contacts, page) => {
                 self.assign_inputs(contacts);
-                self.is_confirmed = true;
+                self.is_ownership_confirmed = true;
                 self.charge_merge_cost(&page, block_for);
                 self.end_round(context);
-                self.merge.add_for_all(&page)?;
+                self.reconciliation.add_page_for_all(&page)?;
             }
             RoundStatus::Pages(pages) => {
-                self.is_confirmed = true;
-                for (needed, (contact, _)) in round.needed_pages.iter().zip(&pages) {
-                    if let Some(input) = self.inputs.get_mut(needed.replica) {
+                self.is_ownership_confirmed = true;
+                for (page_request, (contact, _)) in round.needed_pages.iter().zip(&pages) {
+                    if let Some(input) = self.inputs.get_mut(page_request.replica) {
                         *input = *contact;
                     }
                 }
-                for (needed, (_, page)) in self.end_round(context).iter().zip(pages) {
+                for (page_request, (_, page)) in self.end_round(context).iter().zip(pages) {
                     self.charge_merge_cost(&page, 1);
-                    self.merge.add(needed.replica, page)?;
+                    self.reconciliation.add_page(page_request.replica, page)?;
                 }
             }
             RoundStatus::Mismatch(contacts) => {
@@ -557,9 +562,10 @@ impl ReadExecutor {
                 self.has_diverged = true;
                 // The local page is read again, so do not count its tombstones twice.
                 context.tombstones = context.tombstones.saturating_sub(self.round_tombstones);
-                let client_columns = std::mem::replace(&mut self.base.read.columns, ColumnSet::All);
+                let client_columns =
+                    std::mem::replace(&mut self.base_command.read.columns, ColumnSet::All);
                 self.client_columns.get_or_insert(client_columns);
-                self.merge.request_all_columns();
+                self.reconciliation.request_all_columns();
                 let needed_pages = self.end_round(context);
                 self.begin_round(needed_pages, context)?;
             }
@@ -592,26 +598,26 @@ impl ReadExecutor {
     /// own read repairs.
     fn assign_inputs(&mut self, mut contacts: Vec<usize>) {
         let is_replaced = |contact: &usize, contacts: &[usize]| !contacts.contains(contact);
-        let replaced: Vec<usize> = (0..self.inputs.len())
+        let replaced_slots: Vec<usize> = (0..self.inputs.len())
             .filter(|index| self.inputs.get(*index).is_some_and(|c| is_replaced(c, &contacts)))
             .collect();
         contacts.retain(|contact| !self.inputs.contains(contact));
-        for (index, contact) in replaced.into_iter().zip(contacts) {
+        for (index, contact) in replaced_slots.into_iter().zip(contacts) {
             if let Some(input) = self.inputs.get_mut(index) {
                 *input = contact;
             }
         }
     }
 
-    /// Ends the round, ignoring any later responses. Replicas that lost to a faster one become
-    /// spares.
+    /// Ends the round, ignoring any later responses. Replicas that were replaced by a faster one
+    /// become spares.
     fn end_round(&mut self, context: &ReadContext) -> Vec<PageRequest> {
-        (self.local, self.local_error) = (None, None);
+        (self.local_read, self.local_error) = (None, None);
         // Page limits may change only between rounds, since all replicas must use the same ones.
         // Raise them now: a filter may be discarding most rows.
-        self.base.bytes_max = PAGE_BYTES_MAX;
-        if !context.by_page {
-            self.base.rows_max = self.base.rows_max.saturating_mul(2);
+        self.base_command.bytes_max = PAGE_BYTES_MAX;
+        if !context.yield_per_page {
+            self.base_command.rows_max = self.base_command.rows_max.saturating_mul(2);
         }
         let Some(round) = self.round.take() else { return Vec::new() };
         for request in round.requests {
@@ -623,8 +629,8 @@ impl ReadExecutor {
         round.needed_pages
     }
 
-    fn charge_merge_cost(&mut self, page: &[u8], times: usize) {
-        self.merge_cost += (page.len() * times) as u64 / 64;
+    fn charge_merge_cost(&mut self, page: &[u8], copies: usize) {
+        self.merge_cost += (page.len() * copies) as u64 / 64;
     }
 
     /// Sends stale replicas the emitted data that they lack.
@@ -632,7 +638,7 @@ impl ReadExecutor {
         if !self.has_diverged {
             return Ok(());
         }
-        for read_repair in self.merge.take_read_repairs()? {
+        for read_repair in self.reconciliation.take_read_repairs()? {
             if let Some(contact) = self.input_contact(read_repair.replica) {
                 let spares =
                     self.spares.iter().filter_map(|index| self.contacts.replicas.get(*index));
@@ -640,7 +646,7 @@ impl ReadExecutor {
                 context.read_repair(contact, &read_repair.mutation, spares)?;
             }
         }
-        if self.merge.is_read_repair_incomplete() {
+        if self.reconciliation.is_read_repair_incomplete() {
             return Err(self.read_repair_error());
         }
         Ok(())

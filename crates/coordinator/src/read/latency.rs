@@ -33,7 +33,7 @@ const DELAY_MIN: Duration = Duration::from_millis(2);
 
 /// Speculative retry policy: when to contact a spare because a replica has not responded.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Speculation {
+pub enum SpeculativeRetryPolicy {
     /// After this percentile of the node's recent latencies.
     Percentile(f64),
     /// After a fixed delay.
@@ -50,11 +50,11 @@ pub enum Speculation {
 
 /// Read latencies of all contacted nodes.
 #[derive(Default)]
-pub struct Latencies {
+pub struct LatencyTracker {
     hosts: ArcSwap<BTreeMap<HostId, Arc<HostLatency>>>,
 }
 
-impl std::fmt::Debug for Latencies {
+impl std::fmt::Debug for LatencyTracker {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("Latencies").field("hosts", &self.hosts.load().len()).finish()
     }
@@ -116,7 +116,7 @@ impl HostLatency {
     }
 }
 
-impl Latencies {
+impl LatencyTracker {
     /// Records the latency of a response.
     pub fn record(&self, host_id: &HostId, latency: Duration, now: Duration) {
         self.with_host(host_id, |host| {
@@ -184,23 +184,23 @@ impl Latencies {
     }
 
     /// Returns the speculative retry delay for a node, or `None` if speculation is disabled.
-    pub fn delay(
+    pub fn speculation_delay(
         &self,
         host_id: &HostId,
-        speculation: Speculation,
+        speculation: SpeculativeRetryPolicy,
         timeout: Duration,
     ) -> Option<Duration> {
         match speculation {
-            Speculation::Never => None,
-            Speculation::Always => Some(Duration::ZERO),
-            Speculation::Fixed(delay) => Some(delay),
-            Speculation::Percentile(percent) => {
+            SpeculativeRetryPolicy::Never => None,
+            SpeculativeRetryPolicy::Always => Some(Duration::ZERO),
+            SpeculativeRetryPolicy::Fixed(delay) => Some(delay),
+            SpeculativeRetryPolicy::Percentile(percent) => {
                 Some(self.percentile_delay(host_id, percent, timeout))
             }
-            Speculation::Min(percent, delay) => {
+            SpeculativeRetryPolicy::Min(percent, delay) => {
                 Some(self.percentile_delay(host_id, percent, timeout).min(delay))
             }
-            Speculation::Max(percent, delay) => {
+            SpeculativeRetryPolicy::Max(percent, delay) => {
                 Some(self.percentile_delay(host_id, percent, timeout).max(delay))
             }
         }
@@ -218,14 +218,14 @@ impl Latencies {
 mod tests {
     use super::*;
 
-    const P99: Speculation = Speculation::Percentile(99.0);
+    const P99: SpeculativeRetryPolicy = SpeculativeRetryPolicy::Percentile(99.0);
     const TIMEOUT: Duration = Duration::from_secs(5);
 
     fn millis(n: u64) -> Duration {
         Duration::from_millis(n)
     }
 
-    fn order(latencies: &Latencies, now: Duration) -> [u8; 3] {
+    fn ranked_hosts(latencies: &LatencyTracker, now: Duration) -> [u8; 3] {
         let mut hosts = [1, 2, 3];
         hosts.sort_by_cached_key(|host| latencies.rank(&HostId([*host; 16]), now));
         hosts
@@ -233,9 +233,10 @@ mod tests {
 
     #[test]
     fn delay_is_clamped_percentile_of_recent_samples() {
-        let latencies = Latencies::default();
-        let delay =
-            |latencies: &Latencies| latencies.delay(&HostId([1; 16]), P99, TIMEOUT).unwrap();
+        let latencies = LatencyTracker::default();
+        let delay = |latencies: &LatencyTracker| {
+            latencies.speculation_delay(&HostId([1; 16]), P99, TIMEOUT).unwrap()
+        };
         assert_eq!(delay(&latencies), DELAY_DEFAULT);
         (0..980).for_each(|_| latencies.record(&HostId([1; 16]), millis(5), millis(1)));
         (0..20).for_each(|_| latencies.record(&HostId([1; 16]), millis(50), millis(1)));
@@ -245,52 +246,61 @@ mod tests {
         assert_eq!(delay(&latencies), DELAY_MIN);
         (0..5000).for_each(|_| latencies.record(&HostId([1; 16]), TIMEOUT, millis(1)));
         assert_eq!(delay(&latencies), TIMEOUT / 2);
-        assert_eq!(latencies.delay(&HostId([1; 16]), Speculation::Never, TIMEOUT), None);
         assert_eq!(
-            latencies.delay(&HostId([1; 16]), Speculation::Fixed(millis(7)), TIMEOUT),
+            latencies.speculation_delay(&HostId([1; 16]), SpeculativeRetryPolicy::Never, TIMEOUT),
+            None
+        );
+        assert_eq!(
+            latencies.speculation_delay(
+                &HostId([1; 16]),
+                SpeculativeRetryPolicy::Fixed(millis(7)),
+                TIMEOUT
+            ),
             Some(millis(7))
         );
     }
 
     #[test]
     fn min_and_max_policies_pick_shorter_and_longer_delay() {
-        let latencies = Latencies::default();
+        let latencies = LatencyTracker::default();
         (0..1000).for_each(|_| latencies.record(&HostId([1; 16]), millis(30), millis(1)));
-        let delay = |speculation| latencies.delay(&HostId([1; 16]), speculation, TIMEOUT).unwrap();
+        let delay = |speculation| {
+            latencies.speculation_delay(&HostId([1; 16]), speculation, TIMEOUT).unwrap()
+        };
         let p99 = delay(P99);
         assert!(p99 >= millis(30) && p99 < millis(38));
-        assert_eq!(delay(Speculation::Min(99.0, millis(10))), millis(10));
-        assert_eq!(delay(Speculation::Min(99.0, millis(90))), p99);
-        assert_eq!(delay(Speculation::Max(99.0, millis(10))), p99);
-        assert_eq!(delay(Speculation::Max(99.0, millis(90))), millis(90));
+        assert_eq!(delay(SpeculativeRetryPolicy::Min(99.0, millis(10))), millis(10));
+        assert_eq!(delay(SpeculativeRetryPolicy::Min(99.0, millis(90))), p99);
+        assert_eq!(delay(SpeculativeRetryPolicy::Max(99.0, millis(10))), p99);
+        assert_eq!(delay(SpeculativeRetryPolicy::Max(99.0, millis(90))), millis(90));
     }
 
     #[test]
     fn order_follows_latency_but_does_not_flap() {
-        let latencies = Latencies::default();
+        let latencies = LatencyTracker::default();
         let now = millis(1000);
-        assert_eq!(order(&latencies, now), [1, 2, 3]);
+        assert_eq!(ranked_hosts(&latencies, now), [1, 2, 3]);
         (0..50).for_each(|_| latencies.record(&HostId([1; 16]), millis(12), now));
         (0..50).for_each(|_| latencies.record(&HostId([3; 16]), millis(1), now));
-        assert_eq!(order(&latencies, now), [1, 2, 3], "all below the latency floor");
+        assert_eq!(ranked_hosts(&latencies, now), [1, 2, 3], "all below the latency floor");
         (0..50).for_each(|_| latencies.record(&HostId([1; 16]), millis(200), now));
         (0..50).for_each(|_| latencies.record(&HostId([2; 16]), millis(40), now));
-        assert_eq!(order(&latencies, now), [3, 2, 1]);
+        assert_eq!(ranked_hosts(&latencies, now), [3, 2, 1]);
         for round in 0..200 {
             latencies.record(&HostId([2; 16]), millis(35 + round % 9), now);
             latencies.record(&HostId([1; 16]), millis(180 + round % 50), now);
-            assert_eq!(order(&latencies, now), [3, 2, 1]);
+            assert_eq!(ranked_hosts(&latencies, now), [3, 2, 1]);
         }
         latencies.mark_stale(&HostId([3; 16]), now);
-        assert_eq!(order(&latencies, now), [2, 1, 3], "a fast but stale node ranks last");
-        let before = latencies.delay(&HostId([2; 16]), P99, TIMEOUT);
+        assert_eq!(ranked_hosts(&latencies, now), [2, 1, 3], "a fast but stale node ranks last");
+        let previous_delay = latencies.speculation_delay(&HostId([2; 16]), P99, TIMEOUT);
         (0..50).for_each(|_| latencies.record_failure(&HostId([2; 16]), millis(900), now));
-        assert_eq!(latencies.delay(&HostId([2; 16]), P99, TIMEOUT), before);
-        assert_eq!(order(&latencies, now), [1, 2, 3]);
+        assert_eq!(latencies.speculation_delay(&HostId([2; 16]), P99, TIMEOUT), previous_delay);
+        assert_eq!(ranked_hosts(&latencies, now), [1, 2, 3]);
         // Scores and stale marks expire.
         let later = now + SCORE_TTL.max(STALE_PENALTY_DURATION) + millis(1);
         (0..2).for_each(|_| latencies.record(&HostId([1; 16]), millis(100), later));
-        assert_eq!(order(&latencies, later), [2, 3, 1]);
+        assert_eq!(ranked_hosts(&latencies, later), [2, 3, 1]);
         latencies.retain(|host| *host == HostId([1; 16]));
         assert_eq!(latencies.hosts.load().len(), 1);
     }

@@ -1,8 +1,4 @@
-//! The local replica's share of a replicated read.
-//!
-//! Data in memory is read inline. Reads that need disk I/O continue on a worker pool and return
-//! through the response queue like remote ones, so a slow disk does not block a read that another
-//! replica could serve.
+//! The local replica's side of a replicated read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,33 +41,39 @@ impl LocalRead {
     /// Fails if the pool is overloaded or shut down.
     pub(super) fn submit(
         self,
-        next: ReadStatus,
+        status: ReadStatus,
         services: &Arc<ReadServices>,
         queue: &Arc<ResponseQueue>,
         can_shed: bool,
     ) -> Result<(), ReplicaError> {
-        let pool = services.workers.for_read(&next);
+        let pool = services.workers.for_read(&status);
         if can_shed && pool.pending() >= POOL_BACKLOG_MAX {
             return Err(ReplicaError::Pool(PoolError::Full));
         }
         let (services, queue) = (services.clone(), queue.clone());
-        pool.submit(move || self.run_on_pool(next, &services, queue)).map_err(ReplicaError::Pool)
+        pool.submit(move || self.run_on_pool(status, &services, queue)).map_err(ReplicaError::Pool)
     }
 
-    fn run_on_pool(mut self, next: ReadStatus, services: &ReadServices, queue: Arc<ResponseQueue>) {
+    fn run_on_pool(
+        mut self,
+        status: ReadStatus,
+        services: &ReadServices,
+        queue: Arc<ResponseQueue>,
+    ) {
         if queue.is_closed() {
             return self.record_abandoned(services);
         }
         let mut guard = CompletionGuard { queue, tag: self.tag, result: None };
-        let pool_result = services.replica.resume_page(&mut self.read, next);
+        let pool_result = services.replica.resume_page(&mut self.read, status);
         if guard.queue.is_closed() {
             self.record_abandoned(services);
         }
-        guard.result = Some(pool_result.map(|next| LocalRead { pool_result: Some(next), ..self }));
+        guard.result =
+            Some(pool_result.map(|status| LocalRead { pool_result: Some(status), ..self }));
     }
 
-    /// Records the latency of a read that lost to another replica or timed out. It affects replica
-    /// ranking but not the speculation delay.
+    /// Records the latency of a read that timed out or was superseded by a faster replica. It
+    /// affects replica ranking but not the speculation delay.
     pub(super) fn record_abandoned(&self, services: &ReadServices) {
         let now = services.clock.monotonic();
         services.latencies.record_abandoned(&self.host_id, now.saturating_sub(self.sent_at), now);
@@ -101,12 +103,12 @@ pub(super) fn trace_local_sources(
     command: &ReadCommand,
 ) {
     let Some(trace) = &context.trace else { return };
-    let Ok(survey) = engine.explain_read(command) else { return };
-    let mut read = Vec::new();
-    for (sstable, decision) in &survey.sstables {
+    let Ok(explanation) = engine.explain_read(command) else { return };
+    let mut read_sstables = Vec::new();
+    for (sstable, decision) in &explanation.sstables {
         let reason = match decision {
             SourceDecision::Read => {
-                read.push(sstable.as_str());
+                read_sstables.push(sstable.as_str());
                 continue;
             }
             SourceDecision::SkippedByKey => "Key range",
@@ -115,6 +117,7 @@ pub(super) fn trace_local_sources(
         };
         trace.event(format!("{reason} allows skipping sstable {sstable}"));
     }
-    let (memtables, sstables, names) = (survey.memtables, read.len(), read.join(", "));
+    let (memtables, sstables, names) =
+        (explanation.memtables, read_sstables.len(), read_sstables.join(", "));
     trace.event(format!("Merging data from {memtables} memtables and {sstables} sstables {names}"));
 }

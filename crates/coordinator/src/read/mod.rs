@@ -3,28 +3,28 @@
 //! ```text
 //! complete_read        awaits replicas and worker pools          task.rs
 //! Read                 reads locally or from replicas            source.rs, plan.rs
-//! ReplicatedRead       runs parts in order, awaits read repair   replicated.rs
+//! ReplicatedRead       runs subreads, awaits read repair         replicated.rs
 //!   Replanner          replans the rest after a ring change      replan.rs
-//!   ReadExecutor       reconciles the pages of one part          executor.rs
+//!   ReadExecutor       reconciles the pages of one subread       executor.rs
 //!     Round            requests and responses for one page       round.rs
 //!     LocalRead        reads the local replica's page            local.rs
 //!   ReadContext        sends requests, tracks the deadline       context.rs
 //!     ResponseQueue    collects responses                        response_queue.rs
-//!   ConcurrencyFactor  number of parts read concurrently         concurrency.rs
+//!   ConcurrencyFactor  number of concurrent subreads             concurrency.rs
 //! Latencies            replica ordering and speculative retry    latency.rs
 //! ```
 //!
-//! A read is split into *parts*: keys or token ranges that share replicas. Each part is read from
-//! as many replicas as the consistency level requires. One returns a page of data and the others a
-//! digest. On a digest mismatch, the page is requested again from all of them with all columns and
-//! reconciled. Stale replicas are updated before the read completes, which keeps quorum reads
-//! monotonic (blocking read repair). The rest of that part uses full pages.
+//! A read is split into *subreads*: keys or token ranges that share replicas. Each subread is read
+//! from as many replicas as the consistency level requires. One returns a page of data and the
+//! others a digest. On a digest mismatch, the page is requested again from all of them with all
+//! columns and reconciled. Stale replicas are updated before the read completes, which keeps quorum
+//! reads monotonic (blocking read repair). The rest of that subread uses full pages.
 //!
 //! Pending replicas may already have streamed the partition, so they receive read repairs too. The
 //! read does not wait for them: as with any write, a hint covers a loss.
 //!
-//! While a part waits, the first pages of later parts are prefetched, as many as the rows seen so
-//! far suggest. They are reconciled, repaired and emitted in order.
+//! While a subread waits, the first pages of later subreads are prefetched, as many as the rows
+//! seen so far suggest. They are reconciled, repaired and emitted in order.
 //!
 //! A spare can replace a failed or slow replica at any point. Rows already emitted are on the other
 //! replicas, and repairs for the replaced replica go to its substitute, so every emitted row is on
@@ -60,7 +60,7 @@ use helenus_internode::{Internode, Target};
 use helenus_replica::{LocalReplica, Workers};
 
 pub use error::ReadError;
-pub use latency::{Latencies, Speculation};
+pub use latency::{LatencyTracker, SpeculativeRetryPolicy};
 pub use metrics::ReadMetrics;
 pub use replicated::ReplicatedRead;
 pub use source::{Read, ReadParams, ResumePoint};
@@ -80,7 +80,7 @@ pub struct ReadServices {
     /// Thread pools for local reads that need disk I/O.
     pub workers: Arc<Workers>,
     /// Read latencies of all nodes, including this one.
-    pub latencies: Arc<Latencies>,
+    pub latencies: Arc<LatencyTracker>,
     /// Metrics shared by all reads.
     pub metrics: Arc<ReadMetrics>,
 }
@@ -93,7 +93,7 @@ impl std::fmt::Debug for ReadServices {
 
 /// A replica that a read may contact.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Contact {
+pub struct ReadReplica {
     /// The replica's host id.
     pub host_id: HostId,
     /// Internode endpoint.
@@ -102,23 +102,23 @@ pub struct Contact {
     pub is_self: bool,
 }
 
-/// The candidate replicas for one part of a read.
+/// The candidate replicas for one subread of a read.
 #[derive(Debug, Clone)]
-pub struct Contacts {
+pub struct ReplicaCandidates {
     /// Replicas in order of preference. Any `block_for` of them must satisfy the consistency level.
     /// The first `block_for` are contacted and the rest are spares.
-    pub replicas: Vec<Contact>,
+    pub replicas: Vec<ReadReplica>,
     /// Number of responses required; at least one.
     pub block_for: usize,
 }
 
-/// One part of a read: a set of keys or a token range, and its replicas.
+/// One subread of a read: a set of keys or a token range, and its replicas.
 #[derive(Debug, Clone)]
-pub struct ReadPart {
-    /// The command restricted to this part.
+pub struct Subread {
+    /// The command restricted to this subread.
     pub command: ReadCommand,
     /// Replicas to read from.
-    pub contacts: Contacts,
+    pub contacts: ReplicaCandidates,
 }
 
 /// Replans a read after the ring has changed.
@@ -127,9 +127,9 @@ pub trait Planner: Send + Sync + std::fmt::Debug {
     fn epoch(&self) -> u64;
 
     /// Returns the live replicas that are streaming the range containing `token`.
-    fn pending_replicas(&self, keyspace: KeyspaceId, token: Token) -> Vec<Contact>;
+    fn pending_replicas(&self, keyspace: KeyspaceId, token: Token) -> Vec<ReadReplica>;
 
-    /// Splits `commands` into ordered parts and returns them with their placement epoch.
+    /// Splits `commands` into ordered subreads and returns them with their placement epoch.
     ///
     /// # Errors
     ///
@@ -139,32 +139,32 @@ pub trait Planner: Send + Sync + std::fmt::Debug {
         keyspace: KeyspaceId,
         consistency: Consistency,
         commands: Vec<ReadCommand>,
-    ) -> helenus_common::error::Result<(Vec<ReadPart>, u64)>;
+    ) -> helenus_common::error::Result<(Vec<Subread>, u64)>;
 }
 
-/// Options shared by all parts of a read.
+/// Options shared by all subreads of a read.
 #[derive(Debug, Clone)]
 pub struct ReadOptions {
     /// The client request. Its deadline applies to all responses.
     pub request: RequestContext,
     /// The keyspace of the table.
     pub keyspace: KeyspaceId,
-    /// Paging position to resume from. Earlier parts are skipped.
-    pub from: Option<PagingPosition>,
+    /// Paging position to resume from. Earlier subreads are skipped.
+    pub resume_position: Option<PagingPosition>,
     /// Live rows requested by the client, used as the replica page size.
     pub rows_hint: u64,
     /// Metadata epoch at which the read was planned.
     pub placement_epoch: u64,
     /// Speculative retry policy.
-    pub speculation: Speculation,
+    pub speculation: SpeculativeRetryPolicy,
     /// Planner and consistency level for replanning. Without one, a read planned on a stale ring
     /// fails.
     pub planner: Option<(Arc<dyn Planner>, Consistency)>,
     /// Whether to yield after each page, so that the caller can reset the tombstone count and
     /// deadline ([`ReplicatedRead::begin_page`]).
-    pub by_page: bool,
+    pub yield_per_page: bool,
     /// Statistics already recorded if the read started as a local one.
-    pub accounting: ReadTracker,
+    pub tracker: ReadTracker,
     /// Whether the first `try_read` runs inside a connection turn, after which the caller flushes
     /// outbound requests (`Internode::flush`).
     pub deferred: bool,

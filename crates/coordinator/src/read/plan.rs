@@ -1,4 +1,4 @@
-//! Read planning: splits a read into parts and selects the replicas for each.
+//! Read planning: splits a read into subreads and selects the replicas for each.
 
 use std::time::Duration;
 
@@ -6,23 +6,23 @@ use cql_lite::wire::Consistency;
 use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
 use helenus_storage::{Partitions, ReadCommand};
 
-use super::{Contact, Contacts, Planner, ReadParams, ReadPart, Speculation};
+use super::{Planner, ReadParams, ReadReplica, ReplicaCandidates, SpeculativeRetryPolicy, Subread};
 use crate::consistency_level::BlockFor;
-use crate::placement::{NodeNumber, PlacedRange, Placement, ReplicaNode};
+use crate::placement::{NodeIndex, PlacedRange, Placement, ReplicaNode};
 use crate::requests::Coordinator;
 use helenus_common::error::Result;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 
-/// Remote reads cost the peer and the network, so the local replica's latency rank is discounted by
-/// this many powers of two. Peers are preferred from 64 ms.
+/// Remote reads load the peer and the network, so the local replica's latency rank is lowered by
+/// this many steps (each a factor of two). Peers are preferred once local latency reaches 64 ms.
 const LOCAL_RANK_BONUS: u32 = 2;
 
-/// The parts of a replicated read, in read order.
+/// The subreads of a replicated read, in read order.
 #[derive(Debug)]
 pub(super) struct ReadPlan {
     pub(super) keyspace: KeyspaceId,
-    pub(super) parts: Vec<ReadPart>,
+    pub(super) subreads: Vec<Subread>,
     /// Placement epoch.
     pub(super) epoch: u64,
 }
@@ -30,7 +30,7 @@ pub(super) struct ReadPlan {
 /// Consecutive partitions that are read from the same nodes.
 struct ReplicaGroup {
     partitions: Partitions,
-    nodes: Vec<NodeNumber>,
+    nodes: Vec<NodeIndex>,
 }
 
 impl Coordinator {
@@ -53,11 +53,12 @@ impl Coordinator {
         {
             return Ok(None);
         }
-        let always_local = is_speculation_disabled(params.speculative_retry);
-        let parts = self.plan_parts(&placement, params.consistency, command, always_local)?;
-        let has_spare = |part: &ReadPart| part.contacts.replicas.len() > part.contacts.block_for;
+        let prefer_local = is_speculation_disabled(params.speculative_retry);
+        let subreads = self.plan_subreads(&placement, params.consistency, command, prefer_local)?;
+        let has_spare =
+            |subread: &Subread| subread.contacts.replicas.len() > subread.contacts.block_for;
         let epoch = state.required_epoch();
-        Ok(parts.iter().any(has_spare).then_some(ReadPlan { keyspace, parts, epoch }))
+        Ok(subreads.iter().any(has_spare).then_some(ReadPlan { keyspace, subreads, epoch }))
     }
 
     /// Plans a replicated read, or returns `None` if the local engine can serve it.
@@ -70,39 +71,39 @@ impl Coordinator {
         let state = self.metadata.state();
         let placement = self.locator.placement(&state, keyspace)?;
         let consistency = params.consistency;
-        let always_local = is_speculation_disabled(params.speculative_retry)
+        let prefer_local = is_speculation_disabled(params.speculative_retry)
             || consistency == Consistency::NodeLocal;
         let block_for = placement.block_for(consistency);
         let is_local = |key: &PartitionKey| self.can_read_locally(&placement, &block_for, key);
         let is_all_local = match &command.partitions {
-            Partitions::One(key) => is_local(key),
+            Partitions::Single(key) => is_local(key),
             Partitions::Many(keys) => keys.iter().all(is_local),
             Partitions::Range { .. } => {
                 let is_local_range = |range| is_local_range(&placement, &range);
                 block_for.total() <= 1
                     && placement.ranges().into_iter().all(is_local_range)
-                    && (always_local || !self.is_local_disk_slow(&placement))
+                    && (prefer_local || !self.is_local_disk_slow(&placement))
             }
         };
         if is_all_local {
             return Ok(None);
         }
-        let parts = self.plan_parts(&placement, consistency, command, always_local)?;
-        Ok(Some(ReadPlan { keyspace, parts, epoch: state.required_epoch() }))
+        let subreads = self.plan_subreads(&placement, consistency, command, prefer_local)?;
+        Ok(Some(ReadPlan { keyspace, subreads, epoch: state.required_epoch() }))
     }
 
-    /// Splits `command` into parts with their replicas, even if all data is local. With
-    /// `always_local`, this node's disk latency does not lower its rank.
-    fn plan_parts(
+    /// Splits `command` into subreads with their replicas, even if all data is local. With
+    /// `prefer_local`, this node's disk latency does not lower its rank.
+    fn plan_subreads(
         &self,
         placement: &Placement,
         consistency: Consistency,
         command: &ReadCommand,
-        always_local: bool,
-    ) -> Result<Vec<ReadPart>> {
+        prefer_local: bool,
+    ) -> Result<Vec<Subread>> {
         let block_for = placement.block_for(consistency);
-        let group = match &command.partitions {
-            Partitions::One(key) => {
+        let groups = match &command.partitions {
+            Partitions::Single(key) => {
                 self.group_keys(placement, &block_for, consistency, std::slice::from_ref(key))?
             }
             Partitions::Many(keys) => self.group_keys(placement, &block_for, consistency, keys)?,
@@ -116,17 +117,17 @@ impl Coordinator {
         };
         let now = self.clock.monotonic();
         let rank = |node: &ReplicaNode| match self.replica_rank(node, now) {
-            (is_stale, _) if always_local && node.is_self => (is_stale, 0),
+            (is_stale, _) if prefer_local && node.is_self => (is_stale, 0),
             rank => rank,
         };
-        let part = |group: ReplicaGroup| {
+        let to_subread = |group: ReplicaGroup| {
             let affinity = affinity_key(&group.partitions);
-            ReadPart {
+            Subread {
                 command: ReadCommand { partitions: group.partitions, ..command.clone() },
-                contacts: contacts(placement, &block_for, group.nodes, affinity, &rank),
+                contacts: order_candidates(placement, &block_for, group.nodes, affinity, &rank),
             }
         };
-        Ok(group.into_iter().map(part).collect())
+        Ok(groups.into_iter().map(to_subread).collect())
     }
 
     fn replica_rank(&self, node: &ReplicaNode, now: Duration) -> ReplicaRank {
@@ -140,7 +141,7 @@ impl Coordinator {
 
     /// Returns whether recent local disk latency makes peers preferable.
     fn is_local_disk_slow(&self, placement: &Placement) -> bool {
-        let local = placement.local_number().and_then(|local| placement.node(local));
+        let local = placement.local_index().and_then(|local| placement.node(local));
         !placement.is_local_only()
             && local.is_some_and(|local| self.replica_rank(local, self.clock.monotonic()).1 > 0)
     }
@@ -155,7 +156,7 @@ impl Coordinator {
         if block_for.total() > 1 {
             return false;
         }
-        let local = placement.local_number();
+        let local = placement.local_index();
         let natural = || &placement.replicas(key.token.0).natural;
         placement.is_local_only() || local.is_some_and(|local| natural().contains(&local))
     }
@@ -178,8 +179,8 @@ impl Coordinator {
             placement.ensure_available(consistency, block_for, &nodes)?;
             nodes.sort_unstable();
             match groups.last_mut() {
-                Some(ReplicaGroup { partitions: Partitions::Many(keys), nodes: same })
-                    if *same == nodes =>
+                Some(ReplicaGroup { partitions: Partitions::Many(keys), nodes: group_nodes })
+                    if *group_nodes == nodes =>
                 {
                     keys.push(key.clone());
                 }
@@ -187,12 +188,12 @@ impl Coordinator {
                     .push(ReplicaGroup { partitions: Partitions::Many(vec![key.clone()]), nodes }),
             }
         }
-        for part in &mut groups {
-            if let Partitions::Many(keys) = &mut part.partitions
+        for group in &mut groups {
+            if let Partitions::Many(keys) = &mut group.partitions
                 && keys.len() == 1
-                && let Some(only) = keys.pop()
+                && let Some(key) = keys.pop()
             {
-                part.partitions = Partitions::One(only);
+                group.partitions = Partitions::Single(key);
             }
         }
         Ok(groups)
@@ -218,17 +219,17 @@ impl Coordinator {
             placement.ensure_available(consistency, block_for, &nodes)?;
             nodes.sort_unstable();
             if let Some(ReplicaGroup {
-                partitions: Partitions::Range { end: before, .. },
+                partitions: Partitions::Range { end: previous_end, .. },
                 nodes: previous_nodes,
             }) = groups.last_mut()
             {
-                let common: Vec<NodeNumber> = previous_nodes
+                let common: Vec<NodeIndex> = previous_nodes
                     .iter()
                     .copied()
                     .filter(|number| nodes.contains(number))
                     .collect();
                 if placement.is_satisfied(block_for, &common) {
-                    (*before, *previous_nodes) = (end, common);
+                    (*previous_end, *previous_nodes) = (end, common);
                     continue;
                 }
             }
@@ -243,13 +244,14 @@ impl Planner for Coordinator {
         self.metadata.state().required_epoch()
     }
 
-    fn pending_replicas(&self, keyspace: KeyspaceId, token: Token) -> Vec<Contact> {
+    fn pending_replicas(&self, keyspace: KeyspaceId, token: Token) -> Vec<ReadReplica> {
         let Ok(placement) = self.locator.placement(&self.metadata.state(), keyspace) else {
             return Vec::new();
         };
-        let receiving: Vec<NodeNumber> = placement.replicas(token.0).receiving().collect();
-        let alive = self.locator.alive(&placement, &receiving);
-        let contact = |node: &ReplicaNode| Contact {
+        let streaming_targets: Vec<NodeIndex> =
+            placement.replicas(token.0).streaming_targets().collect();
+        let alive = self.locator.alive(&placement, &streaming_targets);
+        let contact = |node: &ReplicaNode| ReadReplica {
             host_id: node.host_id,
             target: node.target,
             is_self: node.is_self,
@@ -262,19 +264,19 @@ impl Planner for Coordinator {
         keyspace: KeyspaceId,
         consistency: Consistency,
         commands: Vec<ReadCommand>,
-    ) -> Result<(Vec<ReadPart>, u64)> {
+    ) -> Result<(Vec<Subread>, u64)> {
         let state = self.metadata.state();
         let placement = self.locator.placement(&state, keyspace)?;
-        let mut parts = Vec::new();
+        let mut subreads = Vec::new();
         for command in &commands {
-            parts.extend(self.plan_parts(&placement, consistency, command, false)?);
+            subreads.extend(self.plan_subreads(&placement, consistency, command, false)?);
         }
-        Ok((parts, state.required_epoch()))
+        Ok((subreads, state.required_epoch()))
     }
 }
 
 fn is_local_range(placement: &Placement, range: &PlacedRange) -> bool {
-    placement.local_number().is_some_and(|local| range.replicas.natural.contains(&local))
+    placement.local_index().is_some_and(|local| range.replicas.natural.contains(&local))
 }
 
 /// Intersects a token range with the given bounds, or returns `None` if they are disjoint.
@@ -292,7 +294,7 @@ fn intersect(
 /// same replicas, which keeps it cached, while load spreads evenly across partitions.
 fn affinity_key(partitions: &Partitions) -> u64 {
     let token = match partitions {
-        Partitions::One(key) => key.token.0,
+        Partitions::Single(key) => key.token.0,
         Partitions::Many(keys) => keys.first().map_or(0, |key| key.token.0),
         Partitions::Range { end, .. } => match end {
             PartitionBound::Before(token) | PartitionBound::After(token) => token.0,
@@ -304,7 +306,7 @@ fn affinity_key(partitions: &Partitions) -> u64 {
 }
 
 /// Hashes an affinity key and a node number with the SplitMix64 finalizer.
-fn mix(affinity: u64, number: NodeNumber) -> u64 {
+fn mix(affinity: u64, number: NodeIndex) -> u64 {
     let mut hash = affinity ^ (u64::from(number) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -316,17 +318,17 @@ type ReplicaRank = (bool, u32);
 
 /// Orders the replicas that count toward the consistency level: local data center first, then up to
 /// date before stale, fast before slow, this node before peers, and finally by `affinity`.
-fn contacts(
+fn order_candidates(
     placement: &Placement,
     block_for: &BlockFor,
-    mut nodes: Vec<NodeNumber>,
+    mut nodes: Vec<NodeIndex>,
     affinity: u64,
     rank: &dyn Fn(&ReplicaNode) -> ReplicaRank,
-) -> Contacts {
+) -> ReplicaCandidates {
     if matches!(block_for, BlockFor::LocalDc(_)) {
         nodes.retain(|number| placement.node(*number).is_some_and(|node| node.is_local_dc));
     }
-    let sort_key = |number: &NodeNumber| {
+    let sort_key = |number: &NodeIndex| {
         let node = placement.node(*number)?;
         let (is_stale, latency) = rank(node);
         Some((!node.is_local_dc, is_stale, latency, !node.is_self, mix(affinity, *number)))
@@ -336,7 +338,7 @@ fn contacts(
         // Keep exactly as many as each data center needs. As in Cassandra there are no spares at
         // this level, because one from another data center would not count.
         let mut remaining = counts.clone();
-        let mut is_spare = |number: &NodeNumber| {
+        let mut is_spare = |number: &NodeIndex| {
             let name = placement.node(*number).map(|node| node.data_center.as_str());
             match name.and_then(|name| remaining.get_mut(name)) {
                 Some(count) if *count > 0 => {
@@ -348,13 +350,13 @@ fn contacts(
         };
         nodes.retain(|number| !is_spare(number));
     }
-    let contact = |number: &NodeNumber| {
+    let contact = |number: &NodeIndex| {
         let node = placement.node(*number)?;
         let (host_id, target, is_self) = (node.host_id, node.target, node.is_self);
-        Some(Contact { host_id, target, is_self })
+        Some(ReadReplica { host_id, target, is_self })
     };
     let replicas = nodes.iter().filter_map(contact).collect();
-    Contacts { replicas, block_for: block_for.total() }
+    ReplicaCandidates { replicas, block_for: block_for.total() }
 }
 
 /// Returns whether a `speculative_retry` value disables speculation.
@@ -364,7 +366,7 @@ fn is_speculation_disabled(text: &str) -> bool {
 
 /// Parses a normalized `speculative_retry` value: `99p`, `50ms`, a keyword, `MIN(99p,50ms)` or
 /// `MAX(50ms,99p)`.
-pub(super) fn parse_speculation(text: &str) -> Speculation {
+pub(super) fn parse_speculation(text: &str) -> SpeculativeRetryPolicy {
     let number = |text: &str, suffix| text.strip_suffix(suffix)?.trim().parse::<f64>().ok();
     let lower = text.to_ascii_lowercase();
     let percent = |text: &str| number(text, "percentile").or_else(|| number(text, "p"));
@@ -376,51 +378,73 @@ pub(super) fn parse_speculation(text: &str) -> Speculation {
         Some((percent(left).or_else(|| percent(right))?, delay(left).or_else(|| delay(right))?))
     };
     if lower == "always" {
-        return Speculation::Always;
+        return SpeculativeRetryPolicy::Always;
     }
     if is_speculation_disabled(text) {
-        return Speculation::Never;
+        return SpeculativeRetryPolicy::Never;
     }
     if let Some((percent, delay)) = parse_pair("min") {
-        return Speculation::Min(percent, delay);
+        return SpeculativeRetryPolicy::Min(percent, delay);
     }
     if let Some((percent, delay)) = parse_pair("max") {
-        return Speculation::Max(percent, delay);
+        return SpeculativeRetryPolicy::Max(percent, delay);
     }
-    let simple = percent(&lower).map(Speculation::Percentile);
+    let percentile = percent(&lower).map(SpeculativeRetryPolicy::Percentile);
     // The schema accepts no other forms. Fall back to the default regardless.
-    simple.or(delay(&lower).map(Speculation::Fixed)).unwrap_or(Speculation::Percentile(99.0))
+    percentile
+        .or(delay(&lower).map(SpeculativeRetryPolicy::Fixed))
+        .unwrap_or(SpeculativeRetryPolicy::Percentile(99.0))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::placement::tests::placement;
-    use helenus_cluster::fixtures::{simple, topology};
+    use helenus_cluster::fixtures::{network_topology_strategy, simple_strategy};
     use helenus_storage::model::{Slice, Token};
 
     #[test]
     fn parses_speculative_retry_option() {
-        assert_eq!(parse_speculation("99p"), Speculation::Percentile(99.0));
-        assert_eq!(parse_speculation("99.5PERCENTILE"), Speculation::Percentile(99.5));
-        assert_eq!(parse_speculation("50ms"), Speculation::Fixed(Duration::from_millis(50)));
-        assert_eq!(parse_speculation("ALWAYS"), Speculation::Always);
-        assert_eq!(parse_speculation("NEVER"), Speculation::Never);
+        assert_eq!(parse_speculation("99p"), SpeculativeRetryPolicy::Percentile(99.0));
+        assert_eq!(parse_speculation("99.5PERCENTILE"), SpeculativeRetryPolicy::Percentile(99.5));
+        assert_eq!(
+            parse_speculation("50ms"),
+            SpeculativeRetryPolicy::Fixed(Duration::from_millis(50))
+        );
+        assert_eq!(parse_speculation("ALWAYS"), SpeculativeRetryPolicy::Always);
+        assert_eq!(parse_speculation("NEVER"), SpeculativeRetryPolicy::Never);
         let millis = Duration::from_millis;
-        assert_eq!(parse_speculation("MIN(99p,50ms)"), Speculation::Min(99.0, millis(50)));
-        assert_eq!(parse_speculation("MIN(50ms,99p)"), Speculation::Min(99.0, millis(50)));
-        assert_eq!(parse_speculation("MAX(99.9p,5ms)"), Speculation::Max(99.9, millis(5)));
+        assert_eq!(
+            parse_speculation("MIN(99p,50ms)"),
+            SpeculativeRetryPolicy::Min(99.0, millis(50))
+        );
+        assert_eq!(
+            parse_speculation("MIN(50ms,99p)"),
+            SpeculativeRetryPolicy::Min(99.0, millis(50))
+        );
+        assert_eq!(
+            parse_speculation("MAX(99.9p,5ms)"),
+            SpeculativeRetryPolicy::Max(99.9, millis(5))
+        );
     }
 
     #[test]
     fn replica_order_prefers_self_and_local_data_center() {
-        let six_nodes =
-            placement(&topology(&[("a", 3), ("b", 3)]), &["a", "a", "a", "b", "b", "b"]);
-        let placement = placement(&topology(&[("a", 2), ("b", 2)]), &["a", "a", "b", "b"]);
+        let six_nodes = placement(
+            &network_topology_strategy(&[("a", 3), ("b", 3)]),
+            &["a", "a", "a", "b", "b", "b"],
+        );
+        let placement =
+            placement(&network_topology_strategy(&[("a", 2), ("b", 2)]), &["a", "a", "b", "b"]);
         let ordered = |consistency, rank: &dyn Fn(u8) -> ReplicaRank| -> (Vec<u8>, usize) {
             let rank = |node: &ReplicaNode| rank(node.host_id.0[0]);
-            let contacts =
-                contacts(&placement, &placement.block_for(consistency), vec![2, 3, 1, 0], 0, &rank);
+            let contacts = order_candidates(
+                &placement,
+                &placement.block_for(consistency),
+                vec![2, 3, 1, 0],
+                0,
+                &rank,
+            );
             (contacts.replicas.iter().map(|c| c.host_id.0[0]).collect(), contacts.block_for)
         };
         // The local nodes rank equally, and node 4 is the faster remote one.
@@ -429,17 +453,22 @@ mod tests {
         };
         assert_eq!(hosts(Consistency::LocalQuorum, 0), (vec![1, 2], 2));
         assert_eq!(hosts(Consistency::EachQuorum, 0).1, 4);
-        let each = contacts(
+        let each_quorum = order_candidates(
             &six_nodes,
             &six_nodes.block_for(Consistency::EachQuorum),
             (0..6).collect(),
             0,
             &|_| ReplicaRank::default(),
         );
-        let local = each.replicas.iter().filter(|contact| contact.host_id.0[0] <= 3).count();
-        assert_eq!((local, each.replicas.len(), each.block_for), (2, 4, 4), "no spares");
-        let (all, block_for) = hosts(Consistency::Quorum, 0);
-        assert_eq!((all, block_for), (vec![1, 2, 4, 3], 3));
+        let local_count =
+            each_quorum.replicas.iter().filter(|contact| contact.host_id.0[0] <= 3).count();
+        assert_eq!(
+            (local_count, each_quorum.replicas.len(), each_quorum.block_for),
+            (2, 4, 4),
+            "no spares"
+        );
+        let (ordered_hosts, block_for) = hosts(Consistency::Quorum, 0);
+        assert_eq!((ordered_hosts, block_for), (vec![1, 2, 4, 3], 3));
         // A stale replica, even this node, ranks last within its data center.
         assert_eq!(hosts(Consistency::Quorum, 1).0[..2], [2, 1]);
         let slow_local = ordered(Consistency::Quorum, &|host| (false, u32::from(host == 1)));
@@ -448,17 +477,18 @@ mod tests {
 
     #[test]
     fn equally_ranked_replicas_share_load() {
-        let placement = placement(&simple(4), &["a", "a", "a", "a"]);
+        let placement = placement(&simple_strategy(4), &["a", "a", "a", "a"]);
         let block_for = placement.block_for(Consistency::Quorum);
         let mut request_counts = [0; 4];
         for token in 0..1000 {
             let token = Token(token << 50);
             let key = PartitionKey { token, key: Slice::copy(b"") };
-            let affinity = affinity_key(&Partitions::One(key));
-            let all = contacts(&placement, &block_for, (0..4).collect(), affinity, &|_| {
-                ReplicaRank::default()
-            });
-            all.replicas[..2]
+            let affinity = affinity_key(&Partitions::Single(key));
+            let candidates =
+                order_candidates(&placement, &block_for, (0..4).collect(), affinity, &|_| {
+                    ReplicaRank::default()
+                });
+            candidates.replicas[..2]
                 .iter()
                 .for_each(|contact| request_counts[usize::from(contact.host_id.0[0]) - 1] += 1);
         }
@@ -471,11 +501,11 @@ mod tests {
 
     #[test]
     fn range_is_intersected_with_bounds() {
-        let placement = placement(&simple(1), &["a", "a"]);
+        let placement = placement(&simple_strategy(1), &["a", "a"]);
         let range = &placement.ranges()[1];
-        let all = intersect(range, &PartitionBound::Min, &PartitionBound::Max).unwrap();
-        assert_eq!(all, range.bounds());
-        let before = PartitionBound::Before(Token(range.start.unwrap()));
-        assert!(intersect(range, &PartitionBound::Min, &before).is_none());
+        let intersection = intersect(range, &PartitionBound::Min, &PartitionBound::Max).unwrap();
+        assert_eq!(intersection, range.bounds());
+        let before_range = PartitionBound::Before(Token(range.start.unwrap()));
+        assert!(intersect(range, &PartitionBound::Min, &before_range).is_none());
     }
 }

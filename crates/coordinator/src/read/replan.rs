@@ -12,17 +12,17 @@ use helenus_storage::replica::PagingPosition;
 
 use super::context::ReadContext;
 use super::executor::ReadExecutor;
-use super::{Planner, ReadError, ReadPart};
+use super::{Planner, ReadError, Subread};
 
 /// Interval for polling whether this node has observed the ring change.
 pub(super) const REPLAN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-type Parts = Box<dyn Iterator<Item = ReadPart> + Send>;
+type Subreads = Box<dyn Iterator<Item = Subread> + Send>;
 
 /// Replans the remainder of a read that replicas rejected as stale.
 pub(super) struct Replanner {
     planner: Option<(Arc<dyn Planner>, Consistency)>,
-    /// The rejected part and its starting position.
+    /// The rejected subread and its starting position.
     rejected: Option<(ReadCommand, Option<PagingPosition>)>,
 }
 
@@ -31,40 +31,41 @@ impl Replanner {
         Replanner { planner, rejected: None }
     }
 
-    /// Returns whether a failed part should be replanned.
-    pub(super) fn should_replan(&mut self, part: &ReadExecutor) -> bool {
+    /// Returns whether a failed subread should be replanned.
+    pub(super) fn should_replan(&mut self, subread: &ReadExecutor) -> bool {
         if self.planner.is_some() {
-            self.rejected = part.replan_request();
+            self.rejected = subread.replan_request();
         }
-        self.is_due()
+        self.is_pending()
     }
 
-    /// Returns whether a rejected part is waiting to be replanned.
-    pub(super) fn is_due(&self) -> bool {
+    /// Returns whether a rejected subread is waiting to be replanned.
+    pub(super) fn is_pending(&self) -> bool {
         self.rejected.is_some()
     }
 
-    /// Replans the rejected part, then `prefetched` (which has emitted nothing), then `rest`.
+    /// Replans the rejected subread, then `prefetched` (which has emitted nothing), then
+    /// `remaining`.
     ///
-    /// Returns the new parts and the starting position, or `None` until this node has a newer epoch
-    /// than the original plan.
+    /// Returns the new subreads and the starting position, or `None` until this node has a newer
+    /// epoch than the original plan.
     pub(super) fn replan(
         &mut self,
         context: &mut ReadContext,
         prefetched: impl Iterator<Item = ReadCommand>,
-        rest: &mut Parts,
-    ) -> Result<Option<(Parts, Option<PagingPosition>)>, ReadError> {
+        remaining: &mut Subreads,
+    ) -> Result<Option<(Subreads, Option<PagingPosition>)>, ReadError> {
         let Some((planner, consistency)) = &self.planner else { return Ok(None) };
         if planner.epoch() <= context.placement_epoch {
             return Ok(None);
         }
         let Some((command, from)) = self.rejected.take() else { return Ok(None) };
         let mut commands = vec![command];
-        commands.extend(prefetched.chain(rest.map(|part| part.command)));
-        let planned = planner.plan(context.keyspace, *consistency, commands);
-        let (parts, epoch) = planned.map_err(ReadError::ReplanFailed)?;
+        commands.extend(prefetched.chain(remaining.map(|subread| subread.command)));
+        let plan = planner.plan(context.keyspace, *consistency, commands);
+        let (subreads, epoch) = plan.map_err(ReadError::ReplanFailed)?;
         context.placement_epoch = epoch;
         context.services.metrics.retries.increment();
-        Ok(Some((Box::new(parts.into_iter()), from)))
+        Ok(Some((Box::new(subreads.into_iter()), from)))
     }
 }

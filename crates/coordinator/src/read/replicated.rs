@@ -1,4 +1,4 @@
-//! A read from replicas: runs its parts in order and awaits read repairs.
+//! A read from replicas: runs its subreads in order and awaits read repairs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,28 +14,28 @@ use super::context::ReadContext;
 use super::executor::ReadExecutor;
 use super::replan::{REPLAN_POLL_INTERVAL, Replanner};
 use super::response_queue::{ReplicaResponse, ResponseQueue};
-use super::{ReadError, ReadOptions, ReadPart, ReadServices};
+use super::{ReadError, ReadOptions, ReadServices, Subread};
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 
-/// Total size limit for the first pages of all prefetched parts, excluding each page's last row.
+/// Total size limit for the first pages of all prefetched subreads, excluding each page's last row.
 const PREFETCH_BYTES_MAX: usize = 2 << 20;
 
 /// A read in progress. Dropping it discards outstanding responses.
 pub struct ReplicatedRead {
     context: ReadContext,
-    parts: Box<dyn Iterator<Item = ReadPart> + Send>,
-    /// The active or most recently finished part.
-    part: Option<ReadExecutor>,
-    /// Later parts whose first pages have been requested.
+    remaining_subreads: Box<dyn Iterator<Item = Subread> + Send>,
+    /// The active or most recently finished subread.
+    active_subread: Option<ReadExecutor>,
+    /// Later subreads whose first pages have been requested.
     prefetched: VecDeque<ReadExecutor>,
     concurrency: ConcurrencyFactor,
-    /// Paging position to resume from, until the part containing it is reached.
-    from: Option<PagingPosition>,
+    /// Paging position to resume from, until the subread containing it is reached.
+    resume_position: Option<PagingPosition>,
     /// Set once all rows are emitted or the sink stops.
-    end: Option<ReadStatus>,
-    is_part_done: bool,
+    final_status: Option<ReadStatus>,
+    is_subread_done: bool,
     /// The last partition emitted.
-    partition: Option<PartitionKey>,
+    last_partition: Option<PartitionKey>,
     replanner: Replanner,
     /// When `readable` returns even without a response.
     wake_at: Option<Duration>,
@@ -48,22 +48,22 @@ impl std::fmt::Debug for ReplicatedRead {
 }
 
 impl ReplicatedRead {
-    /// Creates a read that emits `parts` sequentially in the given order.
+    /// Creates a read that emits `subreads` sequentially in the given order.
     pub fn new(
         services: Arc<ReadServices>,
-        parts: impl IntoIterator<Item = ReadPart, IntoIter: Send + 'static>,
+        subreads: impl IntoIterator<Item = Subread, IntoIter: Send + 'static>,
         options: ReadOptions,
     ) -> ReplicatedRead {
         ReplicatedRead {
             context: ReadContext::new(services, &options),
-            parts: Box::new(parts.into_iter()),
-            part: None,
+            remaining_subreads: Box::new(subreads.into_iter()),
+            active_subread: None,
             prefetched: VecDeque::new(),
             concurrency: ConcurrencyFactor::new(options.rows_hint),
-            from: options.from,
-            end: None,
-            is_part_done: true,
-            partition: None,
+            resume_position: options.resume_position,
+            final_status: None,
+            is_subread_done: true,
+            last_partition: None,
             replanner: Replanner::new(options.planner),
             wake_at: None,
         }
@@ -99,10 +99,12 @@ impl ReplicatedRead {
     ) -> Result<Poll<ReadStatus>, ReadError> {
         loop {
             self.dispatch_responses();
-            if let Some(part) = self.part.as_ref().filter(|_| self.context.has_read_repair_failed) {
-                return Err(part.read_repair_error());
+            if let Some(subread) =
+                self.active_subread.as_ref().filter(|_| self.context.has_read_repair_failed)
+            {
+                return Err(subread.read_repair_error());
             }
-            match self.end {
+            match self.final_status {
                 None => {}
                 Some(_) if self.context.has_pending_read_repairs() => {
                     return Ok(self.pending_until(None));
@@ -110,58 +112,67 @@ impl ReplicatedRead {
                 Some(ReadStatus::Stopped) => return Ok(Poll::Ready(ReadStatus::Stopped)),
                 Some(_) => return Ok(Poll::Ready(ReadStatus::Done)),
             }
-            if let Some(part) = self.part.as_ref().filter(|_| self.replanner.is_due()) {
+            if let Some(subread) =
+                self.active_subread.as_ref().filter(|_| self.replanner.is_pending())
+            {
                 if self.context.now() >= self.context.request.deadline {
-                    return Err(part.timeout_error());
+                    return Err(subread.timeout_error());
                 }
                 // Discard responses to the stale plan.
                 self.context.take_responses();
                 let prefetched = self.prefetched.iter().map(ReadExecutor::command);
-                let planned =
-                    self.replanner.replan(&mut self.context, prefetched, &mut self.parts)?;
-                let Some((parts, from)) = planned else {
+                let plan = self.replanner.replan(
+                    &mut self.context,
+                    prefetched,
+                    &mut self.remaining_subreads,
+                )?;
+                let Some((subreads, from)) = plan else {
                     return Ok(self.pending_until(Some(self.context.now() + REPLAN_POLL_INTERVAL)));
                 };
                 self.prefetched.clear();
-                (self.parts, self.from, self.is_part_done) = (parts, from, true);
+                (self.remaining_subreads, self.resume_position, self.is_subread_done) =
+                    (subreads, from, true);
             }
-            if self.is_part_done && !self.next_part() {
-                self.end = Some(ReadStatus::Done);
+            if self.is_subread_done && !self.activate_next_subread() {
+                self.final_status = Some(ReadStatus::Done);
                 continue;
             }
-            let Some(part) = &mut self.part else { continue };
+            let Some(subread) = &mut self.active_subread else { continue };
             if self.context.now() >= self.context.request.deadline {
-                return Err(part.timeout_error());
+                return Err(subread.timeout_error());
             }
-            let (partition, rows) = (&mut self.partition, &mut self.concurrency.rows);
-            let mut tracking = TrackingSink { sink, partition, rows };
-            let status = match part.try_read(&mut self.context, &mut tracking, budget) {
-                Err(_) if self.replanner.should_replan(part) => continue,
+            let (partition, rows) = (&mut self.last_partition, &mut self.concurrency.rows_emitted);
+            let mut tracking_sink = TrackingSink { sink, partition, rows };
+            let status = match subread.try_read(&mut self.context, &mut tracking_sink, budget) {
+                Err(_) if self.replanner.should_replan(subread) => continue,
                 status => status?,
             };
             match status {
                 Poll::Ready(ReadStatus::Done) => {
-                    self.is_part_done = true;
-                    self.concurrency.parts += 1;
+                    self.is_subread_done = true;
+                    self.concurrency.subreads_completed += 1;
                 }
                 Poll::Ready(ReadStatus::Stopped) => {
-                    self.is_part_done = true;
-                    self.end = Some(ReadStatus::Stopped);
+                    self.is_subread_done = true;
+                    self.final_status = Some(ReadStatus::Stopped);
                     self.prefetched.clear();
                 }
                 Poll::Ready(_) => return Ok(status),
                 Poll::Pending => {
                     self.start_prefetch()?;
                     let (prefetched, context) = (&mut self.prefetched, &mut self.context);
-                    if !prefetched.iter_mut().all(|part| part.advance_prefetch(context, budget)) {
+                    if !prefetched
+                        .iter_mut()
+                        .all(|subread| subread.advance_prefetch(context, budget))
+                    {
                         return Ok(Poll::Ready(ReadStatus::Yield));
                     }
                     if self.context.has_send_failures() {
                         continue;
                     }
-                    let parts = self.part.iter().chain(&self.prefetched);
-                    let wakeup = parts
-                        .filter_map(|part| part.next_wakeup(self.context.request.deadline))
+                    let subreads = self.active_subread.iter().chain(&self.prefetched);
+                    let wakeup = subreads
+                        .filter_map(|subread| subread.next_wakeup(self.context.request.deadline))
                         .min();
                     return Ok(self.pending_until(wakeup));
                 }
@@ -169,16 +180,16 @@ impl ReplicatedRead {
         }
     }
 
-    /// Routes responses to their parts and drops those that are no longer needed.
+    /// Routes responses to their subreads and drops those that are no longer needed.
     fn dispatch_responses(&mut self) {
         for (tag, reply) in self.context.take_responses() {
-            let mut parts = self.part.iter_mut().chain(&mut self.prefetched);
-            match (parts.find(|part| part.owns_request(tag)), reply) {
-                (Some(part), ReplicaResponse::Remote(response)) => {
-                    part.on_response(tag, response, &mut self.context);
+            let mut subreads = self.active_subread.iter_mut().chain(&mut self.prefetched);
+            match (subreads.find(|subread| subread.owns_request(tag)), reply) {
+                (Some(subread), ReplicaResponse::Remote(response)) => {
+                    subread.on_response(tag, response, &mut self.context);
                 }
-                (Some(part), ReplicaResponse::Local(result)) => {
-                    part.on_local_result(tag, result, &mut self.context)
+                (Some(subread), ReplicaResponse::Local(result)) => {
+                    subread.on_local_result(tag, result, &mut self.context)
                 }
                 (None, ReplicaResponse::Local(Ok(local))) => {
                     local.record_abandoned(&self.context.services)
@@ -188,33 +199,33 @@ impl ReplicatedRead {
         }
     }
 
-    /// Activates the next part. Returns `false` if there is none.
-    fn next_part(&mut self) -> bool {
-        let next = self.prefetched.pop_front().or_else(|| self.new_part(PAGE_BYTES_MAX));
-        let Some(mut part) = next else { return false };
-        part.activate(&mut self.context);
-        self.part = Some(part);
-        self.is_part_done = false;
+    /// Activates the next subread. Returns `false` if there is none.
+    fn activate_next_subread(&mut self) -> bool {
+        let next = self.prefetched.pop_front().or_else(|| self.next_executor(PAGE_BYTES_MAX));
+        let Some(mut subread) = next else { return false };
+        subread.activate(&mut self.context);
+        self.active_subread = Some(subread);
+        self.is_subread_done = false;
         true
     }
 
-    fn new_part(&mut self, bytes_max: usize) -> Option<ReadExecutor> {
-        let from = &self.from;
-        let is_resume_part = |part: &ReadPart| {
-            from.as_ref().is_none_or(|from| contains_position(from, &part.command))
+    fn next_executor(&mut self, bytes_max: usize) -> Option<ReadExecutor> {
+        let from = &self.resume_position;
+        let is_resume_subread = |subread: &Subread| {
+            from.as_ref().is_none_or(|from| contains_position(from, &subread.command))
         };
-        let part = self.parts.find(is_resume_part)?;
-        Some(ReadExecutor::new(part, self.from.take(), bytes_max, &self.context))
+        let subread = self.remaining_subreads.find(is_resume_subread)?;
+        Some(ReadExecutor::new(subread, self.resume_position.take(), bytes_max, &self.context))
     }
 
-    /// Prefetches as many parts as the concurrency factor suggests.
+    /// Prefetches as many subreads as the concurrency factor suggests.
     fn start_prefetch(&mut self) -> Result<(), ReadError> {
         let prefetch_count = self.concurrency.prefetch_count();
         while self.prefetched.len() < prefetch_count {
             let bytes_max = (PREFETCH_BYTES_MAX / prefetch_count).min(PAGE_BYTES_MAX);
-            let Some(mut part) = self.new_part(bytes_max) else { return Ok(()) };
-            part.start_prefetch(&mut self.context)?;
-            self.prefetched.push_back(part);
+            let Some(mut subread) = self.next_executor(bytes_max) else { return Ok(()) };
+            subread.start_prefetch(&mut self.context)?;
+            self.prefetched.push_back(subread);
         }
         Ok(())
     }
@@ -250,14 +261,14 @@ impl ReplicatedRead {
 
     /// Returns the last partition emitted.
     pub fn partition(&self) -> Option<&PartitionKey> {
-        self.partition.as_ref()
+        self.last_partition.as_ref()
     }
 }
 
 /// Returns whether `command` covers the paging position `from`.
 fn contains_position(from: &PagingPosition, command: &ReadCommand) -> bool {
     match &command.partitions {
-        Partitions::One(key) => *key == from.key,
+        Partitions::Single(key) => *key == from.key,
         Partitions::Many(keys) => keys.contains(&from.key),
         Partitions::Range { start, end } => {
             start.is_before(from.key.as_ref()) && !end.is_before(from.key.as_ref())

@@ -38,10 +38,10 @@ impl RequestState {
 #[derive(Debug)]
 pub(super) struct ReplicaPageRequest {
     pub(super) tag: u32,
-    /// Index into the part's contacts.
+    /// Index into the subread's contacts.
     pub(super) contact: usize,
-    /// The merge input that this request serves. In a digest round, the input that it substitutes
-    /// for.
+    /// The merge input that this request serves. In a digest round, the merge input whose replica
+    /// this one replaces.
     pub(super) input: usize,
     pub(super) sent_at: Duration,
     /// Time of the speculative retry. `None` if it was already sent or is disabled.
@@ -109,23 +109,24 @@ impl Round {
             _ => None,
         });
         let Some((data_replica, page)) = page else { return RoundStatus::Failed(received) };
-        let others = self
+        let other_responses = self
             .requests
             .iter()
             .filter(has_responded)
             .filter(|request| request.contact != data_replica);
-        let others: Vec<&ReplicaPageRequest> = others.take(block_for - 1).collect();
-        let expected = digest(page);
-        let is_same = |request: &&ReplicaPageRequest| match &request.state {
+        let other_responses: Vec<&ReplicaPageRequest> =
+            other_responses.take(block_for - 1).collect();
+        let expected_digest = digest(page);
+        let matches_page = |request: &&ReplicaPageRequest| match &request.state {
             RequestState::Page(other) => other == page,
-            RequestState::Digest(other) => *other == expected,
+            RequestState::Digest(other) => *other == expected_digest,
             RequestState::Pending | RequestState::Failed => false,
         };
-        let are_same = others.iter().all(is_same);
+        let all_match = other_responses.iter().all(matches_page);
         let contacts = std::iter::once(data_replica)
-            .chain(others.iter().map(|request| request.contact))
+            .chain(other_responses.iter().map(|request| request.contact))
             .collect();
-        match are_same {
+        match all_match {
             true => RoundStatus::Matched(contacts, page.clone()),
             false => RoundStatus::Mismatch(contacts),
         }
@@ -134,9 +135,9 @@ impl Round {
     fn pages_status(&self, block_for: usize) -> RoundStatus {
         let mut pages = Vec::with_capacity(self.needed_pages.len());
         let mut has_failed = false;
-        for needed in &self.needed_pages {
+        for page_request in &self.needed_pages {
             let requests =
-                || self.requests.iter().filter(|request| request.input == needed.replica);
+                || self.requests.iter().filter(|request| request.input == page_request.replica);
             let page = requests().find_map(|request| match &request.state {
                 RequestState::Page(page) => Some((request.contact, page.clone())),
                 _ => None,
@@ -167,9 +168,11 @@ impl Round {
                 self.requests.iter().filter(has_responded).count()
             }
             false => {
-                let has_page = |needed: &&PageRequest| {
-                    let mut requests =
-                        self.requests.iter().filter(|request| request.input == needed.replica);
+                let has_page = |page_request: &&PageRequest| {
+                    let mut requests = self
+                        .requests
+                        .iter()
+                        .filter(|request| request.input == page_request.replica);
                     requests.any(|request| matches!(request.state, RequestState::Page(_)))
                 };
                 let received = self.needed_pages.iter().filter(has_page).count();

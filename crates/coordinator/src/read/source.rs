@@ -28,11 +28,11 @@ pub struct ReadParams<'a> {
     /// The table's `speculative_retry`.
     pub speculative_retry: &'a str,
     /// The end of the previous page.
-    pub after: Option<ResumePoint<'a>>,
+    pub resume_point: Option<ResumePoint<'a>>,
     /// Live rows requested by the client.
-    pub rows: u64,
-    /// See [`ReadOptions::by_page`].
-    pub by_page: bool,
+    pub rows_hint: u64,
+    /// See [`ReadOptions::yield_per_page`].
+    pub yield_per_page: bool,
     /// See [`ReadOptions::deferred`].
     pub deferred: bool,
 }
@@ -76,7 +76,7 @@ impl Read {
     ///
     /// # Errors
     ///
-    /// Fails if the local engine does, or if too few replicas respond.
+    /// Fails on a local engine error, or if too few replicas respond.
     #[inline]
     pub fn try_read(
         &mut self,
@@ -172,10 +172,12 @@ impl Coordinator {
             }
             None => {
                 trace_local_sources(context, self.replica.engine(), &command);
-                Source::Local(match params.after {
+                Source::Local(match params.resume_point {
                     None => Cursor::new(&command),
-                    Some(after) => Cursor::resume(after.key.clone(), after.position.cloned())
-                        .with_rows_emitted(after.rows_returned),
+                    Some(resume_point) => {
+                        Cursor::resume(resume_point.key.clone(), resume_point.position.cloned())
+                            .with_rows_emitted(resume_point.rows_returned)
+                    }
                 })
             }
         };
@@ -213,29 +215,29 @@ impl Coordinator {
         command: &ReadCommand,
         params: ReadParams<'_>,
         plan: ReadPlan,
-        accounting: ReadTracker,
+        tracker: ReadTracker,
     ) -> Result<Source> {
         let peers = self.require_peers()?;
         let timeout = match &command.partitions {
             Partitions::Range { .. } => self.timeouts.range,
-            Partitions::One(_) | Partitions::Many(_) => self.timeouts.read,
+            Partitions::Single(_) | Partitions::Many(_) => self.timeouts.read,
         };
-        let from = params.after.map(|ResumePoint { key, position, rows_returned }| {
+        let from = params.resume_point.map(|ResumePoint { key, position, rows_returned }| {
             PagingPosition::after_row(key.clone(), position, command.reversed, rows_returned)
         });
         let options = ReadOptions {
-            request: context.until(self.clock.monotonic() + timeout),
+            request: context.with_deadline(self.clock.monotonic() + timeout),
             keyspace: plan.keyspace,
-            from,
-            rows_hint: params.rows,
+            resume_position: from,
+            rows_hint: params.rows_hint,
             placement_epoch: plan.epoch,
             speculation: parse_speculation(params.speculative_retry),
             planner: Some((self.clone(), params.consistency)),
-            by_page: params.by_page,
-            accounting,
+            yield_per_page: params.yield_per_page,
+            tracker,
             deferred: params.deferred,
         };
-        let read = ReplicatedRead::new(peers.reads.clone(), plan.parts, options);
+        let read = ReplicatedRead::new(peers.reads.clone(), plan.subreads, options);
         Ok(Source::Replicas(Box::new(read)))
     }
 

@@ -1,8 +1,8 @@
 //! Completes reads that left the fast path.
 //!
 //! Storage never blocks: it returns `Yield` when the work budget is exhausted and `NeedsBlocks`
-//! when data is not in memory. [`Coordinator::complete_read`] is the one loop that handles both, by
-//! moving the work to a worker pool, and that awaits replica responses.
+//! when data is not in memory. [`Coordinator::complete_read`] handles both by moving the work to a
+//! worker pool, and also awaits replica responses.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -58,7 +58,7 @@ pub trait ReadTask<M>: Send + 'static {
     }
 }
 
-/// The caller's accounting for a deferred request. It follows the request to worker threads.
+/// The caller's accounting for a deferred request. It moves to worker threads with the request.
 pub trait RequestMonitor: Send + 'static {
     /// Moves the monitor out, leaving a placeholder. The placeholder remains if the pool rejects
     /// the work or the worker panics.
@@ -113,11 +113,12 @@ impl Coordinator {
                         ReadStatus::NeedsBlocks(_) => self.workers.disk(),
                         _ => self.workers.compute(),
                     };
-                    let (this, context, mut moved) =
+                    let (coordinator, context, mut worker_monitor) =
                         (self.clone(), context.clone(), monitor.take());
                     let round = pool.run(move || {
-                        let result = this.run_round(&context, &mut task, reason, &mut moved);
-                        (task, moved, result)
+                        let result =
+                            coordinator.run_round(&context, &mut task, reason, &mut worker_monitor);
+                        (task, worker_monitor, result)
                     });
                     let result;
                     (task, *monitor, result) = round.await.map_err(pool_error)?;

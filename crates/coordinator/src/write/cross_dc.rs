@@ -15,7 +15,7 @@ use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::response_handler::{RemoteResult, WriteResponseHandler, decode_tag, encode_tag};
-use crate::placement::{NodeNumber, Placement};
+use crate::placement::{NodeIndex, Placement};
 use helenus_internode::{
     Failure, Internode, RELAYS_MAX, RelayTargets, Request, RequestError, ResponseCallback, Verb,
 };
@@ -29,15 +29,15 @@ const SLOW_FORWARDER_PENALTY: Duration = Duration::from_secs(10);
 /// Removes the remote replicas from `numbers` and groups them by data center.
 pub(super) fn take_remote_groups(
     placement: &Placement,
-    numbers: &mut Vec<NodeNumber>,
-) -> Vec<Vec<NodeNumber>> {
-    let mut groups: Vec<Vec<NodeNumber>> = Vec::new();
-    let data_center = |number: NodeNumber| placement.node(number).map(|node| &node.data_center);
+    numbers: &mut Vec<NodeIndex>,
+) -> Vec<Vec<NodeIndex>> {
+    let mut groups: Vec<Vec<NodeIndex>> = Vec::new();
+    let data_center = |number: NodeIndex| placement.node(number).map(|node| &node.data_center);
     numbers.retain(|number| {
         if placement.node(*number).is_none_or(|node| node.is_local_dc) {
             return true;
         }
-        let accepts_node = |group: &&mut Vec<NodeNumber>| {
+        let accepts_node = |group: &&mut Vec<NodeIndex>| {
             let first = group.first().and_then(|first| data_center(*first));
             first == data_center(*number) && group.len() <= RELAYS_MAX
         };
@@ -67,20 +67,20 @@ impl SlowForwarders {
     fn choose(
         &self,
         placement: &Placement,
-        group: &[NodeNumber],
+        group: &[NodeIndex],
         random: &dyn Random,
         now: Duration,
-    ) -> Option<NodeNumber> {
-        let mut slow = self.lock();
-        slow.retain(|_, until| *until > now);
-        let is_slow = |number: &&NodeNumber| {
-            placement.node(**number).is_some_and(|node| slow.contains_key(&node.host_id))
+    ) -> Option<NodeIndex> {
+        let mut slow_forwarders = self.lock();
+        slow_forwarders.retain(|_, until| *until > now);
+        let is_slow = |number: &&NodeIndex| {
+            placement.node(**number).is_some_and(|node| slow_forwarders.contains_key(&node.host_id))
         };
-        let healthy = group.iter().filter(|number| !is_slow(number)).count();
+        let healthy_count = group.iter().filter(|number| !is_slow(number)).count();
         let pick = |count: usize| usize::try_from(random.below(count as u64)).unwrap_or_default();
-        match healthy {
+        match healthy_count {
             0 => group.get(pick(group.len().max(1))).copied(),
-            _ => group.iter().filter(|number| !is_slow(number)).nth(pick(healthy)).copied(),
+            _ => group.iter().filter(|number| !is_slow(number)).nth(pick(healthy_count)).copied(),
         }
     }
 }
@@ -89,7 +89,7 @@ impl SlowForwarders {
 pub(super) struct CrossDcSender<'a> {
     pub(super) internode: &'a Arc<Internode>,
     pub(super) random: &'a dyn Random,
-    pub(super) slow: &'a Arc<SlowForwarders>,
+    pub(super) slow_forwarders: &'a Arc<SlowForwarders>,
     pub(super) handler: &'a Arc<WriteResponseHandler>,
     pub(super) now: Duration,
     pub(super) deadline: Duration,
@@ -104,34 +104,37 @@ impl CrossDcSender<'_> {
         &self,
         index: usize,
         placement: &Placement,
-        group: &[NodeNumber],
+        group: &[NodeIndex],
         request: &Request,
     ) -> bool {
-        let chosen = self.slow.choose(placement, group, self.random, self.now);
+        let chosen = self.slow_forwarders.choose(placement, group, self.random, self.now);
         let Some((forwarder, node)) = chosen.and_then(|n| Some((n, placement.node(n)?))) else {
             return false;
         };
-        let others = group.iter().filter(|number| **number != forwarder);
-        let other = |number: &NodeNumber| {
+        let relayed_replicas = group.iter().filter(|number| **number != forwarder);
+        let to_relay_target = |number: &NodeIndex| {
             Some((placement.node(*number)?.target, encode_tag(index, *number)?))
         };
-        let nodes: Vec<_> = others.filter_map(other).collect();
+        let nodes: Vec<_> = relayed_replicas.filter_map(to_relay_target).collect();
         let Some(forwarder_tag) =
             encode_tag(index, forwarder).filter(|_| nodes.len() + 1 == group.len())
         else {
             return false;
         };
         let forward_timeout = self.deadline.saturating_sub(self.now) / FORWARD_TIMEOUT_DIVISOR;
-        let to = Arc::new(ForwardedWriteHandler {
+        let callback = Arc::new(ForwardedWriteHandler {
             handler: self.handler.clone(),
             internode: self.internode.clone(),
-            slow: self.slow.clone(),
+            slow_forwarders: self.slow_forwarders.clone(),
             forwarder,
             deadline: self.deadline,
         });
-        let relayed = RelayTargets { callback: to, nodes, deadline: self.now + forward_timeout };
-        let (request, to) = (request.clone(), self.handler.clone());
-        self.internode.request_relayed(&node.target, request, to, forwarder_tag, relayed).is_ok()
+        let relay_targets =
+            RelayTargets { callback: callback, nodes, deadline: self.now + forward_timeout };
+        let (request, callback) = (request.clone(), self.handler.clone());
+        self.internode
+            .request_relayed(&node.target, request, callback, forwarder_tag, relay_targets)
+            .is_ok()
     }
 }
 
@@ -139,8 +142,8 @@ impl CrossDcSender<'_> {
 struct ForwardedWriteHandler {
     handler: Arc<WriteResponseHandler>,
     internode: Arc<Internode>,
-    slow: Arc<SlowForwarders>,
-    forwarder: NodeNumber,
+    slow_forwarders: Arc<SlowForwarders>,
+    forwarder: NodeIndex,
     deadline: Duration,
 }
 
@@ -149,16 +152,17 @@ impl ForwardedWriteHandler {
     fn send_directly(&self, tag: u32, is_slow: bool) {
         let (index, number) = decode_tag(tag);
         let (target, payload) = {
-            let parts = self.handler.lock();
-            let Some(part) = parts.mutations.get(index) else { return };
-            let Some(node) = part.placement.node(number) else { return };
+            let state = self.handler.lock();
+            let Some(mutation) = state.mutations.get(index) else { return };
+            let Some(node) = mutation.placement.node(number) else { return };
             if is_slow
-                && part.waiting.contains(&self.forwarder)
-                && let Some(forwarder) = part.placement.node(self.forwarder)
+                && mutation.waiting.contains(&self.forwarder)
+                && let Some(forwarder) = mutation.placement.node(self.forwarder)
             {
-                self.slow.record(forwarder.host_id, self.internode.deadline(Duration::ZERO));
+                self.slow_forwarders
+                    .record(forwarder.host_id, self.internode.deadline(Duration::ZERO));
             }
-            (node.target, part.payload.clone())
+            (node.target, mutation.payload.clone())
         };
         let request = Request {
             verb: Verb::Mutation,
@@ -166,8 +170,8 @@ impl ForwardedWriteHandler {
             deadline: self.deadline,
             trace: self.handler.context.trace_id(),
         };
-        let to = self.handler.clone();
-        if let Err(error) = self.internode.request_with_callback(&target, request, to, tag) {
+        let callback = self.handler.clone();
+        if let Err(error) = self.internode.request_with_callback(&target, request, callback, tag) {
             self.handler.respond(tag, Err(error));
         }
     }

@@ -7,7 +7,7 @@ use helenus_storage::model::MutationRef;
 
 use super::response_handler::to_i32;
 use crate::consistency_level::BlockFor;
-use crate::placement::{NodeNumber, Placement, Replicas};
+use crate::placement::{NodeIndex, Placement, Replicas};
 use crate::requests::Coordinator;
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::Result;
@@ -17,7 +17,7 @@ pub(super) struct WritePlan {
     pub(super) placement: Arc<Placement>,
     pub(super) replicas: Arc<Replicas>,
     /// Live natural and pending replicas.
-    pub(super) alive: Vec<NodeNumber>,
+    pub(super) alive: Vec<NodeIndex>,
     pub(super) block_for: BlockFor,
 }
 
@@ -48,7 +48,7 @@ impl Coordinator {
     }
 
     /// Checks that enough replicas are up for all `records` and returns the write's initial
-    /// progress.
+    /// response counts.
     pub(crate) fn check_replicas(
         &self,
         state: &Arc<ClusterState>,
@@ -64,16 +64,16 @@ impl Coordinator {
         Ok(ResponseCounts { consistency, received: 0, block_for })
     }
 
-    /// Returns the progress of a write with no acknowledgements under the current ring.
-    pub(crate) fn initial_progress(
+    /// Returns the response counts of a write with no acknowledgements under the current ring.
+    pub(crate) fn initial_response_counts(
         &self,
         records: &[&[u8]],
         consistency: Consistency,
     ) -> ResponseCounts {
         let state = self.metadata.state();
-        let plan =
+        let plans =
             records.iter().filter_map(|record| self.plan_write(&state, record, consistency).ok());
-        let block_for = plan.map(|plan| to_i32(plan.block_for.total())).max().unwrap_or(1);
+        let block_for = plans.map(|plan| to_i32(plan.block_for.total())).max().unwrap_or(1);
         ResponseCounts { consistency, received: 0, block_for }
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::consistency_level::BlockFor;
 use crate::hints::{Hints, NewHint};
-use crate::placement::{NodeNumber, Placement};
+use crate::placement::{NodeIndex, Placement};
 use crate::read::ReadServices;
 use helenus_common::context::RequestContext;
 use helenus_common::error::Error;
@@ -25,18 +25,18 @@ pub(super) type RemoteResult = std::result::Result<Bytes, RequestError>;
 pub(super) struct MutationState {
     pub(super) placement: Arc<Placement>,
     pub(super) block_for: BlockFor,
-    pub(super) acked: Vec<NodeNumber>,
+    pub(super) acked: Vec<NodeIndex>,
     /// Replicas that were contacted and have not responded.
-    pub(super) waiting: Vec<NodeNumber>,
+    pub(super) waiting: Vec<NodeIndex>,
     pub(super) failures: Vec<ReplicaFailure>,
     /// Whether a hint was stored for any replica.
     pub(super) hinted: bool,
     /// Whether a replica rejected the plan as stale.
-    pub(super) is_outdated: bool,
+    pub(super) is_plan_stale: bool,
     /// Whether a replica discarded the mutation because of a truncation that this node has not
     /// seen.
     pub(super) is_truncated: bool,
-    pub(super) state: MutationStatus,
+    pub(super) status: MutationStatus,
     pub(super) payload: Bytes,
 }
 
@@ -59,16 +59,16 @@ impl MutationState {
 
     /// Updates the status once the consistency level is met or unreachable.
     pub(super) fn update_status(&mut self) {
-        if self.state != MutationStatus::Pending {
+        if self.status != MutationStatus::Pending {
             return;
         }
         if self.placement.is_satisfied(&self.block_for, &self.acked) {
-            self.state = MutationStatus::Satisfied;
+            self.status = MutationStatus::Satisfied;
             return;
         }
-        let possible = [self.acked.as_slice(), &self.waiting].concat();
-        if !self.placement.is_satisfied(&self.block_for, &possible) {
-            self.state = MutationStatus::Unsatisfiable;
+        let potential_acks = [self.acked.as_slice(), &self.waiting].concat();
+        if !self.placement.is_satisfied(&self.block_for, &potential_acks) {
+            self.status = MutationStatus::Unsatisfiable;
         }
     }
 }
@@ -77,12 +77,12 @@ impl MutationState {
 pub(super) struct WriteResponseHandler {
     pub(super) context: RequestContext,
     pub(super) consistency: Consistency,
-    pub(super) kind: WriteType,
+    pub(super) write_type: WriteType,
     pub(super) created_micros: i64,
     pub(super) hints: Arc<Hints>,
     /// Used to mark replicas that miss a write as stale.
     pub(super) reads: Arc<ReadServices>,
-    pub(super) progress: Mutex<HandlerState>,
+    pub(super) state: Mutex<HandlerState>,
 }
 
 pub(super) struct HandlerState {
@@ -96,25 +96,25 @@ pub(super) enum ReplicationOutcome {
     /// Only stored as a hint, which satisfies ANY.
     Hinted,
     /// The ring changed, so the write must be replanned.
-    Outdated,
+    StalePlan,
     Failed(Error),
 }
 
 impl WriteResponseHandler {
     pub(super) fn lock(&self) -> MutexGuard<'_, HandlerState> {
-        self.progress.lock()
+        self.state.lock()
     }
 
     pub(super) fn outcome(&self, mutations: &[MutationState]) -> Option<ReplicationOutcome> {
         let mut is_hinted = false;
         for mutation in mutations {
-            match mutation.state {
+            match mutation.status {
                 MutationStatus::Satisfied => {}
                 MutationStatus::Pending => return None,
-                // Check this before hints: a hinted target may no longer be a replica and may
-                // leave.
-                MutationStatus::Unsatisfiable if mutation.is_outdated => {
-                    return Some(ReplicationOutcome::Outdated);
+                // Check this before hints: the hint's target may no longer be a replica and may
+                // leave the cluster.
+                MutationStatus::Unsatisfiable if mutation.is_plan_stale => {
+                    return Some(ReplicationOutcome::StalePlan);
                 }
                 MutationStatus::Unsatisfiable
                     if self.consistency == Consistency::Any && mutation.hinted =>
@@ -129,7 +129,7 @@ impl WriteResponseHandler {
         Some(if is_hinted { ReplicationOutcome::Hinted } else { ReplicationOutcome::Satisfied })
     }
 
-    fn mutation_progress(&self, mutation: &MutationState) -> ResponseCounts {
+    fn mutation_response_counts(&self, mutation: &MutationState) -> ResponseCounts {
         let received =
             to_i32(mutation.placement.count_toward(&mutation.block_for, &mutation.acked));
         ResponseCounts {
@@ -139,28 +139,30 @@ impl WriteResponseHandler {
         }
     }
 
-    /// Returns the progress of the first unsatisfied mutation.
-    pub(super) fn progress(&self, mutations: &[MutationState]) -> ResponseCounts {
+    /// Returns the response counts of the first unsatisfied mutation.
+    pub(super) fn response_counts(&self, mutations: &[MutationState]) -> ResponseCounts {
         let unsatisfied =
-            mutations.iter().find(|mutation| mutation.state != MutationStatus::Satisfied);
+            mutations.iter().find(|mutation| mutation.status != MutationStatus::Satisfied);
         let empty = ResponseCounts { consistency: self.consistency, received: 0, block_for: 0 };
-        unsatisfied.or(mutations.first()).map_or(empty, |mutation| self.mutation_progress(mutation))
+        unsatisfied
+            .or(mutations.first())
+            .map_or(empty, |mutation| self.mutation_response_counts(mutation))
     }
 
     fn error(&self, mutation: &MutationState) -> Error {
-        let (progress, write_type) = (self.mutation_progress(mutation), self.kind);
+        let (counts, write_type) = (self.mutation_response_counts(mutation), self.write_type);
         if mutation.failures.is_empty() {
-            let kind = ErrorKind::WriteTimeout { counts: progress, write_type, contentions: None };
-            let received = progress.received;
+            let kind = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
+            let received = counts.received;
             let message = format!("Operation timed out - received only {received} responses.");
             return Error::new(kind, message);
         }
         let acked = mutation.placement.count_toward(&mutation.block_for, &mutation.acked);
         let (failures, message) = failure::describe_failures(acked, &mutation.failures);
-        Error::new(ErrorKind::WriteFailure { counts: progress, failures, write_type }, message)
+        Error::new(ErrorKind::WriteFailure { counts: counts, failures, write_type }, message)
     }
 
-    pub(super) fn store_hint(&self, mutation: &mut MutationState, number: NodeNumber) {
+    pub(super) fn store_hint(&self, mutation: &mut MutationState, number: NodeIndex) {
         let Some(node) = mutation.placement.node(number) else { return };
         let Ok(message) = mutation_message::decode(&mutation.payload) else { return };
         self.reads.latencies.mark_stale(&node.host_id, self.reads.clock.monotonic());
@@ -179,7 +181,7 @@ impl WriteResponseHandler {
     fn record_response(
         &self,
         mutation: &mut MutationState,
-        number: NodeNumber,
+        number: NodeIndex,
         response: RemoteResult,
     ) {
         mutation.waiting.retain(|waiting| *waiting != number);
@@ -190,7 +192,7 @@ impl WriteResponseHandler {
                 if let RequestError::Failed(failure) = &error {
                     is_truncated = failure.code == failure::TRUNCATED;
                     mutation.is_truncated |= is_truncated;
-                    mutation.is_outdated |= is_truncated || failure.code == failure::STALE_RING;
+                    mutation.is_plan_stale |= is_truncated || failure.code == failure::STALE_RING;
                     let address = mutation.placement.node(number).map(|node| node.target.address);
                     mutation
                         .failures
@@ -207,13 +209,13 @@ impl WriteResponseHandler {
 
 impl ResponseCallback for WriteResponseHandler {
     fn respond(&self, tag: u32, response: RemoteResult) {
-        let (mutation, number) = decode_tag(tag);
-        let mut mutations = self.lock();
-        let Some(mutation) = mutations.mutations.get_mut(mutation) else { return };
+        let (index, number) = decode_tag(tag);
+        let mut state = self.lock();
+        let Some(mutation) = state.mutations.get_mut(index) else { return };
         self.record_response(mutation, number, response);
-        let is_decided = self.outcome(&mutations.mutations).is_some();
-        let waker = mutations.waker.take_if(|_| is_decided);
-        drop(mutations);
+        let is_decided = self.outcome(&state.mutations).is_some();
+        let waker = state.waker.take_if(|_| is_decided);
+        drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -227,12 +229,12 @@ pub(super) fn to_i32(count: usize) -> i32 {
 
 /// Packs a mutation index and a node number into a tag. Both fit in 16 bits: a request has at most
 /// 65,535 statements, and a cluster has fewer members.
-pub(super) fn encode_tag(mutation: usize, number: NodeNumber) -> Option<u32> {
-    let mutation = u16::try_from(mutation).ok()?;
-    Some(u32::from(mutation) << 16 | u32::from(number))
+pub(super) fn encode_tag(mutation_index: usize, number: NodeIndex) -> Option<u32> {
+    let mutation_index = u16::try_from(mutation_index).ok()?;
+    Some(u32::from(mutation_index) << 16 | u32::from(number))
 }
 
-pub(super) fn decode_tag(tag: u32) -> (usize, NodeNumber) {
+pub(super) fn decode_tag(tag: u32) -> (usize, NodeIndex) {
     let [index_high, index_low, number_high, number_low] = tag.to_be_bytes();
     let mutation = u16::from_be_bytes([index_high, index_low]);
     (usize::from(mutation), u16::from_be_bytes([number_high, number_low]))

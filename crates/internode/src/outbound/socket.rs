@@ -60,13 +60,13 @@ impl CloseReason {
 
 /// Connects and drives the socket until it closes.
 pub(super) async fn run(connection: Arc<OutboundConnection>) {
-    let connected = with_timeout(
+    let connect_result = with_timeout(
         &connection.shared,
         connection.shared.limits.connect_timeout,
         connect(&connection),
     )
     .await;
-    let close_reason = match connected {
+    let close_reason = match connect_result {
         Ok(Ok((stream, input, peer, lz4))) => {
             connection.on_connected(peer.clone());
             tracing::debug!(peer = %connection.target.address, channel = connection.channel.name(), "connected");
@@ -91,13 +91,13 @@ fn log_close(connection: &OutboundConnection, close_reason: &CloseReason) {
         CloseReason::Rejected(Rejection { reason, text }) => {
             if reason.is_some_and(|reason| !reason.needs_operator_action()) {
                 tracing::debug!(%peer, channel, "handshake rejected: {text}");
-            } else if let Some(suppressed) = connection.shared.admit_log_message() {
+            } else if let Some(suppressed) = connection.shared.check_log_rate_limit() {
                 tracing::warn!(%peer, channel, suppressed, "handshake rejected: {text}");
             }
         }
         CloseReason::Corrupt(message) => {
             connection.shared.metrics.corrupted.increment();
-            if let Some(suppressed) = connection.shared.admit_log_message() {
+            if let Some(suppressed) = connection.shared.check_log_rate_limit() {
                 tracing::warn!(
                     %peer, channel, suppressed,
                     "closed outbound connection: {message}; if this recurs, check the network \
@@ -133,9 +133,9 @@ async fn with_timeout<T>(
     result
 }
 
-type Connected = (Box<dyn Stream>, BytesMut, Peer, bool);
+type EstablishedConnection = (Box<dyn Stream>, BytesMut, Peer, bool);
 
-async fn connect(connection: &OutboundConnection) -> Result<Connected, CloseReason> {
+async fn connect(connection: &OutboundConnection) -> Result<EstablishedConnection, CloseReason> {
     let shared = &connection.shared;
     let address = connection.target.address;
     let mut stream = match shared.network.connect(address).await {
@@ -157,8 +157,9 @@ async fn connect(connection: &OutboundConnection) -> Result<Connected, CloseReas
         if let Some(response) = decoded {
             break response;
         }
-        let read = poll_fn(|context| stream.poll_read(context, &mut input, READ_BYTES)).await;
-        match read {
+        let read_result =
+            poll_fn(|context| stream.poll_read(context, &mut input, READ_BYTES)).await;
+        match read_result {
             Ok(0) => {
                 return Err(CloseReason::Failed(Arc::from(
                     "peer closed the connection during the handshake",
@@ -267,7 +268,7 @@ impl SocketTask {
             self.writer.end();
         }
         self.writer.finish();
-        self.connection.count(
+        self.connection.increment_counters(
             &self.connection.counters.sent,
             &self.connection.shared.metrics.sent,
             count,
@@ -284,7 +285,7 @@ impl SocketTask {
                 }
                 Poll::Ready(Ok(sent)) => {
                     let (connection, metrics) = (&self.connection, &self.connection.shared.metrics);
-                    connection.count(
+                    connection.increment_counters(
                         &connection.counters.sent_bytes,
                         &metrics.sent_bytes,
                         sent as u64,
@@ -305,10 +306,10 @@ impl SocketTask {
             let body = match next_frame(&mut self.input, max) {
                 Ok(Decoded::Body(body)) => body,
                 Ok(Decoded::Incomplete { .. }) => break,
-                Err(error) => return Err(corrupt(&error)),
+                Err(error) => return Err(corruption_error(&error)),
             };
             let mut messages = MessageReader::new(body);
-            while let Some(message) = messages.next().map_err(|error| corrupt(&error))? {
+            while let Some(message) = messages.next().map_err(|error| corruption_error(&error))? {
                 match message {
                     Message::Response(id, result) => {
                         self.response_ids.push(id);
@@ -322,7 +323,9 @@ impl SocketTask {
                         }
                     }
                     Message::Request(..) => {
-                        return Err(corrupt(&"unexpected request on an outbound connection"));
+                        return Err(corruption_error(
+                            &"unexpected request on an outbound connection",
+                        ));
                     }
                 }
             }
@@ -330,7 +333,11 @@ impl SocketTask {
         self.connection.on_responses(&self.response_ids, &mut self.requests);
         let metrics = &self.connection.shared.metrics;
         let count = self.response_ids.len() as u64;
-        self.connection.count(&self.connection.counters.received, &metrics.received, count);
+        self.connection.increment_counters(
+            &self.connection.counters.received,
+            &metrics.received,
+            count,
+        );
         self.response_ids.clear();
         for (request, result) in self.requests.drain(..).zip(self.results.drain(..)) {
             if let Some(request) = request {
@@ -363,12 +370,12 @@ impl SocketTask {
                 Poll::Ready(Ok(0)) => {
                     return Err(CloseReason::Failed(Arc::from("peer closed the connection")));
                 }
-                Poll::Ready(Ok(read)) => {
+                Poll::Ready(Ok(bytes_read)) => {
                     let metrics = &connection.shared.metrics;
-                    connection.count(
+                    connection.increment_counters(
                         &connection.counters.received_bytes,
                         &metrics.received_bytes,
-                        read as u64,
+                        bytes_read as u64,
                     );
                     self.dispatch_responses()?;
                 }
@@ -397,8 +404,8 @@ impl SocketTask {
             return false;
         }
         while self.idle_timer.as_mut().poll(context).is_ready() {
-            let idle = now.saturating_sub(self.connection.last_used_at());
-            let remaining = shared.limits.idle_timeout.saturating_sub(idle);
+            let idle_time = now.saturating_sub(self.connection.last_used_at());
+            let remaining = shared.limits.idle_timeout.saturating_sub(idle_time);
             if remaining.is_zero() && self.connection.try_close_idle() {
                 return true;
             }
@@ -410,7 +417,7 @@ impl SocketTask {
     }
 }
 
-fn corrupt(error: &dyn std::fmt::Display) -> CloseReason {
+fn corruption_error(error: &dyn std::fmt::Display) -> CloseReason {
     CloseReason::Corrupt(Arc::from(error.to_string()))
 }
 

@@ -57,27 +57,27 @@ fn slow_receiver_fills_sender_queue() {
     let fixture = Fixture::new(33);
     let env = fixture.clone();
     fixture.run(async move {
-        let sender = Limits { queue_bytes: 1 << 20, ..Limits::default() };
-        let a = env.node_with(identity(1), sender, TestHandler::echo()).await;
+        let sender_limits = Limits { queue_bytes: 1 << 20, ..Limits::default() };
+        let a = env.node_with(identity(1), sender_limits, TestHandler::echo()).await;
         let gate = Arc::new(Signal::new());
-        let open = gate.clone();
-        let slow: HandlerFn = Box::new(move |message, _| {
+        let gate_opener = gate.clone();
+        let slow_handler: HandlerFn = Box::new(move |message, _| {
             let gate = gate.clone();
             HandlerOutcome::Pending(Box::pin(async move {
-                if gate.epoch() == 0 {
-                    gate.wait_past(0).await;
+                if gate.version() == 0 {
+                    gate.changed_since(0).await;
                 }
                 Response { result: Ok(message.payload.slice(..4)), hold_until: None }
             }))
         });
         let limits = Limits { pending_max: 8, ..Limits::default() };
-        let b = env.node_with(identity(2), limits, TestHandler::new(slow)).await;
-        let mut sent = Vec::new();
+        let b = env.node_with(identity(2), limits, TestHandler::new(slow_handler)).await;
+        let mut responses = Vec::new();
         // Without backpressure, all of these would be accepted.
         for n in 0..2000_u32 {
             let mut payload = vec![0; 10_000];
             payload[..4].copy_from_slice(&[0, 0, (n >> 8) as u8, n as u8]);
-            sent.push((n, a.request_within(2, Verb::Mutation, &payload, 60_000)));
+            responses.push((n, a.request_with_timeout(2, Verb::Mutation, &payload, 60_000)));
             if n % 16 == 0 {
                 env.sleep(2).await;
             }
@@ -86,9 +86,9 @@ fn slow_receiver_fills_sender_queue() {
         assert!(a.metrics.queue_full[1].get() > 1500);
         // Other channels to the same peer are not blocked.
         assert!(a.request(2, Verb::Ping, b"").await.is_ok());
-        open.notify_all();
+        gate_opener.notify_all();
         let mut succeeded = 0;
-        for (n, response) in sent {
+        for (n, response) in responses {
             match response.await {
                 Ok(reply) => {
                     assert_eq!(reply[..], [0, 0, (n >> 8) as u8, n as u8]);
@@ -130,9 +130,9 @@ fn unread_responses_pause_request_handling() {
         });
         let b = env.node_with(identity(2), limits, TestHandler::new(large_responses)).await;
         assert!(a.request(2, Verb::Read, b"").await.is_ok());
-        env.network.cut(ip(2), ip(1));
+        env.network.block_link(ip(2), ip(1));
         let responses: Vec<ResponseFuture> =
-            (0..200).map(|_| a.request_within(2, Verb::Read, b"x", 5000)).collect();
+            (0..200).map(|_| a.request_with_timeout(2, Verb::Read, b"x", 5000)).collect();
         env.sleep(1000).await;
         let handled = b.handler.received().len();
         assert!(handled < 10, "{handled} requests handled while responses were unread");
@@ -157,13 +157,13 @@ fn large_frames_wait_for_memory() {
         }
         let responses: Vec<ResponseFuture> = senders
             .iter()
-            .map(|node| node.request_within(2, Verb::Mutation, &[3; 1 << 20], 60_000))
+            .map(|node| node.request_with_timeout(2, Verb::Mutation, &[3; 1 << 20], 60_000))
             .collect();
         let mut peak = 0;
         for response in responses {
             let mut response = std::pin::pin!(response);
             let reply = std::future::poll_fn(|context| {
-                peak = peak.max(b.internode.receiving_bytes());
+                peak = peak.max(b.internode.reserved_receive_bytes());
                 let polled = response.as_mut().poll(context);
                 if polled.is_pending() {
                     context.waker().wake_by_ref();
@@ -173,6 +173,6 @@ fn large_frames_wait_for_memory() {
             assert_eq!(reply.await.map(|reply| reply.len()), Ok(1 << 20));
         }
         assert!(peak > 1 << 20 && peak < 5 << 19, "peak of {peak} bytes");
-        assert_eq!(b.internode.receiving_bytes(), 0);
+        assert_eq!(b.internode.reserved_receive_bytes(), 0);
     });
 }

@@ -11,12 +11,12 @@ use crate::frame::{Decoded, FrameWriter, next_frame};
 use crate::message::{self, Message, MessageHeader, MessageReader};
 
 fn hello(node: u8) -> Hello {
-    let (expected, lz4) = (Some(HostId([2; 16])), false);
+    let (expected_host_id, lz4) = (Some(HostId([2; 16])), false);
     Hello {
         versions: SUPPORTED_VERSIONS,
         identity: identity(node),
         instance: 1,
-        expected,
+        expected_host_id,
         channel: 2,
         lz4,
     }
@@ -28,7 +28,7 @@ fn encode(handshake: &Handshake) -> BytesMut {
     out
 }
 
-fn framed(messages: &[(u64, &[u8])]) -> BytesMut {
+fn encode_frame(messages: &[(u64, &[u8])]) -> BytesMut {
     let mut writer = FrameWriter::new(false);
     for (id, payload) in messages {
         let remaining = Duration::from_secs(5);
@@ -42,8 +42,8 @@ fn framed(messages: &[(u64, &[u8])]) -> BytesMut {
 }
 
 impl Fixture {
-    /// Sends `bytes` to node 2 from address 99 and reads until it closes or three seconds pass.
-    /// Returns the output and whether it closed.
+    /// Sends `bytes` from 10.0.0.99 to node 2 and reads until the node closes the connection or
+    /// three seconds pass. Returns the received bytes and whether the connection was closed.
     async fn exchange(&self, bytes: &[u8]) -> (BytesMut, bool) {
         let host = self.network.host(ip(99));
         let mut stream = host.connect(address(2)).await.unwrap();
@@ -79,15 +79,15 @@ fn foreign_protocols_are_rejected_without_affecting_peers() {
     fixture.run(async move {
         let limits = Limits { handshakes_max: 3, ..Limits::default() };
         let b = env.node_with(identity(2), limits, TestHandler::echo()).await;
-        for foreign in [
+        for foreign_input in [
             &b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..],
             b"\x04\x00\x00\x00\x05\x00\x00\x00\x00",
             b"HMNN\x01\xff\xff",
             b"",
             b"HMNN\x02\x00",
         ] {
-            let (output, closed) = env.exchange(foreign).await;
-            assert!(output.is_empty() && closed, "{foreign:?}");
+            let (output, closed) = env.exchange(foreign_input).await;
+            assert!(output.is_empty() && closed, "{foreign_input:?}");
         }
         assert_eq!(b.metrics.rejected.get(), 5);
         // Pending handshakes are limited in number and time out.
@@ -111,8 +111,8 @@ fn identity_mismatches_are_rejected_with_reason() {
     let env = fixture.clone();
     fixture.run(async move {
         let b = env.node(2).await;
-        let foreign = NodeIdentity { cluster_id: Some(ClusterId([9; 16])), ..identity(3) };
-        let c = env.node_with(foreign, Limits::default(), TestHandler::echo()).await;
+        let foreign_identity = NodeIdentity { cluster_id: Some(ClusterId([9; 16])), ..identity(3) };
+        let c = env.node_with(foreign_identity, Limits::default(), TestHandler::echo()).await;
         let error_text = |response| match response {
             Err(RequestError::Unreachable { reason: error_text, sent: false }) => error_text,
             other => panic!("{other:?}"),
@@ -182,7 +182,7 @@ fn incompatible_version_is_rejected_with_both_ranges() {
         // A newer node that still supports version 1 is accepted.
         let compatible = Hello { versions: VersionRange { lowest: 1, highest: 5 }, ..hello(1) };
         let mut bytes = encode(&Handshake::Hello(compatible));
-        bytes.extend_from_slice(&framed(&[(8, b"row")]));
+        bytes.extend_from_slice(&encode_frame(&[(8, b"row")]));
         let (mut output, closed) = env.exchange(&bytes).await;
         assert!(!closed);
         let welcome = Handshake::decode(&mut output).unwrap();
@@ -197,16 +197,16 @@ fn incompatible_version_is_rejected_with_both_ranges() {
 }
 
 /// Returns node 1's byte stream to node 2: a HELLO and two frames with three requests.
-fn conversation() -> BytesMut {
-    let mut all = encode(&Handshake::Hello(hello(1)));
-    all.extend_from_slice(&framed(&[(1, b"one"), (2, b"two")]));
-    all.extend_from_slice(&framed(&[(3, b"three")]));
-    all
+fn client_stream() -> BytesMut {
+    let mut stream = encode(&Handshake::Hello(hello(1)));
+    stream.extend_from_slice(&encode_frame(&[(1, b"one"), (2, b"two")]));
+    stream.extend_from_slice(&encode_frame(&[(3, b"three")]));
+    stream
 }
 
 #[test]
 fn corrupt_request_closes_connection() {
-    let valid = conversation();
+    let valid = client_stream();
     for bit in 0..valid.len() * 8 {
         let mut corrupted = valid.clone();
         corrupted[bit / 8] ^= 1 << (bit % 8);
@@ -249,13 +249,13 @@ fn corrupt_response_closes_connection() {
         fixture.run(async move {
             let a = env.node(1).await;
             let mut listener = env.network.host(ip(2)).bind(address(2)).await.unwrap();
-            let response = a.request_within(2, Verb::Read, b"", 5000);
+            let response = a.request_with_timeout(2, Verb::Read, b"", 5000);
             let (mut stream, _) = poll_fn(|cx| listener.poll_accept(cx)).await.unwrap();
-            let (first, second) = corrupted.split_at(handshake_len);
-            write_all(&mut *stream, first).await.unwrap();
+            let (handshake_bytes, frame_bytes) = corrupted.split_at(handshake_len);
+            write_all(&mut *stream, handshake_bytes).await.unwrap();
             env.sleep(20).await;
             // Fails if the node has closed already.
-            let _ = write_all(&mut *stream, second).await;
+            let _ = write_all(&mut *stream, frame_bytes).await;
             let result = response.await;
             if is_intact {
                 assert_eq!(result, ok(b"result"));
@@ -269,20 +269,23 @@ fn corrupt_response_closes_connection() {
 
 #[test]
 fn truncated_frame_is_not_partially_handled() {
-    let valid = conversation();
-    for cut in 0..valid.len() {
-        let short = valid[..cut].to_vec();
-        let fixture = Fixture::new(cut as u64);
+    let valid = client_stream();
+    for truncated_len in 0..valid.len() {
+        let truncated = valid[..truncated_len].to_vec();
+        let fixture = Fixture::new(truncated_len as u64);
         let env = fixture.clone();
         fixture.run(async move {
             let b = env.node(2).await;
             let host = env.network.host(ip(99));
             let mut stream = host.connect(address(2)).await.unwrap();
-            write_all(&mut *stream, &short).await.unwrap();
+            write_all(&mut *stream, &truncated).await.unwrap();
             poll_fn(|context| stream.poll_shutdown(context)).await.unwrap();
             env.sleep(100).await;
             let received = b.handler.payloads().len();
-            assert!(received == 0 || received == 2, "cut at {cut}: {received}");
+            assert!(
+                received == 0 || received == 2,
+                "truncated to {truncated_len} bytes: {received}"
+            );
             assert!(b.internode.connections().is_empty());
         });
     }
@@ -291,7 +294,7 @@ fn truncated_frame_is_not_partially_handled() {
 #[test]
 fn protocol_violation_closes_only_its_connection() {
     use helenus_platform::checksum::crc32;
-    let forged = |stored_len: u32, uncompressed_len: u32, flags: u8, body: &[u8]| {
+    let forge_frame = |stored_len: u32, uncompressed_len: u32, flags: u8, body: &[u8]| {
         let mut frame = BytesMut::new();
         frame.put_u32_be(stored_len);
         frame.put_u32_be(uncompressed_len);
@@ -302,18 +305,19 @@ fn protocol_violation_closes_only_its_connection() {
         frame.put_bytes(body);
         frame
     };
-    let plain = |body: &[u8]| forged(body.len() as u32, body.len() as u32, 0, body);
+    let uncompressed_frame =
+        |body: &[u8]| forge_frame(body.len() as u32, body.len() as u32, 0, body);
     let mut response = BytesMut::new();
     let start = message::begin_response(&mut response, 1);
     message::end_response(&mut response, start);
     let cases = [
-        forged(1000, u32::MAX, 1, &[0; 1000]),
-        forged(u32::MAX, u32::MAX, 0, &[0; 1000]),
-        forged(1000, 200_000, 1, &[0; 1000]),
-        plain(&[0, 0, 0, 200, 1]),
-        plain(&[0xff; 4]),
-        plain(&[0, 0, 0, 1, 99]),
-        plain(&response),
+        forge_frame(1000, u32::MAX, 1, &[0; 1000]),
+        forge_frame(u32::MAX, u32::MAX, 0, &[0; 1000]),
+        forge_frame(1000, 200_000, 1, &[0; 1000]),
+        uncompressed_frame(&[0, 0, 0, 200, 1]),
+        uncompressed_frame(&[0xff; 4]),
+        uncompressed_frame(&[0, 0, 0, 1, 99]),
+        uncompressed_frame(&response),
         encode(&Handshake::Hello(hello(1))),
     ];
     for (n, case) in cases.into_iter().enumerate() {
@@ -328,7 +332,7 @@ fn protocol_violation_closes_only_its_connection() {
             let (_, closed) = env.exchange(&bytes).await;
             assert!(closed, "case {n}");
             assert_eq!(b.metrics.corrupted.get(), 1, "case {n}");
-            assert_eq!(b.internode.receiving_bytes(), 0);
+            assert_eq!(b.internode.reserved_receive_bytes(), 0);
             assert!(a.request(2, Verb::Read, b"").await.is_ok());
             assert_eq!(a.outbound(Channel::Normal).opened, 1);
         });
@@ -372,16 +376,16 @@ fn incomplete_large_frame_times_out() {
     let env = fixture.clone();
     fixture.run(async move {
         let b = env.node(2).await;
-        let large = framed(&[(1, &vec![5; 1 << 20])]);
+        let large_frame = encode_frame(&[(1, &vec![5; 1 << 20])]);
         let mut bytes = encode(&Handshake::Hello(hello(1)));
-        bytes.extend_from_slice(&large[..large.len() - 1]);
+        bytes.extend_from_slice(&large_frame[..large_frame.len() - 1]);
         let mut stream = env.network.host(ip(99)).connect(address(2)).await.unwrap();
         write_all(&mut *stream, &bytes).await.unwrap();
         env.sleep(1000).await;
-        let reserved = b.internode.receiving_bytes();
+        let reserved = b.internode.reserved_receive_bytes();
         assert!(reserved > 1 << 20 && reserved < 2 << 20, "{reserved}");
         env.sleep(31_000).await;
-        assert_eq!(b.internode.receiving_bytes(), 0);
+        assert_eq!(b.internode.reserved_receive_bytes(), 0);
         assert!(b.internode.connections().is_empty());
     });
 }

@@ -12,7 +12,7 @@ fn request_without_response_times_out_at_deadline() {
         let _b = env.node_with(identity(2), Limits::default(), TestHandler::new(no_response)).await;
         for millis in [1, 20, 500] {
             let start = env.now();
-            let response = a.request_within(2, Verb::Read, b"", millis).await;
+            let response = a.request_with_timeout(2, Verb::Read, b"", millis).await;
             assert_eq!(response, Err(RequestError::Timeout));
             let elapsed = env.now() - start;
             let upper_bound = Duration::from_millis(millis + 40);
@@ -24,7 +24,7 @@ fn request_without_response_times_out_at_deadline() {
         assert_eq!(a.metrics.timeouts[1].get(), 3);
         assert_eq!(a.outbound(Channel::Normal).timeouts, 3);
         assert_eq!(a.outbound(Channel::Normal).pending, 0);
-        assert_eq!(a.request_within(2, Verb::Read, b"", 0).await, Err(RequestError::Timeout));
+        assert_eq!(a.request_with_timeout(2, Verb::Read, b"", 0).await, Err(RequestError::Timeout));
     });
 }
 
@@ -35,7 +35,7 @@ fn late_response_is_dropped() {
     fixture.run(async move {
         let a = env.node(1).await;
         let runtime = env.runtime.clone();
-        let slow: HandlerFn = Box::new(move |message, _| {
+        let slow_handler: HandlerFn = Box::new(move |message, _| {
             let sleep = runtime.sleep(Duration::from_millis(if message.payload.is_empty() {
                 200
             } else {
@@ -46,9 +46,9 @@ fn late_response_is_dropped() {
                 Response { result: Ok(message.payload), hold_until: None }
             }))
         });
-        let b = env.node_with(identity(2), Limits::default(), TestHandler::new(slow)).await;
-        let late = a.request_within(2, Verb::Read, b"", 100).await;
-        assert_eq!(late, Err(RequestError::Timeout));
+        let b = env.node_with(identity(2), Limits::default(), TestHandler::new(slow_handler)).await;
+        let expired_request = a.request_with_timeout(2, Verb::Read, b"", 100).await;
+        assert_eq!(expired_request, Err(RequestError::Timeout));
         assert_eq!(a.request(2, Verb::Read, b"next").await, ok(b"next"));
         env.sleep(300).await;
         assert_eq!(b.metrics.late_responses[1].get(), 1);
@@ -68,14 +68,14 @@ fn messages_expired_in_queue_are_not_sent() {
         let a = env.node_with(identity(1), limits, TestHandler::echo()).await;
         let b = env.node(2).await;
         env.network.partition(&[ip(1)], &[ip(2)]);
-        let late = a.request_within(2, Verb::Mutation, b"late", 100);
+        let expired_request = a.request_with_timeout(2, Verb::Mutation, b"late", 100);
         a.send(2, Verb::Mutation, b"late one-way").unwrap();
-        let long_lived = a.request_within(2, Verb::Mutation, b"patient", 5000);
+        let long_lived_request = a.request_with_timeout(2, Verb::Mutation, b"patient", 5000);
         let start = env.now();
-        assert_eq!(late.await, Err(RequestError::Timeout));
+        assert_eq!(expired_request.await, Err(RequestError::Timeout));
         assert!(env.now() - start < Duration::from_millis(150));
         env.network.heal_all();
-        assert_eq!(long_lived.await, ok(b"patient"));
+        assert_eq!(long_lived_request.await, ok(b"patient"));
         assert_eq!(b.handler.payloads(), [&b"patient"[..]]);
         assert_eq!(a.metrics.expired_before_sending[1].get(), 2);
         assert_eq!(a.internode.queued_bytes(), 0);
@@ -91,11 +91,11 @@ fn expired_message_behind_live_one_is_not_sent() {
         let a = env.node_with(identity(1), limits, TestHandler::echo()).await;
         let b = env.node(2).await;
         env.network.partition(&[ip(1)], &[ip(2)]);
-        let long_lived = a.request_within(2, Verb::Mutation, b"patient", 5000);
-        let late = a.request_within(2, Verb::Mutation, b"late", 100);
-        assert_eq!(late.await, Err(RequestError::Timeout));
+        let long_lived_request = a.request_with_timeout(2, Verb::Mutation, b"patient", 5000);
+        let expired_request = a.request_with_timeout(2, Verb::Mutation, b"late", 100);
+        assert_eq!(expired_request.await, Err(RequestError::Timeout));
         env.network.heal_all();
-        assert_eq!(long_lived.await, ok(b"patient"));
+        assert_eq!(long_lived_request.await, ok(b"patient"));
         assert_eq!(a.metrics.expired_before_sending[1].get(), 1);
         assert_eq!(b.metrics.received[1].get(), 1);
     });
@@ -115,9 +115,9 @@ fn messages_expired_on_receiver_are_not_handled() {
         let limits = Limits { response_buffer_bytes: 1000, ..Limits::default() };
         let b = env.node_with(identity(2), limits, TestHandler::new(hold_responses)).await;
         assert!(a.request(2, Verb::Ping, b"").await.is_ok());
-        let first = a.request_within(2, Verb::Mutation, b"first", 5000);
-        let second = a.request_within(2, Verb::Mutation, b"second", 100);
-        let third = a.request_within(2, Verb::Mutation, b"third", 5000);
+        let first = a.request_with_timeout(2, Verb::Mutation, b"first", 5000);
+        let second = a.request_with_timeout(2, Verb::Mutation, b"second", 100);
+        let third = a.request_with_timeout(2, Verb::Mutation, b"third", 5000);
         assert_eq!(second.await, Err(RequestError::Timeout));
         env.sleep(50).await;
         assert_eq!(b.handler.payloads(), [&b"first"[..]]);

@@ -17,21 +17,21 @@ fn held_responses_are_released_in_batches() {
         let a = env.node(1).await;
         let b = env.node_with(identity(2), Limits::default(), holding_handler()).await;
         assert!(a.request(2, Verb::Mutation, b"").await.is_ok());
-        let first: Vec<ResponseFuture> =
+        let first_batch: Vec<ResponseFuture> =
             (1..=20).map(|n| a.request(2, Verb::Mutation, &[n])).collect();
-        let later: Vec<ResponseFuture> =
+        let second_batch: Vec<ResponseFuture> =
             (21..=30).map(|n| a.request(2, Verb::Mutation, &[n])).collect();
         env.sleep(50).await;
         assert_eq!(
             a.request(2, Verb::Mutation, b"").await,
             ok(b""),
-            "an unheld response overtakes held ones"
+            "an immediate response is sent before held ones"
         );
         assert_eq!(a.outbound(Channel::Normal).pending, 30);
         assert_eq!(b.handler.write_requests.lock().last(), Some(&30));
         let writes = b.writes.load(Ordering::SeqCst);
         b.handler.set_watermark(20);
-        for (n, response) in (1..=20).zip(first) {
+        for (n, response) in (1..=20).zip(first_batch) {
             assert_eq!(response.await, ok(&[n]));
         }
         assert_eq!(b.writes.load(Ordering::SeqCst) - writes, 1, "one write for 20 responses");
@@ -41,7 +41,7 @@ fn held_responses_are_released_in_batches() {
         let failure = Failure::new(200, "the disk failed");
         *b.handler.failure.lock() = Some(failure.clone());
         b.handler.watermark_signal.notify_all();
-        for (n, response) in (21..=30).zip(later) {
+        for (n, response) in (21..=30).zip(second_batch) {
             let expected =
                 if n <= 25 { ok(&[n]) } else { Err(RequestError::Failed(failure.clone())) };
             assert_eq!(response.await, expected, "{n}");
@@ -101,11 +101,14 @@ fn shutdown_drains_accepted_requests() {
         assert!(matches!(after_close, Err(RequestError::Unreachable { .. })), "{after_close:?}");
         // A response that is never released does not block shutdown.
         let c = env.node_with(identity(3), Limits::default(), holding_handler()).await;
-        let stuck = a.request_within(3, Verb::Mutation, &[9], 60_000);
+        let unreleased_response = a.request_with_timeout(3, Verb::Mutation, &[9], 60_000);
         env.sleep(20).await;
         let start = env.now();
         c.internode.close().await;
         assert!(env.now() - start < Duration::from_millis(5100));
-        assert!(matches!(stuck.await, Err(RequestError::Unreachable { sent: true, .. })));
+        assert!(matches!(
+            unreleased_response.await,
+            Err(RequestError::Unreachable { sent: true, .. })
+        ));
     });
 }

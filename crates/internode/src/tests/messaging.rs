@@ -51,11 +51,11 @@ impl ResponseCollector {
     /// Waits for `count` responses and returns them sorted by tag.
     async fn wait_for(&self, count: usize) -> Vec<(u32, Result<Bytes, RequestError>)> {
         loop {
-            let epoch = self.changed.epoch();
+            let version = self.changed.version();
             if self.responses.lock().len() >= count {
                 break;
             }
-            self.changed.wait_past(epoch).await;
+            self.changed.changed_since(version).await;
         }
         let mut responses = std::mem::take(&mut *self.responses.lock());
         responses.sort_by_key(|(tag, _)| *tag);
@@ -69,7 +69,7 @@ fn one_callback_receives_responses_of_three_replicas() {
     let env = fixture.clone();
     fixture.run(async move {
         let a = env.node(1).await;
-        let others = [env.node(2).await, env.node(3).await, env.node(4).await];
+        let replicas = [env.node(2).await, env.node(3).await, env.node(4).await];
         let collector = Arc::new(ResponseCollector::default());
         let request = Request {
             verb: Verb::Mutation,
@@ -78,14 +78,14 @@ fn one_callback_receives_responses_of_three_replicas() {
             trace: Some([7; 16]),
         };
         for node in 2..=4 {
-            let to = collector.clone();
+            let callback = collector.clone();
             a.internode
-                .request_with_callback(&target(node), request.clone(), to, u32::from(node))
+                .request_with_callback(&target(node), request.clone(), callback, u32::from(node))
                 .unwrap();
         }
         let responses = collector.wait_for(3).await;
         assert_eq!(responses, [2, 3, 4].map(|tag| (tag, ok(b"row"))));
-        assert!(others.iter().all(|node| node.handler.received()[0].trace == Some([7; 16])));
+        assert!(replicas.iter().all(|node| node.handler.received()[0].trace == Some([7; 16])));
     });
 }
 
@@ -103,8 +103,8 @@ fn one_way_messages_keep_their_order_and_share_frames() {
         assert!(a.request(2, Verb::Ping, b"").await.is_ok());
         let received = b.handler.payloads();
         assert_eq!(received.len(), 500);
-        let in_order = received.iter().enumerate();
-        assert!(in_order.clone().all(|(n, p)| p[..] == (n as u32).big_endian()[..]));
+        let indexed_payloads = received.iter().enumerate();
+        assert!(indexed_payloads.clone().all(|(n, p)| p[..] == (n as u32).big_endian()[..]));
         assert!(b.handler.received().iter().all(|message| !message.is_request));
         // Messages queued together are written together.
         let writes = a.writes.load(Ordering::SeqCst) - writes;
@@ -135,9 +135,9 @@ fn responses_share_frames() {
         assert!(a.request(2, Verb::Ping, b"").await.is_ok());
         assert!(a.request(2, Verb::Read, b"").await.is_ok());
         let writes = b.writes.load(Ordering::SeqCst);
-        let all: Vec<ResponseFuture> =
+        let responses: Vec<ResponseFuture> =
             (0..64).map(|n| a.request(2, Verb::Read, &[n; 200])).collect();
-        for (n, response) in (0..64).zip(all) {
+        for (n, response) in (0..64).zip(responses) {
             assert_eq!(response.await, ok(&[n; 200]));
         }
         let writes = b.writes.load(Ordering::SeqCst) - writes;
@@ -155,11 +155,11 @@ fn large_messages_use_separate_connection() {
             let base = if compression { 10 } else { 20 };
             let a = env.node_with(identity(base), limits.clone(), TestHandler::echo()).await;
             let b = env.node_with(identity(base + 1), limits.clone(), TestHandler::echo()).await;
-            let to = base + 1;
+            let destination = base + 1;
             let large: Vec<u8> = (0..16 << 20).map(|n| (n / 64 * 7) as u8).collect();
-            let large = a.request_within(to, Verb::Mutation, &large, 60_000);
-            let small = a.request(to, Verb::Mutation, b"small").await;
-            assert_eq!(small, ok(b"small"));
+            let large = a.request_with_timeout(destination, Verb::Mutation, &large, 60_000);
+            let small_response = a.request(destination, Verb::Mutation, b"small").await;
+            assert_eq!(small_response, ok(b"small"));
             if !compression {
                 let received = b.handler.payloads();
                 assert!(received == [&b"small"[..]], "the small message overtakes the large one");
@@ -173,11 +173,11 @@ fn large_messages_use_separate_connection() {
             let mut channels: Vec<_> = received.iter().map(channel).collect();
             channels.sort_unstable();
             assert_eq!(channels, [(Channel::Normal, 5), (Channel::Large, 16 << 20)]);
-            let on_wire = a.metrics.sent_bytes[Channel::Large.index()].get();
-            assert_eq!(on_wire < 8 << 20, compression, "{on_wire} bytes");
-            assert_eq!(b.internode.receiving_bytes(), 0);
+            let wire_bytes = a.metrics.sent_bytes[Channel::Large.index()].get();
+            assert_eq!(wire_bytes < 8 << 20, compression, "{wire_bytes} bytes");
+            assert_eq!(b.internode.reserved_receive_bytes(), 0);
             let too_large = vec![0; limits.message_bytes_max + 1];
-            let result = a.request(to, Verb::Mutation, &too_large).await;
+            let result = a.request(destination, Verb::Mutation, &too_large).await;
             assert!(matches!(result, Err(RequestError::TooLarge { .. })), "{result:?}");
         }
     });
@@ -197,13 +197,13 @@ fn response_may_exceed_message_size() {
             HandlerOutcome::Responded { hold_until: message.payload.first().map(|n| u64::from(*n)) }
         });
         let b = env.node_with(identity(2), Limits::default(), TestHandler::new(handler_fn)).await;
-        let all = [&[0][..], &[3], &[], &[3]];
-        let [now, held_response, short, again] =
-            all.map(|payload| a.request_within(2, Verb::Read, payload, 60_000));
-        assert!(now.await.unwrap() == row);
+        let payloads = [&[0][..], &[3], &[], &[3]];
+        let [immediate_response, held_response, short_response, second_held_response] =
+            payloads.map(|payload| a.request_with_timeout(2, Verb::Read, payload, 60_000));
+        assert!(immediate_response.await.unwrap() == row);
         b.handler.set_watermark(3);
-        assert!(held_response.await.unwrap() == row && again.await.unwrap() == row);
-        assert_eq!(short.await, ok(b"short"));
+        assert!(held_response.await.unwrap() == row && second_held_response.await.unwrap() == row);
+        assert_eq!(short_response.await, ok(b"short"));
         assert_eq!(a.outbound(Channel::Normal).opened, 1);
     });
 }
@@ -239,9 +239,9 @@ fn handler_failures_affect_only_their_request() {
         let b = env.node_with(identity(2), limits, TestHandler::new(handler_fn)).await;
         let cases: [&[u8]; 6] =
             [b"fail", b"panic", b"panic later", b"too much", b"later", b"empty"];
-        let all = cases.map(|case| a.request(2, Verb::Read, case));
+        let responses = cases.map(|case| a.request(2, Verb::Read, case));
         let mut codes = Vec::new();
-        for response in all {
+        for response in responses {
             codes.push(match response.await {
                 Ok(reply) => Err(reply),
                 Err(RequestError::Failed(failure)) => Ok(failure.code),
@@ -286,16 +286,17 @@ fn simulation_is_deterministic() {
         let outcome = fixture.run(async move {
             let (a, b) = (env.node(1).await, env.node(2).await);
             for n in 0..50 {
-                let both = (a.request(2, Verb::Read, &[n]), b.request(1, Verb::Mutation, &[n]));
-                assert_eq!((both.0.await, both.1.await), (ok(&[n]), ok(&[n])));
+                let responses =
+                    (a.request(2, Verb::Read, &[n]), b.request(1, Verb::Mutation, &[n]));
+                assert_eq!((responses.0.await, responses.1.await), (ok(&[n]), ok(&[n])));
             }
             env.network.reset(ip(1), ip(2));
-            let mut lost = 0;
+            let mut failed_requests = 0;
             while a.request(2, Verb::Read, b"").await.is_err() {
-                lost += 1;
+                failed_requests += 1;
                 env.sleep(20).await;
             }
-            (lost, env.now())
+            (failed_requests, env.now())
         });
         (outcome, fixture.runtime.trace_hash())
     };
@@ -305,19 +306,20 @@ fn simulation_is_deterministic() {
 
 #[test]
 fn relayed_request_is_sent_once_and_each_node_responds() {
-    let inner = Fixture::new(12);
-    let env = inner.clone();
-    inner.run(async move {
-        let inner = env;
-        let a = inner.node(1).await;
+    let fixture = Fixture::new(12);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let fixture = env;
+        let a = fixture.node(1).await;
         let handler_fn: HandlerFn = Box::new(|_, reply| {
             reply.fail(&Failure::new(Failure::FIRST_VERB_CODE + 1, "no such table"));
             HandlerOutcome::RESPONDED
         });
-        let b = inner.node(2).await;
-        let c = inner.node_with(identity(3), Limits::default(), TestHandler::new(handler_fn)).await;
+        let b = fixture.node(2).await;
+        let c =
+            fixture.node_with(identity(3), Limits::default(), TestHandler::new(handler_fn)).await;
         let collector = Arc::new(ResponseCollector::default());
-        let send_relayed = |others: &[u8], payload: &'static [u8]| {
+        let send_relayed = |recipients: &[u8], payload: &'static [u8]| {
             let request = Request {
                 verb: Verb::Mutation,
                 payload: Bytes::from_static(payload),
@@ -326,11 +328,11 @@ fn relayed_request_is_sent_once_and_each_node_responds() {
             };
             let relayed = RelayTargets {
                 callback: collector.clone(),
-                nodes: others.iter().map(|node| (target(*node), u32::from(*node))).collect(),
+                nodes: recipients.iter().map(|node| (target(*node), u32::from(*node))).collect(),
                 deadline: a.internode.deadline(Duration::from_millis(500)),
             };
-            let to = collector.clone();
-            a.internode.request_relayed(&target(2), request, to, 2, relayed).unwrap();
+            let callback = collector.clone();
+            a.internode.request_relayed(&target(2), request, callback, 2, relayed).unwrap();
             a.internode.flush();
         };
         // Node 4 does not exist.
@@ -355,12 +357,12 @@ fn relayed_request_is_sent_once_and_each_node_responds() {
         assert_eq!((a.metrics.sent[1].get(), b.metrics.relayed.get()), (1, 2));
 
         // The relaying node dies: every request fails, by its deadline at the latest.
-        inner.network.kill(ip(2));
+        fixture.network.kill(ip(2));
         send_relayed(&[3, 4], b"lost");
-        let start = inner.now();
+        let start = fixture.now();
         let responses = collector.wait_for(3).await;
-        let is_lost = |(_, reply): &(u32, Result<Bytes, RequestError>)| reply.is_err();
-        assert!(responses.iter().all(is_lost), "{responses:?}");
-        assert!(inner.now() - start <= Duration::from_millis(1100));
+        let is_failed = |(_, reply): &(u32, Result<Bytes, RequestError>)| reply.is_err();
+        assert!(responses.iter().all(is_failed), "{responses:?}");
+        assert!(fixture.now() - start <= Duration::from_millis(1100));
     });
 }

@@ -5,8 +5,8 @@ mod bad_input;
 mod deadlines;
 mod held_responses;
 mod messaging;
-mod real;
 mod reconnect;
+mod tcp;
 
 use std::future::Future;
 use std::io;
@@ -95,8 +95,8 @@ impl TestHandler {
         self.received().into_iter().map(|message| message.payload).collect()
     }
 
-    fn set_watermark(&self, to: Position) {
-        self.watermark.store(to, Ordering::SeqCst);
+    fn set_watermark(&self, position: Position) {
+        self.watermark.store(position, Ordering::SeqCst);
         self.watermark_signal.notify_all();
     }
 }
@@ -206,10 +206,16 @@ impl Fixture {
 
 impl TestNode {
     fn request(&self, to: u8, verb: Verb, payload: &[u8]) -> ResponseFuture {
-        self.request_within(to, verb, payload, 2000)
+        self.request_with_timeout(to, verb, payload, 2000)
     }
 
-    fn request_within(&self, to: u8, verb: Verb, payload: &[u8], millis: u64) -> ResponseFuture {
+    fn request_with_timeout(
+        &self,
+        to: u8,
+        verb: Verb,
+        payload: &[u8],
+        millis: u64,
+    ) -> ResponseFuture {
         let deadline = self.internode.deadline(Duration::from_millis(millis));
         let payload = Bytes::copy_from_slice(payload);
         let request = Request { verb, payload, deadline, trace: None };

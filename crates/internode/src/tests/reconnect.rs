@@ -16,7 +16,7 @@ fn down_peer_fails_fast_and_recovers_on_restart() {
         let a = env.node(1).await;
         let no_response: HandlerFn = Box::new(|_, _| HandlerOutcome::NoResponse);
         let b = env.node_with(identity(2), Limits::default(), TestHandler::new(no_response)).await;
-        let in_flight = a.request_within(2, Verb::Read, b"", 60_000);
+        let in_flight = a.request_with_timeout(2, Verb::Read, b"", 60_000);
         env.sleep(50).await;
         env.network.kill(ip(2));
         assert!(is_unreachable(&in_flight.await, true));
@@ -28,12 +28,12 @@ fn down_peer_fails_fast_and_recovers_on_restart() {
         assert!(env.now() - start < Duration::from_millis(1));
         assert!(a.send(2, Verb::Mutation, b"").is_err());
         assert!(matches!(a.outbound(Channel::Normal).state, ConnectionState::Down(_)));
-        let failures_before = a.metrics.failed[1].get();
+        let failures_before = a.metrics.connections_failed[1].get();
         for _ in 0..1000 {
             let _ = a.request(2, Verb::Read, b"").await;
             env.sleep(10).await;
         }
-        let attempts = a.metrics.failed[1].get() - failures_before;
+        let attempts = a.metrics.connections_failed[1].get() - failures_before;
         assert!((3..12).contains(&attempts), "{attempts} attempts in 10 seconds");
         // An inbound connection from the peer resets the backoff.
         let b = env.node(2).await;
@@ -74,9 +74,9 @@ fn unresponsive_peer_is_detected() {
         assert!(b.metrics.received[0].get() > 35, "no probes");
         // A partition in either direction is detected.
         for (from, to) in [(1, 2), (2, 1)] {
-            env.network.cut(ip(from), ip(to));
+            env.network.block_link(ip(from), ip(to));
             a.send(2, Verb::Gossip, b"lost?").unwrap();
-            let in_flight = a.request_within(2, Verb::Ping, b"", 60_000);
+            let in_flight = a.request_with_timeout(2, Verb::Ping, b"", 60_000);
             let start = env.now();
             assert!(is_unreachable(&in_flight.await, true));
             let elapsed = (env.now() - start).as_millis();
@@ -95,15 +95,16 @@ fn slow_response_does_not_close_connection() {
     fixture.run(async move {
         let a = env.node(1).await;
         let runtime = env.runtime.clone();
-        let slow: HandlerFn = Box::new(move |message, _| {
+        let slow_handler: HandlerFn = Box::new(move |message, _| {
             let sleep = runtime.sleep(Duration::from_secs(40));
             HandlerOutcome::Pending(Box::pin(async move {
                 sleep.await;
                 Response { result: Ok(message.payload), hold_until: None }
             }))
         });
-        let _b = env.node_with(identity(2), Limits::default(), TestHandler::new(slow)).await;
-        assert_eq!(a.request_within(2, Verb::Repair, b"x", 60_000).await, ok(b"x"));
+        let _b =
+            env.node_with(identity(2), Limits::default(), TestHandler::new(slow_handler)).await;
+        assert_eq!(a.request_with_timeout(2, Verb::Repair, b"x", 60_000).await, ok(b"x"));
         assert_eq!(a.outbound(Channel::Bulk).opened, 1);
     });
 }

@@ -68,7 +68,7 @@ pub(super) fn stats(engine: &Engine, schema: &Schema, compactors: usize) -> Comp
         let pending = engine.table_stats(table.id)?.compactions_pending;
         (pending > 0).then(|| (format!("{}.{}", table.keyspace, table.name), pending))
     });
-    let active = |compaction: RunningCompaction| {
+    let to_active_compaction = |compaction: RunningCompaction| {
         let table = schema.tables().get(&compaction.table)?;
         Some(ActiveCompaction {
             id: print_uuid(&task_id(&compaction)),
@@ -89,6 +89,6 @@ pub(super) fn stats(engine: &Engine, schema: &Schema, compactors: usize) -> Comp
         compactions_failed: metrics.compaction_failures.get(),
         compactions_stopped: metrics.compactions_stopped.get(),
         bytes_compacted: metrics.compaction_bytes_read.get(),
-        active: engine.running_compactions().into_iter().filter_map(active).collect(),
+        active: engine.running_compactions().into_iter().filter_map(to_active_compaction).collect(),
     }
 }

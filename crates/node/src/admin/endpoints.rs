@@ -26,29 +26,30 @@ pub struct Endpoint {
 }
 
 /// Splits a composite key at colons, as nodetool does. `\:` is a literal colon.
-fn components(text: &str) -> Vec<String> {
-    let mut parts = vec![String::new()];
+fn split_key_components(text: &str) -> Vec<String> {
+    let mut components = vec![String::new()];
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
-        let last = parts.last_mut();
+        let current = components.last_mut();
         match c {
             '\\' if chars.peek() == Some(&':') => {
-                last.into_iter().for_each(|part| part.push(':'));
+                current.into_iter().for_each(|component| component.push(':'));
                 chars.next();
             }
-            ':' => parts.push(String::new()),
-            c => last.into_iter().for_each(|part| part.push(c)),
+            ':' => components.push(String::new()),
+            c => current.into_iter().for_each(|component| component.push(c)),
         }
     }
-    parts
+    components
 }
 
 /// Parses `text` into a serialized partition key.
 fn parse_partition_key(table: &Table, text: &str) -> Result<Vec<u8>> {
     let columns = &table.partition_key;
     // A single-column key is not split, since timestamps and addresses contain colons.
-    let parts = if columns.len() == 1 { vec![text.to_owned()] } else { components(text) };
-    if parts.len() != columns.len() {
+    let components =
+        if columns.len() == 1 { vec![text.to_owned()] } else { split_key_components(text) };
+    if components.len() != columns.len() {
         let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
         return Err(AdminError::InvalidPartitionKey(format!(
             "the partition key of {}.{} has {} components ({}), but {} were given: \
@@ -57,11 +58,11 @@ fn parse_partition_key(table: &Table, text: &str) -> Result<Vec<u8>> {
             table.name,
             columns.len(),
             names.join(":"),
-            parts.len()
+            components.len()
         )));
     }
-    let values = columns.iter().zip(&parts).map(|(column, part)| {
-        parse(&column.ty, part).map_err(|error| {
+    let values = columns.iter().zip(&components).map(|(column, component)| {
+        parse(&column.ty, component).map_err(|error| {
             AdminError::InvalidPartitionKey(format!(
                 "invalid key component {}: {error}",
                 column.name
@@ -69,8 +70,8 @@ fn parse_partition_key(table: &Table, text: &str) -> Result<Vec<u8>> {
         })
     });
     let values = values.collect::<Result<Vec<_>>>()?;
-    let borrowed: Vec<&[u8]> = values.iter().map(Vec::as_slice).collect();
-    compose(&borrowed).map_err(|error| AdminError::InvalidPartitionKey(error.to_string()))
+    let value_slices: Vec<&[u8]> = values.iter().map(Vec::as_slice).collect();
+    compose(&value_slices).map_err(|error| AdminError::InvalidPartitionKey(error.to_string()))
 }
 
 /// Returns the natural replicas of a partition, followed by its pending replicas.
@@ -87,8 +88,8 @@ pub(super) fn endpoints(
     let replicas = placement.replicas(token);
     let natural = replicas.natural.iter().map(|index| (index, false));
     let is_pending = |index: &u16| !replicas.natural.contains(index);
-    let receiving: Vec<_> = replicas.receiving().filter(is_pending).collect();
-    let pending = receiving.iter().map(|index| (index, true));
+    let pending_indexes: Vec<_> = replicas.streaming_targets().filter(is_pending).collect();
+    let pending = pending_indexes.iter().map(|index| (index, true));
     let endpoint = |(index, pending): (&u16, bool)| {
         let node = placement.node(*index)?;
         Some(Endpoint {
@@ -107,9 +108,9 @@ mod tests {
 
     #[test]
     fn splits_key_at_unescaped_colons() {
-        assert_eq!(components("a:b"), ["a", "b"]);
-        assert_eq!(components(r"10\:30:x"), ["10:30", "x"]);
-        assert_eq!(components(r"a\b:"), [r"a\b", ""]);
-        assert_eq!(components(""), [""]);
+        assert_eq!(split_key_components("a:b"), ["a", "b"]);
+        assert_eq!(split_key_components(r"10\:30:x"), ["10:30", "x"]);
+        assert_eq!(split_key_components(r"a\b:"), [r"a\b", ""]);
+        assert_eq!(split_key_components(""), [""]);
     }
 }

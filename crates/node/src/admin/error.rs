@@ -4,7 +4,7 @@ use helenus_cluster::identity::IdentityError;
 use helenus_cluster::ring::StrategyError;
 use helenus_platform::pool::PoolError;
 
-use crate::{MaintenanceError, MembershipError, NotReady, SnapshotError};
+use crate::{MaintenanceError, MembershipCommandError, NotReady, SnapshotError};
 
 pub(crate) type Result<T, E = AdminError> = std::result::Result<T, E>;
 
@@ -38,7 +38,7 @@ pub(crate) enum AdminError {
     #[error(transparent)]
     Maintenance(#[from] MaintenanceError),
     #[error(transparent)]
-    Membership(#[from] MembershipError),
+    Membership(#[from] MembershipCommandError),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]

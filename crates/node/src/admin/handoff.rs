@@ -46,26 +46,26 @@ pub(super) fn set_enabled(hints: &Hints, enabled: bool) {
 }
 
 pub(super) fn pending_hints(hints: &Hints, membership: &Membership) -> Vec<PendingHints> {
-    let stored = hints.backlog();
+    let backlogs = hints.backlog();
     let state = membership.metadata.state();
-    let row = |(host_id, counts): (HostId, helenus_coordinator::hints::HintBacklog)| {
+    let to_row = |(host_id, backlog): (HostId, helenus_coordinator::hints::HintBacklog)| {
         let member = state.members.get(&host_id);
-        let text = |format: fn(&Member) -> String| {
+        let member_field = |format: fn(&Member) -> String| {
             member.map_or_else(|| "?".to_owned(), |member| format(member))
         };
         PendingHints {
             host_id: host_id.to_string(),
-            address: text(|member| member.internode_address.to_string()),
-            rack: text(|member| member.rack.clone()),
-            datacenter: text(|member| member.data_center.clone()),
+            address: member_field(|member| member.internode_address.to_string()),
+            rack: member_field(|member| member.rack.clone()),
+            datacenter: member_field(|member| member.data_center.clone()),
             status: if membership.liveness.is_up(&host_id) { "UP" } else { "DOWN" }.to_owned(),
-            total_files: counts.files,
-            bytes: counts.bytes,
-            pending: counts.pending,
-            pending_bytes: counts.pending_bytes,
-            newest_micros: counts.newest_micros,
-            oldest_micros: counts.oldest_micros,
+            total_files: backlog.files,
+            bytes: backlog.bytes,
+            pending: backlog.pending,
+            pending_bytes: backlog.pending_bytes,
+            newest_micros: backlog.newest_micros,
+            oldest_micros: backlog.oldest_micros,
         }
     };
-    stored.into_iter().map(row).collect()
+    backlogs.into_iter().map(to_row).collect()
 }

@@ -31,18 +31,18 @@ pub struct TableHistograms {
     pub cell_count: Percentiles,
 }
 
-/// Returns the percentiles of `counts`, with values divided by `unit`.
-pub(super) fn percentiles(counts: &BucketCounts, unit: f64) -> Percentiles {
-    let at = |quantile| counts.quantile(quantile) as f64 / unit;
+/// Returns the percentiles of `counts`, with values divided by `divisor`.
+pub(super) fn percentiles(counts: &BucketCounts, divisor: f64) -> Percentiles {
+    let value_at = |quantile| counts.quantile(quantile) as f64 / divisor;
     Percentiles {
         count: counts.count(),
-        p50: at(0.5),
-        p75: at(0.75),
-        p95: at(0.95),
-        p98: at(0.98),
-        p99: at(0.99),
-        min: counts.min() as f64 / unit,
-        max: counts.max() as f64 / unit,
+        p50: value_at(0.5),
+        p75: value_at(0.75),
+        p95: value_at(0.95),
+        p98: value_at(0.98),
+        p99: value_at(0.99),
+        min: counts.min() as f64 / divisor,
+        max: counts.max() as f64 / divisor,
     }
 }
 
@@ -52,8 +52,10 @@ pub(super) fn table_histograms(engine: &Engine, tables: &[Arc<Table>]) -> Vec<Ta
         let stats = engine.table_stats(table.id)?;
         let sizes = engine.partition_sizes(table.id)?;
         // A decaying histogram only preserves the distribution, so report the lifetime count.
-        let summarize =
-            |counts: &BucketCounts, unit, count| Percentiles { count, ..percentiles(counts, unit) };
+        let summarize = |counts: &BucketCounts, divisor, count| Percentiles {
+            count,
+            ..percentiles(counts, divisor)
+        };
         Some(TableHistograms {
             keyspace: table.keyspace.clone(),
             table: table.name.clone(),

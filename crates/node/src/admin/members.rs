@@ -75,7 +75,7 @@ pub struct RingToken {
     pub state: String,
     /// The owner's total SSTable size in bytes.
     pub load: Option<u64>,
-    /// The owner's ownership in percent; see [`NodeStatus::owns`].
+    /// The owner's share of the data in percent; see [`NodeStatus::owns`].
     pub owns: Option<f64>,
     /// The token, which is the end of a range that the node owns.
     pub token: i64,
@@ -199,13 +199,13 @@ impl Ownership {
                 Some(Strategy::parse(&definition.options.replication)?)
             }
             None => {
-                let mut all = Vec::new();
+                let mut strategies = Vec::new();
                 for keyspace in user_keyspaces(state) {
-                    all.push(Strategy::parse(&keyspace.options.replication)?);
+                    strategies.push(Strategy::parse(&keyspace.options.replication)?);
                 }
-                match all.split_first() {
+                match strategies.split_first() {
                     None => None,
-                    Some((first, rest)) if rest.iter().all(|entry| entry == first) => {
+                    Some((first, rest)) if rest.iter().all(|candidate| candidate == first) => {
                         Some(first.clone())
                     }
                     Some(_) => return Ok(Ownership { shares: None, is_effective: false }),
@@ -241,7 +241,7 @@ pub(super) fn status(
         let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
         let is_up = membership.liveness.is_up(&member.host_id);
         let drained = is_local && store.engine.is_drained();
-        let letter = match member.state {
+        let state_code = match member.state {
             _ if drained => 'D',
             MemberState::Registered | MemberState::Joining => 'J',
             MemberState::Normal => 'N',
@@ -249,12 +249,12 @@ pub(super) fn status(
         };
         NodeStatus {
             datacenter: member.data_center.clone(),
-            status: format!("{}{letter}", if is_up { 'U' } else { 'D' }),
+            status: format!("{}{state_code}", if is_up { 'U' } else { 'D' }),
             address: member.internode_address.ip().to_string(),
             port: member.internode_address.port(),
             native_address: member.cql_address.to_string(),
             load: match is_local {
-                true => Some(store.load()),
+                true => Some(store.load_bytes()),
                 false => endpoint_state.and_then(|node| node.load),
             },
             tokens: member.tokens.len(),
@@ -318,17 +318,17 @@ pub(super) fn describe_cluster(
         let is_local = member.host_id == local_id;
         let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
         let up = membership.liveness.is_up(&member.host_id);
-        let version = match is_local {
+        let epoch = match is_local {
             true => Some(state.epoch),
             false => endpoint_state.and_then(|node| node.metadata_epoch),
         };
-        let schema = match version {
-            Some(version) if up => schema_version_at(&state, version)
-                .unwrap_or_else(|| format!("metadata epoch {version}")),
+        let schema_version = match epoch {
+            Some(epoch) if up => schema_version_at(&state, epoch)
+                .unwrap_or_else(|| format!("metadata epoch {epoch}")),
             _ => "UNREACHABLE".to_owned(),
         };
         let address = member.internode_address.to_string();
-        schema_versions.entry(schema).or_default().push(address.clone());
+        schema_versions.entry(schema_version).or_default().push(address.clone());
         let release = match is_local {
             true => Some(env!("CARGO_PKG_VERSION").to_owned()),
             false => endpoint_state.and_then(|node| release_version(node, &state)),
@@ -347,7 +347,7 @@ pub(super) fn describe_cluster(
                 false => "learner",
             }
             .to_owned(),
-            metadata_epoch: version,
+            metadata_epoch: epoch,
             clock_skew_ms: skews.get(&member.host_id).map(|micros| micros / 1000),
             feature_level: member.feature_level,
         });

@@ -89,7 +89,7 @@ impl AdminSocket {
             in_flight: AtomicUsize::new(0),
             stop: StopFlag::default(),
         });
-        node.platform().runtime.spawn("admin", Box::pin(accept(listener, shared.clone())));
+        node.platform().runtime.spawn("admin", Box::pin(accept_loop(listener, shared.clone())));
         Ok(AdminSocket { shared, path })
     }
 }
@@ -102,7 +102,7 @@ impl Drop for AdminSocket {
     }
 }
 
-async fn accept(listener: Box<dyn Listener>, shared: Arc<AdminState>) {
+async fn accept_loop(listener: Box<dyn Listener>, shared: Arc<AdminState>) {
     let runtime = shared.platform.runtime.clone();
     let on_accept = |stream, _| {
         let command = InFlightCommand::begin(&shared);
@@ -124,7 +124,7 @@ impl InFlightCommand {
     }
 
     async fn serve(self, mut stream: Box<dyn Stream>) {
-        let response = match self.request(&mut *stream).await {
+        let response = match self.read_request(&mut *stream).await {
             Ok(request) => self.respond(request).await,
             Err(message) => error_response(message),
         };
@@ -136,15 +136,15 @@ impl InFlightCommand {
         }
     }
 
-    async fn request(&self, stream: &mut dyn Stream) -> Result<Request, String> {
+    async fn read_request(&self, stream: &mut dyn Stream) -> Result<Request, String> {
         if self.is_over_limit {
             return Err(format!("too many concurrent admin commands (limit {COMMANDS_MAX})"));
         }
         let mut timeout = self.shared.platform.runtime.sleep(REQUEST_TIMEOUT);
-        let mut read = pin!(read_line(stream, REQUEST_BYTES_MAX));
+        let mut read_future = pin!(read_line(stream, REQUEST_BYTES_MAX));
         let line = poll_fn(|context| match timeout.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
-            Poll::Pending => read.as_mut().poll(context),
+            Poll::Pending => read_future.as_mut().poll(context),
         });
         let line = line.await.map_err(|error| format!("reading the request: {error}"))?;
         // Check the version first, since a newer request may not deserialize.
@@ -196,8 +196,8 @@ pub async fn read_line(stream: &mut dyn Stream, bytes_max: usize) -> io::Result<
         if poll_fn(|context| stream.poll_read(context, &mut line, remaining)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let new = line.get(start..).unwrap_or_default();
-        if let Some(end) = new.iter().position(|byte| *byte == b'\n') {
+        let new_bytes = line.get(start..).unwrap_or_default();
+        if let Some(end) = new_bytes.iter().position(|byte| *byte == b'\n') {
             line.truncate(start + end);
             return Ok(line);
         }

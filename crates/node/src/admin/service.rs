@@ -21,7 +21,7 @@ use crate::readiness::Readiness;
 use crate::replication::Replication;
 use crate::store::LocalStore;
 
-fn is_stored(table: &&Arc<Table>) -> bool {
+fn is_stored_table(table: &&Arc<Table>) -> bool {
     table.source == TableSource::Stored
 }
 
@@ -29,12 +29,12 @@ fn keyspace_tables(schema: &Schema, keyspace: &str) -> Result<Vec<Arc<Table>>> {
     let definition = schema
         .keyspace(keyspace)
         .ok_or_else(|| AdminError::UnknownKeyspace(keyspace.to_owned()))?;
-    Ok(definition.tables.values().filter(is_stored).cloned().collect())
+    Ok(definition.tables.values().filter(is_stored_table).cloned().collect())
 }
 
 fn resolve_table(schema: &Schema, keyspace: &str, name: &str) -> Result<Arc<Table>> {
     schema.keyspace(keyspace).ok_or_else(|| AdminError::UnknownKeyspace(keyspace.to_owned()))?;
-    let table = schema.table(keyspace, name).filter(is_stored).cloned();
+    let table = schema.table(keyspace, name).filter(is_stored_table).cloned();
     table.ok_or_else(|| AdminError::UnknownTable {
         keyspace: keyspace.to_owned(),
         table: name.to_owned(),
@@ -44,7 +44,7 @@ fn resolve_table(schema: &Schema, keyspace: &str, name: &str) -> Result<Arc<Tabl
 /// Resolves keyspace and `keyspace.table` names to stored tables. An empty list selects all.
 fn resolve_names(schema: &Schema, names: &[String]) -> Result<Vec<Arc<Table>>> {
     if names.is_empty() {
-        return Ok(schema.tables().values().filter(is_stored).cloned().collect());
+        return Ok(schema.tables().values().filter(is_stored_table).cloned().collect());
     }
     let mut tables = Vec::new();
     for name in names {
@@ -58,17 +58,17 @@ fn resolve_names(schema: &Schema, names: &[String]) -> Result<Vec<Arc<Table>>> {
     Ok(tables)
 }
 
-fn resolve_scope(schema: &Schema, scope: &TableSelection) -> Result<Vec<Arc<Table>>> {
-    match &scope.keyspace {
+fn resolve_selection(schema: &Schema, selection: &TableSelection) -> Result<Vec<Arc<Table>>> {
+    match &selection.keyspace {
         None => resolve_names(schema, &[]),
-        Some(keyspace) if scope.tables.is_empty() => keyspace_tables(schema, keyspace),
+        Some(keyspace) if selection.tables.is_empty() => keyspace_tables(schema, keyspace),
         Some(keyspace) => {
-            scope.tables.iter().map(|table| resolve_table(schema, keyspace, table)).collect()
+            selection.tables.iter().map(|table| resolve_table(schema, keyspace, table)).collect()
         }
     }
 }
 
-fn json(value: impl serde::Serialize) -> Result<Value> {
+fn to_json(value: impl serde::Serialize) -> Result<Value> {
     Ok(serde_json::to_value(value)?)
 }
 
@@ -99,38 +99,40 @@ impl AdminService {
         let schema = store.metadata.schema();
         match command {
             Command::Status { keyspace } => {
-                json(members::status(store, membership, keyspace.as_deref())?)
+                to_json(members::status(store, membership, keyspace.as_deref())?)
             }
             Command::Ring { keyspace } => {
-                json(members::ring_tokens(store, membership, keyspace.as_deref())?)
+                to_json(members::ring_tokens(store, membership, keyspace.as_deref())?)
             }
             Command::DescribeCluster => {
-                json(members::describe_cluster(&self.config, membership, &self.clock_skews))
+                to_json(members::describe_cluster(&self.config, membership, &self.clock_skews))
             }
-            Command::GossipInfo => json(members::gossip_info(membership)),
+            Command::GossipInfo => to_json(members::gossip_info(membership)),
             Command::GetEndpoints { keyspace, table, key } => {
                 let state = store.metadata.state();
                 let table = resolve_table(&state.schema, &keyspace, &table)?;
-                json(endpoints::endpoints(&self.coordinator, &state, &table, &key)?)
+                to_json(endpoints::endpoints(&self.coordinator, &state, &table, &key)?)
             }
-            Command::NetStats => json(traffic::net_stats(
+            Command::NetStats => to_json(traffic::net_stats(
                 membership,
                 &self.coordinator,
                 self.replication.as_deref(),
             )?),
-            Command::TpStats => json(self.pool_stats()),
+            Command::TpStats => to_json(self.pool_stats()),
             Command::ProxyHistograms => {
                 let now = store.clock.monotonic();
-                json(traffic::proxy_histograms(&self.server_metrics, &self.latencies, now))
+                to_json(traffic::proxy_histograms(&self.server_metrics, &self.latencies, now))
             }
-            Command::StatusHandoff => json(self.handoff()?.is_enabled()),
+            Command::StatusHandoff => to_json(self.require_hints()?.is_enabled()),
             Command::EnableHandoff | Command::DisableHandoff => {
-                handoff::set_enabled(self.handoff()?, command == Command::EnableHandoff);
+                handoff::set_enabled(self.require_hints()?, command == Command::EnableHandoff);
                 Ok(Value::Null)
             }
-            Command::ListPendingHints => json(handoff::pending_hints(self.handoff()?, membership)),
+            Command::ListPendingHints => {
+                to_json(handoff::pending_hints(self.require_hints()?, membership))
+            }
             Command::TruncateHints { target } => {
-                let hints = self.handoff()?.clone();
+                let hints = self.require_hints()?.clone();
                 let host_id =
                     target.as_ref().map(|name| membership.resolve_member(name)).transpose()?;
                 self.run_blocking(move |_| Ok(hints.truncate(host_id)?)).await?;
@@ -140,16 +142,16 @@ impl AdminService {
                 );
                 Ok(Value::Null)
             }
-            Command::Ready => json(self.readiness.check()?),
-            Command::Info => json(stats::info(&self.config, store, membership)),
+            Command::Ready => to_json(self.readiness.check()?),
+            Command::Info => to_json(stats::info(&self.config, store, membership)),
             Command::Flush(scope) => {
-                for table in resolve_scope(&schema, &scope)? {
+                for table in resolve_selection(&schema, &scope)? {
                     maintenance.flush(Some(table.id)).await?;
                 }
                 Ok(Value::Null)
             }
             Command::Compact { scope, tokens } => {
-                for table in resolve_scope(&schema, &scope)? {
+                for table in resolve_selection(&schema, &scope)? {
                     maintenance.flush(Some(table.id)).await?;
                     maintenance.compact(table.id, tokens).await?;
                 }
@@ -160,12 +162,12 @@ impl AdminService {
                 Ok(Value::Null)
             }
             Command::CompactionStats => {
-                json(compactions::stats(&store.engine, &schema, maintenance.compactors))
+                to_json(compactions::stats(&store.engine, &schema, maintenance.compactors))
             }
             Command::StopCompaction => {
                 let stopped = store.engine.stop_compactions(None)?;
                 tracing::warn!(stopped, "compactions stopped; resuming in one minute");
-                json(stopped)
+                to_json(stopped)
             }
             Command::SetCompactionThroughput { bytes_per_second } => {
                 tracing::info!(bytes_per_second, "compaction throughput changed");
@@ -173,7 +175,7 @@ impl AdminService {
                 Ok(Value::Null)
             }
             Command::Verify(scope) => {
-                json(self.verify_tables(&resolve_scope(&schema, &scope)?).await?)
+                to_json(self.verify_tables(&resolve_selection(&schema, &scope)?).await?)
             }
             Command::Drain => {
                 tracing::info!("draining; requests are rejected until restart");
@@ -190,13 +192,14 @@ impl AdminService {
             }
             Command::TableStats { names } => {
                 let tables = resolve_names(&schema, &names)?;
-                json(self.run_blocking(move |store| stats::table_stats(store, &tables)).await?)
+                to_json(self.run_blocking(move |store| stats::table_stats(store, &tables)).await?)
             }
-            Command::TableHistograms { names } => {
-                json(histograms::table_histograms(&store.engine, &resolve_names(&schema, &names)?))
-            }
+            Command::TableHistograms { names } => to_json(histograms::table_histograms(
+                &store.engine,
+                &resolve_names(&schema, &names)?,
+            )),
             Command::Quarantine { files } => {
-                json(self.run_blocking(move |store| quarantine(store, &files)).await?)
+                to_json(self.run_blocking(move |store| quarantine(store, &files)).await?)
             }
             Command::Snapshot { tag, names } => {
                 let millis = store.clock.wall_micros() / 1000;
@@ -207,11 +210,11 @@ impl AdminService {
                 Ok(json!(tag))
             }
             Command::ListSnapshots => {
-                json(self.run_blocking(|store| Ok(store.snapshots.list()?)).await?)
+                to_json(self.run_blocking(|store| Ok(store.snapshots.list()?)).await?)
             }
             Command::ClearSnapshot { tag } => {
                 let clear = move |store: &LocalStore| Ok(store.snapshots.clear(tag.as_deref())?);
-                json(self.run_blocking(clear).await?)
+                to_json(self.run_blocking(clear).await?)
             }
         }
     }
@@ -229,7 +232,7 @@ impl AdminService {
         Some(&self.replication.as_ref()?.hints)
     }
 
-    fn handoff(&self) -> Result<&Arc<Hints>> {
+    fn require_hints(&self) -> Result<&Arc<Hints>> {
         self.hints().ok_or(AdminError::HandoffUnavailable)
     }
 
@@ -251,21 +254,21 @@ impl AdminService {
     /// Verifies the tables' SSTables in full and returns their number.
     async fn verify_tables(&self, tables: &[Arc<Table>]) -> Result<usize> {
         let engine = &self.store.engine;
-        let mut files = 0;
+        let mut sstable_count = 0;
         for table in tables {
-            files += engine.table_files(table.id).len();
+            sstable_count += engine.table_files(table.id).len();
             self.maintenance.verify(table.id).await?;
         }
         let corruptions = engine.corrupt_sstables().into_iter();
-        let relevant = corruptions
+        let selected_corruptions = corruptions
             .filter(|corruption| tables.iter().any(|table| table.id == corruption.table));
-        let details: Vec<String> = relevant
+        let details: Vec<String> = selected_corruptions
             .map(|corruption| format!("  {}: {}", corruption.path.display(), corruption.cause))
             .collect();
         if details.is_empty() {
-            return Ok(files);
+            return Ok(sstable_count);
         }
-        Err(AdminError::CorruptSsTables { verified: files, details })
+        Err(AdminError::CorruptSsTables { verified: sstable_count, details })
     }
 
     /// Rejects all further requests and flushes every memtable.
@@ -286,21 +289,23 @@ impl AdminService {
     async fn try_snapshot(&self, tag: &str, names: Vec<String>) -> Result<bool> {
         let owned_tag = tag.to_string();
         let begin = move |store: &LocalStore| {
-            // Hold the metadata so that the saved schema matches the set of tables in the snapshot.
+            // Pause metadata changes so that the saved schema matches the set of tables in the
+            // snapshot.
             store.metadata.with_apply_paused(|state| {
                 let tables = resolve_names(&state.schema, &names)?;
                 Ok((store.snapshots.begin(state, &owned_tag, &tables)?, tables, state.epoch))
             })
         };
-        let (snapshot, tables, version) = self.run_blocking(begin).await?;
+        let (snapshot, tables, epoch) = self.run_blocking(begin).await?;
         let files = self.store.snapshots.await_flushes(&snapshot).await;
         let finish = move |store: &LocalStore| {
             let Err(error) = store.snapshots.finish(snapshot, files) else { return Ok(true) };
-            // The engine applies a change before it is published, so wait for the applier.
+            // The engine applies a change before it is published, so wait for the applier to finish
+            // before checking for a concurrent DROP or TRUNCATE.
             let interrupted = store.metadata.with_apply_paused(|state| {
                 tables.iter().any(|table| {
                     state.schema.table_by_id(table.id).is_none()
-                        || state.truncated_at(table.id) > version
+                        || state.truncated_at(table.id) > epoch
                 })
             });
             if interrupted { Ok(false) } else { Err(error.into()) }

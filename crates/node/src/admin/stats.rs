@@ -146,8 +146,8 @@ pub(super) fn info(config: &Config, store: &LocalStore, membership: &Membership)
     let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
     let uptime = store.clock.monotonic().saturating_sub(store.opened_at);
     let (state, raft_status) = (store.metadata.state(), store.metadata.raft_status());
-    let present = || state.members.active();
-    let mode = config.settings().find(|(name, _)| *name == "commit_log.sync");
+    let active_members = || state.members.active();
+    let sync_mode = config.settings().find(|(name, _)| *name == "commit_log.sync");
     NodeInfo {
         id: identity.host_id.to_string(),
         version: env!("CARGO_PKG_VERSION").to_string(),
@@ -162,22 +162,24 @@ pub(super) fn info(config: &Config, store: &LocalStore, membership: &Membership)
         },
         gossip_active: membership.gossip().is_some(),
         native_transport_active: !engine.is_drained(),
-        load: store.load(),
+        load: store.load_bytes(),
         generation_no: identity.gossip_generation,
         uptime_seconds: uptime.as_secs(),
         memtable_bytes: engine.metrics().memtable_bytes_now.get(),
         memtable_bytes_max: config.memtable_total_bytes as u64,
         block_cache_bytes: engine.block_cache().used_bytes(),
         block_cache_bytes_max: config.block_cache_bytes as u64,
-        members_up: present().filter(|member| membership.liveness.is_up(&member.host_id)).count(),
-        members: present().count(),
+        members_up: active_members()
+            .filter(|member| membership.liveness.is_up(&member.host_id))
+            .count(),
+        members: active_members().count(),
         metadata_epoch: state.epoch,
         metadata_role: format!("{:?}", raft_status.role).to_lowercase(),
         data_center: config.data_center.clone(),
         rack: config.rack.clone(),
         tokens: identity.tokens,
         data_dir: config.data_dir.display().to_string(),
-        commit_log_mode: mode.map_or(String::new(), |(_, mode)| mode),
+        commit_log_mode: sync_mode.map_or(String::new(), |(_, sync_mode)| sync_mode),
         pending_compactions: stats.map(|stats| stats.compactions_pending).sum(),
         failure: engine.failure().map(|error| error.to_string()),
         disk_full: engine.disk_full().map(|error| error.to_string()),
@@ -185,14 +187,14 @@ pub(super) fn info(config: &Config, store: &LocalStore, membership: &Membership)
     }
 }
 
-/// Blocks on disk I/O to read the snapshot manifests.
+/// Returns the statistics of `tables`. Blocks on disk I/O to read the snapshot manifests.
 pub(super) fn table_stats(
     store: &LocalStore,
     tables: &[Arc<Table>],
 ) -> Result<Vec<TableStatsReport>> {
     let engine = &store.engine;
     let snapshots = store.snapshots.list()?;
-    let corrupt = corrupt_sstables(store);
+    let corrupt_files = corrupt_sstables(store);
     let reports = tables.iter().filter_map(|table| {
         let stats = engine.table_stats(table.id)?;
         let table_snapshots = snapshots.iter().filter(|snapshot| {
@@ -228,7 +230,7 @@ pub(super) fn table_stats(
                 let is_in_table = |file: &&CorruptSsTable| {
                     file.keyspace == table.keyspace && file.table == table.name
                 };
-                corrupt.iter().filter(is_in_table).cloned().collect()
+                corrupt_files.iter().filter(is_in_table).cloned().collect()
             },
         })
     });

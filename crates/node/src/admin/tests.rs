@@ -23,7 +23,7 @@ fn invalid_and_excess_requests_are_rejected() {
         runtime: Arc::new(runtime.clone()),
     };
     let node = Node::open(platform, Config { data_dir: "/d".into(), ..Config::default() }).unwrap();
-    let inner = runtime.clone();
+    let task_runtime = runtime.clone();
     let test = async move {
         let network = MemoryNetwork::new();
         let listener = network.bind(([127, 0, 0, 1], 0).into()).await.unwrap();
@@ -60,7 +60,7 @@ fn invalid_and_excess_requests_are_rejected() {
         for _ in 0..COMMANDS_MAX {
             open_connections.push(network.connect(address).await.unwrap());
         }
-        inner.sleep(Duration::from_millis(1)).await;
+        task_runtime.sleep(Duration::from_millis(1)).await;
         let error = send(b"{\"version\":1,\"command\":\"status\"}\n").await.error.unwrap();
         assert!(error.contains("too many concurrent admin commands"), "{error}");
         drop(socket);

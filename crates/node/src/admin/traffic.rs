@@ -162,7 +162,7 @@ pub struct PoolRow {
 
 /// Coordinator latencies in microseconds (`nodetool proxyhistograms`).
 ///
-/// Percentiles cover the last few minutes, counts the time since startup.
+/// Percentiles cover the last few minutes. Counts are totals since startup.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProxyHistograms {
     /// Partition reads.
@@ -187,47 +187,47 @@ pub struct Percentiles {
     pub max: f64,
 }
 
-fn connection_stats(view: ConnectionInfo) -> ConnectionStats {
-    let (state, reason) = match view.state {
+fn connection_stats(info: ConnectionInfo) -> ConnectionStats {
+    let (state, reason) = match info.state {
         ConnectionState::Up => ("up", None),
         ConnectionState::Paused => ("paused", None),
         ConnectionState::Connecting => ("connecting", None),
         ConnectionState::Idle => ("idle", None),
         ConnectionState::Down(reason) => ("down", Some(reason.to_string())),
     };
-    let direction = match view.direction {
+    let direction = match info.direction {
         Direction::Outbound => "out",
         Direction::Inbound => "in",
     };
     ConnectionStats {
-        address: view.address.to_string(),
-        host_id: view.host_id.map(|host_id| host_id.to_string()),
+        address: info.address.to_string(),
+        host_id: info.host_id.map(|host_id| host_id.to_string()),
         direction: direction.to_owned(),
-        channel: view.channel.name().to_owned(),
+        channel: info.channel.name().to_owned(),
         state: state.to_owned(),
         reason,
-        queued: view.queued,
-        queued_bytes: view.queued_bytes,
-        pending: view.pending,
-        sent: view.sent,
-        sent_bytes: view.sent_bytes,
-        received: view.received,
-        received_bytes: view.received_bytes,
-        dropped: view.dropped,
-        timeouts: view.timeouts,
-        opened: view.opened,
+        queued: info.queued,
+        queued_bytes: info.queued_bytes,
+        pending: info.pending,
+        sent: info.sent,
+        sent_bytes: info.sent_bytes,
+        received: info.received,
+        received_bytes: info.received_bytes,
+        dropped: info.dropped,
+        timeouts: info.timeouts,
+        opened: info.opened,
     }
 }
 
-fn channels(connections: &[ConnectionStats]) -> Vec<ChannelStats> {
+fn channel_stats(connections: &[ConnectionStats]) -> Vec<ChannelStats> {
     let stats = |channel: Channel| {
         let name = channel.name();
         let mut totals =
             ChannelStats { channel: name.to_owned(), pending: 0, completed: 0, dropped: 0 };
-        let sent = connections
+        let outbound = connections
             .iter()
             .filter(|connection| connection.direction == "out" && connection.channel == name);
-        for connection in sent {
+        for connection in outbound {
             totals.pending += (connection.queued + connection.pending) as u64;
             totals.completed += connection.sent;
             totals.dropped += connection.dropped;
@@ -242,14 +242,14 @@ pub(super) fn net_stats(
     coordinator: &Coordinator,
     replication: Option<&Replication>,
 ) -> Result<NetStats> {
-    let snapshots =
+    let connection_infos =
         membership.internode().map_or_else(Vec::new, |internode| internode.connections());
     let mut connections: Vec<ConnectionStats> =
-        snapshots.into_iter().map(connection_stats).collect();
+        connection_infos.into_iter().map(connection_stats).collect();
     connections.sort_by(|a, b| {
         (&a.address, &b.direction, &a.channel).cmp(&(&b.address, &a.direction, &b.channel))
     });
-    let reads = coordinator.peers().map(|peers| peers.reads.metrics.clone());
+    let read_metrics = coordinator.peers().map(|peers| peers.reads.metrics.clone());
     let state = membership.metadata.state();
     let progress = replication.and_then(|replication| replication.range_movements.progress());
     let mode = membership.local_state().map(|state| state.to_string().to_uppercase());
@@ -261,27 +261,36 @@ pub(super) fn net_stats(
         },
         moves: range_movements(coordinator, &state)?,
         receiving: progress.map(|progress| InboundStreamStats {
-            ranges_total: progress.parts,
-            ranges_done: progress.done,
-            bytes: progress.bytes,
+            ranges_total: progress.ranges_total,
+            ranges_done: progress.ranges_completed,
+            bytes: progress.bytes_received,
             table: progress.table.map(|(keyspace, table)| format!("{keyspace}.{table}")),
             blocked_on: progress.blocked_on,
         }),
-        sending: replication.map_or_else(Vec::new, |replication| sending(replication, &state)),
-        read_repair_blocking: reads.as_ref().map_or(0, |reads| reads.digest_mismatches.get()),
-        read_repair_mutations: reads.as_ref().map_or(0, |reads| reads.read_repairs.get()),
-        channels: channels(&connections),
+        sending: replication
+            .map_or_else(Vec::new, |replication| outbound_stream_stats(replication, &state)),
+        read_repair_blocking: read_metrics
+            .as_ref()
+            .map_or(0, |read_metrics| read_metrics.digest_mismatches.get()),
+        read_repair_mutations: read_metrics
+            .as_ref()
+            .map_or(0, |read_metrics| read_metrics.read_repairs.get()),
+        channels: channel_stats(&connections),
         connections,
     })
 }
 
-fn sending(replication: &Replication, state: &ClusterState) -> Vec<OutboundStreamStats> {
-    let streams = replication.outbound_streams.since(state.ring_epoch).into_iter().filter_map(
-        |(host, bytes)| {
-            let to = state.members.get(&host)?.internode_address.to_string();
-            Some(OutboundStreamStats { to, bytes })
-        },
-    );
+fn outbound_stream_stats(
+    replication: &Replication,
+    state: &ClusterState,
+) -> Vec<OutboundStreamStats> {
+    let streams =
+        replication.outbound_streams.bytes_by_peer(state.ring_epoch).into_iter().filter_map(
+            |(host, bytes)| {
+                let to = state.members.get(&host)?.internode_address.to_string();
+                Some(OutboundStreamStats { to, bytes })
+            },
+        );
     streams.collect()
 }
 
@@ -290,7 +299,7 @@ fn range_movements(
     coordinator: &Coordinator,
     state: &Arc<ClusterState>,
 ) -> Result<Vec<RangeMovement>> {
-    let mut moves = Vec::new();
+    let mut movements = Vec::new();
     for keyspace in state.schema.keyspaces().values() {
         if keyspace.kind != KeyspaceKind::User {
             continue;
@@ -298,26 +307,27 @@ fn range_movements(
         let placement = coordinator.locator.placement(state, keyspace.id)?;
         let mut targets: BTreeMap<u16, (usize, BTreeSet<u16>)> = BTreeMap::new();
         for range in placement.ranges() {
-            for pending in range.replicas.receiving() {
-                let (ranges, from) = targets.entry(pending).or_default();
-                *ranges += 1;
-                from.extend(range.replicas.natural.iter().filter(|owner| **owner != pending));
+            for pending in range.replicas.streaming_targets() {
+                let (range_count, sources) = targets.entry(pending).or_default();
+                *range_count += 1;
+                sources
+                    .extend(range.replicas.natural.iter().filter(|replica| **replica != pending));
             }
         }
-        let address = |number| Some(placement.node(number)?.target.address.to_string());
-        for (number, (ranges, from)) in targets {
-            let Some(node) = placement.node(number) else { continue };
-            let received = state.streamed_epochs.get(&node.host_id);
-            moves.push(RangeMovement {
+        let address = |index| Some(placement.node(index)?.target.address.to_string());
+        for (index, (range_count, sources)) in targets {
+            let Some(node) = placement.node(index) else { continue };
+            let streamed_epoch = state.streamed_epochs.get(&node.host_id);
+            movements.push(RangeMovement {
                 keyspace: keyspace.name.clone(),
                 to: node.target.address.to_string(),
-                from: from.into_iter().filter_map(address).collect(),
-                ranges,
-                received: received.is_some_and(|version| *version >= state.ring_epoch),
+                from: sources.into_iter().filter_map(address).collect(),
+                ranges: range_count,
+                received: streamed_epoch.is_some_and(|epoch| *epoch >= state.ring_epoch),
             });
         }
     }
-    Ok(moves)
+    Ok(movements)
 }
 
 pub(super) fn pool_stats(
@@ -330,7 +340,8 @@ pub(super) fn pool_stats(
     let metrics = engine.metrics();
     let tables = engine.tables();
     let stats = || tables.iter().filter_map(|table| engine.table_stats(*table));
-    let compacting = tables.iter().filter(|table| engine.is_compacting(**table)).count() as u64;
+    let active_compactions =
+        tables.iter().filter(|table| engine.is_compacting(**table)).count() as u64;
     let row = |pool: &str, active, pending, completed| PoolRow {
         pool: pool.to_owned(),
         active,
@@ -355,23 +366,39 @@ pub(super) fn pool_stats(
             ..row(name, pool.active, pool.pending as u64, pool.completed)
         });
     }
-    let flushes = stats().map(|stats| stats.memtables.saturating_sub(1)).sum();
-    pools.push(row("MemtableFlush", u64::from(flushes > 0), flushes, metrics.flushes.get()));
-    let waiting = stats().map(|stats| stats.compactions_pending).sum();
-    pools.push(row("Compaction", compacting, waiting, metrics.compactions.get()));
+    let pending_flushes = stats().map(|stats| stats.memtables.saturating_sub(1)).sum();
+    pools.push(row(
+        "MemtableFlush",
+        u64::from(pending_flushes > 0),
+        pending_flushes,
+        metrics.flushes.get(),
+    ));
+    let pending_compactions = stats().map(|stats| stats.compactions_pending).sum();
+    pools.push(row(
+        "Compaction",
+        active_compactions,
+        pending_compactions,
+        metrics.compactions.get(),
+    ));
     if let Some(Replication { hints, range_movements, .. }) = replication {
-        let pending = hints.backlog().values().map(|stored| stored.pending).sum();
+        let pending = hints.backlog().values().map(|backlog| backlog.pending).sum();
         let delivered = hints.stats().delivered.load(Relaxed);
         let rejected = hints.stats().rejected.load(Relaxed);
         let hints = row("HintedHandoff", hints.in_flight(), pending, delivered);
         pools.push(PoolRow { all_time_blocked: rejected, ..hints });
-        let counts = range_movements.stats();
+        let streaming_stats = range_movements.stats();
         let progress = range_movements.progress().unwrap_or_default();
-        let remaining = (progress.parts - progress.done.min(progress.parts)) as u64;
+        let remaining =
+            (progress.ranges_total - progress.ranges_completed.min(progress.ranges_total)) as u64;
         let active = u64::from(remaining > 0);
-        pools.push(row("Streaming", active, remaining - active, counts.parts.load(Relaxed)));
+        pools.push(row(
+            "Streaming",
+            active,
+            remaining - active,
+            streaming_stats.ranges_received.load(Relaxed),
+        ));
     }
-    let verbs = internode.map_or_else(Vec::new, |internode| internode.by_verb());
+    let verbs = internode.map_or_else(Vec::new, |internode| internode.verb_stats());
     let name = |stats: &VerbStats| stats.verb.name().to_owned();
     PoolStats {
         pools,
@@ -388,10 +415,10 @@ pub(super) fn proxy_histograms(
     latencies: &TableLatencies,
     now: Duration,
 ) -> ProxyHistograms {
-    let summarize = |work| {
-        let count = server.completed(work);
+    let summarize = |operation| {
+        let count = server.completed(operation);
         // A decaying histogram only preserves the distribution, so report the lifetime count.
-        let recent = latencies.aggregate(work, now);
+        let recent = latencies.aggregate(operation, now);
         Percentiles { count, ..percentiles(&recent, 1e3) }
     };
     ProxyHistograms {

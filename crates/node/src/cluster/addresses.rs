@@ -28,8 +28,8 @@ impl Addresses {
     /// Derives the addresses from `config` without DNS lookups. `advertised` overrides the listen
     /// addresses.
     pub(crate) fn from_config(config: &Config, advertised: Option<IpAddr>) -> Addresses {
-        let configured = config.advertise_address.as_ref().and_then(|host| host.parse().ok());
-        let effective = |listen_ip: IpAddr| match advertised.or(configured) {
+        let configured_ip = config.advertise_address.as_ref().and_then(|host| host.parse().ok());
+        let effective_ip = |listen_ip: IpAddr| match advertised.or(configured_ip) {
             Some(ip) => ip,
             None if listen_ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
             None => listen_ip,
@@ -38,8 +38,8 @@ impl Addresses {
         // As in Cassandra, even a standalone node is identified by an internode address.
         let port = if config.internode_port == 0 { INTERNODE_PORT } else { config.internode_port };
         Addresses {
-            internode: SocketAddr::new(effective(internode), port),
-            clients: SocketAddr::new(effective(config.listen_address), config.cql_port),
+            internode: SocketAddr::new(effective_ip(internode), port),
+            clients: SocketAddr::new(effective_ip(config.listen_address), config.cql_port),
         }
     }
 
@@ -58,7 +58,7 @@ impl Addresses {
                         "cannot resolve cluster.broadcast_address '{host}': {error}"
                     ))
                 })?;
-                choose(&resolved, internode)
+                choose_address(&resolved, internode)
             }
             None if internode.is_unspecified() || config.listen_address.is_unspecified() => {
                 network.local_ip()
@@ -81,9 +81,9 @@ async fn resolve(
 
 /// Picks one of a host's addresses deterministically: the lowest, preferring this node's address
 /// family.
-fn choose(resolved: &[IpAddr], local: IpAddr) -> Option<IpAddr> {
-    let same_family = resolved.iter().filter(|ip| ip.is_ipv4() == local.is_ipv4()).min();
-    same_family.or(resolved.iter().min()).copied()
+fn choose_address(candidates: &[IpAddr], local: IpAddr) -> Option<IpAddr> {
+    let same_family = candidates.iter().filter(|ip| ip.is_ipv4() == local.is_ipv4()).min();
+    same_family.or(candidates.iter().min()).copied()
 }
 
 /// The result of resolving the configured seeds.
@@ -109,11 +109,11 @@ impl Seeds {
                 Seed::Name(host, port) => {
                     let lookup = resolve(network, runtime, &host).await;
                     let local = local.internode;
-                    let chosen = lookup.map(|resolved| match resolved.contains(&local.ip()) {
+                    let chosen_ip = lookup.map(|resolved| match resolved.contains(&local.ip()) {
                         true => Some(local.ip()),
-                        false => choose(&resolved, local.ip()),
+                        false => choose_address(&resolved, local.ip()),
                     });
-                    match chosen {
+                    match chosen_ip {
                         Ok(Some(ip)) => Ok(SocketAddr::new(ip, port)),
                         Ok(None) => Err(format!("{host}: no addresses found")),
                         Err(error) => Err(format!("{host}: {error}")),
@@ -123,7 +123,7 @@ impl Seeds {
             match address {
                 Ok(address) if !seeds.addresses.contains(&address) => seeds.addresses.push(address),
                 Ok(_) => {}
-                Err(unresolved) => seeds.unresolved.push(unresolved),
+                Err(error) => seeds.unresolved.push(error),
             }
         }
         seeds
@@ -159,8 +159,11 @@ mod tests {
     fn address_choice_is_deterministic() {
         let ips = |texts: &[&str]| texts.iter().map(|ip| ip.parse().unwrap()).collect::<Vec<_>>();
         let v4 = "127.0.0.1".parse().unwrap();
-        assert_eq!(choose(&ips(&["::1", "10.0.0.2", "10.0.0.1"]), v4), ips(&["10.0.0.1"]).pop());
-        assert_eq!(choose(&ips(&["::2", "::1"]), v4), ips(&["::1"]).pop());
-        assert_eq!(choose(&[], v4), None);
+        assert_eq!(
+            choose_address(&ips(&["::1", "10.0.0.2", "10.0.0.1"]), v4),
+            ips(&["10.0.0.1"]).pop()
+        );
+        assert_eq!(choose_address(&ips(&["::2", "::1"]), v4), ips(&["::1"]).pop());
+        assert_eq!(choose_address(&[], v4), None);
     }
 }

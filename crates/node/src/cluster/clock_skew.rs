@@ -20,7 +20,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 const INITIAL_DELAY: Duration = Duration::from_secs(5);
 /// Kept short, since a long round trip makes the measurement imprecise.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// Half a second is far beyond the skew that NTP leaves.
+/// Half a second is far more than the skew between NTP-synchronized clocks.
 const WARN_THRESHOLD_MICROS: i64 = 500_000;
 
 /// Offsets of peer clocks from the local clock in microseconds, by host id.
@@ -42,7 +42,7 @@ impl ClockSkews {
     ) {
         let Some(internode) = membership.internode() else { return };
         let local_id = membership.metadata.host_id();
-        let mut warned = BTreeMap::new();
+        let mut was_skewed = BTreeMap::new();
         let mut delay = INITIAL_DELAY;
         while !tasks.is_stopping() {
             tasks.sleep(delay).await;
@@ -63,11 +63,11 @@ impl ClockSkews {
                 };
                 skews.insert(host_id, sample.offset);
                 let is_skewed = sample.min_skew >= WARN_THRESHOLD_MICROS;
-                if is_skewed != warned.insert(host_id, is_skewed).unwrap_or(false) {
+                if is_skewed != was_skewed.insert(host_id, is_skewed).unwrap_or(false) {
                     log_skew_change(host_id, &target, sample, is_skewed);
                 }
             }
-            warned.retain(|host_id, _| state.members.get(host_id).is_some());
+            was_skewed.retain(|host_id, _| state.members.get(host_id).is_some());
             *self.0.lock() = skews;
         }
     }
@@ -84,8 +84,8 @@ struct SkewSample {
 
 /// Estimates skew from the local send time, the peer's clock reading and the round-trip time, all
 /// in microseconds.
-fn measure(sent: i64, peer_time: i64, round_trip: i64) -> SkewSample {
-    let offset = peer_time.saturating_sub(sent.saturating_add(round_trip / 2));
+fn estimate_skew(sent_at: i64, peer_time: i64, round_trip: i64) -> SkewSample {
+    let offset = peer_time.saturating_sub(sent_at.saturating_add(round_trip / 2));
     let min_skew = offset.saturating_abs().saturating_sub(round_trip / 2).max(0);
     SkewSample { offset, min_skew }
 }
@@ -93,11 +93,11 @@ fn measure(sent: i64, peer_time: i64, round_trip: i64) -> SkewSample {
 async fn probe(internode: &Internode, clock: &dyn Clock, target: &Target) -> Option<SkewSample> {
     let deadline = internode.deadline(PING_TIMEOUT);
     let ping = Request { verb: Verb::Ping, payload: Vec::new().into(), deadline, trace: None };
-    let (sent, started) = (clock.wall_micros(), clock.monotonic());
+    let (sent_at, started_at) = (clock.wall_micros(), clock.monotonic());
     let response = internode.request(target, ping).await.ok()?;
-    let round_trip = clock.monotonic().saturating_sub(started);
+    let round_trip = clock.monotonic().saturating_sub(started_at);
     let peer_time = Reader::new(&response).i64_be().ok()?;
-    Some(measure(sent, peer_time, i64::try_from(round_trip.as_micros()).ok()?))
+    Some(estimate_skew(sent_at, peer_time, i64::try_from(round_trip.as_micros()).ok()?))
 }
 
 fn log_skew_change(host_id: HostId, target: &Target, sample: SkewSample, is_skewed: bool) {
@@ -120,13 +120,13 @@ mod tests {
 
     #[test]
     fn network_delay_is_not_counted_as_skew() {
-        let in_sync = measure(1_000_000, 1_000_200, 400);
+        let in_sync = estimate_skew(1_000_000, 1_000_200, 400);
         assert_eq!(in_sync, SkewSample { offset: 0, min_skew: 0 });
-        let fast = measure(1_000_000, 3_000_200, 400);
+        let fast = estimate_skew(1_000_000, 3_000_200, 400);
         assert_eq!(fast, SkewSample { offset: 2_000_000, min_skew: 1_999_800 });
-        let slow = measure(5_000_000, 4_000_000, 1_000_000);
+        let slow = estimate_skew(5_000_000, 4_000_000, 1_000_000);
         assert_eq!(slow, SkewSample { offset: -1_500_000, min_skew: 1_000_000 });
-        assert_eq!(measure(0, 400_000, 1_000_000).min_skew, 0);
-        assert_eq!(measure(i64::MAX, i64::MIN, 2).min_skew, i64::MAX - 1);
+        assert_eq!(estimate_skew(0, 400_000, 1_000_000).min_skew, 0);
+        assert_eq!(estimate_skew(i64::MAX, i64::MIN, 2).min_skew, i64::MAX - 1);
     }
 }

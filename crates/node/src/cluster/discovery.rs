@@ -9,7 +9,9 @@ use helenus_gossip::ShadowReport;
 
 use super::addresses::Seeds;
 use super::{Addresses, Messaging};
-use crate::open::{DirectoryState, commit_identity, init_cluster, io, prepare_empty};
+use crate::open::{
+    DirectoryState, commit_identity, init_cluster, io_error, prepare_empty_directory,
+};
 use crate::{OpenError, Platform};
 use helenus_cluster::cluster_init::{InitDecision, WaitReason, decide};
 use helenus_cluster::identity::Identity;
@@ -25,15 +27,18 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns the host id to join with. It is persisted so that it survives an interrupted join.
-pub(super) fn host_id(platform: &Platform, config: &Config) -> Result<HostId, OpenError> {
-    prepare_empty(platform, config)?;
+pub(super) fn load_or_create_host_id(
+    platform: &Platform,
+    config: &Config,
+) -> Result<HostId, OpenError> {
+    prepare_empty_directory(platform, config)?;
     let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
     let path = dir.join(pending_join::FILE_NAME);
-    if let Some(host_id) = pending_join::load(disk, dir).map_err(io("cannot read", &path))? {
+    if let Some(host_id) = pending_join::load(disk, dir).map_err(io_error("cannot read", &path))? {
         return Ok(host_id);
     }
     let host_id = HostId(platform.random.uuid_v4());
-    pending_join::store(disk, dir, host_id).map_err(io("cannot write", &path))?;
+    pending_join::store(disk, dir, host_id).map_err(io_error("cannot write", &path))?;
     Ok(host_id)
 }
 
@@ -65,16 +70,17 @@ pub(super) async fn discover(
     loop {
         let seeds =
             Seeds::resolve(config, addresses, messaging.network.as_ref(), &platform.runtime).await;
-        let seconds = u64::try_from(platform.clock.wall_micros() / 1_000_000).unwrap_or(0).max(1);
+        let generation =
+            u64::try_from(platform.clock.wall_micros() / 1_000_000).unwrap_or(0).max(1);
         let targets = seeds.addresses.clone();
         let Some(report) =
-            messaging.gossip.shadow_round(targets, seconds, SHADOW_ROUND_TIMEOUT).await
+            messaging.gossip.shadow_round(targets, generation, SHADOW_ROUND_TIMEOUT).await
         else {
             return Err(OpenError::Cluster("the node is stopping".to_owned()));
         };
         let delay = match next_action(addresses.internode, &seeds, &report) {
             InitDecision::Initialize => {
-                prepare_empty(platform, config)?;
+                prepare_empty_directory(platform, config)?;
                 let directory = init_cluster(platform, config, addresses, Some(host_id))?;
                 let cluster_id = directory.identity.cluster_id;
                 tracing::info!(%cluster_id, "initialized a new cluster");
@@ -84,7 +90,9 @@ pub(super) async fn discover(
             InitDecision::Join { seeds, .. } => {
                 match join_via_seeds(platform, config, addresses, messaging, host_id, &seeds).await
                 {
-                    Ok(joined) => return init_joined_directory(platform, config, host_id, joined),
+                    Ok(response) => {
+                        return init_joined_directory(platform, config, host_id, response);
+                    }
                     Err(reason) => wait_logger.log(platform, reason),
                 }
                 JOIN_RETRY_DELAY
@@ -104,12 +112,12 @@ pub(super) async fn discover(
 
 /// Applies the cluster initialization rule, but waits while any seed is unresolved, since that seed
 /// may be the one to initialize.
-fn next_action(addresses: SocketAddr, seeds: &Seeds, report: &ShadowReport) -> InitDecision {
-    let all = seeds.addresses.len() + seeds.unresolved.len();
-    match decide(addresses, &seeds.addresses, report) {
+fn next_action(local_address: SocketAddr, seeds: &Seeds, report: &ShadowReport) -> InitDecision {
+    let total = seeds.addresses.len() + seeds.unresolved.len();
+    match decide(local_address, &seeds.addresses, report) {
         InitDecision::Initialize if !seeds.unresolved.is_empty() => {
-            let reachable = seeds.addresses.len();
-            InitDecision::Wait(WaitReason::UnresolvedSeeds { resolved: reachable, total: all })
+            let resolved = seeds.addresses.len();
+            InitDecision::Wait(WaitReason::UnresolvedSeeds { resolved: resolved, total: total })
         }
         decision => decision,
     }
@@ -139,7 +147,7 @@ async fn join_via_seeds(
     let mut reason = "no seed belongs to the cluster".to_owned();
     for seed in seeds {
         match join(&platform.runtime, transport.as_ref(), *seed, &member).await {
-            Ok(joined) => return Ok(joined),
+            Ok(response) => return Ok(response),
             Err(error) => reason = error.to_string(),
         }
     }
@@ -151,14 +159,14 @@ fn init_joined_directory(
     platform: &Platform,
     config: &Config,
     host_id: HostId,
-    joined: JoinResponse,
+    response: JoinResponse,
 ) -> Result<DirectoryState, OpenError> {
-    let JoinResponse { cluster_id, epoch, member } = joined;
+    let JoinResponse { cluster_id, epoch, member } = response;
     if cluster_id == ClusterId::NIL || member.host_id != host_id || member.tokens.is_empty() {
         let message = "malformed response to join request";
         return Err(OpenError::Cluster(message.to_owned()));
     }
-    prepare_empty(platform, config)?;
+    prepare_empty_directory(platform, config)?;
     let metadata = Metadata::create_joining(
         platform.disk.clone(),
         platform.clock.clone(),

@@ -48,10 +48,10 @@ pub enum ShutdownReason {
     Failed(String),
 }
 
-/// The reason a membership operation failed.
+/// The reason an operator's membership command, such as `decommission` or `removenode`, failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
-pub enum MembershipError {
+pub enum MembershipCommandError {
     #[error("cannot decommission a standalone node")]
     Standalone,
     #[error("decommission was aborted")]
@@ -137,7 +137,7 @@ impl Membership {
     }
 
     /// Resolves an address or host id to a member's host id.
-    pub(crate) fn resolve_member(&self, name: &str) -> Result<HostId, MembershipError> {
+    pub(crate) fn resolve_member(&self, name: &str) -> Result<HostId, MembershipCommandError> {
         let state = self.metadata.state();
         let is_match = |member: &&Arc<Member>| {
             let address = member.internode_address;
@@ -148,8 +148,8 @@ impl Membership {
         let mut matches = state.members.active().filter(is_match);
         match (matches.next(), matches.next()) {
             (Some(member), None) => Ok(member.host_id),
-            (None, _) => Err(MembershipError::UnknownMember(name.to_owned())),
-            (Some(_), Some(_)) => Err(MembershipError::AmbiguousAddress(name.to_owned())),
+            (None, _) => Err(MembershipCommandError::UnknownMember(name.to_owned())),
+            (Some(_), Some(_)) => Err(MembershipCommandError::AmbiguousAddress(name.to_owned())),
         }
     }
 
@@ -163,10 +163,10 @@ impl Membership {
     ) -> Result<(), OpenError> {
         let identity = identity_file.get();
         if identity.announced_generation < identity.gossip_generation {
-            let announced = identity_file.update(|identity| {
+            let result = identity_file.update(|identity| {
                 identity.announced_generation = identity.gossip_generation;
             });
-            announced.map_err(OpenError::Identity)?;
+            result.map_err(OpenError::Identity)?;
         }
         let announcement = Announcement {
             cluster_id: identity.cluster_id,
@@ -177,8 +177,8 @@ impl Membership {
         messaging.internode.set_cluster(identity.cluster_id);
         messaging.await_stale_connections_closed(self.tasks.runtime().as_ref()).await;
         register_metadata_verbs(&messaging.verbs, &self.metadata);
-        let announced = messaging.gossip.announce(announcement).await;
-        announced.map_err(|error| OpenError::Cluster(error.to_string()))?;
+        let result = messaging.gossip.announce(announcement).await;
+        result.map_err(|error| OpenError::Cluster(error.to_string()))?;
         let (address, generation) = (self.addresses.internode, identity.gossip_generation);
         tracing::info!(%address, generation, "started gossip");
         Ok(())
@@ -198,22 +198,22 @@ impl Membership {
     }
 
     /// Waits until the node can serve requests, bootstrapping it if it owns no ranges yet.
-    pub(crate) async fn join(&self, streaming: impl Fn() -> Option<StreamingProgress>) {
+    pub(crate) async fn join(&self, streaming_progress: impl Fn() -> Option<StreamingProgress>) {
         if needs_bootstrap(self.local_state()) {
-            self.bootstrap(streaming).await;
+            self.bootstrap(streaming_progress).await;
         } else if !peer_addresses(&self.metadata).is_empty() {
             self.await_metadata_catch_up().await;
         }
         self.await_peers().await;
     }
 
-    /// Waits until the node has the cluster metadata, and the range movement driver has streamed its
-    /// ranges and made it normal.
-    async fn bootstrap(&self, streaming: impl Fn() -> Option<StreamingProgress>) {
+    /// Waits until the node has the cluster metadata, and the range movement driver has streamed
+    /// its ranges and moved it to the normal state.
+    async fn bootstrap(&self, streaming_progress: impl Fn() -> Option<StreamingProgress>) {
         let (metadata, runtime) = (&self.metadata, self.tasks.runtime());
         tracing::info!("JOINING: starting bootstrap");
         loop {
-            let epoch = metadata.signal().epoch();
+            let epoch = metadata.signal().version();
             let state = self.local_state();
             if !needs_bootstrap(state) {
                 return;
@@ -229,19 +229,19 @@ impl Membership {
                 }
                 continue;
             }
-            let changed = metadata.signal().wait_past(epoch);
+            let changed = metadata.signal().changed_since(epoch);
             if runtime.timeout(PROGRESS_LOG_INTERVAL, changed).await.is_some() {
                 continue;
             }
-            match (state, streaming()) {
+            match (state, streaming_progress()) {
                 (None, _) => tracing::info!("JOINING: waiting for the schema and the ring"),
                 (_, Some(progress)) => tracing::info!(
                     table = progress.table.map(|(keyspace, table)| format!("{keyspace}.{table}")),
-                    bytes = progress.bytes,
+                    bytes = progress.bytes_received,
                     blocked_on = progress.blocked_on,
                     "JOINING: streamed {} of {} ranges",
-                    progress.done,
-                    progress.parts
+                    progress.ranges_completed,
+                    progress.ranges_total
                 ),
                 (_, None) => tracing::info!("JOINING: waiting for the cluster to commit the join"),
             }
@@ -255,7 +255,7 @@ impl Membership {
         let (local_id, runtime) = (self.metadata.host_id(), self.tasks.runtime());
         let wait = async {
             loop {
-                let epoch = gossip.changed().epoch();
+                let epoch = gossip.changed().version();
                 let state = self.metadata.state();
                 // A newly registered node contacts this one itself.
                 let has_joined = |state| state != MemberState::Registered;
@@ -266,8 +266,8 @@ impl Membership {
                 if down.is_empty() {
                     return;
                 }
-                gossip.greet(down);
-                runtime.timeout(GOSSIP_RETRY_INTERVAL, gossip.changed().wait_past(epoch)).await;
+                gossip.gossip_with(down);
+                runtime.timeout(GOSSIP_RETRY_INTERVAL, gossip.changed().changed_since(epoch)).await;
             }
         };
         // Peers that are not up by the timeout are probably down.
@@ -282,8 +282,8 @@ impl Membership {
         let local_id = self.metadata.host_id();
         let is_current = || {
             let view = gossip.view();
-            let peers = view.nodes().filter(|other| other.up && other.host != local_id);
-            let epochs: Vec<u64> = peers.filter_map(|other| other.metadata_epoch).collect();
+            let peers = view.nodes().filter(|peer| peer.up && peer.host != local_id);
+            let epochs: Vec<u64> = peers.filter_map(|peer| peer.metadata_epoch).collect();
             let newest = epochs.iter().max();
             metadata.raft_status().leader.is_some()
                 && newest.is_some_and(|newest| metadata.state().epoch >= *newest)
@@ -291,7 +291,7 @@ impl Membership {
         let wait = async {
             loop {
                 let (metadata_epoch, gossip_epoch) =
-                    (metadata.signal().epoch(), gossip.changed().epoch());
+                    (metadata.signal().version(), gossip.changed().version());
                 if is_current() {
                     return;
                 }
@@ -322,31 +322,31 @@ impl Membership {
     }
 
     /// See [`Node::decommission`](crate::Node::decommission).
-    pub(crate) async fn decommission(&self, force: bool) -> Result<(), MembershipError> {
+    pub(crate) async fn decommission(&self, force: bool) -> Result<(), MembershipCommandError> {
         let (metadata, host) = (&self.metadata, self.metadata.host_id());
         if self.messaging.is_none() {
-            return Err(MembershipError::Standalone);
+            return Err(MembershipCommandError::Standalone);
         }
         let precondition = move |state: &ClusterState| {
-            let mut others = state.members.active().filter(|member| member.host_id != host);
-            if !others.any(|other| other.state == MemberState::Normal) {
+            let mut peers = state.members.active().filter(|member| member.host_id != host);
+            if !peers.any(|peer| peer.state == MemberState::Normal) {
                 return Err(Error::invalid(
                     "cannot decommission the last normal node of a cluster: stop it instead",
                 ));
             }
-            if force { Ok(()) } else { check_replicas(state, &host) }
+            if force { Ok(()) } else { check_remaining_replicas(state, &host) }
         };
         metadata.set_member_state_if(host, MemberState::Leaving, precondition).await?;
         tracing::info!("LEAVING: starting decommission");
         loop {
-            let epoch = metadata.signal().epoch();
+            let epoch = metadata.signal().version();
             match self.local_state() {
                 None | Some(MemberState::Left) => return Ok(()),
                 Some(MemberState::Leaving | MemberState::LeftRing) => {}
-                Some(_) => return Err(MembershipError::Aborted),
+                Some(_) => return Err(MembershipCommandError::Aborted),
             }
             if self.tasks.is_stopping() {
-                return Err(MembershipError::Stopping);
+                return Err(MembershipCommandError::Stopping);
             }
             if !self.tasks.wait(PROGRESS_LOG_INTERVAL, [(metadata.signal(), epoch)]).await {
                 tracing::info!("LEAVING: waiting for peers to stream this node's ranges");
@@ -355,13 +355,13 @@ impl Membership {
     }
 
     /// See [`Node::remove_node`](crate::Node::remove_node).
-    pub(crate) async fn remove_node(&self, name: &str) -> Result<(), MembershipError> {
+    pub(crate) async fn remove_node(&self, name: &str) -> Result<(), MembershipCommandError> {
         let host = self.resolve_member(name)?;
         if host == self.metadata.host_id() {
-            return Err(MembershipError::LocalNode);
+            return Err(MembershipCommandError::LocalNode);
         }
         if self.liveness.is_up(&host) {
-            return Err(MembershipError::NodeIsUp(name.to_owned()));
+            return Err(MembershipCommandError::NodeIsUp(name.to_owned()));
         }
         self.metadata.remove_dead_member(host).await.map_err(Error::from)?;
         tracing::warn!(node = name, "dead node removed by operator");
@@ -379,7 +379,7 @@ impl Membership {
         let gossip_changed = gossip.map_or(fault_changed, GossipService::changed);
         loop {
             let signals = [metadata.signal(), gossip_changed, fault_changed];
-            let signals = signals.map(|signal| (signal, signal.epoch()));
+            let signals = signals.map(|signal| (signal, signal.version()));
             let is_removed = gossip.is_some_and(GossipService::is_removed);
             let is_leaving =
                 matches!(self.local_state(), Some(MemberState::Leaving | MemberState::LeftRing));
@@ -423,10 +423,10 @@ fn needs_bootstrap(state: Option<MemberState>) -> bool {
 }
 
 /// Checks that every keyspace can still satisfy its replication factor without `host`.
-fn check_replicas(state: &ClusterState, host: &HostId) -> Result<(), Error> {
-    let remains =
+fn check_remaining_replicas(state: &ClusterState, host: &HostId) -> Result<(), Error> {
+    let is_remaining =
         |member: &&Arc<Member>| member.host_id != *host && member.state == MemberState::Normal;
-    let remaining: Vec<_> = state.members.active().filter(remains).collect();
+    let remaining: Vec<_> = state.members.active().filter(is_remaining).collect();
     for keyspace in state.schema.keyspaces().values() {
         if keyspace.kind != KeyspaceKind::User {
             continue;
@@ -437,9 +437,10 @@ fn check_replicas(state: &ClusterState, host: &HostId) -> Result<(), Error> {
                 Some((*factor, remaining.len()))
             }
             Strategy::NetworkTopology { factors } => factors.iter().find_map(|(name, factor)| {
-                let own = state.members.get(host).is_some_and(|own| own.data_center == *name);
+                let is_host_dc =
+                    state.members.get(host).is_some_and(|member| member.data_center == *name);
                 let count = remaining.iter().filter(|member| member.data_center == *name).count();
-                (own && *factor > count).then_some((*factor, count))
+                (is_host_dc && *factor > count).then_some((*factor, count))
             }),
             _ => None,
         };

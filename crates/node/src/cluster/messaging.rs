@@ -82,7 +82,7 @@ impl Messaging {
         internode
             .listen(address, verbs.clone())
             .await
-            .map_err(|error| cannot_listen(address, &error))?;
+            .map_err(|error| listen_error(address, &error))?;
         let gossip = GossipService::start(GossipOptions {
             runtime: platform.runtime.clone(),
             clock: platform.clock.clone(),
@@ -131,7 +131,7 @@ impl Messaging {
     }
 }
 
-fn cannot_listen(address: SocketAddr, error: &io::Error) -> OpenError {
+fn listen_error(address: SocketAddr, error: &io::Error) -> OpenError {
     OpenError::Cluster(format!(
         "cannot listen for internode connections on {address}: {error}; set \
          listen.internode_address to a local address and listen.storage_port to a free \

@@ -24,7 +24,7 @@ mod watch;
 pub(crate) use addresses::Addresses;
 pub(super) use clock_skew::ClockSkews;
 pub(crate) use membership::Membership;
-pub use membership::{MembershipError, ShutdownReason};
+pub use membership::{MembershipCommandError, ShutdownReason};
 pub(super) use messaging::Messaging;
 pub(crate) use start::open_member;
 pub(crate) use watch::ClusterWatcher;

@@ -16,7 +16,9 @@ use helenus_telemetry::Registry;
 use super::addresses::Seeds;
 use super::membership::peer_addresses;
 use super::{Addresses, Messaging, discovery};
-use crate::open::{LockedDirectory, init_cluster, lock_directory, prepare_empty, read_metadata};
+use crate::open::{
+    LockedDirectory, init_cluster, lock_directory, prepare_empty_directory, read_metadata,
+};
 use crate::store::LocalStore;
 use crate::{OpenError, Platform};
 
@@ -56,11 +58,11 @@ pub(crate) async fn open_member(
     let directory = match identity {
         Some(identity) => read_metadata(platform, config, identity)?,
         None if config.seeds.is_empty() => {
-            prepare_empty(platform, config)?;
+            prepare_empty_directory(platform, config)?;
             init_cluster(platform, config, &addresses, None)?
         }
         None => {
-            let host_id = discovery::host_id(platform, config)?;
+            let host_id = discovery::load_or_create_host_id(platform, config)?;
             let messaging = listen(host_id, None).await?;
             let directory =
                 discovery::discover(platform, config, &addresses, &messaging, host_id).await?;
@@ -159,16 +161,16 @@ fn check_location(
 ) -> Result<(), OpenError> {
     let state = metadata.state();
     let Some(member) = state.members.get(&metadata.host_id()) else { return Ok(()) };
-    let (registered, configured) =
+    let (registered_location, configured_location) =
         ((&member.data_center, &member.rack), (&config.data_center, &config.rack));
-    if is_standalone || registered == configured {
+    if is_standalone || registered_location == configured_location {
         return Ok(());
     }
     Err(OpenError::Cluster(format!(
         "this node is registered in data center {}, rack {}, but configured for data \
          center {}, rack {}: restore data_center and rack, or decommission the node and \
          rejoin with an empty data directory",
-        registered.0, registered.1, configured.0, configured.1
+        registered_location.0, registered_location.1, configured_location.0, configured_location.1
     )))
 }
 
@@ -186,23 +188,27 @@ async fn check_conflicts(
     let reject = |reason: String| Err(OpenError::Cluster(reason));
     let clusters = report.responses.iter().filter_map(|response| response.cluster_id);
     let clusters: Vec<ClusterId> = clusters.collect();
-    match clusters.iter().find(|other| **other != cluster_id) {
+    match clusters.iter().find(|other_id| **other_id != cluster_id) {
         // One misconfigured seed must not prevent a cluster restart. Its gossip is ignored.
-        Some(other) if clusters.contains(&cluster_id) => {
-            tracing::warn!("cluster.seeds belong to different clusters, {cluster_id} and {other}");
+        Some(other_id) if clusters.contains(&cluster_id) => {
+            tracing::warn!(
+                "cluster.seeds belong to different clusters, {cluster_id} and {other_id}"
+            );
         }
         // Fail only if every seed responded, since an unresponsive one may belong to our cluster.
-        Some(other)
+        Some(other_id)
             if report.responses.len() >= report.seeds
                 && report.responses.iter().any(|response| !response.in_shadow) =>
         {
             return reject(format!(
                 "the data directory belongs to cluster {cluster_id}, but cluster.seeds belong to \
-                 cluster {other}: fix the seed list, or start with an empty data \
+                 cluster {other_id}: fix the seed list, or start with an empty data \
                  directory to join that cluster"
             ));
         }
-        Some(other) => tracing::warn!("cluster.seeds includes a node of another cluster, {other}"),
+        Some(other_id) => {
+            tracing::warn!("cluster.seeds includes a node of another cluster, {other_id}")
+        }
         None => {}
     }
     for conflict in &report.conflicts {
@@ -214,7 +220,7 @@ async fn check_conflicts(
                 ));
             }
             Conflict::Generation { known, address } => {
-                let location = address.map_or_else(String::new, |at| format!(" at {at}"));
+                let location = address.map_or_else(String::new, |address| format!(" at {address}"));
                 return reject(format!(
                     "the cluster has seen a newer generation of node {host_id}{location} \
                      ({known}, local generation {}): the data directory was copied or the \
@@ -232,7 +238,7 @@ async fn check_conflicts(
                     addresses.internode
                 ));
             }
-            // A previous occupant of the address.
+            // The conflicting node used this address previously and is no longer there.
             _ => {}
         }
     }
@@ -242,8 +248,8 @@ async fn check_conflicts(
 /// Renews the counter id if the data directory is an outdated copy. Peers may hold newer shards for
 /// the old id, which further increments would overwrite.
 fn renew_counter_id_if_stale(store: &LocalStore, report: &ShadowReport) -> Result<(), OpenError> {
-    let known = report.known_generation.map_or(0, |generation| generation.0);
-    if known <= store.identity.get().announced_generation {
+    let known_generation = report.known_generation.map_or(0, |generation| generation.0);
+    if known_generation <= store.identity.get().announced_generation {
         return Ok(());
     }
     tracing::warn!(
@@ -279,9 +285,9 @@ mod tests {
     fn next_generation_increases_within_gossip_limit() {
         let mut identity = Identity::generate(&SeededRandom::new(1));
         for clock in [-5_000_000, 0, 0, 1_700_000_000_000_000, 1_600_000_000_000_000] {
-            let before = identity.gossip_generation;
+            let previous = identity.gossip_generation;
             let next = identity.next_generation(clock);
-            assert!(next > before && Generation(next) <= Generation::MAX);
+            assert!(next > previous && Generation(next) <= Generation::MAX);
         }
     }
 }

@@ -30,11 +30,12 @@ impl ClusterWatcher {
     pub(crate) async fn run(self) {
         let Some(Messaging { gossip, internode, .. }) = self.membership.messaging() else { return };
         let (metadata, local_id) = (&self.store.metadata, self.store.metadata.host_id());
-        let (mut next_load_publish, mut notified) = (Duration::ZERO, NotifiedState::default());
+        let (mut next_load_publish, mut notified_state) =
+            (Duration::ZERO, NotifiedState::default());
         let mut previous: Option<Arc<ClusterState>> = None;
         while !self.tasks.is_stopping() {
             let signals =
-                [metadata.signal(), gossip.changed()].map(|signal| (signal, signal.epoch()));
+                [metadata.signal(), gossip.changed()].map(|signal| (signal, signal.version()));
             let state = metadata.state();
             if previous.as_ref().is_none_or(|previous| previous.epoch != state.epoch) {
                 if let Some(previous) = previous.replace(state.clone()) {
@@ -58,12 +59,12 @@ impl ClusterWatcher {
                     metadata.update_address(member.host_id, address);
                 }
             }
-            for event in notified.diff(&local_id, &state, &view) {
+            for event in notified_state.diff(&local_id, &state, &view) {
                 self.events.publish(event);
             }
             let now = self.store.clock.monotonic();
             if now >= next_load_publish {
-                gossip.set_state(StateKey::LOAD, encode_u64(self.store.load()));
+                gossip.set_state(StateKey::LOAD, encode_u64(self.store.load_bytes()));
                 next_load_publish = now + LOAD_PUBLISH_INTERVAL;
             }
             self.tasks.wait(next_load_publish.saturating_sub(now), signals).await;
@@ -71,12 +72,12 @@ impl ClusterWatcher {
     }
 
     /// Logs the state changes of peers. Peers that were already known at startup are not logged.
-    fn log_state_changes(&self, before: &ClusterState, after: &ClusterState) {
+    fn log_state_changes(&self, old_state: &ClusterState, new_state: &ClusterState) {
         let local_id = self.store.metadata.host_id();
-        for member in after.members.all().filter(|member| member.host_id != local_id) {
-            let old = before.members.get(&member.host_id).map(|old| old.state);
+        for member in new_state.members.all().filter(|member| member.host_id != local_id) {
+            let previous = old_state.members.get(&member.host_id).map(|member| member.state);
             let change = match member.state {
-                state if old == Some(state) => continue,
+                state if previous == Some(state) => continue,
                 MemberState::Registered => "has registered with the cluster",
                 MemberState::Joining => "is JOINING",
                 MemberState::Normal => "is now NORMAL",

@@ -7,7 +7,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::read::RequestMonitor;
 use helenus_query::{Deferred, DeferredOutput};
-use helenus_transport::{DeferredResponse, ResponseReservation, overloaded};
+use helenus_transport::{DeferredResponse, ResponseReservation, overloaded_error};
 
 use super::RequestHandler;
 use super::running::RequestTicket;
@@ -16,27 +16,27 @@ use super::running::RequestTicket;
 pub(crate) struct PendingResponse {
     response: DetachedResponse,
     /// Memory reserved for the response.
-    pub(super) reserved: Option<ResponseReservation>,
+    pub(super) reservation: Option<ResponseReservation>,
     /// The entry in the list of running requests.
     pub(super) ticket: Option<RequestTicket>,
 }
 
 impl PendingResponse {
-    /// Wraps a response without accounting for it.
+    /// Wraps a response without reserving memory or listing it as a running request.
     pub(crate) fn new(response: DetachedResponse) -> PendingResponse {
-        PendingResponse { response, reserved: None, ticket: None }
+        PendingResponse { response, reservation: None, ticket: None }
     }
 }
 
 impl RequestMonitor for PendingResponse {
     fn take(&mut self) -> PendingResponse {
-        let version = self.response.with(|out| out.version());
+        let version = self.response.with_writer(|out| out.version());
         let placeholder = DetachedResponse::new(version, self.response.stream());
         std::mem::replace(self, PendingResponse::new(placeholder))
     }
 
     fn on_queued(&mut self, now: Duration) -> Result<()> {
-        if self.reserved.as_ref().is_some_and(ResponseReservation::cannot_be_satisfied) {
+        if self.reservation.as_ref().is_some_and(ResponseReservation::cannot_be_satisfied) {
             return Err(out_of_memory());
         }
         self.ticket.iter().for_each(|ticket| ticket.mark_queued(now));
@@ -54,16 +54,16 @@ impl DeferredOutput for PendingResponse {
     }
 
     fn reserve(&mut self, buffered_bytes: usize) -> Result<()> {
-        let Some(reserved) = &mut self.reserved else { return Ok(()) };
+        let Some(reservation) = &mut self.reservation else { return Ok(()) };
         // Release the sort buffer's memory first, since its rows have moved to the response.
-        let is_reserved = reserved.try_resize_working(buffered_bytes)
-            && reserved.try_grow(self.response.buffer_bytes());
+        let is_reserved = reservation.try_resize_working(buffered_bytes)
+            && reservation.try_grow(self.response.capacity());
         if is_reserved { Ok(()) } else { Err(out_of_memory()) }
     }
 }
 
 fn out_of_memory() -> Error {
-    Error::overloaded(overloaded().message)
+    Error::overloaded(overloaded_error().message)
 }
 
 impl RequestHandler {
@@ -77,7 +77,7 @@ impl RequestHandler {
         match deferred.complete(self.services(), context, &mut pending).await {
             Ok(hold) => {
                 let response = DeferredResponse::new(pending.response, hold.map(|hold| hold.0));
-                DeferredResponse { reservation: pending.reserved, ..response }
+                DeferredResponse { reservation: pending.reservation, ..response }
             }
             Err(error) => self.fail(pending.response, error),
         }
@@ -87,7 +87,7 @@ impl RequestHandler {
     pub(super) fn fail(&self, mut response: DetachedResponse, error: Error) -> DeferredResponse {
         self.log_failure(&error);
         self.shared.state.rejections.record(&error);
-        response.with(|out| out.error(&ErrorBody::from(error)));
+        response.with_writer(|out| out.error(&ErrorBody::from(error)));
         DeferredResponse::new(response, None)
     }
 }

@@ -25,23 +25,23 @@ impl RequestHandler {
     pub(crate) fn register_verbs(&self, verbs: &VerbRegistry) {
         // A strong reference would form a cycle through the coordinator and internode messaging.
         let shared = Arc::downgrade(&self.shared);
-        verbs.register(Verb::Conditional, move |from, message, _| {
-            Self::receive_forwarded_cas(&shared, from, message)
+        verbs.register(Verb::Conditional, move |peer, message, _| {
+            Self::receive_forwarded_cas(&shared, peer, message)
         });
     }
 
     fn receive_forwarded_cas(
         shared: &Weak<Shared>,
-        from: &Peer,
+        peer: &Peer,
         message: IncomingMessage,
     ) -> HandlerOutcome {
-        let received = shared.upgrade().map(|shared| {
+        let handler_and_context = shared.upgrade().map(|shared| {
             let context =
-                request_context(from, &message, &*shared.services.clock, &shared.state.traces);
+                request_context(peer, &message, &*shared.services.clock, &shared.state.traces);
             (RequestHandler { shared }, context)
         });
         HandlerOutcome::Pending(Box::pin(async move {
-            let Some((handler, context)) = received else {
+            let Some((handler, context)) = handler_and_context else {
                 return failure_response(Failure::new(failure::STOPPING, "the node is closed"));
             };
             // After the deadline the coordinator reports an unknown outcome. A request that is
@@ -74,16 +74,18 @@ impl RequestHandler {
             Ok(request) => request,
             Err(failure) => return failure_response(failure),
         };
-        // The request may have waited for its epoch.
+        // Take a new timestamp, since the request may have waited for this node to reach its
+        // metadata epoch.
         let timestamp_micros = self.services().clock.wall_micros();
         let context = RequestContext { timestamp_micros, origin: None, ..context };
         let mut response = DetachedResponse::new(request.protocol, 0);
-        let started = response.with(|out| self.begin_forwarded_cas(&context, &request, out));
-        // Both are slices of a larger buffer, which must not stay allocated while the execution
-        // waits.
+        let execution =
+            response.with_writer(|out| self.begin_forwarded_cas(&context, &request, out));
+        // The message and the request are slices of a larger buffer, which must not stay allocated
+        // while the execution waits.
         drop((message, request));
-        let completed = match started {
-            Ok(Execution::Complete { hold }) => {
+        let final_response = match execution {
+            Ok(Execution::Complete { hold_until: hold }) => {
                 DeferredResponse::new(response, hold.map(|hold| hold.0))
             }
             Ok(Execution::Deferred(deferred)) => {
@@ -91,7 +93,10 @@ impl RequestHandler {
             }
             Err(error) => self.fail(response, error),
         };
-        Response { result: Ok(completed.frame.freeze()), hold_until: completed.hold_until }
+        Response {
+            result: Ok(final_response.frame.freeze()),
+            hold_until: final_response.hold_until,
+        }
     }
 
     fn begin_forwarded_cas(

@@ -8,29 +8,37 @@ use helenus_common::error::Error;
 use helenus_telemetry::Labels;
 
 /// Values of the `error` label.
-const ERRORS: [&str; 5] =
+const ERROR_LABELS: [&str; 5] =
     ["unavailable", "read_timeout", "read_failure", "write_timeout", "write_failure"];
-const LEVELS: usize = Consistency::ALL.len();
+const CONSISTENCY_LEVEL_COUNT: usize = Consistency::ALL.len();
 
 /// Failure counts by error kind and consistency level.
 #[derive(Debug, Default)]
 pub(crate) struct RejectionCounts {
-    counts: [[AtomicU64; LEVELS]; ERRORS.len()],
+    counts: [[AtomicU64; CONSISTENCY_LEVEL_COUNT]; ERROR_LABELS.len()],
 }
 
 impl RejectionCounts {
     /// Counts an error returned to a client. Errors unrelated to consistency are ignored.
     pub(crate) fn record(&self, error: &Error) {
-        let (row, level) = match &*error.kind {
+        let (error_index, level) = match &*error.kind {
             ErrorKind::Unavailable { consistency, .. } => (0, *consistency),
-            ErrorKind::ReadTimeout { counts: progress, .. } => (1, progress.consistency),
-            ErrorKind::ReadFailure { counts: progress, .. } => (2, progress.consistency),
-            ErrorKind::WriteTimeout { counts: progress, .. } => (3, progress.consistency),
-            ErrorKind::WriteFailure { counts: progress, .. } => (4, progress.consistency),
+            ErrorKind::ReadTimeout { counts: replica_counts, .. } => {
+                (1, replica_counts.consistency)
+            }
+            ErrorKind::ReadFailure { counts: replica_counts, .. } => {
+                (2, replica_counts.consistency)
+            }
+            ErrorKind::WriteTimeout { counts: replica_counts, .. } => {
+                (3, replica_counts.consistency)
+            }
+            ErrorKind::WriteFailure { counts: replica_counts, .. } => {
+                (4, replica_counts.consistency)
+            }
             _ => return,
         };
         let level = Consistency::ALL.iter().position(|candidate| *candidate == level);
-        let counts = self.counts.get(row).zip(level);
+        let counts = self.counts.get(error_index).zip(level);
         if let Some(count) = counts.and_then(|(counts, level)| counts.get(level)) {
             count.fetch_add(1, Ordering::Relaxed);
         }
@@ -39,7 +47,7 @@ impl RejectionCounts {
     /// Returns the non-zero counts with their labels.
     pub(crate) fn samples(&self) -> Vec<(Labels, f64)> {
         let mut samples = Vec::new();
-        for (error, counts) in ERRORS.into_iter().zip(&self.counts) {
+        for (error, counts) in ERROR_LABELS.into_iter().zip(&self.counts) {
             for (level, count) in Consistency::ALL.iter().zip(counts) {
                 let count = count.load(Ordering::Relaxed);
                 if count > 0 {

@@ -41,7 +41,7 @@ impl RunningRequest {
 #[derive(Debug, Default)]
 struct Shard {
     slots: Vec<Option<RunningRequest>>,
-    free: Vec<usize>,
+    free_slots: Vec<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -75,23 +75,23 @@ impl RunningRequests {
             queued_since: None,
         };
         let mut shard = self.shard(client);
-        let slot = shard.free.pop().unwrap_or(shard.slots.len());
+        let slot = shard.free_slots.pop().unwrap_or(shard.slots.len());
         match shard.slots.get_mut(slot) {
-            Some(free) => *free = Some(request),
+            Some(entry) => *entry = Some(request),
             None => shard.slots.push(Some(request)),
         }
         RequestTicket { running: self.clone(), client, slot }
     }
 
     /// Returns a snapshot of the running requests, oldest first.
-    pub(crate) fn all(&self) -> Vec<RunningRequest> {
-        let mut all = Vec::new();
+    pub(crate) fn snapshot(&self) -> Vec<RunningRequest> {
+        let mut requests = Vec::new();
         for shard in &self.shards {
             let shard = shard.lock();
-            all.extend(shard.slots.iter().flatten().cloned());
+            requests.extend(shard.slots.iter().flatten().cloned());
         }
-        all.sort_by_key(|request| request.deferred_at);
-        all
+        requests.sort_by_key(|request| request.deferred_at);
+        requests
     }
 }
 
@@ -130,10 +130,10 @@ impl Drop for RequestTicket {
         let mut shard = self.running.shard(self.client);
         if let Some(slot) = shard.slots.get_mut(self.slot) {
             *slot = None;
-            shard.free.push(self.slot);
+            shard.free_slots.push(self.slot);
         }
         // Release the slab's memory after a burst.
-        if shard.free.len() == shard.slots.len() {
+        if shard.free_slots.len() == shard.slots.len() {
             *shard = Shard::default();
         }
     }

@@ -17,46 +17,47 @@ use helenus_transport::ConnectionContext;
 /// Maximum length of a logged statement, in characters.
 const STATEMENT_CHARS_MAX: usize = 1000;
 /// Maximum number of bound values whose size is logged.
-const SIZES_MAX: usize = 32;
+const LOGGED_VALUES_MAX: usize = 32;
 
 /// The details to log if a request turns out to be slow.
 pub(super) struct SlowQueryTimer {
-    started: Duration,
+    started_at: Duration,
     prepared: Arc<Prepared>,
     /// Number of further statements in the same batch.
     extra_statements: usize,
-    /// Sizes of the first [`SIZES_MAX`] values. As in the protocol, -1 is null and -2 is unset.
-    sizes: Vec<i32>,
-    values: usize,
+    /// Sizes of the first [`LOGGED_VALUES_MAX`] bound values. As in the protocol, -1 is null and -2
+    /// is unset.
+    value_sizes: Vec<i32>,
+    value_count: usize,
     client: std::net::SocketAddr,
     keyspace: Option<Arc<str>>,
 }
 
 /// Returns the sizes of the bound values. The values themselves are never logged.
-fn sizes(values: &Values<'_>) -> Vec<i32> {
+fn value_sizes(values: &Values<'_>) -> Vec<i32> {
     let size = |value| match value {
         BoundValue::Null => -1,
         BoundValue::Unset => -2,
         BoundValue::Bytes(bytes) => i32::try_from(bytes.len()).unwrap_or(i32::MAX),
     };
-    let mut sizes = Vec::with_capacity(values.len().min(SIZES_MAX));
-    sizes.extend(values.iter().take(SIZES_MAX).map(|(_, value)| size(value)));
+    let mut sizes = Vec::with_capacity(values.len().min(LOGGED_VALUES_MAX));
+    sizes.extend(values.iter().take(LOGGED_VALUES_MAX).map(|(_, value)| size(value)));
     sizes
 }
 
-fn format_sizes(sizes: &[i32], values: usize) -> String {
+fn format_sizes(sizes: &[i32], value_count: usize) -> String {
     let mut text = String::new();
     for size in sizes {
-        let comma = if text.is_empty() { "" } else { ", " };
+        let separator = if text.is_empty() { "" } else { ", " };
         // Writing to a string cannot fail.
         let _ = match size {
-            -1 => write!(text, "{comma}null"),
-            -2 => write!(text, "{comma}unset"),
-            size => write!(text, "{comma}{size}"),
+            -1 => write!(text, "{separator}null"),
+            -2 => write!(text, "{separator}unset"),
+            size => write!(text, "{separator}{size}"),
         };
     }
-    if values > sizes.len() {
-        let _ = write!(text, ", {} more", values - sizes.len());
+    if value_count > sizes.len() {
+        let _ = write!(text, ", {} more", value_count - sizes.len());
     }
     text
 }
@@ -94,11 +95,11 @@ impl RequestHandler {
             return None;
         }
         Some(SlowQueryTimer {
-            started: now,
+            started_at: now,
             prepared: summary.prepared.clone(),
             extra_statements: summary.extra_statements,
-            sizes: sizes(summary.values),
-            values: summary.values.len(),
+            value_sizes: value_sizes(summary.values),
+            value_count: summary.values.len(),
             client: context.client.address,
             keyspace: context.client.keyspace.clone(),
         })
@@ -107,7 +108,7 @@ impl RequestHandler {
     /// Logs a completed request if it exceeded the slow query threshold.
     pub(super) fn log_if_slow(&self, timer: &SlowQueryTimer) {
         let now = self.services().clock.monotonic();
-        let elapsed = now.saturating_sub(timer.started);
+        let elapsed = now.saturating_sub(timer.started_at);
         if elapsed >= self.shared.slow_query_threshold
             && let Some(suppressed) = self.shared.slow_query_log_limiter.admit(now)
         {
@@ -115,7 +116,7 @@ impl RequestHandler {
                 elapsed_ms = elapsed.as_secs_f64() * 1000.0,
                 statement = redact_literals(&timer.prepared.text),
                 extra_statements = timer.extra_statements,
-                bound_bytes = format_sizes(&timer.sizes, timer.values),
+                bound_bytes = format_sizes(&timer.value_sizes, timer.value_count),
                 client = %timer.client,
                 keyspace = timer.keyspace.as_deref().unwrap_or(""),
                 suppressed,
@@ -151,13 +152,13 @@ mod tests {
              u = ? LIMIT ?"
         );
         assert_eq!(redact_literals("SELECT 'never closed"), "SELECT");
-        let long = format!("SELECT {} FROM t", "a, ".repeat(1000));
-        assert_eq!(redact_literals(&long).chars().count(), STATEMENT_CHARS_MAX);
+        let long_statement = format!("SELECT {} FROM t", "a, ".repeat(1000));
+        assert_eq!(redact_literals(&long_statement).chars().count(), STATEMENT_CHARS_MAX);
 
         let mut values = ValuesBuilder::positional();
         values.push(BoundValue::Bytes(b"secret")).unwrap();
         values.push(BoundValue::Null).unwrap();
-        let format = |values: &Values<'_>| format_sizes(&sizes(values), values.len());
+        let format = |values: &Values<'_>| format_sizes(&value_sizes(values), values.len());
         assert_eq!(format(&values.values()), "6, null");
         (0..40).for_each(|_| values.push(BoundValue::Unset).unwrap());
         assert!(format(&values.values()).ends_with(", unset, 10 more"));

@@ -16,8 +16,9 @@ const PLAN_BYTES: u64 = 2048;
 pub(crate) struct CachedStatement {
     pub(crate) prepared: Arc<Prepared>,
     metadata_digest: [u8; 16],
-    /// The schema version at which this digest was cached. Unlike the digest, it does not repeat
-    /// when a change is reverted, which a client may have observed on another connection.
+    /// The schema version at which this digest was cached. Reverting a schema change restores the
+    /// old digest but not the old version, so the version also detects clients that saw the
+    /// intermediate metadata on another connection.
     metadata_version: u64,
     has_changeable_markers: bool,
 }
@@ -93,10 +94,11 @@ impl StatementCache {
             prepared.has_changeable_columns |= old.prepared.has_changeable_columns
                 || old.prepared.metadata_id != prepared.metadata_id;
         }
-        let unchanged = previous.filter(|old| old.metadata_digest == metadata_digest);
+        let same_metadata_entry = previous.filter(|old| old.metadata_digest == metadata_digest);
         let cached = CachedStatement {
             metadata_digest,
-            metadata_version: unchanged.map_or(schema_version, |old| old.metadata_version),
+            metadata_version: same_metadata_entry
+                .map_or(schema_version, |old| old.metadata_version),
             has_changeable_markers,
             prepared: Arc::new(prepared),
         };

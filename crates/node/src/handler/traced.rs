@@ -1,5 +1,4 @@
-//! Query tracing for requests with the TRACING flag. An untraced request only pays for two
-//! branches.
+//! Query tracing for requests with the TRACING flag. An untraced request costs only two branches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use super::RequestHandler;
 use crate::remote_traces::session_id;
 use helenus_query::Prepared;
 use helenus_telemetry::{Trace, TraceStart};
-use helenus_transport::{ConnectionContext, DeferredResponse, Handled, Handler, Position};
+use helenus_transport::{ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position};
 
 /// UUID timestamps count 100 ns ticks.
 const TICKS_PER_MICRO: i64 = 10;
@@ -29,7 +28,7 @@ impl RequestHandler {
         out: &mut ResponseWriter<'_>,
         query: &Query<'_>,
     ) -> Arc<Trace> {
-        let mut parameters = parameters(&query.options);
+        let mut parameters = trace_parameters(&query.options);
         parameters.insert("query".to_owned(), query.text.to_owned());
         self.begin_trace(context, out, "QUERY", "Execute CQL3 query", parameters)
     }
@@ -51,9 +50,9 @@ impl RequestHandler {
         execute: &Execute<'_>,
         prepared: &Prepared,
     ) -> Arc<Trace> {
-        let mut parameters = parameters(&execute.options);
+        let mut parameters = trace_parameters(&execute.options);
         parameters.insert("query".to_owned(), prepared.text.to_string());
-        put_values(&mut parameters, &execute.options.values, &prepared.markers);
+        insert_bound_values(&mut parameters, &execute.options.values, &prepared.markers);
         self.begin_trace(context, out, "QUERY", "Execute CQL3 prepared query", parameters)
     }
 
@@ -64,7 +63,7 @@ impl RequestHandler {
         batch: &Batch<'_>,
         statements: &[(Arc<Prepared>, Values<'_>)],
     ) -> Arc<Trace> {
-        let mut parameters = parameters(&batch.options);
+        let mut parameters = trace_parameters(&batch.options);
         for (index, (prepared, _)) in statements.iter().enumerate().take(VALUES_MAX) {
             parameters.insert(format!("query_{index}"), prepared.text.to_string());
         }
@@ -98,30 +97,30 @@ impl RequestHandler {
     pub(super) fn finish_trace(
         &self,
         trace: Arc<Trace>,
-        handled: Handled,
+        handled: HandlerOutcome,
         out: &mut ResponseWriter<'_>,
-    ) -> Handled {
+    ) -> HandlerOutcome {
         let is_pending = |position: &Position| *position > self.watermark();
         match handled {
-            Handled::Responded { hold_until } => {
+            HandlerOutcome::Responded { hold_until } => {
                 let Some(position) = hold_until.filter(is_pending) else {
                     trace.finish();
-                    return Handled::Responded { hold_until };
+                    return HandlerOutcome::Responded { hold_until };
                 };
                 let response = out.detach();
                 let handler = self.clone();
-                Handled::Pending(Box::pin(async move {
-                    handler.wait_for_log(position, &trace).await;
+                HandlerOutcome::Pending(Box::pin(async move {
+                    handler.wait_for_commit_log(position, &trace).await;
                     trace.finish();
                     DeferredResponse::new(response, Some(position))
                 }))
             }
-            Handled::Pending(response) => {
+            HandlerOutcome::Pending(response) => {
                 let handler = self.clone();
-                Handled::Pending(Box::pin(async move {
+                HandlerOutcome::Pending(Box::pin(async move {
                     let response = response.await;
                     if let Some(position) = response.hold_until {
-                        handler.wait_for_log(position, &trace).await;
+                        handler.wait_for_commit_log(position, &trace).await;
                     }
                     trace.finish();
                     response
@@ -131,11 +130,11 @@ impl RequestHandler {
     }
 
     /// Waits until the commit log reaches `position` or fails.
-    async fn wait_for_log(&self, position: Position, trace: &Trace) {
+    async fn wait_for_commit_log(&self, position: Position, trace: &Trace) {
         let signal = self.watermark_signal();
         let mut waited = false;
         loop {
-            let epoch = signal.epoch();
+            let epoch = signal.version();
             if self.watermark() >= position {
                 break;
             }
@@ -146,7 +145,7 @@ impl RequestHandler {
                 trace.event(format!("Waiting for the commit log to reach position {position}"));
                 waited = true;
             }
-            signal.wait_past(epoch).await;
+            signal.changed_since(epoch).await;
         }
         if waited {
             trace.event(format!("The commit log has reached position {position}"));
@@ -155,7 +154,7 @@ impl RequestHandler {
 }
 
 /// Returns the query options as trace parameters, named as in Cassandra.
-fn parameters(options: &QueryOptions<'_>) -> BTreeMap<String, String> {
+fn trace_parameters(options: &QueryOptions<'_>) -> BTreeMap<String, String> {
     let mut parameters = BTreeMap::new();
     let mut put = |name: &str, value: String| parameters.insert(name.to_owned(), value);
     put("consistency_level", options.consistency.to_string());
@@ -168,7 +167,7 @@ fn parameters(options: &QueryOptions<'_>) -> BTreeMap<String, String> {
     parameters
 }
 
-fn put_values(
+fn insert_bound_values(
     parameters: &mut BTreeMap<String, String>,
     values: &Values<'_>,
     markers: &[ColumnSpec],

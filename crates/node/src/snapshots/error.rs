@@ -55,6 +55,10 @@ pub enum SnapshotError {
     Engine(#[from] helenus_storage::Error),
 }
 
-pub(super) fn io(operation: &'static str, path: &Path, source: std::io::Error) -> SnapshotError {
+pub(super) fn io_error(
+    operation: &'static str,
+    path: &Path,
+    source: std::io::Error,
+) -> SnapshotError {
     SnapshotError::Io { operation, path: path.to_owned(), source }
 }

@@ -15,11 +15,11 @@ use helenus_platform::disk::Disk;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::error::{Result, SnapshotError, io};
+use super::error::{Result, SnapshotError, io_error};
 
-pub(super) const NAME: &str = "manifest.json";
+pub(super) const FILE_NAME: &str = "manifest.json";
 pub(super) const VERSION: u32 = 1;
-/// Generously above the size needed to list all files of a node.
+/// Maximum manifest size, well above the size needed to list all files of a node.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The contents and origin of a snapshot.
@@ -86,24 +86,24 @@ impl Manifest {
     /// Writes the manifest atomically and durably.
     pub(super) fn store(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
         let body = serde_json::to_string_pretty(self)
-            .map_err(|error| io("cannot encode", &dir.join(NAME), error.into()))?;
+            .map_err(|error| io_error("cannot encode", &dir.join(FILE_NAME), error.into()))?;
         let crc = crc32(body.as_bytes());
         let text = format!("{{\"crc32\": \"{crc:08x}\", \"manifest\": {body}}}\n");
-        let (path, temporary) = (dir.join(NAME), dir.join(format!("{NAME}.tmp")));
+        let (path, temp_path) = (dir.join(FILE_NAME), dir.join(format!("{FILE_NAME}.tmp")));
         let write = || {
-            let file = disk.create(&temporary)?;
+            let file = disk.create(&temp_path)?;
             file.write_all_at(0, text.as_bytes())?;
             file.sync_data()?;
-            disk.rename(&temporary, &path)?;
+            disk.rename(&temp_path, &path)?;
             disk.sync_dir(dir)
         };
-        write().map_err(|error| io("cannot write", &path, error))
+        write().map_err(|error| io_error("cannot write", &path, error))
     }
 
     /// Reads the manifest of the snapshot in `dir`.
     pub(crate) fn load(disk: &dyn Disk, dir: &Path) -> Result<Manifest> {
-        let path = dir.join(NAME);
-        let bytes = super::read(disk, &path, FILE_BYTES_MAX)?;
+        let path = dir.join(FILE_NAME);
+        let bytes = super::read_file(disk, &path, FILE_BYTES_MAX)?;
         let corrupt =
             |detail: &str| SnapshotError::Corrupt { path: path.clone(), detail: detail.to_owned() };
         let envelope: Envelope<'_> =
@@ -118,8 +118,9 @@ impl Manifest {
             return Err(SnapshotError::UnsupportedVersion { path, version: manifest.version });
         }
         let is_relative_path = |name: &str| {
-            let mut parts = Path::new(name).components();
-            !name.is_empty() && parts.all(|part| matches!(part, Component::Normal(_)))
+            let mut components = Path::new(name).components();
+            !name.is_empty()
+                && components.all(|component| matches!(component, Component::Normal(_)))
         };
         let names = manifest.tables.iter().flat_map(|table| {
             let files = table.files.iter().map(|file| file.name.as_str());
@@ -158,15 +159,15 @@ mod tests {
         disk.create_dir_all(dir).unwrap();
         manifest().store(&disk, dir).unwrap();
         assert_eq!(Manifest::load(&disk, dir).unwrap(), manifest());
-        let file = disk.open_write(&dir.join(NAME)).unwrap();
+        let file = disk.open_write(&dir.join(FILE_NAME)).unwrap();
         let mut bytes = vec![0; file.len().unwrap() as usize];
         file.read_exact_at(0, &mut bytes).unwrap();
         for bit in 0..bytes.len() * 8 {
-            let mut corrupt = bytes.clone();
-            corrupt[bit / 8] ^= 1 << (bit % 8);
-            file.write_all_at(0, &corrupt).unwrap();
+            let mut corrupted_bytes = bytes.clone();
+            corrupted_bytes[bit / 8] ^= 1 << (bit % 8);
+            file.write_all_at(0, &corrupted_bytes).unwrap();
             // Whitespace outside the checksummed value may change.
-            assert!(Manifest::load(&disk, dir).map_or(true, |read| read == manifest()));
+            assert!(Manifest::load(&disk, dir).map_or(true, |loaded| loaded == manifest()));
         }
     }
 

@@ -32,7 +32,7 @@ use helenus_storage::model::{LogPosition, TableId};
 use helenus_storage::{Engine, JobKind, SnapshotFile};
 
 pub use error::SnapshotError;
-use error::{Result, io};
+use error::{Result, io_error};
 use helenus_cluster::identity::{Identity, IdentityFile};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
@@ -40,27 +40,32 @@ use helenus_schema::Table;
 use manifest::{Manifest, ManifestFile, ManifestTable};
 pub use restore::restore;
 
-/// Describes the snapshot whose manifest is at `path`, one `line` call per output line. Blocks on
-/// disk I/O.
+/// Describes the snapshot whose manifest is at `path`, calling `write_line` once per output line.
+/// Blocks on disk I/O.
 ///
 /// # Errors
 ///
 /// Fails if the manifest is corrupt or has a newer format.
-pub fn inspect_snapshot(disk: &dyn Disk, path: &Path, line: &mut dyn FnMut(&str)) -> Result<()> {
+pub fn inspect_snapshot(
+    disk: &dyn Disk,
+    path: &Path,
+    write_line: &mut dyn FnMut(&str),
+) -> Result<()> {
     let manifest = Manifest::load(disk, path.parent().unwrap_or(Path::new(".")))?;
-    line(&format!("snapshot {} of host {}", manifest.tag, manifest.host_id));
-    line(&format!("  taken at {}, by version {}", manifest.created_at, manifest.program));
+    write_line(&format!("snapshot {} of host {}", manifest.tag, manifest.host_id));
+    write_line(&format!("  taken at {}, by version {}", manifest.created_at, manifest.program));
     for table in &manifest.tables {
-        line(&format!("  {}.{}, table {}", table.keyspace, table.table, table.id));
+        write_line(&format!("  {}.{}, table {}", table.keyspace, table.table, table.id));
         for file in &table.files {
-            line(&format!("    {} of {} bytes", file.name, file.bytes));
+            write_line(&format!("    {} of {} bytes", file.name, file.bytes));
         }
     }
     Ok(())
 }
 
-const SCHEMA: &str = "schema.cql";
-/// The longest file name. Automatic tags contain a table name of up to 222 characters.
+const SCHEMA_FILE_NAME: &str = "schema.cql";
+/// Maximum tag length, which is the file name length limit. Automatic tags contain a table name of
+/// up to 222 characters.
 const TAG_CHARS_MAX: usize = 255;
 
 /// The snapshots of one data directory.
@@ -105,7 +110,7 @@ pub struct ListedSnapshot {
     pub creation_time: String,
 }
 
-fn read(disk: &dyn Disk, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
+fn read_file(disk: &dyn Disk, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     let read = || {
         let file = disk.open(path)?;
         let len = file.len()?;
@@ -115,7 +120,7 @@ fn read(disk: &dyn Disk, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
         file.read_exact_at(0, &mut bytes).map(|()| bytes)
     };
-    read().map_err(|error| io("cannot read", path, error))
+    read().map_err(|error| io_error("cannot read", path, error))
 }
 
 /// Checks that `tag` is a portable directory name.
@@ -147,17 +152,17 @@ impl Snapshots {
         check_tag(tag)?;
         let dir = self.root().join(tag);
         let disk = self.disk.as_ref();
-        if disk.exists(&dir).map_err(|error| io("cannot access", &dir, error))? {
+        if disk.exists(&dir).map_err(|error| io_error("cannot access", &dir, error))? {
             return Err(SnapshotError::AlreadyExists(tag.to_owned()));
         }
-        let result = self.begin_in(state, tag, tables, &dir);
+        let result = self.begin_in_dir(state, tag, tables, &dir);
         if result.is_err() {
-            self.remove(&dir);
+            self.remove_incomplete_dir(&dir);
         }
         result
     }
 
-    fn begin_in(
+    fn begin_in_dir(
         &self,
         state: &ClusterState,
         tag: &str,
@@ -166,7 +171,7 @@ impl Snapshots {
     ) -> Result<PendingSnapshot> {
         let disk = self.disk.as_ref();
         let create_dir = |path: &Path| {
-            disk.create_dir_all(path).map_err(|error| io("cannot create", path, error))
+            disk.create_dir_all(path).map_err(|error| io_error("cannot create", path, error))
         };
         create_dir(dir)?;
         let identity = self.identity.get();
@@ -175,22 +180,21 @@ impl Snapshots {
         manifest.created_at_micros = self.clock.wall_micros();
         manifest.created_at = print_timestamp_iso(manifest.created_at_micros / 1000);
         // A node restored from this snapshot must behave as after a crash.
-        let metadata_version = state.epoch;
-        let mut identity =
-            Identity { stopped_cleanly: false, metadata_epoch: metadata_version, ..identity };
+        let epoch = state.epoch;
+        let mut identity = Identity { stopped_cleanly: false, metadata_epoch: epoch, ..identity };
         if state.members.active().count() > 1 {
             // A restored node starts alone and its metadata diverges. A new cluster id keeps its
             // former peers from accepting it as the original member.
             identity.cluster_id = ClusterId(self.random.uuid_v4());
         }
         identity.store(disk, dir)?;
-        let metadata = dir.join("metadata");
-        create_dir(&metadata)?;
+        let metadata_dir = dir.join("metadata");
+        create_dir(&metadata_dir)?;
         let (cluster_id, host_id) = (identity.cluster_id, identity.host_id);
-        Metadata::export(state, &self.disk, &metadata, cluster_id, host_id)?;
+        Metadata::export(state, &self.disk, &metadata_dir, cluster_id, host_id)?;
         let script = helenus_query::schema_script(&state.schema);
         manifest.schema_crc32 = crc32(script.as_bytes());
-        self.write(&dir.join(SCHEMA), script.as_bytes())?;
+        self.write_file(&dir.join(SCHEMA_FILE_NAME), script.as_bytes())?;
         let mut targets = Vec::new();
         for table in tables {
             let directory = format!("{}/{}-{}", table.keyspace, table.name, hex(&table.uuid));
@@ -210,13 +214,13 @@ impl Snapshots {
         Ok(PendingSnapshot { snapshot, manifest, dir: dir.to_path_buf() })
     }
 
-    fn write(&self, path: &Path, bytes: &[u8]) -> Result<()> {
+    fn write_file(&self, path: &Path, bytes: &[u8]) -> Result<()> {
         let write = || {
             let file = self.disk.create(path)?;
             file.write_all_at(0, bytes)?;
             file.sync_data()
         };
-        write().map_err(|error| io("cannot write", path, error))
+        write().map_err(|error| io_error("cannot write", path, error))
     }
 
     /// Waits for the flushes that a snapshot needs.
@@ -226,11 +230,11 @@ impl Snapshots {
     ) -> Result<Vec<SnapshotFile>> {
         let signal = self.engine.work_signal(JobKind::Flush);
         loop {
-            let epoch = signal.epoch();
+            let epoch = signal.version();
             if let Some(files) = pending.snapshot.poll() {
                 return Ok(files?);
             }
-            signal.wait_past(epoch).await;
+            signal.changed_since(epoch).await;
         }
     }
 
@@ -241,14 +245,14 @@ impl Snapshots {
         files: Result<Vec<SnapshotFile>>,
     ) -> Result<()> {
         let dir = pending.dir.clone();
-        let finished = files.and_then(|files| self.finish_in(pending, files));
-        if finished.is_err() {
-            self.remove(&dir);
+        let result = files.and_then(|files| self.write_manifest(pending, files));
+        if result.is_err() {
+            self.remove_incomplete_dir(&dir);
         }
-        finished
+        result
     }
 
-    fn finish_in(&self, pending: PendingSnapshot, files: Vec<SnapshotFile>) -> Result<()> {
+    fn write_manifest(&self, pending: PendingSnapshot, files: Vec<SnapshotFile>) -> Result<()> {
         let PendingSnapshot { mut manifest, dir, .. } = pending;
         let mut files_by_table: BTreeMap<TableId, Vec<ManifestFile>> = BTreeMap::new();
         for file in files {
@@ -256,14 +260,14 @@ impl Snapshots {
             let entry = ManifestFile { name: name.to_string(), bytes: file.bytes };
             files_by_table.entry(file.table).or_default().push(entry);
         }
-        let mut parents = vec![dir.clone(), self.root(), self.dir.clone()];
+        let mut dirs_to_sync = vec![dir.clone(), self.root(), self.dir.clone()];
         for table in &mut manifest.tables {
             table.files = files_by_table.remove(&TableId(table.id)).unwrap_or_default();
-            parents.insert(0, dir.join(&table.keyspace));
+            dirs_to_sync.insert(0, dir.join(&table.keyspace));
         }
-        parents.dedup();
-        for path in &parents {
-            self.disk.sync_dir(path).map_err(|error| io("cannot sync", path, error))?;
+        dirs_to_sync.dedup();
+        for path in &dirs_to_sync {
+            self.disk.sync_dir(path).map_err(|error| io_error("cannot sync", path, error))?;
         }
         manifest.store(self.disk.as_ref(), &dir)
     }
@@ -301,7 +305,7 @@ impl Snapshots {
     }
 
     /// Removes an incomplete snapshot. On failure, the next start removes it.
-    fn remove(&self, dir: &Path) {
+    fn remove_incomplete_dir(&self, dir: &Path) {
         if self.disk.exists(dir).unwrap_or(false)
             && let Err(error) = self.disk.remove_dir_all(dir)
         {
@@ -311,19 +315,19 @@ impl Snapshots {
 
     /// Removes snapshots left incomplete by a previous run. Must be called before any snapshot is
     /// taken.
-    pub(super) fn remove_unfinished(&self) {
-        for (dir, is_finished) in self.dirs().unwrap_or_default() {
-            if !is_finished {
+    pub(super) fn remove_incomplete(&self) {
+        for (dir, is_complete) in self.snapshot_dirs().unwrap_or_default() {
+            if !is_complete {
                 tracing::info!(dir = %dir.display(), "removing incomplete snapshot");
-                self.remove(&dir);
+                self.remove_incomplete_dir(&dir);
             }
         }
     }
 
     /// Returns every snapshot directory and whether it is complete.
-    fn dirs(&self) -> Result<Vec<(PathBuf, bool)>> {
+    fn snapshot_dirs(&self) -> Result<Vec<(PathBuf, bool)>> {
         let (disk, root) = (self.disk.as_ref(), self.root());
-        let list_error = |error| io("cannot list", &root, error);
+        let list_error = |error| io_error("cannot list", &root, error);
         if !disk.exists(&root).map_err(list_error)? {
             return Ok(Vec::new());
         }
@@ -331,8 +335,9 @@ impl Snapshots {
         for entry in disk.list(&root).map_err(list_error)? {
             let dir = root.join(&entry.name);
             if entry.is_dir {
-                let is_finished = disk.exists(&dir.join(manifest::NAME)).map_err(list_error)?;
-                dirs.push((dir, is_finished));
+                let is_complete =
+                    disk.exists(&dir.join(manifest::FILE_NAME)).map_err(list_error)?;
+                dirs.push((dir, is_complete));
             }
         }
         Ok(dirs)
@@ -340,53 +345,54 @@ impl Snapshots {
 
     /// Lists every table of every snapshot. Blocks on disk I/O.
     pub(crate) fn list(&self) -> Result<Vec<ListedSnapshot>> {
-        let mut listed = Vec::new();
-        for (dir, is_finished) in self.dirs()? {
-            if !is_finished {
+        let mut entries = Vec::new();
+        for (dir, is_complete) in self.snapshot_dirs()? {
+            if !is_complete {
                 continue;
             }
             let manifest = Manifest::load(self.disk.as_ref(), &dir)?;
             for table in manifest.tables {
-                let live = self.engine.table_files(TableId(table.id));
+                let live_files = self.engine.table_files(TableId(table.id));
                 let is_live =
-                    |file: &&ManifestFile| live.iter().any(|(name, _)| *name == file.name);
+                    |file: &&ManifestFile| live_files.iter().any(|(name, _)| *name == file.name);
                 let size_on_disk = table.files.iter().map(|file| file.bytes).sum();
-                let shared: u64 = table.files.iter().filter(is_live).map(|file| file.bytes).sum();
-                listed.push(ListedSnapshot {
+                let shared_bytes: u64 =
+                    table.files.iter().filter(is_live).map(|file| file.bytes).sum();
+                entries.push(ListedSnapshot {
                     snapshot_name: manifest.tag.clone(),
                     keyspace_name: table.keyspace,
                     column_family_name: table.table,
-                    true_size: size_on_disk - shared,
+                    true_size: size_on_disk - shared_bytes,
                     size_on_disk,
                     creation_time: manifest.created_at.clone(),
                 });
             }
         }
-        Ok(listed)
+        Ok(entries)
     }
 
     /// Deletes the snapshot `tag`, or all snapshots, and returns the deleted tags. Blocks on disk
     /// I/O.
     pub(crate) fn clear(&self, tag: Option<&str>) -> Result<Vec<String>> {
         let disk = self.disk.as_ref();
-        let mut cleared = Vec::new();
-        for (dir, is_finished) in self.dirs()? {
+        let mut cleared_tags = Vec::new();
+        for (dir, is_complete) in self.snapshot_dirs()? {
             let name = dir.file_name().map(|name| name.to_string_lossy().into_owned());
-            let Some(name) = name.filter(|name| is_finished && tag.is_none_or(|tag| tag == name))
+            let Some(name) = name.filter(|name| is_complete && tag.is_none_or(|tag| tag == name))
             else {
                 continue;
             };
             // Delete the manifest first, so that a partly deleted snapshot never looks complete.
-            let manifest = dir.join(manifest::NAME);
-            let uncommitted = disk.remove(&manifest).and_then(|()| disk.sync_dir(&dir));
-            uncommitted
+            let manifest = dir.join(manifest::FILE_NAME);
+            let manifest_removal = disk.remove(&manifest).and_then(|()| disk.sync_dir(&dir));
+            manifest_removal
                 .and_then(|()| disk.remove_dir_all(&dir))
-                .map_err(|error| io("cannot remove", &dir, error))?;
-            cleared.push(name);
+                .map_err(|error| io_error("cannot remove", &dir, error))?;
+            cleared_tags.push(name);
         }
         match tag {
-            Some(tag) if cleared.is_empty() => Err(SnapshotError::NotFound(tag.to_owned())),
-            _ => Ok(cleared),
+            Some(tag) if cleared_tags.is_empty() => Err(SnapshotError::NotFound(tag.to_owned())),
+            _ => Ok(cleared_tags),
         }
     }
 }

@@ -9,9 +9,9 @@ use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_storage::model::{KeyspaceId, TableId};
 
-use super::error::{Result, SnapshotError, io};
+use super::error::{Result, SnapshotError, io_error};
 use super::manifest::{Manifest, ManifestTable};
-use super::{SCHEMA, read};
+use super::{SCHEMA_FILE_NAME, read_file};
 use helenus_cluster::identity::Identity;
 use helenus_cluster::metadata::Metadata;
 use helenus_schema::{Schema, TableSource};
@@ -54,9 +54,9 @@ pub fn restore(
     check_complete(disk.as_ref(), snapshot, &manifest)?;
     let identity = Identity::load(disk.as_ref(), snapshot)?
         .ok_or_else(|| SnapshotError::MissingIdentity(snapshot.to_owned()))?;
-    disk.create_dir_all(data_dir).map_err(|error| io("cannot create", data_dir, error))?;
+    disk.create_dir_all(data_dir).map_err(|error| io_error("cannot create", data_dir, error))?;
     let _lock = disk.lock(&data_dir.join("LOCK"), "helenus restore")?;
-    let entries = disk.list(data_dir).map_err(|error| io("cannot list", data_dir, error))?;
+    let entries = disk.list(data_dir).map_err(|error| io_error("cannot list", data_dir, error))?;
     if let Some(entry) = entries.iter().find(|entry| entry.name != "LOCK") {
         return Err(SnapshotError::NotEmpty {
             dir: data_dir.to_owned(),
@@ -64,9 +64,9 @@ pub fn restore(
         });
     }
     let schema = copy_metadata(disk, clock, snapshot, data_dir, &identity)?;
-    let tables = tables(&schema, &manifest, snapshot)?;
+    let tables = table_files(&schema, &manifest, snapshot)?;
     helenus_storage::restore(disk, random.clone(), &data_dir.join("engine"), &tables)?;
-    disk.sync_dir(data_dir).map_err(|error| io("cannot sync", data_dir, error))?;
+    disk.sync_dir(data_dir).map_err(|error| io_error("cannot sync", data_dir, error))?;
     identity.store(disk.as_ref(), data_dir)?;
     let files: Vec<_> = manifest.tables.iter().flat_map(|table| &table.files).collect();
     Ok(RestoreSummary {
@@ -80,10 +80,10 @@ pub fn restore(
 
 /// Checks that every file exists with the expected length. SSTable contents are verified on import.
 fn check_complete(disk: &dyn Disk, snapshot: &Path, manifest: &Manifest) -> Result<()> {
-    let schema = snapshot.join(SCHEMA);
-    if crc32(&read(disk, &schema, SCHEMA_BYTES_MAX)?) != manifest.schema_crc32 {
+    let schema_path = snapshot.join(SCHEMA_FILE_NAME);
+    if crc32(&read_file(disk, &schema_path, SCHEMA_BYTES_MAX)?) != manifest.schema_crc32 {
         return Err(SnapshotError::Corrupt {
-            path: schema,
+            path: schema_path,
             detail: "checksum mismatch".to_owned(),
         });
     }
@@ -91,7 +91,7 @@ fn check_complete(disk: &dyn Disk, snapshot: &Path, manifest: &Manifest) -> Resu
         for file in &table.files {
             let path = sstable_path(snapshot, table, &file.name);
             let len = disk.open(&path).and_then(|file| file.len());
-            let len = len.map_err(|error| io("cannot read", &path, error))?;
+            let len = len.map_err(|error| io_error("cannot read", &path, error))?;
             if len != file.bytes {
                 return Err(SnapshotError::WrongLength { path, actual: len, expected: file.bytes });
             }
@@ -111,29 +111,33 @@ fn copy_metadata(
     data_dir: &Path,
     identity: &Identity,
 ) -> Result<Arc<Schema>> {
-    let (from, to) = (snapshot.join("metadata"), data_dir.join("metadata"));
-    disk.create_dir_all(&to).map_err(|error| io("cannot create", &to, error))?;
-    for entry in disk.list(&from).map_err(|error| io("cannot list", &from, error))? {
-        let bytes = read(disk.as_ref(), &from.join(&entry.name), METADATA_BYTES_MAX)?;
-        let path = to.join(&entry.name);
+    let (source_dir, target_dir) = (snapshot.join("metadata"), data_dir.join("metadata"));
+    disk.create_dir_all(&target_dir)
+        .map_err(|error| io_error("cannot create", &target_dir, error))?;
+    for entry in
+        disk.list(&source_dir).map_err(|error| io_error("cannot list", &source_dir, error))?
+    {
+        let bytes = read_file(disk.as_ref(), &source_dir.join(&entry.name), METADATA_BYTES_MAX)?;
+        let path = target_dir.join(&entry.name);
         let write = || {
             let file = disk.create(&path)?;
             file.write_all_at(0, &bytes)?;
             file.sync_data()
         };
-        write().map_err(|error| io("cannot write", &path, error))?;
+        write().map_err(|error| io_error("cannot write", &path, error))?;
     }
-    disk.sync_dir(&to).map_err(|error| io("cannot sync", &to, error))?;
+    disk.sync_dir(&target_dir).map_err(|error| io_error("cannot sync", &target_dir, error))?;
     Ok({
-        let version = identity.metadata_epoch;
+        let epoch = identity.metadata_epoch;
         let (cluster_id, host_id) = (identity.cluster_id, identity.host_id);
-        Metadata::open(disk.clone(), clock.clone(), &to, cluster_id, host_id, version)?.schema()
+        Metadata::open(disk.clone(), clock.clone(), &target_dir, cluster_id, host_id, epoch)?
+            .schema()
     })
 }
 
 /// Returns every stored table of the schema with its files. Tables absent from the snapshot have
 /// none.
-fn tables(
+fn table_files(
     schema: &Schema,
     manifest: &Manifest,
     snapshot: &Path,
@@ -144,8 +148,9 @@ fn tables(
         let (keyspace, table) = (unknown.keyspace.clone(), unknown.table.clone());
         return Err(SnapshotError::UnknownTable { keyspace, table, id: unknown.id });
     }
-    let stored = schema.tables().values().filter(|table| table.source == TableSource::Stored);
-    Ok(stored
+    let stored_tables =
+        schema.tables().values().filter(|table| table.source == TableSource::Stored);
+    Ok(stored_tables
         .map(|table| {
             let entry = manifest.tables.iter().find(|entry| entry.id == table.id.0);
             let files = entry.into_iter().flat_map(|entry| {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use helenus_common::HostId;
 use helenus_platform::clock::ManualClock;
-use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
+use helenus_platform::disk::{Disk, FaultyDisk, PowerLossOptions};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::SimRuntime;
 
@@ -40,43 +40,43 @@ fn snapshot_call_range() -> (u64, u64) {
     let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
     let runtime = SimRuntime::new(1, clock.clone());
     let node = open(&disk, &runtime, &clock);
-    let before = disk.calls();
+    let calls_before = disk.io_ops();
     take_snapshot(&node).unwrap();
-    (before, disk.calls())
+    (calls_before, disk.io_ops())
 }
 
 #[test]
 fn snapshot_is_atomic_across_power_loss() {
-    let (first, last) = snapshot_call_range();
-    let mut complete = 0;
-    for call in first + 1..=last + 1 {
+    let (first_call, last_call) = snapshot_call_range();
+    let mut complete_count = 0;
+    for call in first_call + 1..=last_call + 1 {
         let disk = FaultyDisk::new(1);
         let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
         let runtime = SimRuntime::new(1, clock.clone());
         let node = open(&disk, &runtime, &clock);
-        disk.cut_at_call(call);
+        disk.crash_at_io_op(call);
         let result = take_snapshot(&node);
         drop(node);
         runtime.kill();
-        disk.power_cut(PowerCutOptions::default());
+        disk.power_loss(PowerLossOptions::default());
         let runtime = SimRuntime::new(2, clock.clone());
         let node = open(&disk, &runtime, &clock);
         let exists = disk.for_process().exists(Path::new("/data/snapshots/s")).unwrap();
-        let finished = node.shared.store.snapshots.dirs().unwrap();
-        assert_eq!(exists, !finished.is_empty(), "call {call}: incomplete snapshot remains");
-        assert!(finished.iter().all(|(_, is_finished)| *is_finished), "call {call}");
+        let snapshot_dirs = node.shared.store.snapshots.snapshot_dirs().unwrap();
+        assert_eq!(exists, !snapshot_dirs.is_empty(), "call {call}: incomplete snapshot remains");
+        assert!(snapshot_dirs.iter().all(|(_, is_complete)| *is_complete), "call {call}");
         assert!(result.is_err() || exists, "call {call}: acknowledged snapshot was lost");
         // A complete snapshot is readable, and an incomplete one does not block the next attempt.
         node.shared.store.snapshots.list().unwrap();
         if exists {
             assert_eq!(node.shared.store.snapshots.clear(Some("s")).unwrap(), ["s"]);
-            complete += 1;
+            complete_count += 1;
         }
         take_snapshot(&node).unwrap();
         drop(node);
         runtime.kill();
     }
-    assert!(complete > 0);
+    assert!(complete_count > 0);
 }
 
 #[test]
@@ -97,8 +97,8 @@ fn invalid_and_duplicate_tags_are_rejected() {
     assert!(snapshots.list().unwrap().is_empty());
 }
 
-/// Otherwise its former peers would accept the restored node as the original, with a diverging
-/// schema.
+/// With the old cluster id, former peers would accept the restored node as the original member,
+/// although its schema may have diverged.
 #[test]
 fn snapshot_of_multi_node_member_gets_new_cluster_id() {
     let disk = FaultyDisk::new(1);
@@ -107,9 +107,9 @@ fn snapshot_of_multi_node_member_gets_new_cluster_id() {
     let node = open(&disk, &runtime, &clock);
     let single_node = node.metadata().state();
     let local = Member::clone(single_node.members.active().next().unwrap());
-    let other = Member { host_id: HostId([9; 16]), tokens: vec![7], ..local };
+    let peer = Member { host_id: HostId([9; 16]), tokens: vec![7], ..local };
     let two_nodes =
-        single_node.with_members(Members::clone(&single_node.members).with_member(other)).unwrap();
+        single_node.with_members(Members::clone(&single_node.members).with_member(peer)).unwrap();
     let snapshot_cluster_id = |state: &ClusterState, tag: &str| {
         node.shared.store.snapshots.begin(state, tag, &[]).unwrap();
         let dir = Path::new("/data/snapshots").join(tag);

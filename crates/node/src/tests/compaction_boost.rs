@@ -6,8 +6,8 @@ use super::*;
 use crate::compaction_boost::CompactionPriorityBoost;
 
 /// Returns a compaction job that has not started. The node's own tasks do not run meanwhile.
-fn job(fixture: &Fixture, node: &Node) -> Job {
-    fill(node);
+fn compaction_job(fixture: &Fixture, node: &Node) -> Job {
+    create_test_tables(node);
     let position = node.engine().flush(None).unwrap();
     fixture.runtime.run_for(Duration::from_secs(1));
     assert!(node.engine().is_flushed(None, position));
@@ -27,19 +27,19 @@ fn job(fixture: &Fixture, node: &Node) -> Job {
 fn job_is_handed_over_once_per_request() {
     let fixture = Fixture::new();
     let node = fixture.open().unwrap();
-    let job = job(&fixture, &node);
+    let job = compaction_job(&fixture, &node);
     let boost = CompactionPriorityBoost::default();
     let job = boost.offer(job).expect("no thread has requested a job");
     boost.request_job();
-    assert!(boost.take().is_none());
+    assert!(boost.take_job().is_none());
     let job = boost.offer(job).expect("take() cancels the request");
     boost.request_job();
     assert!(boost.offer(job).is_none());
-    let mut job = boost.take().expect("job was handed over");
-    assert!(boost.take().is_none());
-    let before = node.engine().metrics().compactions.get();
+    let mut job = boost.take_job().expect("job was handed over");
+    assert!(boost.take_job().is_none());
+    let compactions_before = node.engine().metrics().compactions.get();
     while job.step(&mut Budget::new(1000)).unwrap() != JobStep::Done {}
-    assert_eq!(node.engine().metrics().compactions.get(), before + 1);
+    assert_eq!(node.engine().metrics().compactions.get(), compactions_before + 1);
 }
 
 /// A job keeps its input SSTables open and marked as compacting.
@@ -47,7 +47,7 @@ fn job_is_handed_over_once_per_request() {
 fn unclaimed_jobs_are_dropped_on_close() {
     let fixture = Fixture::new();
     let node = fixture.open().unwrap();
-    let job = job(&fixture, &node);
+    let job = compaction_job(&fixture, &node);
     node.shared.maintenance.boost.request_job();
     assert!(node.shared.maintenance.boost.offer(job).is_none());
     assert_eq!(node.engine().running_compactions().len(), 1);

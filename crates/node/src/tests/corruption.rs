@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use helenus_platform::random::Random as _;
 
 use super::populated_directory::{
-    DIR, PopulatedDirectory, SNAPSHOT, TABLES, files, overwrite, populate, rows,
+    DIR, PopulatedDirectory, SNAPSHOT, TABLES, formatted_rows, overwrite, populate, read_all_files,
 };
 use super::*;
 use crate::snapshots;
@@ -17,11 +17,11 @@ type Corruption = fn(Vec<u8>, &SeededRandom) -> Option<Vec<u8>>;
 
 const CORRUPTIONS: [(&str, Corruption); 7] = [
     ("emptied", |_, _| Some(Vec::new())),
-    ("cut in half", |mut bytes, _| {
+    ("truncated to half", |mut bytes, _| {
         bytes.truncate(bytes.len() / 2);
         Some(bytes)
     }),
-    ("cut by a byte", |mut bytes, _| {
+    ("truncated by one byte", |mut bytes, _| {
         bytes.pop();
         Some(bytes)
     }),
@@ -71,14 +71,14 @@ fn start_outcome(
     let node = match fixture.open() {
         Ok(node) => node,
         Err(error) => {
-            let insert = error.to_string();
-            assert!(insert.contains(name), "{context}: error does not name the file: {insert}");
+            let message = error.to_string();
+            assert!(message.contains(name), "{context}: error does not name the file: {message}");
             return Outcome::Rejected;
         }
     };
     let mut outcome = Outcome::Intact;
     for table in TABLES {
-        match rows(&node, table) {
+        match formatted_rows(&node, table) {
             Ok(rows) => assert!(
                 rows == expected(table),
                 "{context}: {table} has {} rows, not {}",
@@ -92,9 +92,9 @@ fn start_outcome(
         }
     }
     // The node accepts writes and reads them back.
-    let insert = "INSERT INTO k.empty (k, c, v) VALUES (1, 2, 'three')";
-    run(&node, insert).unwrap_or_else(|error| panic!("{context}: {error}"));
-    assert_eq!(rows(&node, "empty").unwrap().len(), 1, "{context}");
+    let message = "INSERT INTO k.empty (k, c, v) VALUES (1, 2, 'three')";
+    run(&node, message).unwrap_or_else(|error| panic!("{context}: {error}"));
+    assert_eq!(formatted_rows(&node, "empty").unwrap().len(), 1, "{context}");
     outcome
 }
 
@@ -107,17 +107,19 @@ fn restore_outcome(
 ) -> Outcome {
     let name = path.file_name().unwrap().to_str().unwrap();
     let Platform { disk, clock, random, .. } = fixture.platform();
-    let to = Path::new("/restored");
-    if let Err(error) = snapshots::restore(&disk, &clock, &random, Path::new(SNAPSHOT), to) {
+    let target_dir = Path::new("/restored");
+    if let Err(error) = snapshots::restore(&disk, &clock, &random, Path::new(SNAPSHOT), target_dir)
+    {
         let message = error.to_string();
         assert!(message.contains(name), "{context}: error does not name the file: {message}");
         return Outcome::Rejected;
     }
-    let config = Config { data_dir: to.into(), segment_bytes: 1 << 16, ..Config::default() };
+    let config =
+        Config { data_dir: target_dir.into(), segment_bytes: 1 << 16, ..Config::default() };
     let node =
         Node::open(fixture.platform(), config).unwrap_or_else(|error| panic!("{context}: {error}"));
     for table in TABLES {
-        assert!(rows(&node, table).unwrap() == expected(table), "{context}: {table}");
+        assert!(formatted_rows(&node, table).unwrap() == expected(table), "{context}: {table}");
     }
     Outcome::Intact
 }
@@ -128,7 +130,7 @@ fn run_case(
     contents: Option<Vec<u8>>,
     context: &str,
 ) -> Result<Outcome, String> {
-    let fixture = Fixture { disk: directory.fixture.disk.fork(1), ..Fixture::new() };
+    let fixture = Fixture { disk: directory.fixture.disk.deep_copy(1), ..Fixture::new() };
     replace_file(&fixture.disk, path, contents);
     let result = catch_unwind(AssertUnwindSafe(|| {
         if path.starts_with(SNAPSHOT) {
@@ -152,12 +154,12 @@ fn run_case(
 /// Returns the path with its numeric parts replaced by `*`.
 fn file_kind(path: &Path) -> String {
     let name = path.strip_prefix(DIR).unwrap().display().to_string();
-    let part = |part: &str| match part.split_once(['-', '.']) {
+    let mask_component = |component: &str| match component.split_once(['-', '.']) {
         Some((_, "sst")) => "*.sst".to_string(),
-        Some((first, _)) if part.len() > 16 => format!("{first}-*"),
-        _ => part.to_string(),
+        Some((first, _)) if component.len() > 16 => format!("{first}-*"),
+        _ => component.to_string(),
     };
-    name.split('/').map(part).collect::<Vec<_>>().join("/")
+    name.split('/').map(mask_component).collect::<Vec<_>>().join("/")
 }
 
 #[test]
@@ -167,10 +169,10 @@ fn corruption_of_any_file_is_reported_or_harmless() {
     let mut failures = Vec::new();
     for stopped_cleanly in [true, false] {
         let directory = populate(stopped_cleanly);
-        for (path, bytes) in files(&directory.fixture.disk, Path::new(DIR)) {
+        for (path, bytes) in read_all_files(&directory.fixture.disk, Path::new(DIR)) {
             for (mode, corrupt) in CORRUPTIONS {
-                let shutdown = if stopped_cleanly { "stopped" } else { "killed" };
-                let context = format!("{shutdown}, {} {mode}", path.display());
+                let case_mode = if stopped_cleanly { "stopped" } else { "killed" };
+                let context = format!("{case_mode}, {} {mode}", path.display());
                 let contents = corrupt(bytes.clone(), &random);
                 match run_case(&directory, &path, contents, &context) {
                     Ok(outcome) => {
@@ -188,11 +190,13 @@ fn corruption_of_any_file_is_reported_or_harmless() {
     let outcomes = |kind: &str, mode: &str| -> Vec<Outcome> {
         let matching = outcomes_by_kind
             .iter()
-            .filter(|((name, shutdown), _)| name.contains(kind) && *shutdown == mode);
+            .filter(|((name, case_mode), _)| name.contains(kind) && *case_mode == mode);
         matching.flat_map(|(_, outcomes)| outcomes.clone()).collect()
     };
     // Guard against a vacuous pass in which nothing is detected or everything is rejected.
-    for mode in ["emptied", "cut in half", "removed", "replaced by garbage", "replaced by zeros"] {
+    for mode in
+        ["emptied", "truncated to half", "removed", "replaced by garbage", "replaced by zeros"]
+    {
         for kind in ["IDENTITY", "FORMAT", "CURRENT", "engine/manifest", "metadata/snapshot"] {
             let outcomes = outcomes(kind, mode);
             assert!(
@@ -211,22 +215,24 @@ fn corruption_of_any_file_is_reported_or_harmless() {
 #[test]
 fn random_bit_flips_are_reported_or_harmless() {
     let random = SeededRandom::new(78);
-    let mut detected = 0;
+    let mut detected_count = 0;
     for stopped_cleanly in [true, false] {
         let directory = populate(stopped_cleanly);
-        let all: Vec<(PathBuf, Vec<u8>)> = files(&directory.fixture.disk, Path::new(DIR))
-            .into_iter()
-            .filter(|(path, bytes)| !bytes.is_empty() && !path.starts_with(SNAPSHOT))
-            .collect();
+        let candidate_files: Vec<(PathBuf, Vec<u8>)> =
+            read_all_files(&directory.fixture.disk, Path::new(DIR))
+                .into_iter()
+                .filter(|(path, bytes)| !bytes.is_empty() && !path.starts_with(SNAPSHOT))
+                .collect();
         for n in 0..500 {
-            let (path, bytes) = &all[random.below(all.len() as u64) as usize];
+            let (path, bytes) =
+                &candidate_files[random.below(candidate_files.len() as u64) as usize];
             let mut flipped = bytes.clone();
             let bit = random.below(bytes.len() as u64 * 8) as usize;
             flipped[bit / 8] ^= 1 << (bit % 8);
             let context = format!("iteration {n}, bit {bit} of {}", path.display());
             let outcome = run_case(&directory, path, Some(flipped), &context).unwrap();
-            detected += u32::from(outcome != Outcome::Intact);
+            detected_count += u32::from(outcome != Outcome::Intact);
         }
     }
-    assert!(detected > 400, "only {detected} of 1000 bit flips were detected");
+    assert!(detected_count > 400, "only {detected_count} of 1000 bit flips were detected");
 }

@@ -3,7 +3,9 @@
 
 use helenus_platform::checksum::{crc32, crc32_salted};
 
-use super::populated_directory::{DIR, PopulatedDirectory, SNAPSHOT, files, overwrite, populate};
+use super::populated_directory::{
+    DIR, PopulatedDirectory, SNAPSHOT, overwrite, populate, read_all_files,
+};
 use super::*;
 use crate::snapshots;
 
@@ -12,7 +14,7 @@ const FUTURE_VERSION: u8 = 99;
 
 /// The operation that reads, and so must reject, a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Reader {
+enum ReadOperation {
     Start,
     Restore,
 }
@@ -24,153 +26,153 @@ type BumpVersion = fn(Vec<u8>) -> Vec<u8>;
 struct FileKind {
     prefix: &'static str,
     suffix: &'static str,
-    read_by: Reader,
+    read_by: ReadOperation,
     /// One function per version field in the file, each of which also fixes the checksums. `Err`
     /// gives the reason the file is unversioned.
-    bumps: Result<&'static [BumpVersion], &'static str>,
+    version_bumps: Result<&'static [BumpVersion], &'static str>,
     /// The highest supported version.
     max_version: u32,
 }
 
 const LOCK_REASON: &str = "a lock file; its contents are informational";
 
-const KINDS: &[FileKind] = &[
+const FILE_KINDS: &[FileKind] = &[
     FileKind {
         prefix: "LOCK",
         suffix: "LOCK",
-        read_by: Reader::Start,
-        bumps: Err(LOCK_REASON),
+        read_by: ReadOperation::Start,
+        version_bumps: Err(LOCK_REASON),
         max_version: 0,
     },
     FileKind {
         prefix: "IDENTITY",
         suffix: "IDENTITY",
-        read_by: Reader::Start,
-        bumps: Ok(&[identity]),
+        read_by: ReadOperation::Start,
+        version_bumps: Ok(&[bump_identity]),
         max_version: 4,
     },
     FileKind {
         prefix: "metadata/log-",
         suffix: "",
-        read_by: Reader::Start,
-        bumps: Ok(&[metadata_file, metadata_entry, metadata_change]),
+        read_by: ReadOperation::Start,
+        version_bumps: Ok(&[bump_metadata_header, bump_metadata_entry, bump_metadata_change]),
         max_version: 2,
     },
     FileKind {
         prefix: "metadata/snapshot-",
         suffix: "",
-        read_by: Reader::Start,
-        bumps: Ok(&[metadata_file, metadata_state]),
+        read_by: ReadOperation::Start,
+        version_bumps: Ok(&[bump_metadata_header, bump_metadata_state]),
         max_version: 4,
     },
     FileKind {
         prefix: "engine/LOCK",
         suffix: "LOCK",
-        read_by: Reader::Start,
-        bumps: Err(LOCK_REASON),
+        read_by: ReadOperation::Start,
+        version_bumps: Err(LOCK_REASON),
         max_version: 0,
     },
     FileKind {
         prefix: "engine/FORMAT",
         suffix: "FORMAT",
-        read_by: Reader::Start,
-        bumps: Ok(&[|_| b"helenus-storage 99\n".to_vec()]),
+        read_by: ReadOperation::Start,
+        version_bumps: Ok(&[|_| b"helenus-storage 99\n".to_vec()]),
         max_version: 1,
     },
     FileKind {
         prefix: "engine/CURRENT",
         suffix: "CURRENT",
-        read_by: Reader::Start,
-        bumps: Err("a single line, versioned by FORMAT"),
+        read_by: ReadOperation::Start,
+        version_bumps: Err("a single line, versioned by FORMAT"),
         max_version: 0,
     },
     FileKind {
         prefix: "engine/manifest-",
         suffix: "",
-        read_by: Reader::Start,
-        bumps: Ok(&[manifest]),
+        read_by: ReadOperation::Start,
+        version_bumps: Ok(&[bump_engine_manifest]),
         max_version: 1,
     },
     FileKind {
         prefix: "engine/log/segment-",
         suffix: ".log",
-        read_by: Reader::Start,
-        bumps: Ok(&[segment]),
+        read_by: ReadOperation::Start,
+        version_bumps: Ok(&[bump_segment]),
         max_version: 1,
     },
     FileKind {
         prefix: "engine/log/spare-",
         suffix: ".log",
-        read_by: Reader::Start,
-        bumps: Err("preallocated space that is never read"),
+        read_by: ReadOperation::Start,
+        version_bumps: Err("preallocated space that is never read"),
         max_version: 0,
     },
     FileKind {
         prefix: "engine/tables/",
         suffix: ".sst",
-        read_by: Reader::Start,
-        bumps: Ok(&[sstable]),
+        read_by: ReadOperation::Start,
+        version_bumps: Ok(&[bump_sstable]),
         max_version: 1,
     },
     FileKind {
         prefix: "snapshots/kept/manifest.json",
         suffix: "",
-        read_by: Reader::Restore,
-        bumps: Ok(&[snapshot_manifest]),
+        read_by: ReadOperation::Restore,
+        version_bumps: Ok(&[bump_snapshot_manifest]),
         max_version: 1,
     },
     FileKind {
         prefix: "snapshots/kept/schema.cql",
         suffix: "",
-        read_by: Reader::Restore,
-        bumps: Err("informational CQL, checksummed by manifest.json"),
+        read_by: ReadOperation::Restore,
+        version_bumps: Err("informational CQL, checksummed by manifest.json"),
         max_version: 0,
     },
     FileKind {
         prefix: "snapshots/kept/IDENTITY",
         suffix: "",
-        read_by: Reader::Restore,
-        bumps: Ok(&[identity]),
+        read_by: ReadOperation::Restore,
+        version_bumps: Ok(&[bump_identity]),
         max_version: 4,
     },
     FileKind {
         prefix: "snapshots/kept/metadata/snapshot-",
         suffix: "",
-        read_by: Reader::Restore,
-        bumps: Ok(&[metadata_file, metadata_state]),
+        read_by: ReadOperation::Restore,
+        version_bumps: Ok(&[bump_metadata_header, bump_metadata_state]),
         max_version: 4,
     },
     FileKind {
         prefix: "snapshots/kept/metadata/log-",
         suffix: "",
-        read_by: Reader::Restore,
-        bumps: Ok(&[metadata_file]),
+        read_by: ReadOperation::Restore,
+        version_bumps: Ok(&[bump_metadata_header]),
         max_version: 2,
     },
     FileKind {
         prefix: "snapshots/kept/k/",
         suffix: ".sst",
-        read_by: Reader::Restore,
-        bumps: Ok(&[sstable]),
+        read_by: ReadOperation::Restore,
+        version_bumps: Ok(&[bump_sstable]),
         max_version: 1,
     },
 ];
 
-/// Stores the checksum of `bytes[from..at]` at `at`.
-fn seal(bytes: &mut [u8], from: usize, at: usize, salt: u32) {
-    let crc = crc32_salted(salt, &bytes[from..at]).to_le_bytes();
-    bytes[at..at + 4].copy_from_slice(&crc);
+/// Stores the checksum of `bytes[start..end]` at offset `end`.
+fn write_checksum(bytes: &mut [u8], start: usize, end: usize, salt: u32) {
+    let crc = crc32_salted(salt, &bytes[start..end]).to_le_bytes();
+    bytes[end..end + 4].copy_from_slice(&crc);
 }
 
-fn identity(mut bytes: Vec<u8>) -> Vec<u8> {
+fn bump_identity(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes[4] = FUTURE_VERSION;
-    let body = bytes.len() - 4;
-    let crc = crc32(&bytes[..body]).to_le_bytes();
-    bytes[body..].copy_from_slice(&crc);
+    let body_len = bytes.len() - 4;
+    let crc = crc32(&bytes[..body_len]).to_le_bytes();
+    bytes[body_len..].copy_from_slice(&crc);
     bytes
 }
 
-fn metadata_file(mut bytes: Vec<u8>) -> Vec<u8> {
+fn bump_metadata_header(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes[4] = FUTURE_VERSION;
     let crc = crc32(&bytes[..40]).to_le_bytes();
     bytes[40..44].copy_from_slice(&crc);
@@ -184,56 +186,56 @@ fn metadata_salt(bytes: &[u8]) -> u32 {
 
 /// Bumps the version byte at `offset` in the first entry's payload. The payload's version is
 /// followed by the proposal id, a one-byte count, a kind and the first change's version.
-fn metadata_entry_at(mut bytes: Vec<u8>, offset: usize) -> Vec<u8> {
+fn bump_metadata_entry_at(mut bytes: Vec<u8>, offset: usize) -> Vec<u8> {
     // Skip the header, vote records and marks.
     let mut start = 44;
     while bytes[start] != 0xe1 {
         start += if bytes[start] == 0xe2 { 29 } else { 21 };
     }
     let length = u32::from_le_bytes(bytes[start + 1..start + 5].try_into().unwrap()) as usize;
-    let mut payload = start + 5 + 24 + 1;
+    let mut payload_offset = start + 5 + 24 + 1;
     // Skip a single-voter configuration.
-    payload += if bytes[payload - 1] == 1 { 1 + 16 + 1 } else { 0 };
-    while bytes[payload] >= 0x80 {
-        payload += 1;
+    payload_offset += if bytes[payload_offset - 1] == 1 { 1 + 16 + 1 } else { 0 };
+    while bytes[payload_offset] >= 0x80 {
+        payload_offset += 1;
     }
-    bytes[payload + 1 + offset] = FUTURE_VERSION;
+    bytes[payload_offset + 1 + offset] = FUTURE_VERSION;
     let salt = metadata_salt(&bytes);
-    seal(&mut bytes, start, start + 5 + length, salt);
+    write_checksum(&mut bytes, start, start + 5 + length, salt);
     bytes
 }
 
-fn metadata_entry(bytes: Vec<u8>) -> Vec<u8> {
-    metadata_entry_at(bytes, 0)
+fn bump_metadata_entry(bytes: Vec<u8>) -> Vec<u8> {
+    bump_metadata_entry_at(bytes, 0)
 }
 
-fn metadata_change(bytes: Vec<u8>) -> Vec<u8> {
-    metadata_entry_at(bytes, 1 + 16 + 1 + 1)
+fn bump_metadata_change(bytes: Vec<u8>) -> Vec<u8> {
+    bump_metadata_entry_at(bytes, 1 + 16 + 1 + 1)
 }
 
-fn metadata_state(mut bytes: Vec<u8>) -> Vec<u8> {
+fn bump_metadata_state(mut bytes: Vec<u8>) -> Vec<u8> {
     // Skip the header, the length and a single-voter configuration.
     bytes[44 + 8 + 18] = FUTURE_VERSION;
     let (end, salt) = (bytes.len() - 4, metadata_salt(&bytes));
-    seal(&mut bytes, 44, end, salt);
+    write_checksum(&mut bytes, 44, end, salt);
     bytes
 }
 
-fn manifest(mut bytes: Vec<u8>) -> Vec<u8> {
+fn bump_engine_manifest(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes[8] = FUTURE_VERSION;
     let crc = crc32(&bytes[..24]).to_le_bytes();
     bytes[24..28].copy_from_slice(&crc);
     bytes
 }
 
-fn segment(mut bytes: Vec<u8>) -> Vec<u8> {
+fn bump_segment(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes[8] = FUTURE_VERSION;
     let crc = crc32(&bytes[..60]).to_le_bytes();
     bytes[60..64].copy_from_slice(&crc);
     bytes
 }
 
-fn sstable(mut bytes: Vec<u8>) -> Vec<u8> {
+fn bump_sstable(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes[8] = FUTURE_VERSION;
     let footer = bytes.len() - 64;
     bytes[footer + 48] = FUTURE_VERSION;
@@ -242,7 +244,7 @@ fn sstable(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-fn snapshot_manifest(bytes: Vec<u8>) -> Vec<u8> {
+fn bump_snapshot_manifest(bytes: Vec<u8>) -> Vec<u8> {
     let text = String::from_utf8(bytes).unwrap();
     let (_, body) = text.split_once("\"manifest\": ").unwrap();
     let body = body.strip_suffix("}\n").unwrap();
@@ -252,18 +254,19 @@ fn snapshot_manifest(bytes: Vec<u8>) -> Vec<u8> {
 }
 
 /// Returns the error from starting the node or restoring the snapshot, if any.
-fn open_error(fixture: &Fixture, reader: Reader) -> Option<String> {
+fn open_error(fixture: &Fixture, reader: ReadOperation) -> Option<String> {
     match reader {
-        Reader::Start => {
-            let opened = fixture.open();
+        ReadOperation::Start => {
+            let result = fixture.open();
             fixture.runtime.kill();
-            opened.err().map(|error| error.to_string())
+            result.err().map(|error| error.to_string())
         }
-        Reader::Restore => {
+        ReadOperation::Restore => {
             let Platform { disk, clock, random, .. } = fixture.platform();
-            let to = Path::new("/restored");
-            let restored = snapshots::restore(&disk, &clock, &random, Path::new(SNAPSHOT), to);
-            restored.err().map(|error| error.to_string())
+            let target_dir = Path::new("/restored");
+            let result =
+                snapshots::restore(&disk, &clock, &random, Path::new(SNAPSHOT), target_dir);
+            result.err().map(|error| error.to_string())
         }
     }
 }
@@ -271,34 +274,34 @@ fn open_error(fixture: &Fixture, reader: Reader) -> Option<String> {
 #[test]
 fn newer_format_versions_are_rejected() {
     let PopulatedDirectory { fixture, .. } = populate(true);
-    let mut seen = vec![0; KINDS.len()];
-    for (path, bytes) in files(&fixture.disk, Path::new(DIR)) {
+    let mut counts_by_kind = vec![0; FILE_KINDS.len()];
+    for (path, bytes) in read_all_files(&fixture.disk, Path::new(DIR)) {
         let name = path.strip_prefix(DIR).unwrap().display().to_string();
-        let mut matching = KINDS
+        let mut matching = FILE_KINDS
             .iter()
             .enumerate()
             .filter(|(_, kind)| name.starts_with(kind.prefix) && name.ends_with(kind.suffix));
         let (index, kind) = matching.next().unwrap_or_else(|| {
             panic!(
-                "unknown file kind: {name}; add it to KINDS and to \
+                "unknown file kind: {name}; add it to FILE_KINDS and to \
                  docs/format/data-directory.md"
             )
         });
         assert!(matching.next().is_none(), "{name} matches two kinds");
-        seen[index] += 1;
+        counts_by_kind[index] += 1;
         // Ten files of each kind are enough.
-        if seen[index] > 10 {
+        if counts_by_kind[index] > 10 {
             continue;
         }
-        for (variant, bump) in kind.bumps.unwrap_or_default().iter().enumerate() {
-            let forked = Fixture { disk: fixture.disk.fork(1), ..Fixture::new() };
-            assert_eq!(open_error(&forked, kind.read_by), None, "unmodified {name}");
-            let forked = Fixture { disk: fixture.disk.fork(1), ..Fixture::new() };
-            let changed = bump(bytes.clone());
-            assert!(changed != bytes);
-            overwrite(&forked.disk, &path, &changed);
-            let before = files(&forked.disk, Path::new(DIR));
-            let message = open_error(&forked, kind.read_by).unwrap_or_else(|| {
+        for (variant, bump) in kind.version_bumps.unwrap_or_default().iter().enumerate() {
+            let fixture_copy = Fixture { disk: fixture.disk.deep_copy(1), ..Fixture::new() };
+            assert_eq!(open_error(&fixture_copy, kind.read_by), None, "unmodified {name}");
+            let fixture_copy = Fixture { disk: fixture.disk.deep_copy(1), ..Fixture::new() };
+            let bumped_bytes = bump(bytes.clone());
+            assert!(bumped_bytes != bytes);
+            overwrite(&fixture_copy.disk, &path, &bumped_bytes);
+            let files_before = read_all_files(&fixture_copy.disk, Path::new(DIR));
+            let message = open_error(&fixture_copy, kind.read_by).unwrap_or_else(|| {
                 panic!("{name} with version {FUTURE_VERSION} was accepted, variant {variant}")
             });
             let file = path.file_name().unwrap().to_str().unwrap();
@@ -310,12 +313,13 @@ fn newer_format_versions_are_rejected() {
             });
             assert!(names_supported_version, "{name}, variant {variant}: {message}");
             // The directory must be left unchanged for the newer program.
-            for (path, bytes) in &before {
+            for (path, bytes) in &files_before {
                 let rewritten_on_open = ["LOCK", "IDENTITY", "CURRENT"];
-                let is_rewritten = rewritten_on_open.iter().any(|note| path.ends_with(note));
+                let is_rewritten =
+                    rewritten_on_open.iter().any(|file_name| path.ends_with(file_name));
                 let is_manifest = path.display().to_string().contains("engine/manifest-");
                 let is_same = is_rewritten || is_manifest || {
-                    let current = read_file(&forked, path);
+                    let current = read_file(&fixture_copy, path);
                     current.as_ref() == Some(bytes)
                 };
                 assert!(is_same, "{} was modified while rejecting {name}", path.display());
@@ -323,11 +327,11 @@ fn newer_format_versions_are_rejected() {
         }
     }
     let document = include_str!("../../../../docs/format/data-directory.md");
-    for (kind, count) in KINDS.iter().zip(seen) {
+    for (kind, count) in FILE_KINDS.iter().zip(counts_by_kind) {
         let pattern = kind.prefix.replace("/kept/k/", "/kept/<keyspace>/").replace("kept", "<tag>");
         assert!(document.contains(&format!("`{pattern}")), "no row for {pattern} in the document");
         assert!(count > 0, "no file {}*{} in the directory", kind.prefix, kind.suffix);
-        if let Err(reason) = kind.bumps {
+        if let Err(reason) = kind.version_bumps {
             assert!(!reason.is_empty());
         }
     }

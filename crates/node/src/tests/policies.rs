@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::populated_directory::files;
+use super::populated_directory::read_all_files;
 use super::*;
 use helenus_common::config::{CommitFailurePolicy, DiskFailurePolicy};
 
@@ -16,7 +16,7 @@ enum Outcome {
 
 fn outcome(fixture: &Fixture, node: &Node) -> Outcome {
     fixture.runtime.run_for(Duration::from_secs(3));
-    match (node.shared.faults.fatal(), node.engine().is_drained()) {
+    match (node.shared.failure_state.fatal_reason(), node.engine().is_drained()) {
         (Some(message), _) => {
             let handle = node.clone();
             let reason = fixture
@@ -41,7 +41,7 @@ fn commit_log_sync_failure_follows_policy() {
         let fixture = Fixture::new();
         let config = Config { commit_failure_policy, ..Config::default() };
         let node = fixture.open_with(config).unwrap();
-        fill(&node);
+        create_test_tables(&node);
         assert_eq!(outcome(&fixture, &node), Outcome::Serving);
         fixture.disk.fail_sync(true);
         drop(run(&node, "INSERT INTO k.t (k) VALUES (10)"));
@@ -61,10 +61,10 @@ fn sstable_corruption_follows_policy() {
         let fixture = Fixture::new();
         let config = Config { disk_failure_policy, block_cache_bytes: 0, ..Config::default() };
         let node = fixture.open_with(config).unwrap();
-        fill(&node);
+        create_test_tables(&node);
         node.engine().flush(None).unwrap();
         assert_eq!(outcome(&fixture, &node), Outcome::Serving);
-        for (path, _) in files(&fixture.disk, Path::new("/data/engine/tables")) {
+        for (path, _) in read_all_files(&fixture.disk, Path::new("/data/engine/tables")) {
             fixture.disk.flip_bit(&path, 130 * 8).unwrap();
         }
         assert!(run(&node, "SELECT * FROM k.t").is_err());
@@ -78,10 +78,10 @@ fn read_error_triggers_stop_policy() {
     let disk_failure_policy = DiskFailurePolicy::Stop;
     let config = Config { disk_failure_policy, block_cache_bytes: 0, ..Config::default() };
     let node = fixture.open_with(config).unwrap();
-    fill(&node);
+    create_test_tables(&node);
     node.engine().flush(None).unwrap();
     assert_eq!(outcome(&fixture, &node), Outcome::Serving);
-    fixture.disk.fail_one_call_after(0, std::io::ErrorKind::Other);
+    fixture.disk.fail_one_io_op_after(0, std::io::ErrorKind::Other);
     assert!(run(&node, "SELECT * FROM k.t").is_err());
     assert_eq!(outcome(&fixture, &node), Outcome::Stopped);
     let message = node.readiness().unwrap_err().to_string();

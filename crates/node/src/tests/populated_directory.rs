@@ -13,12 +13,12 @@ pub(super) const DIR: &str = "/data";
 pub(super) const SNAPSHOT: &str = "/data/snapshots/kept";
 
 /// Returns the path and contents of every file below `dir`.
-pub(super) fn files(disk: &FaultyDisk, dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+pub(super) fn read_all_files(disk: &FaultyDisk, dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut entries = Vec::new();
     for entry in disk.list(dir).unwrap() {
         let path = dir.join(&entry.name);
         if entry.is_dir {
-            entries.extend(files(disk, &path));
+            entries.extend(read_all_files(disk, &path));
         } else {
             let mut bytes = vec![0; entry.len as usize];
             disk.open(&path).unwrap().read_exact_at(0, &mut bytes).unwrap();
@@ -48,7 +48,10 @@ pub(super) struct PopulatedDirectory {
 pub(super) const TABLES: [&str; 5] = ["plain", "wide", "fresh", "mixed", "empty"];
 
 /// Returns the formatted rows of a table.
-pub(super) fn rows(node: &Node, table: &str) -> helenus_common::error::Result<Vec<String>> {
+pub(super) fn formatted_rows(
+    node: &Node,
+    table: &str,
+) -> helenus_common::error::Result<Vec<String>> {
     match run(node, &format!("SELECT * FROM k.{table}"))? {
         ResultBody::Rows(rows) => Ok(rows.iter().map(|row| format!("{row:?}")).collect()),
         other => panic!("{other:?}"),
@@ -98,10 +101,10 @@ pub(super) fn populate(stopped_cleanly: bool) -> PopulatedDirectory {
     snapshot(&fixture, &node, "first");
     fixture.close(node);
     // Go through a restore, which produces a metadata log snapshot.
-    let before = fixture.disk.fork(2);
+    let source_disk = fixture.disk.deep_copy(2);
     fixture.disk = FaultyDisk::new(3);
     fixture.disk.create_dir_all(Path::new("/")).unwrap();
-    for (path, bytes) in files(&before, Path::new("/data/snapshots/first")) {
+    for (path, bytes) in read_all_files(&source_disk, Path::new("/data/snapshots/first")) {
         let path = Path::new("/kept").join(path.strip_prefix("/data/snapshots/first").unwrap());
         fixture.disk.create_dir_all(path.parent().unwrap()).unwrap();
         let file = fixture.disk.create(&path).unwrap();
@@ -119,11 +122,12 @@ pub(super) fn populate(stopped_cleanly: bool) -> PopulatedDirectory {
     }
     run(&node, "DELETE FROM k.mixed WHERE k = 5").unwrap();
     snapshot(&fixture, &node, "kept");
-    let dump_tables = |node: &Node| TABLES.map(|table| (table, rows(node, table).unwrap())).into();
+    let dump_tables =
+        |node: &Node| TABLES.map(|table| (table, formatted_rows(node, table).unwrap())).into();
     let snapshot_rows = dump_tables(&node);
     insert(&fixture, &node, "mixed", 60..70);
     insert(&fixture, &node, "fresh", 0..30);
-    // Let the commit log sync and record that it has.
+    // Wait for the commit log to sync and to record its durable position.
     fixture.runtime.run_for(Duration::from_secs(5));
     let rows = dump_tables(&node);
     if stopped_cleanly {
@@ -139,7 +143,7 @@ pub(super) fn populate(stopped_cleanly: bool) -> PopulatedDirectory {
 fn populated_directory_has_every_file_kind() {
     for stopped_cleanly in [true, false] {
         let PopulatedDirectory { fixture, rows: expected, .. } = populate(stopped_cleanly);
-        let names: Vec<String> = files(&fixture.disk, Path::new(DIR))
+        let names: Vec<String> = read_all_files(&fixture.disk, Path::new(DIR))
             .iter()
             .map(|(path, _)| path.display().to_string())
             .collect();
@@ -165,7 +169,7 @@ fn populated_directory_has_every_file_kind() {
         assert_eq!(counts, [60, 200, 30, 69, 0]);
         let node = fixture.open().unwrap();
         for table in TABLES {
-            assert_eq!(rows(&node, table).unwrap(), expected[table], "{table}");
+            assert_eq!(formatted_rows(&node, table).unwrap(), expected[table], "{table}");
         }
     }
 }

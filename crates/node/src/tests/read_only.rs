@@ -1,15 +1,15 @@
 //! A data directory that is read-only at startup, or becomes so later.
 
-use super::populated_directory::files;
+use super::populated_directory::read_all_files;
 use super::*;
 
 #[test]
 fn read_only_directory_is_rejected_and_unchanged() {
     let fixture = Fixture::new();
     let node = fixture.open().unwrap();
-    fill(&node);
+    create_test_tables(&node);
     fixture.close(node);
-    let before = files(&fixture.disk, Path::new("/data"));
+    let files_before = read_all_files(&fixture.disk, Path::new("/data"));
     fixture.disk.set_read_only(true);
     let error = fixture.open().unwrap_err();
     assert!(matches!(error, OpenError::NotWritable { .. }), "{error}");
@@ -19,7 +19,10 @@ fn read_only_directory_is_rejected_and_unchanged() {
         error.contains("the data directory /data must be writable: mount its file system"),
         "{error}"
     );
-    assert!(files(&fixture.disk, Path::new("/data")) == before, "the directory was modified");
+    assert!(
+        read_all_files(&fixture.disk, Path::new("/data")) == files_before,
+        "the directory was modified"
+    );
     // Creating a new directory fails too.
     let config = Config { data_dir: "/other".into(), ..Config::default() };
     let error = Node::open(fixture.platform(), config).unwrap_err().to_string();
@@ -34,7 +37,7 @@ fn read_only_directory_is_rejected_and_unchanged() {
 fn read_only_remount_rejects_writes_and_keeps_data() {
     let fixture = Fixture::new();
     let node = fixture.open().unwrap();
-    fill(&node);
+    create_test_tables(&node);
     fixture.runtime.run_for(std::time::Duration::from_secs(1));
     fixture.disk.set_read_only(true);
     let mut errors = Vec::new();
@@ -46,8 +49,8 @@ fn read_only_remount_rejects_writes_and_keeps_data() {
     }
     let failure = node.engine().failure().expect("the engine must have failed").to_string();
     assert!(failure.contains("segment-") && failure.contains("read-only"), "{failure}");
-    let last = errors.last().expect("writes must be rejected");
-    assert!(last.message.contains("read-only"), "{last}");
+    let last_error = errors.last().expect("writes must be rejected");
+    assert!(last_error.message.contains("read-only"), "{last_error}");
     assert!(errors.len() >= 9, "{errors:?}");
     assert!(run(&node, "CREATE TABLE k.w (k int PRIMARY KEY)").is_err());
     assert_eq!(row_count(&node, "u"), 10);

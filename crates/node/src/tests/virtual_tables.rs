@@ -58,20 +58,20 @@ fn running_requests_track_queue_time() {
     let first = running.register((client, 1), statement.clone(), 0, ms(10));
     let second = running.register((client, 2), statement.clone(), 3, ms(5));
     first.mark_queued(ms(20));
-    let all = running.all();
+    let requests = running.snapshot();
     assert_eq!(
-        all.iter().map(|request| request.stream).collect::<Vec<_>>(),
+        requests.iter().map(|request| request.stream).collect::<Vec<_>>(),
         [2, 1],
         "oldest first"
     );
-    assert_eq!((all[0].queue_time(ms(50)), all[1].queue_time(ms(50))), (ms(0), ms(30)));
+    assert_eq!((requests[0].queue_time(ms(50)), requests[1].queue_time(ms(50))), (ms(0), ms(30)));
     first.mark_running(ms(60));
-    assert_eq!(running.all()[1].queue_time(ms(500)), ms(40));
+    assert_eq!(running.snapshot()[1].queue_time(ms(500)), ms(40));
     drop(second);
     let third = running.register((client, 3), statement, 0, ms(70));
     drop(first);
-    assert_eq!(running.all().iter().map(|request| request.stream).collect::<Vec<_>>(), [3]);
+    assert_eq!(running.snapshot().iter().map(|request| request.stream).collect::<Vec<_>>(), [3]);
     drop(third);
-    assert!(running.all().is_empty());
+    assert!(running.snapshot().is_empty());
     fixture.close(node);
 }

@@ -29,7 +29,7 @@ impl NodeVirtualTables {
                 text("anonymous"),
             ]
         };
-        self.clients.all().into_iter().map(row).collect()
+        self.clients.snapshot().into_iter().map(row).collect()
     }
 
     pub(super) fn prepared_statements(&self) -> Vec<Vec<Cell>> {

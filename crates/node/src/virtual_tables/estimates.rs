@@ -9,13 +9,13 @@ use helenus_schema::system::values::{bigint, text};
 use helenus_schema::{Schema, TableSource};
 
 /// Cassandra's minimum token. As a range end, it means the end of the ring.
-const MINIMUM: i64 = i64::MIN;
+const MIN_TOKEN: i64 = i64::MIN;
 
 /// Splits a range that wraps around the ring in two.
-fn unwrapped(range: &TokenRange) -> Vec<(i64, i64)> {
+fn unwrap_range(range: &TokenRange) -> Vec<(i64, i64)> {
     match (range.start, range.end) {
-        (start, end) if start < end || end == MINIMUM => vec![(start, end)],
-        (start, end) => vec![(start, MINIMUM), (MINIMUM, end)],
+        (start, end) if start < end || end == MIN_TOKEN => vec![(start, end)],
+        (start, end) => vec![(start, MIN_TOKEN), (MIN_TOKEN, end)],
     }
 }
 
@@ -31,11 +31,11 @@ impl NodeVirtualTables {
         let local_index = ring.index_of(&self.identity().host_id);
         let is_local = |range: &TokenRange| Some(range.owner) == local_index;
         let ranges: Vec<(i64, i64)> =
-            ring.ranges().filter(is_local).flat_map(|range| unwrapped(&range)).collect();
+            ring.ranges().filter(is_local).flat_map(|range| unwrap_range(&range)).collect();
         // The engine reports cumulative totals up to a token, so a range is the difference between
         // its ends.
         let end_token =
-            |(_, end): &(i64, i64)| Token(if *end == MINIMUM { i64::MAX } else { *end });
+            |(_, end): &(i64, i64)| Token(if *end == MIN_TOKEN { i64::MAX } else { *end });
         let mut tokens: Vec<Token> = ranges.iter().map(|(start, _)| Token(*start)).collect();
         tokens.extend(ranges.iter().map(end_token));
         let mut rows = Vec::new();
@@ -45,19 +45,22 @@ impl NodeVirtualTables {
             if table.source != TableSource::Stored || !is_selected {
                 continue;
             }
-            let Some(extents) = self.engine.extents(table.id, &tokens) else { continue };
+            let Some(extents) = self.engine.size_estimates(table.id, &tokens) else { continue };
             let (starts, ends) = extents.split_at(ranges.len());
             for range_type in range_types {
-                for (((start, end), at_start), at_end) in ranges.iter().zip(starts).zip(ends) {
+                for (((start, end), start_totals), end_totals) in
+                    ranges.iter().zip(starts).zip(ends)
+                {
                     // Round before subtracting, so that the ranges add up to the total.
-                    let partitions = at_end.partitions.round() - at_start.partitions.round();
-                    let mean = (at_end.bytes - at_start.bytes) / partitions.max(1.0);
+                    let partitions =
+                        end_totals.partitions.round() - start_totals.partitions.round();
+                    let mean_bytes = (end_totals.bytes - start_totals.bytes) / partitions.max(1.0);
                     let mut row = vec![text(&table.keyspace), text(&table.name)];
                     row.extend(range_type.map(text));
                     row.extend([text(start.to_string()), text(end.to_string())]);
-                    let mean = if partitions > 0.0 { mean } else { 0.0 };
+                    let mean_bytes = if partitions > 0.0 { mean_bytes } else { 0.0 };
                     row.extend(
-                        [mean, partitions].map(|n| bigint(saturating_i64(n.max(0.0) as u64))),
+                        [mean_bytes, partitions].map(|n| bigint(saturating_i64(n.max(0.0) as u64))),
                     );
                     rows.push(row);
                 }

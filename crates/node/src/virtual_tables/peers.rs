@@ -27,28 +27,30 @@ impl NodeVirtualTables {
             let entry = view.as_ref()?.get(member.host_id)?;
             Some(entry.generation)
         };
-        let mut newest: BTreeMap<SocketAddr, &Arc<Member>> = BTreeMap::new();
+        let mut newest_by_address: BTreeMap<SocketAddr, &Arc<Member>> = BTreeMap::new();
         for member in state.members.all().filter(owns_ranges) {
-            let entry = newest.entry(member.cql_address).or_insert(member);
+            let entry = newest_by_address.entry(member.cql_address).or_insert(member);
             if generation(member) > generation(entry) {
                 *entry = member;
             }
         }
-        newest.into_values().filter(|member| member.host_id != local_id).cloned().collect()
+        newest_by_address
+            .into_values()
+            .filter(|member| member.host_id != local_id)
+            .cloned()
+            .collect()
     }
 
     /// Returns the schema version to report for a peer.
     ///
     /// Drivers poll for schema agreement after a change. The change itself waits for all live
-    /// members, so the local version is reported unless a peer stays behind, in which case it gets
-    /// a synthetic version that matches no schema.
+    /// members, so the local version is reported. A peer that still lags behind is reported with a
+    /// synthetic version that matches no schema.
     fn peer_schema_version(&self, member: &Member, schema: &Schema) -> [u8; 16] {
         let view = self.gossip.as_ref().map(GossipReader::view);
         let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
         match endpoint_state.and_then(|endpoint_state| endpoint_state.metadata_epoch) {
-            Some(version) if self.metadata.is_schema_behind(version) => {
-                u128::from(version).to_be_bytes()
-            }
+            Some(epoch) if self.metadata.is_schema_behind(epoch) => u128::from(epoch).to_be_bytes(),
             _ => schema.schema_version,
         }
     }

@@ -22,14 +22,14 @@ const TASK_CHARS_MAX: usize = 1000;
 
 impl NodeVirtualTables {
     /// Builds one row per stored table.
-    fn each_table(
+    fn rows_per_table(
         &self,
         schema: &Schema,
         row: impl Fn(&Table, TableStats) -> Option<Vec<Cell>>,
     ) -> Vec<Vec<Cell>> {
         let tables = schema.tables().values();
-        let stored = tables.filter(|table| table.source == TableSource::Stored);
-        let rows = stored.filter_map(|table| {
+        let stored_tables = tables.filter(|table| table.source == TableSource::Stored);
+        let rows = stored_tables.filter_map(|table| {
             let stats = self.engine.table_stats(table.id)?;
             let mut cells = vec![text(&table.keyspace), text(&table.name)];
             cells.extend(row(table, stats)?);
@@ -39,22 +39,26 @@ impl NodeVirtualTables {
     }
 
     pub(super) fn disk_usage(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        self.each_table(schema, |_, stats| Some(vec![mebibytes(stats.sstable_bytes)]))
+        self.rows_per_table(schema, |_, stats| Some(vec![mebibytes(stats.sstable_bytes)]))
     }
 
     pub(super) fn max_partition_size(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        self.each_table(schema, |_, stats| Some(vec![mebibytes(stats.largest_partition_bytes)]))
+        self.rows_per_table(schema, |_, stats| Some(vec![mebibytes(stats.largest_partition_bytes)]))
     }
 
     /// Returns the storage engine's latency for each table.
-    pub(super) fn local_latency(&self, schema: &Schema, work: OperationType) -> Vec<Vec<Cell>> {
-        self.each_table(schema, |table, stats| {
+    pub(super) fn local_latency(
+        &self,
+        schema: &Schema,
+        operation: OperationType,
+    ) -> Vec<Vec<Cell>> {
+        self.rows_per_table(schema, |table, stats| {
             let latencies = self.engine.table_latencies(table.id)?;
-            Some(match work {
-                OperationType::Read => latency(stats.reads, &latencies.read),
-                OperationType::Range => latency(stats.scans, &latencies.scan),
+            Some(match operation {
+                OperationType::Read => latency_cells(stats.reads, &latencies.read),
+                OperationType::Range => latency_cells(stats.scans, &latencies.scan),
                 OperationType::Write | OperationType::Other => {
-                    latency(stats.writes, &latencies.write)
+                    latency_cells(stats.writes, &latencies.write)
                 }
             })
         })
@@ -64,12 +68,12 @@ impl NodeVirtualTables {
     pub(super) fn coordinator_latency(
         &self,
         schema: &Schema,
-        work: OperationType,
+        operation: OperationType,
     ) -> Vec<Vec<Cell>> {
         let now = self.clock.monotonic();
-        self.each_table(schema, |table, _| {
-            let (count, stats) = self.latencies.stats(table.id, work, now);
-            Some(latency(count, &stats))
+        self.rows_per_table(schema, |table, _| {
+            let (count, stats) = self.latencies.stats(table.id, operation, now);
+            Some(latency_cells(count, &stats))
         })
     }
 
@@ -78,21 +82,15 @@ impl NodeVirtualTables {
         let now = self.clock.monotonic();
         let micros = |time: Duration| bigint(i64::try_from(time.as_micros()).unwrap_or(i64::MAX));
         let row = |(index, request): (usize, RunningRequest)| {
-            let RunningRequest {
-                client,
-                stream,
-                statement,
-                extra_statements,
-                deferred_at: since,
-                ..
-            } = &request;
+            let RunningRequest { client, stream, statement, extra_statements, deferred_at, .. } =
+                &request;
             // Embedded clients have no port, so their requests are identified by index.
             let thread = match client.port() {
                 0 => format!("embedded/{index}"),
                 _ => format!("{client}/{stream}"),
             };
             let queue_time = request.queue_time(now);
-            let run_time = now.saturating_sub(*since).saturating_sub(queue_time);
+            let run_time = now.saturating_sub(*deferred_at).saturating_sub(queue_time);
             let cql: String = statement.text.chars().take(TASK_CHARS_MAX).collect();
             let task = match extra_statements {
                 0 => cql,
@@ -100,7 +98,7 @@ impl NodeVirtualTables {
             };
             vec![text(thread), micros(queue_time), micros(run_time), text(task)]
         };
-        self.running.all().into_iter().enumerate().map(row).collect()
+        self.running.snapshot().into_iter().enumerate().map(row).collect()
     }
 
     /// Returns the running compactions.
@@ -110,11 +108,11 @@ impl NodeVirtualTables {
             let sstables = int(i32::try_from(compaction.sstables).unwrap_or(i32::MAX));
             let [kind, unit] = [compaction_type(compaction.reason), "bytes"].map(text);
             let ratio = double(compaction.bytes_done as f64 / compaction.bytes.max(1) as f64);
-            let [total, done] = [compaction.bytes, compaction.bytes_done]
+            let [total, progress] = [compaction.bytes, compaction.bytes_done]
                 .map(|bytes| bigint(saturating_i64(bytes)));
             let (id, names) =
                 (uuid(task_id(&compaction)), [&table.keyspace, &table.name].map(text));
-            Some([&names[..], &[id, ratio, kind, done, sstables, None, total, unit]].concat())
+            Some([&names[..], &[id, ratio, kind, progress, sstables, None, total, unit]].concat())
         };
         self.engine.running_compactions().into_iter().filter_map(row).collect()
     }
@@ -127,7 +125,7 @@ impl NodeVirtualTables {
         vec![vec![
             text("chunks"),
             bigint(saturating_i64(cache.capacity_bytes())),
-            int(i32::try_from(cache.blocks()).unwrap_or(i32::MAX)),
+            int(i32::try_from(cache.block_count()).unwrap_or(i32::MAX)),
             bigint(saturating_i64(hits)),
             double(ratio),
             None,
@@ -140,7 +138,7 @@ impl NodeVirtualTables {
     pub(super) fn thread_pools(&self) -> Vec<Vec<Cell>> {
         let saturating_int = |value: u64| int(i32::try_from(value).unwrap_or(i32::MAX));
         let row = |(name, stats): (&str, PoolStats)| {
-            let PoolStats { workers, pending: waiting, active, completed, rejected } = stats;
+            let PoolStats { workers, pending, active, completed, rejected } = stats;
             vec![
                 text(name),
                 saturating_int(active),
@@ -148,7 +146,7 @@ impl NodeVirtualTables {
                 bigint(0),
                 bigint(saturating_i64(rejected)),
                 bigint(saturating_i64(completed)),
-                saturating_int(waiting as u64),
+                saturating_int(pending as u64),
             ]
         };
         self.workers.stats().map(row).into()
@@ -165,7 +163,7 @@ fn millis(nanos: u64) -> Cell {
     double((nanos as f64 / 1e3).round() / 1e3)
 }
 
-fn latency(count: u64, recent: &DecayedSnapshot) -> Vec<Cell> {
+fn latency_cells(count: u64, recent: &DecayedSnapshot) -> Vec<Cell> {
     let DecayedSnapshot { weights, per_second } = recent;
     vec![
         bigint(saturating_i64(count)),

@@ -26,24 +26,26 @@ impl NodeVirtualTables {
                 bigint(trace.started_at.div_euclid(1000)),
             ]
         };
-        select(self.traces.all(), keys).into_iter().map(row).collect()
+        filter_by_session(self.traces.sessions(), keys).into_iter().map(row).collect()
     }
 
     pub(super) fn trace_events(&self, keys: Option<&[PartitionKey]>) -> Vec<Vec<Cell>> {
         let mut rows = Vec::new();
         // Event ids must also differ between nodes.
-        let [_, _, _, _, _, _, _, _, node @ ..] = self.metadata.host_id().0;
-        for trace in select([self.traces.all(), self.traces.joined()].concat(), keys) {
-            let mut last = i64::MIN;
+        let [_, _, _, _, _, _, _, _, node_bytes @ ..] = self.metadata.host_id().0;
+        for trace in
+            filter_by_session([self.traces.sessions(), self.traces.replica_traces()].concat(), keys)
+        {
+            let mut last_ticks = i64::MIN;
             for event in trace.events() {
                 let elapsed = micros(event.elapsed);
-                let at = trace.started_at.saturating_add(i64::from(elapsed));
+                let event_micros = trace.started_at.saturating_add(i64::from(elapsed));
                 // Keep ticks strictly increasing so that event ids are unique.
-                let ticks = at.saturating_mul(10).max(last.saturating_add(1));
-                last = ticks;
+                let ticks = event_micros.saturating_mul(10).max(last_ticks.saturating_add(1));
+                last_ticks = ticks;
                 rows.push(vec![
                     uuid(trace.start.id),
-                    uuid(timeuuid_at(ticks, node)),
+                    uuid(timeuuid_at(ticks, node_bytes)),
                     text(event.activity),
                     inet(self.addresses.internode.ip()),
                     int(elapsed),
@@ -57,7 +59,10 @@ impl NodeVirtualTables {
 }
 
 /// Returns the traces with the given session ids, or all of them.
-fn select(mut traces: Vec<Arc<Trace>>, keys: Option<&[PartitionKey]>) -> Vec<Arc<Trace>> {
+fn filter_by_session(
+    mut traces: Vec<Arc<Trace>>,
+    keys: Option<&[PartitionKey]>,
+) -> Vec<Arc<Trace>> {
     if let Some(keys) = keys {
         traces.retain(|trace| keys.iter().any(|key| key.key[..] == trace.start.id));
     }

@@ -1,10 +1,10 @@
 //! An in-memory disk with fault injection that loses unsynced data.
 //!
 //! For each file and directory entry it tracks the cached state, the durable state and the changes
-//! between them. [`FaultyDisk::power_cut`] drops changes as a real device may;
-//! [`FaultyDisk::crash_process`] drops none, like `kill -9`. The model is as harsh as POSIX allows:
-//! syncing a file does not make its name durable, only syncing its directory does, and a directory
-//! whose own entry was not synced is lost with all its contents.
+//! between them. [`FaultyDisk::power_loss`] drops changes as a real device may;
+//! [`FaultyDisk::crash_process`] drops none, like `kill -9`. The model provides only the guarantees
+//! that POSIX requires: syncing a file does not make its name durable, only syncing its directory
+//! does, and a directory whose own entry was not synced is lost with all its contents.
 //!
 //! Not modeled: sectors that hold neither the old nor the new bytes, reads that return different
 //! bytes at different times, and cache eviction of data lost by a failed sync.
@@ -22,8 +22,8 @@ mod control;
 mod inode;
 mod namespace;
 
-pub use control::{CallKind, PowerCutOptions};
 use control::{Faults, InjectedError};
+pub use control::{IoOpKind, PowerLossOptions};
 use inode::Inode;
 use namespace::Namespace;
 use parking_lot::{Mutex, MutexGuard};
@@ -80,7 +80,7 @@ impl FaultyDisk {
 
     /// Returns an independent copy of the contents, with its own seed and no faults.
     #[must_use]
-    pub fn fork(&self, seed: u64) -> Self {
+    pub fn deep_copy(&self, seed: u64) -> Self {
         let mut copies: HashMap<*const Mutex<Inode>, Shared<Inode>> = HashMap::new();
         let namespace = locked(&self.state).namespace.map(|file| {
             let copy = || Arc::new(Mutex::new(locked(file).clone()));
@@ -98,15 +98,15 @@ impl FaultyDisk {
 
     /// Simulates a power cycle. Invalidates open files, locks and process handles, and clears
     /// scheduled faults. `options` determine which unsynced changes may survive.
-    pub fn power_cut(&self, options: PowerCutOptions) {
+    pub fn power_loss(&self, options: PowerLossOptions) {
         let state = &mut *locked(&self.state);
-        state.namespace.cut_power(options, &state.random);
+        state.namespace.power_loss(options, &state.random);
         // Process hard-linked files only once.
         let mut seen: Vec<*const Mutex<Inode>> = Vec::new();
         for (_, file) in state.namespace.durable.files() {
             if !seen.contains(&Arc::as_ptr(file)) {
                 seen.push(Arc::as_ptr(file));
-                locked(file).cut_power(options, &state.random);
+                locked(file).power_loss(options, &state.random);
             }
         }
         state.locks.clear();
@@ -115,7 +115,7 @@ impl FaultyDisk {
     }
 
     /// Simulates `kill -9`: written data stays, and open handles are invalidated. Scheduled faults
-    /// remain, and power is restored if a scheduled cut had fired.
+    /// remain, and power is restored if a scheduled power loss had occurred.
     pub fn crash_process(&self) {
         let state = &mut *locked(&self.state);
         state.locks.clear();
@@ -128,46 +128,51 @@ impl FaultyDisk {
         locked(&file).flip_bit(bit)
     }
 
-    /// Counts a call and determines whether a fault is due.
-    fn begin_call(&self, call: CallKind) -> io::Result<ActiveCall<'_>> {
+    /// Counts an I/O operation and determines whether a fault is due.
+    fn begin_op(&self, op_kind: IoOpKind) -> io::Result<ActiveOp<'_>> {
         let delay_hook = locked(&self.state).faults.delay_hook.clone();
         if let Some(delay_hook) = delay_hook {
-            delay_hook(call);
+            delay_hook(op_kind);
         }
         let mut state = locked(&self.state);
-        let injected = state.faults.begin_call(call, self.generation)?;
-        Ok(ActiveCall { state, injected })
+        let injected = state.faults.begin_op(op_kind, self.generation)?;
+        Ok(ActiveOp { state, injected })
     }
 
-    /// Like `begin_call`, for calls that have no effect when they fail.
-    fn begin_atomic_call(&self, call: CallKind) -> io::Result<MutexGuard<'_, State>> {
-        let active = self.begin_call(call)?;
-        match active.injected {
+    /// Like `begin_op`, for operations that have no effect when they fail.
+    fn begin_atomic_op(&self, op_kind: IoOpKind) -> io::Result<MutexGuard<'_, State>> {
+        let active_op = self.begin_op(op_kind)?;
+        match active_op.injected {
             Some(InjectedError(kind)) => Err(injected_error(kind)),
-            None => Ok(active.state),
+            None => Ok(active_op.state),
         }
     }
 
     fn open_as(&self, path: &Path, writable: bool) -> io::Result<Arc<dyn File>> {
-        let state = self.begin_atomic_call(CallKind::Lookup)?;
+        let state = self.begin_atomic_op(IoOpKind::Lookup)?;
         let inode = state.namespace.cached.file(path)?;
         if writable {
             state.faults.check_writable()?;
         }
-        Ok(self.handle(&state, inode, writable))
+        Ok(self.new_file_handle(&state, inode, writable))
     }
 
-    fn handle(&self, state: &State, inode: Shared<Inode>, writable: bool) -> Arc<dyn File> {
+    fn new_file_handle(
+        &self,
+        state: &State,
+        inode: Shared<Inode>,
+        writable: bool,
+    ) -> Arc<dyn File> {
         let mut disk = self.clone();
         disk.generation = Some(state.faults.generation);
         Arc::new(FaultyFile { disk, inode, writable })
     }
 }
 
-/// A call in progress.
-struct ActiveCall<'a> {
+/// An I/O operation in progress.
+struct ActiveOp<'a> {
     state: MutexGuard<'a, State>,
-    /// The fault to fail the call with.
+    /// The error to fail the operation with.
     injected: Option<InjectedError>,
 }
 
@@ -177,13 +182,13 @@ fn injected_error(kind: io::ErrorKind) -> io::Error {
 
 impl Disk for FaultyDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        let mut state = self.begin_atomic_op(IoOpKind::Namespace)?;
         state.namespace.cached.check_absent(path)?;
         state.faults.check_writable()?;
         state.faults.check_space()?;
         let inode = Arc::new(Mutex::new(Inode::default()));
         state.namespace.set(vec![(path.to_path_buf(), Some(Node::File(inode.clone())))]);
-        Ok(self.handle(&state, inode, true))
+        Ok(self.new_file_handle(&state, inode, true))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -195,17 +200,17 @@ impl Disk for FaultyDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        let mut state = self.begin_atomic_op(IoOpKind::Namespace)?;
         let inode = state.namespace.cached.file(from)?;
         state.namespace.cached.check_file_target(to)?;
         state.faults.check_writable()?;
-        let put = (to.to_path_buf(), Some(Node::File(inode)));
-        state.namespace.set(vec![(from.to_path_buf(), None), put]);
+        let target_entry = (to.to_path_buf(), Some(Node::File(inode)));
+        state.namespace.set(vec![(from.to_path_buf(), None), target_entry]);
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        let mut state = self.begin_atomic_op(IoOpKind::Namespace)?;
         state.namespace.cached.file(path)?;
         state.faults.check_writable()?;
         state.namespace.set(vec![(path.to_path_buf(), None)]);
@@ -213,18 +218,18 @@ impl Disk for FaultyDisk {
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.begin_atomic_call(CallKind::Lookup)?.namespace.cached.exists(path))
+        Ok(self.begin_atomic_op(IoOpKind::Lookup)?.namespace.cached.exists(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
-        self.begin_atomic_call(CallKind::Lookup)?
+        self.begin_atomic_op(IoOpKind::Lookup)?
             .namespace
             .cached
             .list(dir, |file| locked(file).len())
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        let mut state = self.begin_atomic_op(IoOpKind::Namespace)?;
         for missing in state.namespace.cached.missing_dirs(dir)? {
             state.faults.check_writable()?;
             state.faults.check_space()?;
@@ -234,7 +239,7 @@ impl Disk for FaultyDisk {
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        let mut state = self.begin_atomic_op(IoOpKind::Namespace)?;
         state.namespace.cached.check_dir(dir)?;
         state.faults.check_writable()?;
         let mut removed: Vec<PathBuf> =
@@ -248,7 +253,7 @@ impl Disk for FaultyDisk {
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.begin_atomic_call(CallKind::Namespace)?;
+        let mut state = self.begin_atomic_op(IoOpKind::Namespace)?;
         let inode = state.namespace.cached.file(from)?;
         state.namespace.cached.check_absent(to)?;
         state.faults.check_writable()?;
@@ -258,7 +263,7 @@ impl Disk for FaultyDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         // A failed sync leaves the changes pending: they may or may not survive.
-        let mut state = self.begin_atomic_call(CallKind::SyncDir)?;
+        let mut state = self.begin_atomic_op(IoOpKind::SyncDir)?;
         state.namespace.cached.check_dir(dir)?;
         state.namespace.sync(dir);
         Ok(())
@@ -267,7 +272,7 @@ impl Disk for FaultyDisk {
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
         let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
         let mut state = self
-            .begin_atomic_call(CallKind::Namespace)
+            .begin_atomic_op(IoOpKind::Namespace)
             .map_err(|error| lock_error(None, Some(error)))?;
         if let Some(holder) = state.locks.get(path) {
             return Err(lock_error(Some(holder.clone()), None));
@@ -288,7 +293,7 @@ impl Disk for FaultyDisk {
     }
 
     fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
-        let state = self.begin_atomic_call(CallKind::Lookup)?;
+        let state = self.begin_atomic_op(IoOpKind::Lookup)?;
         let free = state.faults.free_bytes.unwrap_or(DEFAULT_FREE_BYTES);
         Ok(if state.faults.check_space().is_ok() { free } else { 0 })
     }
@@ -325,33 +330,33 @@ struct FaultyFile {
 }
 
 impl FaultyFile {
-    fn begin_write(&self) -> io::Result<ActiveCall<'_>> {
-        let active = self.disk.begin_call(CallKind::Write)?;
+    fn begin_write(&self) -> io::Result<ActiveOp<'_>> {
+        let active_op = self.disk.begin_op(IoOpKind::Write)?;
         if !self.writable {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        active.state.faults.check_writable()?;
-        Ok(active)
+        active_op.state.faults.check_writable()?;
+        Ok(active_op)
     }
 
     /// Writes a random prefix of at most `max_len` bytes, simulating a write that fails midway.
     fn write_partial(&self, state: &State, offset: u64, bytes: &[u8], max_len: u64) {
         let written = state.random.below(max_len.saturating_add(1)) as usize;
-        let part = bytes.get(..written).unwrap_or(bytes);
+        let prefix = bytes.get(..written).unwrap_or(bytes);
         // An invalid range is reported by the caller.
-        let _ = locked(&self.inode).write_at(offset, part);
+        let _ = locked(&self.inode).write_at(offset, prefix);
     }
 }
 
 impl File for FaultyFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
-        let state = self.disk.begin_atomic_call(CallKind::Read)?;
+        let state = self.disk.begin_atomic_op(IoOpKind::Read)?;
         let buffer = state.shorten_read(out);
         locked(&self.inode).read_at(offset, buffer)
     }
 
     fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>> {
-        let state = self.disk.begin_atomic_call(CallKind::Read)?;
+        let state = self.disk.begin_atomic_op(IoOpKind::Read)?;
         if state.random.next_bool(state.faults.cache_miss_probability) {
             return Ok(None);
         }
@@ -360,7 +365,7 @@ impl File for FaultyFile {
     }
 
     fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let ActiveCall { state, injected } = self.begin_write()?;
+        let ActiveOp { state, injected } = self.begin_write()?;
         if let Some(InjectedError(kind)) = injected {
             self.write_partial(&state, offset, bytes, bytes.len() as u64);
             return Err(injected_error(kind));
@@ -368,16 +373,16 @@ impl File for FaultyFile {
         let end = offset.checked_add(bytes.len() as u64).ok_or(io::ErrorKind::InvalidInput)?;
         let allocated = locked(&self.inode).allocated_in(offset, end);
         if allocated < bytes.len() as u64
-            && let Err(full) = state.faults.check_space()
+            && let Err(error) = state.faults.check_space()
         {
             self.write_partial(&state, offset, bytes, allocated);
-            return Err(full);
+            return Err(error);
         }
         locked(&self.inode).write_at(offset, bytes)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let ActiveCall { state, injected } = self.disk.begin_call(CallKind::Sync)?;
+        let ActiveOp { state, injected } = self.disk.begin_op(IoOpKind::Sync)?;
         match injected {
             Some(InjectedError(kind)) => {
                 locked(&self.inode).fail_sync(&state.random);
@@ -391,20 +396,20 @@ impl File for FaultyFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        let _state = self.disk.begin_atomic_call(CallKind::Lookup)?;
+        let _state = self.disk.begin_atomic_op(IoOpKind::Lookup)?;
         Ok(locked(&self.inode).len())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let active = self.begin_write()?;
-        match active.injected {
+        let active_op = self.begin_write()?;
+        match active_op.injected {
             Some(InjectedError(kind)) => Err(injected_error(kind)),
             None => locked(&self.inode).set_len(len),
         }
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let ActiveCall { state, injected } = self.begin_write()?;
+        let ActiveOp { state, injected } = self.begin_write()?;
         if let Some(InjectedError(kind)) = injected {
             return Err(injected_error(kind));
         }

@@ -76,7 +76,7 @@ impl MemoryDisk {
 
     fn open_as(&self, path: &Path, writable: bool) -> io::Result<Arc<dyn File>> {
         let bytes = self.namespace().tree.file(path)?;
-        Ok(Arc::new(MemoryFile { bytes, writable }))
+        Ok(Arc::new(MemoryFile { content: bytes, writable }))
     }
 }
 
@@ -86,7 +86,7 @@ impl Disk for MemoryDisk {
         tree.check_absent(path)?;
         let bytes = SharedContent::default();
         tree.set(path, Some(Node::File(bytes.clone())));
-        Ok(Arc::new(MemoryFile { bytes, writable: true }))
+        Ok(Arc::new(MemoryFile { content: bytes, writable: true }))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -132,8 +132,9 @@ impl Disk for MemoryDisk {
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
         let tree = &mut self.namespace().tree;
         tree.check_dir(dir)?;
-        let below: Vec<PathBuf> = tree.descendants(dir).map(|(path, _)| path.clone()).collect();
-        for path in &below {
+        let descendants: Vec<PathBuf> =
+            tree.descendants(dir).map(|(path, _)| path.clone()).collect();
+        for path in &descendants {
             tree.set(path, None);
         }
         tree.set(dir, None);
@@ -189,7 +190,7 @@ impl Drop for MemoryLock {
 }
 
 struct MemoryFile {
-    bytes: SharedContent,
+    content: SharedContent,
     writable: bool,
 }
 
@@ -202,7 +203,7 @@ impl MemoryFile {
         if !self.writable {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        modify(&mut self.bytes.write());
+        modify(&mut self.content.write());
         Ok(())
     }
 }
@@ -213,7 +214,7 @@ fn to_index(n: u64) -> io::Result<usize> {
 
 impl File for MemoryFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
-        Ok(read(&self.bytes).read_at(to_index(offset)?, out))
+        Ok(read(&self.content).read_at(to_index(offset)?, out))
     }
 
     fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>> {
@@ -231,7 +232,7 @@ impl File for MemoryFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(read(&self.bytes).len as u64)
+        Ok(read(&self.content).len as u64)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -96,18 +96,18 @@ impl Disk for RealDisk {
 
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
         let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
-        let opened =
+        let open_result =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
-        let mut file = opened.map_err(|error| lock_error(None, Some(error)))?;
+        let mut file = open_result.map_err(|error| lock_error(None, Some(error)))?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut holder = String::new();
                 // The holder may not have written its name yet, or may have written non-text.
-                let read = file.take(LOCK_OWNER_BYTES_MAX).read_to_string(&mut holder);
+                let read_result = file.take(LOCK_OWNER_BYTES_MAX).read_to_string(&mut holder);
                 let holder = holder.trim().to_owned();
                 return Err(lock_error(
-                    (read.is_ok() && !holder.is_empty()).then_some(holder),
+                    (read_result.is_ok() && !holder.is_empty()).then_some(holder),
                     None,
                 ));
             }
@@ -151,8 +151,8 @@ impl File for RealFile {
     #[cfg(target_os = "linux")]
     fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>> {
         use rustix::io::{Errno, ReadWriteFlags, preadv2};
-        let mut parts = [io::IoSliceMut::new(out)];
-        match preadv2(&self.0, &mut parts, offset, ReadWriteFlags::NOWAIT) {
+        let mut buffers = [io::IoSliceMut::new(out)];
+        match preadv2(&self.0, &mut buffers, offset, ReadWriteFlags::NOWAIT) {
             Ok(n) => Ok(Some(n)),
             // AGAIN: not cached. OPNOTSUPP, NOSYS, INVAL: the flag or system call is unsupported.
             Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(None),

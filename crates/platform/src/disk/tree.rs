@@ -95,8 +95,9 @@ impl<F: Clone> Tree<F> {
         &'a self,
         dir: &'a Path,
     ) -> impl Iterator<Item = (&'a PathBuf, &'a Node<F>)> {
-        let from = self.0.range(dir.to_path_buf()..);
-        from.filter(move |(path, _)| path.as_path() != dir)
+        let entries = self.0.range(dir.to_path_buf()..);
+        entries
+            .filter(move |(path, _)| path.as_path() != dir)
             .take_while(move |(path, _)| path.starts_with(dir))
     }
 

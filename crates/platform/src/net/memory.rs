@@ -79,7 +79,7 @@ impl Network for MemoryNetwork {
             }
             let backlog = Shared::<Backlog>::default();
             let mut listeners = self.listeners.lock();
-            if listeners.get(&address).is_some_and(|old| !old.lock().closed) {
+            if listeners.get(&address).is_some_and(|existing| !existing.lock().closed) {
                 return Err(io::ErrorKind::AddrInUse.into());
             }
             listeners.insert(address, backlog.clone());
@@ -242,9 +242,10 @@ mod tests {
                 Box::pin(async move {
                     let mut stream = client.connect(address).await.unwrap();
                     let sent: Vec<u8> = (0..300_000u32).map(|i| i as u8).collect();
-                    let mut at = 0;
-                    while at < sent.len() {
-                        at += poll_fn(|cx| stream.poll_write(cx, &sent[at..])).await.unwrap();
+                    let mut offset = 0;
+                    while offset < sent.len() {
+                        offset +=
+                            poll_fn(|cx| stream.poll_write(cx, &sent[offset..])).await.unwrap();
                     }
                 }),
             );

@@ -125,13 +125,13 @@ impl Stream for RealStream {
         // Use `read_buf` rather than `try_read_buf`: tokio treats a short read as draining the
         // socket, which saves a system call.
         let mut limited = buffer.limit(max);
-        let read = ready!(pin!(self.socket.read_buf(&mut limited)).poll(context))?;
-        if read == available {
+        let bytes_read = ready!(pin!(self.socket.read_buf(&mut limited)).poll(context))?;
+        if bytes_read == available {
             self.read_size = (self.read_size * 2).min(READ_BYTES_MAX);
-        } else if read < self.read_size / 4 {
+        } else if bytes_read < self.read_size / 4 {
             self.read_size = (self.read_size / 2).max(READ_BYTES_MIN);
         }
-        Poll::Ready(Ok(read))
+        Poll::Ready(Ok(bytes_read))
     }
 
     fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {

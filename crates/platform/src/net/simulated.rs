@@ -5,10 +5,11 @@
 //! It follows TCP wherever callers can observe the difference:
 //! - Bytes arrive intact and in order, each write after a delay sampled from the link's
 //!   [`Latency`].
-//! - A cut link loses no data, which arrives after the link heals. Meanwhile the writer fills its
-//!   buffer and blocks without an error.
-//! - A connect over a cut link retries after 1, 2, 4, … seconds and fails after
-//!   [`CONNECT_TIMEOUT`].
+//! - A blocked link loses no data, which arrives after the link heals. Meanwhile the writer fills
+//!   its
+//! buffer and blocks without an error.
+//! - A connect over a blocked link retries after 1, 2, 4, … seconds and fails after
+//! [`CONNECT_TIMEOUT`].
 //! - Closing a connection with unread bytes, or writing after the peer has closed, resets it. So
 //!   does [`SimNetwork::kill`], as the kernel does when a process dies. To simulate a silent power
 //!   loss, call [`SimNetwork::isolate`] before killing the host.
@@ -34,7 +35,7 @@ use crate::clock::Clock;
 use crate::random::{Random, SeededRandom};
 use crate::runtime::{BoxFuture, Runtime};
 
-/// Time after which a connect over a cut link fails.
+/// Time after which a connect over a blocked link fails.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(127);
 /// Delay before the first connect retry.
 const CONNECT_RETRY: Duration = Duration::from_secs(1);
@@ -69,13 +70,13 @@ impl Default for Latency {
 
 impl Latency {
     fn sample(&self, random: &dyn Random) -> Duration {
-        let up_to = |max: Duration| {
+        let random_up_to = |max: Duration| {
             let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX);
             Duration::from_nanos(random.below(nanos.saturating_add(1)))
         };
-        let base = self.min + up_to(self.max.saturating_sub(self.min));
+        let base = self.min + random_up_to(self.max.saturating_sub(self.min));
         if self.spike_probability > 0.0 && random.next_bool(self.spike_probability) {
-            return base + up_to(self.spike_max);
+            return base + random_up_to(self.spike_max);
         }
         base
     }
@@ -101,8 +102,8 @@ struct Backlog {
 struct NetworkState {
     latency: Latency,
     link_latency: BTreeMap<Direction, Latency>,
-    /// The cut links and the time at which each was cut.
-    cut: BTreeMap<Direction, Duration>,
+    /// The blocked links and the time at which each was blocked.
+    blocked_links: BTreeMap<Direction, Duration>,
     hosts: BTreeMap<IpAddr, Host>,
     listeners: BTreeMap<SocketAddr, Backlog>,
     connections: BTreeMap<u64, Connection>,
@@ -130,15 +131,15 @@ impl NetworkState {
         EPHEMERAL_PORT_MIN + host.last_port
     }
 
-    /// Heals a link and retransmits the data that was in flight when it was cut.
+    /// Heals a link and retransmits the data that was in flight when it was blocked.
     fn heal(&mut self, direction: Direction, now: Duration, wakers: &mut Vec<Waker>) {
-        let Some(since) = self.cut.remove(&direction) else { return };
+        let Some(blocked_at) = self.blocked_links.remove(&direction) else { return };
         let latency = *self.link_latency.get(&direction).unwrap_or(&self.latency);
         for connection in self.connections.values_mut() {
             for side in [Side::Client, Side::Server] {
                 if connection.direction(side) == direction {
                     let redeliver_at = now + latency.sample(&self.random);
-                    connection.retransmit(side, since, redeliver_at, wakers);
+                    connection.retransmit(side, blocked_at, redeliver_at, wakers);
                 }
             }
         }
@@ -181,7 +182,7 @@ impl std::fmt::Debug for SimNetwork {
             .debug_struct("SimNetwork")
             .field("listeners", &state.listeners.keys().collect::<Vec<_>>())
             .field("connections", &state.connections.len())
-            .field("cut", &state.cut)
+            .field("blocked_links", &state.blocked_links)
             .finish()
     }
 }
@@ -193,7 +194,7 @@ impl SimNetwork {
         let state = NetworkState {
             latency: Latency::default(),
             link_latency: BTreeMap::new(),
-            cut: BTreeMap::new(),
+            blocked_links: BTreeMap::new(),
             hosts: BTreeMap::new(),
             listeners: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -221,44 +222,44 @@ impl SimNetwork {
     }
 
     /// Blocks traffic from `from` to `to`. The reverse direction is unaffected.
-    pub fn cut(&self, from: IpAddr, to: IpAddr) {
-        self.shared.update(|state, now, _| *state.cut.entry((from, to)).or_insert(now));
+    pub fn block_link(&self, from: IpAddr, to: IpAddr) {
+        self.shared.update(|state, now, _| *state.blocked_links.entry((from, to)).or_insert(now));
     }
 
-    /// Undoes [`SimNetwork::cut`].
+    /// Undoes [`SimNetwork::block_link`].
     pub fn heal(&self, from: IpAddr, to: IpAddr) {
         self.shared.update(|state, now, wakers| state.heal((from, to), now, wakers));
     }
 
     /// Blocks all traffic between the hosts in `left` and those in `right`.
     pub fn partition(&self, left: &[IpAddr], right: &[IpAddr]) {
-        for (one, other) in left.iter().flat_map(|l| right.iter().map(move |r| (*l, *r))) {
-            self.cut(one, other);
-            self.cut(other, one);
+        for (first, second) in left.iter().flat_map(|l| right.iter().map(move |r| (*l, *r))) {
+            self.block_link(first, second);
+            self.block_link(second, first);
         }
     }
 
     /// Blocks all traffic between this host and every existing host.
     pub fn isolate(&self, ip: IpAddr) {
-        let others: Vec<IpAddr> = self.shared.lock().hosts.keys().copied().collect();
-        let others: Vec<IpAddr> = others.into_iter().filter(|other| *other != ip).collect();
-        self.partition(&[ip], &others);
+        let peers: Vec<IpAddr> = self.shared.lock().hosts.keys().copied().collect();
+        let peers: Vec<IpAddr> = peers.into_iter().filter(|peer| *peer != ip).collect();
+        self.partition(&[ip], &peers);
     }
 
     /// Heals every link.
     pub fn heal_all(&self) {
         self.shared.update(|state, now, wakers| {
-            let cut: Vec<Direction> = state.cut.keys().copied().collect();
-            cut.into_iter().for_each(|direction| state.heal(direction, now, wakers));
+            let directions: Vec<Direction> = state.blocked_links.keys().copied().collect();
+            directions.into_iter().for_each(|direction| state.heal(direction, now, wakers));
         });
     }
 
     /// Resets every connection between the two hosts. Both sides observe it immediately.
-    pub fn reset(&self, one: IpAddr, other: IpAddr) {
+    pub fn reset(&self, first: IpAddr, second: IpAddr) {
         self.shared.update(|state, _, wakers| {
             for connection in state.connections.values_mut() {
-                let between = connection.direction(Side::Client);
-                if between == (one, other) || between == (other, one) {
+                let direction = connection.direction(Side::Client);
+                if direction == (first, second) || direction == (second, first) {
                     connection.reset_now(wakers);
                 }
             }
@@ -271,9 +272,9 @@ impl SimNetwork {
         let unaccepted = self.shared.update(|state, now, wakers| {
             state.hosts.entry(ip).or_default().generation += 1;
             let mut unaccepted = Vec::new();
-            let dead: Vec<SocketAddr> =
+            let listener_addresses: Vec<SocketAddr> =
                 state.listeners.keys().copied().filter(|address| address.ip() == ip).collect();
-            for address in dead {
+            for address in listener_addresses {
                 let Some(backlog) = state.listeners.remove(&address) else { continue };
                 wakers.extend(backlog.acceptor);
                 unaccepted.extend(backlog.pending);
@@ -355,15 +356,16 @@ impl SimHost {
             self.check_alive()?;
             let delays = {
                 let state = self.shared.lock();
-                let is_cut = state.cut.contains_key(&outbound) || state.cut.contains_key(&inbound);
-                (!is_cut).then(|| (state.delay(outbound), state.delay(inbound)))
+                let is_blocked = state.blocked_links.contains_key(&outbound)
+                    || state.blocked_links.contains_key(&inbound);
+                (!is_blocked).then(|| (state.delay(outbound), state.delay(inbound)))
             };
-            if let Some((to, from)) = delays {
-                self.shared.runtime.sleep(to).await;
-                let opened = self.open(address);
-                self.shared.runtime.sleep(from).await;
+            if let Some((outbound_delay, inbound_delay)) = delays {
+                self.shared.runtime.sleep(outbound_delay).await;
+                let open_result = self.open(address);
+                self.shared.runtime.sleep(inbound_delay).await;
                 self.check_alive()?;
-                return opened.map(|stream| Box::new(stream) as Box<dyn Stream>);
+                return open_result.map(|stream| Box::new(stream) as Box<dyn Stream>);
             }
             if self.shared.clock.monotonic() + backoff > deadline {
                 return Err(io::ErrorKind::TimedOut.into());

@@ -12,7 +12,7 @@ use crate::runtime::{SimRuntime, TokioRuntime};
 
 const LOCAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
-async fn connected(network: &dyn Network) -> (Box<dyn Stream>, Box<dyn Stream>) {
+async fn connect_pair(network: &dyn Network) -> (Box<dyn Stream>, Box<dyn Stream>) {
     let mut listener = network.bind(LOCAL).await.unwrap();
     let address = listener.local_addr().unwrap();
     assert_ne!(address.port(), 0);
@@ -38,7 +38,7 @@ async fn read_to_end(stream: &mut dyn Stream, max: usize) -> BytesMut {
 }
 
 async fn check_contract(network: &dyn Network) {
-    let (mut client, mut server) = connected(network).await;
+    let (mut client, mut server) = connect_pair(network).await;
     write_all(&mut *client, b"hello").await.unwrap();
     write_all(&mut *server, b"reply").await.unwrap();
     poll_fn(|context| client.poll_shutdown(context)).await.unwrap();
@@ -47,16 +47,16 @@ async fn check_contract(network: &dyn Network) {
     assert_eq!(&read_to_end(&mut *client, 100).await[..], b"reply");
 
     // A writer blocks when the buffer is full, and all written bytes are delivered.
-    let (mut client, mut server) = connected(network).await;
+    let (mut client, mut server) = connect_pair(network).await;
     let bytes = vec![7_u8; 1 << 20];
     let mut written = 0;
-    let mut full = false;
-    while !full {
-        let step =
+    let mut is_full = false;
+    while !is_full {
+        let poll_result =
             poll_fn(|context| std::task::Poll::Ready(client.poll_write(context, &bytes))).await;
-        match step {
+        match poll_result {
             std::task::Poll::Ready(count) => written += count.unwrap(),
-            std::task::Poll::Pending => full = true,
+            std::task::Poll::Pending => is_full = true,
         }
     }
     let mut buffer = BytesMut::new();

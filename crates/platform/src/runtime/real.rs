@@ -18,19 +18,22 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::{BoxFuture, Runtime};
-use crate::fork::{ForkJob, ForkJoin, Threads};
+use crate::fork_join::{ForkJoin, SteppedJob, ThreadExecutor};
 
 /// A [`Runtime`] backed by tokio.
 pub struct TokioRuntime {
     handle: Handle,
     /// `None` if the tokio runtime belongs to the application.
-    owned: Option<tokio::runtime::Runtime>,
+    owned_runtime: Option<tokio::runtime::Runtime>,
     workers: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl std::fmt::Debug for TokioRuntime {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("TokioRuntime").field("owned", &self.owned.is_some()).finish()
+        formatter
+            .debug_struct("TokioRuntime")
+            .field("owned", &self.owned_runtime.is_some())
+            .finish()
     }
 }
 
@@ -44,14 +47,14 @@ impl TokioRuntime {
             .build()?;
         Ok(TokioRuntime {
             handle: runtime.handle().clone(),
-            owned: Some(runtime),
+            owned_runtime: Some(runtime),
             workers: Mutex::new(Vec::new()),
         })
     }
 
     /// Wraps the application's existing tokio runtime.
     pub fn from_handle(handle: Handle) -> Self {
-        TokioRuntime { handle, owned: None, workers: Mutex::new(Vec::new()) }
+        TokioRuntime { handle, owned_runtime: None, workers: Mutex::new(Vec::new()) }
     }
 
     /// Uses the current tokio runtime, or starts one with `threads` threads if there is none.
@@ -141,7 +144,7 @@ impl Interrupts {
 impl Drop for TokioRuntime {
     fn drop(&mut self) {
         // Do not block: the last reference may be dropped inside one of this runtime's tasks.
-        if let Some(runtime) = self.owned.take() {
+        if let Some(runtime) = self.owned_runtime.take() {
             runtime.shutdown_background();
         }
     }
@@ -149,11 +152,11 @@ impl Drop for TokioRuntime {
 
 impl ForkJoin for TokioRuntime {
     fn parallelism(&self) -> usize {
-        Threads.parallelism()
+        ThreadExecutor.parallelism()
     }
 
-    fn fork_join(&self, name: &'static str, pieces: Vec<ForkJob<'_>>) {
-        Threads.fork_join(name, pieces);
+    fn fork_join(&self, name: &'static str, jobs: Vec<SteppedJob<'_>>) {
+        ThreadExecutor.fork_join(name, jobs);
     }
 }
 
@@ -198,17 +201,17 @@ impl TokioRuntime {
         &self,
         name: &'static str,
         future: BoxFuture<'static, ()>,
-        prepare: impl FnOnce() + Send + 'static,
+        on_start: impl FnOnce() + Send + 'static,
     ) {
         let handle = self.handle.clone();
         // Hold the lock until the thread is listed, so that `is_worker` is accurate from its start.
         let mut workers = self.lock_workers();
-        let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
-            prepare();
+        let spawn_result = thread::Builder::new().name(name.to_owned()).spawn(move || {
+            on_start();
             let _context = handle.enter();
             block_on(future);
         });
-        match started {
+        match spawn_result {
             Ok(worker) => {
                 workers.retain(|worker| !worker.is_finished());
                 workers.push(worker);
@@ -235,7 +238,7 @@ impl Future for Sleep {
             return Poll::Ready(());
         }
         let deadline = self.deadline;
-        let parked = TIMERS.with_borrow_mut(|timers| {
+        let uses_worker_timer = TIMERS.with_borrow_mut(|timers| {
             let Some(timers) = timers else { return false };
             match timers.iter_mut().find(|timer| timer.id == self.id) {
                 Some(timer) => timer.waker.clone_from(context.waker()),
@@ -245,7 +248,7 @@ impl Future for Sleep {
             }
             true
         });
-        if parked {
+        if uses_worker_timer {
             return Poll::Pending;
         }
         if self.timer.is_none() {
@@ -308,13 +311,14 @@ impl Wake for Parker {
 
 /// Runs a future on this thread, parking it while the future waits.
 pub fn block_on<F: Future>(future: F) -> F::Output {
-    let new = || Arc::new(Parker { thread: thread::current(), woken: AtomicBool::new(true) });
-    let parker = PARKER.take().unwrap_or_else(new);
+    let new_parker =
+        || Arc::new(Parker { thread: thread::current(), woken: AtomicBool::new(true) });
+    let parker = PARKER.take().unwrap_or_else(new_parker);
     parker.woken.store(true, Ordering::SeqCst);
     let waker = Waker::from(parker.clone());
     let mut context = Context::from_waker(&waker);
     let mut future = pin!(future);
-    let outer = TIMERS.replace(Some(Vec::new()));
+    let outer_timers = TIMERS.replace(Some(Vec::new()));
     let output = loop {
         if parker.woken.swap(false, Ordering::SeqCst)
             && let Poll::Ready(output) = future.as_mut().poll(&mut context)
@@ -323,7 +327,7 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
         }
         park(&parker);
     };
-    TIMERS.set(outer);
+    TIMERS.set(outer_timers);
     PARKER.set(Some(parker));
     output
 }
@@ -331,17 +335,17 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
 /// Parks until woken or until the earliest deadline, and wakes the futures that are due.
 fn park(parker: &Parker) {
     let now = Instant::now();
-    let (due, next) = TIMERS.with_borrow_mut(|timers| {
+    let (due_timers, next_deadline) = TIMERS.with_borrow_mut(|timers| {
         let Some(timers) = timers else { return (Vec::new(), None) };
-        let due: Vec<_> = timers.extract_if(.., |timer| timer.deadline <= now).collect();
-        (due, timers.iter().map(|timer| timer.deadline).min())
+        let due_timers: Vec<_> = timers.extract_if(.., |timer| timer.deadline <= now).collect();
+        (due_timers, timers.iter().map(|timer| timer.deadline).min())
     });
-    if !due.is_empty() {
-        for timer in due {
+    if !due_timers.is_empty() {
+        for timer in due_timers {
             timer.waker.wake();
         }
     } else if !parker.woken.load(Ordering::SeqCst) {
-        match next {
+        match next_deadline {
             Some(deadline) => thread::park_timeout(deadline - now),
             None => thread::park(),
         }
@@ -357,11 +361,11 @@ mod tests {
     fn workers_and_tasks_sleep_and_communicate() {
         let runtime = Arc::new(TokioRuntime::new(1).unwrap());
         let (sender, mut receiver) = bounded(1);
-        let from_worker = sender.clone();
+        let worker_sender = sender.clone();
         let inner = runtime.clone();
         let sleeper = async move {
             inner.sleep(Duration::from_micros(300)).await;
-            let _ = from_worker.send("worker").await;
+            let _ = worker_sender.send("worker").await;
         };
         runtime.spawn_worker("test-worker", Box::pin(sleeper));
         let inner = runtime.clone();
@@ -370,9 +374,9 @@ mod tests {
             let _ = sender.send("task").await;
         };
         runtime.spawn("test-task", Box::pin(sleeper));
-        let mut seen = vec![block_on(receiver.recv()), block_on(receiver.recv())];
-        seen.sort();
-        assert_eq!(seen, [Some("task"), Some("worker")]);
+        let mut received = vec![block_on(receiver.recv()), block_on(receiver.recv())];
+        received.sort();
+        assert_eq!(received, [Some("task"), Some("worker")]);
         assert_eq!(block_on(receiver.recv()), None);
         runtime.join_workers();
     }

@@ -25,11 +25,11 @@ pub use self::group::SimGroup;
 use self::group::{Group, ROOT};
 use super::{BoxFuture, Runtime};
 use crate::clock::{Clock, ManualClock};
-use crate::fork::{ForkJob, ForkJoin, run_interleaved};
+use crate::fork_join::{ForkJoin, SteppedJob, run_interleaved};
 use crate::random::{Random, SeededRandom};
 
 /// The parallelism reported to fork-join callers.
-const FORK_PARALLELISM: usize = 3;
+const FORK_JOIN_PARALLELISM: usize = 3;
 /// Maximum random duration of one poll, in simulated nanoseconds.
 const POLL_NANOS_MAX: u64 = 4_000;
 
@@ -80,7 +80,7 @@ struct State {
     last_id: u64,
     /// The group of the task being polled.
     current_group: u64,
-    trace: u64,
+    trace_hash: u64,
     polls: u64,
 }
 
@@ -115,18 +115,18 @@ impl Inner {
     }
 
     fn sleep(self: &Arc<Self>, duration: Duration) -> BoxFuture<'static, ()> {
-        let until = self.clock.monotonic() + duration;
-        Box::pin(Sleep { inner: self.clone(), until, timer: None })
+        let deadline = self.clock.monotonic() + duration;
+        Box::pin(Sleep { inner: self.clone(), deadline, timer: None })
     }
 
     fn waker(&self, task: u64) -> Waker {
         Waker::from(Arc::new(TaskWaker { task, ready: self.ready.clone() }))
     }
 
-    fn fork_join(&self, jobs: Vec<ForkJob<'_>>) {
+    fn fork_join(&self, jobs: Vec<SteppedJob<'_>>) {
         run_interleaved(&self.random, jobs, |job_index| {
             let mut state = self.lock();
-            state.trace = mix(state.trace, job_index);
+            state.trace_hash = mix(state.trace_hash, job_index);
         });
     }
 
@@ -139,14 +139,14 @@ impl Inner {
             return false;
         }
         match entry.delayed_until {
-            Some(until) if until > now => return false,
+            Some(deadline) if deadline > now => return false,
             Some(_) => entry.delayed_until = None,
             None if entry.is_worker && !group.worker_delay_max.is_zero() => {
                 let nanos = u64::try_from(group.worker_delay_max.as_nanos()).unwrap_or(u64::MAX);
-                let until = now + Duration::from_nanos(1 + self.random.below(nanos));
-                entry.delayed_until = Some(until);
+                let deadline = now + Duration::from_nanos(1 + self.random.below(nanos));
+                entry.delayed_until = Some(deadline);
                 state.last_id += 1;
-                state.timers.insert((until, state.last_id), self.waker(task));
+                state.timers.insert((deadline, state.last_id), self.waker(task));
                 return false;
             }
             None => {}
@@ -214,8 +214,8 @@ impl SimRuntime {
 
     /// Runs tasks until simulated time has advanced by `duration` or nothing is left to run.
     pub fn run_for(&self, duration: Duration) {
-        let poll_limit = self.inner.clock.monotonic() + duration;
-        while self.inner.clock.monotonic() < poll_limit && self.step() {}
+        let deadline = self.inner.clock.monotonic() + duration;
+        while self.inner.clock.monotonic() < deadline && self.step() {}
     }
 
     /// Drops every task and timer, as `kill -9` does.
@@ -233,14 +233,14 @@ impl SimRuntime {
     /// Returns a hash of the schedule and of all events passed to [`Self::record`].
     #[must_use]
     pub fn trace_hash(&self) -> u64 {
-        self.inner.lock().trace
+        self.inner.lock().trace_hash
     }
 
     /// Adds an event to the trace hash.
     pub fn record(&self, event: &[u8]) {
         let mut state = self.inner.lock();
         for byte in event {
-            state.trace = mix(state.trace, u64::from(*byte));
+            state.trace_hash = mix(state.trace_hash, u64::from(*byte));
         }
     }
 
@@ -281,19 +281,20 @@ impl SimRuntime {
             let future = entry.future.take();
             state.polls += 1;
             state.current_group = group;
-            state.trace = mix(state.trace, task);
-            state.trace = mix(state.trace, now.as_nanos() as u64);
-            state.trace = name.bytes().fold(state.trace, |hash, byte| mix(hash, u64::from(byte)));
+            state.trace_hash = mix(state.trace_hash, task);
+            state.trace_hash = mix(state.trace_hash, now.as_nanos() as u64);
+            state.trace_hash =
+                name.bytes().fold(state.trace_hash, |hash, byte| mix(hash, u64::from(byte)));
             future
         };
         let Some(mut future) = polled_future else { return true };
         let waker = inner.waker(task);
-        let done = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
+        let is_finished = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         inner.clock.advance(Duration::from_nanos(1_000 + inner.random.below(POLL_NANOS_MAX)));
-        let finished = {
+        let finished_future = {
             let mut state = inner.lock();
             state.current_group = ROOT;
-            if done {
+            if is_finished {
                 state.tasks.remove(&task);
                 Some(future)
             } else if let Some(entry) = state.tasks.get_mut(&task) {
@@ -303,7 +304,7 @@ impl SimRuntime {
                 Some(future)
             }
         };
-        drop(finished);
+        drop(finished_future);
         self.fire_due_timers();
         true
     }
@@ -323,9 +324,10 @@ impl SimRuntime {
     }
 
     fn fire_next_timer(&self) -> bool {
-        let next = self.inner.lock().timers.first_key_value().map(|((at, _), _)| *at);
-        let Some(at) = next else { return false };
-        self.inner.clock.advance(at.saturating_sub(self.inner.clock.monotonic()));
+        let next_deadline =
+            self.inner.lock().timers.first_key_value().map(|((deadline, _), _)| *deadline);
+        let Some(deadline) = next_deadline else { return false };
+        self.inner.clock.advance(deadline.saturating_sub(self.inner.clock.monotonic()));
         self.fire_due_timers();
         true
     }
@@ -350,10 +352,10 @@ fn mix(hash: u64, value: u64) -> u64 {
 
 impl ForkJoin for SimRuntime {
     fn parallelism(&self) -> usize {
-        FORK_PARALLELISM
+        FORK_JOIN_PARALLELISM
     }
 
-    fn fork_join(&self, _name: &'static str, jobs: Vec<ForkJob<'_>>) {
+    fn fork_join(&self, _name: &'static str, jobs: Vec<SteppedJob<'_>>) {
         self.inner.fork_join(jobs);
     }
 }
@@ -374,7 +376,7 @@ impl Runtime for SimRuntime {
 
 struct Sleep {
     inner: Arc<Inner>,
-    until: Duration,
+    deadline: Duration,
     timer: Option<u64>,
 }
 
@@ -382,7 +384,7 @@ impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.inner.clock.monotonic() >= self.until {
+        if self.inner.clock.monotonic() >= self.deadline {
             return Poll::Ready(());
         }
         let mut state = self.inner.lock();
@@ -390,7 +392,7 @@ impl Future for Sleep {
             state.last_id += 1;
             state.last_id
         });
-        state.timers.insert((self.until, timer), context.waker().clone());
+        state.timers.insert((self.deadline, timer), context.waker().clone());
         drop(state);
         self.timer = Some(timer);
         Poll::Pending
@@ -400,7 +402,7 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(timer) = self.timer {
-            self.inner.lock().timers.remove(&(self.until, timer));
+            self.inner.lock().timers.remove(&(self.deadline, timer));
         }
     }
 }

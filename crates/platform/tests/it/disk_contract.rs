@@ -51,7 +51,7 @@ disk_contract! {
     lock_is_exclusive_and_names_holder,
 }
 
-fn kind<T>(result: std::io::Result<T>) -> ErrorKind {
+fn error_kind<T>(result: std::io::Result<T>) -> ErrorKind {
     result.map(|_| ()).unwrap_err().kind()
 }
 
@@ -64,12 +64,12 @@ fn written_bytes_are_read(disk: &dyn Disk, root: &Path) {
     assert_eq!(&out[..11], b"hello there");
     assert_eq!(file.read_at(11, &mut out).unwrap(), 0);
     assert_eq!(file.read_at(100, &mut out).unwrap(), 0);
-    let mut five = [0; 5];
-    file.read_exact_at(6, &mut five).unwrap();
-    assert_eq!(&five, b"there");
-    assert_eq!(kind(file.read_exact_at(7, &mut five)), ErrorKind::UnexpectedEof);
-    if let Some(n) = file.try_read_at(0, &mut five).unwrap() {
-        assert_eq!(&five[..n], &b"hello"[..n]);
+    let mut buffer = [0; 5];
+    file.read_exact_at(6, &mut buffer).unwrap();
+    assert_eq!(&buffer, b"there");
+    assert_eq!(error_kind(file.read_exact_at(7, &mut buffer)), ErrorKind::UnexpectedEof);
+    if let Some(n) = file.try_read_at(0, &mut buffer).unwrap() {
+        assert_eq!(&buffer[..n], &b"hello"[..n]);
     }
     file.sync_data().unwrap();
     file.drop_cache(0, 11);
@@ -100,14 +100,14 @@ fn gaps_and_preallocated_space_read_as_zeros(disk: &dyn Disk, root: &Path) {
 fn create_is_exclusive(disk: &dyn Disk, root: &Path) {
     let path = root.join("a");
     assert!(!disk.exists(&path).unwrap());
-    assert_eq!(kind(disk.open(&path)), ErrorKind::NotFound);
-    assert_eq!(kind(disk.open_write(&path)), ErrorKind::NotFound);
+    assert_eq!(error_kind(disk.open(&path)), ErrorKind::NotFound);
+    assert_eq!(error_kind(disk.open_write(&path)), ErrorKind::NotFound);
     disk.create(&path).unwrap();
     assert!(disk.exists(&path).unwrap());
-    assert_eq!(kind(disk.create(&path)), ErrorKind::AlreadyExists);
+    assert_eq!(error_kind(disk.create(&path)), ErrorKind::AlreadyExists);
     disk.remove(&path).unwrap();
     assert!(!disk.exists(&path).unwrap());
-    assert_eq!(kind(disk.remove(&path)), ErrorKind::NotFound);
+    assert_eq!(error_kind(disk.remove(&path)), ErrorKind::NotFound);
 }
 
 fn read_only_handle_rejects_writes(disk: &dyn Disk, root: &Path) {
@@ -129,7 +129,7 @@ fn rename_replaces_and_keeps_handles(disk: &dyn Disk, root: &Path) {
     file.write_all_at(0, b"n").unwrap();
     assert!(!disk.exists(&a).unwrap());
     assert_eq!(disk.open(&b).unwrap().len().unwrap(), 1);
-    assert_eq!(kind(disk.rename(&a, &b)), ErrorKind::NotFound);
+    assert_eq!(error_kind(disk.rename(&a, &b)), ErrorKind::NotFound);
     // A removed file stays readable through an open handle.
     disk.remove(&b).unwrap();
     assert_eq!(file.len().unwrap(), 1);
@@ -144,7 +144,7 @@ fn hard_link_shares_contents(disk: &dyn Disk, root: &Path) {
     disk.remove(&a).unwrap();
     assert_eq!(disk.open(&b).unwrap().len().unwrap(), 2);
     disk.create(&a).unwrap();
-    assert_eq!(kind(disk.hard_link(&a, &b)), ErrorKind::AlreadyExists);
+    assert_eq!(error_kind(disk.hard_link(&a, &b)), ErrorKind::AlreadyExists);
 }
 
 fn lists_are_sorted(disk: &dyn Disk, root: &Path) {
@@ -172,10 +172,10 @@ fn remove_dir_all_is_recursive(disk: &dyn Disk, root: &Path) {
 }
 
 fn invalid_paths_fail(disk: &dyn Disk, root: &Path) {
-    assert_eq!(kind(disk.create(&root.join("no/file"))), ErrorKind::NotFound);
-    assert_eq!(kind(disk.list(&root.join("no"))), ErrorKind::NotFound);
-    assert_eq!(kind(disk.sync_dir(&root.join("no"))), ErrorKind::NotFound);
-    assert_eq!(kind(disk.remove_dir_all(&root.join("no"))), ErrorKind::NotFound);
+    assert_eq!(error_kind(disk.create(&root.join("no/file"))), ErrorKind::NotFound);
+    assert_eq!(error_kind(disk.list(&root.join("no"))), ErrorKind::NotFound);
+    assert_eq!(error_kind(disk.sync_dir(&root.join("no"))), ErrorKind::NotFound);
+    assert_eq!(error_kind(disk.remove_dir_all(&root.join("no"))), ErrorKind::NotFound);
     let file = root.join("file");
     disk.create(&file).unwrap();
     assert!(disk.create_dir_all(&file.join("below")).is_err());

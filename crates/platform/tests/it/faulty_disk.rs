@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use helenus_platform::disk::faulty::CallKind;
-use helenus_platform::disk::{Disk, FaultyDisk, File, PowerCutOptions};
+use helenus_platform::disk::faulty::IoOpKind;
+use helenus_platform::disk::{Disk, FaultyDisk, File, PowerLossOptions};
 
-const CLEAN: PowerCutOptions = PowerCutOptions { torn: false, reorder: false };
-const TORN: PowerCutOptions = PowerCutOptions { torn: true, reorder: false };
-const REORDER: PowerCutOptions = PowerCutOptions { torn: false, reorder: true };
-const WORST: PowerCutOptions = PowerCutOptions { torn: true, reorder: true };
+const DROP_UNSYNCED: PowerLossOptions = PowerLossOptions { torn: false, reorder: false };
+const TORN: PowerLossOptions = PowerLossOptions { torn: true, reorder: false };
+const REORDER: PowerLossOptions = PowerLossOptions { torn: false, reorder: true };
+const TORN_AND_REORDER: PowerLossOptions = PowerLossOptions { torn: true, reorder: true };
 
 fn path(name: &str) -> &Path {
     Path::new(name)
@@ -42,14 +42,14 @@ fn names(disk: &FaultyDisk) -> Vec<String> {
 }
 
 #[test]
-fn clean_cut_keeps_only_synced_data() {
+fn power_loss_keeps_only_synced_data() {
     let (disk, file) = setup(1);
     file.write_all_at(0, b"synced").unwrap();
     file.sync_data().unwrap();
     file.write_all_at(3, b"lost and longer").unwrap();
-    disk.power_cut(CLEAN);
+    disk.power_loss(DROP_UNSYNCED);
     assert_eq!(contents(&disk, "/d/f"), b"synced");
-    assert!(file.read_at(0, &mut [0]).is_err(), "handles must be invalid after a power cut");
+    assert!(file.read_at(0, &mut [0]).is_err(), "handles must be invalid after a power loss");
 }
 
 #[test]
@@ -63,24 +63,24 @@ fn process_crash_keeps_written_data() {
     assert_eq!(names(&disk), ["f", "new"]);
     assert!(process.exists(path("/d/f")).is_err());
     assert!(file.write_all_at(0, b"x").is_err());
-    // The data was never synced, so a power cut loses it.
-    disk.power_cut(CLEAN);
+    // The data was never synced, so a power loss loses it.
+    disk.power_loss(DROP_UNSYNCED);
     assert_eq!(contents(&disk, "/d/f"), b"");
 }
 
 #[test]
 fn create_requires_directory_sync() {
     let (disk, _) = setup(1);
-    let new = disk.create(path("/d/new")).unwrap();
-    new.write_all_at(0, b"bytes").unwrap();
-    new.sync_data().unwrap();
-    let fork = disk.fork(2);
-    disk.power_cut(CLEAN);
+    let new_file = disk.create(path("/d/new")).unwrap();
+    new_file.write_all_at(0, b"bytes").unwrap();
+    new_file.sync_data().unwrap();
+    let disk_copy = disk.deep_copy(2);
+    disk.power_loss(DROP_UNSYNCED);
     assert_eq!(names(&disk), ["f"]);
-    fork.sync_dir(path("/d")).unwrap();
-    fork.power_cut(CLEAN);
-    assert_eq!(names(&fork), ["f", "new"]);
-    assert_eq!(contents(&fork, "/d/new"), b"bytes");
+    disk_copy.sync_dir(path("/d")).unwrap();
+    disk_copy.power_loss(DROP_UNSYNCED);
+    assert_eq!(names(&disk_copy), ["f", "new"]);
+    assert_eq!(contents(&disk_copy, "/d/new"), b"bytes");
 }
 
 #[test]
@@ -89,14 +89,14 @@ fn remove_and_rename_require_directory_sync() {
     file.write_all_at(0, b"x").unwrap();
     file.sync_data().unwrap();
     disk.rename(path("/d/f"), path("/d/g")).unwrap();
-    let renamed = disk.fork(1);
+    let renamed_copy = disk.deep_copy(1);
     disk.remove(path("/d/g")).unwrap();
-    disk.power_cut(CLEAN);
+    disk.power_loss(DROP_UNSYNCED);
     assert_eq!(names(&disk), ["f"]);
-    renamed.sync_dir(path("/d")).unwrap();
-    renamed.power_cut(CLEAN);
-    assert_eq!(names(&renamed), ["g"]);
-    assert_eq!(contents(&renamed, "/d/g"), b"x");
+    renamed_copy.sync_dir(path("/d")).unwrap();
+    renamed_copy.power_loss(DROP_UNSYNCED);
+    assert_eq!(names(&renamed_copy), ["g"]);
+    assert_eq!(contents(&renamed_copy, "/d/g"), b"x");
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn new_directory_requires_parent_sync() {
     disk.create_dir_all(path("/d/sub")).unwrap();
     disk.create(path("/d/sub/x")).unwrap();
     disk.sync_dir(path("/d/sub")).unwrap();
-    disk.power_cut(CLEAN);
+    disk.power_loss(DROP_UNSYNCED);
     assert_eq!(names(&disk), ["f"]);
 }
 
@@ -118,7 +118,7 @@ fn unsynced_names_survive_in_order_or_in_any_combination() {
             disk.create(path("/d/1")).unwrap();
             disk.remove(path("/d/f")).unwrap();
             disk.create(path("/d/2")).unwrap();
-            disk.power_cut(options);
+            disk.power_loss(options);
             seen.insert(names(&disk).join(" "));
         }
         seen.into_iter().collect::<Vec<_>>()
@@ -127,15 +127,15 @@ fn unsynced_names_survive_in_order_or_in_any_combination() {
     assert_eq!(outcomes(REORDER), ["", "1", "1 2", "1 2 f", "1 f", "2", "2 f", "f"]);
 }
 
-/// Returns the outcomes of a power cut after two unsynced three-sector writes, of `1`s and then
+/// Returns the outcomes of a power loss after two unsynced three-sector writes, of `1`s and then
 /// `2`s.
-fn torn_sectors(options: PowerCutOptions) -> BTreeSet<String> {
+fn torn_sectors(options: PowerLossOptions) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     for seed in 0..400 {
         let (disk, file) = setup(seed);
         file.write_all_at(0, &[b'1'; 1536]).unwrap();
         file.write_all_at(1536, &[b'2'; 1536]).unwrap();
-        disk.power_cut(options);
+        disk.power_loss(options);
         let bytes = contents(&disk, "/d/f");
         assert_eq!(bytes.len() % 512, 0);
         let sectors = bytes.chunks(512).map(|sector| {
@@ -156,7 +156,7 @@ fn torn_tail_ends_at_sector_boundary() {
 #[test]
 fn reordering_keeps_later_writes_without_earlier_ones() {
     assert!(torn_sectors(REORDER).iter().eq(["", "...222", "111", "111222"]));
-    let seen = torn_sectors(WORST);
+    let seen = torn_sectors(TORN_AND_REORDER);
     for outcome in ["..1", "1.1.2", "......", "111222"] {
         assert!(seen.contains(outcome), "{outcome} not among {seen:?}");
     }
@@ -169,16 +169,16 @@ fn writes_to_one_sector_survive_in_order() {
         let (disk, file) = setup(seed);
         file.write_all_at(0, b"first").unwrap();
         file.write_all_at(5, b"second").unwrap();
-        disk.power_cut(WORST);
+        disk.power_loss(TORN_AND_REORDER);
         let bytes = contents(&disk, "/d/f");
-        let zeros = bytes.iter().all(|byte| *byte == 0);
-        assert!(zeros || bytes.starts_with(b"first"), "{bytes:?}");
+        let is_all_zeros = bytes.iter().all(|byte| *byte == 0);
+        assert!(is_all_zeros || bytes.starts_with(b"first"), "{bytes:?}");
     }
 }
 
 #[test]
 fn later_sync_does_not_recover_failed_sync() {
-    let mut lost = 0;
+    let mut loss_count = 0;
     for seed in 0..20 {
         let (disk, file) = setup(seed);
         file.write_all_at(0, b"bytes").unwrap();
@@ -188,17 +188,17 @@ fn later_sync_does_not_recover_failed_sync() {
         disk.fail_sync(false);
         file.sync_data().unwrap();
         assert_eq!(contents(&disk, "/d/f"), b"bytes", "the data must remain in the cache");
-        disk.power_cut(CLEAN);
-        lost += usize::from(contents(&disk, "/d/f").is_empty());
+        disk.power_loss(DROP_UNSYNCED);
+        loss_count += usize::from(contents(&disk, "/d/f").is_empty());
     }
-    assert!((1..20).contains(&lost), "{lost}");
+    assert!((1..20).contains(&loss_count), "{loss_count}");
 }
 
 #[test]
 fn power_fails_at_nth_sync_and_stays_off() {
     let (disk, file) = setup(1);
     assert_eq!(disk.syncs(), 3);
-    disk.cut_at_sync(5);
+    disk.crash_at_sync(5);
     file.write_all_at(0, b"a").unwrap();
     file.sync_data().unwrap();
     file.write_all_at(1, b"b").unwrap();
@@ -206,7 +206,7 @@ fn power_fails_at_nth_sync_and_stays_off() {
     assert!(file.sync_data().is_err());
     assert!(disk.is_powered_off());
     assert!(disk.exists(path("/d/f")).is_err());
-    disk.power_cut(CLEAN);
+    disk.power_loss(DROP_UNSYNCED);
     assert_eq!(contents(&disk, "/d/f"), b"a");
     disk.sync_dir(path("/d")).unwrap();
 }
@@ -229,30 +229,30 @@ fn full_disk_accepts_writes_only_to_allocated_blocks() {
 }
 
 #[test]
-fn scheduled_call_failures_fire() {
+fn scheduled_io_failures_fire() {
     let (disk, file) = setup(1);
-    disk.fail_one_call_after(1, ErrorKind::TimedOut);
+    disk.fail_one_io_op_after(1, ErrorKind::TimedOut);
     file.write_all_at(0, b"a").unwrap();
     assert_eq!(file.write_all_at(0, b"b").unwrap_err().kind(), ErrorKind::TimedOut);
     file.write_all_at(0, b"c").unwrap();
-    let calls = disk.calls();
-    disk.fail_after_calls(0, ErrorKind::TimedOut);
+    let initial_io_ops = disk.io_ops();
+    disk.fail_after_io_ops(0, ErrorKind::TimedOut);
     for _ in 0..3 {
         assert!(disk.list(path("/d")).is_err());
     }
-    assert_eq!(disk.calls(), calls + 3);
+    assert_eq!(disk.io_ops(), initial_io_ops + 3);
     disk.heal();
     assert!(disk.list(path("/d")).is_ok());
 }
 
 #[test]
-fn bit_flip_survives_power_cut() {
+fn bit_flip_survives_power_loss() {
     let (disk, file) = setup(1);
     file.write_all_at(0, b"ab").unwrap();
     file.sync_data().unwrap();
     disk.flip_bit(path("/d/f"), 9).unwrap();
     assert_eq!(contents(&disk, "/d/f"), b"a`");
-    disk.power_cut(CLEAN);
+    disk.power_loss(DROP_UNSYNCED);
     assert_eq!(contents(&disk, "/d/f"), b"a`");
     assert!(disk.flip_bit(path("/d/f"), 16).is_err());
 }
@@ -264,8 +264,8 @@ fn cache_misses_and_delay_hook_are_injected() {
     assert_eq!(file.try_read_at(0, &mut [0]).unwrap(), None);
     let count = Arc::new(AtomicUsize::new(0));
     let hook_count = count.clone();
-    disk.set_delay_hook(Some(Arc::new(move |call| {
-        if call == CallKind::Sync {
+    disk.set_delay_hook(Some(Arc::new(move |op_kind| {
+        if op_kind == IoOpKind::Sync {
             hook_count.fetch_add(1, Ordering::SeqCst);
         }
     })));
@@ -321,7 +321,7 @@ fn data_loss_is_deterministic() {
         for i in 0..50u64 {
             file.write_all_at(i * 700, &[i as u8; 700]).unwrap();
         }
-        disk.power_cut(WORST);
+        disk.power_loss(TORN_AND_REORDER);
         contents(&disk, "/d/f")
     };
     assert_eq!(run(7), run(7));

@@ -7,13 +7,13 @@ use cql_lite::types::CqlType;
 
 /// Replaces user-defined types with tuples, so that they can be altered or dropped afterwards.
 pub(super) fn without_user_types(ty: &CqlType) -> CqlType {
-    let boxed = |ty: &CqlType| Box::new(without_user_types(ty));
+    let expand_boxed = |ty: &CqlType| Box::new(without_user_types(ty));
     let expanded = match ty {
-        CqlType::List(element) => CqlType::List(boxed(element)),
-        CqlType::Set(element) => CqlType::Set(boxed(element)),
-        CqlType::Map(key, value) => CqlType::Map(boxed(key), boxed(value)),
-        CqlType::Vector(element, dimensions) => CqlType::Vector(boxed(element), *dimensions),
-        CqlType::Frozen(inner) => CqlType::Frozen(boxed(inner)),
+        CqlType::List(element) => CqlType::List(expand_boxed(element)),
+        CqlType::Set(element) => CqlType::Set(expand_boxed(element)),
+        CqlType::Map(key, value) => CqlType::Map(expand_boxed(key), expand_boxed(value)),
+        CqlType::Vector(element, dimensions) => CqlType::Vector(expand_boxed(element), *dimensions),
+        CqlType::Frozen(inner) => CqlType::Frozen(expand_boxed(inner)),
         CqlType::Tuple(_) | CqlType::Udt(_) => {
             CqlType::Tuple(ty.children().into_iter().map(without_user_types).collect())
         }
@@ -25,7 +25,7 @@ pub(super) fn without_user_types(ty: &CqlType) -> CqlType {
 /// Returns whether a column dropped with type `old` can be added again with type `new`.
 pub(super) fn can_readd(new: &CqlType, old: &CqlType) -> bool {
     new.is_multi_cell() == old.is_multi_cell()
-        && preserves(&without_user_types(new), &without_user_types(old), Guarantee::Layout)
+        && is_compatible(&without_user_types(new), &without_user_types(old), Guarantee::Layout)
 }
 
 /// The property that a type change preserves. `Order` and `Layout` imply `Values`.
@@ -40,7 +40,7 @@ enum Guarantee {
     Layout,
 }
 
-fn preserves(new: &CqlType, old: &CqlType, guarantee: Guarantee) -> bool {
+fn is_compatible(new: &CqlType, old: &CqlType, guarantee: Guarantee) -> bool {
     use CqlType as T;
     if guarantee == Guarantee::Layout
         && (new.fixed_length() != old.fixed_length() || new.is_collection() != old.is_collection())
@@ -48,14 +48,16 @@ fn preserves(new: &CqlType, old: &CqlType, guarantee: Guarantee) -> bool {
         return false;
     }
     match (new.unfrozen(), old.unfrozen()) {
-        (T::List(new), T::List(old)) => preserves(new, old, guarantee),
-        (T::Set(new), T::Set(old)) => preserves(new, old, Guarantee::Order),
+        (T::List(new), T::List(old)) => is_compatible(new, old, guarantee),
+        (T::Set(new), T::Set(old)) => is_compatible(new, old, Guarantee::Order),
         (T::Map(new_key, new), T::Map(old_key, old)) => {
-            preserves(new_key, old_key, Guarantee::Order) && preserves(new, old, guarantee)
+            is_compatible(new_key, old_key, Guarantee::Order) && is_compatible(new, old, guarantee)
         }
         (T::Tuple(new), T::Tuple(old)) => {
-            let inner = if guarantee == Guarantee::Layout { Guarantee::Values } else { guarantee };
-            new.len() >= old.len() && new.iter().zip(old).all(|(a, b)| preserves(a, b, inner))
+            let element_guarantee =
+                if guarantee == Guarantee::Layout { Guarantee::Values } else { guarantee };
+            new.len() >= old.len()
+                && new.iter().zip(old).all(|(a, b)| is_compatible(a, b, element_guarantee))
         }
         (T::Blob, T::Blob | T::Text | T::Ascii) | (T::Text, T::Ascii) => true,
         (T::Blob, _)

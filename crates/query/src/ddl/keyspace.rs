@@ -25,8 +25,8 @@ pub(super) fn create(
         // Unlike other statements, this one needs no permission on the keyspace itself.
         check_modifiable(schema, name).map_err(|error| Error::invalid(error.message))?;
     }
-    let specified = checked_properties(&statement.properties)?;
-    let Some(map) = specified.map("replication")? else {
+    let specified_properties = parse_properties(&statement.properties)?;
+    let Some(map) = specified_properties.map("replication")? else {
         return Err(Error::invalid("Missing mandatory option 'replication'"));
     };
     if schema.keyspace(name).is_some() {
@@ -39,8 +39,10 @@ pub(super) fn create(
     let mut guard = DefinitionGuard::new(context.limits);
     guard.check_new_keyspace(schema, name)?;
     let replication = replication::normalize(context, name, map, None, &mut guard)?;
-    let options =
-        KeyspaceOptions { replication, durable_writes: durable_writes(&specified, true)? };
+    let options = KeyspaceOptions {
+        replication,
+        durable_writes: durable_writes(&specified_properties, true)?,
+    };
     let change = Change::PutKeyspace(KeyspaceDefinition {
         id: schema.next_keyspace_id(),
         name: name.to_owned(),
@@ -60,17 +62,17 @@ pub(super) fn alter(
     if !system::is_replicated(name) {
         check_modifiable(schema, name)?;
     }
-    let specified = checked_properties(&statement.properties)?;
+    let specified_properties = parse_properties(&statement.properties)?;
     let Some(keyspace) = schema.keyspace(name) else {
-        return missing(name, statement.if_exists);
+        return handle_missing_keyspace(name, statement.if_exists);
     };
     let mut options = keyspace.options.clone();
     let mut guard = DefinitionGuard::new(context.limits);
-    if let Some(map) = specified.map("replication")?.filter(|map| !map.is_empty()) {
+    if let Some(map) = specified_properties.map("replication")?.filter(|map| !map.is_empty()) {
         let previous = Some(&keyspace.options.replication);
         options.replication = replication::normalize(context, name, map, previous, &mut guard)?;
     }
-    options.durable_writes = durable_writes(&specified, options.durable_writes)?;
+    options.durable_writes = durable_writes(&specified_properties, options.durable_writes)?;
     let change = Change::PutKeyspace(KeyspaceDefinition {
         id: keyspace.id,
         name: name.to_owned(),
@@ -90,32 +92,32 @@ pub(super) fn drop(
     check_modifiable(schema, name)?;
     check_drop_keyspace(context.limits)?;
     if schema.keyspace(name).is_none() {
-        return missing(name, statement.if_exists);
+        return handle_missing_keyspace(name, statement.if_exists);
     }
     let change = Change::DropKeyspace { name: name.to_owned() };
     Ok(DdlPlan::keyspace(change, SchemaChangeKind::Dropped, name))
 }
 
 /// Applies the checks that do not depend on whether the keyspace exists.
-fn checked_properties(list: &[Property]) -> Result<Properties> {
-    let specified = properties(list)?;
-    specified.check_names(&PROPERTY_NAMES)?;
-    if specified
+fn parse_properties(list: &[Property]) -> Result<Properties> {
+    let specified_properties = properties(list)?;
+    specified_properties.check_names(&PROPERTY_NAMES)?;
+    if specified_properties
         .map("replication")?
         .is_some_and(|map| !map.is_empty() && !map.contains_key("class"))
     {
         return Err(StrategyError::MissingClass.into());
     }
-    Ok(specified)
+    Ok(specified_properties)
 }
 
-fn missing(name: &str, if_exists: bool) -> Result<DdlPlan> {
+fn handle_missing_keyspace(name: &str, if_exists: bool) -> Result<DdlPlan> {
     if if_exists {
         return Ok(DdlPlan::no_op());
     }
     Err(Error::invalid(format!("Keyspace '{name}' doesn't exist")))
 }
 
-fn durable_writes(specified: &Properties, default: bool) -> Result<bool> {
-    Ok(specified.boolean("durable_writes")?.unwrap_or(default))
+fn durable_writes(specified_properties: &Properties, default: bool) -> Result<bool> {
+    Ok(specified_properties.boolean("durable_writes")?.unwrap_or(default))
 }

@@ -156,10 +156,10 @@ fn properties<'a>(list: impl IntoIterator<Item = &'a ast::Property>) -> Result<P
             ast::PropertyValue::Keyword(keyword) => Property::Text(keyword.name.clone()),
             ast::PropertyValue::Map(map) => {
                 let entries = map.entries.iter();
-                let pair = |(key, value): &(ast::Literal, ast::Literal)| {
+                let to_text_pair = |(key, value): &(ast::Literal, ast::Literal)| {
                     (key.text.clone(), value.text.clone())
                 };
-                Property::Map(entries.map(pair).collect())
+                Property::Map(entries.map(to_text_pair).collect())
             }
         };
         properties.add(property.name.as_str(), value)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::guardrails::definition::DefinitionGuard;
-use helenus_cluster::ring::{PACKAGE, StrategyError, parse_replication_factor};
+use helenus_cluster::ring::{STRATEGY_PACKAGE, StrategyError, parse_replication_factor};
 use helenus_common::error::{Error, Result};
 
 use super::DdlContext;
@@ -20,16 +20,16 @@ const DEFAULT_REPLICATION_FACTOR: &str = "1";
 pub(super) fn normalize(
     context: &DdlContext<'_>,
     keyspace: &str,
-    specified: &BTreeMap<String, String>,
+    specified_options: &BTreeMap<String, String>,
     previous: Option<&BTreeMap<String, String>>,
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<BTreeMap<String, String>> {
-    let mut options = specified.clone();
+    let mut options = specified_options.clone();
     let class = options.remove("class").ok_or(StrategyError::MissingClass)?;
-    let short_name = class.strip_prefix(PACKAGE).unwrap_or(&class).to_owned();
+    let short_name = class.strip_prefix(STRATEGY_PACKAGE).unwrap_or(&class).to_owned();
     if options.is_empty() && [SIMPLE, NETWORK_TOPOLOGY].contains(&short_name.as_str()) {
-        let inherited = previous.and_then(|previous| previous.get(REPLICATION_FACTOR));
-        let factor = inherited.map_or(DEFAULT_REPLICATION_FACTOR, String::as_str);
+        let previous_factor = previous.and_then(|previous| previous.get(REPLICATION_FACTOR));
+        let factor = previous_factor.map_or(DEFAULT_REPLICATION_FACTOR, String::as_str);
         options.insert(REPLICATION_FACTOR.to_owned(), factor.to_owned());
     }
     match short_name.as_str() {
@@ -38,18 +38,19 @@ pub(super) fn normalize(
             validate_simple(context, keyspace, &options, guard)?;
         }
         NETWORK_TOPOLOGY => options = expand_topology(context, keyspace, options, previous, guard)?,
-        EVERYWHERE => check_known(&options, &[], EVERYWHERE, keyspace)?,
+        EVERYWHERE => check_known_options(&options, &[], EVERYWHERE, keyspace)?,
         LOCAL => {
             return Err(Error::invalid(
                 "Unable to use given strategy class: LocalStrategy is reserved for internal use.",
             ));
         }
         _ => {
-            let name = if class.contains('.') { class } else { format!("{PACKAGE}{class}") };
+            let name =
+                if class.contains('.') { class } else { format!("{STRATEGY_PACKAGE}{class}") };
             return Err(StrategyError::UnknownClass(name).into());
         }
     }
-    options.insert("class".to_owned(), format!("{PACKAGE}{short_name}"));
+    options.insert("class".to_owned(), format!("{STRATEGY_PACKAGE}{short_name}"));
     Ok(options)
 }
 
@@ -59,7 +60,7 @@ fn validate_simple(
     options: &BTreeMap<String, String>,
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<()> {
-    check_known(options, &[REPLICATION_FACTOR], SIMPLE, keyspace)?;
+    check_known_options(options, &[REPLICATION_FACTOR], SIMPLE, keyspace)?;
     let factor = parse_replication_factor(
         options.get(REPLICATION_FACTOR).ok_or(StrategyError::MissingReplicationFactor)?,
     )?;
@@ -94,14 +95,16 @@ fn expand_topology(
     if options.is_empty() {
         return Err(Error::config("Configuration for at least one datacenter must be present"));
     }
-    let known: Vec<&str> = context.datacenters.keys().map(String::as_str).collect();
-    check_known(&options, &known, NETWORK_TOPOLOGY, keyspace).map_err(|error| {
-        let available = known.join(", ");
-        Error::config(format!(
-            "{}: the data centers of this cluster are {available}",
-            error.message
-        ))
-    })?;
+    let datacenter_names: Vec<&str> = context.datacenters.keys().map(String::as_str).collect();
+    check_known_options(&options, &datacenter_names, NETWORK_TOPOLOGY, keyspace).map_err(
+        |error| {
+            let available = datacenter_names.join(", ");
+            Error::config(format!(
+                "{}: the data centers of this cluster are {available}",
+                error.message
+            ))
+        },
+    )?;
     for (datacenter, text) in &options {
         let factor = parse_replication_factor(text)?;
         guard.check_replication_factor(keyspace, factor)?;
@@ -116,13 +119,13 @@ fn expand_topology(
     Ok(options)
 }
 
-fn check_known(
+fn check_known_options(
     options: &BTreeMap<String, String>,
-    known: &[&str],
+    known_options: &[&str],
     strategy: &str,
     keyspace: &str,
 ) -> Result<()> {
-    match options.keys().find(|name| !known.contains(&name.as_str())) {
+    match options.keys().find(|name| !known_options.contains(&name.as_str())) {
         Some(name) => Err(Error::config(format!(
             "Unrecognized strategy option {{{name}}} passed to {strategy} for keyspace {keyspace}"
         ))),

@@ -14,7 +14,7 @@ use helenus_common::error::{Error, Result};
 use helenus_schema::{Change, Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
 
 use super::dropped_type::{can_readd, without_user_types};
-use super::table_create::{check_bare_udt, check_mask};
+use super::table_create::{check_mask, check_non_frozen_udt};
 use super::{DdlContext, DdlPlan, check_modifiable, properties, resolve_keyspace, unsupported};
 
 pub(super) fn alter(
@@ -25,13 +25,13 @@ pub(super) fn alter(
     let keyspace = resolve_keyspace(&statement.table, context.keyspace)?;
     let name = statement.table.name.as_str();
     check_modifiable(schema, keyspace)?;
-    let Some(old) = schema.table(keyspace, name) else {
+    let Some(old_table) = schema.table(keyspace, name) else {
         if statement.if_exists {
             return Ok(DdlPlan::no_op());
         }
         return Err(Error::invalid(format!("Table '{keyspace}.{name}' doesn't exist")));
     };
-    let mut table = Table::clone(old);
+    let mut table = Table::clone(old_table);
     let mut guard = DefinitionGuard::new(context.limits);
     let mut warnings = Vec::new();
     if changes_columns(&statement.alteration) {
@@ -66,20 +66,20 @@ pub(super) fn alter(
             return Err(Error::unsupported("COMPACT STORAGE"));
         }
         TableAlteration::Properties(list) => {
-            let mut specified = properties(list)?;
-            guard.check_properties(&mut specified)?;
-            set_options(&mut table, &specified)?;
+            let mut specified_properties = properties(list)?;
+            guard.check_properties(&mut specified_properties)?;
+            set_options(&mut table, &specified_properties)?;
             if ["compaction", "compression", "default_time_to_live"]
                 .iter()
-                .any(|p| specified.has(p))
+                .any(|p| specified_properties.has(p))
             {
                 guard.check_options(&table.options)?;
             }
-            warnings = table.options.warnings(&specified);
+            warnings = table.options.warnings(&specified_properties);
         }
     }
     warnings.splice(0..0, guard.into_warnings());
-    if table == **old {
+    if table == **old_table {
         return Ok(DdlPlan { warnings, ..DdlPlan::no_op() });
     }
     let change = Change::PutTable(Arc::new(table));
@@ -106,7 +106,7 @@ fn check_masked_column(
     adds_mask: bool,
 ) -> Result<()> {
     if adds_mask {
-        return Err(unsupported::masking());
+        return Err(unsupported::masking_error());
     }
     if table.column(column.as_str()).is_none() && !if_exists {
         return Err(Error::invalid(format!(
@@ -141,9 +141,9 @@ fn add_column(
              clustering column",
         ));
     }
-    check_bare_udt(&ty, &format!(" for column {name}"))?;
+    check_non_frozen_udt(&ty, &format!(" for column {name}"))?;
     let kind = if definition.is_static { ColumnKind::Static } else { ColumnKind::Regular };
-    check_dropped(table, name, &ty, kind)?;
+    check_compatible_with_dropped_column(table, name, &ty, kind)?;
     if table.counter != ty.is_counter() && table.counter {
         return Err(Error::config(format!(
             "{}.{}: Cannot have a non counter column (\"{name}\") in a counter table",
@@ -156,15 +156,15 @@ fn add_column(
             table.keyspace, table.name
         )));
     }
-    let former_id = table.dropped.get(name).map(|dropped| dropped.column.id);
-    let id = former_id.unwrap_or_else(|| table.allocate_column_id());
+    let previous_id = table.dropped.get(name).map(|dropped| dropped.column.id);
+    let id = previous_id.unwrap_or_else(|| table.allocate_column_id());
     let name = name.to_owned();
     table.insert_column(Column { id, name, ty, kind, position: 0, descending: false });
     Ok(())
 }
 
 /// Rejects a definition that cannot read the cells of a dropped column of the same name.
-fn check_dropped(
+fn check_compatible_with_dropped_column(
     table: &Table,
     name: &str,
     ty: &cql_lite::types::CqlType,
@@ -203,7 +203,7 @@ fn drop_column(
     dropped_at: i64,
 ) -> Result<()> {
     let name = column.as_str();
-    let Some(current) = table.column(name) else {
+    let Some(existing_column) = table.column(name) else {
         if if_exists {
             return Ok(());
         }
@@ -212,13 +212,13 @@ fn drop_column(
             full_name(table)
         )));
     };
-    if current.kind.is_key() {
+    if existing_column.kind.is_key() {
         return Err(Error::invalid(format!("Cannot drop PRIMARY KEY column {name}")));
     }
-    if current.ty.is_udt() && current.ty.is_multi_cell() {
+    if existing_column.ty.is_udt() && existing_column.ty.is_multi_cell() {
         return Err(Error::invalid(format!(
             "Cannot drop non-frozen column {name} of user type {}",
-            current.ty
+            existing_column.ty
         )));
     }
     if let Some(mut column) = table.remove_column(name) {
@@ -227,7 +227,7 @@ fn drop_column(
         let dropped_at = table
             .dropped
             .get(name)
-            .map_or(dropped_at, |earlier| earlier.dropped_at.max(dropped_at));
+            .map_or(dropped_at, |previous_drop| previous_drop.dropped_at.max(dropped_at));
         table.dropped.insert(name.to_owned(), DroppedColumn { column, dropped_at });
     }
     Ok(())
@@ -239,39 +239,39 @@ fn rename_column(
     to: &Identifier,
     if_exists: bool,
 ) -> Result<()> {
-    let (old, new) = (from.as_str(), to.as_str());
-    let Some(column) = table.column(old) else {
+    let (old_name, new_name) = (from.as_str(), to.as_str());
+    let Some(column) = table.column(old_name) else {
         if if_exists {
             return Ok(());
         }
         return Err(Error::invalid(format!(
             "Undefined column name {} in table {}",
-            maybe_quote(old),
+            maybe_quote(old_name),
             full_name(table)
         )));
     };
     if !column.kind.is_key() {
-        return Err(Error::invalid(format!("Cannot rename non PRIMARY KEY column {old}")));
+        return Err(Error::invalid(format!("Cannot rename non PRIMARY KEY column {old_name}")));
     }
-    if table.column(new).is_some() {
+    if table.column(new_name).is_some() {
         return Err(Error::invalid(format!(
-            "Cannot rename column {old} to {new} in table '{}'; another column with that name \
+            "Cannot rename column {old_name} to {new_name} in table '{}'; another column with that name \
              already exists",
             full_name(table)
         )));
     }
     let keys = table.partition_key.iter_mut().chain(&mut table.clustering);
-    for column in keys.filter(|column| column.name == old) {
-        column.name = new.to_owned();
+    for column in keys.filter(|column| column.name == old_name) {
+        column.name = new_name.to_owned();
     }
     Ok(())
 }
 
-fn set_options(table: &mut Table, specified: &Properties) -> Result<()> {
-    if specified.has("id") {
+fn set_options(table: &mut Table, specified_properties: &Properties) -> Result<()> {
+    if specified_properties.has("id") {
         return Err(Error::config("Cannot alter table id."));
     }
-    table.options = table.options.clone().with(specified)?;
+    table.options = table.options.clone().with_properties(specified_properties)?;
     if table.counter && table.options.default_time_to_live > 0 {
         return Err(Error::invalid("Cannot set default_time_to_live on a table with counters"));
     }

@@ -20,7 +20,8 @@ use super::{
     resolve_keyspace,
 };
 
-/// Cassandra's limit: `<name>-<uuid>`, the table's directory in a snapshot, fits 255 bytes.
+/// Cassandra's limit, chosen so that `<name>-<uuid>`, the table's directory name in a snapshot,
+/// fits in 255 bytes.
 const NAME_CHARS_MAX: usize = 222;
 
 /// The id of a table's first column; 0 is reserved.
@@ -48,11 +49,11 @@ pub(super) fn create(
         ));
     }
     let mut guard = DefinitionGuard::new(context.limits);
-    let mut specified = specified_properties(statement)?;
-    guard.check_properties(&mut specified)?;
+    let mut table_properties = specified_properties(statement)?;
+    guard.check_properties(&mut table_properties)?;
     guard.check_columns(name, statement.columns.len())?;
     guard.check_new_table(schema, name)?;
-    let options = TableOptions::new(&specified)?;
+    let options = TableOptions::new(&table_properties)?;
     guard.check_options(&options)?;
     let types = column_types(schema, keyspace, statement, name)?;
     for column in &statement.columns {
@@ -61,12 +62,12 @@ pub(super) fn create(
             .get(column)
             .map_or(Ok(()), |ty| guard.check_vectors(&format!("Column {column}"), ty))?;
     }
-    check_key(&key, &types, statement, name)?;
+    check_primary_key(&key, &types, statement, name)?;
     let descending = clustering_order(statement, &key.clustering, name)?;
-    let counter = check_kinds(statement, &key, &types, &options)?;
+    let is_counter_table = check_static_and_counter_columns(statement, &key, &types, &options)?;
     let mut table = Table {
         id: schema.next_table_id(),
-        uuid: table_uuid(&specified, context)?,
+        uuid: table_uuid(&table_properties, context)?,
         keyspace: keyspace.to_owned(),
         name: name.to_owned(),
         partition_key: Vec::new(),
@@ -76,11 +77,11 @@ pub(super) fn create(
         options,
         dropped: BTreeMap::new(),
         next_column_id: FIRST_COLUMN_ID,
-        counter,
+        counter: is_counter_table,
         source: TableSource::Stored,
     };
     let mut warnings = guard.into_warnings();
-    warnings.extend(table.options.warnings(&specified));
+    warnings.extend(table.options.warnings(&table_properties));
     add_columns(&mut table, statement, &key, types, &descending);
     check_name(keyspace, name)?;
     let change = Change::PutTable(Arc::new(table));
@@ -117,12 +118,12 @@ impl<'a> PrimaryKeyNames<'a> {
         })
     }
 
-    fn all(&self) -> impl Iterator<Item = &'a Identifier> {
+    fn columns(&self) -> impl Iterator<Item = &'a Identifier> {
         self.partition.iter().chain(&self.clustering).copied()
     }
 
     fn contains(&self, name: &str) -> bool {
-        self.all().any(|column| column.as_str() == name)
+        self.columns().any(|column| column.as_str() == name)
     }
 }
 
@@ -136,8 +137,8 @@ fn specified_properties(statement: &CreateTable) -> Result<Properties> {
     }))
 }
 
-fn table_uuid(specified: &Properties, context: &DdlContext<'_>) -> Result<[u8; 16]> {
-    let Some(text) = specified.text("id")? else { return Ok(context.uuid) };
+fn table_uuid(table_properties: &Properties, context: &DdlContext<'_>) -> Result<[u8; 16]> {
+    let Some(text) = table_properties.text("id")? else { return Ok(context.uuid) };
     let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
     let hex = std::str::from_utf8(&digits).unwrap_or_default();
     if hex.len() != 32 || !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -173,20 +174,20 @@ fn column_types<'a>(
         types.insert(column.name.as_str(), ty);
     }
     for ty in types.values() {
-        check_bare_udt(ty, "")?;
+        check_non_frozen_udt(ty, "")?;
     }
     Ok(types)
 }
 
 pub(super) fn check_mask(column: &ColumnDefinition) -> Result<()> {
     if column.mask.is_some() {
-        return Err(super::unsupported::masking());
+        return Err(super::unsupported::masking_error());
     }
     Ok(())
 }
 
 /// Rejects a non-frozen UDT that contains non-frozen collections.
-pub(super) fn check_bare_udt(ty: &CqlType, suffix: &str) -> Result<()> {
+pub(super) fn check_non_frozen_udt(ty: &CqlType, suffix: &str) -> Result<()> {
     if let CqlType::Udt(udt) = ty
         && udt.fields.iter().any(|(_, field)| field.is_multi_cell())
     {
@@ -197,14 +198,14 @@ pub(super) fn check_bare_udt(ty: &CqlType, suffix: &str) -> Result<()> {
     Ok(())
 }
 
-fn check_key(
+fn check_primary_key(
     key: &PrimaryKeyNames<'_>,
     types: &BTreeMap<&str, CqlType>,
     statement: &CreateTable,
     table: &str,
 ) -> Result<()> {
     let mut seen = BTreeSet::new();
-    for column in key.all().map(Identifier::as_str) {
+    for column in key.columns().map(Identifier::as_str) {
         let Some(ty) = types.get(column) else {
             return Err(Error::invalid(format!(
                 "Unknown column '{column}' referenced in PRIMARY KEY for table '{table}'"
@@ -249,14 +250,14 @@ fn clustering_order(
     let mut order: Vec<(&str, bool)> = Vec::new();
     for option in &statement.options {
         let TableOption::ClusteringOrder { columns, .. } = option else { continue };
-        for (column, direction) in columns {
+        for (column, is_descending) in columns {
             let name = column.as_str();
             if order.iter().any(|(seen, _)| *seen == name) {
                 return Err(Error::invalid(format!(
                     "Duplicate column '{name}' in CLUSTERING ORDER BY clause for table '{table}'"
                 )));
             }
-            order.push((name, *direction == Direction::Descending));
+            order.push((name, *is_descending == Direction::Descending));
         }
     }
     let is_clustering = |name: &str| clustering.iter().any(|column| column.as_str() == name);
@@ -269,25 +270,25 @@ fn clustering_order(
             non_clustering.join(", ")
         )));
     }
-    for ((ordered, _), column) in order.iter().zip(clustering) {
+    for ((order_column, _), column) in order.iter().zip(clustering) {
         let column = column.as_str();
-        if *ordered == column {
+        if *order_column == column {
             continue;
         }
         if order.iter().any(|(name, _)| *name == column) {
             return Err(Error::invalid(format!(
                 "The order of columns in the CLUSTERING ORDER directive must match that of the \
-                 clustering columns ({column} must appear before {ordered})"
+                 clustering columns ({column} must appear before {order_column})"
             )));
         }
         return Err(Error::invalid(format!("Missing CLUSTERING ORDER for column {column}")));
     }
-    let direction = |index: usize| order.get(index).is_some_and(|(_, descending)| *descending);
-    Ok((0..clustering.len()).map(direction).collect())
+    let is_descending = |index: usize| order.get(index).is_some_and(|(_, descending)| *descending);
+    Ok((0..clustering.len()).map(is_descending).collect())
 }
 
 /// Validates static and counter columns. Returns whether this is a counter table.
-fn check_kinds(
+fn check_static_and_counter_columns(
     statement: &CreateTable,
     key: &PrimaryKeyNames<'_>,
     types: &BTreeMap<&str, CqlType>,
@@ -299,8 +300,8 @@ fn check_kinds(
              clustering column",
         ));
     }
-    let counter = types.values().any(CqlType::is_counter);
-    if counter {
+    let is_counter_table = types.values().any(CqlType::is_counter);
+    if is_counter_table {
         if types.iter().any(|(name, ty)| !key.contains(name) && !ty.is_counter()) {
             return Err(Error::invalid(
                 "Cannot mix counter and non counter columns in the same table",
@@ -310,7 +311,7 @@ fn check_kinds(
             return Err(Error::invalid("Cannot set default_time_to_live on a table with counters"));
         }
     }
-    Ok(counter)
+    Ok(is_counter_table)
 }
 
 fn add_columns(
@@ -320,9 +321,9 @@ fn add_columns(
     types: BTreeMap<&str, CqlType>,
     descending: &[bool],
 ) {
-    let parts =
+    let key_columns =
         [(&key.partition, ColumnKind::PartitionKey), (&key.clustering, ColumnKind::Clustering)];
-    for (names, kind) in parts {
+    for (names, kind) in key_columns {
         for (position, name) in names.iter().enumerate() {
             let Some(ty) = types.get(name.as_str()) else { continue };
             let descending = kind == ColumnKind::Clustering

@@ -9,7 +9,7 @@ use helenus_schema::Schema;
 
 use super::{DdlContext, DdlPlan, check_modifiable, resolve_keyspace};
 
-pub(super) fn masking() -> Error {
+pub(super) fn masking_error() -> Error {
     Error::unsupported("Dynamic data masking")
 }
 
@@ -18,23 +18,33 @@ pub(super) fn plan(
     context: &DdlContext<'_>,
     statement: &Statement,
 ) -> Result<DdlPlan> {
-    let absent = |if_exists: bool, feature: &str, name: &QualifiedName| {
+    let plan_for_missing_object = |if_exists: bool, feature: &str, name: &QualifiedName| {
         check_modifiable(schema, resolve_keyspace(name, context.keyspace)?)?;
         if if_exists { Ok(DdlPlan::no_op()) } else { Err(Error::unsupported(feature)) }
     };
     match statement {
         Statement::CreateFunction(_) => Err(Error::unsupported("CREATE FUNCTION")),
-        Statement::DropFunction(drop) => absent(drop.if_exists, "DROP FUNCTION", &drop.name),
+        Statement::DropFunction(drop) => {
+            plan_for_missing_object(drop.if_exists, "DROP FUNCTION", &drop.name)
+        }
         Statement::CreateAggregate(_) => Err(Error::unsupported("CREATE AGGREGATE")),
-        Statement::DropAggregate(drop) => absent(drop.if_exists, "DROP AGGREGATE", &drop.name),
+        Statement::DropAggregate(drop) => {
+            plan_for_missing_object(drop.if_exists, "DROP AGGREGATE", &drop.name)
+        }
         Statement::CreateIndex(_) => Err(Error::unsupported("CREATE INDEX")),
-        Statement::DropIndex(drop) => absent(drop.if_exists, "DROP INDEX", &drop.name),
+        Statement::DropIndex(drop) => {
+            plan_for_missing_object(drop.if_exists, "DROP INDEX", &drop.name)
+        }
         Statement::CreateTrigger(_) => Err(Error::unsupported("CREATE TRIGGER")),
-        Statement::DropTrigger(drop) => absent(drop.if_exists, "DROP TRIGGER", &drop.table),
+        Statement::DropTrigger(drop) => {
+            plan_for_missing_object(drop.if_exists, "DROP TRIGGER", &drop.table)
+        }
         Statement::CreateView(_) => Err(Error::unsupported("CREATE MATERIALIZED VIEW")),
-        Statement::DropView(drop) => absent(drop.if_exists, "DROP MATERIALIZED VIEW", &drop.name),
+        Statement::DropView(drop) => {
+            plan_for_missing_object(drop.if_exists, "DROP MATERIALIZED VIEW", &drop.name)
+        }
         Statement::AlterView(alter) => {
-            absent(alter.if_exists, "ALTER MATERIALIZED VIEW", &alter.view)
+            plan_for_missing_object(alter.if_exists, "ALTER MATERIALIZED VIEW", &alter.view)
         }
         // The error code is that of a Cassandra node without authentication.
         _ => Err(Error::unauthorized("Roles and permissions are not supported by Helenus")),

@@ -66,7 +66,7 @@ fn check_field_type(ty: &TypeName) -> Result<()> {
     if type_name::is_counter(ty) {
         return Err(Error::invalid("A user type cannot contain counters"));
     }
-    if type_name::is_bare_user_type(ty) {
+    if type_name::is_non_frozen_udt(ty) {
         return Err(Error::invalid("A user type cannot contain non-frozen UDTs"));
     }
     Ok(())
@@ -83,7 +83,7 @@ pub(super) fn alter(
     let existing = schema
         .keyspace(keyspace_name)
         .and_then(|keyspace| keyspace.types.get(name).map(|udt| (keyspace, udt)));
-    let Some((keyspace, old)) = existing else {
+    let Some((keyspace, old_type)) = existing else {
         if statement.if_exists {
             return Ok(DdlPlan::no_op());
         }
@@ -94,24 +94,24 @@ pub(super) fn alter(
             return Err(Error::invalid("Altering field types is no longer supported"));
         }
         TypeAlteration::Add { if_not_exists, field, type_name } => {
-            with_field(schema, keyspace, old, field, type_name, *if_not_exists)?
+            with_field(schema, keyspace, old_type, field, type_name, *if_not_exists)?
         }
         TypeAlteration::Rename { if_exists, renames } => {
-            with_renamed_fields(old, renames, *if_exists)?
+            with_renamed_fields(old_type, renames, *if_exists)?
         }
     };
-    if new == **old {
+    if new == **old_type {
         return Ok(DdlPlan::no_op());
     }
     let mut guard = DefinitionGuard::new(context.limits);
-    if let Some((field, ty)) = new.fields.get(old.fields.len()) {
+    if let Some((field, ty)) = new.fields.get(old_type.fields.len()) {
         guard.check_fields(name, new.fields.len())?;
         guard.check_vectors(&format!("Field {field}"), ty)?;
     }
     let new = Arc::new(new);
-    let first = Change::PutType(Arc::clone(&new));
-    let mut plan = DdlPlan::user_type(first, SchemaChangeKind::Updated, keyspace_name, name);
-    plan.changes.extend(dependents(keyspace, &new));
+    let type_change = Change::PutType(Arc::clone(&new));
+    let mut plan = DdlPlan::user_type(type_change, SchemaChangeKind::Updated, keyspace_name, name);
+    plan.changes.extend(dependent_changes(keyspace, &new));
     check_sizes(&plan.changes)?;
     plan.warnings = guard.into_warnings();
     Ok(plan)
@@ -161,20 +161,20 @@ fn with_field(
         )));
     }
     let reject_if_used_in = |key: &str, columns: fn(&Table) -> &[Column]| {
-        let uses = |column: &Column| column.ty.references_udt(&old.keyspace, &old.name);
-        let users: Vec<String> = keyspace
+        let uses_type = |column: &Column| column.ty.references_udt(&old.keyspace, &old.name);
+        let dependent_tables: Vec<String> = keyspace
             .tables
             .values()
-            .filter(|table| columns(table).iter().any(uses))
+            .filter(|table| columns(table).iter().any(uses_type))
             .map(|table| format!("{}.{}", maybe_quote(&table.keyspace), maybe_quote(&table.name)))
             .collect();
-        if users.is_empty() {
+        if dependent_tables.is_empty() {
             return Ok(());
         }
         Err(Error::invalid(format!(
             "Cannot add new field {field} of type {ty} to user type {type_display} as the type is \
              being used in {key} by the following tables: {}",
-            users.join(", ")
+            dependent_tables.join(", ")
         )))
     };
     reject_if_used_in("partition key", |table| &table.partition_key)?;
@@ -221,7 +221,7 @@ fn with_renamed_fields(
 }
 
 /// Returns the changes that propagate a type's new definition to everything that uses it.
-fn dependents(keyspace: &Keyspace, new: &Arc<UdtType>) -> Vec<Change> {
+fn dependent_changes(keyspace: &Keyspace, new: &Arc<UdtType>) -> Vec<Change> {
     let mut changes = Vec::new();
     for udt in keyspace.types.values() {
         if udt.name != new.name && udt_uses(udt, new) {
@@ -233,13 +233,13 @@ fn dependents(keyspace: &Keyspace, new: &Arc<UdtType>) -> Vec<Change> {
             continue;
         }
         let mut table = Table::clone(table);
-        let replace = |columns: &mut Vec<Column>| {
-            columns.iter_mut().for_each(|column| column.ty = replace(&column.ty, new));
+        let replace_in_columns = |columns: &mut Vec<Column>| {
+            columns.iter_mut().for_each(|column| column.ty = replace_udt(&column.ty, new));
         };
-        replace(&mut table.partition_key);
-        replace(&mut table.clustering);
-        replace(&mut table.statics);
-        replace(&mut table.regulars);
+        replace_in_columns(&mut table.partition_key);
+        replace_in_columns(&mut table.clustering);
+        replace_in_columns(&mut table.statics);
+        replace_in_columns(&mut table.regulars);
         changes.push(Change::PutTable(Arc::new(table)));
     }
     changes
@@ -256,22 +256,24 @@ fn replace_in_udt(udt: &Arc<UdtType>, new: &Arc<UdtType>) -> Arc<UdtType> {
     if !udt_uses(udt, new) {
         return Arc::clone(udt);
     }
-    let fields = udt.fields.iter().map(|(name, ty)| (name.clone(), replace(ty, new))).collect();
+    let fields = udt.fields.iter().map(|(name, ty)| (name.clone(), replace_udt(ty, new))).collect();
     Arc::new(UdtType { keyspace: udt.keyspace.clone(), name: udt.name.clone(), fields })
 }
 
 /// Returns `ty` with every occurrence of the user-defined type replaced by `new`.
-fn replace(ty: &CqlType, new: &Arc<UdtType>) -> CqlType {
-    let boxed = |ty: &CqlType| Box::new(replace(ty, new));
+fn replace_udt(ty: &CqlType, new: &Arc<UdtType>) -> CqlType {
+    let replace_boxed = |ty: &CqlType| Box::new(replace_udt(ty, new));
     match ty {
-        CqlType::List(element) => CqlType::List(boxed(element)),
-        CqlType::Set(element) => CqlType::Set(boxed(element)),
-        CqlType::Map(key, value) => CqlType::Map(boxed(key), boxed(value)),
-        CqlType::Tuple(parts) => {
-            CqlType::Tuple(parts.iter().map(|part| replace(part, new)).collect())
+        CqlType::List(element) => CqlType::List(replace_boxed(element)),
+        CqlType::Set(element) => CqlType::Set(replace_boxed(element)),
+        CqlType::Map(key, value) => CqlType::Map(replace_boxed(key), replace_boxed(value)),
+        CqlType::Tuple(components) => {
+            CqlType::Tuple(components.iter().map(|component| replace_udt(component, new)).collect())
         }
-        CqlType::Vector(element, dimensions) => CqlType::Vector(boxed(element), *dimensions),
-        CqlType::Frozen(inner) => CqlType::Frozen(boxed(inner)),
+        CqlType::Vector(element, dimensions) => {
+            CqlType::Vector(replace_boxed(element), *dimensions)
+        }
+        CqlType::Frozen(inner) => CqlType::Frozen(replace_boxed(inner)),
         CqlType::Udt(udt) => CqlType::Udt(replace_in_udt(udt, new)),
         other => other.clone(),
     }
@@ -288,24 +290,24 @@ pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) 
         }
         return Err(Error::invalid(format!("Type '{keyspace_name}.{name}' doesn't exist")));
     };
-    let uses = |ty: &CqlType| ty.references_udt(keyspace_name, name);
+    let uses_type = |ty: &CqlType| ty.references_udt(keyspace_name, name);
     let types: Vec<&str> = keyspace
         .types
         .values()
-        .filter(|udt| udt.name != name && udt.fields.iter().any(|(_, ty)| uses(ty)))
+        .filter(|udt| udt.name != name && udt.fields.iter().any(|(_, ty)| uses_type(ty)))
         .map(|udt| udt.name.as_str())
         .collect();
     let tables: Vec<&str> = keyspace
         .tables
         .values()
-        .filter(|table| table.columns().any(|column| uses(&column.ty)))
+        .filter(|table| table.columns().any(|column| uses_type(&column.ty)))
         .map(|table| table.name.as_str())
         .collect();
-    for (kind, users) in [("user types", types), ("tables", tables)] {
-        if !users.is_empty() {
+    for (kind, dependents) in [("user types", types), ("tables", tables)] {
+        if !dependents.is_empty() {
             return Err(Error::invalid(format!(
                 "Cannot drop user type '{keyspace_name}.{name}' as it is still used by {kind} {}",
-                users.join(", ")
+                dependents.join(", ")
             )));
         }
     }

@@ -19,17 +19,17 @@ use helenus_platform::random::Random;
 use helenus_common::error::{Error, ErrorKind, Result};
 
 /// Maximum length of an argument quoted in an error message.
-const QUOTED_BYTES_MAX: usize = 1000;
+const ARGUMENT_TEXT_BYTES_MAX: usize = 1000;
 
 /// Formats an argument for error messages, truncating it if long.
 ///
 /// The bound matters because the argument is formatted once per enclosing call, even if no error
 /// follows.
-pub(crate) fn quoted(argument: &dyn Display) -> String {
-    struct Prefix(String);
-    impl Write for Prefix {
+pub(crate) fn format_argument(argument: &dyn Display) -> String {
+    struct TruncatingWriter(String);
+    impl Write for TruncatingWriter {
         fn write_str(&mut self, text: &str) -> fmt::Result {
-            let remaining = QUOTED_BYTES_MAX.saturating_sub(self.0.len());
+            let remaining = ARGUMENT_TEXT_BYTES_MAX.saturating_sub(self.0.len());
             if text.len() <= remaining {
                 self.0.push_str(text);
                 return Ok(());
@@ -38,11 +38,11 @@ pub(crate) fn quoted(argument: &dyn Display) -> String {
             Err(fmt::Error)
         }
     }
-    let mut prefix = Prefix(String::new());
-    if write!(prefix, "{argument}").is_err() {
-        prefix.0.push_str("...");
+    let mut writer = TruncatingWriter(String::new());
+    if write!(writer, "{argument}").is_err() {
+        writer.0.push_str("...");
     }
-    prefix.0
+    writer.0
 }
 
 /// The clock and randomness available to native functions.
@@ -63,11 +63,11 @@ impl functions::Environment for FunctionContext<'_> {
         // are random.
         let entropy = self.random.next_u64();
         let ticks = self.now.wrapping_mul(10).wrapping_add((entropy % 10) as i64);
-        let mut low = [0; 8];
-        self.random.fill(&mut low);
+        let mut low_bytes = [0; 8];
+        self.random.fill(&mut low_bytes);
         // The multicast bit marks the node id as randomly generated.
-        low[2] |= 0x01;
-        time::timeuuid_at(ticks, low)
+        low_bytes[2] |= 0x01;
+        time::timeuuid_at(ticks, low_bytes)
     }
 
     fn random_uuid(&self) -> [u8; 16] {
@@ -94,7 +94,7 @@ impl Function {
     }
 
     /// Returns the parameter types.
-    pub(crate) fn arguments(&self) -> &[CqlType] {
+    pub(crate) fn parameter_types(&self) -> &[CqlType] {
         match self {
             Function::Scalar(function) => &function.arguments,
             Function::Token(types) => types,
@@ -102,7 +102,7 @@ impl Function {
     }
 
     /// Returns the result type.
-    pub(crate) fn returns(&self) -> &CqlType {
+    pub(crate) fn return_type(&self) -> &CqlType {
         match self {
             Function::Scalar(function) => &function.returns,
             Function::Token(_) => &CqlType::Bigint,
@@ -138,10 +138,11 @@ fn function_failure(function: &ScalarFunction, message: String) -> Error {
 }
 
 fn token(arguments: &[Option<&[u8]>]) -> Result<Option<Vec<u8>>> {
-    let Some(parts) = arguments.iter().copied().collect::<Option<Vec<&[u8]>>>() else {
+    let Some(components) = arguments.iter().copied().collect::<Option<Vec<&[u8]>>>() else {
         return Ok(None);
     };
-    let key = partition_key::compose(&parts).map_err(|error| Error::invalid(error.to_string()))?;
+    let key =
+        partition_key::compose(&components).map_err(|error| Error::invalid(error.to_string()))?;
     let mut bytes = Vec::with_capacity(8);
     bytes.put_i64_be(murmur3::token(&key));
     Ok(Some(bytes))
@@ -165,7 +166,7 @@ pub(crate) fn operator_function(operator: ArithmeticOperator) -> &'static str {
         ArithmeticOperator::Divide => Operator::Divide,
         ArithmeticOperator::Modulo => Operator::Modulo,
     };
-    operator.function()
+    operator.function_name()
 }
 
 /// Returns the name of the function that implements a cast.
@@ -214,7 +215,7 @@ fn resolve_token(arguments: &[Argument], partition_key: &[CqlType]) -> Result<Fu
         )));
     }
     for (index, (argument, ty)) in arguments.iter().zip(partition_key).enumerate() {
-        if !argument.fits(ty) {
+        if !argument.is_assignable_to(ty) {
             return Err(Error::invalid(format!(
                 "Type error: {} cannot be passed as argument {index} of function system.token of \
                  type {ty}",
@@ -227,13 +228,13 @@ fn resolve_token(arguments: &[Argument], partition_key: &[CqlType]) -> Result<Fu
 
 /// Checks that the function's result is assignable to the receiver `name`.
 pub(crate) fn check_result(function: &Function, name: &str, expected: &CqlType) -> Result<()> {
-    if expected.is_value_compatible_with(function.returns()) {
+    if expected.is_value_compatible_with(function.return_type()) {
         return Ok(());
     }
     Err(Error::invalid(format!(
         "Type error: cannot assign result of function {} (type {}) to {name} (type {expected})",
         function.name(),
-        function.returns()
+        function.return_type()
     )))
 }
 
@@ -243,10 +244,10 @@ mod tests {
 
     #[test]
     fn long_argument_is_truncated() {
-        assert_eq!(quoted(&"[1, 2]"), "[1, 2]");
-        let long = format!("[{}]", "é, ".repeat(1000));
-        let quote = quoted(&long);
-        assert!(long.starts_with(quote.strip_suffix("...").unwrap()));
-        assert!((990..=1003).contains(&quote.len()), "{}", quote.len());
+        assert_eq!(format_argument(&"[1, 2]"), "[1, 2]");
+        let long_argument = format!("[{}]", "é, ".repeat(1000));
+        let truncated = format_argument(&long_argument);
+        assert!(long_argument.starts_with(truncated.strip_suffix("...").unwrap()));
+        assert!((990..=1003).contains(&truncated.len()), "{}", truncated.len());
     }
 }

@@ -1,7 +1,6 @@
-//! Function calls, casts and operators in terms: in VALUES, SET, WHERE and so on.
-//!
-//! Typing has two passes. [`TermCompiler::argument`] infers bottom-up which type an expression has
-//! on its own. Compilation then picks overloads top-down, starting from the receiver's type.
+//! Type inference has two passes. [`TermCompiler::describe_argument`] infers bottom-up which type
+//! an expression has on its own. Compilation then picks overloads top-down, starting from the
+//! receiver's type.
 
 use std::slice;
 
@@ -14,25 +13,27 @@ use crate::term::{Receiver, Term, TermCompiler};
 use crate::type_name;
 use helenus_common::error::{Error, Result};
 
-use super::{Call, Function, check_result, native_name, operator_function, quoted, resolve};
+use super::{
+    Call, Function, check_result, format_argument, native_name, operator_function, resolve,
+};
 
 impl TermCompiler<'_> {
     /// Describes a term for overload resolution.
-    pub(crate) fn argument(&self, term: &ast::Term) -> Result<Argument> {
+    pub(crate) fn describe_argument(&self, term: &ast::Term) -> Result<Argument> {
         let text = match term {
             // The type of a constant depends on its full, unquoted text.
             ast::Term::Literal(literal) => literal.text.clone(),
             ast::Term::Tuple(tuple) => match tuple.elements.as_slice() {
-                [single] => return self.argument(single),
-                _ => quoted(term),
+                [single] => return self.describe_argument(single),
+                _ => format_argument(term),
             },
-            other => quoted(other),
+            other => format_argument(other),
         };
         Ok(Argument { kind: self.argument_kind(term)?, text })
     }
 
-    fn arguments(&self, terms: &[ast::Term]) -> Result<Vec<Argument>> {
-        terms.iter().map(|term| self.argument(term)).collect()
+    fn describe_arguments(&self, terms: &[ast::Term]) -> Result<Vec<Argument>> {
+        terms.iter().map(|term| self.describe_argument(term)).collect()
     }
 
     fn argument_kind(&self, term: &ast::Term) -> Result<ArgumentKind> {
@@ -45,13 +46,11 @@ impl TermCompiler<'_> {
                 Typed(type_name::resolve(self.schema, self.keyspace, &hint.type_name)?)
             }
             ast::Term::Cast(cast) => Typed(type_name::native_type(cast.target)),
-            ast::Term::Function(call) => {
-                self.result_kind(native_name(&call.name)?, &self.arguments(&call.arguments)?)
-            }
-            ast::Term::Negate(negate) => {
-                self.result_kind(NEGATE, &self.arguments(slice::from_ref(&negate.operand))?)
-            }
-            ast::Term::Arithmetic(chain) => self.operands(chain)?.1,
+            ast::Term::Function(call) => self
+                .result_kind(native_name(&call.name)?, &self.describe_arguments(&call.arguments)?),
+            ast::Term::Negate(negate) => self
+                .result_kind(NEGATE, &self.describe_arguments(slice::from_ref(&negate.operand))?),
+            ast::Term::Arithmetic(chain) => self.describe_operands(chain)?.1,
             ast::Term::List(list) => {
                 Contextual(self.element_type(list.elements.iter())?.map(CqlType::List))
             }
@@ -64,8 +63,11 @@ impl TermCompiler<'_> {
                 Contextual(key.zip(value).map(|(key, value)| CqlType::Map(key, value)))
             }
             ast::Term::Tuple(tuple) => {
-                let types: Option<_> =
-                    self.arguments(&tuple.elements)?.iter().map(Argument::inferred_type).collect();
+                let types: Option<_> = self
+                    .describe_arguments(&tuple.elements)?
+                    .iter()
+                    .map(Argument::inferred_type)
+                    .collect();
                 Contextual(types.map(|types| CqlType::Tuple(types).canonical()))
             }
         })
@@ -77,38 +79,39 @@ impl TermCompiler<'_> {
     ) -> Result<Option<Box<CqlType>>> {
         let mut types = Vec::new();
         for element in elements {
-            types.extend(self.argument(element)?.inferred_type());
+            types.extend(self.describe_argument(element)?.inferred_type());
         }
         Ok(common_type(&types).map(|ty| Box::new(ty.unfrozen().clone())))
     }
 
     fn result_kind(&self, name: &str, arguments: &[Argument]) -> ArgumentKind {
-        // A receiver may yet resolve the call. If it does not, compilation reports the error.
+        // The call may still resolve once the receiver's type is known. Otherwise compilation
+        // reports the error.
         let Ok(function) = self.resolve(name, arguments, None) else {
             return ArgumentKind::Contextual(None);
         };
-        let returns = function.returns().clone();
-        let is_generic =
-            Operator::named(name).is_some() || function.arguments().first() == Some(&returns);
+        let return_type = function.return_type().clone();
+        let is_generic = Operator::from_function_name(name).is_some()
+            || function.parameter_types().first() == Some(&return_type);
         let is_typed = |argument: &Argument| matches!(argument.kind, ArgumentKind::Typed(_));
         if is_generic && !arguments.iter().all(is_typed) {
-            ArgumentKind::Contextual(Some(returns))
+            ArgumentKind::Contextual(Some(return_type))
         } else {
-            ArgumentKind::Typed(returns)
+            ArgumentKind::Typed(return_type)
         }
     }
 
     /// Describes the two operands of each operator in a chain, and the result of the last.
-    fn operands(
+    fn describe_operands(
         &self,
         chain: &ast::Arithmetic<ast::Term>,
     ) -> Result<(Vec<[Argument; 2]>, ArgumentKind)> {
-        let mut left = self.argument(&chain.first)?;
+        let mut left = self.describe_argument(&chain.first)?;
         let mut pairs = Vec::with_capacity(chain.rest.len());
         for step in &chain.rest {
-            let right = self.argument(&step.operand)?;
+            let right = self.describe_argument(&step.operand)?;
             let symbol = step.operator.symbol();
-            let text = quoted(&format_args!("{} {symbol} {}", left.text, right.text));
+            let text = format_argument(&format_args!("{} {symbol} {}", left.text, right.text));
             let pair = [left, right];
             let kind = self.result_kind(operator_function(step.operator), &pair);
             left = Argument { kind, text };
@@ -126,8 +129,9 @@ impl TermCompiler<'_> {
     ) -> Result<Function> {
         let table = self.schema.table(self.keyspace, self.table);
         let columns = table.iter().flat_map(|table| &table.partition_key);
-        let key: Vec<_> = columns.map(|column| column.ty.clone()).collect();
-        let function = resolve(name, arguments, receiver.map(|receiver| &receiver.ty), &key)?;
+        let partition_key_types: Vec<_> = columns.map(|column| column.ty.clone()).collect();
+        let function =
+            resolve(name, arguments, receiver.map(|receiver| &receiver.ty), &partition_key_types)?;
         if let Some(receiver) = receiver {
             check_result(&function, &receiver.name, &receiver.ty)?;
         }
@@ -135,47 +139,48 @@ impl TermCompiler<'_> {
     }
 
     /// Compiles a call of the native function `name`.
-    pub(crate) fn call(
+    pub(crate) fn compile_call(
         &mut self,
         name: &str,
         terms: &[ast::Term],
         receiver: &Receiver,
     ) -> Result<Term> {
-        let function = self.resolve(name, &self.arguments(terms)?, Some(receiver))?;
+        let function = self.resolve(name, &self.describe_arguments(terms)?, Some(receiver))?;
         let mut arguments = Vec::with_capacity(terms.len());
         for (index, term) in terms.iter().enumerate() {
-            arguments.push(self.compile(term, &parameter(&function, index)?)?);
+            arguments.push(self.compile(term, &parameter_receiver(&function, index)?)?);
         }
         Ok(call_term(function, arguments, receiver))
     }
 
     /// Compiles a chain of operators.
-    pub(crate) fn arithmetic(
+    pub(crate) fn compile_arithmetic(
         &mut self,
         chain: &ast::Arithmetic<ast::Term>,
         receiver: &Receiver,
     ) -> Result<Term> {
-        // The last operator is the outermost. Its left parameter receives the rest of the chain.
+        // The last operator is the outermost call. The rest of the chain is its left argument.
         let mut receiver = receiver.clone();
         let mut resolved = Vec::with_capacity(chain.rest.len());
-        for (step, pair) in chain.rest.iter().zip(self.operands(chain)?.0).rev() {
+        for (step, pair) in chain.rest.iter().zip(self.describe_operands(chain)?.0).rev() {
             let function =
                 self.resolve(operator_function(step.operator), &pair, Some(&receiver))?;
-            let outer = std::mem::replace(&mut receiver, parameter(&function, 0)?);
-            resolved.push((function, &step.operand, outer));
+            let outer_receiver =
+                std::mem::replace(&mut receiver, parameter_receiver(&function, 0)?);
+            resolved.push((function, &step.operand, outer_receiver));
         }
         let mut left = self.compile(&chain.first, &receiver)?;
         for (function, operand, receiver) in resolved.into_iter().rev() {
-            let right = self.compile(operand, &parameter(&function, 1)?)?;
+            let right = self.compile(operand, &parameter_receiver(&function, 1)?)?;
             left = call_term(function, vec![left, right], &receiver);
         }
         Ok(left)
     }
 }
 
-fn parameter(function: &Function, index: usize) -> Result<Receiver> {
+fn parameter_receiver(function: &Function, index: usize) -> Result<Receiver> {
     let name = format!("arg{index}({})", function.name());
-    match function.arguments().get(index) {
+    match function.parameter_types().get(index) {
         Some(ty) => Ok(Receiver::new(name, ty.clone())),
         None => Err(Error::server(format!("resolved function has no parameter {name}"))),
     }
@@ -183,6 +188,6 @@ fn parameter(function: &Function, index: usize) -> Result<Receiver> {
 
 /// Builds a call term whose result is converted to the type of `receiver`.
 fn call_term(function: Function, arguments: Vec<Term>, receiver: &Receiver) -> Term {
-    let returns = function.returns().clone();
-    Term::Call(Box::new(Call { function, arguments })).retyped(&returns, &receiver.ty)
+    let return_type = function.return_type().clone();
+    Term::Call(Box::new(Call { function, arguments })).retyped(&return_type, &receiver.ty)
 }

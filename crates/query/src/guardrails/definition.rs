@@ -55,9 +55,11 @@ impl<'a> DefinitionGuard<'a> {
     /// Checks that another keyspace may be created.
     pub(crate) fn check_new_keyspace(&mut self, schema: &Schema, name: &str) -> Result<()> {
         let keyspaces = schema.keyspaces().values();
-        let existing = keyspaces.filter(|keyspace| keyspace.kind == KeyspaceKind::User).count();
-        let count = existing as u64 + 1;
-        let warning = KEYSPACES.at_most(self.limits.keyspaces, count, |violation| match violation {
+        let existing_count =
+            keyspaces.filter(|keyspace| keyspace.kind == KeyspaceKind::User).count();
+        let count = existing_count as u64 + 1;
+        let limit = self.limits.keyspaces;
+        let warning = KEYSPACES.check_max(limit, count, |violation| match violation {
             Violation::Warning(threshold) => format!(
                 "Creating keyspace {name}, current number of keyspaces {count} exceeds warning \
                  threshold of {threshold}."
@@ -79,7 +81,7 @@ impl<'a> DefinitionGuard<'a> {
         };
         let tables = schema.tables().values().filter(|table| table.source == TableSource::Stored);
         let count = tables.filter(|table| is_user_table(table)).count() as u64 + 1;
-        let warning = TABLES.at_most(self.limits.tables, count, |violation| match violation {
+        let warning = TABLES.check_max(self.limits.tables, count, |violation| match violation {
             Violation::Warning(threshold) => format!(
                 "Creating table {name}, current number of tables {count} exceeds warning \
                  threshold of {threshold}."
@@ -95,7 +97,7 @@ impl<'a> DefinitionGuard<'a> {
     /// Checks a table's column count.
     pub(crate) fn check_columns(&mut self, table: &str, count: usize) -> Result<()> {
         let limit = self.limits.columns_per_table;
-        let warning = COLUMNS.at_most(limit, count as u64, |violation| match violation {
+        let warning = COLUMNS.check_max(limit, count as u64, |violation| match violation {
             Violation::Warning(threshold) => format!(
                 "The table {table} has {count} columns, this exceeds the warning threshold of \
                  {threshold}."
@@ -112,7 +114,7 @@ impl<'a> DefinitionGuard<'a> {
     /// Checks a UDT's field count.
     pub(crate) fn check_fields(&mut self, udt: &str, count: usize) -> Result<()> {
         let limit = self.limits.fields_per_udt;
-        let warning = FIELDS.at_most(limit, count as u64, |violation| match violation {
+        let warning = FIELDS.check_max(limit, count as u64, |violation| match violation {
             Violation::Warning(threshold) => format!(
                 "The user type {udt} has {count} columns, this exceeds the warning threshold of \
                  {threshold}."
@@ -133,21 +135,21 @@ impl<'a> DefinitionGuard<'a> {
         }
         if let CqlType::Vector(_, dimensions) = ty {
             let limit = self.limits.vector_dimensions;
-            let warning = DIMENSIONS.at_most(limit, *dimensions as u64, |violation| {
+            let warning = DIMENSIONS.check_max(limit, *dimensions as u64, |violation| {
                 format!(
                     "{subject} has a vector of {dimensions} dimensions, this exceeds the {} \
                      threshold of {}.",
-                    violation.name(),
+                    violation.severity(),
                     violation.threshold()
                 )
             })?;
             self.warnings.extend(warning);
         }
         // A UDT's fields were checked when it was created.
-        let recurse = !matches!(ty, CqlType::Udt(_));
+        let should_recurse = !matches!(ty, CqlType::Udt(_));
         ty.children()
             .into_iter()
-            .filter(|_| recurse)
+            .filter(|_| should_recurse)
             .try_for_each(|child| self.check_vectors(subject, child))
     }
 
@@ -158,44 +160,44 @@ impl<'a> DefinitionGuard<'a> {
                 format!(
                     "The keyspace {keyspace} has a replication factor of {count}, {relation} the {} \
                      threshold of {}.",
-                    violation.name(),
+                    violation.severity(),
                     violation.threshold()
                 )
             }
         };
         let (min, max) =
             (self.limits.minimum_replication_factor, self.limits.maximum_replication_factor);
-        self.warnings.extend(REPLICAS_MIN.at_least(min, count as u64, message("below"))?);
-        self.warnings.extend(REPLICAS_MAX.at_most(max, count as u64, message("above"))?);
+        self.warnings.extend(REPLICAS_MIN.check_min(min, count as u64, message("below"))?);
+        self.warnings.extend(REPLICAS_MAX.check_max(max, count as u64, message("above"))?);
         Ok(())
     }
 
     /// Checks table properties and removes the ignored ones.
     pub(crate) fn check_properties(&mut self, properties: &mut Properties) -> Result<()> {
         let subject = "Table Properties";
-        let names = |list: &'a [String]| list.iter().map(String::as_str).collect::<Vec<&str>>();
-        let disallowed = names(&self.limits.table_properties_disallowed);
-        let ignored = names(&self.limits.table_properties_ignored);
-        let warned = names(&self.limits.table_properties_warned);
-        let used: Vec<&str> = properties.names().collect();
-        PROPERTIES.reject_disallowed(&used, &disallowed, subject)?;
-        if let Some(matches) = super::format_intersection(&used, &ignored) {
+        let as_strs = |list: &'a [String]| list.iter().map(String::as_str).collect::<Vec<&str>>();
+        let disallowed = as_strs(&self.limits.table_properties_disallowed);
+        let ignored = as_strs(&self.limits.table_properties_ignored);
+        let warned = as_strs(&self.limits.table_properties_warned);
+        let provided: Vec<&str> = properties.names().collect();
+        PROPERTIES.reject_disallowed(&provided, &disallowed, subject)?;
+        if let Some(matches) = super::format_intersection(&provided, &ignored) {
             self.warnings.push(PROPERTIES.format_message(&format!(
                 "Ignoring provided values {matches} as they are not supported for {subject} (ignored \
                  values are: {})",
                 super::format_list(&ignored)
             )));
         }
-        self.warnings.extend(PROPERTIES.warn_discouraged(&used, &warned, subject));
+        self.warnings.extend(PROPERTIES.warn_discouraged(&provided, &warned, subject));
         ignored.iter().for_each(|name| properties.remove(name));
         Ok(())
     }
 
     /// Checks the options that a table will have after the change.
-    pub(crate) fn check_options(&mut self, check_options: &TableOptions) -> Result<()> {
-        let enabled = self.limits.uncompressed_tables_enabled || check_options.is_compressed();
+    pub(crate) fn check_options(&mut self, options: &TableOptions) -> Result<()> {
+        let enabled = self.limits.uncompressed_tables_enabled || options.is_compressed();
         UNCOMPRESSED.ensure_enabled(enabled, "Uncompressed table")?;
-        if check_options.default_time_to_live != 0 || !check_options.uses_twcs() {
+        if options.default_time_to_live != 0 || !options.uses_twcs() {
             return Ok(());
         }
         let feature = "0 default_time_to_live on a table with TimeWindowCompactionStrategy compaction \

@@ -4,7 +4,8 @@
 //!
 //! `statement` checks statements before execution, `value` checks written values, `definition`
 //! checks schema changes, and `read` builds the messages for expensive reads. Quantities that
-//! execution already tracks, such as tombstones per page and batch size, are checked in place.
+//! execution already tracks, such as tombstones per page and batch size, are checked where they are
+//! counted.
 
 pub(crate) mod definition;
 pub(crate) mod read;
@@ -51,7 +52,7 @@ pub(crate) enum Violation {
 
 impl Violation {
     /// Returns the severity as it appears in messages.
-    fn name(self) -> &'static str {
+    fn severity(self) -> &'static str {
         match self {
             Violation::Warning(_) => "warning",
             Violation::Failure(_) => "failure",
@@ -86,8 +87,8 @@ impl Guardrail {
         match self.reason {
             None => format!("Guardrail {name} violated: {message}"),
             Some(reason) => {
-                let space = if message.ends_with('.') { " " } else { ". " };
-                format!("Guardrail {name} violated: {message}{space}{reason}")
+                let separator = if message.ends_with('.') { " " } else { ". " };
+                format!("Guardrail {name} violated: {message}{separator}{reason}")
             }
         }
     }
@@ -98,7 +99,7 @@ impl Guardrail {
 
     /// Checks `value` against an upper threshold, returning a warning if there is one.
     #[inline]
-    pub(crate) fn at_most(
+    pub(crate) fn check_max(
         self,
         threshold: Threshold,
         value: u64,
@@ -114,7 +115,7 @@ impl Guardrail {
     }
 
     /// Checks `value` against a lower threshold, returning a warning if there is one.
-    fn at_least(
+    fn check_min(
         self,
         threshold: Threshold,
         value: u64,
@@ -129,8 +130,8 @@ impl Guardrail {
     }
 
     /// Rejects the use of a disabled feature.
-    fn ensure_enabled(self, ensure_enabled: bool, feature: &str) -> Result<()> {
-        if ensure_enabled {
+    fn ensure_enabled(self, is_enabled: bool, feature: &str) -> Result<()> {
+        if is_enabled {
             return Ok(());
         }
         Err(self.error(&format!("{feature} is not allowed")))
@@ -148,19 +149,24 @@ impl Guardrail {
     }
 
     /// Returns a warning if any value is discouraged.
-    fn warn_discouraged(self, values: &[&str], warned: &[&str], subject: &str) -> Option<String> {
-        let matches = format_intersection(values, warned)?;
+    fn warn_discouraged(
+        self,
+        values: &[&str],
+        discouraged: &[&str],
+        subject: &str,
+    ) -> Option<String> {
+        let matches = format_intersection(values, discouraged)?;
         Some(self.format_message(&format!(
             "Provided values {matches} are not recommended for {subject} (warned values are: {})",
-            format_list(warned)
+            format_list(discouraged)
         )))
     }
 }
 
 /// Formats the sorted intersection of two lists, or returns `None` if it is empty.
-fn format_intersection(values: &[&str], listed: &[&str]) -> Option<String> {
+fn format_intersection(values: &[&str], configured: &[&str]) -> Option<String> {
     let mut matches: Vec<&str> =
-        values.iter().copied().filter(|value| listed.contains(value)).collect();
+        values.iter().copied().filter(|value| configured.contains(value)).collect();
     matches.sort_unstable();
     matches.dedup();
     (!matches.is_empty()).then(|| format_list(&matches))

@@ -34,7 +34,7 @@ const MINIMUM_TIMESTAMP: Guardrail = Guardrail::with_reason(
     "Timestamps too far in the past can cause writes can be unexpectedly lost",
 );
 
-fn names(levels: &[Consistency]) -> Vec<&'static str> {
+fn consistency_names(levels: &[Consistency]) -> Vec<&'static str> {
     levels.iter().map(|level| level.name()).collect()
 }
 
@@ -57,11 +57,11 @@ pub(crate) fn check_select(
     if is_system_table {
         return Ok(());
     }
-    let (subject, used) = ("read consistency levels", [consistency.name()]);
-    let disallowed = names(&limits.read_consistency_levels_disallowed);
-    READ_CONSISTENCY_LEVELS.reject_disallowed(&used, &disallowed, subject)?;
-    let warned = names(&limits.read_consistency_levels_warned);
-    if let Some(warning) = READ_CONSISTENCY_LEVELS.warn_discouraged(&used, &warned, subject) {
+    let (subject, provided) = ("read consistency levels", [consistency.name()]);
+    let disallowed = consistency_names(&limits.read_consistency_levels_disallowed);
+    READ_CONSISTENCY_LEVELS.reject_disallowed(&provided, &disallowed, subject)?;
+    let warned = consistency_names(&limits.read_consistency_levels_warned);
+    if let Some(warning) = READ_CONSISTENCY_LEVELS.warn_discouraged(&provided, &warned, subject) {
         writer.warn(warning);
     }
     Ok(())
@@ -70,7 +70,7 @@ pub(crate) fn check_select(
 /// Checks the requested page size.
 #[inline]
 pub(crate) fn check_page_size(limits: &Limits, table: &Table, rows: u64) -> Result<Option<String>> {
-    PAGE_SIZE.at_most(limits.page_size, rows, |violation| {
+    PAGE_SIZE.check_max(limits.page_size, rows, |violation| {
         let name = &table.name;
         match violation {
             Violation::Warning(threshold) => format!(
@@ -92,7 +92,7 @@ pub(crate) fn check_partitions(
     table: &Table,
     count: u64,
 ) -> Result<Option<String>> {
-    PARTITION_KEYS.at_most(limits.partition_keys_in_select, count, |violation| {
+    PARTITION_KEYS.check_max(limits.partition_keys_in_select, count, |violation| {
         let name = &table.name;
         match violation {
             Violation::Warning(threshold) => format!(
@@ -110,7 +110,7 @@ pub(crate) fn check_partitions(
 /// Checks the size of the cartesian product of `IN` restrictions on a partition or clustering key.
 #[inline]
 pub(crate) fn check_combinations(limits: &Limits, key: &str, count: u64) -> Result<Option<String>> {
-    CARTESIAN.at_most(limits.in_select_cartesian_product, count, |violation| match violation {
+    CARTESIAN.check_max(limits.in_select_cartesian_product, count, |violation| match violation {
         Violation::Warning(threshold) => format!(
             "The cartesian product of the IN restrictions on {key} produces {count} values, this \
              exceeds warning threshold of {threshold}."
@@ -135,16 +135,17 @@ pub(crate) fn check_modifications(
     writer: &mut ResponseWriter<'_>,
 ) -> Result<()> {
     let limits = &services.guardrails.limits;
-    let serial = options.serial_consistency.unwrap_or(Consistency::Serial);
-    let (subject, used) = ("write consistency levels", [options.consistency.name(), serial.name()]);
-    let disallowed = names(&limits.write_consistency_levels_disallowed);
-    WRITE_CONSISTENCY_LEVELS.reject_disallowed(&used, &disallowed, subject)?;
-    let warned = names(&limits.write_consistency_levels_warned);
-    if let Some(warning) = WRITE_CONSISTENCY_LEVELS.warn_discouraged(&used, &warned, subject) {
+    let serial_consistency = options.serial_consistency.unwrap_or(Consistency::Serial);
+    let (subject, provided) =
+        ("write consistency levels", [options.consistency.name(), serial_consistency.name()]);
+    let disallowed = consistency_names(&limits.write_consistency_levels_disallowed);
+    WRITE_CONSISTENCY_LEVELS.reject_disallowed(&provided, &disallowed, subject)?;
+    let warned = consistency_names(&limits.write_consistency_levels_warned);
+    if let Some(warning) = WRITE_CONSISTENCY_LEVELS.warn_discouraged(&provided, &warned, subject) {
         writer.warn(warning);
     }
     for WriteStatement { plan, bindings } in statements {
-        check_lists(limits, plan)?;
+        check_list_operations(limits, plan)?;
         let timestamp = match &plan.timestamp {
             None => batch_timestamp,
             Some(term) => {
@@ -162,11 +163,11 @@ pub(crate) fn check_modifications(
     Ok(())
 }
 
-fn check_lists(limits: &Limits, plan: &ModifyPlan) -> Result<()> {
+fn check_list_operations(limits: &Limits, plan: &ModifyPlan) -> Result<()> {
     if limits.read_before_write_list_operations_enabled {
         return Ok(());
     }
-    let subject = plan.operations().find_map(|action| action.read_before_write());
+    let subject = plan.actions().find_map(|action| action.read_before_write_description());
     subject.map_or(Ok(()), |subject| {
         LIST_OPERATIONS.ensure_enabled(false, &format!("{subject} requiring read before write"))
     })
@@ -179,24 +180,26 @@ fn check_timestamp(
     timestamp: i64,
     now: i64,
 ) -> Result<Option<String>> {
-    let ahead = u64::try_from(timestamp.saturating_sub(now)).unwrap_or(0);
-    let behind = u64::try_from(now.saturating_sub(timestamp)).unwrap_or(0);
+    let micros_in_future = u64::try_from(timestamp.saturating_sub(now)).unwrap_or(0);
+    let micros_in_past = u64::try_from(now.saturating_sub(timestamp)).unwrap_or(0);
     let name = &table.name;
-    let too_late = MAXIMUM_TIMESTAMP.at_most(limits.maximum_timestamp, ahead, |violation| {
-        let latest = now.saturating_add_unsigned(violation.threshold());
-        format!(
-            "The modification to table {name} has a timestamp {timestamp} after the maximum \
+    let future_warning =
+        MAXIMUM_TIMESTAMP.check_max(limits.maximum_timestamp, micros_in_future, |violation| {
+            let latest = now.saturating_add_unsigned(violation.threshold());
+            format!(
+                "The modification to table {name} has a timestamp {timestamp} after the maximum \
              allowable {} threshold {latest}",
-            violation.name()
-        )
-    })?;
-    let too_early = MINIMUM_TIMESTAMP.at_most(limits.minimum_timestamp, behind, |violation| {
-        let earliest = now.saturating_sub_unsigned(violation.threshold());
-        format!(
-            "The modification to table {name} has a timestamp {timestamp} before the minimum \
+                violation.severity()
+            )
+        })?;
+    let past_warning =
+        MINIMUM_TIMESTAMP.check_max(limits.minimum_timestamp, micros_in_past, |violation| {
+            let earliest = now.saturating_sub_unsigned(violation.threshold());
+            format!(
+                "The modification to table {name} has a timestamp {timestamp} before the minimum \
              allowable {} threshold {earliest}",
-            violation.name()
-        )
-    })?;
-    Ok(too_late.or(too_early))
+                violation.severity()
+            )
+        })?;
+    Ok(future_warning.or(past_warning))
 }

@@ -4,7 +4,7 @@
 
 use std::cell::RefCell;
 
-use cql_lite::types::{CqlType, frames};
+use cql_lite::types::{CqlType, serialization};
 
 use helenus_common::config::{Guardrails as Limits, Threshold};
 use helenus_common::error::Result;
@@ -60,7 +60,7 @@ impl<'a> ValueGuard<'a> {
     #[cold]
     fn check_value_slow(&self, limits: &Limits, column: &Column, value: &[u8]) -> Result<()> {
         let ty = &column.ty;
-        let Some(CollectionStats { items, bytes }) = measure(ty, value, &|element| {
+        let Some(CollectionStats { items, bytes }) = collection_stats(ty, value, &|element| {
             if ty.is_multi_cell() { self.check_element(column, element) } else { Ok(()) }
         })?
         else {
@@ -73,18 +73,18 @@ impl<'a> ValueGuard<'a> {
             return Ok(());
         }
         let name = &column.name;
-        self.warn(ITEMS.at_most(limits.items_per_collection, items, |violation| {
+        self.warn(ITEMS.check_max(limits.items_per_collection, items, |violation| {
             format!(
                 "Detected collection {name} with {items} items, this exceeds the {} threshold of \
                  {}.",
-                violation.name(),
+                violation.severity(),
                 violation.threshold()
             )
         })?);
-        self.warn(COLLECTION_SIZE.at_most(limits.collection_size, bytes, |violation| {
+        self.warn(COLLECTION_SIZE.check_max(limits.collection_size, bytes, |violation| {
             format!(
                 "Detected collection {name} of size {bytes}, this exceeds the {} threshold of {}.",
-                violation.name(),
+                violation.severity(),
                 violation.threshold()
             )
         })?);
@@ -92,11 +92,11 @@ impl<'a> ValueGuard<'a> {
     }
 
     fn check_size(&self, threshold: Threshold, column: &Column, bytes: usize) -> Result<()> {
-        self.warn(COLUMN_VALUE_SIZE.at_most(threshold, bytes as u64, |violation| {
+        self.warn(COLUMN_VALUE_SIZE.check_max(threshold, bytes as u64, |violation| {
             format!(
                 "Value of column '{}' has size {bytes}, this exceeds the {} threshold of {}.",
                 column.name,
-                violation.name(),
+                violation.severity(),
                 violation.threshold()
             )
         })?);
@@ -121,7 +121,7 @@ struct CollectionStats {
 
 /// Measures a collection or multi-cell UDT, and returns `None` for other types. Calls `visit` with
 /// every key, value and field.
-fn measure(
+fn collection_stats(
     ty: &CqlType,
     value: &[u8],
     visit: &dyn Fn(&[u8]) -> Result<()>,
@@ -134,23 +134,23 @@ fn measure(
     };
     match ty.unfrozen() {
         CqlType::List(_) => {
-            for element in frames::list_elements(value)? {
+            for element in serialization::list_elements(value)? {
                 record(1, element?)?;
             }
         }
         CqlType::Set(_) => {
-            for element in frames::set_elements(value)? {
+            for element in serialization::set_elements(value)? {
                 record(1, element?)?;
             }
         }
         CqlType::Map(..) => {
-            for (key, value) in frames::map_entries(value)? {
+            for (key, value) in serialization::map_entries(value)? {
                 record(1, key)?;
                 record(0, value)?;
             }
         }
         CqlType::Udt(udt) if ty.is_multi_cell() => {
-            for field in frames::udt_fields(value, udt)?.into_iter().flatten() {
+            for field in serialization::udt_fields(value, udt)?.into_iter().flatten() {
                 record(1, field)?;
             }
         }

@@ -12,12 +12,16 @@ use super::condition::Conditions;
 use super::plan::ModifyPlan;
 
 /// Checks that the statements may be combined in a batch of this kind.
-pub(crate) fn check(kind: BatchKind, plans: &[&ModifyPlan], batch_timestamp: bool) -> Result<()> {
-    let conditional = plans.iter().any(|plan| plan.conditions.is_some());
-    let counters = plans.iter().filter(|plan| plan.table.counter).count();
-    let non_counters = plans.len() - counters;
-    if batch_timestamp {
-        if conditional {
+pub(crate) fn check(
+    kind: BatchKind,
+    plans: &[&ModifyPlan],
+    has_batch_timestamp: bool,
+) -> Result<()> {
+    let is_conditional = plans.iter().any(|plan| plan.conditions.is_conditional());
+    let counter_count = plans.iter().filter(|plan| plan.table.counter).count();
+    let non_counter_count = plans.len() - counter_count;
+    if has_batch_timestamp {
+        if is_conditional {
             return Err(Error::invalid("Cannot provide custom timestamp for conditional BATCH"));
         }
         if kind == BatchKind::Counter {
@@ -28,24 +32,24 @@ pub(crate) fn check(kind: BatchKind, plans: &[&ModifyPlan], batch_timestamp: boo
                 "Timestamp must be set either on BATCH or individual statements",
             ));
         }
-        if counters > 0 {
+        if counter_count > 0 {
             return Err(Error::invalid(
                 "Cannot provide custom timestamp for a BATCH containing counters",
             ));
         }
     }
-    if kind == BatchKind::Counter && non_counters > 0 {
+    if kind == BatchKind::Counter && non_counter_count > 0 {
         return Err(Error::invalid("Cannot include non-counter statement in a counter batch"));
     }
-    if counters > 0 && non_counters > 0 {
+    if counter_count > 0 && non_counter_count > 0 {
         return Err(Error::invalid(
             "Counter and non-counter mutations cannot exist in the same batch",
         ));
     }
-    if kind == BatchKind::Logged && counters > 0 {
+    if kind == BatchKind::Logged && counter_count > 0 {
         return Err(Error::invalid("Cannot include a counter statement in a logged batch"));
     }
-    if conditional
+    if is_conditional
         && let Some((first, rest)) = plans.split_first()
         && rest.iter().any(|plan| plan.table.id != first.table.id)
     {
@@ -64,14 +68,14 @@ pub(super) fn warn_if_zero_gc_grace<'t>(
     if batch != Some(BatchKind::Logged) {
         return;
     }
-    let mut zero_grace = tables();
-    zero_grace.retain(|table| table.options.gc_grace_seconds == 0);
-    if zero_grace.is_empty() {
+    let mut zero_grace_tables = tables();
+    zero_grace_tables.retain(|table| table.options.gc_grace_seconds == 0);
+    if zero_grace_tables.is_empty() {
         return;
     }
-    let (plural, shown) = format_table_names(&zero_grace);
+    let (plural, table_names) = format_table_names(&zero_grace_tables);
     warn(format!(
-        "Executing a LOGGED BATCH on table{plural} {shown}, configured with a gc_grace_seconds of \
+        "Executing a LOGGED BATCH on table{plural} {table_names}, configured with a gc_grace_seconds of \
          0. The gc_grace_seconds is used to TTL batchlog entries, so setting gc_grace_seconds too \
          low on tables involved in an atomic batch might cause batchlog entries to expire before \
          being replayed."
@@ -118,8 +122,8 @@ pub(super) fn check_size(
 
 /// Returns the plural suffix for "table" and the deduplicated list of qualified table names.
 fn format_table_names(tables: &[&Table]) -> (&'static str, String) {
-    let name = |table: &&Table| format!("{}.{}", table.keyspace, table.name);
-    let mut names: Vec<String> = tables.iter().map(name).collect();
+    let qualified_name = |table: &&Table| format!("{}.{}", table.keyspace, table.name);
+    let mut names: Vec<String> = tables.iter().map(qualified_name).collect();
     names.sort_unstable();
     names.dedup();
     (if names.len() == 1 { "" } else { "s" }, format!("[{}]", names.join(", ")))
@@ -147,12 +151,12 @@ impl RowConditions {
         }
     }
 
-    fn add_kind(&mut self, position: Option<&[u8]>, new: u8) -> Result<()> {
-        let old = *self.0.entry(position.map(<[u8]>::to_vec)).or_insert(new);
-        if old == new {
+    fn add_kind(&mut self, position: Option<&[u8]>, new_kind: u8) -> Result<()> {
+        let existing_kind = *self.0.entry(position.map(<[u8]>::to_vec)).or_insert(new_kind);
+        if existing_kind == new_kind {
             return Ok(());
         }
-        Err(Error::invalid(match (old, new) {
+        Err(Error::invalid(match (existing_kind, new_kind) {
             (COLUMNS, EXISTS) => "Cannot mix IF conditions and IF EXISTS for the same row",
             (COLUMNS, _) | (_, COLUMNS) => {
                 "Cannot mix IF conditions and IF NOT EXISTS for the same row"

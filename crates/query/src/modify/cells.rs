@@ -3,17 +3,17 @@
 use std::collections::HashSet;
 
 use cql_lite::types::key::path;
-use cql_lite::types::{CqlType, frames};
+use cql_lite::types::{CqlType, serialization};
 use helenus_storage::model::{Cell, RowBuilder};
 
 use crate::function::Function;
 use crate::number::to_i64;
-use crate::term::{Bound, Environment, Term};
+use crate::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
 use helenus_schema::Column;
 
 use super::counters::CounterDeltas;
-use super::limits::check_row;
+use super::limits::check_row_size;
 use super::list_paths::ListPaths;
 use super::operation::{Action, Operation};
 use super::read::{ReadSet, RowScope};
@@ -31,50 +31,54 @@ pub(super) fn apply(
 ) -> Result<()> {
     let column = &operation.column;
     let mut writer = ColumnWriter { row, column, times, context };
-    let value = |term| Term::evaluate(term, context.environment);
+    let evaluate = |term| Term::evaluate(term, context.environment);
     match &operation.action {
         Action::Set(term) => writer.set(&term.evaluate_assigned(&column.ty, context.environment)?),
         Action::Delete => writer.delete(),
         Action::Add(add, term) => match reads.cells(scope, column.id, writer.row)?.pop() {
-            Some((_, current)) => writer.add(add, &current, &value(term)?),
-            None => value(term).map(drop),
+            Some((_, current)) => writer.add(add, &current, &evaluate(term)?),
+            None => evaluate(term).map(drop),
         },
-        Action::Append(term) | Action::Put(term) => writer.add_elements(&value(term)?, false),
-        Action::Prepend(term) => writer.add_elements(&value(term)?, true),
-        Action::SetEntry(key, term) => writer.set_entry(&value(key)?, &value(term)?),
-        Action::RemoveKey(key) => writer.set_entry(&value(key)?, &Bound::Null),
+        Action::Append(term) | Action::Put(term) => writer.add_elements(&evaluate(term)?, false),
+        Action::Prepend(term) => writer.add_elements(&evaluate(term)?, true),
+        Action::SetEntry(key, term) => writer.set_entry(&evaluate(key)?, &evaluate(term)?),
+        Action::RemoveKey(key) => writer.set_entry(&evaluate(key)?, &TermValue::Null),
         Action::RemoveKeys(term) => {
-            let Bound::Bytes(keys) = value(term)? else { return Ok(()) };
-            frames::set_elements(&keys)?
-                .try_for_each(|key| writer.set_entry(&Bound::Bytes(key?.into()), &Bound::Null))
+            let TermValue::Bytes(keys) = evaluate(term)? else { return Ok(()) };
+            serialization::set_elements(&keys)?.try_for_each(|key| {
+                writer.set_entry(&TermValue::Bytes(key?.into()), &TermValue::Null)
+            })
         }
         Action::SetField(index, term) => {
-            writer.set_element(&field_path(*index), None, &value(term)?)
+            writer.set_element(&field_path(*index), None, &evaluate(term)?)
         }
-        Action::RemoveField(index) => writer.set_element(&field_path(*index), None, &Bound::Null),
+        Action::RemoveField(index) => {
+            writer.set_element(&field_path(*index), None, &TermValue::Null)
+        }
         Action::SetIndex(index, term) => {
             let elements = reads.cells(scope, column.id, writer.row)?;
-            let path = list_path(&elements, value(index)?, "set an element on a list")?;
-            writer.set_element(path, None, &value(term)?)
+            let path = list_path(&elements, evaluate(index)?, "set an element on a list")?;
+            writer.set_element(path, None, &evaluate(term)?)
         }
-        Action::RemoveIndex(index) => match value(index)? {
-            Bound::Unset => Ok(()),
+        Action::RemoveIndex(index) => match evaluate(index)? {
+            TermValue::Unset => Ok(()),
             index => {
                 let elements = reads.cells(scope, column.id, writer.row)?;
                 let path = list_path(&elements, index, "delete an element from a list")?;
-                writer.set_element(path, None, &Bound::Null)
+                writer.set_element(path, None, &TermValue::Null)
             }
         },
         Action::RemoveValues(term) => {
-            let Bound::Bytes(values) = value(term)? else { return Ok(()) };
+            let TermValue::Bytes(values) = evaluate(term)? else { return Ok(()) };
             let removed: HashSet<&[u8]> =
-                frames::list_elements(&values)?.collect::<std::result::Result<_, _>>()?;
+                serialization::list_elements(&values)?.collect::<std::result::Result<_, _>>()?;
             let elements = reads.cells(scope, column.id, writer.row)?;
-            let mut matches = elements.iter().filter(|(_, value)| removed.contains(&value[..]));
-            matches.try_for_each(|(path, _)| writer.set_element(path, None, &Bound::Null))
+            let mut matches =
+                elements.iter().filter(|(_, evaluate)| removed.contains(&evaluate[..]));
+            matches.try_for_each(|(path, _)| writer.set_element(path, None, &TermValue::Null))
         }
         Action::Increment(term, negative) => {
-            let Some(delta) = increment(value(term)?, *negative)? else { return Ok(()) };
+            let Some(delta) = counter_delta(evaluate(term)?, *negative)? else { return Ok(()) };
             counters.add(scope, column.id, delta);
             Ok(())
         }
@@ -90,32 +94,32 @@ struct ColumnWriter<'a> {
 }
 
 impl ColumnWriter<'_> {
-    fn live<'v>(&self, value: &'v [u8]) -> Cell<'v> {
+    fn live_cell<'v>(&self, value: &'v [u8]) -> Cell<'v> {
         let times = self.times;
         Cell::expiring(self.column.id, times.timestamp, times.ttl, times.expiry(), value)
     }
 
     fn tombstone(&self) -> Cell<'static> {
-        let new =
+        let constructor =
             if self.column.ty.is_counter() { Cell::counter_tombstone } else { Cell::tombstone };
-        new(self.column.id, self.times.timestamp, self.times.now_seconds)
+        constructor(self.column.id, self.times.timestamp, self.times.now_seconds)
     }
 
     fn push(&mut self, cell: Cell<'_>) -> Result<()> {
-        check_row(self.row.cell(cell), self.context.bytes_max)
+        check_row_size(self.row.cell(cell), self.context.bytes_max)
     }
 
-    fn set(&mut self, value: &Bound<'_>) -> Result<()> {
+    fn set(&mut self, value: &TermValue<'_>) -> Result<()> {
         match value {
-            Bound::Unset => Ok(()),
+            TermValue::Unset => Ok(()),
             _ if self.column.ty.is_multi_cell() => {
-                self.row.column_deletion(self.column.id, self.times.overwrite());
+                self.row.column_deletion(self.column.id, self.times.overwrite_deletion());
                 self.add_elements(value, false)
             }
-            Bound::Null => self.push(self.tombstone()),
-            Bound::Bytes(bytes) => {
+            TermValue::Null => self.push(self.tombstone()),
+            TermValue::Bytes(bytes) => {
                 self.context.guard.check_value(self.column, bytes)?;
-                self.row.cell(self.live(bytes));
+                self.row.cell(self.live_cell(bytes));
                 Ok(())
             }
         }
@@ -129,8 +133,8 @@ impl ColumnWriter<'_> {
         Ok(())
     }
 
-    fn add(&mut self, add: &Function, current: &[u8], operand: &Bound<'_>) -> Result<()> {
-        if *operand == Bound::Unset {
+    fn add(&mut self, add: &Function, current: &[u8], operand: &TermValue<'_>) -> Result<()> {
+        if *operand == TermValue::Unset {
             return Ok(());
         }
         let Environment { now, random, .. } = *self.context.environment;
@@ -139,7 +143,7 @@ impl ColumnWriter<'_> {
             Error::invalid(format!("Invalid null or empty operand in addition to {column}"))
         })?;
         self.context.guard.check_value(self.column, &sum)?;
-        self.push(self.live(&sum))
+        self.push(self.live_cell(&sum))
     }
 
     /// Sets the cell at `path`; null deletes it.
@@ -147,29 +151,29 @@ impl ColumnWriter<'_> {
         &mut self,
         path: &[u8],
         original_path: Option<&[u8]>,
-        value: &Bound<'_>,
+        value: &TermValue<'_>,
     ) -> Result<()> {
         match value {
-            Bound::Unset => Ok(()),
-            Bound::Null => self.push(self.tombstone().with_path(path)),
-            Bound::Bytes(bytes) => {
+            TermValue::Unset => Ok(()),
+            TermValue::Null => self.push(self.tombstone().with_path(path)),
+            TermValue::Bytes(bytes) => {
                 self.context.guard.check_element(self.column, bytes)?;
-                self.push(Cell { original_path, ..self.live(bytes).with_path(path) })
+                self.push(Cell { original_path, ..self.live_cell(bytes).with_path(path) })
             }
         }
     }
 
     /// Sets the cell of a map key or set element; null deletes it.
-    fn set_entry(&mut self, key: &Bound<'_>, value: &Bound<'_>) -> Result<()> {
+    fn set_entry(&mut self, key: &TermValue<'_>, value: &TermValue<'_>) -> Result<()> {
         let (ty, role) = match &self.column.ty {
             CqlType::Set(ty) => (ty, "set element"),
             CqlType::Map(ty, _) => (ty, "map key"),
             other => return Err(Error::server(format!("keyed update of a {other} column"))),
         };
         match key {
-            Bound::Null => Err(Error::invalid(format!("Invalid null {role}"))),
-            Bound::Unset => Err(Error::invalid(format!("Invalid unset {role}"))),
-            Bound::Bytes(key) => {
+            TermValue::Null => Err(Error::invalid(format!("Invalid null {role}"))),
+            TermValue::Unset => Err(Error::invalid(format!("Invalid unset {role}"))),
+            TermValue::Bytes(key) => {
                 self.context.guard.check_element(self.column, key)?;
                 self.set_element(&path::element(ty, key)?, path::original_key(ty, key), value)
             }
@@ -177,27 +181,27 @@ impl ColumnWriter<'_> {
     }
 
     /// Adds one cell per element of a collection or field of a UDT.
-    fn add_elements(&mut self, value: &Bound<'_>, prepend: bool) -> Result<()> {
+    fn add_elements(&mut self, value: &TermValue<'_>, prepend: bool) -> Result<()> {
         let Some(bytes) = value.bytes() else { return Ok(()) };
         self.context.guard.check_value(self.column, bytes)?;
         match &self.column.ty {
             CqlType::List(_) => {
                 let mut paths = ListPaths::new(self.context, prepend);
-                frames::list_elements(bytes)?.try_for_each(|element| {
-                    self.push(self.live(element?).with_path(&paths.next()?))
+                serialization::list_elements(bytes)?.try_for_each(|element| {
+                    self.push(self.live_cell(element?).with_path(&paths.next()?))
                 })
             }
-            CqlType::Set(ty) => {
-                frames::set_elements(bytes)?.try_for_each(|key| self.push_entry(ty, key?, &[]))
-            }
+            CqlType::Set(ty) => serialization::set_elements(bytes)?
+                .try_for_each(|key| self.push_entry(ty, key?, &[])),
             CqlType::Map(ty, _) => {
-                let mut entries = frames::map_entries(bytes)?.into_iter();
+                let mut entries = serialization::map_entries(bytes)?.into_iter();
                 entries.try_for_each(|(key, value)| self.push_entry(ty, key, value))
             }
             CqlType::Udt(udt) => {
-                for (index, field) in frames::udt_fields(bytes, udt)?.into_iter().enumerate() {
+                for (index, field) in serialization::udt_fields(bytes, udt)?.into_iter().enumerate()
+                {
                     if let Some(field) = field {
-                        self.push(self.live(field).with_path(&field_path(index)))?;
+                        self.push(self.live_cell(field).with_path(&field_path(index)))?;
                     }
                 }
                 Ok(())
@@ -209,7 +213,7 @@ impl ColumnWriter<'_> {
     fn push_entry(&mut self, key_type: &CqlType, key: &[u8], value: &[u8]) -> Result<()> {
         let (path, original_path) =
             (path::element(key_type, key)?, path::original_key(key_type, key));
-        self.push(Cell { original_path, ..self.live(value).with_path(&path) })
+        self.push(Cell { original_path, ..self.live_cell(value).with_path(&path) })
     }
 }
 
@@ -220,16 +224,16 @@ fn field_path(index: usize) -> Vec<u8> {
 /// Returns the cell path of the list element at `index`.
 fn list_path<'e>(
     elements: &'e [(Vec<u8>, Vec<u8>)],
-    index: Bound<'_>,
+    index: TermValue<'_>,
     operation: &str,
 ) -> Result<&'e [u8]> {
     let index = match index {
-        Bound::Bytes(bytes) if bytes.is_empty() => {
+        TermValue::Bytes(bytes) if bytes.is_empty() => {
             return Err(Error::invalid("Invalid empty value for list index"));
         }
-        Bound::Bytes(bytes) => to_i64(&bytes),
-        Bound::Null => return Err(Error::invalid("Invalid null value for list index")),
-        Bound::Unset => return Err(Error::invalid("Invalid unset value for list index")),
+        TermValue::Bytes(bytes) => to_i64(&bytes),
+        TermValue::Null => return Err(Error::invalid("Invalid null value for list index")),
+        TermValue::Unset => return Err(Error::invalid("Invalid unset value for list index")),
     };
     if elements.is_empty() {
         return Err(Error::invalid(format!("Attempted to {operation} which is null")));
@@ -241,14 +245,14 @@ fn list_path<'e>(
 }
 
 /// Returns the counter delta, or `None` if the value is unset.
-fn increment(value: Bound<'_>, negative: bool) -> Result<Option<i64>> {
+fn counter_delta(value: TermValue<'_>, negative: bool) -> Result<Option<i64>> {
     match value {
-        Bound::Unset => Ok(None),
-        Bound::Null => Err(Error::invalid("Invalid null value for counter increment")),
-        Bound::Bytes(bytes) if bytes.is_empty() => {
+        TermValue::Unset => Ok(None),
+        TermValue::Null => Err(Error::invalid("Invalid null value for counter increment")),
+        TermValue::Bytes(bytes) if bytes.is_empty() => {
             Err(Error::invalid("Invalid empty value for counter increment"))
         }
-        Bound::Bytes(bytes) => {
+        TermValue::Bytes(bytes) => {
             let delta = to_i64(&bytes);
             match (negative, delta.checked_neg()) {
                 (false, _) => Ok(Some(delta)),

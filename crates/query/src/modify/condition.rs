@@ -2,10 +2,10 @@
 
 use cql_lite::ast::{self, CompareOperator, ConditionPart, InValues, Predicate};
 use cql_lite::types::order::compare;
-use cql_lite::types::{CqlType, frames};
+use cql_lite::types::{CqlType, serialization};
 
 use crate::restriction::{ColumnRef, InTerms, find_column};
-use crate::term::{Bound, Environment, Receiver, Term, TermCompiler};
+use crate::term::{Environment, Receiver, Term, TermCompiler, TermValue};
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
@@ -28,19 +28,19 @@ pub(crate) struct Condition {
     /// The column under test.
     pub(crate) column: ColumnRef,
     ty: CqlType,
-    target: Target,
-    test: ConditionTest,
+    target: ConditionTarget,
+    predicate: ConditionPredicate,
 }
 
 #[derive(Debug, Clone)]
-enum Target {
-    Whole,
+enum ConditionTarget {
+    Column,
     Element(Term),
     Field(usize),
 }
 
 #[derive(Debug, Clone)]
-enum ConditionTest {
+enum ConditionPredicate {
     Compare(CompareOperator, Term),
     In(InTerms),
     Contains(Term),
@@ -49,7 +49,7 @@ enum ConditionTest {
 
 impl Conditions {
     /// Whether the statement is conditional.
-    pub(crate) fn is_some(&self) -> bool {
+    pub(crate) fn is_conditional(&self) -> bool {
         !matches!(self, Conditions::None)
     }
 
@@ -62,13 +62,13 @@ impl Conditions {
     }
 
     /// Whether there are conditions on static columns, and no others.
-    pub(crate) fn only_static(&self) -> bool {
+    pub(crate) fn has_only_static_columns(&self) -> bool {
         let columns = self.columns();
         !columns.is_empty() && columns.iter().all(|c| c.column.kind == ColumnKind::Static)
     }
 
     /// Whether there is a condition on a regular column.
-    pub(crate) fn has_regular(&self) -> bool {
+    pub(crate) fn has_regular_columns(&self) -> bool {
         self.columns().iter().any(|c| c.column.kind == ColumnKind::Regular)
     }
 }
@@ -114,53 +114,53 @@ fn compile_condition(
     table: &Table,
     condition: &ast::Condition,
 ) -> Result<Condition> {
-    let (reference, column) = find_column(table, condition.column.as_str())?;
+    let (column_ref, column) = find_column(table, condition.column.as_str())?;
     if column.ty.is_counter() {
         return Err(Error::invalid("Conditions on counters are not supported"));
     }
     let (target, ty, name) = compile_target(compiler, column, &condition.part)?;
     let receiver = Receiver::new(name, ty.clone());
-    let test = match &condition.predicate {
+    let predicate = match &condition.predicate {
         Predicate::Compare { operator, value } => {
             check_durations(*operator, &ty)?;
-            ConditionTest::Compare(*operator, compiler.compile(value, &receiver)?)
+            ConditionPredicate::Compare(*operator, compiler.compile(value, &receiver)?)
         }
         Predicate::In(InValues::List(terms)) => {
             let terms = terms.iter().map(|term| compiler.compile(term, &receiver));
-            ConditionTest::In(InTerms::List(terms.collect::<Result<_>>()?))
+            ConditionPredicate::In(InTerms::List(terms.collect::<Result<_>>()?))
         }
         Predicate::In(InValues::Marker(marker)) => {
             let list = CqlType::List(Box::new(ty.clone())).canonical();
             let list = Receiver::new(format!("in({})", receiver.name), list);
-            ConditionTest::In(InTerms::Marker {
-                term: compiler.marker(marker, &list),
+            ConditionPredicate::In(InTerms::Marker {
+                term: compiler.compile_marker(marker, &list),
                 element: ty.clone(),
             })
         }
         Predicate::Contains(term) => {
             let receiver = element_receiver(column, false)?;
-            ConditionTest::Contains(compiler.compile(term, &receiver)?)
+            ConditionPredicate::Contains(compiler.compile(term, &receiver)?)
         }
         Predicate::ContainsKey(term) => {
             let receiver = element_receiver(column, true)?;
-            ConditionTest::ContainsKey(compiler.compile(term, &receiver)?)
+            ConditionPredicate::ContainsKey(compiler.compile(term, &receiver)?)
         }
         Predicate::Between { .. } | Predicate::Like(_) | Predicate::IsNotNull => {
             return Err(Error::invalid("Unsupported operator in a condition"));
         }
     };
-    if reference.kind.is_key() {
+    if column_ref.kind.is_key() {
         return Err(Error::invalid(format!(
             "PRIMARY KEY column '{}' cannot have IF conditions",
             column.name
         )));
     }
-    Ok(Condition { column: reference, ty: column.ty.clone(), target, test })
+    Ok(Condition { column: column_ref, ty: column.ty.clone(), target, predicate })
 }
 
 fn check_durations(operator: CompareOperator, ty: &CqlType) -> Result<()> {
-    let equality = matches!(operator, CompareOperator::Equal | CompareOperator::NotEqual);
-    if equality || !ty.contains_duration() {
+    let is_equality = matches!(operator, CompareOperator::Equal | CompareOperator::NotEqual);
+    if is_equality || !ty.contains_duration() {
         return Ok(());
     }
     let subject = match ty.unfrozen() {
@@ -177,10 +177,10 @@ fn compile_target(
     compiler: &mut TermCompiler<'_>,
     column: &Column,
     part: &ConditionPart,
-) -> Result<(Target, CqlType, String)> {
+) -> Result<(ConditionTarget, CqlType, String)> {
     let name = &column.name;
     match part {
-        ConditionPart::Whole => Ok((Target::Whole, column.ty.clone(), name.clone())),
+        ConditionPart::Whole => Ok((ConditionTarget::Column, column.ty.clone(), name.clone())),
         ConditionPart::Element(key) => {
             let (key_receiver, value) = match column.ty.unfrozen() {
                 CqlType::List(element) => {
@@ -201,7 +201,7 @@ fn compile_target(
                 }
             };
             let key = compiler.compile(key, &key_receiver)?;
-            Ok((Target::Element(key), (**value).clone(), format!("value({name})")))
+            Ok((ConditionTarget::Element(key), (**value).clone(), format!("value({name})")))
         }
         ConditionPart::Field(field) => {
             let CqlType::Udt(udt) = column.ty.unfrozen() else {
@@ -210,9 +210,11 @@ fn compile_target(
                 )));
             };
             match udt.field(field.as_str()) {
-                Some((index, ty)) => {
-                    Ok((Target::Field(index), ty.clone(), format!("{name}.{}", field.as_str())))
-                }
+                Some((index, ty)) => Ok((
+                    ConditionTarget::Field(index),
+                    ty.clone(),
+                    format!("{name}.{}", field.as_str()),
+                )),
                 None => Err(Error::invalid(format!(
                     "Unknown field {} for column {name}",
                     field.as_str()
@@ -222,9 +224,9 @@ fn compile_target(
     }
 }
 
-fn element_receiver(column: &Column, key: bool) -> Result<Receiver> {
+fn element_receiver(column: &Column, is_key: bool) -> Result<Receiver> {
     let name = &column.name;
-    let (subject, ty) = match (column.ty.unfrozen(), key) {
+    let (subject, ty) = match (column.ty.unfrozen(), is_key) {
         (CqlType::Map(ty, _), true) => ("key", ty),
         (CqlType::Map(_, ty) | CqlType::List(ty) | CqlType::Set(ty), false) => ("value", ty),
         (_, true) => {
@@ -244,7 +246,7 @@ fn element_receiver(column: &Column, key: bool) -> Result<Receiver> {
 /// Evaluates a condition operand, rejecting unset values.
 fn evaluate_operand(term: &Term, environment: &Environment<'_>) -> Result<Option<Vec<u8>>> {
     match term.evaluate(environment)? {
-        Bound::Unset => Err(Error::invalid("Invalid 'unset' value in condition")),
+        TermValue::Unset => Err(Error::invalid("Invalid 'unset' value in condition")),
         value => Ok(value.bytes().map(<[u8]>::to_vec)),
     }
 }
@@ -255,7 +257,7 @@ fn in_values(terms: &InTerms, environment: &Environment<'_>) -> Result<Vec<Optio
     let mut values = Vec::with_capacity(terms.len());
     for term in terms {
         match term.evaluate(environment)? {
-            Bound::Unset => {}
+            TermValue::Unset => {}
             value => values.push(value.bytes().map(<[u8]>::to_vec)),
         }
     }
@@ -271,30 +273,36 @@ impl Condition {
     ) -> Result<bool> {
         let ty = self.ty.unfrozen();
         let (value, target_type) = match &self.target {
-            Target::Whole => (value.map(<[u8]>::to_vec), ty.clone()),
-            Target::Element(key) => element(ty, value, evaluate_operand(key, environment)?)?,
-            Target::Field(index) => field(ty, value, *index)?,
+            ConditionTarget::Column => (value.map(<[u8]>::to_vec), ty.clone()),
+            ConditionTarget::Element(key) => {
+                collection_element(ty, value, evaluate_operand(key, environment)?)?
+            }
+            ConditionTarget::Field(index) => udt_field(ty, value, *index)?,
         };
         // An empty multi-cell collection is equivalent to null.
-        let is_multi_cell = matches!(self.target, Target::Whole) && self.ty.is_multi_cell();
-        let operand = |value: Option<Vec<u8>>| {
+        let is_multi_cell =
+            matches!(self.target, ConditionTarget::Column) && self.ty.is_multi_cell();
+        let normalize_operand = |value: Option<Vec<u8>>| {
             value.filter(|bytes| !(is_multi_cell && is_empty_collection(&target_type, bytes)))
         };
-        match &self.test {
-            ConditionTest::Compare(operator, term) => {
-                let other = operand(evaluate_operand(term, environment)?);
-                evaluate_comparison(*operator, &target_type, value.as_deref(), other.as_deref())
+        match &self.predicate {
+            ConditionPredicate::Compare(operator, term) => {
+                let operand = normalize_operand(evaluate_operand(term, environment)?);
+                evaluate_comparison(*operator, &target_type, value.as_deref(), operand.as_deref())
             }
-            ConditionTest::In(terms) => {
-                let mut others = in_values(terms, environment)?.into_iter().map(operand);
-                Ok(others.any(|other| equal(&target_type, value.as_deref(), other.as_deref())))
+            ConditionPredicate::In(terms) => {
+                let mut operands =
+                    in_values(terms, environment)?.into_iter().map(normalize_operand);
+                Ok(operands.any(|operand| {
+                    values_equal(&target_type, value.as_deref(), operand.as_deref())
+                }))
             }
-            ConditionTest::Contains(term) => {
+            ConditionPredicate::Contains(term) => {
                 let needle = evaluate_operand(term, environment)?
                     .ok_or_else(|| null_comparison_error("CONTAINS"))?;
                 contains(&target_type, value.as_deref(), &needle, false)
             }
-            ConditionTest::ContainsKey(term) => {
+            ConditionPredicate::ContainsKey(term) => {
                 let needle = evaluate_operand(term, environment)?
                     .ok_or_else(|| null_comparison_error("CONTAINS KEY"))?;
                 contains(&target_type, value.as_deref(), &needle, true)
@@ -311,10 +319,10 @@ fn null_comparison_error(operator: &str) -> Error {
     Error::invalid(format!("Invalid comparison with null for operator \"{operator}\""))
 }
 
-fn equal(ty: &CqlType, value: Option<&[u8]>, other: Option<&[u8]>) -> bool {
-    match (value, other) {
+fn values_equal(ty: &CqlType, value: Option<&[u8]>, operand: Option<&[u8]>) -> bool {
+    match (value, operand) {
         (None, None) => true,
-        (Some(value), Some(other)) => compare(ty, value, other).is_eq(),
+        (Some(value), Some(operand)) => compare(ty, value, operand).is_eq(),
         _ => false,
     }
 }
@@ -323,16 +331,16 @@ fn evaluate_comparison(
     operator: CompareOperator,
     ty: &CqlType,
     value: Option<&[u8]>,
-    other: Option<&[u8]>,
+    operand: Option<&[u8]>,
 ) -> Result<bool> {
     match operator {
-        CompareOperator::Equal => return Ok(equal(ty, value, other)),
-        CompareOperator::NotEqual => return Ok(!equal(ty, value, other)),
+        CompareOperator::Equal => return Ok(values_equal(ty, value, operand)),
+        CompareOperator::NotEqual => return Ok(!values_equal(ty, value, operand)),
         _ => {}
     }
-    let other = other.ok_or_else(|| null_comparison_error(operator.symbol()))?;
+    let operand = operand.ok_or_else(|| null_comparison_error(operator.symbol()))?;
     let Some(value) = value else { return Ok(false) };
-    let order = compare(ty, value, other);
+    let order = compare(ty, value, operand);
     Ok(match operator {
         CompareOperator::Less => order.is_lt(),
         CompareOperator::LessOrEqual => order.is_le(),
@@ -343,7 +351,11 @@ fn evaluate_comparison(
 
 type TargetValue = (Option<Vec<u8>>, CqlType);
 
-fn element(ty: &CqlType, value: Option<&[u8]>, key: Option<Vec<u8>>) -> Result<TargetValue> {
+fn collection_element(
+    ty: &CqlType,
+    value: Option<&[u8]>,
+    key: Option<Vec<u8>>,
+) -> Result<TargetValue> {
     match ty {
         CqlType::List(element) => {
             let key = key
@@ -353,7 +365,7 @@ fn element(ty: &CqlType, value: Option<&[u8]>, key: Option<Vec<u8>>) -> Result<T
             let index = usize::try_from(index)
                 .map_err(|_| Error::invalid(format!("Invalid negative list index {index}")))?;
             let entry_value = match value {
-                Some(bytes) => frames::list_elements(bytes)?.nth(index).transpose()?,
+                Some(bytes) => serialization::list_elements(bytes)?.nth(index).transpose()?,
                 None => None,
             };
             Ok((entry_value.map(<[u8]>::to_vec), (**element).clone()))
@@ -361,7 +373,7 @@ fn element(ty: &CqlType, value: Option<&[u8]>, key: Option<Vec<u8>>) -> Result<T
         CqlType::Map(key_type, value_type) => {
             let key =
                 key.ok_or_else(|| Error::invalid("Invalid null value for map element access"))?;
-            let entries = value.map(frames::map_entries).transpose()?.unwrap_or_default();
+            let entries = value.map(serialization::map_entries).transpose()?.unwrap_or_default();
             let mut entry_value =
                 entries.into_iter().filter(|(k, _)| compare(key_type, k, &key).is_eq());
             let entry_value = entry_value.next().map(|(_, value)| value.to_vec());
@@ -371,22 +383,22 @@ fn element(ty: &CqlType, value: Option<&[u8]>, key: Option<Vec<u8>>) -> Result<T
     }
 }
 
-fn field(ty: &CqlType, value: Option<&[u8]>, index: usize) -> Result<TargetValue> {
+fn udt_field(ty: &CqlType, value: Option<&[u8]>, index: usize) -> Result<TargetValue> {
     let CqlType::Udt(udt) = ty else { return Ok((None, ty.clone())) };
     let field_type = udt.fields.get(index).map_or(CqlType::Empty, |(_, ty)| ty.clone());
-    let fields = value.map(|bytes| frames::udt_fields(bytes, udt)).transpose()?;
+    let fields = value.map(|bytes| serialization::udt_fields(bytes, udt)).transpose()?;
     let field_value =
         fields.and_then(|fields| fields.get(index).copied().flatten().map(<[u8]>::to_vec));
     Ok((field_value, field_type))
 }
 
-fn contains(ty: &CqlType, value: Option<&[u8]>, needle: &[u8], key: bool) -> Result<bool> {
+fn contains(ty: &CqlType, value: Option<&[u8]>, needle: &[u8], search_keys: bool) -> Result<bool> {
     let Some(value) = value else { return Ok(false) };
-    match (ty, key) {
+    match (ty, search_keys) {
         (CqlType::Map(key_type, value_type), _) => {
-            let entries = frames::map_entries(value)?;
+            let entries = serialization::map_entries(value)?;
             Ok(entries.iter().any(|(k, v)| {
-                if key {
+                if search_keys {
                     compare(key_type, k, needle).is_eq()
                 } else {
                     compare(value_type, v, needle).is_eq()
@@ -394,7 +406,7 @@ fn contains(ty: &CqlType, value: Option<&[u8]>, needle: &[u8], key: bool) -> Res
             }))
         }
         (CqlType::List(element) | CqlType::Set(element), false) => {
-            for item in frames::list_elements(value)? {
+            for item in serialization::list_elements(value)? {
                 if compare(element, item?, needle).is_eq() {
                     return Ok(true);
                 }

@@ -14,7 +14,7 @@ use helenus_coordinator::unassigned_counter_id;
 use super::read::RowScope;
 use super::write::MutationSet;
 
-/// A row of a partition; the static row has no position.
+/// Identifies a row. The clustering position is `None` for the static row.
 type RowId = (KeyspaceId, TableId, PartitionKey, Option<Vec<u8>>);
 
 #[derive(Debug, Default)]

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use cql_lite::ast::{Delete, DeleteTarget};
 
-use crate::restriction::{Builder, PartitionRestriction, StatementKind, find_column};
+use crate::restriction::{PartitionRestriction, RestrictionsBuilder, StatementKind, find_column};
 use crate::term::TermCompiler;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
 
 use super::condition;
 use super::operation::{Operation, compile_deletion};
-use super::plan::{ModifyKind, ModifyPlan, Target, attributes, check_counter_attributes};
+use super::plan::{ModifyKind, ModifyPlan, Target, check_counter_attributes, compile_attributes};
 
 /// Plans a `DELETE`.
 pub(crate) fn prepare(
@@ -25,9 +25,9 @@ pub(crate) fn prepare(
             DeleteTarget::Column(name) => name,
             DeleteTarget::Element { column, .. } | DeleteTarget::Field { column, .. } => column,
         };
-        let (reference, column) = find_column(table, name.as_str())?;
+        let (column_ref, column) = find_column(table, name.as_str())?;
         // Primary key columns cannot be deleted individually.
-        if reference.kind.is_key() {
+        if column_ref.kind.is_key() {
             return Err(Error::invalid(format!(
                 "Invalid identifier {} for deletion (should not be a PRIMARY KEY part)",
                 column.name
@@ -35,35 +35,35 @@ pub(crate) fn prepare(
         }
         let action = compile_deletion(compiler, column, target)?;
         let operation = Operation { column: column.clone(), action };
-        match reference.kind {
+        match column_ref.kind {
             ColumnKind::Static => statics.push(operation),
             _ => regulars.push(operation),
         }
     }
     check_counter_attributes(table, &statement.attributes)?;
-    let (timestamp, _) = attributes(compiler, &statement.attributes)?;
+    let (timestamp, _) = compile_attributes(compiler, &statement.attributes)?;
     let clause = statement.condition.as_ref();
     let conditions = condition::compile(compiler, table, clause, &statement.attributes)?;
-    let mut builder = Builder::new(table, StatementKind::Delete, false);
+    let mut builder = RestrictionsBuilder::new(table, StatementKind::Delete, false);
     for relation in &statement.relations {
         builder.add(compiler, relation)?;
     }
     // A `DELETE` without a column list removes rows, whichever columns its conditions name.
     let deletes_regular = !regulars.is_empty() || statics.is_empty();
-    let only_static = !deletes_regular && !conditions.has_regular();
+    let only_static = !deletes_regular && !conditions.has_regular_columns();
     let restrictions = builder.finish(only_static, false)?;
     let PartitionRestriction::Keys(partition) = restrictions.partition else {
         return Err(Error::server("DELETE has no partition key restriction"));
     };
-    let parts = restrictions.clustering;
-    let covered = parts.last().map_or(0, |part| part.end());
-    let is_range = parts.iter().any(|part| part.is_slice());
-    let complete = covered == table.clustering.len() && !is_range;
+    let clustering_restrictions = restrictions.clustering;
+    let restricted_columns = clustering_restrictions.last().map_or(0, |part| part.end());
+    let is_range = clustering_restrictions.iter().any(|part| part.is_slice());
+    let selects_single_rows = restricted_columns == table.clustering.len() && !is_range;
     let target = if !table.is_clustered() && statement.targets.is_empty() {
         Target::Partition
-    } else if complete {
-        Target::Rows(parts)
-    } else if conditions.is_some() && !only_static {
+    } else if selects_single_rows {
+        Target::Rows(clustering_restrictions)
+    } else if conditions.is_conditional() && !only_static {
         let purpose = if deletes_regular {
             "delete non static columns"
         } else {
@@ -74,13 +74,13 @@ pub(crate) fn prepare(
              order to {purpose}"
         )));
     } else if !regulars.is_empty() {
-        return Err(incomplete_clustering_error(table, covered, is_range));
+        return Err(incomplete_clustering_error(table, restricted_columns, is_range));
     } else if only_static {
         Target::Static
-    } else if parts.is_empty() {
+    } else if clustering_restrictions.is_empty() {
         Target::Partition
     } else {
-        Target::Range(parts)
+        Target::Range(clustering_restrictions)
     };
     regulars.sort_by_key(|operation| operation.column.id);
     statics.sort_by_key(|operation| operation.column.id);
@@ -98,11 +98,15 @@ pub(crate) fn prepare(
 }
 
 /// Returns the error for a column deletion that does not specify the full clustering key.
-fn incomplete_clustering_error(table: &Table, covered: usize, is_range: bool) -> Error {
+fn incomplete_clustering_error(table: &Table, restricted_columns: usize, is_range: bool) -> Error {
     if is_range {
         return Error::invalid("Range deletions are not supported for specific columns");
     }
-    let missing: Vec<&str> =
-        table.clustering.iter().skip(covered).map(|column| column.name.as_str()).collect();
+    let missing: Vec<&str> = table
+        .clustering
+        .iter()
+        .skip(restricted_columns)
+        .map(|column| column.name.as_str())
+        .collect();
     Error::invalid(format!("Some clustering keys are missing: {}", missing.join(", ")))
 }

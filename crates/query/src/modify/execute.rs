@@ -34,7 +34,7 @@ pub(crate) struct WriteRequest<'a> {
     pub(crate) batch: Option<BatchKind>,
     /// The default write timestamp, in microseconds.
     pub(crate) timestamp: i64,
-    pub(crate) source: ClientStatement<'a>,
+    pub(crate) client_statement: ClientStatement<'a>,
 }
 
 impl WriteRequest<'_> {
@@ -49,20 +49,20 @@ impl WriteRequest<'_> {
         if let ([statement], None) = (self.statements, self.batch)
             && statement.plan.is_simple()
         {
-            let guard = ValueGuard::new(&services.guardrails);
+            let value_guard = ValueGuard::new(&services.guardrails);
             let environment = self.request.environment(&statement.bindings);
             let keyspace = self.request.keyspace_id(&statement.plan.table)?;
-            let write_context = self.write_context(&environment, &guard);
+            let write_context = self.write_context(&environment, &value_guard);
             let mutation = statement.plan.write_simple(keyspace, &write_context)?;
-            guard.into_warnings().into_iter().for_each(|warning| writer.warn(warning));
+            value_guard.into_warnings().into_iter().for_each(|warning| writer.warn(warning));
             return self.write_blind(mutation.as_deref().as_slice(), epoch, writer);
         }
         let write_type = self.write_type();
         let requires_read = self.statements.iter().any(|statement| statement.plan.requires_read());
         if requires_read && write_type != WriteType::Counter {
-            return self.update(write_type, budget, writer);
+            return self.start_update(write_type, budget, writer);
         }
-        let mutations = self.mutations(writer)?;
+        let mutations = self.build_mutations(writer)?;
         if !requires_read || mutations.is_empty() {
             let records: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
             return self.write_blind(&records, epoch, writer);
@@ -90,29 +90,29 @@ impl WriteRequest<'_> {
     fn write_context<'c>(
         &'c self,
         environment: &'c Environment<'c>,
-        guard: &'c ValueGuard<'c>,
+        value_guard: &'c ValueGuard<'c>,
     ) -> WriteContext<'c> {
         let (services, now_seconds) = (self.request.services, self.request.now_seconds());
-        WriteContext::new(services, environment, guard, self.timestamp, now_seconds)
+        WriteContext::new(services, environment, value_guard, self.timestamp, now_seconds)
     }
 
     /// Builds mutations that depend on no stored rows. Counter cells hold deltas.
-    fn mutations(&self, writer: &mut ResponseWriter<'_>) -> Result<Vec<Vec<u8>>> {
+    fn build_mutations(&self, writer: &mut ResponseWriter<'_>) -> Result<Vec<Vec<u8>>> {
         let services = self.request.services;
-        let guard = ValueGuard::new(&services.guardrails);
+        let value_guard = ValueGuard::new(&services.guardrails);
         let mut mutations = MutationSet::default();
         for statement in self.statements {
             let environment = self.request.environment(&statement.bindings);
             let keyspace = self.request.keyspace_id(&statement.plan.table)?;
-            let context = self.write_context(&environment, &guard);
+            let context = self.write_context(&environment, &value_guard);
             statement.plan.write(keyspace, &context, &mut ReadSet::default(), &mut mutations)?;
         }
         mutations.write_counters(self.timestamp)?;
         let tables = || self.statements.iter().map(|statement| &*statement.plan.table).collect();
         let mut warn = |warning| writer.warn(warning);
-        let encoded = mutations.finish_checked(services, self.batch, &tables, &mut warn)?;
+        let encoded = mutations.finish_and_check_size(services, self.batch, &tables, &mut warn)?;
         super::batch::warn_if_zero_gc_grace(self.batch, &tables, &mut warn);
-        guard.into_warnings().into_iter().for_each(warn);
+        value_guard.into_warnings().into_iter().for_each(warn);
         Ok(encoded)
     }
 
@@ -144,7 +144,7 @@ impl WriteRequest<'_> {
     }
 
     /// Starts a request whose mutations depend on stored rows.
-    fn update(
+    fn start_update(
         &self,
         write_type: WriteType,
         budget: &mut Budget,
@@ -173,17 +173,18 @@ impl WriteRequest<'_> {
             now_seconds: self.request.now_seconds(),
         };
         let (coordinator, params) = (&services.coordinator, self.update_params(write_type));
-        let started = if is_conditional {
+        let update_start = if is_conditional {
             if selection.partitions().count() > 1 {
                 return Err(Error::invalid(
                     "Batch with conditions cannot span multiple partitions",
                 ));
             }
-            let has_key = &|key: &PartitionKey| self.has_key(key);
+            let matches_key = &|key: &PartitionKey| self.all_keys_match(key);
             let version = writer.version();
-            let request = CasRequest { statement: self.source, options, version, has_key };
+            let request =
+                CasRequest { statement: self.client_statement, options, version, matches_key };
             match coordinator.cas(context, selection, update, params, &request, budget)? {
-                CasStart::Local(started) => started,
+                CasStart::Local(update_start) => update_start,
                 CasStart::Forwarded(response) => {
                     return Ok(Execution::deferred(RemainingWork::ForwardedCas(response)));
                 }
@@ -195,7 +196,7 @@ impl WriteRequest<'_> {
             }
             coordinator.update(context, selection, update, params, budget)?
         };
-        Ok(match started {
+        Ok(match update_start {
             UpdateStart::Ready(updated) => {
                 let (write, read_position) = Modification::respond(updated, context, writer)?;
                 Execution::from_write(write, read_position)
@@ -205,10 +206,11 @@ impl WriteRequest<'_> {
     }
 
     /// Returns whether every statement's partition key evaluates to `key`.
-    fn has_key(&self, key: &PartitionKey) -> Result<bool> {
+    fn all_keys_match(&self, key: &PartitionKey) -> Result<bool> {
         for statement in self.statements {
-            let keys = statement.plan.keys(&self.request.environment(&statement.bindings))?;
-            if keys.iter().any(|other| other != key) {
+            let keys =
+                statement.plan.partition_keys(&self.request.environment(&statement.bindings))?;
+            if keys.iter().any(|statement_key| statement_key != key) {
                 return Ok(false);
             }
         }
@@ -217,10 +219,10 @@ impl WriteRequest<'_> {
 }
 
 /// Checks that a conditional statement addresses a single row or the static row.
-fn check_conditional(plan: &ModifyPlan, batch: bool) -> Result<()> {
+fn check_conditional(plan: &ModifyPlan, is_batch: bool) -> Result<()> {
     let operation = if plan.is_deletion() { "deletions" } else { "updates" };
-    if plan.has_key_in() {
-        return Err(Error::invalid(if batch {
+    if plan.has_partition_key_in() {
+        return Err(Error::invalid(if is_batch {
             "Batch with conditions cannot span multiple partitions (you cannot use IN on the \
              partition key)"
                 .to_owned()

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use cql_lite::ast::{self, Identifier, Insert, InsertSource, JsonDefault, JsonValue};
 use cql_lite::types::CqlType;
 
-use crate::restriction::{ClusteringPart, ColumnRef, KeyPart, find_column};
+use crate::restriction::{ClusteringRestriction, ColumnRef, KeyComponentRestriction, find_column};
 use crate::term::{JsonColumn, JsonSource, Receiver, Term, TermCompiler};
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
 use super::condition::{self, Conditions};
 use super::operation::{Action, Operation};
-use super::plan::{ModifyKind, ModifyPlan, Target, attributes};
+use super::plan::{ModifyKind, ModifyPlan, Target, compile_attributes};
 
 /// The terms that an `INSERT` assigns, grouped by column kind.
 struct Assignments {
-    key: Vec<Option<KeyPart>>,
-    clustering: Vec<Option<ClusteringPart>>,
+    key: Vec<Option<KeyComponentRestriction>>,
+    clustering: Vec<Option<ClusteringRestriction>>,
     regulars: Vec<Operation>,
     statics: Vec<Operation>,
 }
@@ -32,17 +32,17 @@ impl Assignments {
         }
     }
 
-    fn add(&mut self, reference: ColumnRef, column: &Column, term: Term) {
+    fn add(&mut self, column_ref: ColumnRef, column: &Column, term: Term) {
         let operation = |term| Operation { column: column.clone(), action: Action::Set(term) };
-        match reference.kind {
+        match column_ref.kind {
             ColumnKind::PartitionKey => {
-                if let Some(slot) = self.key.get_mut(reference.index) {
-                    *slot = Some(KeyPart::One(term));
+                if let Some(slot) = self.key.get_mut(column_ref.index) {
+                    *slot = Some(KeyComponentRestriction::Equal(term));
                 }
             }
             ColumnKind::Clustering => {
-                if let Some(slot) = self.clustering.get_mut(reference.index) {
-                    *slot = Some(ClusteringPart::equal(reference.index, term));
+                if let Some(slot) = self.clustering.get_mut(column_ref.index) {
+                    *slot = Some(ClusteringRestriction::equal(column_ref.index, term));
                 }
             }
             ColumnKind::Static => self.statics.push(operation(term)),
@@ -64,18 +64,18 @@ impl Assignments {
             return Err(Error::invalid("Unmatched column names/values"));
         }
         for (index, (name, value)) in columns.iter().zip(values).enumerate() {
-            let mut earlier = columns.iter().take(index);
-            if earlier.any(|other| other.as_str() == name.as_str()) {
+            let mut preceding_columns = columns.iter().take(index);
+            if preceding_columns.any(|other| other.as_str() == name.as_str()) {
                 return Err(Error::invalid(format!(
                     "The column names contains duplicates: {}",
                     name.as_str()
                 )));
             }
-            let (reference, column) = find_column(table, name.as_str())?;
+            let (column_ref, column) = find_column(table, name.as_str())?;
             let receiver = Receiver::new(column.name.clone(), column.ty.clone());
             let term = compiler.compile(value, &receiver)?;
             compiler.markers.record_column_value(column, &term);
-            self.add(reference, column, term);
+            self.add(column_ref, column, term);
         }
         Ok(())
     }
@@ -93,12 +93,13 @@ impl Assignments {
             JsonValue::Literal(literal) => {
                 compiler.compile(&ast::Term::Literal(literal.clone()), &receiver)?
             }
-            JsonValue::Marker(marker) => compiler.marker(marker, &receiver),
+            JsonValue::Marker(marker) => compiler.compile_marker(marker, &receiver),
         };
         let columns = table.columns().map(|column| column.name.clone()).collect();
         let source = Arc::new(JsonSource { term, columns });
-        let lists = [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
-        for (index, column) in lists.into_iter().flat_map(|list| list.iter().enumerate()) {
+        let column_groups =
+            [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
+        for (index, column) in column_groups.into_iter().flat_map(|list| list.iter().enumerate()) {
             let term = Term::Json(Arc::new(JsonColumn {
                 source: Arc::clone(&source),
                 name: column.name.clone(),
@@ -134,7 +135,7 @@ pub(crate) fn prepare(
     if statement.if_not_exists {
         condition::check_table(table, &statement.attributes)?;
     }
-    let (timestamp, ttl) = attributes(compiler, &statement.attributes)?;
+    let (timestamp, ttl) = compile_attributes(compiler, &statement.attributes)?;
     let Assignments { key, clustering, mut regulars, mut statics } = assignments;
     let join_names = |names: Vec<&str>| names.join(", ");
     let missing_columns: Vec<&str> = table

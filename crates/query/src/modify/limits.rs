@@ -14,7 +14,12 @@ const QUOTED_KEY_BYTES_MAX: usize = 256;
 
 /// Rejects a request whose mutations do not fit in one commit log record. A few bound values,
 /// written to every row of a long `IN`, can far exceed the request's size.
-pub(super) fn check_bytes(table: &Table, key: &[u8], bytes: usize, max: usize) -> Result<()> {
+pub(super) fn check_mutation_size(
+    table: &Table,
+    key: &[u8],
+    bytes: usize,
+    max: usize,
+) -> Result<()> {
     if bytes <= max {
         return Ok(());
     }
@@ -34,7 +39,7 @@ const _: () = assert!(MAX_MUTATION_BYTES == 16_777_216);
 
 /// Rejects an oversized row early, while its cells are still being added.
 #[inline]
-pub(super) fn check_row(row: &RowBuilder, max: usize) -> Result<()> {
+pub(super) fn check_row_size(row: &RowBuilder, max: usize) -> Result<()> {
     if row.bytes() <= max {
         return Ok(());
     }
@@ -45,12 +50,10 @@ pub(super) fn check_row(row: &RowBuilder, max: usize) -> Result<()> {
 
 /// Formats a partition key with its components joined by colons.
 fn partition_text(table: &Table, key: &[u8]) -> String {
-    let parts = partition_key::split(key, table.partition_key.len()).unwrap_or_default();
-    let texts = table
-        .partition_key
-        .iter()
-        .zip(parts)
-        .map(|(column, part)| cast_text(&column.ty, part).unwrap_or_else(|_| hex(part)));
+    let components = partition_key::split(key, table.partition_key.len()).unwrap_or_default();
+    let texts = table.partition_key.iter().zip(components).map(|(column, component)| {
+        cast_text(&column.ty, component).unwrap_or_else(|_| hex(component))
+    });
     texts.collect::<Vec<_>>().join(":")
 }
 
@@ -58,7 +61,7 @@ fn partition_text(table: &Table, key: &[u8]) -> String {
 pub(super) const CLUSTERING_BYTES_MAX: usize = 65_535;
 
 /// Rejects a row with an oversized clustering value. `lengths` yields the size of each value.
-pub(super) fn check_clustering(lengths: impl Iterator<Item = usize> + Clone) -> Result<()> {
+pub(super) fn check_clustering_size(lengths: impl Iterator<Item = usize> + Clone) -> Result<()> {
     if lengths.clone().all(|length| length <= CLUSTERING_BYTES_MAX) {
         return Ok(());
     }

@@ -2,7 +2,8 @@
 //!
 //! `insert`, `update` and `delete` validate and plan their statements. `operation` describes the
 //! change to one column. `write` encodes a plan and its bound values as mutations, and `execute`
-//! submits them to the coordinator. `update_function` builds those that depend on stored rows.
+//! submits them to the coordinator. `update_function` builds the mutations that depend on stored
+//! rows.
 
 mod batch;
 mod cells;
@@ -26,7 +27,7 @@ pub(crate) use batch::check as check_batch;
 pub(crate) use delete::prepare as prepare_delete;
 pub(crate) use execute::{WriteRequest, WriteStatement};
 pub(crate) use insert::prepare as prepare_insert;
-pub(crate) use plan::{ModifyPlan, attributes};
+pub(crate) use plan::{ModifyPlan, compile_attributes};
 pub(crate) use update::prepare as prepare_update;
 pub(crate) use update_function::Modification;
 pub(crate) use write::timestamp_value;

@@ -57,7 +57,7 @@ pub(crate) enum Action {
 impl Action {
     /// Returns the guardrail's description of this action if it is a read-before-write list
     /// operation.
-    pub(crate) fn read_before_write(&self) -> Option<&'static str> {
+    pub(crate) fn read_before_write_description(&self) -> Option<&'static str> {
         match self {
             Action::SetIndex(..) => Some("Setting of list items by index"),
             Action::RemoveIndex(_) => Some("Removal of list items by index"),
@@ -93,7 +93,7 @@ fn frozen_collection_error(expression: &str, column: &Column) -> Error {
     ))
 }
 
-fn list_index(column: &Column) -> Receiver {
+fn list_index_receiver(column: &Column) -> Receiver {
     Receiver::new(format!("idx({})", column.name), CqlType::Int)
 }
 
@@ -111,7 +111,7 @@ pub(super) fn compile_assignment(
     table: &Table,
     column: &Column,
     operation: &AssignmentOperation,
-    conditional: bool,
+    is_conditional: bool,
 ) -> Result<Action> {
     let column_receiver = Receiver::new(column.name.clone(), column.ty.clone());
     match operation {
@@ -127,15 +127,15 @@ pub(super) fn compile_assignment(
         }
         AssignmentOperation::Add(term) => {
             match arithmetic::operation(Operator::Add, &column.ty, &column.ty) {
-                Some(add) if conditional => Ok(Action::Add(
+                Some(add) if is_conditional => Ok(Action::Add(
                     Function::Scalar(add.into()),
                     compiler.compile(term, &column_receiver)?,
                 )),
-                _ => addition(compiler, column, term, &column_receiver),
+                _ => compile_addition(compiler, column, term, &column_receiver),
             }
         }
         AssignmentOperation::Subtract(term) => {
-            subtraction(compiler, column, term, &column_receiver)
+            compile_subtraction(compiler, column, term, &column_receiver)
         }
         AssignmentOperation::Prepend(term) => match &column.ty {
             CqlType::List(_) => Ok(Action::Prepend(compiler.compile(term, &column_receiver)?)),
@@ -144,7 +144,9 @@ pub(super) fn compile_assignment(
                 column.name
             ))),
         },
-        AssignmentOperation::SetElement { key, value } => set_element(compiler, column, key, value),
+        AssignmentOperation::SetElement { key, value } => {
+            compile_set_element(compiler, column, key, value)
+        }
         AssignmentOperation::SetField { field, value } => {
             let expression = format!("{}.{} = {value}", column.name, field.as_str());
             let index = field_index(column, field, &expression)?;
@@ -155,7 +157,7 @@ pub(super) fn compile_assignment(
     }
 }
 
-fn increment(delta: Term, negative: bool) -> Result<Action> {
+fn compile_increment(delta: Term, negative: bool) -> Result<Action> {
     match delta {
         Term::Constant(None) => {
             Err(Error::invalid("Invalid null value for counter increment/decrement"))
@@ -164,7 +166,7 @@ fn increment(delta: Term, negative: bool) -> Result<Action> {
     }
 }
 
-fn addition(
+fn compile_addition(
     compiler: &mut TermCompiler<'_>,
     column: &Column,
     term: &ast::Term,
@@ -172,7 +174,7 @@ fn addition(
 ) -> Result<Action> {
     let expression = format!("{0} = {0} + {term}", column.name);
     match &column.ty {
-        CqlType::Counter => increment(compiler.compile(term, column_receiver)?, false),
+        CqlType::Counter => compile_increment(compiler.compile(term, column_receiver)?, false),
         CqlType::List(_) => Ok(Action::Append(compiler.compile(term, column_receiver)?)),
         CqlType::Set(_) | CqlType::Map(..) => {
             Ok(Action::Put(compiler.compile(term, column_receiver)?))
@@ -190,7 +192,7 @@ fn addition(
     }
 }
 
-fn subtraction(
+fn compile_subtraction(
     compiler: &mut TermCompiler<'_>,
     column: &Column,
     term: &ast::Term,
@@ -198,7 +200,7 @@ fn subtraction(
 ) -> Result<Action> {
     let expression = format!("{0} = {0} - {term}", column.name);
     match &column.ty {
-        CqlType::Counter => increment(compiler.compile(term, column_receiver)?, true),
+        CqlType::Counter => compile_increment(compiler.compile(term, column_receiver)?, true),
         CqlType::List(_) => Ok(Action::RemoveValues(compiler.compile(term, column_receiver)?)),
         CqlType::Set(_) => Ok(Action::RemoveKeys(compiler.compile(term, column_receiver)?)),
         CqlType::Map(key, _) => {
@@ -215,7 +217,7 @@ fn subtraction(
     }
 }
 
-fn set_element(
+fn compile_set_element(
     compiler: &mut TermCompiler<'_>,
     column: &Column,
     key: &ast::Term,
@@ -224,7 +226,7 @@ fn set_element(
     let expression = format!("{}[{key}] = {value}", column.name);
     match &column.ty {
         CqlType::List(element) => {
-            let index = compiler.compile(key, &list_index(column))?;
+            let index = compiler.compile(key, &list_index_receiver(column))?;
             let value = compiler.compile(value, &value_receiver(column, element))?;
             Ok(Action::SetIndex(index, value))
         }
@@ -280,7 +282,7 @@ pub(super) fn compile_deletion(
         ast::DeleteTarget::Column(_) => Ok(Action::Delete),
         ast::DeleteTarget::Element { key, .. } => match &column.ty {
             CqlType::List(_) => {
-                Ok(Action::RemoveIndex(compiler.compile(key, &list_index(column))?))
+                Ok(Action::RemoveIndex(compiler.compile(key, &list_index_receiver(column))?))
             }
             CqlType::Set(ty) => {
                 Ok(Action::RemoveKey(compiler.compile(key, &value_receiver(column, ty))?))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cql_lite::ast;
 use cql_lite::types::CqlType;
 
-use crate::restriction::{ClusteringPart, KeyPart};
+use crate::restriction::{ClusteringRestriction, KeyComponentRestriction};
 use crate::term::{Receiver, Term, TermCompiler};
 use helenus_common::error::{Error, Result};
 use helenus_schema::Table;
@@ -17,9 +17,9 @@ use super::operation::{Action, Operation};
 #[derive(Debug, Clone)]
 pub(crate) enum Target {
     /// Individual rows. Every clustering column is restricted.
-    Rows(Vec<ClusteringPart>),
+    Rows(Vec<ClusteringRestriction>),
     /// A range of rows. Deletions only.
-    Range(Vec<ClusteringPart>),
+    Range(Vec<ClusteringRestriction>),
     /// The whole partition. Deletions only.
     Partition,
     /// Only static columns.
@@ -49,7 +49,7 @@ pub(crate) struct ModifyPlan {
     /// USING TTL.
     pub(crate) ttl: Option<Term>,
     /// The partition key's components.
-    pub(crate) partition: Vec<KeyPart>,
+    pub(crate) partition: Vec<KeyComponentRestriction>,
     /// The modified data within each partition.
     pub(crate) target: Target,
     /// Operations on regular columns, sorted by column id.
@@ -61,7 +61,7 @@ pub(crate) struct ModifyPlan {
 }
 
 /// Compiles `USING TIMESTAMP … AND TTL …`, registering bind markers in textual order.
-pub(crate) fn attributes(
+pub(crate) fn compile_attributes(
     compiler: &mut TermCompiler<'_>,
     attributes: &ast::Attributes,
 ) -> Result<(Option<Term>, Option<Term>)> {
@@ -98,44 +98,47 @@ pub(super) fn check_counter_attributes(table: &Table, attributes: &ast::Attribut
 impl ModifyPlan {
     /// Whether rows must be read before they are written.
     pub(crate) fn requires_read(&self) -> bool {
-        self.conditions.is_some() || self.operations().any(Action::requires_read)
+        self.conditions.is_conditional() || self.actions().any(Action::requires_read)
     }
 
     /// Returns the actions on regular and static columns.
-    pub(crate) fn operations(&self) -> impl Iterator<Item = &Action> {
+    pub(crate) fn actions(&self) -> impl Iterator<Item = &Action> {
         self.regulars.iter().chain(&self.statics).map(|operation| &operation.action)
     }
 
     /// Returns whether the statement has an `IF` clause.
     pub(crate) fn is_conditional(&self) -> bool {
-        self.conditions.is_some()
+        self.conditions.is_conditional()
     }
 
     /// Returns whether the statement has conditions on its row, and not only on static columns.
     pub(crate) fn has_row_conditions(&self) -> bool {
-        self.conditions.is_some() && !self.is_static() && !self.conditions.only_static()
+        self.conditions.is_conditional()
+            && !self.is_static()
+            && !self.conditions.has_only_static_columns()
     }
 
-    /// Returns whether it addresses rows, rather than static columns or a clustered partition.
-    pub(crate) fn addresses_rows(&self) -> bool {
+    /// Returns whether the statement targets rows, as opposed to only static columns or a whole
+    /// partition of a table with clustering columns.
+    pub(crate) fn targets_rows(&self) -> bool {
         matches!(self.target, Target::Rows(_) | Target::Range(_)) || !self.table.is_clustered()
     }
 
-    /// Whether it is a DELETE.
+    /// Returns whether the statement is a `DELETE`.
     pub(crate) fn is_deletion(&self) -> bool {
         self.kind == ModifyKind::Delete
     }
 
-    /// Whether a component of the partition key has an IN.
-    pub(crate) fn has_key_in(&self) -> bool {
-        self.partition.iter().any(|part| matches!(part, KeyPart::Many(_)))
+    /// Returns whether a partition key component is restricted by `IN`.
+    pub(crate) fn has_partition_key_in(&self) -> bool {
+        self.partition.iter().any(|part| matches!(part, KeyComponentRestriction::In(_)))
     }
 
-    /// Whether a clustering column has an IN.
+    /// Returns whether a clustering column is restricted by `IN`.
     pub(crate) fn has_clustering_in(&self) -> bool {
         match &self.target {
-            Target::Rows(parts) | Target::Range(parts) => {
-                parts.iter().any(|part| !part.is_equal() && !part.is_slice())
+            Target::Rows(restrictions) | Target::Range(restrictions) => {
+                restrictions.iter().any(|part| !part.is_equal() && !part.is_slice())
             }
             Target::Partition | Target::Static => false,
         }

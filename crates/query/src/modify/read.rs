@@ -6,11 +6,12 @@ use helenus_storage::model::{
     Cell, ColumnId, Entry, KeyspaceId, PartitionKey, RowBuilder, RowRef, TableId,
 };
 
-/// Each operation that reads a column re-merges the row's stored and pending cells. This bounds the
-/// resulting quadratic work per request, beyond one pass over the rows read.
+/// Maximum bytes that a request may merge beyond the size of the rows it read. Each operation that
+/// reads a column merges the stored and pending cells of the row again, so the work would otherwise
+/// be quadratic.
 const MERGED_BYTES_MAX: usize = 32 << 20;
 
-/// The rows that a request read before it writes. Empty by default.
+/// The rows fetched by a request's read-before-write. Empty by default.
 #[derive(Default)]
 pub(crate) struct ReadSet<'a> {
     rows: Option<&'a SelectedRows>,

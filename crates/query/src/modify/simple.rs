@@ -13,11 +13,11 @@ use helenus_storage::model::{
     Cell, KeyspaceId, Liveness, MutationBuilder, PartitionKeyRef, RowBuilder, Token,
 };
 
-use crate::restriction::{KeyPart, null_value, unset_value};
-use crate::term::{Bound, Environment, Term};
+use crate::restriction::{KeyComponentRestriction, null_value_error, unset_value_error};
+use crate::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
 
-use super::limits::{CLUSTERING_BYTES_MAX, check_bytes, check_clustering};
+use super::limits::{CLUSTERING_BYTES_MAX, check_clustering_size, check_mutation_size};
 use super::operation::Action;
 use super::plan::{ModifyKind, ModifyPlan, Target};
 use super::write::WriteContext;
@@ -25,15 +25,20 @@ use super::write::WriteContext;
 impl ModifyPlan {
     /// Returns whether the plan qualifies for the fast path.
     pub(super) fn is_simple(&self) -> bool {
-        let plain = |action: &Action| matches!(action, Action::Set(_));
+        let is_assignment = |action: &Action| matches!(action, Action::Set(_));
         self.kind != ModifyKind::Delete
             && self.statics.is_empty()
-            && !self.conditions.is_some()
+            && !self.conditions.is_conditional()
             && !self.table.counter
-            && self.partition.iter().all(|part| matches!(part, KeyPart::One(_)))
-            && self.regulars.iter().all(|o| plain(&o.action) && !o.column.ty.is_multi_cell())
+            && self.partition.iter().all(|part| matches!(part, KeyComponentRestriction::Equal(_)))
+            && self
+                .regulars
+                .iter()
+                .all(|o| is_assignment(&o.action) && !o.column.ty.is_multi_cell())
             && match &self.target {
-                Target::Rows(parts) => parts.iter().all(|part| part.single_term().is_some()),
+                Target::Rows(restrictions) => {
+                    restrictions.iter().all(|part| part.single_term().is_some())
+                }
                 _ => false,
             }
     }
@@ -45,7 +50,7 @@ impl ModifyPlan {
         context: &WriteContext<'_>,
     ) -> Result<Option<Vec<u8>>> {
         let environment = context.environment;
-        let times = self.times(context)?;
+        let times = self.cell_times(context)?;
         let key = self.simple_key(environment)?;
         let mut row = RowBuilder::new();
         let mut position = Vec::new();
@@ -57,11 +62,11 @@ impl ModifyPlan {
             let Action::Set(term) = &operation.action else { continue };
             let id = operation.column.id;
             match term.evaluate(environment)? {
-                Bound::Unset => {}
-                Bound::Null => {
+                TermValue::Unset => {}
+                TermValue::Null => {
                     row.cell(Cell::tombstone(id, times.timestamp, times.now_seconds));
                 }
-                Bound::Bytes(bytes) => {
+                TermValue::Bytes(bytes) => {
                     context.guard.check_value(&operation.column, &bytes)?;
                     let (ttl, expiry) = (times.ttl, times.expiry());
                     row.cell(Cell::expiring(id, times.timestamp, ttl, expiry, &bytes));
@@ -74,16 +79,16 @@ impl ModifyPlan {
         let token = Token(murmur3::token(&key));
         let mut mutation = MutationBuilder::new(keyspace, PartitionKeyRef { token, key: &key });
         let row = row.finish()?;
-        check_bytes(&self.table, &key, row.len(), context.bytes_max)?;
+        check_mutation_size(&self.table, &key, row.len(), context.bytes_max)?;
         mutation.table(self.table.id).row(&position, &row);
         let mutation = mutation.finish()?;
-        check_bytes(&self.table, &key, mutation.len(), context.bytes_max)?;
+        check_mutation_size(&self.table, &key, mutation.len(), context.bytes_max)?;
         Ok(Some(mutation))
     }
 
     /// Returns the serialized partition key.
     fn simple_key<'a>(&'a self, environment: &Environment<'a>) -> Result<Cow<'a, [u8]>> {
-        if let [KeyPart::One(term)] = self.partition.as_slice() {
+        if let [KeyComponentRestriction::Equal(term)] = self.partition.as_slice() {
             let bytes = self.key_value(term, 0, environment)?;
             if bytes.is_empty() {
                 return Err(Error::invalid("Key may not be empty"));
@@ -94,14 +99,14 @@ impl ModifyPlan {
             }
             return Ok(bytes);
         }
-        let mut parts = Vec::with_capacity(self.partition.len());
+        let mut components = Vec::with_capacity(self.partition.len());
         for (index, part) in self.partition.iter().enumerate() {
-            if let KeyPart::One(term) = part {
-                parts.push(self.key_value(term, index, environment)?);
+            if let KeyComponentRestriction::Equal(term) = part {
+                components.push(self.key_value(term, index, environment)?);
             }
         }
-        let parts: Vec<&[u8]> = parts.iter().map(AsRef::as_ref).collect();
-        let key = partition_key::compose(&parts);
+        let components: Vec<&[u8]> = components.iter().map(AsRef::as_ref).collect();
+        let key = partition_key::compose(&components);
         key.map(Cow::Owned).map_err(|error| Error::invalid(error.to_string()))
     }
 
@@ -113,9 +118,9 @@ impl ModifyPlan {
     ) -> Result<Cow<'a, [u8]>> {
         let name = || self.table.partition_key.get(index).map_or("", |c| c.name.as_str());
         match term.evaluate(environment)? {
-            Bound::Bytes(bytes) => Ok(bytes),
-            Bound::Null => Err(null_value(name())),
-            Bound::Unset => Err(unset_value(name())),
+            TermValue::Bytes(bytes) => Ok(bytes),
+            TermValue::Null => Err(null_value_error(name())),
+            TermValue::Unset => Err(unset_value_error(name())),
         }
     }
 
@@ -127,23 +132,23 @@ impl ModifyPlan {
         position: &mut Vec<u8>,
         row: &mut RowBuilder,
     ) -> Result<()> {
-        let Target::Rows(parts) = &self.target else { return Ok(()) };
+        let Target::Rows(restrictions) = &self.target else { return Ok(()) };
         let mut keeps_original_key = false;
-        let mut too_long = false;
-        for (part, column) in parts.iter().zip(&self.table.clustering) {
+        let mut is_too_long = false;
+        for (part, column) in restrictions.iter().zip(&self.table.clustering) {
             let Some(term) = part.single_term() else { continue };
             match term.evaluate(environment)? {
-                Bound::Bytes(bytes) => {
-                    too_long |= bytes.len() > CLUSTERING_BYTES_MAX;
+                TermValue::Bytes(bytes) => {
+                    is_too_long |= bytes.len() > CLUSTERING_BYTES_MAX;
                     keeps_original_key |= needs_original_key(&column.ty, &bytes);
                     encode_component(&column.ty, Some(&bytes), column.descending, position)?;
                 }
-                Bound::Null => return Err(null_value(&column.name)),
-                Bound::Unset => return Err(unset_value(&column.name)),
+                TermValue::Null => return Err(null_value_error(&column.name)),
+                TermValue::Unset => return Err(unset_value_error(&column.name)),
             }
         }
-        if too_long {
-            return self.check_lengths(environment);
+        if is_too_long {
+            return self.check_clustering_lengths(environment);
         }
         position.push(ROW);
         if keeps_original_key {
@@ -152,24 +157,24 @@ impl ModifyPlan {
         Ok(())
     }
 
-    fn check_lengths(&self, environment: &Environment<'_>) -> Result<()> {
-        let Target::Rows(parts) = &self.target else { return Ok(()) };
-        let mut lengths = Vec::with_capacity(parts.len());
-        for term in parts.iter().filter_map(|part| part.single_term()) {
+    fn check_clustering_lengths(&self, environment: &Environment<'_>) -> Result<()> {
+        let Target::Rows(restrictions) = &self.target else { return Ok(()) };
+        let mut lengths = Vec::with_capacity(restrictions.len());
+        for term in restrictions.iter().filter_map(|part| part.single_term()) {
             lengths.push(term.evaluate(environment)?.bytes().map_or(0, <[u8]>::len));
         }
-        check_clustering(lengths.iter().copied())
+        check_clustering_size(lengths.iter().copied())
     }
 
     fn put_original_key(&self, environment: &Environment<'_>, row: &mut RowBuilder) -> Result<()> {
-        let Target::Rows(parts) = &self.target else { return Ok(()) };
-        let mut values = Vec::with_capacity(parts.len());
-        for part in parts {
+        let Target::Rows(restrictions) = &self.target else { return Ok(()) };
+        let mut values = Vec::with_capacity(restrictions.len());
+        for part in restrictions {
             if let Some(term) = part.single_term() {
                 values.push(term.evaluate(environment)?);
             }
         }
-        let values: Vec<Option<&[u8]>> = values.iter().map(Bound::bytes).collect();
+        let values: Vec<Option<&[u8]>> = values.iter().map(TermValue::bytes).collect();
         let columns = self.table.clustering.iter();
         let columns: Vec<KeyColumn<'_>> = columns
             .map(|column| KeyColumn { ty: &column.ty, descending: column.descending })
@@ -197,7 +202,7 @@ mod tests {
     use crate::prepare;
     use crate::prepared::Plan;
     use crate::tests::schema_from;
-    use helenus_coordinator::Timestamps;
+    use helenus_coordinator::TimestampGenerator;
 
     #[test]
     fn fast_path_matches_general_path() {
@@ -216,7 +221,7 @@ mod tests {
             "UPDATE ks.b USING TTL 0 SET v = null WHERE k = 1 AND l = '' AND c = 2 AND d = ''",
         ];
         let clock = Arc::new(ManualClock::new(1_000_000));
-        let timestamps = Timestamps::new(clock, 0);
+        let timestamps = TimestampGenerator::new(clock, 0);
         let random = SeededRandom::new(1);
         let guardrails = Guardrails::default();
         for text in statements {
@@ -228,17 +233,22 @@ mod tests {
             let context = WriteContext {
                 environment: &environment,
                 timestamp: 99,
-                conditional: false,
+                is_conditional: false,
                 now_seconds: 1,
                 timestamps: &timestamps,
                 bytes_max: 1 << 20,
                 guard: &ValueGuard::new(&guardrails),
             };
             let keyspace = KeyspaceId(3);
-            let fast = plan.write_simple(keyspace, &context).unwrap();
-            let mut general = MutationSet::default();
-            plan.write(keyspace, &context, &mut ReadSet::default(), &mut general).unwrap();
-            assert_eq!(general.finish().unwrap().pop(), fast, "{text}");
+            let fast_path_mutation = plan.write_simple(keyspace, &context).unwrap();
+            let mut general_path_mutations = MutationSet::default();
+            plan.write(keyspace, &context, &mut ReadSet::default(), &mut general_path_mutations)
+                .unwrap();
+            assert_eq!(
+                general_path_mutations.finish().unwrap().pop(),
+                fast_path_mutation,
+                "{text}"
+            );
         }
     }
 }

@@ -3,14 +3,14 @@
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
 
 use crate::restriction::ColumnRef;
-use crate::row::{CurrentRow, RowShape};
+use crate::row::{CurrentRow, RowProjection};
 use helenus_common::error::Result;
 use helenus_coordinator::SelectedRows;
 use helenus_schema::Table;
 
 /// A stored row together with its partition's static row, or the static row alone.
 pub(super) struct StoredRow<'r> {
-    shape: RowShape,
+    shape: RowProjection,
     current: CurrentRow,
     row: &'r [u8],
     pub(super) exists: bool,
@@ -29,15 +29,15 @@ impl<'r> StoredRow<'r> {
                 columns.push(ColumnRef { kind: column.kind, index });
             }
         }
-        let shape = RowShape::new(table, &columns, &[]);
+        let shape = RowProjection::new(table, &columns, &[]);
         let mut current = CurrentRow::default();
-        let stored = rows.partition(table.id, key);
-        let static_row = stored.and_then(|stored| stored.static_row.as_deref());
-        let parsed = static_row.map(RowRef::parse).transpose()?;
+        let partition = rows.partition(table.id, key);
+        let static_row = partition.and_then(|partition| partition.static_row.as_deref());
+        let parsed_static_row = static_row.map(RowRef::parse).transpose()?;
         let key = PartitionKey { token: key.token, key: Slice::copy(&key.key) };
-        current.enter_partition(&shape, &key, parsed)?;
+        current.enter_partition(&shape, &key, parsed_static_row)?;
         let row = match position {
-            Some(position) => stored.and_then(|stored| stored.rows.get(position)),
+            Some(position) => partition.and_then(|partition| partition.rows.get(position)),
             None => None,
         };
         if let (Some(row), Some(position)) = (row, position) {

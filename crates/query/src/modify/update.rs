@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use cql_lite::ast::Update;
 
-use crate::restriction::{Builder, PartitionRestriction, StatementKind, find_column};
+use crate::restriction::{PartitionRestriction, RestrictionsBuilder, StatementKind, find_column};
 use crate::term::TermCompiler;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
 
 use super::condition;
 use super::operation::{Operation, compile_assignment};
-use super::plan::{ModifyKind, ModifyPlan, Target, attributes, check_counter_attributes};
+use super::plan::{ModifyKind, ModifyPlan, Target, check_counter_attributes, compile_attributes};
 
 /// Plans an `UPDATE`.
 pub(crate) fn prepare(
@@ -20,32 +20,33 @@ pub(crate) fn prepare(
     statement: &Update,
 ) -> Result<ModifyPlan> {
     check_counter_attributes(table, &statement.attributes)?;
-    let (timestamp, ttl) = attributes(compiler, &statement.attributes)?;
+    let (timestamp, ttl) = compile_attributes(compiler, &statement.attributes)?;
     let (mut regulars, mut statics) = (Vec::new(), Vec::new());
     for assignment in &statement.assignments {
-        let (reference, column) = find_column(table, assignment.column.as_str())?;
-        if reference.kind.is_key() {
+        let (column_ref, column) = find_column(table, assignment.column.as_str())?;
+        if column_ref.kind.is_key() {
             return Err(Error::invalid(format!(
                 "PRIMARY KEY part {} found in SET part",
                 column.name
             )));
         }
-        let conditional = statement.condition.is_some();
+        let is_conditional = statement.condition.is_some();
         let action =
-            compile_assignment(compiler, table, column, &assignment.operation, conditional)?;
+            compile_assignment(compiler, table, column, &assignment.operation, is_conditional)?;
         let operation = Operation { column: column.clone(), action };
-        match reference.kind {
+        match column_ref.kind {
             ColumnKind::Static => statics.push(operation),
             _ => regulars.push(operation),
         }
     }
     let clause = statement.condition.as_ref();
     let conditions = condition::compile(compiler, table, clause, &statement.attributes)?;
-    let mut builder = Builder::new(table, StatementKind::Update, false);
+    let mut builder = RestrictionsBuilder::new(table, StatementKind::Update, false);
     for relation in &statement.relations {
         builder.add(compiler, relation)?;
     }
-    let only_static = regulars.is_empty() && !statics.is_empty() && !conditions.has_regular();
+    let only_static =
+        regulars.is_empty() && !statics.is_empty() && !conditions.has_regular_columns();
     let restrictions = builder.finish(only_static, false)?;
     let PartitionRestriction::Keys(partition) = restrictions.partition else {
         return Err(Error::server("UPDATE has no partition key restriction"));

@@ -1,7 +1,7 @@
 //! Conditional and other read-before-write requests, as functions from stored rows to mutations.
 //!
-//! A conditional update responds with `[applied]`, and with the current values if it is false.
-//! Clients rely on Cassandra's choice of rows and columns.
+//! A conditional update responds with the `[applied]` column and, if it was not applied, with the
+//! current values. Clients rely on Cassandra's choice of rows and columns.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use cql_lite::types::CqlType;
 use cql_lite::wire::{BatchKind, ColumnSpec, EncodedColumns, ResponseWriter};
 use helenus_common::context::RequestContext;
 use helenus_common::error::Result;
-use helenus_coordinator::{SelectedRows, Update, Updated, WriteStart};
+use helenus_coordinator::{SelectedRows, Update, UpdateOutcome, WriteStart};
 use helenus_schema::{ColumnKind, Table};
 use helenus_storage::model::{KeyspaceId, LogPosition};
 
@@ -47,8 +47,8 @@ impl Update for Modification {
     type Output = Evaluation;
 
     fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
-        let (services, conditional) = (&*self.services, self.is_conditional);
-        if conditional && !self.conditions_satisfied(rows)? {
+        let (services, is_conditional) = (&*self.services, self.is_conditional);
+        if is_conditional && !self.conditions_satisfied(rows)? {
             return Ok((Vec::new(), Evaluation::ConditionFailed));
         }
         let guard = ValueGuard::new(&services.guardrails);
@@ -58,14 +58,14 @@ impl Update for Modification {
             let environment = self.environment(&bindings);
             let context =
                 WriteContext::new(services, &environment, &guard, timestamp, self.now_seconds);
-            let context = WriteContext { conditional, ..context };
+            let context = WriteContext { is_conditional, ..context };
             plan.write(*keyspace, &context, &mut reads, &mut mutations)?;
         }
         let tables = || self.statements.iter().map(|(plan, ..)| &*plan.table).collect();
         let mut warnings = Vec::new();
         let mut warn = |warning| warnings.push(warning);
-        let encoded = mutations.finish_checked(services, self.batch, &tables, &mut warn)?;
-        if !conditional {
+        let encoded = mutations.finish_and_check_size(services, self.batch, &tables, &mut warn)?;
+        if !is_conditional {
             warn_if_zero_gc_grace(self.batch, &tables, &mut warn);
         }
         warnings.extend(guard.into_warnings());
@@ -76,7 +76,7 @@ impl Update for Modification {
 /// A result column with its name and type.
 type ResultColumn = (ColumnRef, String, CqlType);
 
-fn spec(table: &Table, name: &str, ty: CqlType) -> ColumnSpec {
+fn column_spec(table: &Table, name: &str, ty: CqlType) -> ColumnSpec {
     let (keyspace, table) = (table.keyspace.clone(), table.name.clone());
     ColumnSpec { keyspace, table, name: name.to_owned(), ty }
 }
@@ -85,11 +85,11 @@ impl Modification {
     /// Writes the response to send if the write succeeds. Returns the write and the newest commit
     /// log position that was read.
     pub(crate) fn respond(
-        updated: Updated<Modification>,
+        updated: UpdateOutcome<Modification>,
         context: &RequestContext,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<(WriteStart, Option<LogPosition>)> {
-        let Updated { update, rows, output, write } = updated;
+        let UpdateOutcome { update, rows, output, write } = updated;
         match output {
             Evaluation::Applied { warnings } => {
                 warnings.into_iter().for_each(|warning| writer.warn(warning));
@@ -111,17 +111,17 @@ impl Modification {
     }
 
     fn conditions_satisfied(&self, rows: &SelectedRows) -> Result<bool> {
-        let mut seen = RowConditions::default();
+        let mut row_conditions = RowConditions::default();
         let mut all_satisfied = true;
         for (plan, bindings, _) in &self.statements {
             let bindings = bindings.borrow();
             let environment = self.environment(&bindings);
-            let Some(key) = plan.keys(&environment)?.pop() else { continue };
+            let Some(key) = plan.partition_keys(&environment)?.pop() else { continue };
             let position = plan.positions(&environment)?.pop();
-            seen.add(position.as_deref(), &plan.conditions)?;
-            if let Target::Range(parts) = &plan.target {
+            row_conditions.add(position.as_deref(), &plan.conditions)?;
+            if let Target::Range(restrictions) = &plan.target {
                 // Invalid bounds are an error even if the batch is not applied.
-                slices(parts, &plan.table.clustering, &environment)?;
+                slices(restrictions, &plan.table.clustering, &environment)?;
             }
             let row = StoredRow::new(&plan.table, rows, &key, position.as_deref())?;
             let satisfied = match &plan.conditions {
@@ -144,7 +144,7 @@ impl Modification {
 
     /// Writes a result with only the `[applied]` column.
     fn respond_applied_only(table: &Table, applied: bool, writer: &mut ResponseWriter<'_>) {
-        let specs = [spec(table, "[applied]", CqlType::Boolean)];
+        let specs = [column_spec(table, "[applied]", CqlType::Boolean)];
         writer.begin_rows(&EncodedColumns::new(&specs, writer.version()), false, None);
         writer.cell(Some(&[u8::from(applied)]));
         writer.end_row();
@@ -154,31 +154,31 @@ impl Modification {
     /// Writes `[applied] = false` with the current values.
     fn respond_not_applied(
         &self,
-        stored: &SelectedRows,
+        stored_rows: &SelectedRows,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<()> {
-        let Some((first, ..)) = self.statements.first() else { return Ok(()) };
-        let table = &first.table;
-        let statics = self.reported_statics(table);
-        let regulars = self.statements.iter().any(|(plan, ..)| plan.addresses_rows());
-        let rows = self.current_rows(stored, table, &statics)?;
+        let Some((first_plan, ..)) = self.statements.first() else { return Ok(()) };
+        let table = &first_plan.table;
+        let static_columns = self.reported_statics(table);
+        let reports_regular_columns = self.statements.iter().any(|(plan, ..)| plan.targets_rows());
+        let rows = self.current_rows(stored_rows, table, &static_columns)?;
         if rows.is_empty() {
             Self::respond_applied_only(table, false, writer);
             return Ok(());
         }
         let columns = self.result_columns(table)?;
-        let mut specs = vec![spec(table, "[applied]", CqlType::Boolean)];
-        specs.extend(columns.iter().map(|(_, name, ty)| spec(table, name, ty.clone())));
+        let mut specs = vec![column_spec(table, "[applied]", CqlType::Boolean)];
+        specs.extend(columns.iter().map(|(_, name, ty)| column_spec(table, name, ty.clone())));
         writer.begin_rows(&EncodedColumns::new(&specs, writer.version()), false, None);
         for row in &rows {
             writer.cell(Some(&[0]));
             for (column, ..) in &columns {
-                let reported = match column.kind {
-                    ColumnKind::Static => statics.contains(column),
-                    ColumnKind::Regular => regulars,
+                let is_reported = match column.kind {
+                    ColumnKind::Static => static_columns.contains(column),
+                    ColumnKind::Regular => reports_regular_columns,
                     ColumnKind::PartitionKey | ColumnKind::Clustering => true,
                 };
-                writer.cell(row.value(*column).filter(|_| reported));
+                writer.cell(row.value(*column).filter(|_| is_reported));
             }
             writer.end_row();
         }
@@ -196,34 +196,35 @@ impl Modification {
         table: &Table,
         statics: &[ColumnRef],
     ) -> Result<Vec<StoredRow<'r>>> {
-        let (mut key, mut conditional) = (None, BTreeSet::new());
+        let (mut key, mut condition_positions) = (None, BTreeSet::new());
         // All statements are on the same partition.
         for (plan, bindings, _) in &self.statements {
             let bindings = bindings.borrow();
             let environment = self.environment(&bindings);
-            key = plan.keys(&environment)?.pop();
+            key = plan.partition_keys(&environment)?.pop();
             if plan.has_row_conditions() {
-                conditional.extend(plan.positions(&environment)?);
+                condition_positions.extend(plan.positions(&environment)?);
             }
         }
         let Some(key) = key else { return Ok(Vec::new()) };
-        let Some(stored) = rows.partition(table.id, &key) else { return Ok(Vec::new()) };
+        let Some(stored_partition) = rows.partition(table.id, &key) else { return Ok(Vec::new()) };
         let load_row = |position: Option<&[u8]>| StoredRow::new(table, rows, &key, position);
-        let rows = stored.rows.keys().map(Vec::as_slice);
-        let positions: Vec<&[u8]> = if conditional.is_empty() {
+        let rows = stored_partition.rows.keys().map(Vec::as_slice);
+        let positions: Vec<&[u8]> = if condition_positions.is_empty() {
             rows.take(1).collect()
         } else {
-            rows.filter(|position| conditional.contains(*position)).collect()
+            rows.filter(|position| condition_positions.contains(*position)).collect()
         };
         if !positions.is_empty() {
             return positions.into_iter().map(|position| load_row(Some(position))).collect();
         }
-        let partition = load_row(None)?;
-        let has_value = statics.iter().any(|column| partition.value(*column).is_some());
-        Ok(if has_value { vec![partition] } else { Vec::new() })
+        let static_row = load_row(None)?;
+        let has_value = statics.iter().any(|column| static_row.value(*column).is_some());
+        Ok(if has_value { vec![static_row] } else { Vec::new() })
     }
 
-    /// The static columns in conditions, or all of them if a conditional statement modifies one.
+    /// Returns the static columns that appear in conditions, or all static columns if a conditional
+    /// statement modifies one.
     fn reported_statics(&self, table: &Table) -> Vec<ColumnRef> {
         if self
             .statements
@@ -240,11 +241,11 @@ impl Modification {
 
     /// Returns the result columns for a request whose conditions failed.
     fn result_columns(&self, table: &Table) -> Result<Vec<ResultColumn>> {
-        let exists = self.statements.iter().any(|(plan, ..)| {
+        let has_existence_condition = self.statements.iter().any(|(plan, ..)| {
             matches!(plan.conditions, Conditions::Exists | Conditions::NotExists)
         });
         let mut names: Vec<&str> = Vec::new();
-        if exists {
+        if has_existence_condition {
             names.extend(table.columns().map(|column| column.name.as_str()));
         } else {
             if self.batch.is_some() {
@@ -265,8 +266,8 @@ impl Modification {
             }
         }
         let columns = names.into_iter().map(|name| {
-            let (reference, column) = find_column(table, name)?;
-            Ok((reference, column.name.clone(), column.ty.clone()))
+            let (column_ref, column) = find_column(table, name)?;
+            Ok((column_ref, column.name.clone(), column.ty.clone()))
         });
         columns.collect()
     }

@@ -13,15 +13,15 @@ use helenus_storage::model::{
 use crate::guardrails::value::ValueGuard;
 use crate::restriction::{partition_keys, row_keys, slices};
 use crate::services::Services;
-use crate::term::{Bound, Environment, Term};
+use crate::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::{ReadSelection, Timestamps};
+use helenus_coordinator::{ReadSelection, TimestampGenerator};
 use helenus_schema::{MAX_TTL_SECONDS, Table};
 
 use super::batch::check_size;
 use super::cells::apply;
 use super::counters::CounterDeltas;
-use super::limits::{check_bytes, check_clustering};
+use super::limits::{check_clustering_size, check_mutation_size};
 use super::plan::{ModifyKind, ModifyPlan, Target};
 use super::read::{ReadSet, RowScope};
 
@@ -31,12 +31,13 @@ pub(crate) struct WriteContext<'a> {
     pub(crate) environment: &'a Environment<'a>,
     /// The default write timestamp, in microseconds.
     pub(crate) timestamp: i64,
-    /// The request has conditions, so `timestamp` also overrides `USING TIMESTAMP`.
-    pub(crate) conditional: bool,
+    /// Whether the request has conditions, in which case `timestamp` also overrides `USING
+    /// TIMESTAMP`.
+    pub(crate) is_conditional: bool,
     /// The local deletion time and the base for TTL expiry, in seconds since the Unix epoch.
     pub(crate) now_seconds: i64,
     /// Source of the unique timestamps that order new list elements.
-    pub(crate) timestamps: &'a Timestamps,
+    pub(crate) timestamps: &'a TimestampGenerator,
     /// Maximum combined size of the request's mutations.
     pub(crate) bytes_max: usize,
     /// Checks each written value against the guardrails.
@@ -55,7 +56,7 @@ impl<'a> WriteContext<'a> {
         WriteContext {
             environment,
             timestamp,
-            conditional: false,
+            is_conditional: false,
             now_seconds,
             timestamps: &services.timestamps,
             bytes_max: services.coordinator.write_bytes_max(),
@@ -102,13 +103,13 @@ impl MutationSet {
 
     /// Adds new mutations to the map, then looks up a partition in it.
     fn find_indexed(&mut self, keyspace: KeyspaceId, key: &PartitionKey) -> Option<usize> {
-        let new = self.mutations.iter().enumerate().skip(self.indexes.len());
-        self.indexes.extend(new.map(|(index, (ks, key, _))| ((*ks, key.clone()), index)));
+        let unindexed = self.mutations.iter().enumerate().skip(self.indexes.len());
+        self.indexes.extend(unindexed.map(|(index, (ks, key, _))| ((*ks, key.clone()), index)));
         self.indexes.get(&(keyspace, key.clone())).copied()
     }
 
     /// Encodes the mutations and checks their size.
-    pub(super) fn finish_checked<'t>(
+    pub(super) fn finish_and_check_size<'t>(
         self,
         services: &Services,
         batch: Option<BatchKind>,
@@ -142,9 +143,9 @@ fn oversized_error(encoded: &[Vec<u8>], bytes: usize, max: usize, tables: &[&Tab
     let largest = largest.and_then(|mutation| MutationRef::parse(mutation).ok());
     let id = largest.and_then(|mutation| mutation.tables().find_map(|t| Some(t.ok()?.table())));
     let table = tables.iter().find(|table| Some(table.id) == id);
-    let error = largest
-        .zip(table)
-        .and_then(|(mutation, table)| check_bytes(table, mutation.key().key, bytes, max).err());
+    let error = largest.zip(table).and_then(|(mutation, table)| {
+        check_mutation_size(table, mutation.key().key, bytes, max).err()
+    });
     error.unwrap_or_else(|| {
         Error::invalid(format!("mutation of {bytes} bytes exceeds the maximum of {max} bytes"))
     })
@@ -167,8 +168,8 @@ impl CellTimes {
         Deletion::new(self.timestamp, self.now_seconds)
     }
 
-    /// A deletion that spares the data written with this timestamp.
-    pub(super) fn overwrite(&self) -> Deletion {
+    /// Returns a deletion of older data that does not shadow data written with this timestamp.
+    pub(super) fn overwrite_deletion(&self) -> Deletion {
         Deletion::new(self.timestamp.saturating_sub(1), self.now_seconds)
     }
 }
@@ -194,7 +195,10 @@ impl BoundTarget {
 
 impl ModifyPlan {
     /// Returns the partition keys that the statement selects.
-    pub(crate) fn keys(&self, environment: &Environment<'_>) -> Result<Vec<PartitionKey>> {
+    pub(crate) fn partition_keys(
+        &self,
+        environment: &Environment<'_>,
+    ) -> Result<Vec<PartitionKey>> {
         partition_keys(&self.table, &self.partition, environment)
     }
 
@@ -207,10 +211,14 @@ impl ModifyPlan {
         mutations: &mut MutationSet,
     ) -> Result<()> {
         let (environment, clustering) = (context.environment, &self.table.clustering);
-        let keys = self.keys(environment)?;
+        let keys = self.partition_keys(environment)?;
         let target = match &self.target {
-            Target::Rows(parts) => BoundTarget::Rows(row_keys(parts, clustering, environment)?),
-            Target::Range(parts) => BoundTarget::Ranges(slices(parts, clustering, environment)?),
+            Target::Rows(restrictions) => {
+                BoundTarget::Rows(row_keys(restrictions, clustering, environment)?)
+            }
+            Target::Range(restrictions) => {
+                BoundTarget::Ranges(slices(restrictions, clustering, environment)?)
+            }
             Target::Partition => BoundTarget::Partition,
             Target::Static => BoundTarget::Static,
         };
@@ -218,7 +226,7 @@ impl ModifyPlan {
         if target.is_empty() {
             return Ok(());
         }
-        let times = self.times(context)?;
+        let times = self.cell_times(context)?;
         for key in &keys {
             self.write_partition((keyspace, key), &target, times, context, reads, mutations)?;
         }
@@ -233,17 +241,17 @@ impl ModifyPlan {
         selection: &mut ReadSelection,
     ) -> Result<()> {
         let reads_rows = self.regulars.iter().any(|operation| operation.action.requires_read());
-        for key in self.keys(environment)? {
+        for key in self.partition_keys(environment)? {
             let rows = selection.partition(keyspace, self.table.id, key);
             if reads_rows || self.has_row_conditions() {
                 for position in self.positions(environment)? {
-                    rows.row(&position);
+                    rows.select_row(&position);
                 }
             }
             // With only static conditions, the first row distinguishes an existing partition from a
             // missing one.
-            if self.conditions.is_some() && !self.has_row_conditions() {
-                rows.first_row();
+            if self.conditions.is_conditional() && !self.has_row_conditions() {
+                rows.select_first_row();
             }
         }
         Ok(())
@@ -251,24 +259,24 @@ impl ModifyPlan {
 
     /// Returns the clustering positions of the selected rows.
     pub(crate) fn positions(&self, environment: &Environment<'_>) -> Result<Vec<Vec<u8>>> {
-        let parts = match &self.target {
-            Target::Rows(parts) => parts.as_slice(),
+        let restrictions = match &self.target {
+            Target::Rows(restrictions) => restrictions.as_slice(),
             Target::Partition if !self.table.is_clustered() => &[],
             _ => return Ok(Vec::new()),
         };
-        let rows = row_keys(parts, &self.table.clustering, environment)?;
-        rows.iter().map(|values| Ok(position(&self.table, values)?.0)).collect()
+        let rows = row_keys(restrictions, &self.table.clustering, environment)?;
+        rows.iter().map(|values| Ok(clustering_position(&self.table, values)?.0)).collect()
     }
 
-    pub(super) fn times(&self, context: &WriteContext<'_>) -> Result<CellTimes> {
-        let timestamp = match self.timestamp.as_ref().filter(|_| !context.conditional) {
+    pub(super) fn cell_times(&self, context: &WriteContext<'_>) -> Result<CellTimes> {
+        let timestamp = match self.timestamp.as_ref().filter(|_| !context.is_conditional) {
             None => context.timestamp,
             Some(term) => timestamp_value(term, context.environment)?.unwrap_or(context.timestamp),
         };
-        let default = self.table.options.default_time_to_live;
+        let default_ttl = self.table.options.default_time_to_live;
         let ttl = match &self.ttl {
-            None => default,
-            Some(term) => ttl_value(term, default, context.environment)?,
+            None => default_ttl,
+            Some(term) => ttl_value(term, default_ttl, context.environment)?,
         };
         let ttl = u32::try_from(ttl).unwrap_or_default();
         Ok(CellTimes { timestamp, ttl, now_seconds: context.now_seconds })
@@ -287,7 +295,8 @@ impl ModifyPlan {
             RowScope { keyspace, table: self.table.id, key, position: None, original_key: None };
         // A conditional batch may delete a partition or a range and write new rows into it. Row and
         // cell deletions still win against writes of the same batch, as in Cassandra.
-        let range_deletion = if context.conditional { times.overwrite() } else { times.deletion() };
+        let range_deletion =
+            if context.is_conditional { times.overwrite_deletion() } else { times.deletion() };
         let (mut bytes, mut counters) = (mutations.bytes, std::mem::take(&mut mutations.counters));
         let table = mutations.partition(keyspace, key).table(self.table.id);
         if !self.statics.is_empty() {
@@ -298,7 +307,7 @@ impl ModifyPlan {
             if !row.is_empty() {
                 let row = row.finish()?;
                 bytes += row.len();
-                check_bytes(&self.table, &key.key, bytes, context.bytes_max)?;
+                check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
                 table.static_row(&row)?;
             }
         }
@@ -310,16 +319,16 @@ impl ModifyPlan {
             BoundTarget::Ranges(ranges) => {
                 for range in ranges {
                     bytes += range.start.len() + range.end.len();
-                    check_bytes(&self.table, &key.key, bytes, context.bytes_max)?;
+                    check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
                     table.range_tombstone(range, range_deletion);
                 }
             }
             BoundTarget::Rows(rows) => {
-                let (is_single_row, mut written) = (rows.len() == 1, BTreeSet::new());
+                let (is_single_row, mut written_positions) = (rows.len() == 1, BTreeSet::new());
                 for values in rows {
-                    let (position, original_key) = position(&self.table, values)?;
+                    let (position, original_key) = clustering_position(&self.table, values)?;
                     // Skip duplicate rows, so that a counter is not incremented twice.
-                    if !is_single_row && !written.insert(position.clone()) {
+                    if !is_single_row && !written_positions.insert(position.clone()) {
                         continue;
                     }
                     let mut row = RowBuilder::new();
@@ -328,24 +337,30 @@ impl ModifyPlan {
                         original_key: original_key.as_deref(),
                         ..scope
                     };
-                    // The original key precedes the cells. On its own, it leaves the row empty.
+                    // The original key must be added before the cells. A row with only an original
+                    // key counts as empty.
                     if let Some(original_key) = scope.original_key {
                         row.original_key(original_key);
                     }
                     self.fill_row(&mut row, times, context, &scope, reads, &mut counters)?;
                     if row.is_empty() {
-                        check_bytes(&self.table, &key.key, counters.bytes, context.bytes_max)?;
+                        check_mutation_size(
+                            &self.table,
+                            &key.key,
+                            counters.bytes,
+                            context.bytes_max,
+                        )?;
                         continue;
                     }
                     let row = row.finish()?;
                     bytes += position.len() + row.len();
-                    check_bytes(&self.table, &key.key, bytes, context.bytes_max)?;
+                    check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
                     table.row(&position, &row);
                 }
             }
         }
         (mutations.bytes, mutations.counters) = (bytes, counters);
-        check_bytes(&self.table, &key.key, mutations.counters.bytes, context.bytes_max)
+        check_mutation_size(&self.table, &key.key, mutations.counters.bytes, context.bytes_max)
     }
 
     fn fill_row(
@@ -373,8 +388,11 @@ impl ModifyPlan {
 }
 
 /// Returns a row's clustering position, and its original key if that is not canonical.
-pub(super) fn position(table: &Table, values: &[Vec<u8>]) -> Result<(Vec<u8>, Option<Vec<u8>>)> {
-    check_clustering(values.iter().map(Vec::len))?;
+pub(super) fn clustering_position(
+    table: &Table,
+    values: &[Vec<u8>],
+) -> Result<(Vec<u8>, Option<Vec<u8>>)> {
+    check_clustering_size(values.iter().map(Vec::len))?;
     let columns: Vec<KeyColumn<'_>> = table
         .clustering
         .iter()
@@ -387,9 +405,9 @@ pub(super) fn position(table: &Table, values: &[Vec<u8>]) -> Result<(Vec<u8>, Op
 /// Evaluates `USING TIMESTAMP`. Returns `None` if the value is unset.
 pub(crate) fn timestamp_value(term: &Term, environment: &Environment<'_>) -> Result<Option<i64>> {
     match term.evaluate(environment)? {
-        Bound::Unset => Ok(None),
-        Bound::Null => Err(Error::invalid("Invalid null value of timestamp")),
-        Bound::Bytes(bytes) => match Reader::new(&bytes).i64_be() {
+        TermValue::Unset => Ok(None),
+        TermValue::Null => Err(Error::invalid("Invalid null value of timestamp")),
+        TermValue::Bytes(bytes) => match Reader::new(&bytes).i64_be() {
             Ok(i64::MIN) => Err(Error::invalid(format!(
                 "Out of bound timestamp, must be in [{}, {}]",
                 i64::MIN + 1,
@@ -401,12 +419,12 @@ pub(crate) fn timestamp_value(term: &Term, environment: &Environment<'_>) -> Res
     }
 }
 
-fn ttl_value(term: &Term, default: i32, environment: &Environment<'_>) -> Result<i32> {
+fn ttl_value(term: &Term, default_ttl: i32, environment: &Environment<'_>) -> Result<i32> {
     let ttl = match term.evaluate(environment)? {
-        Bound::Unset => return Ok(default),
-        Bound::Null => return Ok(0),
-        Bound::Bytes(bytes) if bytes.is_empty() => return Ok(0),
-        Bound::Bytes(bytes) => {
+        TermValue::Unset => return Ok(default_ttl),
+        TermValue::Null => return Ok(0),
+        TermValue::Bytes(bytes) if bytes.is_empty() => return Ok(0),
+        TermValue::Bytes(bytes) => {
             Reader::new(&bytes).i32_be().map_err(|_| Error::invalid("Invalid ttl value"))?
         }
     };

@@ -12,10 +12,13 @@ use helenus_common::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
 
 use super::filter::{Filter, FilterPredicate};
-use super::merge::{ColumnRestriction, add_part, multi_column_part, single_column_part};
+use super::merge::{
+    ColumnRestriction, add_clustering_restriction, multi_column_restriction,
+    single_column_restriction,
+};
 use super::relation::{ColumnPredicate, Relation, TupleTerm, compile};
-use super::slices::{ClusteringPart, PartKind};
-use super::{ColumnRef, KeyPart, PartitionRestriction, Restrictions, TokenBounds};
+use super::slices::{ClusteringRestriction, ClusteringRestrictionKind};
+use super::{ColumnRef, KeyComponentRestriction, PartitionRestriction, Restrictions, TokenBounds};
 
 /// Cassandra's error message for a query that requires filtering.
 pub(crate) const ALLOW_FILTERING: &str = "Cannot execute this query as it might involve data \
@@ -45,21 +48,21 @@ impl StatementKind {
 }
 
 /// Collects the relations of one WHERE clause.
-pub(crate) struct Builder<'t> {
+pub(crate) struct RestrictionsBuilder<'t> {
     table: &'t Table,
     kind: StatementKind,
     allow_filtering: bool,
     partition: Vec<ColumnRestriction>,
     token: ColumnRestriction,
-    clustering: Vec<ClusteringPart>,
+    clustering: Vec<ClusteringRestriction>,
     clustering_contains: Vec<ColumnRestriction>,
-    others: Vec<(ColumnRef, ColumnRestriction)>,
+    non_key_columns: Vec<(ColumnRef, ColumnRestriction)>,
 }
 
-impl<'t> Builder<'t> {
+impl<'t> RestrictionsBuilder<'t> {
     /// Creates a builder with no restrictions.
     pub(crate) fn new(table: &'t Table, kind: StatementKind, allow_filtering: bool) -> Self {
-        Builder {
+        RestrictionsBuilder {
             table,
             kind,
             allow_filtering,
@@ -67,7 +70,7 @@ impl<'t> Builder<'t> {
             token: ColumnRestriction::default(),
             clustering: Vec::new(),
             clustering_contains: vec![ColumnRestriction::default(); table.clustering.len()],
-            others: Vec::new(),
+            non_key_columns: Vec::new(),
         }
     }
 
@@ -79,11 +82,11 @@ impl<'t> Builder<'t> {
     ) -> Result<()> {
         for relation in compile(compiler, self.table, relation)? {
             match relation {
-                Relation::Single { column, test } => self.add_single(column, test)?,
-                Relation::Multi { first, count, test } => {
-                    self.add_clustering(multi_column_part(first, count, test))?;
+                Relation::Single { column, predicate } => self.add_single(column, predicate)?,
+                Relation::Multi { first, count, predicate } => {
+                    self.add_clustering(multi_column_restriction(first, count, predicate))?;
                 }
-                Relation::Token { test } => self.add_token(test)?,
+                Relation::Token { predicate } => self.add_token(predicate)?,
             }
         }
         Ok(())
@@ -100,72 +103,76 @@ impl<'t> Builder<'t> {
         list.get(column.index).map_or_else(String::new, |column| column.name.clone())
     }
 
-    fn add_single(&mut self, column: ColumnRef, test: ColumnPredicate) -> Result<()> {
+    fn add_single(&mut self, column: ColumnRef, predicate: ColumnPredicate) -> Result<()> {
         let name = self.column_name(column);
         let is_read = self.kind == StatementKind::Select;
         match column.kind {
             ColumnKind::PartitionKey => match self.partition.get_mut(column.index) {
-                Some(merged) => merged.add(&name, test),
+                Some(restriction) => restriction.add(&name, predicate),
                 None => Ok(()),
             },
-            ColumnKind::Clustering => match single_column_part(column.index, test.clone(), is_read)
-            {
-                Some(part) => self.add_clustering(part),
-                None => match self.clustering_contains.get_mut(column.index) {
-                    Some(merged) => merged.add(&name, test),
-                    None => Ok(()),
-                },
-            },
+            ColumnKind::Clustering => {
+                match single_column_restriction(column.index, predicate.clone(), is_read) {
+                    Some(part) => self.add_clustering(part),
+                    None => match self.clustering_contains.get_mut(column.index) {
+                        Some(restriction) => restriction.add(&name, predicate),
+                        None => Ok(()),
+                    },
+                }
+            }
             ColumnKind::Static | ColumnKind::Regular => {
-                let existing = self.others.iter().position(|(other, _)| *other == column);
+                let existing = self
+                    .non_key_columns
+                    .iter()
+                    .position(|(existing_column, _)| *existing_column == column);
                 let index = existing.unwrap_or_else(|| {
-                    self.others.push((column, ColumnRestriction::default()));
-                    self.others.len() - 1
+                    self.non_key_columns.push((column, ColumnRestriction::default()));
+                    self.non_key_columns.len() - 1
                 });
-                match self.others.get_mut(index) {
-                    Some((_, merged)) => merged.add(&name, test),
+                match self.non_key_columns.get_mut(index) {
+                    Some((_, restriction)) => restriction.add(&name, predicate),
                     None => Ok(()),
                 }
             }
         }
     }
 
-    fn add_token(&mut self, test: ColumnPredicate) -> Result<()> {
+    fn add_token(&mut self, predicate: ColumnPredicate) -> Result<()> {
         let names: Vec<&str> = self.table.partition_key.iter().map(|c| c.name.as_str()).collect();
-        self.token.add(&format!("token({})", names.join(", ")), test)
+        self.token.add(&format!("token({})", names.join(", ")), predicate)
     }
 
-    fn add_clustering(&mut self, part: ClusteringPart) -> Result<()> {
+    fn add_clustering(&mut self, part: ClusteringRestriction) -> Result<()> {
         self.check_clustering_order(&part)?;
         let table = self.table;
         let name = |index: usize| {
             table.clustering.get(index).map_or_else(String::new, |column| column.name.clone())
         };
-        add_part(&mut self.clustering, part, &name)
+        add_clustering_restriction(&mut self.clustering, part, &name)
     }
 
     /// Without filtering, no column after a slice restriction may be restricted.
-    fn check_clustering_order(&self, new: &ClusteringPart) -> Result<()> {
+    fn check_clustering_order(&self, new_restriction: &ClusteringRestriction) -> Result<()> {
         let Some(last) = self.clustering.last() else { return Ok(()) };
         if self.allow_filtering {
             return Ok(());
         }
         let name =
             |index: usize| self.column_name(ColumnRef { kind: ColumnKind::Clustering, index });
-        if last.is_slice() && new.first > last.first {
+        if last.is_slice() && new_restriction.first_column > last.first_column {
             return Err(Error::invalid(format!(
                 "Clustering column \"{}\" cannot be restricted (preceding column \"{}\" is \
                  restricted by a non-EQ relation)",
-                name(new.first),
-                name(last.first)
+                name(new_restriction.first_column),
+                name(last.first_column)
             )));
         }
-        if new.first < last.first && new.is_slice() {
+        if new_restriction.first_column < last.first_column && new_restriction.is_slice() {
             return Err(Error::invalid(format!(
                 "PRIMARY KEY column \"{}\" cannot be restricted (preceding column \"{}\" is \
                  restricted by a non-EQ relation)",
-                name(new.first + 1),
-                name(new.first)
+                name(new_restriction.first_column + 1),
+                name(new_restriction.first_column)
             )));
         }
         Ok(())
@@ -181,9 +188,9 @@ impl<'t> Builder<'t> {
         implicit_filtering: bool,
     ) -> Result<Restrictions> {
         let restricts_clustering = !self.clustering.is_empty()
-            || self.clustering_contains.iter().any(|merged| !merged.is_empty());
+            || self.clustering_contains.iter().any(|restriction| !restriction.is_empty());
         let restricts_regular =
-            self.others.iter().any(|(column, _)| column.kind == ColumnKind::Regular);
+            self.non_key_columns.iter().any(|(column, _)| column.kind == ColumnKind::Regular);
         let mut filters = Vec::new();
         let may_filter = self.allow_filtering || implicit_filtering;
         let mut key_token_bounds = self.finish_token()?;
@@ -200,7 +207,7 @@ impl<'t> Builder<'t> {
         if !partition.selects_keys() && !clustering.is_empty() && !may_filter {
             return Err(Error::invalid(ALLOW_FILTERING));
         }
-        self.finish_others(may_filter, &mut filters)?;
+        self.finish_non_key_columns(may_filter, &mut filters)?;
         Ok(Restrictions {
             partition,
             key_token_bounds,
@@ -235,22 +242,22 @@ impl<'t> Builder<'t> {
         may_filter: bool,
         filters: &mut Vec<Filter>,
     ) -> Result<PartitionRestriction> {
-        let modifies = self.kind != StatementKind::Select;
+        let is_modification = self.kind != StatementKind::Select;
         let missing: Vec<String> = self
             .partition
             .iter()
             .zip(&self.table.partition_key)
-            .filter(|(merged, _)| merged.is_empty())
+            .filter(|(restriction, _)| restriction.is_empty())
             .map(|(_, column)| column.name.clone())
             .collect();
         let has_slice = self.partition.iter().any(ColumnRestriction::is_slice);
-        if modifies && !missing.is_empty() {
+        if is_modification && !missing.is_empty() {
             return Err(Error::invalid(format!(
                 "Some partition key parts are missing: {}",
                 missing.join(", ")
             )));
         }
-        if modifies && has_slice {
+        if is_modification && has_slice {
             return Err(Error::invalid(format!(
                 "Only EQ and IN relation are supported on the partition key (unless you use the \
                  token() function) for {} statements",
@@ -260,17 +267,19 @@ impl<'t> Builder<'t> {
         if missing.len() == self.partition.len() {
             return Ok(PartitionRestriction::None);
         }
-        let contains = self.partition.iter().any(ColumnRestriction::has_contains);
-        if missing.is_empty() && !has_slice && !contains {
-            let parts = std::mem::take(&mut self.partition).into_iter().filter_map(key_part);
-            return Ok(PartitionRestriction::Keys(parts.collect()));
+        let has_contains = self.partition.iter().any(ColumnRestriction::has_contains);
+        if missing.is_empty() && !has_slice && !has_contains {
+            let components = std::mem::take(&mut self.partition)
+                .into_iter()
+                .filter_map(key_component_restriction);
+            return Ok(PartitionRestriction::Keys(components.collect()));
         }
         if !may_filter {
             return Err(Error::invalid(ALLOW_FILTERING));
         }
-        for (index, merged) in std::mem::take(&mut self.partition).into_iter().enumerate() {
+        for (index, restriction) in std::mem::take(&mut self.partition).into_iter().enumerate() {
             let column = ColumnRef { kind: ColumnKind::PartitionKey, index };
-            push_filters(self.table, column, merged, filters);
+            push_filters(self.table, column, restriction, filters);
         }
         Ok(PartitionRestriction::None)
     }
@@ -280,19 +289,21 @@ impl<'t> Builder<'t> {
         only_static: bool,
         may_filter: bool,
         filters: &mut Vec<Filter>,
-    ) -> Result<Vec<ClusteringPart>> {
-        let mut parts = std::mem::take(&mut self.clustering);
+    ) -> Result<Vec<ClusteringRestriction>> {
+        let mut restrictions = std::mem::take(&mut self.clustering);
         if self.kind == StatementKind::Update {
-            if parts.iter().any(ClusteringPart::is_slice) {
+            if restrictions.iter().any(ClusteringRestriction::is_slice) {
                 return Err(Error::invalid(
                     "Slice restrictions are not supported on the clustering columns in UPDATE \
                      statements",
                 ));
             }
-            let covered = |index: usize| parts.iter().any(|p| p.first <= index && index < p.end());
+            let is_restricted = |index: usize| {
+                restrictions.iter().any(|p| p.first_column <= index && index < p.end())
+            };
             let columns = self.table.clustering.iter().enumerate();
             let missing: Vec<&str> = columns
-                .filter(|(index, _)| !covered(*index))
+                .filter(|(index, _)| !is_restricted(*index))
                 .map(|(_, column)| column.name.as_str())
                 .collect();
             if !only_static && !missing.is_empty() {
@@ -302,46 +313,50 @@ impl<'t> Builder<'t> {
                 )));
             }
         }
-        if self.clustering_contains.iter().any(|merged| !merged.is_empty()) {
+        if self.clustering_contains.iter().any(|restriction| !restriction.is_empty()) {
             if !may_filter {
                 return Err(Error::invalid(
                     "Clustering columns can only be restricted with CONTAINS with a secondary \
                      index or filtering",
                 ));
             }
-            for (index, merged) in self.clustering_contains.drain(..).enumerate() {
+            for (index, restriction) in self.clustering_contains.drain(..).enumerate() {
                 let column = ColumnRef { kind: ColumnKind::Clustering, index };
-                push_filters(self.table, column, merged, filters);
+                push_filters(self.table, column, restriction, filters);
             }
         }
-        let usable = usable_prefix(&parts);
-        let rest = parts.split_off(usable);
-        if let Some(first) = rest.first()
+        let prefix_len = usable_prefix_len(&restrictions);
+        let after_prefix = restrictions.split_off(prefix_len);
+        if let Some(first) = after_prefix.first()
             && !may_filter
         {
-            let before = parts.last().map_or(0, ClusteringPart::end);
+            let unrestricted_index = restrictions.last().map_or(0, ClusteringRestriction::end);
             let name =
                 |index: usize| self.column_name(ColumnRef { kind: ColumnKind::Clustering, index });
             return Err(Error::invalid(format!(
                 "PRIMARY KEY column \"{}\" cannot be restricted as preceding column \"{}\" is not \
                  restricted",
-                name(first.first),
-                name(before)
+                name(first.first_column),
+                name(unrestricted_index)
             )));
         }
-        for part in rest {
-            push_part_filters(self.table, part, filters)?;
+        for part in after_prefix {
+            push_clustering_filters(self.table, part, filters)?;
         }
-        Ok(parts)
+        Ok(restrictions)
     }
 
-    fn finish_others(&mut self, may_filter: bool, filters: &mut Vec<Filter>) -> Result<()> {
-        if self.others.is_empty() {
+    fn finish_non_key_columns(
+        &mut self,
+        may_filter: bool,
+        filters: &mut Vec<Filter>,
+    ) -> Result<()> {
+        if self.non_key_columns.is_empty() {
             return Ok(());
         }
         if self.kind != StatementKind::Select {
             let names: Vec<String> =
-                self.others.iter().map(|(column, _)| self.column_name(*column)).collect();
+                self.non_key_columns.iter().map(|(column, _)| self.column_name(*column)).collect();
             // The trailing space matches Cassandra's message.
             return Err(Error::invalid(format!(
                 "Non PRIMARY KEY columns found in where clause: {} ",
@@ -351,8 +366,8 @@ impl<'t> Builder<'t> {
         if !may_filter {
             return Err(Error::invalid(ALLOW_FILTERING));
         }
-        for (column, merged) in std::mem::take(&mut self.others) {
-            push_filters(self.table, column, merged, filters);
+        for (column, restriction) in std::mem::take(&mut self.non_key_columns) {
+            push_filters(self.table, column, restriction, filters);
         }
         Ok(())
     }
@@ -372,90 +387,98 @@ fn static_only_clustering_error(kind: StatementKind) -> Error {
     })
 }
 
-fn key_part(merged: ColumnRestriction) -> Option<KeyPart> {
-    match (merged.equal, merged.values) {
-        (Some(term), _) => Some(KeyPart::One(term)),
-        (None, Some(values)) => Some(KeyPart::Many(values)),
+fn key_component_restriction(restriction: ColumnRestriction) -> Option<KeyComponentRestriction> {
+    match (restriction.equal, restriction.in_values) {
+        (Some(term), _) => Some(KeyComponentRestriction::Equal(term)),
+        (None, Some(values)) => Some(KeyComponentRestriction::In(values)),
         (None, None) => None,
     }
 }
 
 /// Returns the number of restrictions that form a gapless clustering prefix, up to and including
 /// the first slice.
-fn usable_prefix(parts: &[ClusteringPart]) -> usize {
-    let mut next = 0;
-    for (index, part) in parts.iter().enumerate() {
-        if part.first != next {
+fn usable_prefix_len(restrictions: &[ClusteringRestriction]) -> usize {
+    let mut next_column = 0;
+    for (index, part) in restrictions.iter().enumerate() {
+        if part.first_column != next_column {
             return index;
         }
         if part.is_slice() {
             return index + 1;
         }
-        next = part.end();
+        next_column = part.end();
     }
-    parts.len()
+    restrictions.len()
 }
 
 fn push_filters(
     table: &Table,
     column: ColumnRef,
-    merged: ColumnRestriction,
+    restriction: ColumnRestriction,
     filters: &mut Vec<Filter>,
 ) {
-    let mut push = |test: FilterPredicate| filters.push(Filter::new(table, column, test));
-    if let Some(term) = merged.equal {
+    let mut push = |predicate: FilterPredicate| filters.push(Filter::new(table, column, predicate));
+    if let Some(term) = restriction.equal {
         push(FilterPredicate::Equal(term));
     }
-    if let Some(values) = merged.values {
+    if let Some(values) = restriction.in_values {
         push(FilterPredicate::In(values));
     }
-    if let Some((term, inclusive)) = merged.lower {
-        push(FilterPredicate::Above(term, inclusive));
+    if let Some((term, inclusive)) = restriction.lower {
+        push(FilterPredicate::GreaterThan(term, inclusive));
     }
-    if let Some((term, inclusive)) = merged.upper {
-        push(FilterPredicate::Below(term, inclusive));
+    if let Some((term, inclusive)) = restriction.upper {
+        push(FilterPredicate::LessThan(term, inclusive));
     }
-    merged.contains.into_iter().for_each(|term| push(FilterPredicate::Contains(term)));
-    merged.contains_keys.into_iter().for_each(|term| push(FilterPredicate::ContainsKey(term)));
-    for (key, value) in merged.entries {
+    restriction.contains.into_iter().for_each(|term| push(FilterPredicate::Contains(term)));
+    restriction.contains_keys.into_iter().for_each(|term| push(FilterPredicate::ContainsKey(term)));
+    for (key, value) in restriction.entries {
         push(FilterPredicate::Entry(key, value));
     }
 }
 
 /// Converts a clustering restriction outside the usable prefix into row filters.
-fn push_part_filters(table: &Table, part: ClusteringPart, filters: &mut Vec<Filter>) -> Result<()> {
+fn push_clustering_filters(
+    table: &Table,
+    part: ClusteringRestriction,
+    filters: &mut Vec<Filter>,
+) -> Result<()> {
     let column = |index: usize| ColumnRef { kind: ColumnKind::Clustering, index };
-    let mut push = |index: usize, test: FilterPredicate| {
-        filters.push(Filter::new(table, column(index), test));
+    let mut push = |index: usize, predicate: FilterPredicate| {
+        filters.push(Filter::new(table, column(index), predicate));
     };
-    let (first, end) = (part.first, part.end());
+    let (first, end) = (part.first_column, part.end());
     let single_term = |term: TupleTerm| match term {
-        TupleTerm::Parts(mut parts) if parts.len() == 1 => parts.pop(),
+        TupleTerm::Components(mut terms) if terms.len() == 1 => terms.pop(),
         _ => None,
     };
     let multi_column_slice_error =
         || Error::invalid("Multi-column slice restrictions cannot be used for filtering.");
     match part.kind {
-        PartKind::Equal { term: TupleTerm::Parts(parts), .. } => {
-            for (offset, term) in parts.into_iter().enumerate() {
+        ClusteringRestrictionKind::Equal { term: TupleTerm::Components(terms), .. } => {
+            for (offset, term) in terms.into_iter().enumerate() {
                 push(first + offset, FilterPredicate::Equal(term));
             }
         }
-        PartKind::InSingle(values) => push(first, FilterPredicate::In(values)),
-        PartKind::Slice { lower, upper } => {
+        ClusteringRestrictionKind::InSingle(values) => push(first, FilterPredicate::In(values)),
+        ClusteringRestrictionKind::Slice { lower, upper } => {
             if let Some(bound) = lower {
                 let term = single_term(bound.term).ok_or_else(multi_column_slice_error)?;
-                push(first, FilterPredicate::Above(term, bound.inclusive));
+                push(first, FilterPredicate::GreaterThan(term, bound.inclusive));
             }
             if let Some(bound) = upper {
                 let term = single_term(bound.term).ok_or_else(multi_column_slice_error)?;
-                push(first, FilterPredicate::Below(term, bound.inclusive));
+                push(first, FilterPredicate::LessThan(term, bound.inclusive));
             }
         }
-        PartKind::InTuples { .. } | PartKind::InMarker { .. } if end > first + 1 => {
+        ClusteringRestrictionKind::InTuples { .. } | ClusteringRestrictionKind::InMarker { .. }
+            if end > first + 1 =>
+        {
             return Err(Error::invalid("Multicolumn IN filters are not supported"));
         }
-        PartKind::Equal { .. } | PartKind::InTuples { .. } | PartKind::InMarker { .. } => {
+        ClusteringRestrictionKind::Equal { .. }
+        | ClusteringRestrictionKind::InTuples { .. }
+        | ClusteringRestrictionKind::InMarker { .. } => {
             let columns = table.clustering.get(first..end).unwrap_or_default().to_vec();
             let restriction = Arc::new((part, columns));
             (first..end)

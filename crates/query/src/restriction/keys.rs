@@ -8,12 +8,13 @@ use helenus_platform::codec::Reader;
 use helenus_platform::murmur3;
 use helenus_storage::model::{PartitionBound, PartitionKey, Slice, Token};
 
-use crate::term::{Bound, Environment, Term};
+use crate::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
 use helenus_schema::Table;
 
 use super::{
-    KeyPart, TokenBounds, null_value, product_exceeds_limits, too_many_combinations, unset_value,
+    KeyComponentRestriction, TokenBounds, null_value_error, product_exceeds_limits,
+    too_many_combinations_error, unset_value_error,
 };
 
 /// Builds a partition key, computing its token.
@@ -22,7 +23,7 @@ pub fn decorate_key(bytes: &[u8]) -> PartitionKey {
 }
 
 /// Validates a single-component key as Cassandra does.
-fn check_single(bytes: &[u8]) -> Result<()> {
+fn check_single_component_key(bytes: &[u8]) -> Result<()> {
     if bytes.is_empty() {
         return Err(Error::invalid("Key may not be empty"));
     }
@@ -36,7 +37,7 @@ fn check_single(bytes: &[u8]) -> Result<()> {
 /// Builds a partition key from its components.
 fn compose_key(components: &[&[u8]]) -> Result<PartitionKey> {
     if let [single] = components {
-        check_single(single)?;
+        check_single_component_key(single)?;
     }
     let bytes = partition_key::compose(components);
     Ok(decorate_key(&bytes.map_err(|error| Error::invalid(error.to_string()))?))
@@ -46,31 +47,34 @@ fn compose_key(components: &[&[u8]]) -> Result<PartitionKey> {
 /// order in which Cassandra reads them.
 pub(crate) fn partition_keys(
     table: &Table,
-    parts: &[KeyPart],
+    restrictions: &[KeyComponentRestriction],
     environment: &Environment<'_>,
 ) -> Result<Vec<PartitionKey>> {
-    if let ([KeyPart::One(term)], [column]) = (parts, table.partition_key.as_slice()) {
+    if let ([KeyComponentRestriction::Equal(term)], [column]) =
+        (restrictions, table.partition_key.as_slice())
+    {
         return match term.evaluate(environment)? {
-            Bound::Bytes(bytes) => {
-                check_single(&bytes)?;
+            TermValue::Bytes(bytes) => {
+                check_single_component_key(&bytes)?;
                 Ok(vec![decorate_key(&bytes)])
             }
-            Bound::Null => Err(null_value(&column.name)),
-            Bound::Unset => Err(unset_value(&column.name)),
+            TermValue::Null => Err(null_value_error(&column.name)),
+            TermValue::Unset => Err(unset_value_error(&column.name)),
         };
     }
     let mut keys: Vec<Vec<Vec<u8>>> = vec![Vec::new()];
-    for (part, column) in parts.iter().zip(&table.partition_key) {
-        let mut values = match part {
-            KeyPart::One(term) => match term.evaluate(environment)? {
-                Bound::Bytes(bytes) => vec![bytes.into_owned()],
-                Bound::Null => return Err(null_value(&column.name)),
-                Bound::Unset => return Err(unset_value(&column.name)),
+    for (restriction, column) in restrictions.iter().zip(&table.partition_key) {
+        let mut values = match restriction {
+            KeyComponentRestriction::Equal(term) => match term.evaluate(environment)? {
+                TermValue::Bytes(bytes) => vec![bytes.into_owned()],
+                TermValue::Null => return Err(null_value_error(&column.name)),
+                TermValue::Unset => return Err(unset_value_error(&column.name)),
             },
-            KeyPart::Many(values) => {
+            KeyComponentRestriction::In(values) => {
                 let values = values.evaluate(environment, &column.name)?.into_iter();
-                let present = values.map(|value| value.ok_or_else(|| null_value(&column.name)));
-                present.collect::<Result<Vec<_>>>()?
+                let non_null_values =
+                    values.map(|value| value.ok_or_else(|| null_value_error(&column.name)));
+                non_null_values.collect::<Result<Vec<_>>>()?
             }
         };
         if values.is_empty() {
@@ -81,22 +85,22 @@ pub(crate) fn partition_keys(
         values.dedup();
         let prefix_sizes = keys.iter().map(|key| key.iter().map(Vec::len).sum());
         if product_exceeds_limits(prefix_sizes, values.iter().map(Vec::len)) {
-            return Err(too_many_combinations("partitions"));
+            return Err(too_many_combinations_error("partitions"));
         }
-        let extended = keys.iter().flat_map(|key| {
+        let extended_keys = keys.iter().flat_map(|key| {
             values.iter().map(|value| {
                 let mut key = key.clone();
                 key.push(value.clone());
                 key
             })
         });
-        keys = extended.collect();
+        keys = extended_keys.collect();
     }
-    let composed = keys.iter().map(|components| {
+    let composed_keys = keys.iter().map(|components| {
         let components: Vec<&[u8]> = components.iter().map(Vec::as_slice).collect();
         compose_key(&components)
     });
-    composed.collect()
+    composed_keys.collect()
 }
 
 /// Retains the keys whose tokens are within `bounds`.
@@ -105,10 +109,14 @@ pub(crate) fn retain_within(
     bounds: &TokenBounds,
     environment: &Environment<'_>,
 ) -> Result<()> {
-    for (bound, side) in [(&bounds.lower, Ordering::Greater), (&bounds.upper, Ordering::Less)] {
+    for (bound, required_ordering) in
+        [(&bounds.lower, Ordering::Greater), (&bounds.upper, Ordering::Less)]
+    {
         if let Some((term, inclusive)) = bound {
             let token = token_value(term, environment)?;
-            keys.retain(|key| key.token.cmp(&token) == side || (*inclusive && key.token == token));
+            keys.retain(|key| {
+                key.token.cmp(&token) == required_ordering || (*inclusive && key.token == token)
+            });
         }
     }
     Ok(())
@@ -145,11 +153,11 @@ pub(crate) fn token_range(
 fn token_value(term: &Term, environment: &Environment<'_>) -> Result<Token> {
     const NAME: &str = "partition key token";
     match term.evaluate(environment)? {
-        Bound::Bytes(bytes) => Reader::new(&bytes)
+        TermValue::Bytes(bytes) => Reader::new(&bytes)
             .i64_be()
             .map(Token)
             .map_err(|_| Error::invalid("Invalid empty value for a token")),
-        Bound::Null => Err(null_value(NAME)),
-        Bound::Unset => Err(unset_value(NAME)),
+        TermValue::Null => Err(null_value_error(NAME)),
+        TermValue::Unset => Err(unset_value_error(NAME)),
     }
 }

@@ -5,13 +5,13 @@ use helenus_common::error::{Error, Result};
 
 use super::InTerms;
 use super::relation::{ColumnPredicate, TuplePredicate, TupleTerm};
-use super::slices::{ClusteringPart, PartKind, TupleBound};
+use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
 
 /// The combined relations on one column.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ColumnRestriction {
     pub(super) equal: Option<Term>,
-    pub(super) values: Option<InTerms>,
+    pub(super) in_values: Option<InTerms>,
     pub(super) lower: Option<(Term, bool)>,
     pub(super) upper: Option<(Term, bool)>,
     pub(super) contains: Vec<Term>,
@@ -22,10 +22,10 @@ pub(super) struct ColumnRestriction {
 impl ColumnRestriction {
     /// Whether no relation was added.
     pub(super) fn is_empty(&self) -> bool {
-        self.equal.is_none() && self.values.is_none() && !self.is_slice() && !self.has_contains()
+        self.equal.is_none() && self.in_values.is_none() && !self.is_slice() && !self.has_contains()
     }
 
-    /// Whether there is a bound.
+    /// Returns whether there is a lower or upper bound.
     pub(super) fn is_slice(&self) -> bool {
         self.lower.is_some() || self.upper.is_some()
     }
@@ -36,17 +36,17 @@ impl ColumnRestriction {
     }
 
     /// Adds a relation on the column called `name`.
-    pub(super) fn add(&mut self, name: &str, test: ColumnPredicate) -> Result<()> {
-        self.check_compatible(name, &test)?;
-        match test {
+    pub(super) fn add(&mut self, name: &str, predicate: ColumnPredicate) -> Result<()> {
+        self.check_compatible(name, &predicate)?;
+        match predicate {
             ColumnPredicate::Equal(term) => self.equal = Some(term),
-            ColumnPredicate::In(values) => self.values = Some(values),
-            ColumnPredicate::Above(term, inclusive) => {
+            ColumnPredicate::In(values) => self.in_values = Some(values),
+            ColumnPredicate::GreaterThan(term, inclusive) => {
                 if self.lower.replace((term, inclusive)).is_some() {
                     return Err(duplicate_bound_error("start", name));
                 }
             }
-            ColumnPredicate::Below(term, inclusive) => {
+            ColumnPredicate::LessThan(term, inclusive) => {
                 if self.upper.replace((term, inclusive)).is_some() {
                     return Err(duplicate_bound_error("end", name));
                 }
@@ -58,23 +58,23 @@ impl ColumnRestriction {
         Ok(())
     }
 
-    fn check_compatible(&self, name: &str, test: &ColumnPredicate) -> Result<()> {
+    fn check_compatible(&self, name: &str, predicate: &ColumnPredicate) -> Result<()> {
         if self.is_empty() {
             return Ok(());
         }
         if self.equal.is_some() {
             return Err(multiple_relations_error(name, "an Equal"));
         }
-        if self.values.is_some() {
+        if self.in_values.is_some() {
             return Err(multiple_relations_error(name, "a IN"));
         }
         if self.is_slice() {
-            return match test {
-                ColumnPredicate::Above(..) | ColumnPredicate::Below(..) => Ok(()),
+            return match predicate {
+                ColumnPredicate::GreaterThan(..) | ColumnPredicate::LessThan(..) => Ok(()),
                 _ => Err(equality_and_slice_error(name)),
             };
         }
-        match test {
+        match predicate {
             ColumnPredicate::Contains(_)
             | ColumnPredicate::ContainsKey(_)
             | ColumnPredicate::Entry(..) => Ok(()),
@@ -103,95 +103,110 @@ fn equality_and_slice_error(name: &str) -> Error {
 }
 
 /// Converts a single-column relation to a clustering restriction on a one-column tuple.
-pub(super) fn single_column_part(
+pub(super) fn single_column_restriction(
     first: usize,
-    test: ColumnPredicate,
+    predicate: ColumnPredicate,
     nullable: bool,
-) -> Option<ClusteringPart> {
-    let as_tuple = |term: Term| TupleTerm::Parts(vec![term]);
-    let kind = match test {
-        ColumnPredicate::Equal(term) => PartKind::Equal { count: 1, term: as_tuple(term) },
-        ColumnPredicate::In(values) => PartKind::InSingle(values),
-        ColumnPredicate::Above(term, inclusive) => {
-            let bound = TupleBound { term: as_tuple(term), count: 1, inclusive, nullable };
-            PartKind::Slice { lower: Some(bound), upper: None }
+) -> Option<ClusteringRestriction> {
+    let as_tuple = |term: Term| TupleTerm::Components(vec![term]);
+    let kind = match predicate {
+        ColumnPredicate::Equal(term) => {
+            ClusteringRestrictionKind::Equal { count: 1, term: as_tuple(term) }
         }
-        ColumnPredicate::Below(term, inclusive) => {
+        ColumnPredicate::In(values) => ClusteringRestrictionKind::InSingle(values),
+        ColumnPredicate::GreaterThan(term, inclusive) => {
             let bound = TupleBound { term: as_tuple(term), count: 1, inclusive, nullable };
-            PartKind::Slice { lower: None, upper: Some(bound) }
+            ClusteringRestrictionKind::Slice { lower: Some(bound), upper: None }
+        }
+        ColumnPredicate::LessThan(term, inclusive) => {
+            let bound = TupleBound { term: as_tuple(term), count: 1, inclusive, nullable };
+            ClusteringRestrictionKind::Slice { lower: None, upper: Some(bound) }
         }
         ColumnPredicate::Contains(_)
         | ColumnPredicate::ContainsKey(_)
         | ColumnPredicate::Entry(..) => return None,
     };
-    Some(ClusteringPart { first, kind })
+    Some(ClusteringRestriction { first_column: first, kind })
 }
 
 /// Converts a multi-column relation to a clustering restriction.
-pub(super) fn multi_column_part(
+pub(super) fn multi_column_restriction(
     first: usize,
     count: usize,
-    test: TuplePredicate,
-) -> ClusteringPart {
-    let kind = match test {
-        TuplePredicate::Equal(term) => PartKind::Equal { count, term },
-        TuplePredicate::In(tuples) => PartKind::InTuples { count, tuples },
-        TuplePredicate::InMarker(term, types) => PartKind::InMarker { term, types },
-        TuplePredicate::Above(term, inclusive) => {
-            let bound = TupleBound { term, count, inclusive, nullable: false };
-            PartKind::Slice { lower: Some(bound), upper: None }
+    predicate: TuplePredicate,
+) -> ClusteringRestriction {
+    let kind = match predicate {
+        TuplePredicate::Equal(term) => ClusteringRestrictionKind::Equal { count, term },
+        TuplePredicate::In(tuples) => ClusteringRestrictionKind::InTuples { count, tuples },
+        TuplePredicate::InMarker(term, types) => {
+            ClusteringRestrictionKind::InMarker { term, types }
         }
-        TuplePredicate::Below(term, inclusive) => {
+        TuplePredicate::GreaterThan(term, inclusive) => {
             let bound = TupleBound { term, count, inclusive, nullable: false };
-            PartKind::Slice { lower: None, upper: Some(bound) }
+            ClusteringRestrictionKind::Slice { lower: Some(bound), upper: None }
+        }
+        TuplePredicate::LessThan(term, inclusive) => {
+            let bound = TupleBound { term, count, inclusive, nullable: false };
+            ClusteringRestrictionKind::Slice { lower: None, upper: Some(bound) }
         }
     };
-    ClusteringPart { first, kind }
+    ClusteringRestriction { first_column: first, kind }
 }
 
-/// Adds `new` to `parts`, merging it with a restriction on the same columns. `name` maps a
-/// clustering column index to its name.
-pub(super) fn add_part(
-    parts: &mut Vec<ClusteringPart>,
-    new: ClusteringPart,
+/// Adds `new` to `restrictions`, merging it with an existing restriction on the same columns.
+/// `name` maps a clustering column index to its name.
+pub(super) fn add_clustering_restriction(
+    restrictions: &mut Vec<ClusteringRestriction>,
+    new: ClusteringRestriction,
     name: &dyn Fn(usize) -> String,
 ) -> Result<()> {
-    let overlapping =
-        parts.iter_mut().find(|part| part.first < new.end() && new.first < part.end());
-    let Some(old) = overlapping else {
-        let index = parts.partition_point(|part| part.first < new.first);
-        parts.insert(index, new);
+    let overlapping = restrictions
+        .iter_mut()
+        .find(|part| part.first_column < new.end() && new.first_column < part.end());
+    let Some(existing) = overlapping else {
+        let index = restrictions.partition_point(|part| part.first_column < new.first_column);
+        restrictions.insert(index, new);
         return Ok(());
     };
-    let shared = name(old.first.max(new.first));
-    let names = |part: &ClusteringPart| -> String {
-        let names: Vec<String> = (part.first..part.end()).map(name).collect();
+    let shared_column = name(existing.first_column.max(new.first_column));
+    let names = |part: &ClusteringRestriction| -> String {
+        let names: Vec<String> = (part.first_column..part.end()).map(name).collect();
         names.join(", ")
     };
-    let first = old.first;
-    let old_names = names(old);
-    match (&mut old.kind, new.kind) {
-        (PartKind::Equal { .. }, _) => Err(multiple_relations_error(&old_names, "an Equal")),
-        (PartKind::InSingle(_) | PartKind::InTuples { .. } | PartKind::InMarker { .. }, _) => {
-            Err(multiple_relations_error(&old_names, "a IN"))
+    let first = existing.first_column;
+    let existing_names = names(existing);
+    match (&mut existing.kind, new.kind) {
+        (ClusteringRestrictionKind::Equal { .. }, _) => {
+            Err(multiple_relations_error(&existing_names, "an Equal"))
         }
-        (PartKind::Slice { lower, upper }, PartKind::Slice { lower: above, upper: below }) => {
-            if first != new.first {
+        (
+            ClusteringRestrictionKind::InSingle(_)
+            | ClusteringRestrictionKind::InTuples { .. }
+            | ClusteringRestrictionKind::InMarker { .. },
+            _,
+        ) => Err(multiple_relations_error(&existing_names, "a IN")),
+        (
+            ClusteringRestrictionKind::Slice { lower, upper },
+            ClusteringRestrictionKind::Slice { lower: new_lower, upper: new_upper },
+        ) => {
+            if first != new.first_column {
                 return Err(Error::invalid(format!(
-                    "Column \"{shared}\" cannot be restricted by two inequalities not starting \
+                    "Column \"{shared_column}\" cannot be restricted by two inequalities not starting \
                      with the same column"
                 )));
             }
-            if above.is_some() && lower.is_some() {
-                return Err(duplicate_bound_error("start", &old_names));
+            if new_lower.is_some() && lower.is_some() {
+                return Err(duplicate_bound_error("start", &existing_names));
             }
-            if below.is_some() && upper.is_some() {
-                return Err(duplicate_bound_error("end", &old_names));
+            if new_upper.is_some() && upper.is_some() {
+                return Err(duplicate_bound_error("end", &existing_names));
             }
-            *lower = lower.take().or(above);
-            *upper = upper.take().or(below);
+            *lower = lower.take().or(new_lower);
+            *upper = upper.take().or(new_upper);
             Ok(())
         }
-        (PartKind::Slice { .. }, _) => Err(equality_and_slice_error(&shared)),
+        (ClusteringRestrictionKind::Slice { .. }, _) => {
+            Err(equality_and_slice_error(&shared_column))
+        }
     }
 }

@@ -15,16 +15,16 @@ use cql_lite::types::CqlType;
 use cql_lite::types::normalize::normalize;
 use cql_lite::types::validate::validate;
 
-use super::term::{Bound, Environment, Term};
+use super::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
 use helenus_schema::ColumnKind;
 
-pub(crate) use build::{Builder, StatementKind};
+pub(crate) use build::{RestrictionsBuilder, StatementKind};
 pub(crate) use filter::{Filter, RowFilter};
 pub use keys::decorate_key;
 pub(crate) use keys::{partition_keys, retain_within, token_range};
 pub(crate) use relation::find_column;
-pub(crate) use slices::{ClusteringPart, row_keys, slices};
+pub(crate) use slices::{ClusteringRestriction, row_keys, slices};
 
 /// Identifies a column by its kind and index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -61,26 +61,26 @@ impl InTerms {
                 .iter()
                 .map(|term| {
                     let value = term.evaluate(environment)?;
-                    if value == Bound::Unset {
-                        return Err(unset_value(column));
+                    if value == TermValue::Unset {
+                        return Err(unset_value_error(column));
                     }
                     Ok(value.bytes().map(<[u8]>::to_vec))
                 })
                 .collect(),
             InTerms::Marker { term, element } => match term.evaluate_unchecked(environment) {
-                Bound::Unset => Err(unset_value(column)),
-                Bound::Null => Err(Error::invalid(format!(
+                TermValue::Unset => Err(unset_value_error(column)),
+                TermValue::Null => Err(Error::invalid(format!(
                     "Invalid null value for IN restriction on {column}"
                 ))),
-                Bound::Bytes(bytes) => {
+                TermValue::Bytes(bytes) => {
                     check_in_values(&bytes, column)?;
-                    let elements = cql_lite::types::frames::nullable_list_elements(&bytes)?;
-                    let checked = elements.into_iter().map(|value| {
+                    let elements = cql_lite::types::serialization::nullable_list_elements(&bytes)?;
+                    let validated = elements.into_iter().map(|value| {
                         let Some(value) = value else { return Ok(None) };
                         validate(element, value)?;
                         Ok(Some(normalize(element, value)?.into_owned()))
                     });
-                    checked.collect()
+                    validated.collect()
                 }
             },
         }
@@ -108,7 +108,7 @@ fn product_exceeds_limits(
 
 /// Rejects a serialized `IN` list with too many values before it is decoded.
 fn check_in_values(list: &[u8], column: &str) -> Result<()> {
-    let count = cql_lite::types::frames::list_elements(list)?.remaining();
+    let count = cql_lite::types::serialization::list_elements(list)?.remaining();
     if count <= COMBINATIONS_MAX {
         return Ok(());
     }
@@ -118,30 +118,30 @@ fn check_in_values(list: &[u8], column: &str) -> Result<()> {
 }
 
 /// Returns the error for `IN` restrictions whose product exceeds the limits.
-fn too_many_combinations(noun: &str) -> Error {
+fn too_many_combinations_error(subject: &str) -> Error {
     Error::invalid(format!(
-        "The IN restrictions of this statement name more than {COMBINATIONS_MAX} {noun}, or keys \
+        "The IN restrictions of this statement name more than {COMBINATIONS_MAX} {subject}, or keys \
          of more than {COMBINATION_BYTES_MAX} bytes together"
     ))
 }
 
 /// Returns the error for an unset marker where a value is required.
-pub(crate) fn unset_value(column: &str) -> Error {
+pub(crate) fn unset_value_error(column: &str) -> Error {
     Error::invalid(format!("Invalid unset value for column {column}"))
 }
 
 /// Returns the error for a null where a value is required.
-pub(crate) fn null_value(column: &str) -> Error {
+pub(crate) fn null_value_error(column: &str) -> Error {
     Error::invalid(format!("Invalid null value in condition for column {column}"))
 }
 
 /// The restriction on one partition key component.
 #[derive(Debug, Clone)]
-pub(crate) enum KeyPart {
+pub(crate) enum KeyComponentRestriction {
     /// `= value`
-    One(Term),
+    Equal(Term),
     /// `IN (…)`
-    Many(InTerms),
+    In(InTerms),
 }
 
 /// The restriction on the partition key.
@@ -150,7 +150,7 @@ pub(crate) enum PartitionRestriction {
     /// Unrestricted, or restricted only by filters.
     None,
     /// Every component is restricted by `=` or `IN`.
-    Keys(Vec<KeyPart>),
+    Keys(Vec<KeyComponentRestriction>),
     /// A range of tokens.
     Token(TokenBounds),
 }
@@ -170,11 +170,11 @@ impl PartitionRestriction {
         matches!(self, PartitionRestriction::Keys(_))
     }
 
-    /// Whether a component has an IN.
+    /// Returns whether a partition key component is restricted by `IN`.
     pub(crate) fn has_in(&self) -> bool {
         match self {
-            PartitionRestriction::Keys(parts) => {
-                parts.iter().any(|part| matches!(part, KeyPart::Many(_)))
+            PartitionRestriction::Keys(components) => {
+                components.iter().any(|part| matches!(part, KeyComponentRestriction::In(_)))
             }
             _ => false,
         }
@@ -189,7 +189,7 @@ pub(crate) struct Restrictions {
     /// Token bounds that further narrow explicitly listed partition keys.
     pub(crate) key_token_bounds: Option<TokenBounds>,
     /// The clustering restrictions, in clustering column order.
-    pub(crate) clustering: Vec<ClusteringPart>,
+    pub(crate) clustering: Vec<ClusteringRestriction>,
     /// Additional predicates that each row must satisfy.
     pub(crate) filters: Vec<Filter>,
     /// Whether any relation names a clustering column.
@@ -201,17 +201,19 @@ pub(crate) struct Restrictions {
 impl Restrictions {
     /// Returns whether an equality, or an `IN` with one term, restricts `column`.
     pub(crate) fn has_equality(&self, column: ColumnRef) -> bool {
-        let covers = |part: &ClusteringPart| (part.first..part.end()).contains(&column.index);
-        let by_key = match (column.kind, &self.partition) {
-            (ColumnKind::PartitionKey, PartitionRestriction::Keys(parts)) => {
-                matches!(parts.get(column.index), Some(KeyPart::One(_)))
+        let covers =
+            |part: &ClusteringRestriction| (part.first_column..part.end()).contains(&column.index);
+        let has_key_equality = match (column.kind, &self.partition) {
+            (ColumnKind::PartitionKey, PartitionRestriction::Keys(components)) => {
+                matches!(components.get(column.index), Some(KeyComponentRestriction::Equal(_)))
             }
             (ColumnKind::Clustering, _) => {
                 self.clustering.iter().any(|part| part.is_equal() && covers(part))
             }
             _ => false,
         };
-        by_key || self.filters.iter().any(|filter| filter.column == column && filter.is_equality())
+        has_key_equality
+            || self.filters.iter().any(|filter| filter.column == column && filter.is_equality())
     }
 
     /// Returns whether the query selects whole partitions, in which case a partition with only

@@ -17,10 +17,10 @@ pub(crate) enum ColumnPredicate {
     Equal(Term),
     /// `IN …`
     In(InTerms),
-    /// `> term`, or `>=` if true.
-    Above(Term, bool),
-    /// `< term`, or `<=` if true.
-    Below(Term, bool),
+    /// `> term`, or `>= term` if the flag is set.
+    GreaterThan(Term, bool),
+    /// `< term`, or `<= term` if the flag is set.
+    LessThan(Term, bool),
     /// `CONTAINS term`
     Contains(Term),
     /// `CONTAINS KEY term`
@@ -37,7 +37,7 @@ pub(crate) enum Relation {
         /// The restricted column.
         column: ColumnRef,
         /// The predicate on the column.
-        test: ColumnPredicate,
+        predicate: ColumnPredicate,
     },
     /// A relation on a tuple of consecutive clustering columns.
     Multi {
@@ -46,12 +46,12 @@ pub(crate) enum Relation {
         /// The number of columns.
         count: usize,
         /// The predicate on the tuple.
-        test: TuplePredicate,
+        predicate: TuplePredicate,
     },
     /// A relation on the partition key's token.
     Token {
         /// The predicate on the token.
-        test: ColumnPredicate,
+        predicate: ColumnPredicate,
     },
 }
 
@@ -59,9 +59,9 @@ pub(crate) enum Relation {
 #[derive(Debug, Clone)]
 pub(crate) enum TupleTerm {
     /// One term per column.
-    Parts(Vec<Term>),
-    /// One term for the whole tuple, with the component types.
-    Whole(Term, Vec<CqlType>),
+    Components(Vec<Term>),
+    /// One bind marker for the whole tuple, with the component types.
+    Marker(Term, Vec<CqlType>),
 }
 
 /// A predicate on a tuple of columns.
@@ -73,10 +73,10 @@ pub(crate) enum TuplePredicate {
     In(Vec<TupleTerm>),
     /// `IN ?`, a list of tuples of these types.
     InMarker(Term, Vec<CqlType>),
-    /// `> (…)`, or `>=` if true.
-    Above(TupleTerm, bool),
-    /// `< (…)`, or `<=` if true.
-    Below(TupleTerm, bool),
+    /// `> (…)`, or `>= (…)` if the flag is set.
+    GreaterThan(TupleTerm, bool),
+    /// `< (…)`, or `<= (…)` if the flag is set.
+    LessThan(TupleTerm, bool),
 }
 
 /// Looks up a column by name, failing with Cassandra's error if it does not exist.
@@ -128,7 +128,7 @@ pub(crate) fn compile(
     }
 }
 
-fn unsupported(operator: &str, relation: &ast::Relation) -> Error {
+fn unsupported_relation_error(operator: &str, relation: &ast::Relation) -> Error {
     Error::invalid(format!("Unsupported \"{operator}\" relation: {relation}"))
 }
 
@@ -151,8 +151,8 @@ fn check_column(column: &Column, predicate: &Predicate) -> Result<()> {
     {
         return Err(Error::invalid(format!("Cannot use CONTAINS KEY on non-map column {name}")));
     }
-    let contains = matches!(predicate, Predicate::Contains(_) | Predicate::ContainsKey(_));
-    if contains && !ty.is_collection() {
+    let is_contains = matches!(predicate, Predicate::Contains(_) | Predicate::ContainsKey(_));
+    if is_contains && !ty.is_collection() {
         return Err(Error::invalid(format!("Cannot use CONTAINS on non-collection column {name}")));
     }
     if ty.is_udt() && ty.is_multi_cell() {
@@ -160,16 +160,16 @@ fn check_column(column: &Column, predicate: &Predicate) -> Result<()> {
             "Non-frozen UDT column '{name}' ({ty}) cannot be restricted by any relation"
         )));
     }
-    if ty.is_collection() && ty.is_multi_cell() && !contains {
+    if ty.is_collection() && ty.is_multi_cell() && !is_contains {
         return Err(Error::invalid(format!(
             "Collection column '{name}' ({ty}) cannot be restricted by a '{}' relation",
             operator_name(predicate)
         )));
     }
-    let slice = matches!(predicate, Predicate::Between { .. })
+    let is_slice = matches!(predicate, Predicate::Between { .. })
         || matches!(predicate, Predicate::Compare { operator, .. }
             if !matches!(operator, CompareOperator::Equal | CompareOperator::NotEqual));
-    if slice && ty.contains_duration() {
+    if is_slice && ty.contains_duration() {
         let subject = match ty.unfrozen() {
             CqlType::Duration => "duration columns",
             CqlType::Tuple(_) => "tuples containing durations",
@@ -182,12 +182,12 @@ fn check_column(column: &Column, predicate: &Predicate) -> Result<()> {
 }
 
 /// Returns the receiver for a collection's key, or for its value or element.
-fn element_receiver(column: &Column, key: bool) -> Receiver {
-    let subject = if key { "key" } else { "value" };
+fn element_receiver(column: &Column, is_key: bool) -> Receiver {
+    let subject = if is_key { "key" } else { "value" };
     let ty = match column.ty.unfrozen() {
         CqlType::List(element) | CqlType::Set(element) => element,
         CqlType::Map(map_key, value) => {
-            if key {
+            if is_key {
                 map_key
             } else {
                 value
@@ -205,10 +205,10 @@ fn compile_single_column(
     predicate: &Predicate,
     relation: &ast::Relation,
 ) -> Result<Vec<Relation>> {
-    let (reference, column) = find_column(table, name.as_str())?;
+    let (column_ref, column) = find_column(table, name.as_str())?;
     check_column(column, predicate)?;
     let receiver = Receiver::new(column.name.clone(), column.ty.clone());
-    let tests = match predicate {
+    let predicates = match predicate {
         Predicate::Contains(term) => {
             vec![ColumnPredicate::Contains(
                 compiler.compile(term, &element_receiver(column, false))?,
@@ -224,17 +224,20 @@ fn compile_single_column(
         }
         other => scalar_predicates(compiler, &receiver, other, relation)?,
     };
-    for test in &tests {
+    for test in &predicates {
         let terms = match test {
             ColumnPredicate::Equal(term)
-            | ColumnPredicate::Above(term, _)
-            | ColumnPredicate::Below(term, _) => std::slice::from_ref(term),
+            | ColumnPredicate::GreaterThan(term, _)
+            | ColumnPredicate::LessThan(term, _) => std::slice::from_ref(term),
             ColumnPredicate::In(InTerms::List(terms)) => terms,
             _ => &[],
         };
         terms.iter().for_each(|term| compiler.markers.record_column_value(column, term));
     }
-    Ok(tests.into_iter().map(|test| Relation::Single { column: reference, test }).collect())
+    Ok(predicates
+        .into_iter()
+        .map(|test| Relation::Single { column: column_ref, predicate: test })
+        .collect())
 }
 
 /// Compiles a comparison, `BETWEEN` or `IN` on a single value.
@@ -248,24 +251,27 @@ fn scalar_predicates(
         Predicate::Compare { operator, value } => {
             let operator = *operator;
             if operator == CompareOperator::NotEqual {
-                return Err(unsupported("!=", relation));
+                return Err(unsupported_relation_error("!=", relation));
             }
             let term = compiler.compile(value, receiver)?;
             match operator {
-                CompareOperator::Less => ColumnPredicate::Below(term, false),
-                CompareOperator::LessOrEqual => ColumnPredicate::Below(term, true),
-                CompareOperator::Greater => ColumnPredicate::Above(term, false),
-                CompareOperator::GreaterOrEqual => ColumnPredicate::Above(term, true),
+                CompareOperator::Less => ColumnPredicate::LessThan(term, false),
+                CompareOperator::LessOrEqual => ColumnPredicate::LessThan(term, true),
+                CompareOperator::Greater => ColumnPredicate::GreaterThan(term, false),
+                CompareOperator::GreaterOrEqual => ColumnPredicate::GreaterThan(term, true),
                 CompareOperator::Equal | CompareOperator::NotEqual => ColumnPredicate::Equal(term),
             }
         }
         Predicate::Between { low, high } => {
             let low = compiler.compile(low, receiver)?;
             let high = compiler.compile(high, receiver)?;
-            return Ok(vec![ColumnPredicate::Above(low, true), ColumnPredicate::Below(high, true)]);
+            return Ok(vec![
+                ColumnPredicate::GreaterThan(low, true),
+                ColumnPredicate::LessThan(high, true),
+            ]);
         }
         Predicate::In(values) => in_predicate(compiler, receiver, values)?,
-        other => return Err(unsupported(operator_name(other), relation)),
+        other => return Err(unsupported_relation_error(operator_name(other), relation)),
     }])
 }
 
@@ -287,7 +293,7 @@ fn in_predicate(
         InValues::Marker(marker) => {
             let list = CqlType::List(Box::new(receiver.ty.clone())).canonical();
             let list = Receiver::new(format!("in({})", receiver.name), list);
-            let term = compiler.marker(marker, &list);
+            let term = compiler.compile_marker(marker, &list);
             ColumnPredicate::In(InTerms::Marker { term, element: receiver.ty.clone() })
         }
     })
@@ -300,7 +306,7 @@ fn compile_map_entry(
     key: &ast::Term,
     predicate: &Predicate,
 ) -> Result<Relation> {
-    let (reference, column) = find_column(table, name.as_str())?;
+    let (column_ref, column) = find_column(table, name.as_str())?;
     let name = &column.name;
     match column.ty.unfrozen() {
         CqlType::List(_) => {
@@ -321,7 +327,7 @@ fn compile_map_entry(
     };
     let key = compiler.compile(key, &element_receiver(column, true))?;
     let value = compiler.compile(value, &element_receiver(column, false))?;
-    Ok(Relation::Single { column: reference, test: ColumnPredicate::Entry(key, value) })
+    Ok(Relation::Single { column: column_ref, predicate: ColumnPredicate::Entry(key, value) })
 }
 
 /// Resolves the columns of a tuple, which must be consecutive clustering columns.
@@ -333,7 +339,7 @@ fn tuple_columns<'t>(
     let mut columns: Vec<&Column> = Vec::with_capacity(names.len());
     let mut first = 0;
     for name in names {
-        let (reference, column) = find_column(table, name.as_str())?;
+        let (column_ref, column) = find_column(table, name.as_str())?;
         if !matches!(column.kind, helenus_schema::ColumnKind::Clustering) {
             return Err(Error::invalid(format!(
                 "Multi-column relations can only be applied to clustering columns but was applied \
@@ -348,7 +354,7 @@ fn tuple_columns<'t>(
             )));
         }
         match columns.last() {
-            None => first = reference.index,
+            None => first = column_ref.index,
             Some(previous) if previous.position + 1 != column.position => {
                 return Err(Error::invalid(format!(
                     "Clustering columns must appear in the PRIMARY KEY order in multi-column \
@@ -378,16 +384,16 @@ fn tuple_term(
                 )));
             }
             let pairs = tuple.elements.iter().zip(columns);
-            let parts = pairs.map(|(element, column)| {
+            let components = pairs.map(|(element, column)| {
                 let receiver = Receiver::new(column.name.clone(), column.ty.clone());
                 compiler.compile(element, &receiver)
             });
-            Ok(TupleTerm::Parts(parts.collect::<Result<_>>()?))
+            Ok(TupleTerm::Components(components.collect::<Result<_>>()?))
         }
         ast::Term::Marker(marker) => {
             let receiver =
                 Receiver::new(tuple_name(columns), CqlType::Tuple(types.clone()).canonical());
-            Ok(TupleTerm::Whole(compiler.marker(marker, &receiver), types))
+            Ok(TupleTerm::Marker(compiler.compile_marker(marker, &receiver), types))
         }
         other => Err(Error::invalid(format!("Invalid tuple literal: {other}"))),
     }
@@ -407,23 +413,23 @@ fn compile_multi_column(
     relation: &ast::Relation,
 ) -> Result<Vec<Relation>> {
     let (first, columns) = tuple_columns(table, names, relation)?;
-    let tests = match predicate {
+    let predicates = match predicate {
         Predicate::Compare { operator, value } => {
             if *operator == CompareOperator::NotEqual {
-                return Err(unsupported("!=", relation));
+                return Err(unsupported_relation_error("!=", relation));
             }
             let term = tuple_term(compiler, &columns, value)?;
             vec![match operator {
-                CompareOperator::Less => TuplePredicate::Below(term, false),
-                CompareOperator::LessOrEqual => TuplePredicate::Below(term, true),
-                CompareOperator::Greater => TuplePredicate::Above(term, false),
-                CompareOperator::GreaterOrEqual => TuplePredicate::Above(term, true),
+                CompareOperator::Less => TuplePredicate::LessThan(term, false),
+                CompareOperator::LessOrEqual => TuplePredicate::LessThan(term, true),
+                CompareOperator::Greater => TuplePredicate::GreaterThan(term, false),
+                CompareOperator::GreaterOrEqual => TuplePredicate::GreaterThan(term, true),
                 CompareOperator::Equal | CompareOperator::NotEqual => TuplePredicate::Equal(term),
             }]
         }
         Predicate::Between { low, high } => vec![
-            TuplePredicate::Above(tuple_term(compiler, &columns, low)?, true),
-            TuplePredicate::Below(tuple_term(compiler, &columns, high)?, true),
+            TuplePredicate::GreaterThan(tuple_term(compiler, &columns, low)?, true),
+            TuplePredicate::LessThan(tuple_term(compiler, &columns, high)?, true),
         ],
         Predicate::In(InValues::List(terms)) => {
             let terms = terms.iter().map(|term| tuple_term(compiler, &columns, term));
@@ -437,12 +443,15 @@ fn compile_multi_column(
             let tuple = CqlType::Tuple(types.clone());
             let list = CqlType::List(Box::new(tuple)).canonical();
             let receiver = Receiver::new(format!("in{}", tuple_name(&columns)), list);
-            vec![TuplePredicate::InMarker(compiler.marker(marker, &receiver), types)]
+            vec![TuplePredicate::InMarker(compiler.compile_marker(marker, &receiver), types)]
         }
-        other => return Err(unsupported(operator_name(other), relation)),
+        other => return Err(unsupported_relation_error(operator_name(other), relation)),
     };
     let count = columns.len();
-    Ok(tests.into_iter().map(|test| Relation::Multi { first, count, test }).collect())
+    Ok(predicates
+        .into_iter()
+        .map(|test| Relation::Multi { first, count, predicate: test })
+        .collect())
 }
 
 fn compile_token(
@@ -455,16 +464,17 @@ fn compile_token(
     for name in names {
         find_column(table, name.as_str())?;
     }
-    let key: Vec<&str> = table.partition_key.iter().map(|column| column.name.as_str()).collect();
-    let actual: Vec<&str> = names.iter().map(Identifier::as_str).collect();
-    if actual != key {
-        let mut sorted = (actual.clone(), key.clone());
+    let key_names: Vec<&str> =
+        table.partition_key.iter().map(|column| column.name.as_str()).collect();
+    let argument_names: Vec<&str> = names.iter().map(Identifier::as_str).collect();
+    if argument_names != key_names {
+        let mut sorted = (argument_names.clone(), key_names.clone());
         sorted.0.sort_unstable();
         sorted.1.sort_unstable();
         if sorted.0 == sorted.1 {
             return Err(Error::invalid(format!(
                 "The token function arguments must be in the partition key order: {}",
-                key.join(", ")
+                key_names.join(", ")
             )));
         }
         return Err(Error::invalid(
@@ -477,6 +487,6 @@ fn compile_token(
             "IN cannot be used with the token function: {relation}"
         )));
     }
-    let tests = scalar_predicates(compiler, &receiver, predicate, relation)?;
-    Ok(tests.into_iter().map(|test| Relation::Token { test }).collect())
+    let predicates = scalar_predicates(compiler, &receiver, predicate, relation)?;
+    Ok(predicates.into_iter().map(|test| Relation::Token { predicate: test }).collect())
 }

@@ -9,33 +9,33 @@
 //! 1`, and these two ranges are adjacent only if both columns have the same direction.
 
 use cql_lite::types::CqlType;
-use cql_lite::types::frames;
 use cql_lite::types::key::encode_component;
+use cql_lite::types::serialization;
 use helenus_storage::model::position::{AFTER, BEFORE};
 use helenus_storage::model::{PositionRange, Slice};
 
-use crate::term::{Bound, Environment, Term};
+use crate::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
 use helenus_schema::Column;
 
 use super::relation::TupleTerm;
 use super::{
-    InTerms, check_in_values, null_value, product_exceeds_limits, too_many_combinations,
-    unset_value,
+    InTerms, check_in_values, null_value_error, product_exceeds_limits,
+    too_many_combinations_error, unset_value_error,
 };
 
 /// A restriction on consecutive clustering columns.
 #[derive(Debug, Clone)]
-pub(crate) struct ClusteringPart {
+pub(crate) struct ClusteringRestriction {
     /// Position of the first column in the clustering key.
-    pub(crate) first: usize,
+    pub(crate) first_column: usize,
     /// The restriction on those columns.
-    pub(crate) kind: PartKind,
+    pub(crate) kind: ClusteringRestrictionKind,
 }
 
 /// The form of a clustering restriction.
 #[derive(Debug, Clone)]
-pub(crate) enum PartKind {
+pub(crate) enum ClusteringRestrictionKind {
     /// `= (…)`
     Equal {
         /// The number of columns.
@@ -89,9 +89,11 @@ impl TupleBound {
         columns: &[Column],
         environment: &Environment<'_>,
     ) -> Result<Option<Vec<Vec<u8>>>> {
-        let is_null = |term: &Term| matches!(term.evaluate(environment), Ok(Bound::Null));
+        let is_null = |term: &Term| matches!(term.evaluate(environment), Ok(TermValue::Null));
         match (tuple_values(&self.term, columns, environment), &self.term) {
-            (Err(_), TupleTerm::Parts(terms)) if self.nullable && terms.iter().all(is_null) => {
+            (Err(_), TupleTerm::Components(terms))
+                if self.nullable && terms.iter().all(is_null) =>
+            {
                 Ok(None)
             }
             (values, _) => values.map(Some),
@@ -99,20 +101,23 @@ impl TupleBound {
     }
 }
 
-impl ClusteringPart {
-    /// Creates an equality restriction on the clustering column at index `first`.
-    pub(crate) fn equal(first: usize, term: Term) -> ClusteringPart {
-        let kind = PartKind::Equal { count: 1, term: TupleTerm::Parts(vec![term]) };
-        ClusteringPart { first, kind }
+impl ClusteringRestriction {
+    /// Creates an equality restriction on the clustering column at index `first_column`.
+    pub(crate) fn equal(first_column: usize, term: Term) -> ClusteringRestriction {
+        let kind =
+            ClusteringRestrictionKind::Equal { count: 1, term: TupleTerm::Components(vec![term]) };
+        ClusteringRestriction { first_column, kind }
     }
 
     /// Returns the term if this is a single-column equality.
     pub(crate) fn single_term(&self) -> Option<&Term> {
         match &self.kind {
-            PartKind::Equal { term: TupleTerm::Parts(parts), .. } => match parts.as_slice() {
-                [term] => Some(term),
-                _ => None,
-            },
+            ClusteringRestrictionKind::Equal { term: TupleTerm::Components(terms), .. } => {
+                match terms.as_slice() {
+                    [term] => Some(term),
+                    _ => None,
+                }
+            }
             _ => None,
         }
     }
@@ -120,25 +125,26 @@ impl ClusteringPart {
     /// Returns the index one past the last restricted column.
     pub(crate) fn end(&self) -> usize {
         let count = match &self.kind {
-            PartKind::Equal { count, .. } | PartKind::InTuples { count, .. } => *count,
-            PartKind::InSingle(_) => 1,
-            PartKind::InMarker { types, .. } => types.len(),
-            PartKind::Slice { lower, upper } => {
+            ClusteringRestrictionKind::Equal { count, .. }
+            | ClusteringRestrictionKind::InTuples { count, .. } => *count,
+            ClusteringRestrictionKind::InSingle(_) => 1,
+            ClusteringRestrictionKind::InMarker { types, .. } => types.len(),
+            ClusteringRestrictionKind::Slice { lower, upper } => {
                 let count = |bound: &Option<TupleBound>| bound.as_ref().map_or(0, |b| b.count);
                 count(lower).max(count(upper))
             }
         };
-        self.first + count
+        self.first_column + count
     }
 
     /// Returns whether this is a slice restriction.
     pub(crate) fn is_slice(&self) -> bool {
-        matches!(self.kind, PartKind::Slice { .. })
+        matches!(self.kind, ClusteringRestrictionKind::Slice { .. })
     }
 
     /// Returns whether this is an equality restriction.
     pub(crate) fn is_equal(&self) -> bool {
-        matches!(self.kind, PartKind::Equal { .. })
+        matches!(self.kind, ClusteringRestrictionKind::Equal { .. })
     }
 }
 
@@ -150,22 +156,23 @@ fn tuple_values(
 ) -> Result<Vec<Vec<u8>>> {
     let name = |index: usize| columns.get(index).map_or("", |column| column.name.as_str());
     match term {
-        TupleTerm::Parts(parts) => {
-            let values =
-                parts.iter().enumerate().map(|(index, part)| match part.evaluate(environment)? {
-                    Bound::Bytes(bytes) => Ok(bytes.into_owned()),
-                    Bound::Null => Err(null_value(name(index))),
-                    Bound::Unset => Err(unset_value(name(index))),
-                });
+        TupleTerm::Components(terms) => {
+            let values = terms.iter().enumerate().map(|(index, component)| {
+                match component.evaluate(environment)? {
+                    TermValue::Bytes(bytes) => Ok(bytes.into_owned()),
+                    TermValue::Null => Err(null_value_error(name(index))),
+                    TermValue::Unset => Err(unset_value_error(name(index))),
+                }
+            });
             values.collect()
         }
-        TupleTerm::Whole(term, types) => match term.evaluate(environment)? {
-            Bound::Bytes(bytes) => split_tuple(&bytes, types, columns),
-            Bound::Null => Err(Error::invalid(format!(
+        TupleTerm::Marker(term, types) => match term.evaluate(environment)? {
+            TermValue::Bytes(bytes) => split_tuple(&bytes, types, columns),
+            TermValue::Null => Err(Error::invalid(format!(
                 "Invalid null value for {}",
                 joined_names(columns, types.len())
             ))),
-            Bound::Unset => Err(Error::invalid(format!(
+            TermValue::Unset => Err(Error::invalid(format!(
                 "Invalid unset value for {}",
                 joined_names(columns, types.len())
             ))),
@@ -179,81 +186,83 @@ fn joined_names(columns: &[Column], count: usize) -> String {
 }
 
 fn split_tuple(bytes: &[u8], types: &[CqlType], columns: &[Column]) -> Result<Vec<Vec<u8>>> {
-    let components = frames::tuple_components(bytes, types.len())?;
-    let named = components.into_iter().enumerate().map(|(index, component)| {
+    let components = serialization::tuple_components(bytes, types.len())?;
+    let values = components.into_iter().enumerate().map(|(index, component)| {
         let name = columns.get(index).map_or("", |column| column.name.as_str());
-        component.map(<[u8]>::to_vec).ok_or_else(|| null_value(name))
+        component.map(<[u8]>::to_vec).ok_or_else(|| null_value_error(name))
     });
-    named.collect()
+    values.collect()
 }
 
 /// Returns the tuples that an equality or `IN` restriction matches.
-pub(super) fn alternatives(
-    part: &ClusteringPart,
+pub(super) fn matching_tuples(
+    restriction: &ClusteringRestriction,
     columns: &[Column],
     environment: &Environment<'_>,
 ) -> Result<Vec<Vec<Vec<u8>>>> {
     let name = columns.first().map_or("", |column| column.name.as_str());
-    match &part.kind {
-        PartKind::Equal { term, .. } => Ok(vec![tuple_values(term, columns, environment)?]),
-        PartKind::InSingle(values) => {
-            let values = values.evaluate(environment, name)?.into_iter();
-            values.map(|value| Ok(vec![value.ok_or_else(|| null_value(name))?])).collect()
+    match &restriction.kind {
+        ClusteringRestrictionKind::Equal { term, .. } => {
+            Ok(vec![tuple_values(term, columns, environment)?])
         }
-        PartKind::InTuples { tuples, .. } => {
+        ClusteringRestrictionKind::InSingle(values) => {
+            let values = values.evaluate(environment, name)?.into_iter();
+            values.map(|value| Ok(vec![value.ok_or_else(|| null_value_error(name))?])).collect()
+        }
+        ClusteringRestrictionKind::InTuples { tuples, .. } => {
             tuples.iter().map(|tuple| tuple_values(tuple, columns, environment)).collect()
         }
-        PartKind::InMarker { term, types } => match term.evaluate(environment)? {
-            Bound::Bytes(bytes) => {
+        ClusteringRestrictionKind::InMarker { term, types } => match term.evaluate(environment)? {
+            TermValue::Bytes(bytes) => {
                 check_in_values(&bytes, name)?;
-                let tuples = frames::list_elements(&bytes)?;
+                let tuples = serialization::list_elements(&bytes)?;
                 tuples.map(|tuple| split_tuple(tuple?, types, columns)).collect()
             }
-            Bound::Null => Err(null_value(name)),
-            Bound::Unset => Err(unset_value(name)),
+            TermValue::Null => Err(null_value_error(name)),
+            TermValue::Unset => Err(unset_value_error(name)),
         },
-        PartKind::Slice { .. } => Ok(Vec::new()),
+        ClusteringRestrictionKind::Slice { .. } => Ok(Vec::new()),
     }
 }
 
 /// Returns the single matching range if every restriction is a single-column equality.
 fn single_range(
-    parts: &[ClusteringPart],
+    restrictions: &[ClusteringRestriction],
     columns: &[Column],
     environment: &Environment<'_>,
 ) -> Result<Option<PositionRange>> {
     let mut prefix = Vec::new();
-    for (part, column) in parts.iter().zip(columns) {
-        let Some(term) = part.single_term() else { return Ok(None) };
+    for (restriction, column) in restrictions.iter().zip(columns) {
+        let Some(term) = restriction.single_term() else { return Ok(None) };
         match term.evaluate(environment)? {
-            Bound::Bytes(bytes) => {
+            TermValue::Bytes(bytes) => {
                 encode_component(&column.ty, Some(&bytes), column.descending, &mut prefix)?;
             }
-            Bound::Null => return Err(null_value(&column.name)),
-            Bound::Unset => return Err(unset_value(&column.name)),
+            TermValue::Null => return Err(null_value_error(&column.name)),
+            TermValue::Unset => return Err(unset_value_error(&column.name)),
         }
     }
     Ok(Some(PositionRange::for_prefix(&prefix)))
 }
 
-/// Returns the position ranges that match `parts`: ascending, disjoint and non-adjacent.
+/// Returns the position ranges that match `restrictions`: ascending, disjoint and non-adjacent.
 pub(crate) fn slices(
-    parts: &[ClusteringPart],
+    restrictions: &[ClusteringRestriction],
     columns: &[Column],
     environment: &Environment<'_>,
 ) -> Result<Vec<PositionRange>> {
-    if let Some(range) = single_range(parts, columns, environment)? {
+    if let Some(range) = single_range(restrictions, columns, environment)? {
         return Ok(vec![range]);
     }
     let mut prefixes: Vec<Vec<u8>> = vec![Vec::new()];
     let mut ranges = None;
-    for part in parts {
-        let group = columns.get(part.first..).unwrap_or_default();
-        if let PartKind::Slice { lower, upper } = &part.kind {
-            ranges = Some(slice_ranges(&prefixes, lower, upper, group, environment)?);
+    for restriction in restrictions {
+        let restricted_columns = columns.get(restriction.first_column..).unwrap_or_default();
+        if let ClusteringRestrictionKind::Slice { lower, upper } = &restriction.kind {
+            ranges = Some(slice_ranges(&prefixes, lower, upper, restricted_columns, environment)?);
             break;
         }
-        let tuples = alternatives(part, group, environment)?;
+        let tuples = matching_tuples(restriction, restricted_columns, environment)?;
         if tuples.is_empty() {
             return Ok(Vec::new());
         }
@@ -261,17 +270,17 @@ pub(crate) fn slices(
             prefixes.iter().map(Vec::len),
             tuples.iter().map(|tuple| total_len(tuple)),
         ) {
-            return Err(too_many_combinations("rows"));
+            return Err(too_many_combinations_error("rows"));
         }
-        let mut extended = Vec::with_capacity(prefixes.len() * tuples.len());
+        let mut extended_prefixes = Vec::with_capacity(prefixes.len() * tuples.len());
         for prefix in &prefixes {
             for tuple in &tuples {
                 let mut prefix = prefix.clone();
-                push_values(&mut prefix, tuple, group)?;
-                extended.push(prefix);
+                push_values(&mut prefix, tuple, restricted_columns)?;
+                extended_prefixes.push(prefix);
             }
         }
-        prefixes = extended;
+        prefixes = extended_prefixes;
     }
     let ranges = ranges.unwrap_or_else(|| {
         prefixes.iter().map(|prefix| PositionRange::for_prefix(prefix)).collect()
@@ -279,17 +288,17 @@ pub(crate) fn slices(
     Ok(coalesce(ranges))
 }
 
-/// Returns the clustering values of each selected row. `parts` must restrict every clustering
+/// Returns the clustering values of each selected row. `restrictions` must cover every clustering
 /// column.
 pub(crate) fn row_keys(
-    parts: &[ClusteringPart],
+    restrictions: &[ClusteringRestriction],
     columns: &[Column],
     environment: &Environment<'_>,
 ) -> Result<Vec<Vec<Vec<u8>>>> {
     let mut rows: Vec<Vec<Vec<u8>>> = vec![Vec::with_capacity(columns.len())];
-    for part in parts {
-        let group = columns.get(part.first..).unwrap_or_default();
-        let mut tuples = alternatives(part, group, environment)?;
+    for restriction in restrictions {
+        let restricted_columns = columns.get(restriction.first_column..).unwrap_or_default();
+        let mut tuples = matching_tuples(restriction, restricted_columns, environment)?;
         if tuples.is_empty() {
             return Ok(Vec::new());
         }
@@ -301,12 +310,12 @@ pub(crate) fn row_keys(
             rows.iter().map(|row| total_len(row)),
             tuples.iter().map(|tuple| total_len(tuple)),
         ) {
-            return Err(too_many_combinations("rows"));
+            return Err(too_many_combinations_error("rows"));
         }
-        let extended = rows.iter().flat_map(|row| {
+        let extended_rows = rows.iter().flat_map(|row| {
             tuples.iter().map(|tuple| row.iter().chain(tuple).cloned().collect::<Vec<_>>())
         });
-        rows = extended.collect();
+        rows = extended_rows.collect();
     }
     Ok(rows)
 }
@@ -330,24 +339,26 @@ fn slice_ranges(
     columns: &[Column],
     environment: &Environment<'_>,
 ) -> Result<Vec<PositionRange>> {
-    let values = |bound: &Option<TupleBound>| -> Result<_> {
+    let evaluate_bound = |bound: &Option<TupleBound>| -> Result<_> {
         let Some(bound) = bound else { return Ok(None) };
         Ok(Some((bound.values(columns, environment)?, bound.inclusive)))
     };
     let descending = columns.first().is_some_and(|column| column.descending);
-    let (lower, upper) = (values(lower)?, values(upper)?);
+    let (lower, upper) = (evaluate_bound(lower)?, evaluate_bound(upper)?);
     let mut ranges = Vec::new();
     for prefix in prefixes {
-        let side = |bound: &Option<(Option<Vec<_>>, bool)>, above: bool| match bound {
-            Some((Some(values), inclusive)) => {
-                half_open_ranges(prefix, values, *inclusive, above, columns)
-            }
-            Some((None, _)) if above == descending => Ok(Vec::new()),
-            _ => Ok(vec![PositionRange::for_prefix(prefix)]),
-        };
-        let (above, below) = (side(&lower, true)?, side(&upper, false)?);
-        for low in &above {
-            for high in &below {
+        let ranges_for_bound =
+            |bound: &Option<(Option<Vec<_>>, bool)>, lower_ranges: bool| match bound {
+                Some((Some(evaluate_bound), inclusive)) => {
+                    half_open_ranges(prefix, evaluate_bound, *inclusive, lower_ranges, columns)
+                }
+                Some((None, _)) if lower_ranges == descending => Ok(Vec::new()),
+                _ => Ok(vec![PositionRange::for_prefix(prefix)]),
+            };
+        let (lower_ranges, upper_ranges) =
+            (ranges_for_bound(&lower, true)?, ranges_for_bound(&upper, false)?);
+        for low in &lower_ranges {
+            for high in &upper_ranges {
                 ranges.push(low.intersect(high));
             }
         }
@@ -355,30 +366,37 @@ fn slice_ranges(
     Ok(ranges)
 }
 
-/// Returns the ranges above (or below) a tuple, in value order.
+/// Returns the ranges that sort after a tuple in value order if `is_lower_bound` is set, and before
+/// it otherwise.
 fn half_open_ranges(
     prefix: &[u8],
     values: &[Vec<u8>],
     inclusive: bool,
-    above: bool,
+    is_lower_bound: bool,
     columns: &[Column],
 ) -> Result<Vec<PositionRange>> {
     let mut ranges = Vec::with_capacity(values.len());
-    let mut fixed = prefix.to_vec();
+    let mut equal_prefix = prefix.to_vec();
     for (index, (value, column)) in values.iter().zip(columns).enumerate() {
-        let mut extended = fixed.clone();
-        encode_component(&column.ty, Some(value), column.descending, &mut extended)?;
+        let mut extended_prefix = equal_prefix.clone();
+        encode_component(&column.ty, Some(value), column.descending, &mut extended_prefix)?;
         let includes_value = inclusive && index + 1 == values.len();
         // In a descending column larger values have smaller positions.
-        let range = if above != column.descending {
-            let from = if includes_value { BEFORE } else { AFTER };
-            PositionRange::new(with_terminator(&extended, from), with_terminator(&fixed, AFTER))
+        let range = if is_lower_bound != column.descending {
+            let start_terminator = if includes_value { BEFORE } else { AFTER };
+            PositionRange::new(
+                with_terminator(&extended_prefix, start_terminator),
+                with_terminator(&equal_prefix, AFTER),
+            )
         } else {
-            let to = if includes_value { AFTER } else { BEFORE };
-            PositionRange::new(with_terminator(&fixed, BEFORE), with_terminator(&extended, to))
+            let end_terminator = if includes_value { AFTER } else { BEFORE };
+            PositionRange::new(
+                with_terminator(&equal_prefix, BEFORE),
+                with_terminator(&extended_prefix, end_terminator),
+            )
         };
         ranges.push(range);
-        fixed = extended;
+        equal_prefix = extended_prefix;
     }
     Ok(ranges)
 }

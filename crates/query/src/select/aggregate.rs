@@ -8,8 +8,9 @@ use helenus_schema::ColumnKind;
 
 use super::selector::{Selector, SelectorCompiler};
 
-/// Functions that are monotonic in their first argument, without underscores because each also
-/// has a camel-case name. They keep the rows of a group adjacent (CASSANDRA-11871).
+/// Functions that are monotonic in their first argument and therefore keep the rows of a group
+/// adjacent (CASSANDRA-11871). Names are listed without underscores so that they also match the
+/// camel-case aliases.
 const MONOTONIC_FUNCTIONS: [&str; 4] =
     ["system.floor", "system.todate", "system.totimestamp", "system.tounixtimestamp"];
 
@@ -46,10 +47,10 @@ pub(super) fn group_key(
             ));
         }
         let selector = compiler.compile(syntax, None)?;
-        let grouped = grouped_column(&selector, syntax)?;
+        let grouped_column_ref = grouped_column(&selector, syntax)?;
         loop {
             match primary_key.next() {
-                Some((column, _)) if column == grouped => break,
+                Some((column, _)) if column == grouped_column_ref => break,
                 Some((column, ty)) if restrictions.has_equality(column) => {
                     key.push(Selector::Column { column, ty: ty.clone() });
                 }
@@ -78,14 +79,14 @@ pub(super) fn group_key(
 
 /// Returns the primary key column that an element of the clause depends on.
 fn grouped_column(selector: &Selector, syntax: &ast::Selector) -> Result<ColumnRef> {
-    let problem = match (selector, monotonic_argument(selector)) {
+    let message = match (selector, monotonic_argument(selector)) {
         (_, None) => "Only monotonic functions are supported in the GROUP BY clause",
         (_, Some(column)) if column.kind == ColumnKind::Clustering => return Ok(column),
         (Selector::Call(_), _) => "Group by functions are only supported on clustering columns",
         (_, Some(column)) if column.kind.is_key() => return Ok(column),
         _ => "Group by is currently only supported on the columns of the PRIMARY KEY",
     };
-    Err(Error::invalid(format!("{problem}, got {syntax}")))
+    Err(Error::invalid(format!("{message}, got {syntax}")))
 }
 
 /// Returns the only column that `selector` reads, if it is monotonic in that column.
@@ -94,8 +95,9 @@ fn monotonic_argument(selector: &Selector) -> Option<ColumnRef> {
         Selector::Column { column, .. } => Some(*column),
         Selector::Call(call) => {
             let (first, rest) = call.arguments.split_first()?;
-            let monotonic = MONOTONIC_FUNCTIONS.contains(&&*call.function.name().replace('_', ""));
-            monotonic_argument(first).filter(|_| monotonic && rest.iter().all(is_constant))
+            let is_monotonic =
+                MONOTONIC_FUNCTIONS.contains(&&*call.function.name().replace('_', ""));
+            monotonic_argument(first).filter(|_| is_monotonic && rest.iter().all(is_constant))
         }
         _ => None,
     }

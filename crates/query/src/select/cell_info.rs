@@ -2,20 +2,20 @@
 
 use cql_lite::ast::CellInfoKind;
 use cql_lite::types::order::compare;
-use cql_lite::types::{CqlType, frames};
+use cql_lite::types::{CqlType, serialization};
 use helenus_platform::codec::Put;
 
-use crate::row::CellInfo;
+use crate::row::CellMetadata;
 use helenus_common::error::{Error, Result};
 
-use super::evaluate::{Evaluated, Evaluator, collection_slice, element, field};
+use super::evaluate::{Evaluator, SelectorValue, collection_element, collection_slice, udt_field};
 use super::selector::Selector;
 
 /// A selected column or sub-value, with the metadata of its cells.
 pub(super) struct CellSelection<'a> {
-    value: Evaluated<'a>,
+    value: SelectorValue<'a>,
     /// One entry per element or field, or a single entry for the whole value.
-    pub(super) infos: Vec<CellInfo>,
+    pub(super) metadata: Vec<CellMetadata>,
     /// Whether each element or field has its own cell.
     is_multi_cell: bool,
 }
@@ -26,37 +26,48 @@ impl<'a> Evaluator<'a> {
     pub(super) fn select_cells(
         &self,
         selector: &Selector,
-        next: &mut usize,
+        next_term: &mut usize,
     ) -> Result<CellSelection<'a>> {
-        let (whole, value, indexes) = match selector {
+        let (base_selection, value, indexes) = match selector {
             Selector::Column { column, ty } => {
-                let infos = self.current.infos(self.shape, *column).to_vec();
-                let value = self.value(selector, next)?;
-                return Ok(CellSelection { value, infos, is_multi_cell: ty.is_multi_cell() });
+                let infos = self.current.cell_metadata(self.projection, *column).to_vec();
+                let value = self.evaluate(selector, next_term)?;
+                return Ok(CellSelection {
+                    value,
+                    metadata: infos,
+                    is_multi_cell: ty.is_multi_cell(),
+                });
             }
             Selector::Field { base, index, .. } => {
-                let mut whole = self.select_cells(base, next)?;
-                let value = field(&base.ty(), whole.value.take(), *index)?;
+                let mut base_selection = self.select_cells(base, next_term)?;
+                let value = udt_field(&base.ty(), base_selection.value.take(), *index)?;
                 let indexes = if value.is_some() { vec![*index] } else { Vec::new() };
-                (whole, value, indexes)
+                (base_selection, value, indexes)
             }
             Selector::Element { base, .. } => {
-                let mut whole = self.select_cells(base, next)?;
-                let (ty, key) = (base.ty(), self.term(next));
-                let indexes = matching_indexes(&ty, whole.value.as_deref(), &|key_type, other| {
-                    key.as_deref().is_some_and(|key| compare(key_type, other, key).is_eq())
-                })?;
-                let value = element(&ty, whole.value.take(), key.as_deref())?;
-                (whole, value, indexes)
+                let mut base_selection = self.select_cells(base, next_term)?;
+                let (ty, key) = (base.ty(), self.next_term_value(next_term));
+                let indexes =
+                    matching_indexes(&ty, base_selection.value.as_deref(), &|key_type, other| {
+                        key.as_deref().is_some_and(|key| compare(key_type, other, key).is_eq())
+                    })?;
+                let value = collection_element(&ty, base_selection.value.take(), key.as_deref())?;
+                (base_selection, value, indexes)
             }
-            Selector::Slice { base, from, to, ty, is_multi_cell: cells } => {
-                let mut whole = self.select_cells(base, next)?;
-                let bounds = self.bounds(from.is_some(), to.is_some(), next);
-                let indexes = matching_indexes(ty, whole.value.as_deref(), &|key_type, key| {
-                    bounds.contains(key_type, key)
-                })?;
-                let value = collection_slice(ty, whole.value.take(), &bounds, *cells)?;
-                (whole, value, indexes)
+            Selector::Slice { base, from, to, ty, is_multi_cell: has_cell_per_element } => {
+                let mut base_selection = self.select_cells(base, next_term)?;
+                let bounds = self.bounds(from.is_some(), to.is_some(), next_term);
+                let indexes =
+                    matching_indexes(ty, base_selection.value.as_deref(), &|key_type, key| {
+                        bounds.contains(key_type, key)
+                    })?;
+                let value = collection_slice(
+                    ty,
+                    base_selection.value.take(),
+                    &bounds,
+                    *has_cell_per_element,
+                )?;
+                (base_selection, value, indexes)
             }
             _ => {
                 return Err(Error::server(
@@ -64,28 +75,30 @@ impl<'a> Evaluator<'a> {
                 ));
             }
         };
-        let infos = match (whole.is_multi_cell, indexes.is_empty()) {
-            (true, _) => {
-                indexes.iter().filter_map(|index| whole.infos.get(*index).copied()).collect()
-            }
-            (false, false) => whole.infos,
+        let infos = match (base_selection.is_multi_cell, indexes.is_empty()) {
+            (true, _) => indexes
+                .iter()
+                .filter_map(|index| base_selection.metadata.get(*index).copied())
+                .collect(),
+            (false, false) => base_selection.metadata,
             (false, true) => Vec::new(),
         };
-        let cells = whole.is_multi_cell && matches!(selector, Selector::Slice { .. });
-        Ok(CellSelection { value, infos, is_multi_cell: cells })
+        let has_cell_per_element =
+            base_selection.is_multi_cell && matches!(selector, Selector::Slice { .. });
+        Ok(CellSelection { value, metadata: infos, is_multi_cell: has_cell_per_element })
     }
 
     /// Encodes the write time or TTL of each cell as a list, or of only the newest cell.
     pub(super) fn cell_metadata(
         &self,
         kind: CellInfoKind,
-        infos: &[CellInfo],
-        list: bool,
+        infos: &[CellMetadata],
+        as_list: bool,
     ) -> Option<Vec<u8>> {
-        let encode = |info: &CellInfo| -> Option<Vec<u8>> {
+        let encode = |info: &CellMetadata| -> Option<Vec<u8>> {
             let mut bytes = Vec::with_capacity(8);
             match kind {
-                _ if *info == CellInfo::NONE => return None,
+                _ if *info == CellMetadata::NONE => return None,
                 CellInfoKind::Ttl if info.expiry == i64::MAX => return None,
                 CellInfoKind::Ttl => {
                     let remaining = info.expiry.saturating_sub(self.now_seconds);
@@ -97,7 +110,7 @@ impl<'a> Evaluator<'a> {
             }
             Some(bytes)
         };
-        if !list {
+        if !as_list {
             return infos.iter().max_by_key(|info| info.timestamp).and_then(encode);
         }
         if infos.is_empty() {
@@ -106,7 +119,7 @@ impl<'a> Evaluator<'a> {
         let mut out = Vec::new();
         out.put_i32_be(infos.len() as i32);
         for info in infos {
-            frames::put_framed(&mut out, encode(info).as_deref());
+            serialization::put_length_prefixed(&mut out, encode(info).as_deref());
         }
         Some(out)
     }
@@ -122,13 +135,13 @@ fn matching_indexes(
     let mut indexes = Vec::new();
     match ty.unfrozen() {
         CqlType::Map(key_type, _) => {
-            let entries = frames::map_entries(bytes)?.into_iter().enumerate();
+            let entries = serialization::map_entries(bytes)?.into_iter().enumerate();
             indexes.extend(
                 entries.filter(|(_, (key, _))| predicate(key_type, key)).map(|(index, _)| index),
             );
         }
         CqlType::Set(element_type) => {
-            for (index, element) in frames::set_elements(bytes)?.enumerate() {
+            for (index, element) in serialization::set_elements(bytes)?.enumerate() {
                 if predicate(element_type, element?) {
                     indexes.push(index);
                 }

@@ -10,7 +10,7 @@ pub(super) struct NeededColumns {
     /// All referenced columns, without duplicates.
     pub(super) columns: Vec<ColumnRef>,
     /// The columns whose timestamps or TTLs are selected.
-    pub(super) info: Vec<ColumnRef>,
+    pub(super) metadata_columns: Vec<ColumnRef>,
 }
 
 impl NeededColumns {
@@ -25,15 +25,15 @@ impl NeededColumns {
     pub(super) fn add_selector(&mut self, selector: &Selector) {
         match selector {
             Selector::Column { column, .. } => self.add(*column),
-            Selector::Info { column, .. } => {
+            Selector::CellMetadata { column, .. } => {
                 self.add(*column);
-                if !self.info.contains(column) {
-                    self.info.push(*column);
+                if !self.metadata_columns.contains(column) {
+                    self.metadata_columns.push(*column);
                 }
             }
             Selector::Term { .. } => {}
             Selector::Call(call) => call.arguments.iter().for_each(|a| self.add_selector(a)),
-            Selector::Composite { parts, .. } => {
+            Selector::Composite { components: parts, .. } => {
                 parts.iter().for_each(|part| self.add_selector(part));
             }
             Selector::Field { base, .. }

@@ -4,14 +4,14 @@ use std::borrow::Cow;
 use std::cell::Cell;
 use std::cmp::Ordering;
 
-use cql_lite::types::functions::aggregates::Aggregate;
+use cql_lite::types::functions::aggregates::Accumulator;
 use cql_lite::types::order::compare;
-use cql_lite::types::{CqlType, frames};
+use cql_lite::types::{CqlType, serialization};
 use helenus_platform::codec::Put;
 use helenus_platform::random::Random;
 
-use crate::row::{CurrentRow, RowShape};
-use crate::term::{Bound, Environment, Term, assemble};
+use crate::row::{CurrentRow, RowProjection};
+use crate::term::{Environment, Term, TermValue, serialize_components};
 use helenus_common::error::{Error, Result};
 
 use super::selector::Selector;
@@ -26,13 +26,13 @@ impl BoundTerms {
     /// Evaluates every term in `selectors`, in traversal order.
     pub(super) fn new(selectors: &[Selector], environment: &Environment<'_>) -> Result<Self> {
         let mut terms = BoundTerms { values: Vec::new() };
-        selectors.iter().try_for_each(|selector| terms.collect(selector, environment))?;
+        selectors.iter().try_for_each(|selector| terms.bind_selector(selector, environment))?;
         Ok(terms)
     }
 
     fn push(&mut self, term: &Term, environment: &Environment<'_>) -> Result<()> {
         match term.evaluate(environment)? {
-            Bound::Unset => {
+            TermValue::Unset => {
                 Err(Error::invalid("Invalid unset value for a term in the selection clause"))
             }
             value => {
@@ -42,47 +42,49 @@ impl BoundTerms {
         }
     }
 
-    /// Binds the key of an element or a bound of a slice. An unset bound leaves the slice open.
+    /// Binds an element key or a slice bound. An unset bound leaves the slice open.
     fn push_key(
         &mut self,
         term: &Term,
-        is_bound: bool,
+        is_slice_bound: bool,
         environment: &Environment<'_>,
     ) -> Result<()> {
-        let selection = if is_bound { "slice" } else { "element" };
+        let selection = if is_slice_bound { "slice" } else { "element" };
         let invalid =
             |kind| Error::invalid(format!("Invalid {kind} value for {selection} selection"));
         self.values.push(match term.evaluate(environment)? {
-            Bound::Bytes(bytes) => Some(bytes.into_owned()),
-            Bound::Unset if is_bound => None,
-            Bound::Unset => return Err(invalid("unset")),
-            Bound::Null => return Err(invalid("null")),
+            TermValue::Bytes(bytes) => Some(bytes.into_owned()),
+            TermValue::Unset if is_slice_bound => None,
+            TermValue::Unset => return Err(invalid("unset")),
+            TermValue::Null => return Err(invalid("null")),
         });
         Ok(())
     }
 
-    fn collect(&mut self, selector: &Selector, environment: &Environment<'_>) -> Result<()> {
+    fn bind_selector(&mut self, selector: &Selector, environment: &Environment<'_>) -> Result<()> {
         match selector {
-            Selector::Info { part: Some(part), .. } => self.collect(part, environment),
-            Selector::Column { .. } | Selector::Info { .. } => Ok(()),
+            Selector::CellMetadata { sub_selector: Some(part), .. } => {
+                self.bind_selector(part, environment)
+            }
+            Selector::Column { .. } | Selector::CellMetadata { .. } => Ok(()),
             Selector::Term { term, .. } => self.push(term, environment),
             Selector::Call(call) => {
-                call.arguments.iter().try_for_each(|a| self.collect(a, environment))
+                call.arguments.iter().try_for_each(|a| self.bind_selector(a, environment))
             }
-            Selector::Composite { parts, .. } => {
-                parts.iter().try_for_each(|part| self.collect(part, environment))
+            Selector::Composite { components: parts, .. } => {
+                parts.iter().try_for_each(|part| self.bind_selector(part, environment))
             }
-            Selector::Field { base, .. } => self.collect(base, environment),
+            Selector::Field { base, .. } => self.bind_selector(base, environment),
             Selector::Element { base, key, .. } => {
-                self.collect(base, environment)?;
+                self.bind_selector(base, environment)?;
                 self.push_key(key, false, environment)
             }
             Selector::Slice { base, from, to, .. } => {
-                self.collect(base, environment)?;
+                self.bind_selector(base, environment)?;
                 from.iter().chain(to).try_for_each(|term| self.push_key(term, true, environment))
             }
             Selector::Aggregate { argument, .. } => match argument {
-                Some(argument) => self.collect(argument, environment),
+                Some(argument) => self.bind_selector(argument, environment),
                 None => Ok(()),
             },
         }
@@ -91,7 +93,7 @@ impl BoundTerms {
 
 /// The context in which selectors are evaluated.
 pub(super) struct Evaluator<'a> {
-    pub(super) shape: &'a RowShape,
+    pub(super) projection: &'a RowProjection,
     pub(super) current: &'a CurrentRow,
     /// The encoded current row.
     pub(super) row: &'a [u8],
@@ -102,39 +104,43 @@ pub(super) struct Evaluator<'a> {
     pub(super) now: i64,
     pub(super) random: &'a dyn Random,
     /// The aggregate results of the group being finished.
-    pub(super) aggregates: &'a [Aggregate],
+    pub(super) aggregates: &'a [Accumulator],
     /// Bytes of the operands that aggregates and enclosing expressions hold.
     pub(super) operand_bytes: Cell<usize>,
 }
 
 const OPERAND_BYTES_MAX: usize = 128 << 20;
 
-pub(super) type Evaluated<'a> = Option<Cow<'a, [u8]>>;
+pub(super) type SelectorValue<'a> = Option<Cow<'a, [u8]>>;
 
 impl<'a> Evaluator<'a> {
     /// Evaluates each selector in order. Terms are visited in the same order as in `BoundTerms`.
     pub(super) fn evaluate_all(
         &self,
         selectors: &[Selector],
-        visit: &mut dyn FnMut(&Selector, Evaluated<'_>) -> Result<()>,
+        visit: &mut dyn FnMut(&Selector, SelectorValue<'_>) -> Result<()>,
     ) -> Result<()> {
         let mut next_term = 0;
         for selector in selectors {
-            let value = self.value(selector, &mut next_term)?;
+            let value = self.evaluate(selector, &mut next_term)?;
             visit(selector, value)?;
         }
         Ok(())
     }
 
-    pub(super) fn term(&self, next_term: &mut usize) -> Evaluated<'a> {
+    pub(super) fn next_term_value(&self, next_term: &mut usize) -> SelectorValue<'a> {
         let value = self.terms.values.get(*next_term);
         *next_term += 1;
         value.and_then(|value| value.as_deref().map(Cow::Borrowed))
     }
 
     /// Evaluates an operand and charges it against the limit for the row.
-    pub(super) fn operand(&self, selector: &Selector, next: &mut usize) -> Result<Evaluated<'a>> {
-        let value = self.value(selector, next)?;
+    pub(super) fn operand(
+        &self,
+        selector: &Selector,
+        next_term: &mut usize,
+    ) -> Result<SelectorValue<'a>> {
+        let value = self.evaluate(selector, next_term)?;
         self.operand_bytes.update(|bytes| bytes + value.as_deref().map_or(0, <[u8]>::len));
         if self.operand_bytes.get() > OPERAND_BYTES_MAX {
             return Err(Error::invalid(format!(
@@ -145,61 +151,73 @@ impl<'a> Evaluator<'a> {
         Ok(value)
     }
 
-    fn operands(&self, selectors: &[Selector], next: &mut usize) -> Result<Vec<Evaluated<'a>>> {
-        let enclosing = self.operand_bytes.get();
-        let values = selectors.iter().map(|selector| self.operand(selector, next)).collect();
-        self.operand_bytes.set(enclosing);
+    fn operands(
+        &self,
+        selectors: &[Selector],
+        next_term: &mut usize,
+    ) -> Result<Vec<SelectorValue<'a>>> {
+        let enclosing_bytes = self.operand_bytes.get();
+        let values = selectors.iter().map(|selector| self.operand(selector, next_term)).collect();
+        self.operand_bytes.set(enclosing_bytes);
         values
     }
 
-    pub(super) fn value(&self, selector: &Selector, next: &mut usize) -> Result<Evaluated<'a>> {
+    pub(super) fn evaluate(
+        &self,
+        selector: &Selector,
+        next_term: &mut usize,
+    ) -> Result<SelectorValue<'a>> {
         match selector {
             Selector::Column { column, .. } => {
-                let value = self.current.value(self.shape, self.row, *column);
+                let value = self.current.value(self.projection, self.row, *column);
                 Ok(value.map(Cow::Borrowed))
             }
-            Selector::Term { .. } => Ok(self.term(next)),
-            Selector::Info { kind, column, part, list } => {
+            Selector::Term { .. } => Ok(self.next_term_value(next_term)),
+            Selector::CellMetadata { kind, column, sub_selector: part, is_list: list } => {
                 let value = match part {
-                    None => {
-                        self.cell_metadata(*kind, self.current.infos(self.shape, *column), *list)
-                    }
-                    Some(part) => {
-                        self.cell_metadata(*kind, &self.select_cells(part, next)?.infos, *list)
-                    }
+                    None => self.cell_metadata(
+                        *kind,
+                        self.current.cell_metadata(self.projection, *column),
+                        *list,
+                    ),
+                    Some(part) => self.cell_metadata(
+                        *kind,
+                        &self.select_cells(part, next_term)?.metadata,
+                        *list,
+                    ),
                 };
                 Ok(value.map(Cow::Owned))
             }
             Selector::Call(call) => {
-                let arguments = self.operands(&call.arguments, next)?;
+                let arguments = self.operands(&call.arguments, next_term)?;
                 let arguments: Vec<Option<&[u8]>> =
                     arguments.iter().map(Option::as_deref).collect();
                 let result = call.function.call(&arguments, self.now, self.random)?;
                 Ok(result.map(Cow::Owned))
             }
-            Selector::Composite { ty, parts } => {
-                let values = self.operands(parts, next)?;
+            Selector::Composite { ty, components: parts } => {
+                let values = self.operands(parts, next_term)?;
                 let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
-                Ok(Some(Cow::Owned(composite(ty, &values)?)))
+                Ok(Some(Cow::Owned(serialize_composite(ty, &values)?)))
             }
             Selector::Field { base, index, .. } => {
-                let value = self.value(base, next)?;
-                field(&base.ty(), value, *index)
+                let value = self.evaluate(base, next_term)?;
+                udt_field(&base.ty(), value, *index)
             }
             Selector::Element { base, .. } => {
-                let value = self.value(base, next)?;
-                let key = self.term(next);
-                element(&base.ty(), value, key.as_deref())
+                let value = self.evaluate(base, next_term)?;
+                let key = self.next_term_value(next_term);
+                collection_element(&base.ty(), value, key.as_deref())
             }
-            Selector::Slice { base, from, to, ty, is_multi_cell: cells } => {
-                let value = self.value(base, next)?;
-                let bounds = self.bounds(from.is_some(), to.is_some(), next);
-                collection_slice(ty, value, &bounds, *cells)
+            Selector::Slice { base, from, to, ty, is_multi_cell: is_multi_cell } => {
+                let value = self.evaluate(base, next_term)?;
+                let bounds = self.bounds(from.is_some(), to.is_some(), next_term);
+                collection_slice(ty, value, &bounds, *is_multi_cell)
             }
             Selector::Aggregate { argument, index, .. } => {
                 // Skip the argument's terms, which were evaluated per row.
                 if let Some(argument) = argument {
-                    skip_terms(argument, next);
+                    skip_terms(argument, next_term);
                 }
                 match self.aggregates.get(*index) {
                     Some(accumulator) => Ok(accumulator.result()?.map(Cow::Owned)),
@@ -209,85 +227,97 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Returns the bounds of a slice. `low` and `high` indicate which are present.
-    pub(super) fn bounds(&self, low: bool, high: bool, next: &mut usize) -> Bounds<'a> {
-        let mut bound = |present: bool| if present { self.term(next) } else { None };
-        Bounds { low: bound(low), high: bound(high) }
+    /// Returns the bounds of a slice. `has_lower` and `has_upper` indicate which are present.
+    pub(super) fn bounds(
+        &self,
+        has_lower: bool,
+        has_upper: bool,
+        next_term: &mut usize,
+    ) -> SliceBounds<'a> {
+        let mut bound =
+            |present: bool| if present { self.next_term_value(next_term) } else { None };
+        SliceBounds { low: bound(has_lower), high: bound(has_upper) }
     }
 }
 
 /// Serializes a selected literal. Unlike in a stored collection, the elements of a list and the
 /// values of a map may be null.
-fn composite(ty: &CqlType, parts: &[Option<&[u8]>]) -> Result<Vec<u8>> {
-    let pack = |count: usize, parts: &[Option<&[u8]>]| {
+fn serialize_composite(ty: &CqlType, components: &[Option<&[u8]>]) -> Result<Vec<u8>> {
+    let pack = |count: usize, components: &[Option<&[u8]>]| {
         let mut out = Vec::new();
         out.put_i32_be(count as i32);
-        parts.iter().for_each(|part| frames::put_framed(&mut out, *part));
+        components.iter().for_each(|part| serialization::put_length_prefixed(&mut out, *part));
         out
     };
     match ty.unfrozen() {
-        CqlType::List(_) => Ok(pack(parts.len(), parts)),
-        CqlType::Map(key, _) if parts.iter().step_by(2).all(Option::is_some) => {
+        CqlType::List(_) => Ok(pack(components.len(), components)),
+        CqlType::Map(key, _) if components.iter().step_by(2).all(Option::is_some) => {
             let order = |[a, _]: &[Option<&[u8]>; 2], [b, _]: &[Option<&[u8]>; 2]| {
                 compare(key, a.unwrap_or_default(), b.unwrap_or_default())
             };
             // Reversed, so that the last of several equal keys wins.
-            let mut entries: Vec<_> = parts.as_chunks::<2>().0.iter().rev().copied().collect();
+            let mut entries: Vec<_> = components.as_chunks::<2>().0.iter().rev().copied().collect();
             entries.sort_by(order);
             entries.dedup_by(|a, b| order(a, b).is_eq());
             Ok(pack(entries.len(), entries.as_flattened()))
         }
-        _ => assemble(ty, parts),
+        _ => serialize_components(ty, components),
     }
 }
 
-fn skip_terms(selector: &Selector, next: &mut usize) {
+fn skip_terms(selector: &Selector, next_term: &mut usize) {
     match selector {
-        Selector::Info { part: Some(part), .. } => skip_terms(part, next),
-        Selector::Column { .. } | Selector::Info { .. } => {}
-        Selector::Term { .. } => *next += 1,
-        Selector::Call(call) => call.arguments.iter().for_each(|a| skip_terms(a, next)),
-        Selector::Composite { parts, .. } => parts.iter().for_each(|part| skip_terms(part, next)),
-        Selector::Field { base, .. } => skip_terms(base, next),
+        Selector::CellMetadata { sub_selector: Some(part), .. } => skip_terms(part, next_term),
+        Selector::Column { .. } | Selector::CellMetadata { .. } => {}
+        Selector::Term { .. } => *next_term += 1,
+        Selector::Call(call) => call.arguments.iter().for_each(|a| skip_terms(a, next_term)),
+        Selector::Composite { components: parts, .. } => {
+            parts.iter().for_each(|part| skip_terms(part, next_term))
+        }
+        Selector::Field { base, .. } => skip_terms(base, next_term),
         Selector::Element { base, .. } => {
-            skip_terms(base, next);
-            *next += 1;
+            skip_terms(base, next_term);
+            *next_term += 1;
         }
         Selector::Slice { base, from, to, .. } => {
-            skip_terms(base, next);
-            *next += usize::from(from.is_some()) + usize::from(to.is_some());
+            skip_terms(base, next_term);
+            *next_term += usize::from(from.is_some()) + usize::from(to.is_some());
         }
         Selector::Aggregate { argument, .. } => {
             if let Some(argument) = argument {
-                skip_terms(argument, next);
+                skip_terms(argument, next_term);
             }
         }
     }
 }
 
-pub(super) fn field<'a>(ty: &CqlType, value: Evaluated<'a>, index: usize) -> Result<Evaluated<'a>> {
+pub(super) fn udt_field<'a>(
+    ty: &CqlType,
+    value: SelectorValue<'a>,
+    index: usize,
+) -> Result<SelectorValue<'a>> {
     let (CqlType::Udt(udt), Some(bytes)) = (ty.unfrozen(), value) else { return Ok(None) };
-    let fields = frames::udt_fields(&bytes, udt)?;
+    let fields = serialization::udt_fields(&bytes, udt)?;
     Ok(fields.get(index).copied().flatten().map(|field| Cow::Owned(field.to_vec())))
 }
 
-pub(super) fn element<'a>(
+pub(super) fn collection_element<'a>(
     ty: &CqlType,
-    value: Evaluated<'a>,
+    value: SelectorValue<'a>,
     key: Option<&[u8]>,
-) -> Result<Evaluated<'a>> {
+) -> Result<SelectorValue<'a>> {
     let (Some(bytes), Some(key)) = (value, key) else { return Ok(None) };
     match ty.unfrozen() {
         CqlType::Map(key_type, _) => {
-            let entries = frames::map_entries(&bytes)?.into_iter();
-            let mut matches = entries.filter(|(k, _)| compare(key_type, k, key).is_eq());
-            Ok(matches.next().map(|(_, value)| Cow::Owned(value.to_vec())))
+            let entries = serialization::map_entries(&bytes)?.into_iter();
+            let mut candidate = entries.filter(|(k, _)| compare(key_type, k, key).is_eq());
+            Ok(candidate.next().map(|(_, value)| Cow::Owned(value.to_vec())))
         }
         CqlType::Set(element) => {
-            for matches in frames::set_elements(&bytes)? {
-                let matches = matches?;
-                if compare(element, matches, key).is_eq() {
-                    return Ok(Some(Cow::Owned(matches.to_vec())));
+            for candidate in serialization::set_elements(&bytes)? {
+                let candidate = candidate?;
+                if compare(element, candidate, key).is_eq() {
+                    return Ok(Some(Cow::Owned(candidate.to_vec())));
                 }
             }
             Ok(None)
@@ -297,12 +327,12 @@ pub(super) fn element<'a>(
 }
 
 /// The inclusive key bounds of a collection slice.
-pub(super) struct Bounds<'a> {
-    low: Evaluated<'a>,
-    high: Evaluated<'a>,
+pub(super) struct SliceBounds<'a> {
+    low: SelectorValue<'a>,
+    high: SelectorValue<'a>,
 }
 
-impl Bounds<'_> {
+impl SliceBounds<'_> {
     pub(super) fn contains(&self, key_type: &CqlType, key: &[u8]) -> bool {
         let (low, high) = (self.low.as_deref(), self.high.as_deref());
         low.is_none_or(|low| compare(key_type, key, low) != Ordering::Less)
@@ -314,16 +344,16 @@ impl Bounds<'_> {
 /// null.
 pub(super) fn collection_slice<'a>(
     ty: &CqlType,
-    value: Evaluated<'a>,
-    bounds: &Bounds<'_>,
+    value: SelectorValue<'a>,
+    bounds: &SliceBounds<'_>,
     is_multi_cell: bool,
-) -> Result<Evaluated<'a>> {
+) -> Result<SelectorValue<'a>> {
     let Some(bytes) = value else { return Ok(None) };
     let mut is_empty = true;
-    let mut builder = frames::CollectionBuilder::new();
+    let mut builder = serialization::CollectionBuilder::new();
     match ty.unfrozen() {
         CqlType::Map(key_type, _) => {
-            for (key, value) in frames::map_entries(&bytes)? {
+            for (key, value) in serialization::map_entries(&bytes)? {
                 if bounds.contains(key_type, key) {
                     is_empty = false;
                     builder.entry(key, value);
@@ -331,7 +361,7 @@ pub(super) fn collection_slice<'a>(
             }
         }
         CqlType::Set(element_type) => {
-            for element in frames::set_elements(&bytes)? {
+            for element in serialization::set_elements(&bytes)? {
                 let element = element?;
                 if bounds.contains(element_type, element) {
                     is_empty = false;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use cql_lite::types::functions::aggregates::Aggregate;
+use cql_lite::types::functions::aggregates::Accumulator;
 use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_platform::codec::Reader;
 use helenus_storage::model::{ColumnSet, LogPosition, PartitionBound, PositionRange, Slice, Token};
@@ -20,7 +20,7 @@ use crate::restriction::{
 use crate::row::PooledRow;
 use crate::services::Services;
 use crate::source::{RemoteRows, VirtualTableRead};
-use crate::term::{Bound, Environment, Term};
+use crate::term::{Environment, Term, TermValue};
 use helenus_common::config::Guardrails as GuardrailConfig;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
@@ -32,14 +32,14 @@ use super::SelectPlan;
 use super::evaluate::BoundTerms;
 use super::paging::PagingState;
 use super::selector::Selector;
-use super::sink::{Limits, RowSink, SelectProgress, write_cells};
+use super::sink::{RowSink, SelectLimits, SelectProgress, write_cells};
 use super::sort::Sorter;
 
 /// Aggregates are computed in one request, but their tombstones are counted per internal page. This
 /// is the size of that page unless the client sets one.
 const AGGREGATE_PAGE_ROWS: u64 = 10_000;
 
-enum Source {
+enum RowSource {
     Stored(Read),
     /// A virtual table, with the rows that other nodes have yet to contribute.
     Virtual(VirtualTableRead, Option<RemoteRows>),
@@ -48,7 +48,7 @@ enum Source {
 /// An executing `SELECT`.
 pub(crate) struct SelectExecution {
     plan: Arc<SelectPlan>,
-    source: Source,
+    source: RowSource,
     progress: SelectProgress,
     /// The query's fingerprint, for paging states.
     fingerprint: u64,
@@ -58,9 +58,9 @@ pub(crate) struct SelectExecution {
     /// The value of `rows_read` when the tombstone count was last reset.
     tombstone_page_start: u64,
     /// The page size, in rows.
-    page: u64,
+    page_size: u64,
     /// The highest tombstone count of any page.
-    tombstones: u64,
+    max_page_tombstones: u64,
     now: i64,
     now_seconds: i64,
 }
@@ -76,7 +76,7 @@ impl SelectExecution {
     ) -> Result<SelectExecution> {
         let Request { services, context, options, .. } = *request;
         let environment = request.environment(bindings);
-        let mut limits = limits(plan, services, request, &environment)?;
+        let mut limits = evaluate_limits(plan, services, request, &environment)?;
         let sort_limit = limits.rows;
         if plan.sort.is_some() {
             limits.rows = u64::MAX;
@@ -86,19 +86,19 @@ impl SelectExecution {
             None => None,
         };
         let guardrails = &services.guardrails.limits;
-        let page = options.page_size.filter(|size| *size > 0).map(i32::unsigned_abs);
+        let page_size = options.page_size.filter(|size| *size > 0).map(i32::unsigned_abs);
         if plan.table.source == TableSource::Stored
-            && let Some(page) = page
-            && (plan.aggregates.is_some() || sort_limit > u64::from(page))
+            && let Some(page_size) = page_size
+            && (plan.aggregates.is_some() || sort_limit > u64::from(page_size))
         {
-            let warning = check_page_size(guardrails, &plan.table, u64::from(page))?;
+            let warning = check_page_size(guardrails, &plan.table, u64::from(page_size))?;
             warning.into_iter().for_each(|warning| writer.warn(warning));
         }
-        let page = page.map_or(AGGREGATE_PAGE_ROWS, u64::from);
+        let page_size = page_size.map_or(AGGREGATE_PAGE_ROWS, u64::from);
         let (consistency, now_seconds) = (options.consistency, request.now_seconds());
-        let command = command(plan, now_seconds, guardrails.tombstone.fail(), &environment)?;
-        check_in(plan, guardrails, &command, writer)?;
-        let mut progress = progress(plan, limits, &environment)?;
+        let command = read_command(plan, now_seconds, guardrails.tombstone.fail(), &environment)?;
+        check_in_guardrails(plan, guardrails, &command, writer)?;
+        let mut progress = new_progress(plan, limits, &environment)?;
         if let Some(state) = state {
             resume(&mut progress, state);
         }
@@ -107,8 +107,8 @@ impl SelectExecution {
             TableSource::Virtual => open_virtual_table(request, plan, command, &progress)?,
             TableSource::Stored => {
                 let keyspace = request.keyspace_id(&plan.table)?;
-                let params = read_params(plan, &progress, consistency, page);
-                Source::Stored(services.coordinator.read(context, keyspace, command, params)?)
+                let params = read_params(plan, &progress, consistency, page_size);
+                RowSource::Stored(services.coordinator.read(context, keyspace, command, params)?)
             }
         };
         warn_about_aggregation(plan, writer);
@@ -120,8 +120,8 @@ impl SelectExecution {
             sort_limit,
             consistency,
             tombstone_page_start: 0,
-            page,
-            tombstones: 0,
+            page_size,
+            max_page_tombstones: 0,
             now: context.timestamp_micros,
             now_seconds,
         })
@@ -136,16 +136,16 @@ impl SelectExecution {
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
         let status = match self.source {
-            Source::Virtual(_, Some(_)) => Poll::Pending,
+            RowSource::Virtual(_, Some(_)) => Poll::Pending,
             _ => self.write_rows(services, context, budget, writer)?,
         };
         Ok(match is_finished(&status) {
-            true => Execution::Complete { hold: self.newest_position() },
+            true => Execution::Complete { hold_until: self.newest_position() },
             false => Execution::deferred(RemainingWork::Select(Box::new(self), status)),
         })
     }
 
-    /// Writes the rest of a page that [`Self::start`] left with `status`.
+    /// Writes the rest of a page after [`Self::start`] deferred it with `status`.
     pub(crate) async fn complete(
         mut self: Box<Self>,
         status: Poll<ReadStatus>,
@@ -153,7 +153,7 @@ impl SelectExecution {
         context: &RequestContext,
         output: &mut impl DeferredOutput,
     ) -> Result<Option<LogPosition>> {
-        if let Source::Virtual(read, remote_rows) = &mut self.source
+        if let RowSource::Virtual(read, remote_rows) = &mut self.source
             && let Some(remote_rows) = remote_rows.take()
         {
             let rows = remote_rows.await?;
@@ -165,7 +165,7 @@ impl SelectExecution {
     }
 
     /// Returns the memory held by rows buffered for sorting.
-    pub(crate) fn sorted_bytes(&self) -> usize {
+    pub(crate) fn sort_buffer_bytes(&self) -> usize {
         self.progress.sorter.bytes()
     }
 
@@ -187,15 +187,16 @@ impl SelectExecution {
             random: &*services.random,
         };
         let status = match &mut self.source {
-            Source::Virtual(read, _) => Poll::Ready(read.read(&mut sink)?),
-            Source::Stored(read) => {
+            RowSource::Virtual(read, _) => Poll::Ready(read.read(&mut sink)?),
+            RowSource::Stored(read) => {
                 let mut status = read.try_read(coordinator, &mut sink, budget);
                 let is_blocked =
                     matches!(status, Err(_) | Ok(Poll::Ready(ReadStatus::NeedsBlocks(_))));
-                // Other replicas can take over only before the first row.
+                // Failing over to another replica is possible only before the first row has been
+                // read.
                 if is_blocked && sink.progress.key.is_none() && sink.progress.rows_read == 0 {
                     let params =
-                        read_params(&self.plan, sink.progress, self.consistency, self.page);
+                        read_params(&self.plan, sink.progress, self.consistency, self.page_size);
                     if coordinator.fail_over(context, read, params)? {
                         status = read.try_read(coordinator, &mut sink, budget);
                     }
@@ -207,7 +208,7 @@ impl SelectExecution {
             return Err(error);
         }
         if self.progress.is_too_large {
-            return Err(self.too_large(services));
+            return Err(self.result_too_large_error(services));
         }
         if let Poll::Ready(ReadStatus::TombstoneLimit) = status {
             return Err(coordinator.too_many_tombstones(self.consistency));
@@ -216,7 +217,7 @@ impl SelectExecution {
         if is_finished(&status) {
             self.finish(services, writer)?;
             context.trace_event(|| {
-                let (rows, tombstones) = (self.progress.emitted, self.tombstones);
+                let (rows, tombstones) = (self.progress.rows_emitted, self.max_page_tombstones);
                 format!("Returning {rows} rows, having read {tombstones} tombstone cells")
             });
         }
@@ -225,8 +226,8 @@ impl SelectExecution {
 
     fn stored_read(&self) -> Option<&Read> {
         match &self.source {
-            Source::Stored(read) => Some(read),
-            Source::Virtual(..) => None,
+            RowSource::Stored(read) => Some(read),
+            RowSource::Virtual(..) => None,
         }
     }
 
@@ -242,26 +243,28 @@ impl SelectExecution {
     /// Tracks the highest per-page tombstone count, and starts each internal page of an aggregate
     /// query.
     fn count_tombstones(&mut self) {
-        let Source::Stored(read) = &mut self.source else { return };
-        self.tombstones = self.tombstones.max(read.tombstones());
+        let RowSource::Stored(read) = &mut self.source else { return };
+        self.max_page_tombstones = self.max_page_tombstones.max(read.tombstones());
         let rows_read = self.progress.rows_read;
-        if self.plan.aggregates.is_some() && rows_read - self.tombstone_page_start >= self.page {
+        if self.plan.aggregates.is_some() && rows_read - self.tombstone_page_start >= self.page_size
+        {
             self.tombstone_page_start = rows_read;
             read.begin_page();
         }
     }
 
-    fn too_large(&self, services: &Services) -> Error {
+    fn result_too_large_error(&self, services: &Services) -> Error {
         result_too_large(services, self.consistency, &self.plan.table, self.token())
     }
 
     fn finish(&mut self, services: &Services, writer: &mut ResponseWriter<'_>) -> Result<()> {
         if let Some(aggregates) = &self.plan.aggregates {
             // Without `GROUP BY` there is always exactly one group, even if it is empty.
-            let has_open_group = self.progress.group.is_some();
-            let only_group = aggregates.group_by.is_none() && self.progress.emitted == 0;
-            let under_limit = self.progress.emitted < self.progress.limits.rows;
-            if (has_open_group || only_group) && under_limit {
+            let has_open_group = self.progress.group_key.is_some();
+            let needs_single_group =
+                aggregates.group_by.is_none() && self.progress.rows_emitted == 0;
+            let under_limit = self.progress.rows_emitted < self.progress.limits.rows;
+            if (has_open_group || needs_single_group) && under_limit {
                 let mut sink = RowSink {
                     plan: &self.plan,
                     progress: &mut self.progress,
@@ -272,7 +275,7 @@ impl SelectExecution {
                 };
                 sink.end_group()?;
                 if self.progress.is_too_large {
-                    return Err(self.too_large(services));
+                    return Err(self.result_too_large_error(services));
                 }
             }
         }
@@ -282,18 +285,18 @@ impl SelectExecution {
             for cells in sorter.finish(sort, self.plan.reversed).into_iter().take(limit) {
                 write_cells(&self.plan, writer, &cells)?;
                 if self.progress.limits.are_exceeded(writer) {
-                    return Err(self.too_large(services));
+                    return Err(self.result_too_large_error(services));
                 }
             }
         }
         let guardrails = &services.guardrails.limits;
-        if self.tombstones > guardrails.tombstone.warn() {
+        if self.max_page_tombstones > guardrails.tombstone.warn() {
             let (rows, text) = (self.progress.rows_read, &self.plan.text);
-            writer.warn(tombstone_warning(rows, self.tombstones, text, self.token()));
+            writer.warn(tombstone_warning(rows, self.max_page_tombstones, text, self.token()));
         }
-        let warn = guardrails.coordinator_read_size.warn();
-        if writer.body_bytes() as u64 > warn {
-            writer.warn(result_size_warning(&self.plan.table, warn, self.token()));
+        let warn_threshold = guardrails.coordinator_read_size.warn();
+        if writer.body_bytes() as u64 > warn_threshold {
+            writer.warn(result_size_warning(&self.plan.table, warn_threshold, self.token()));
         }
         let state = self.paging_state();
         writer.finish_rows(state.as_deref());
@@ -305,17 +308,17 @@ impl SelectExecution {
         if !progress.has_more || progress.limit_reached {
             return None;
         }
-        let (key, position) = progress.last.as_ref()?;
-        let remaining = progress.limits.rows;
-        let limit_left =
-            (remaining != u64::MAX).then(|| remaining.saturating_sub(progress.emitted));
+        let (key, position) = progress.last_emitted.as_ref()?;
+        let row_limit = progress.limits.rows;
+        let remaining_limit =
+            (row_limit != u64::MAX).then(|| row_limit.saturating_sub(progress.rows_emitted));
         let state = PagingState {
             table: self.plan.table.id,
             fingerprint: self.fingerprint,
             key: key.key.to_vec(),
             position: position.as_ref().map(|position| position.to_vec()),
-            remaining_limit: limit_left,
-            rows_returned: u32::try_from(progress.last_in_partition).unwrap_or(u32::MAX),
+            remaining_limit: remaining_limit,
+            rows_returned: u32::try_from(progress.last_partition_rows).unwrap_or(u32::MAX),
         };
         Some(state.encode())
     }
@@ -330,8 +333,8 @@ struct SelectTask {
 impl<O: DeferredOutput> ReadTask<O> for SelectTask {
     fn read(&mut self) -> Option<&mut Read> {
         match &mut self.select.source {
-            Source::Stored(read) => Some(read),
-            Source::Virtual(..) => None,
+            RowSource::Stored(read) => Some(read),
+            RowSource::Virtual(..) => None,
         }
     }
 
@@ -343,26 +346,29 @@ impl<O: DeferredOutput> ReadTask<O> for SelectTask {
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>> {
         let response = output.response();
-        let status = response
-            .with(|writer| self.select.write_rows(&self.services, context, budget, writer))?;
+        let status = response.with_writer(|writer| {
+            self.select.write_rows(&self.services, context, budget, writer)
+        })?;
         if is_finished(&status) {
-            // A large response completes on a worker, which keeps this copy off the connection.
+            // Shrinking copies the buffer. A large response completes on a worker thread, so the
+            // copy does not block the connection task.
             response.shrink();
         }
         Ok(status)
     }
 
     fn end_round(&mut self, output: &mut O) -> Result<()> {
-        output.reserve(self.select.sorted_bytes())
+        output.reserve(self.select.sort_buffer_bytes())
     }
 }
 
 /// Positions `progress` at the end of the previous page.
 fn resume(progress: &mut SelectProgress, state: PagingState) {
     progress.limits.rows = progress.limits.rows.min(state.remaining_limit.unwrap_or(u64::MAX));
-    progress.in_partition = u64::from(state.rows_returned);
-    progress.last_in_partition = u64::from(state.rows_returned);
-    progress.last = Some((decorate_key(&state.key), state.position.as_deref().map(Slice::copy)));
+    progress.partition_rows = u64::from(state.rows_returned);
+    progress.last_partition_rows = u64::from(state.rows_returned);
+    progress.last_emitted =
+        Some((decorate_key(&state.key), state.position.as_deref().map(Slice::copy)));
 }
 
 /// Returns the read parameters for a page that has not emitted any rows yet.
@@ -370,20 +376,25 @@ fn read_params<'a>(
     plan: &'a SelectPlan,
     progress: &'a SelectProgress,
     consistency: Consistency,
-    page: u64,
+    page_size: u64,
 ) -> ReadParams<'a> {
     let (limits, by_page) = (&progress.limits, plan.aggregates.is_some());
     ReadParams {
         consistency,
         speculative_retry: &plan.table.options.speculative_retry,
-        after: progress.last.as_ref().map(|(key, position)| ResumePoint {
+        resume_point: progress.last_emitted.as_ref().map(|(key, position)| ResumePoint {
             key,
             position: position.as_ref(),
-            rows_returned: u32::try_from(progress.last_in_partition).unwrap_or(u32::MAX),
+            rows_returned: u32::try_from(progress.last_partition_rows).unwrap_or(u32::MAX),
         }),
-        // One extra row reveals whether another page exists. No page follows `LIMIT`.
-        rows: if by_page { page } else { limits.page.saturating_add(1).min(limits.rows) },
-        by_page,
+        // One extra row reveals whether another page exists. It is not needed once `LIMIT` is
+        // reached.
+        rows_hint: if by_page {
+            page_size
+        } else {
+            limits.page_rows.saturating_add(1).min(limits.rows)
+        },
+        yield_per_page: by_page,
         deferred: true,
     }
 }
@@ -393,27 +404,27 @@ fn open_virtual_table(
     plan: &SelectPlan,
     command: ReadCommand,
     progress: &SelectProgress,
-) -> Result<Source> {
+) -> Result<RowSource> {
     let Services { virtual_tables, coordinator, .. } = &**request.services;
     let keys = match &command.partitions {
-        Partitions::One(key) => Some(std::slice::from_ref(key)),
+        Partitions::Single(key) => Some(std::slice::from_ref(key)),
         Partitions::Many(keys) => Some(keys.as_slice()),
         Partitions::Range { .. } => None,
     };
     let rows = virtual_tables.rows(request.schema, &plan.table, keys)?;
     let remote = keys.and_then(|keys| virtual_tables.remote_rows(coordinator, &plan.table, keys));
-    let read = VirtualTableRead::new(&plan.table, command, rows, progress.last.clone())?;
-    Ok(Source::Virtual(read, remote))
+    let read = VirtualTableRead::new(&plan.table, command, rows, progress.last_emitted.clone())?;
+    Ok(RowSource::Virtual(read, remote))
 }
 
-/// Returns the trace event that opens a read.
+/// Returns the trace event for the start of a read.
 fn describe_read(plan: &SelectPlan, command: &ReadCommand) -> String {
     let name = format!("{}.{}", plan.table.keyspace, plan.table.name);
     match &command.partitions {
         _ if plan.table.source == TableSource::Virtual => {
             format!("Computing {name} from live state")
         }
-        Partitions::One(_) => format!("Executing single-partition query on {name}"),
+        Partitions::Single(_) => format!("Executing single-partition query on {name}"),
         Partitions::Many(keys) => format!("Executing query of {} partitions on {name}", keys.len()),
         Partitions::Range { .. } => format!("Executing seq scan across a token range of {name}"),
     }
@@ -436,9 +447,9 @@ fn warn_about_aggregation(plan: &SelectPlan, writer: &mut ResponseWriter<'_>) {
 fn limit_value(term: Option<&Term>, name: &str, environment: &Environment<'_>) -> Result<u64> {
     let Some(term) = term else { return Ok(u64::MAX) };
     match term.evaluate(environment)? {
-        Bound::Unset => Ok(u64::MAX),
-        Bound::Null => Err(Error::invalid("Invalid null value of limit")),
-        Bound::Bytes(bytes) => match Reader::new(&bytes).i32_be() {
+        TermValue::Unset => Ok(u64::MAX),
+        TermValue::Null => Err(Error::invalid("Invalid null value of limit")),
+        TermValue::Bytes(bytes) => match Reader::new(&bytes).i32_be() {
             Ok(limit) if limit > 0 => Ok(u64::from(limit.unsigned_abs())),
             Ok(_) => Err(Error::invalid(format!("{name} must be strictly positive"))),
             Err(_) => Err(Error::invalid("Invalid limit value")),
@@ -446,60 +457,66 @@ fn limit_value(term: Option<&Term>, name: &str, environment: &Environment<'_>) -
     }
 }
 
-fn limits(
+fn evaluate_limits(
     plan: &SelectPlan,
     services: &Services,
     request: &Request<'_>,
     environment: &Environment<'_>,
-) -> Result<Limits> {
+) -> Result<SelectLimits> {
     let rows = limit_value(plan.limit.as_ref(), "LIMIT", environment)?;
     let per_partition =
         limit_value(plan.per_partition_limit.as_ref(), "PER PARTITION LIMIT", environment)?;
-    let mut page = match request.options.page_size {
+    let mut page_size = match request.options.page_size {
         Some(size) if size > 0 => u64::from(size.unsigned_abs()),
         _ => u64::MAX,
     };
     if plan.sort.is_some() {
-        if page != u64::MAX && page < rows {
+        if page_size != u64::MAX && page_size < rows {
             return Err(Error::invalid(
                 "Cannot page queries with both ORDER BY and a IN restriction on the partition \
                  key; you must either remove the ORDER BY or the IN and sort client side, or \
                  disable paging for this query",
             ));
         }
-        page = u64::MAX;
+        page_size = u64::MAX;
     }
     // A single group needs no paging.
     if plan.aggregates.as_ref().is_some_and(|aggregates| aggregates.group_by.is_none()) {
-        page = u64::MAX;
+        page_size = u64::MAX;
     }
     let bytes = services.guardrails.limits.coordinator_read_size.fail();
-    Ok(Limits { rows, per_partition, page, bytes, page_bytes: services.page_bytes_max })
+    Ok(SelectLimits {
+        rows,
+        per_partition,
+        page_rows: page_size,
+        response_bytes: bytes,
+        page_bytes: services.page_bytes_max,
+    })
 }
 
-fn progress(
+fn new_progress(
     plan: &SelectPlan,
-    limits: Limits,
+    limits: SelectLimits,
     environment: &Environment<'_>,
 ) -> Result<SelectProgress> {
     let filters = plan.restrictions.filters.iter().map(|filter| filter.bind(environment));
     Ok(SelectProgress {
         current: PooledRow::take(),
         filters: filters.collect::<Result<_>>()?,
-        terms: BoundTerms::new(&plan.outputs, environment)?,
+        terms: BoundTerms::new(&plan.selectors, environment)?,
         group_terms: BoundTerms::new(plan.group_key(), environment)?,
         limits,
-        accumulators: plan.start_aggregates(),
+        accumulators: plan.new_accumulators(),
         sorter: Sorter::default(),
-        emitted: 0,
+        rows_emitted: 0,
         rows_read: 0,
-        in_partition: 0,
+        partition_rows: 0,
         partition_has_rows: false,
         key: None,
-        last: None,
-        last_in_partition: 0,
+        last_emitted: None,
+        last_partition_rows: 0,
         first_of_group: None,
-        group: None,
+        group_key: None,
         has_more: false,
         limit_reached: false,
         is_too_large: false,
@@ -507,24 +524,26 @@ fn progress(
     })
 }
 
-fn collect_aggregates(selector: &Selector, aggregates: &mut Vec<(usize, Aggregate)>) {
+fn collect_aggregates(selector: &Selector, aggregates: &mut Vec<(usize, Accumulator)>) {
     match selector {
-        Selector::Aggregate { function, index, .. } => aggregates.push((*index, function.start())),
+        Selector::Aggregate { function, index, .. } => {
+            aggregates.push((*index, function.accumulator()))
+        }
         Selector::Call(call) => {
             call.arguments.iter().for_each(|part| collect_aggregates(part, aggregates));
         }
-        Selector::Composite { parts, .. } => {
+        Selector::Composite { components: parts, .. } => {
             parts.iter().for_each(|part| collect_aggregates(part, aggregates));
         }
         Selector::Field { base, .. }
         | Selector::Element { base, .. }
         | Selector::Slice { base, .. } => collect_aggregates(base, aggregates),
-        Selector::Column { .. } | Selector::Term { .. } | Selector::Info { .. } => {}
+        Selector::Column { .. } | Selector::Term { .. } | Selector::CellMetadata { .. } => {}
     }
 }
 
 /// Applies the guardrails on `IN` restrictions.
-fn check_in(
+fn check_in_guardrails(
     plan: &SelectPlan,
     guardrails: &GuardrailConfig,
     command: &ReadCommand,
@@ -539,13 +558,13 @@ fn check_in(
     if plan.restrictions.partition.has_in() {
         let count = match &command.partitions {
             Partitions::Many(keys) => keys.len() as u64,
-            Partitions::One(_) | Partitions::Range { .. } => 1,
+            Partitions::Single(_) | Partitions::Range { .. } => 1,
         };
         warnings.push(check_combinations(guardrails, "partition key", count)?);
         warnings.push(check_partitions(guardrails, &plan.table, count)?);
     }
     let mut clustering = plan.restrictions.clustering.iter();
-    if clustering.any(|part| !part.is_equal() && !part.is_slice()) {
+    if clustering.any(|restriction| !restriction.is_equal() && !restriction.is_slice()) {
         let count = command.slices.len() as u64;
         warnings.push(check_combinations(guardrails, "clustering key", count)?);
     }
@@ -554,7 +573,7 @@ fn check_in(
 }
 
 /// Builds the storage read command.
-fn command(
+fn read_command(
     plan: &SelectPlan,
     now_seconds: i64,
     tombstones_max: u64,
@@ -562,13 +581,13 @@ fn command(
 ) -> Result<ReadCommand> {
     let restrictions = &plan.restrictions;
     let mut partitions = match &restrictions.partition {
-        PartitionRestriction::Keys(parts) => {
-            let mut keys = partition_keys(&plan.table, parts, environment)?;
+        PartitionRestriction::Keys(components) => {
+            let mut keys = partition_keys(&plan.table, components, environment)?;
             if let Some(bounds) = &restrictions.key_token_bounds {
                 retain_within(&mut keys, bounds, environment)?;
             }
             match keys.len() {
-                1 => Partitions::One(keys.swap_remove(0)),
+                1 => Partitions::Single(keys.swap_remove(0)),
                 _ => Partitions::Many(keys),
             }
         }
@@ -609,14 +628,14 @@ fn command(
 
 impl SelectPlan {
     /// Returns an empty accumulator for each aggregate.
-    pub(super) fn start_aggregates(&self) -> Vec<Aggregate> {
+    pub(super) fn new_accumulators(&self) -> Vec<Accumulator> {
         let mut aggregates = Vec::new();
-        self.outputs.iter().for_each(|output| collect_aggregates(output, &mut aggregates));
+        self.selectors.iter().for_each(|output| collect_aggregates(output, &mut aggregates));
         aggregates.sort_by_key(|(index, _)| *index);
         aggregates.into_iter().map(|(_, aggregate)| aggregate).collect()
     }
 
     fn column_set(&self) -> ColumnSet {
-        self.shape.column_set()
+        self.projection.column_set()
     }
 }

@@ -12,8 +12,8 @@ use crate::term::Term;
 use helenus_common::error::{Error, Result};
 
 impl SelectorCompiler<'_, '_> {
-    /// `(a, b)`, or parentheses around a single expression.
-    pub(super) fn tuple(
+    /// Compiles `(a, b)`, or parentheses around a single expression.
+    pub(super) fn compile_tuple(
         &mut self,
         sequence: &ast::SelectorSequence,
         expected: Option<&CqlType>,
@@ -21,23 +21,26 @@ impl SelectorCompiler<'_, '_> {
     ) -> Result<Selector> {
         match (sequence.elements.as_slice(), expected) {
             (elements, Some(ty @ CqlType::Tuple(types))) if elements.len() <= types.len() => {
-                let parts =
+                let components =
                     elements.iter().zip(types).map(|(element, ty)| self.compile_as(element, ty));
-                Ok(Selector::Composite { ty: ty.clone(), parts: parts.collect::<Result<_>>()? })
+                Ok(Selector::Composite {
+                    ty: ty.clone(),
+                    components: components.collect::<Result<_>>()?,
+                })
             }
             ([single], _) => self.compile(single, expected),
             (_, Some(other)) => Err(type_mismatch(syntax, other)),
             (elements, None) => {
-                let parts = elements.iter().map(|element| self.compile(element, None));
-                let parts = parts.collect::<Result<Vec<_>>>()?;
-                let ty = CqlType::Tuple(parts.iter().map(Selector::ty).collect()).canonical();
-                Ok(Selector::Composite { ty, parts })
+                let components = elements.iter().map(|element| self.compile(element, None));
+                let components = components.collect::<Result<Vec<_>>>()?;
+                let ty = CqlType::Tuple(components.iter().map(Selector::ty).collect()).canonical();
+                Ok(Selector::Composite { ty, components })
             }
         }
     }
 
-    /// `[a, b]` or `{a, b}`
-    pub(super) fn elements(
+    /// Compiles `[a, b]` or `{a, b}`.
+    pub(super) fn compile_list_or_set(
         &mut self,
         sequence: &ast::SelectorSequence,
         expected: Option<&CqlType>,
@@ -55,7 +58,7 @@ impl SelectorCompiler<'_, '_> {
             Some(CqlType::Map(key, _)) if !is_list && elements.is_empty() => Some(&**key),
             Some(other) => return Err(type_mismatch(syntax, other)),
         };
-        let (element, parts) = self.homogeneous(&elements, element, syntax)?;
+        let (element, components) = self.compile_homogeneous(&elements, element, syntax)?;
         let ty = match (expected, syntax) {
             (Some(ty), _) => ty.clone(),
             (None, ast::Selector::List(_)) => CqlType::List(Box::new(element)).frozen(),
@@ -64,11 +67,11 @@ impl SelectorCompiler<'_, '_> {
             }
             (None, _) => CqlType::Set(Box::new(element)).frozen(),
         };
-        Ok(Selector::Composite { ty, parts })
+        Ok(Selector::Composite { ty, components })
     }
 
-    /// `{a: b}`
-    pub(super) fn map(
+    /// Compiles `{a: b}` as a map or UDT literal.
+    pub(super) fn compile_map_or_udt(
         &mut self,
         map: &ast::SelectorMap,
         expected: Option<&CqlType>,
@@ -78,24 +81,32 @@ impl SelectorCompiler<'_, '_> {
             None => (None, None),
             Some((_, CqlType::Map(key, value))) => (Some(&**key), Some(&**value)),
             Some((ty, CqlType::Udt(udt))) => {
-                return Ok(Selector::Composite { ty: ty.clone(), parts: self.fields(map, udt)? });
+                return Ok(Selector::Composite {
+                    ty: ty.clone(),
+                    components: self.compile_udt_fields(map, udt)?,
+                });
             }
             Some((ty, CqlType::Set(_))) if map.entries.is_empty() => {
-                return Ok(Selector::Composite { ty: ty.clone(), parts: Vec::new() });
+                return Ok(Selector::Composite { ty: ty.clone(), components: Vec::new() });
             }
             Some((_, other)) => return Err(type_mismatch(syntax, other)),
         };
         let keys: Vec<_> = map.entries.iter().map(|(key, _)| key).collect();
         let values: Vec<_> = map.entries.iter().map(|(_, value)| value).collect();
-        let (key, keys) = self.homogeneous(&keys, key, syntax)?;
-        let (value, values) = self.homogeneous(&values, value, syntax)?;
+        let (key, keys) = self.compile_homogeneous(&keys, key, syntax)?;
+        let (value, values) = self.compile_homogeneous(&values, value, syntax)?;
         let inferred = || CqlType::Map(Box::new(key), Box::new(value)).frozen();
-        let parts = keys.into_iter().zip(values).flat_map(|(key, value)| [key, value]).collect();
-        Ok(Selector::Composite { ty: expected.cloned().unwrap_or_else(inferred), parts })
+        let components =
+            keys.into_iter().zip(values).flat_map(|(key, value)| [key, value]).collect();
+        Ok(Selector::Composite { ty: expected.cloned().unwrap_or_else(inferred), components })
     }
 
     /// Returns one selector per UDT field. Omitted fields are null.
-    fn fields(&mut self, map: &ast::SelectorMap, udt: &UdtType) -> Result<Vec<Selector>> {
+    fn compile_udt_fields(
+        &mut self,
+        map: &ast::SelectorMap,
+        udt: &UdtType,
+    ) -> Result<Vec<Selector>> {
         let mut values = vec![None; udt.fields.len()];
         for (key, value) in &map.entries {
             let field = match key {
@@ -119,33 +130,36 @@ impl SelectorCompiler<'_, '_> {
         fields.collect()
     }
 
-    /// Compiles parts that share a type, and returns that type. Without `expected`, it is the type
-    /// of the first typed part, or else the common type of the constants.
-    fn homogeneous(
+    /// Compiles components that share a type, and returns that type. Without `expected`, it is the
+    /// type of the first typed component, or else the common type of the constants.
+    fn compile_homogeneous(
         &mut self,
-        parts: &[&ast::Selector],
+        components: &[&ast::Selector],
         expected: Option<&CqlType>,
         literal: &ast::Selector,
     ) -> Result<(CqlType, Vec<Selector>)> {
-        let typed = parts.iter().position(|part| has_own_type(part));
-        let leader = typed.unwrap_or(0);
+        let first_typed = components.iter().position(|component| has_own_type(component));
+        let type_source_index = first_typed.unwrap_or(0);
         let mut constants = Vec::new();
-        for part in parts.iter().filter(|_| expected.is_none() && typed.is_none()) {
-            if let ast::Selector::Term(term) = part {
-                constants.extend(self.terms.argument(term)?.inferred_type());
+        for component in components.iter().filter(|_| expected.is_none() && first_typed.is_none()) {
+            if let ast::Selector::Term(term) = component {
+                constants.extend(self.terms.describe_argument(term)?.inferred_type());
             }
         }
-        let common = common_type(&constants);
-        let (ty, mut leading) = match (expected.or(common.as_ref()), parts.get(leader)) {
-            (Some(ty), _) => (ty.clone(), None),
-            (None, Some(part)) => self.compile(part, None).map(|part| (part.ty(), Some(part)))?,
-            (None, None) => return Err(type_inference_error(&literal.to_string())),
-        };
-        let mut compiled = Vec::with_capacity(parts.len());
-        for (index, part) in parts.iter().enumerate() {
-            compiled.push(match leading.take_if(|_| index == leader) {
-                Some(leading) => leading,
-                None => self.compile_as(part, &ty)?,
+        let constant_type = common_type(&constants);
+        let (ty, mut selector) =
+            match (expected.or(constant_type.as_ref()), components.get(type_source_index)) {
+                (Some(ty), _) => (ty.clone(), None),
+                (None, Some(component)) => self
+                    .compile(component, None)
+                    .map(|component| (component.ty(), Some(component)))?,
+                (None, None) => return Err(type_inference_error(&literal.to_string())),
+            };
+        let mut compiled = Vec::with_capacity(components.len());
+        for (index, component) in components.iter().enumerate() {
+            compiled.push(match selector.take_if(|_| index == type_source_index) {
+                Some(selector) => selector,
+                None => self.compile_as(component, &ty)?,
             });
         }
         Ok((ty, compiled))
@@ -153,16 +167,16 @@ impl SelectorCompiler<'_, '_> {
 
     /// Compiles an expression as a value of type `ty`, to which it must be assignable.
     pub(super) fn compile_as(&mut self, syntax: &ast::Selector, ty: &CqlType) -> Result<Selector> {
-        let part = self.compile(syntax, Some(ty))?;
-        let actual = part.ty();
+        let component = self.compile(syntax, Some(ty))?;
+        let actual = component.ty();
         if actual.unfrozen() == ty.unfrozen() {
-            return Ok(part);
+            return Ok(component);
         }
         if !ty.is_value_compatible_with(&actual) {
             return Err(type_mismatch(syntax, ty));
         }
         let function = Function::Scalar(Arc::new(reinterpret(&actual, ty)));
-        Ok(Selector::Call(Box::new(Call { function, arguments: vec![part] })))
+        Ok(Selector::Call(Box::new(Call { function, arguments: vec![component] })))
     }
 }
 
@@ -170,10 +184,10 @@ impl SelectorCompiler<'_, '_> {
 fn has_own_type(selector: &ast::Selector) -> bool {
     match selector {
         ast::Selector::Term(_) | ast::Selector::MapOrUdt(_) => false,
-        ast::Selector::List(parts) | ast::Selector::Set(parts) => {
-            parts.elements.iter().any(has_own_type)
+        ast::Selector::List(components) | ast::Selector::Set(components) => {
+            components.elements.iter().any(has_own_type)
         }
-        ast::Selector::Parenthesized(parts) => parts.elements.iter().all(has_own_type),
+        ast::Selector::Parenthesized(components) => components.elements.iter().all(has_own_type),
         _ => true,
     }
 }

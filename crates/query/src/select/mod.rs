@@ -23,7 +23,7 @@ use std::sync::Arc;
 use cql_lite::wire::ColumnSpec;
 
 use super::restriction::{ColumnRef, PartitionRestriction, Restrictions};
-use super::row::RowShape;
+use super::row::RowProjection;
 use super::term::Term;
 use aggregate::Aggregates;
 use helenus_schema::Table;
@@ -43,11 +43,11 @@ pub(crate) struct SelectPlan {
     /// The names and types of the result columns.
     pub(crate) columns: Vec<ColumnSpec>,
     /// The columns that the read needs.
-    shape: RowShape,
+    projection: RowProjection,
     /// The selectors evaluated for each row or group.
-    outputs: Vec<Selector>,
-    /// Set if every selector is a plain column.
-    plain: Option<Vec<ColumnRef>>,
+    selectors: Vec<Selector>,
+    /// The selected columns, if every selector is a plain column.
+    plain_columns: Option<Vec<ColumnRef>>,
     /// Present if there are aggregates or groups.
     aggregates: Option<Aggregates>,
     restrictions: Restrictions,
@@ -55,7 +55,7 @@ pub(crate) struct SelectPlan {
     /// Whether the statement has `ALLOW FILTERING`, even if it needs no filtering.
     pub(crate) allow_filtering: bool,
     /// The JSON keys, for `SELECT JSON`.
-    json: Option<Vec<String>>,
+    json_keys: Option<Vec<String>>,
     limit: Option<Term>,
     per_partition_limit: Option<Term>,
     /// Whether rows are read in reverse clustering order.
@@ -72,7 +72,8 @@ impl SelectPlan {
 
     /// The group key; empty without `GROUP BY`.
     fn group_key(&self) -> &[Selector] {
-        let group_by = self.aggregates.as_ref().and_then(|all| all.group_by.as_deref());
+        let group_by =
+            self.aggregates.as_ref().and_then(|aggregates| aggregates.group_by.as_deref());
         group_by.unwrap_or_default()
     }
 

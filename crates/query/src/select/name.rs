@@ -21,7 +21,7 @@ pub(super) struct ColumnName<'a, T> {
 
 impl SelectorCompiler<'_, '_> {
     /// Returns the column name of a node, which must already be compiled.
-    pub(super) fn name<'a, T>(&'a self, node: &'a T) -> ColumnName<'a, T> {
+    pub(super) fn column_name<'a, T>(&'a self, node: &'a T) -> ColumnName<'a, T> {
         ColumnName { node, keyspace: self.terms.keyspace, redundant_casts: &self.redundant_casts }
     }
 }
@@ -165,34 +165,34 @@ impl Display for ColumnName<'_, Term> {
 
 impl Display for ColumnName<'_, TypeName> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        HintName { name: self.node, keyspace: self.keyspace, frozen: false }.fmt(f)
+        TypeHintName { name: self.node, keyspace: self.keyspace, frozen: false }.fmt(f)
     }
 }
 
-struct HintName<'a> {
+struct TypeHintName<'a> {
     name: &'a TypeName,
     keyspace: &'a str,
     /// Set inside `frozen` and tuples, where every collection and UDT is spelled as frozen.
     frozen: bool,
 }
 
-impl Display for HintName<'_> {
+impl Display for TypeHintName<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        let HintName { name, keyspace, frozen } = *self;
-        let part = |name, frozen| HintName { name, keyspace, frozen };
+        let TypeHintName { name, keyspace, frozen } = *self;
+        let nested = |name, frozen| TypeHintName { name, keyspace, frozen };
         let (open, close) = if frozen { ("frozen<", ">") } else { ("", "") };
         match &name.kind {
-            TypeKind::Frozen(inner) => part(inner, true).fmt(f),
+            TypeKind::Frozen(inner) => nested(inner, true).fmt(f),
             TypeKind::List(element) => {
-                write!(f, "{open}list<{}>{close}", part(element, frozen))
+                write!(f, "{open}list<{}>{close}", nested(element, frozen))
             }
-            TypeKind::Set(element) => write!(f, "{open}set<{}>{close}", part(element, frozen)),
+            TypeKind::Set(element) => write!(f, "{open}set<{}>{close}", nested(element, frozen)),
             TypeKind::Map(key, value) => {
-                let (key, value) = (part(key, frozen), part(value, frozen));
+                let (key, value) = (nested(key, frozen), nested(value, frozen));
                 write!(f, "{open}map<{key}, {value}>{close}")
             }
             TypeKind::Tuple(types) => {
-                write!(f, "tuple<{}>", separated(types, |f, ty| part(ty, true).fmt(f)))
+                write!(f, "tuple<{}>", separated(types, |f, ty| nested(ty, true).fmt(f)))
             }
             TypeKind::User { name, .. } => write!(f, "{open}{keyspace}.{}{close}", name.as_str()),
             _ => name.fmt(f),

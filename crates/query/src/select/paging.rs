@@ -55,15 +55,15 @@ impl PagingState {
         out.put_u8(VERSION);
         out.put_varint(u64::from(self.table.0));
         out.put_u64_le(self.fingerprint);
-        let position = if self.position.is_some() { HAS_POSITION } else { 0 };
-        let limit = if self.remaining_limit.is_some() { HAS_LIMIT } else { 0 };
-        out.put_u8(position | limit);
+        let position_flag = if self.position.is_some() { HAS_POSITION } else { 0 };
+        let limit_flag = if self.remaining_limit.is_some() { HAS_LIMIT } else { 0 };
+        out.put_u8(position_flag | limit_flag);
         out.put_bytes_varint(&self.key);
-        if let Some(position) = &self.position {
-            out.put_bytes_varint(position);
+        if let Some(position_flag) = &self.position {
+            out.put_bytes_varint(position_flag);
         }
-        if let Some(limit) = self.remaining_limit {
-            out.put_varint(limit);
+        if let Some(limit_flag) = self.remaining_limit {
+            out.put_varint(limit_flag);
         }
         out.put_varint(u64::from(self.rows_returned));
         let checksum = crc32_salted(SALT, &out);
@@ -138,10 +138,10 @@ mod tests {
         assert!(PagingState::decode(&bytes, state.table, 5).is_err());
         let empty = PagingState { position: Some(Vec::new()), ..sample() }.encode();
         assert!(PagingState::decode(&empty, state.table, state.fingerprint).is_err());
-        let bare = PagingState { position: None, remaining_limit: None, ..sample() };
+        let minimal = PagingState { position: None, remaining_limit: None, ..sample() };
         assert_eq!(
-            PagingState::decode(&bare.encode(), bare.table, bare.fingerprint).unwrap(),
-            bare
+            PagingState::decode(&minimal.encode(), minimal.table, minimal.fingerprint).unwrap(),
+            minimal
         );
     }
 

@@ -6,8 +6,10 @@ use cql_lite::ast::{self, Direction, Selection};
 use cql_lite::types::CqlType;
 use cql_lite::wire::ColumnSpec;
 
-use crate::restriction::{Builder, ColumnRef, Restrictions, StatementKind, find_column};
-use crate::row::RowShape;
+use crate::restriction::{
+    ColumnRef, Restrictions, RestrictionsBuilder, StatementKind, find_column,
+};
+use crate::row::RowProjection;
 use crate::term::{Receiver, Term, TermCompiler};
 use helenus_common::error::{Error, Result};
 use helenus_schema::{ColumnKind, KeyspaceKind, Table};
@@ -25,17 +27,18 @@ pub(crate) fn prepare(
     statement: &ast::Select,
     text: &Arc<str>,
 ) -> Result<SelectPlan> {
-    let (outputs, names, aggregate_count) = selection(compiler, table, statement)?;
+    let (outputs, names, aggregate_count) = compile_selection(compiler, table, statement)?;
     let only_static = selects_only_static(table, &outputs);
-    let mut builder = Builder::new(table, StatementKind::Select, statement.allow_filtering);
+    let mut builder =
+        RestrictionsBuilder::new(table, StatementKind::Select, statement.allow_filtering);
     for relation in &statement.relations {
         builder.add(compiler, relation)?;
     }
-    let implicit = compiler
+    let implicit_filtering = compiler
         .schema
         .keyspace(&table.keyspace)
         .is_some_and(|keyspace| keyspace.kind == KeyspaceKind::Virtual);
-    let restrictions = builder.finish(only_static, implicit)?;
+    let restrictions = builder.finish(only_static, implicit_filtering)?;
     if statement.distinct {
         check_distinct(table, statement, &outputs, &restrictions)?;
     }
@@ -43,17 +46,17 @@ pub(crate) fn prepare(
     let group_by = group_key(&mut selectors, statement, &restrictions)?;
     let aggregates = (aggregate_count > 0 || group_by.is_some()).then_some(Aggregates { group_by });
     check_limits(statement, aggregates.as_ref())?;
-    let (reversed, sort) = ordering(table, statement, &restrictions)?;
+    let (reversed, sort) = compile_ordering(table, statement, &restrictions)?;
     let limit = limit_term(compiler, statement.limit.as_ref(), "[limit]")?;
     let per_partition_limit =
         limit_term(compiler, statement.per_partition_limit.as_ref(), "[per_partition_limit]")?;
-    let mut needed = NeededColumns::default();
-    outputs.iter().for_each(|output| needed.add_selector(output));
-    restrictions.filters.iter().for_each(|filter| needed.add(filter.column));
-    sort.iter().flatten().for_each(|column| needed.add(column.column));
+    let mut needed_columns = NeededColumns::default();
+    outputs.iter().for_each(|output| needed_columns.add_selector(output));
+    restrictions.filters.iter().for_each(|filter| needed_columns.add(filter.column));
+    sort.iter().flatten().for_each(|column| needed_columns.add(column.column));
     let group_by = aggregates.as_ref().and_then(|aggregates| aggregates.group_by.as_ref());
-    group_by.into_iter().flatten().for_each(|selector| needed.add_selector(selector));
-    let plain = outputs
+    group_by.into_iter().flatten().for_each(|selector| needed_columns.add_selector(selector));
+    let plain_columns = outputs
         .iter()
         .map(|output| match output {
             Selector::Column { column, .. } => Some(*column),
@@ -62,13 +65,17 @@ pub(crate) fn prepare(
         .collect();
     Ok(SelectPlan {
         columns: result_columns(table, statement.json, &outputs, &names),
-        shape: RowShape::new(table, &needed.columns, &needed.info),
-        plain,
-        json: statement.json.then(|| names.iter().map(|name| json_name(name)).collect()),
+        projection: RowProjection::new(
+            table,
+            &needed_columns.columns,
+            &needed_columns.metadata_columns,
+        ),
+        plain_columns,
+        json_keys: statement.json.then(|| names.iter().map(|name| json_name(name)).collect()),
         text: Arc::clone(text),
         table: Arc::clone(table),
         allow_filtering: statement.allow_filtering,
-        outputs,
+        selectors: outputs,
         aggregates,
         restrictions,
         distinct: statement.distinct,
@@ -84,7 +91,7 @@ fn json_name(name: &str) -> String {
     if name.chars().any(char::is_uppercase) { format!("\"{name}\"") } else { name.to_owned() }
 }
 
-fn selection(
+fn compile_selection(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
     statement: &ast::Select,
@@ -95,8 +102,8 @@ fn selection(
             let columns = lists.into_iter().flat_map(|list| list.iter().enumerate());
             let (outputs, names) = columns
                 .map(|(index, column)| {
-                    let reference = ColumnRef { kind: column.kind, index };
-                    let output = Selector::Column { column: reference, ty: column.ty.clone() };
+                    let column_ref = ColumnRef { kind: column.kind, index };
+                    let output = Selector::Column { column: column_ref, ty: column.ty.clone() };
                     (output, column.name.clone())
                 })
                 .unzip();
@@ -111,11 +118,11 @@ fn selection(
         let output = selectors.compile(&selected.selector, None)?;
         names.push(match &selected.alias {
             Some(alias) => alias.name.clone(),
-            None => selectors.name(&selected.selector).to_string(),
+            None => selectors.column_name(&selected.selector).to_string(),
         });
         outputs.push(output);
     }
-    let aggregates = selectors.aggregates;
+    let aggregates = selectors.aggregate_count;
     Ok((outputs, names, aggregates))
 }
 
@@ -138,11 +145,11 @@ fn result_columns(
 }
 
 fn selects_only_static(table: &Table, outputs: &[Selector]) -> bool {
-    let mut needed = NeededColumns::default();
-    outputs.iter().for_each(|output| needed.add_selector(output));
+    let mut needed_columns = NeededColumns::default();
+    outputs.iter().for_each(|output| needed_columns.add_selector(output));
     !table.statics.is_empty()
-        && needed.columns.iter().any(|column| column.kind == ColumnKind::Static)
-        && needed
+        && needed_columns.columns.iter().any(|column| column.kind == ColumnKind::Static)
+        && needed_columns
             .columns
             .iter()
             .all(|column| matches!(column.kind, ColumnKind::Static | ColumnKind::PartitionKey))
@@ -160,8 +167,8 @@ fn check_distinct(
              static columns.",
         ));
     }
-    let mut needed = NeededColumns::default();
-    outputs.iter().for_each(|output| needed.add_selector(output));
+    let mut needed_columns = NeededColumns::default();
+    outputs.iter().for_each(|output| needed_columns.add_selector(output));
     let name = |column: &ColumnRef| {
         let list = match column.kind {
             ColumnKind::Clustering => &table.clustering,
@@ -173,7 +180,7 @@ fn check_distinct(
     };
     let is_disallowed =
         |column: &&ColumnRef| matches!(column.kind, ColumnKind::Clustering | ColumnKind::Regular);
-    if let Some(column) = needed.columns.iter().find(is_disallowed) {
+    if let Some(column) = needed_columns.columns.iter().find(is_disallowed) {
         return Err(Error::invalid(format!(
             "SELECT DISTINCT queries must only request partition key columns and/or static columns \
              (not {})",
@@ -182,8 +189,8 @@ fn check_distinct(
     }
     // Each row represents a partition, so a range query must select the whole partition key.
     for (index, column) in table.partition_key.iter().enumerate() {
-        let reference = ColumnRef { kind: ColumnKind::PartitionKey, index };
-        if !restrictions.partition.selects_keys() && !needed.columns.contains(&reference) {
+        let column_ref = ColumnRef { kind: ColumnKind::PartitionKey, index };
+        if !restrictions.partition.selects_keys() && !needed_columns.columns.contains(&column_ref) {
             return Err(Error::invalid(format!(
                 "SELECT DISTINCT queries must request all the partition key columns (missing {})",
                 column.name
@@ -206,7 +213,7 @@ fn check_limits(statement: &ast::Select, aggregates: Option<&Aggregates>) -> Res
     Ok(())
 }
 
-fn ordering(
+fn compile_ordering(
     table: &Table,
     statement: &ast::Select,
     restrictions: &Restrictions,
@@ -224,7 +231,7 @@ fn ordering(
     }
     let mut reversed = None;
     let mut sort = Vec::new();
-    let mut next = 0;
+    let mut next_column = 0;
     for ordering in &statement.order_by {
         let (column, definition) = find_column(table, ordering.column.as_str())?;
         if column.kind != ColumnKind::Clustering {
@@ -234,17 +241,18 @@ fn ordering(
                 definition.name
             )));
         }
-        while next < column.index && restrictions.has_equality(ColumnRef { index: next, ..column })
+        while next_column < column.index
+            && restrictions.has_equality(ColumnRef { index: next_column, ..column })
         {
-            next += 1;
+            next_column += 1;
         }
-        if column.index != next {
+        if column.index != next_column {
             return Err(Error::invalid(
                 "Order by currently only supports the ordering of columns following their declared \
                  order in the PRIMARY KEY",
             ));
         }
-        next += 1;
+        next_column += 1;
         let descending = ordering.direction == Direction::Descending;
         let is_reversed = descending != definition.descending;
         if reversed.is_some_and(|reversed| reversed != is_reversed) {

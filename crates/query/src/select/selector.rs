@@ -8,9 +8,9 @@ use cql_lite::types::CqlType;
 use cql_lite::types::functions::aggregates::{AggregateFunction, Aggregation};
 use cql_lite::types::functions::arithmetic::NEGATE;
 use cql_lite::types::functions::{Argument, ArgumentKind};
-use cql_lite::types::text::exact_type;
+use cql_lite::types::text::infer_constant_type;
 
-use crate::function::{Call, cast_function, native_name, operator_function, quoted};
+use crate::function::{Call, cast_function, format_argument, native_name, operator_function};
 use crate::restriction::{ColumnRef, find_column};
 use crate::term::{Receiver, Term, TermCompiler};
 use crate::type_name;
@@ -35,15 +35,15 @@ pub(crate) enum Selector {
         ty: CqlType,
     },
     /// `writetime(c)`, `maxwritetime(c)`, `ttl(c)`.
-    Info {
+    CellMetadata {
         /// The function.
         kind: CellInfoKind,
         /// The column.
         column: ColumnRef,
         /// The selected element, slice or field, or `None` for the whole column.
-        part: Option<Box<Selector>>,
+        sub_selector: Option<Box<Selector>>,
         /// Whether the result is a list with one value per cell.
-        list: bool,
+        is_list: bool,
     },
     /// A function's result.
     Call(Box<Call<Selector>>),
@@ -52,7 +52,7 @@ pub(crate) enum Selector {
         /// The literal's type.
         ty: CqlType,
         /// The components. For a map, keys and values alternate.
-        parts: Vec<Selector>,
+        components: Vec<Selector>,
     },
     /// A field of a UDT.
     Field {
@@ -107,8 +107,8 @@ impl Selector {
             | Selector::Element { ty, .. }
             | Selector::Slice { ty, .. } => ty.clone(),
             Selector::Aggregate { function, .. } => function.returns.clone(),
-            Selector::Call(call) => call.function.returns().clone(),
-            Selector::Info { kind, list, .. } => {
+            Selector::Call(call) => call.function.return_type().clone(),
+            Selector::CellMetadata { kind, is_list: list, .. } => {
                 let ty = match kind {
                     CellInfoKind::Ttl => CqlType::Int,
                     CellInfoKind::WriteTime | CellInfoKind::MaxWriteTime => CqlType::Bigint,
@@ -124,14 +124,15 @@ pub(super) struct SelectorCompiler<'c, 's> {
     pub(super) terms: &'c mut TermCompiler<'s>,
     pub(super) table: &'c Table,
     /// The number of aggregates compiled so far.
-    pub(super) aggregates: usize,
-    /// Line and column of each cast to the type of its operand. Column names omit these casts.
+    pub(super) aggregate_count: usize,
+    /// The line and column of each redundant cast, whose operand already has the target type.
+    /// Column names omit these casts.
     pub(super) redundant_casts: BTreeSet<(u32, u32)>,
 }
 
 impl<'c, 's> SelectorCompiler<'c, 's> {
     pub(super) fn new(terms: &'c mut TermCompiler<'s>, table: &'c Table) -> Self {
-        SelectorCompiler { terms, table, aggregates: 0, redundant_casts: BTreeSet::new() }
+        SelectorCompiler { terms, table, aggregate_count: 0, redundant_casts: BTreeSet::new() }
     }
 
     /// Compiles an expression. `expected` is the type that its context requires, if known.
@@ -145,37 +146,47 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
                 let (column, definition) = find_column(self.table, name.as_str())?;
                 Ok(Selector::Column { column, ty: definition.ty.clone() })
             }
-            ast::Selector::Term(term) => self.term(term, expected),
-            ast::Selector::CountRows(_) => self.aggregate("count", Aggregation::Count, None),
-            ast::Selector::CellInfo(info) => self.info(info),
-            ast::Selector::Function(call) => self.call(native_name(&call.name)?, &call.arguments),
-            ast::Selector::TypeHint(hint) => self.type_hint(hint),
-            ast::Selector::Parenthesized(sequence) => self.tuple(sequence, expected, selector),
-            ast::Selector::List(sequence) | ast::Selector::Set(sequence) => {
-                self.elements(sequence, expected, selector)
+            ast::Selector::Term(term) => self.compile_term(term, expected),
+            ast::Selector::CountRows(_) => self.build_aggregate("count", Aggregation::Count, None),
+            ast::Selector::CellInfo(info) => self.compile_cell_metadata(info),
+            ast::Selector::Function(call) => {
+                self.compile_call(native_name(&call.name)?, &call.arguments)
             }
-            ast::Selector::MapOrUdt(map) => self.map(map, expected, selector),
+            ast::Selector::TypeHint(hint) => self.compile_type_hint(hint),
+            ast::Selector::Parenthesized(sequence) => {
+                self.compile_tuple(sequence, expected, selector)
+            }
+            ast::Selector::List(sequence) | ast::Selector::Set(sequence) => {
+                self.compile_list_or_set(sequence, expected, selector)
+            }
+            ast::Selector::MapOrUdt(map) => self.compile_map_or_udt(map, expected, selector),
             ast::Selector::Path(path) => {
                 let base = self.compile(&path.base, None)?;
-                self.path(base, &path.base, &path.steps)
+                self.compile_path(base, &path.base, &path.steps)
             }
-            ast::Selector::Cast(cast) => self.cast(cast),
-            ast::Selector::Arithmetic(chain) => self.arithmetic(chain),
-            ast::Selector::Negate(negate) => self.call(NEGATE, slice::from_ref(&negate.operand)),
+            ast::Selector::Cast(cast) => self.compile_cast(cast),
+            ast::Selector::Arithmetic(chain) => self.compile_arithmetic(chain),
+            ast::Selector::Negate(negate) => {
+                self.compile_call(NEGATE, slice::from_ref(&negate.operand))
+            }
         }
     }
 
-    fn term(&mut self, term: &ast::Term, expected: Option<&CqlType>) -> Result<Selector> {
-        let ty = match (expected, term) {
+    fn compile_term(
+        &mut self,
+        compile_term: &ast::Term,
+        expected: Option<&CqlType>,
+    ) -> Result<Selector> {
+        let ty = match (expected, compile_term) {
             (Some(ty), _) => ty.clone(),
-            (None, ast::Term::Literal(literal)) => exact_type(literal.kind, &literal.text),
-            (None, _) => return Err(type_inference_error(&term.to_string())),
+            (None, ast::Term::Literal(literal)) => infer_constant_type(literal.kind, &literal.text),
+            (None, _) => return Err(type_inference_error(&compile_term.to_string())),
         };
         let receiver = Receiver::new("[selection]", ty.clone());
-        Ok(Selector::Term { term: self.terms.compile(term, &receiver)?, ty })
+        Ok(Selector::Term { term: self.terms.compile(compile_term, &receiver)?, ty })
     }
 
-    fn aggregate(
+    fn build_aggregate(
         &mut self,
         name: &str,
         aggregation: Aggregation,
@@ -188,8 +199,8 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
                 "Invalid call to function {name}, none of its type signatures match (given: {ty})"
             )));
         };
-        let index = self.aggregates;
-        self.aggregates += 1;
+        let index = self.aggregate_count;
+        self.aggregate_count += 1;
         Ok(Selector::Aggregate {
             function: Box::new(function),
             argument: argument.map(Box::new),
@@ -197,62 +208,70 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         })
     }
 
-    fn info(&mut self, info: &ast::CellInfo) -> Result<Selector> {
-        let (column, definition) = find_column(self.table, info.column.as_str())?;
-        let name = info.kind.name();
+    fn compile_cell_metadata(&mut self, compile_cell_metadata: &ast::CellInfo) -> Result<Selector> {
+        let (column, definition) = find_column(self.table, compile_cell_metadata.column.as_str())?;
+        let name = compile_cell_metadata.kind.name();
         if column.kind.is_key() {
             return Err(Error::invalid(format!(
                 "Cannot use selection function {name} on PRIMARY KEY part {}",
                 definition.name
             )));
         }
-        let syntax = ast::Selector::Column(info.column.clone());
-        let whole = Selector::Column { column, ty: definition.ty.clone() };
-        let part = self.path(whole, &syntax, &info.path)?;
-        let is_multi_cell = part.ty().is_multi_cell();
-        let part = (!info.path.is_empty()).then(|| Box::new(part));
-        let list = is_multi_cell && info.kind != CellInfoKind::MaxWriteTime;
-        Ok(Selector::Info { kind: info.kind, column, part, list })
+        let syntax = ast::Selector::Column(compile_cell_metadata.column.clone());
+        let column_selector = Selector::Column { column, ty: definition.ty.clone() };
+        let sub_selector =
+            self.compile_path(column_selector, &syntax, &compile_cell_metadata.path)?;
+        let is_multi_cell = sub_selector.ty().is_multi_cell();
+        let sub_selector = (!compile_cell_metadata.path.is_empty()).then(|| Box::new(sub_selector));
+        let is_list = is_multi_cell && compile_cell_metadata.kind != CellInfoKind::MaxWriteTime;
+        Ok(Selector::CellMetadata {
+            kind: compile_cell_metadata.kind,
+            column,
+            sub_selector,
+            is_list,
+        })
     }
 
-    fn type_hint(&mut self, hint: &ast::SelectorTypeHint) -> Result<Selector> {
+    fn compile_type_hint(&mut self, hint: &ast::SelectorTypeHint) -> Result<Selector> {
         let ty = type_name::resolve(self.terms.schema, self.terms.keyspace, &hint.type_name)?;
         self.compile_as(&hint.selector, &ty.frozen())
     }
 
-    /// Describes an argument for overload resolution. It is also compiled, unless it is a term,
-    /// whose type depends on the overload.
-    fn argument(
+    /// Describes an argument for overload resolution and compiles it. A term is not compiled yet,
+    /// because its type depends on the overload.
+    fn describe_argument(
         &mut self,
         syntax: &ast::Selector,
         expected: Option<&CqlType>,
     ) -> Result<(Argument, Option<Selector>)> {
-        let mut bare = syntax;
-        while let ast::Selector::Parenthesized(sequence) = bare
+        let mut unparenthesized = syntax;
+        while let ast::Selector::Parenthesized(sequence) = unparenthesized
             && let [single] = sequence.elements.as_slice()
             && !expected.is_some_and(CqlType::is_tuple)
         {
-            bare = single;
+            unparenthesized = single;
         }
-        if let ast::Selector::Term(term) = bare {
-            return Ok((self.terms.argument(term)?, None));
+        if let ast::Selector::Term(term) = unparenthesized {
+            return Ok((self.terms.describe_argument(term)?, None));
         }
-        let compiled = self.compile(bare, expected)?;
+        let compiled = self.compile(unparenthesized, expected)?;
         let kind = ArgumentKind::Typed(compiled.ty());
-        Ok((Argument { kind, text: quoted(syntax) }, Some(compiled)))
+        Ok((Argument { kind, text: format_argument(syntax) }, Some(compiled)))
     }
 
-    /// Returns the type that the function `name` gives to a collection, tuple or UDT literal
-    /// that follows the arguments `before`.
+    /// Returns the type that the function `name` gives to a collection, tuple or UDT literal that
+    /// follows `preceding_arguments`.
     fn literal_type(
         &self,
         name: &str,
-        before: &[Argument],
+        preceding_arguments: &[Argument],
         syntax: &ast::Selector,
     ) -> Option<CqlType> {
         match (name, syntax) {
-            ("token", _) => self.table.partition_key.get(before.len()).map(|key| key.ty.clone()),
-            ("mask_replace", _) => before.first().and_then(Argument::inferred_type),
+            ("token", _) => {
+                self.table.partition_key.get(preceding_arguments.len()).map(|key| key.ty.clone())
+            }
+            ("mask_replace", _) => preceding_arguments.first().and_then(Argument::inferred_type),
             (_, ast::Selector::List(list)) if name.starts_with("similarity_") => {
                 let dimension = list.elements.len();
                 (dimension > 0).then(|| CqlType::Vector(Box::new(CqlType::Float), dimension))
@@ -274,30 +293,32 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         }
     }
 
-    fn call(&mut self, name: &str, syntax: &[ast::Selector]) -> Result<Selector> {
+    fn compile_call(&mut self, name: &str, syntax: &[ast::Selector]) -> Result<Selector> {
         if counts_rows(name, syntax) {
-            return self.aggregate(name, Aggregation::Count, None);
+            return self.build_aggregate(name, Aggregation::Count, None);
         }
         if let Some(aggregation) = Aggregation::from_name(name) {
-            return self.aggregate_call(name, aggregation, syntax);
+            return self.compile_aggregate_call(name, aggregation, syntax);
         }
         let mut arguments = Vec::with_capacity(syntax.len());
         let mut compiled = Vec::with_capacity(syntax.len());
         for syntax in syntax {
             let expected = self.literal_type(name, &arguments, syntax);
-            let (argument, selector) = self.argument(syntax, expected.as_ref())?;
+            let (argument, selector) = self.describe_argument(syntax, expected.as_ref())?;
             arguments.push(argument);
             compiled.push(selector);
         }
         let function = self.terms.resolve(name, &arguments, None)?;
         let mut selectors = Vec::with_capacity(compiled.len());
-        for ((compiled, syntax), ty) in compiled.into_iter().zip(syntax).zip(function.arguments()) {
+        for ((compiled, syntax), ty) in
+            compiled.into_iter().zip(syntax).zip(function.parameter_types())
+        {
             selectors.push(self.finish_argument(syntax, compiled, ty)?);
         }
         Ok(Selector::Call(Box::new(Call { function, arguments: selectors })))
     }
 
-    fn aggregate_call(
+    fn compile_aggregate_call(
         &mut self,
         name: &str,
         aggregation: Aggregation,
@@ -310,43 +331,43 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
                 arguments.len()
             )));
         };
-        let before = self.aggregates;
-        // A counted marker or null is a blob.
+        let previous_count = self.aggregate_count;
+        // A bind marker or null passed to `count` has no type of its own, so treat it as a blob.
         let is_blob =
             aggregation == Aggregation::Count && matches!(argument, ast::Selector::Term(_));
         let argument = self.compile(argument, is_blob.then_some(&CqlType::Blob))?;
-        if self.aggregates != before {
+        if self.aggregate_count != previous_count {
             return Err(Error::invalid(
                 "aggregate functions cannot be used as arguments of aggregate functions",
             ));
         }
-        self.aggregate(name, aggregation, Some(argument))
+        self.build_aggregate(name, aggregation, Some(argument))
     }
 
-    fn cast(&mut self, syntax: &ast::SelectorCast) -> Result<Selector> {
+    fn compile_cast(&mut self, syntax: &ast::SelectorCast) -> Result<Selector> {
         let inner = self.compile(&syntax.selector, None)?;
         if inner.ty() == type_name::native_type(syntax.target) {
             self.redundant_casts.insert((syntax.position.line, syntax.position.column));
             return Ok(inner);
         }
         let kind = ArgumentKind::Typed(inner.ty());
-        let argument = Argument { kind, text: quoted(&syntax.selector) };
+        let argument = Argument { kind, text: format_argument(&syntax.selector) };
         let function = self.terms.resolve(&cast_function(syntax.target), &[argument], None)?;
         Ok(Selector::Call(Box::new(Call { function, arguments: vec![inner] })))
     }
 
-    fn arithmetic(&mut self, chain: &ast::Arithmetic<ast::Selector>) -> Result<Selector> {
-        let (mut left, mut compiled) = self.argument(&chain.first, None)?;
+    fn compile_arithmetic(&mut self, chain: &ast::Arithmetic<ast::Selector>) -> Result<Selector> {
+        let (mut left, mut compiled) = self.describe_argument(&chain.first, None)?;
         for step in &chain.rest {
-            let (right, second) = self.argument(&step.operand, None)?;
+            let (right, second) = self.describe_argument(&step.operand, None)?;
             let name = operator_function(step.operator);
             let function = self.terms.resolve(name, &[left.clone(), right], None)?;
-            let [left_type, right_type] = function.arguments() else {
+            let [left_type, right_type] = function.parameter_types() else {
                 return Err(Error::server("binary operator does not have two parameters"));
             };
             let first = self.finish_argument(&chain.first, compiled.take(), left_type)?;
             let second = self.finish_argument(&step.operand, second, right_type)?;
-            left.kind = ArgumentKind::Typed(function.returns().clone());
+            left.kind = ArgumentKind::Typed(function.return_type().clone());
             let arguments = vec![first, second];
             compiled = Some(Selector::Call(Box::new(Call { function, arguments })));
         }
@@ -357,21 +378,26 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
     }
 
     /// Applies field, element and slice selections to `base`, which was compiled from `syntax`.
-    fn path(
+    fn compile_path(
         &mut self,
         mut base: Selector,
         syntax: &ast::Selector,
         steps: &[PathStep],
     ) -> Result<Selector> {
-        let mut name = quoted(&self.name(syntax));
+        let mut name = format_argument(&self.column_name(syntax));
         for step in steps {
-            base = self.path_step(base, step, &name)?;
-            name = quoted(&format_args!("{name}{}", self.name(step)));
+            base = self.compile_path_step(base, step, &name)?;
+            name = format_argument(&format_args!("{name}{}", self.column_name(step)));
         }
         Ok(base)
     }
 
-    fn path_step(&mut self, base: Selector, step: &PathStep, syntax: &str) -> Result<Selector> {
+    fn compile_path_step(
+        &mut self,
+        base: Selector,
+        step: &PathStep,
+        syntax: &str,
+    ) -> Result<Selector> {
         let ty = base.ty();
         let is_multi_cell = ty.is_multi_cell();
         let base = Box::new(base);
@@ -391,12 +417,12 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
                 Ok(Selector::Field { base, index, ty: ty.clone().frozen() })
             }
             PathStep::Element(key) => {
-                let (receiver, result) = collection_parts(&ty, "Element", syntax)?;
+                let (receiver, result) = key_receiver_and_element_type(&ty, "Element", syntax)?;
                 let key = self.terms.compile(key, &receiver)?;
                 Ok(Selector::Element { base, key, ty: result.frozen() })
             }
             PathStep::Slice(from, to) => {
-                let (receiver, _) = collection_parts(&ty, "Slice", syntax)?;
+                let (receiver, _) = key_receiver_and_element_type(&ty, "Slice", syntax)?;
                 let mut bound = |term: &Option<ast::Term>| {
                     term.as_ref().map(|term| self.terms.compile(term, &receiver)).transpose()
                 };
@@ -416,7 +442,11 @@ pub(super) fn counts_rows(name: &str, arguments: &[ast::Selector]) -> bool {
 }
 
 /// Returns the receiver for the keys of a map or set, and the type of a selected element.
-fn collection_parts(ty: &CqlType, selection: &str, syntax: &str) -> Result<(Receiver, CqlType)> {
+fn key_receiver_and_element_type(
+    ty: &CqlType,
+    selection: &str,
+    syntax: &str,
+) -> Result<(Receiver, CqlType)> {
     let receiver =
         |role: &str, ty: &CqlType| Receiver::new(format!("{role}({syntax})"), ty.clone());
     match ty.unfrozen() {

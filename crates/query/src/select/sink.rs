@@ -5,7 +5,7 @@ use helenus_platform::random::Random;
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
 use helenus_storage::{Flow, Sink};
 
-use cql_lite::types::functions::aggregates::Aggregate;
+use cql_lite::types::functions::aggregates::Accumulator;
 use cql_lite::types::order::equal;
 
 use crate::restriction::RowFilter;
@@ -20,24 +20,25 @@ use super::sort::{SortColumn, Sorter};
 
 /// The limits of an executing `SELECT`. `u64::MAX` means unlimited.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
+pub(super) struct SelectLimits {
     /// The remaining `LIMIT`, in rows or groups.
     pub(super) rows: u64,
     /// Maximum rows or groups per partition.
     pub(super) per_partition: u64,
     /// Maximum rows or groups in this page.
-    pub(super) page: u64,
-    /// The response size past which no further row starts. An unpaged response may not exceed it.
-    pub(super) bytes: u64,
+    pub(super) page_rows: u64,
+    /// The response size beyond which no further row is written. An unpaged response may not exceed
+    /// it.
+    pub(super) response_bytes: u64,
     /// The response size at which a page ends.
     pub(super) page_bytes: usize,
 }
 
-impl Limits {
+impl SelectLimits {
     /// Returns whether an unpaged response has exceeded its size limit. A page always holds at
     /// least one row, however large.
     pub(super) fn are_exceeded(&self, writer: &ResponseWriter<'_>) -> bool {
-        self.page == u64::MAX && writer.body_bytes() as u64 > self.bytes
+        self.page_rows == u64::MAX && writer.body_bytes() as u64 > self.response_bytes
     }
 }
 
@@ -47,28 +48,28 @@ pub(super) struct SelectProgress {
     pub(super) filters: Vec<RowFilter>,
     pub(super) terms: BoundTerms,
     pub(super) group_terms: BoundTerms,
-    pub(super) limits: Limits,
-    pub(super) accumulators: Vec<Aggregate>,
+    pub(super) limits: SelectLimits,
+    pub(super) accumulators: Vec<Accumulator>,
     pub(super) sorter: Sorter,
-    /// Rows (or groups) on this page so far.
-    pub(super) emitted: u64,
-    /// Rows (or groups) of the current partition so far, earlier pages included.
-    pub(super) in_partition: u64,
+    /// Rows or groups emitted on this page so far.
+    pub(super) rows_emitted: u64,
+    /// Rows or groups emitted from the current partition so far, including earlier pages.
+    pub(super) partition_rows: u64,
     /// Whether the current partition has produced a row.
     pub(super) partition_has_rows: bool,
     /// The current partition.
     pub(super) key: Option<PartitionKey>,
     /// The last row or partition emitted. The next page resumes after it.
-    pub(super) last: Option<(PartitionKey, Option<Slice>)>,
-    /// The rows of `last`'s partition emitted so far, including earlier pages.
-    pub(super) last_in_partition: u64,
+    pub(super) last_emitted: Option<(PartitionKey, Option<Slice>)>,
+    /// The rows emitted so far from the partition of `last_emitted`, including earlier pages.
+    pub(super) last_partition_rows: u64,
     /// The first row of the current group, with its bytes.
     pub(super) first_of_group: Option<Box<(CurrentRow, Vec<u8>)>>,
     /// The key of the current group, if there is one.
-    pub(super) group: Option<Vec<Option<Vec<u8>>>>,
+    pub(super) group_key: Option<Vec<Option<Vec<u8>>>>,
     /// Whether another row exists beyond this page.
     pub(super) has_more: bool,
-    /// LIMIT is reached.
+    /// Whether `LIMIT` has been reached.
     pub(super) limit_reached: bool,
     /// Rows read, including those that were not emitted.
     pub(super) rows_read: u64,
@@ -90,22 +91,22 @@ pub(super) struct RowSink<'a, 'w> {
 impl Sink for RowSink<'_, '_> {
     fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
         let result = self.enter_partition(key, static_row);
-        self.flow(result)
+        self.stop_on_error(result)
     }
 
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
-        let result = self.take_row(position, row);
-        self.flow(result)
+        let result = self.process_row(position, row);
+        self.stop_on_error(result)
     }
 
     fn end_partition(&mut self) -> Flow {
         let result = self.leave_partition();
-        self.flow(result)
+        self.stop_on_error(result)
     }
 }
 
 impl RowSink<'_, '_> {
-    fn flow(&mut self, result: Result<Flow>) -> Flow {
+    fn stop_on_error(&mut self, result: Result<Flow>) -> Flow {
         match result {
             Ok(flow) => flow,
             Err(error) => {
@@ -121,34 +122,34 @@ impl RowSink<'_, '_> {
         static_row: Option<RowRef<'_>>,
     ) -> Result<Flow> {
         let progress = &mut *self.progress;
-        progress.current.enter_partition(&self.plan.shape, key, static_row)?;
-        let resumed = progress.last.as_ref().is_some_and(|(last, _)| last == key);
-        if !resumed {
-            progress.in_partition = 0;
+        progress.current.enter_partition(&self.plan.projection, key, static_row)?;
+        let is_resumed = progress.last_emitted.as_ref().is_some_and(|(last, _)| last == key);
+        if !is_resumed {
+            progress.partition_rows = 0;
         }
         progress.key = Some(key.clone());
         progress.rows_read += u64::from(static_row.is_some());
-        progress.partition_has_rows = resumed;
+        progress.partition_has_rows = is_resumed;
         if !self.plan.distinct {
             return Ok(Flow::Continue);
         }
         progress.partition_has_rows = true;
-        self.offer(None, &[])
+        self.try_emit(None, &[])
     }
 
-    fn take_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
+    fn process_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
         self.progress.partition_has_rows = true;
         self.progress.rows_read += 1;
-        self.progress.current.load_row(&self.plan.shape, position, row)?;
-        self.offer(Some(position), row.bytes())
+        self.progress.current.load_row(&self.plan.projection, position, row)?;
+        self.try_emit(Some(position), row.bytes())
     }
 
     fn leave_partition(&mut self) -> Result<Flow> {
         let is_static_only =
             !self.progress.partition_has_rows && self.plan.restrictions.selects_whole_partitions();
         if is_static_only {
-            self.progress.current.clear_row(&self.plan.shape);
-            return self.offer(None, &[]);
+            self.progress.current.clear_row(&self.plan.projection);
+            return self.try_emit(None, &[]);
         }
         Ok(Flow::Continue)
     }
@@ -156,7 +157,7 @@ impl RowSink<'_, '_> {
     fn matches_filters(&self, row: &[u8]) -> Result<bool> {
         let progress = &*self.progress;
         for filter in &progress.filters {
-            let value = progress.current.value(&self.plan.shape, row, filter.column);
+            let value = progress.current.value(&self.plan.projection, row, filter.column);
             if !filter.matches(value)? {
                 return Ok(false);
             }
@@ -165,12 +166,12 @@ impl RowSink<'_, '_> {
     }
 
     /// Emits a live row if it matches the filters and no limit has been reached.
-    fn offer(&mut self, position: Option<&[u8]>, row: &[u8]) -> Result<Flow> {
+    fn try_emit(&mut self, position: Option<&[u8]>, row: &[u8]) -> Result<Flow> {
         if !self.matches_filters(row)? {
             return Ok(Flow::Continue);
         }
         if self.plan.aggregates.is_some() {
-            return self.offer_to_group(position, row);
+            return self.add_to_group(position, row);
         }
         if let Some(flow) = self.check_limits() {
             return Ok(flow);
@@ -182,71 +183,71 @@ impl RowSink<'_, '_> {
             self.progress.is_too_large = true;
             return Ok(Flow::Stop);
         }
-        self.count(position);
-        Ok(self.after_row())
+        self.record_emitted(position);
+        Ok(self.flow_after_emit())
     }
 
     /// Returns how to proceed if a limit prevents emitting another row or group.
     fn check_limits(&mut self) -> Option<Flow> {
         let progress = &mut *self.progress;
-        if progress.emitted >= progress.limits.rows {
+        if progress.rows_emitted >= progress.limits.rows {
             progress.limit_reached = true;
             return Some(Flow::Stop);
         }
-        if progress.in_partition >= progress.limits.per_partition {
+        if progress.partition_rows >= progress.limits.per_partition {
             return Some(Flow::NextPartition);
         }
         let page_is_full = || self.writer.body_bytes() >= progress.limits.page_bytes;
-        let is_paged = progress.limits.page != u64::MAX;
-        if progress.emitted >= progress.limits.page
-            || (is_paged && progress.emitted > 0 && page_is_full())
+        let is_paged = progress.limits.page_rows != u64::MAX;
+        if progress.rows_emitted >= progress.limits.page_rows
+            || (is_paged && progress.rows_emitted > 0 && page_is_full())
         {
             progress.has_more = true;
             return Some(Flow::Stop);
         }
-        if self.writer.body_bytes() as u64 > progress.limits.bytes {
+        if self.writer.body_bytes() as u64 > progress.limits.response_bytes {
             progress.is_too_large = true;
             return Some(Flow::Stop);
         }
         None
     }
 
-    fn count(&mut self, position: Option<&[u8]>) {
+    fn record_emitted(&mut self, position: Option<&[u8]>) {
         let progress = &mut *self.progress;
-        progress.emitted += 1;
-        progress.in_partition += 1;
+        progress.rows_emitted += 1;
+        progress.partition_rows += 1;
         self.record_position(position);
     }
 
     /// Records this row as the position after which the next page resumes.
     fn record_position(&mut self, position: Option<&[u8]>) {
         let progress = &mut *self.progress;
-        if progress.limits.page == u64::MAX {
+        if progress.limits.page_rows == u64::MAX {
             return;
         }
-        progress.last_in_partition = progress.in_partition;
+        progress.last_partition_rows = progress.partition_rows;
         if let Some(key) = &progress.key {
-            progress.last = Some((key.clone(), position.map(Slice::copy)));
+            progress.last_emitted = Some((key.clone(), position.map(Slice::copy)));
         }
     }
 
     /// Ends the read or the partition as soon as its limit is reached.
-    fn after_row(&mut self) -> Flow {
+    fn flow_after_emit(&mut self) -> Flow {
         let progress = &mut *self.progress;
-        if progress.emitted >= progress.limits.rows {
+        if progress.rows_emitted >= progress.limits.rows {
             progress.limit_reached = true;
             return Flow::Stop;
         }
-        if progress.in_partition >= progress.limits.per_partition {
+        if progress.partition_rows >= progress.limits.per_partition {
             return Flow::NextPartition;
         }
         Flow::Continue
     }
 
-    fn offer_to_group(&mut self, position: Option<&[u8]>, row: &[u8]) -> Result<Flow> {
+    fn add_to_group(&mut self, position: Option<&[u8]>, row: &[u8]) -> Result<Flow> {
         let group = self.evaluate_group_key(row)?;
         if !self.is_in_group(&group) {
-            if self.progress.group.is_some() {
+            if self.progress.group_key.is_some() {
                 self.end_group()?;
                 if self.progress.is_too_large {
                     return Ok(Flow::Stop);
@@ -255,7 +256,7 @@ impl RowSink<'_, '_> {
             if let Some(flow) = self.check_limits() {
                 return Ok(flow);
             }
-            self.progress.in_partition += 1;
+            self.progress.partition_rows += 1;
             self.begin_group(group, row)?;
         }
         self.accumulate(row)?;
@@ -267,8 +268,8 @@ impl RowSink<'_, '_> {
     ///
     /// Partition keys compare by bytes. Clustering values compare by value, because 1.0 and 1.00
     /// are equal and their rows interleave.
-    fn is_in_group(&self, values: &Cells) -> bool {
-        let Some(current) = &self.progress.group else { return false };
+    fn is_in_group(&self, values: &RowValues) -> bool {
+        let Some(current) = &self.progress.group_key else { return false };
         let mut pairs = self.plan.group_key().iter().zip(current.iter().zip(values));
         pairs.all(|(selector, pair)| match (selector, pair) {
             (Selector::Column { column, ty }, (Some(a), Some(b)))
@@ -280,7 +281,7 @@ impl RowSink<'_, '_> {
         })
     }
 
-    fn evaluate_group_key(&self, row: &[u8]) -> Result<Cells> {
+    fn evaluate_group_key(&self, row: &[u8]) -> Result<RowValues> {
         let evaluator = Evaluator { terms: &self.progress.group_terms, ..self.evaluator(row, &[]) };
         let mut group = Vec::with_capacity(self.plan.group_key().len());
         evaluator.evaluate_all(self.plan.group_key(), &mut |_, value| {
@@ -291,8 +292,8 @@ impl RowSink<'_, '_> {
     }
 
     fn begin_group(&mut self, group: Vec<Option<Vec<u8>>>, row: &[u8]) -> Result<()> {
-        self.progress.group = Some(group);
-        self.progress.accumulators = self.plan.start_aggregates();
+        self.progress.group_key = Some(group);
+        self.progress.accumulators = self.plan.new_accumulators();
         // Non-aggregate selectors take their values from the group's first row.
         let first = (CurrentRow::clone(&self.progress.current), row.to_vec());
         self.progress.first_of_group = Some(Box::new(first));
@@ -302,14 +303,14 @@ impl RowSink<'_, '_> {
     fn accumulate(&mut self, row: &[u8]) -> Result<()> {
         let mut accumulators = std::mem::take(&mut self.progress.accumulators);
         let evaluator = self.evaluator(row, &[]);
-        let result = accumulate_all(&self.plan.outputs, &evaluator, &mut accumulators);
+        let result = accumulate_all(&self.plan.selectors, &evaluator, &mut accumulators);
         self.progress.accumulators = accumulators;
         result
     }
 
     /// Emits the current group, at the sort position of its first row.
     pub(super) fn end_group(&mut self) -> Result<()> {
-        self.progress.group = None;
+        self.progress.group_key = None;
         let (current, row) =
             self.progress.first_of_group.take().map(|first| *first).unwrap_or_default();
         let evaluator =
@@ -321,13 +322,13 @@ impl RowSink<'_, '_> {
         let keys = sort_keys(self.plan, &current, &row);
         self.write_or_buffer(keys, cells)?;
         self.progress.is_too_large = self.progress.limits.are_exceeded(self.writer);
-        self.progress.emitted += 1;
+        self.progress.rows_emitted += 1;
         Ok(())
     }
 
-    fn evaluator<'a>(&'a self, row: &'a [u8], aggregates: &'a [Aggregate]) -> Evaluator<'a> {
+    fn evaluator<'a>(&'a self, row: &'a [u8], aggregates: &'a [Accumulator]) -> Evaluator<'a> {
         Evaluator {
-            shape: &self.plan.shape,
+            projection: &self.plan.projection,
             current: &self.progress.current,
             row,
             terms: &self.progress.terms,
@@ -342,9 +343,11 @@ impl RowSink<'_, '_> {
     /// Emits the current row. Returns `false` if it cannot fit in any response, which happens when
     /// a statement selects the same large values repeatedly.
     fn emit(&mut self, row: &[u8]) -> Result<bool> {
-        if let (Some(columns), None, None) = (&self.plan.plain, &self.plan.json, &self.plan.sort) {
+        if let (Some(columns), None, None) =
+            (&self.plan.plain_columns, &self.plan.json_keys, &self.plan.sort)
+        {
             for column in columns {
-                let value = self.progress.current.value(&self.plan.shape, row, *column);
+                let value = self.progress.current.value(&self.plan.projection, row, *column);
                 self.writer.cell(value);
                 if self.writer.body_bytes() > RESPONSE_BYTES_HARD_MAX {
                     self.progress.is_too_large = true;
@@ -364,7 +367,7 @@ impl RowSink<'_, '_> {
     }
 
     /// Writes a row, or buffers it if the result is sorted.
-    fn write_or_buffer(&mut self, keys: Option<Cells>, cells: Cells) -> Result<()> {
+    fn write_or_buffer(&mut self, keys: Option<RowValues>, cells: RowValues) -> Result<()> {
         match keys {
             Some(keys) => self.progress.sorter.push(keys, cells),
             None => write_cells(self.plan, self.writer, &cells),
@@ -373,8 +376,9 @@ impl RowSink<'_, '_> {
 }
 
 /// Returns a row's sort key, or `None` if the result is not sorted.
-fn sort_keys(plan: &SelectPlan, current: &CurrentRow, row: &[u8]) -> Option<Cells> {
-    let key = |sort: &SortColumn| current.value(&plan.shape, row, sort.column).map(<[u8]>::to_vec);
+fn sort_keys(plan: &SelectPlan, current: &CurrentRow, row: &[u8]) -> Option<RowValues> {
+    let key =
+        |sort: &SortColumn| current.value(&plan.projection, row, sort.column).map(<[u8]>::to_vec);
     plan.sort.as_ref().map(|columns| columns.iter().map(key).collect())
 }
 
@@ -382,13 +386,13 @@ fn sort_keys(plan: &SelectPlan, current: &CurrentRow, row: &[u8]) -> Option<Cell
 const RESPONSE_BYTES_HARD_MAX: usize = 2 * RESPONSE_BYTES_MAX;
 
 /// The values of one row's outputs.
-type Cells = Vec<Option<Vec<u8>>>;
+type RowValues = Vec<Option<Vec<u8>>>;
 
 /// Evaluates the selectors. Returns `None` if their values cannot fit in any response.
-fn evaluate_outputs(plan: &SelectPlan, evaluator: &Evaluator<'_>) -> Result<Option<Cells>> {
-    let mut cells = Vec::with_capacity(plan.outputs.len());
+fn evaluate_outputs(plan: &SelectPlan, evaluator: &Evaluator<'_>) -> Result<Option<RowValues>> {
+    let mut cells = Vec::with_capacity(plan.selectors.len());
     let mut bytes = 0;
-    evaluator.evaluate_all(&plan.outputs, &mut |_, value| {
+    evaluator.evaluate_all(&plan.selectors, &mut |_, value| {
         bytes += value.as_ref().map_or(0, |value| value.len());
         cells.push(
             value.filter(|_| bytes <= RESPONSE_BYTES_HARD_MAX).map(|value| value.into_owned()),
@@ -404,11 +408,11 @@ pub(super) fn write_cells(
     writer: &mut ResponseWriter<'_>,
     cells: &[Option<Vec<u8>>],
 ) -> Result<()> {
-    match &plan.json {
+    match &plan.json_keys {
         None => cells.iter().for_each(|cell| writer.cell(cell.as_deref())),
         Some(names) => {
             let mut text = String::from("{");
-            let outputs = names.iter().zip(&plan.outputs).zip(cells);
+            let outputs = names.iter().zip(&plan.selectors).zip(cells);
             for (index, ((name, output), cell)) in outputs.enumerate() {
                 if index > 0 {
                     text.push_str(", ");
@@ -432,19 +436,19 @@ pub(super) fn write_cells(
 fn accumulate_all(
     outputs: &[Selector],
     evaluator: &Evaluator<'_>,
-    accumulators: &mut [Aggregate],
+    accumulators: &mut [Accumulator],
 ) -> Result<()> {
     let mut next_term = 0;
     for output in outputs {
-        accumulate_in(output, evaluator, accumulators, &mut next_term)?;
+        accumulate_selector(output, evaluator, accumulators, &mut next_term)?;
     }
     Ok(())
 }
 
-fn accumulate_in(
+fn accumulate_selector(
     selector: &Selector,
     evaluator: &Evaluator<'_>,
-    accumulators: &mut [Aggregate],
+    accumulators: &mut [Accumulator],
     next_term: &mut usize,
 ) -> Result<()> {
     match selector {
@@ -456,31 +460,32 @@ fn accumulate_in(
             };
             Ok(accumulator.add(value.as_deref())?)
         }
-        Selector::Call(call) => call
-            .arguments
-            .iter()
-            .try_for_each(|part| accumulate_in(part, evaluator, accumulators, next_term)),
-        Selector::Composite { parts, .. } => parts
-            .iter()
-            .try_for_each(|part| accumulate_in(part, evaluator, accumulators, next_term)),
-        Selector::Field { base, .. } => accumulate_in(base, evaluator, accumulators, next_term),
+        Selector::Call(call) => call.arguments.iter().try_for_each(|component| {
+            accumulate_selector(component, evaluator, accumulators, next_term)
+        }),
+        Selector::Composite { components: parts, .. } => parts.iter().try_for_each(|component| {
+            accumulate_selector(component, evaluator, accumulators, next_term)
+        }),
+        Selector::Field { base, .. } => {
+            accumulate_selector(base, evaluator, accumulators, next_term)
+        }
         Selector::Term { .. } => {
             *next_term += 1;
             Ok(())
         }
         Selector::Element { base, .. } => {
-            accumulate_in(base, evaluator, accumulators, next_term)?;
+            accumulate_selector(base, evaluator, accumulators, next_term)?;
             *next_term += 1;
             Ok(())
         }
         Selector::Slice { base, from, to, .. } => {
-            accumulate_in(base, evaluator, accumulators, next_term)?;
+            accumulate_selector(base, evaluator, accumulators, next_term)?;
             *next_term += usize::from(from.is_some()) + usize::from(to.is_some());
             Ok(())
         }
-        Selector::Info { part: Some(part), .. } => {
-            accumulate_in(part, evaluator, accumulators, next_term)
+        Selector::CellMetadata { sub_selector: Some(component), .. } => {
+            accumulate_selector(component, evaluator, accumulators, next_term)
         }
-        Selector::Column { .. } | Selector::Info { .. } => Ok(()),
+        Selector::Column { .. } | Selector::CellMetadata { .. } => Ok(()),
     }
 }

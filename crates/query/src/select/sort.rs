@@ -9,7 +9,7 @@ use crate::restriction::ColumnRef;
 use helenus_common::error::{Error, Result};
 
 /// Maximum bytes that a statement may sort in memory.
-const SORTED_BYTES_MAX: usize = 64 << 20;
+const SORT_BUFFER_BYTES_MAX: usize = 64 << 20;
 
 /// A column to sort by.
 #[derive(Debug, Clone)]
@@ -52,9 +52,9 @@ impl Sorter {
             values.iter().flatten().map(|value| value.len() + 32).sum()
         };
         self.bytes += size(&keys) + size(&cells) + 64;
-        if self.bytes > SORTED_BYTES_MAX {
+        if self.bytes > SORT_BUFFER_BYTES_MAX {
             return Err(Error::invalid(format!(
-                "ORDER BY across partitions would sort more than {SORTED_BYTES_MAX} \
+                "ORDER BY across partitions would sort more than {SORT_BUFFER_BYTES_MAX} \
                  bytes; select fewer partitions or sort client side"
             )));
         }

@@ -14,7 +14,7 @@ use helenus_common::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Schema, Table};
 
 use super::Term;
-use super::evaluate::assemble;
+use super::evaluate::serialize_components;
 
 /// The target of a term's value: a column, or a pseudo-column such as `[limit]`.
 #[derive(Debug, Clone)]
@@ -42,7 +42,7 @@ pub(crate) struct Markers {
 
 impl Markers {
     /// Records a marker's metadata.
-    pub(crate) fn describe(&mut self, index: usize, spec: ColumnSpec) {
+    pub(crate) fn set_spec(&mut self, index: usize, spec: ColumnSpec) {
         if self.specs.len() <= index {
             self.specs.resize(index + 1, None);
         }
@@ -59,7 +59,7 @@ impl Markers {
     }
 
     /// Returns the markers from which drivers compute the routing key (`pk_index` in the protocol
-    /// specification), or nothing unless every partition key column has one.
+    /// specification). The result is empty unless every partition key column has a marker.
     pub(crate) fn key_indexes(&self, table: &Table) -> Vec<u16> {
         let marker = |position| u16::try_from(*self.partition_key.get(&position)?).ok();
         (0..table.partition_key.len()).map(marker).collect::<Option<_>>().unwrap_or_default()
@@ -94,31 +94,35 @@ impl<'a> TermCompiler<'a> {
     pub(crate) fn compile(&mut self, term: &ast::Term, receiver: &Receiver) -> Result<Term> {
         match term {
             ast::Term::Null(_) => Ok(Term::Constant(None)),
-            ast::Term::Marker(marker) => Ok(self.marker(marker, receiver)),
-            ast::Term::Literal(literal) => self.literal(literal, receiver),
-            ast::Term::List(list) => self.list(list, term, receiver),
-            ast::Term::Set(set) => self.set(set, term, receiver),
-            ast::Term::Map(map) => self.map(map, term, receiver),
-            ast::Term::Tuple(tuple) => self.tuple(tuple, receiver),
-            ast::Term::Udt(udt) => self.udt(udt, receiver),
-            ast::Term::TypeHint(hint) => self.type_hint(hint, receiver),
+            ast::Term::Marker(marker) => Ok(self.compile_marker(marker, receiver)),
+            ast::Term::Literal(literal) => self.compile_literal(literal, receiver),
+            ast::Term::List(list) => self.compile_list(list, term, receiver),
+            ast::Term::Set(set) => self.compile_set(set, term, receiver),
+            ast::Term::Map(map) => self.compile_map(map, term, receiver),
+            ast::Term::Tuple(tuple) => self.compile_tuple(tuple, receiver),
+            ast::Term::Udt(udt) => self.compile_udt(udt, receiver),
+            ast::Term::TypeHint(hint) => self.compile_type_hint(hint, receiver),
             ast::Term::Function(call) => {
-                self.call(function::native_name(&call.name)?, &call.arguments, receiver)
+                self.compile_call(function::native_name(&call.name)?, &call.arguments, receiver)
             }
             ast::Term::Cast(cast) => {
                 let name = function::cast_function(cast.target);
-                self.call(&name, slice::from_ref(&cast.term), receiver)
+                self.compile_call(&name, slice::from_ref(&cast.term), receiver)
             }
-            ast::Term::Arithmetic(chain) => self.arithmetic(chain, receiver),
+            ast::Term::Arithmetic(chain) => self.compile_arithmetic(chain, receiver),
             ast::Term::Negate(negate) => {
-                self.call(NEGATE, slice::from_ref(&negate.operand), receiver)
+                self.compile_call(NEGATE, slice::from_ref(&negate.operand), receiver)
             }
         }
     }
 
     /// Compiles a bind marker for `receiver`.
-    pub(crate) fn marker(&mut self, marker: &ast::BindMarker, receiver: &Receiver) -> Term {
-        let name = match &marker.name {
+    pub(crate) fn compile_marker(
+        &mut self,
+        compile_marker: &ast::BindMarker,
+        receiver: &Receiver,
+    ) -> Term {
+        let name = match &compile_marker.name {
             Some(name) => name.name.clone(),
             None => receiver.name.clone(),
         };
@@ -128,41 +132,45 @@ impl<'a> TermCompiler<'a> {
             name,
             ty: receiver.ty.clone(),
         };
-        self.markers.describe(marker.index, spec);
-        Term::Marker { index: marker.index, ty: receiver.ty.clone() }
+        self.markers.set_spec(compile_marker.index, spec);
+        Term::Marker { index: compile_marker.index, ty: receiver.ty.clone() }
     }
 
-    fn literal(&mut self, literal: &ast::Literal, receiver: &Receiver) -> Result<Term> {
+    fn compile_literal(
+        &mut self,
+        compile_literal: &ast::Literal,
+        receiver: &Receiver,
+    ) -> Result<Term> {
         let ty = receiver.ty.unfrozen();
-        if !accepts_constant(literal.kind, ty) {
+        if !accepts_constant(compile_literal.kind, ty) {
             return Err(Error::invalid(format!(
                 "Invalid {} constant ({}) for \"{}\" of type {}",
-                literal.kind.name(),
-                literal_text(literal),
+                compile_literal.kind.name(),
+                literal_text(compile_literal),
                 receiver.name,
                 receiver.ty
             )));
         }
-        if *ty == CqlType::Timestamp && literal.text.eq_ignore_ascii_case("now") {
-            return self.call("current_timestamp", &[], receiver);
+        if *ty == CqlType::Timestamp && compile_literal.text.eq_ignore_ascii_case("now") {
+            return self.compile_call("current_timestamp", &[], receiver);
         }
-        let bytes = encode_constant(literal.kind, &literal.text, ty)?;
+        let bytes = encode_constant(compile_literal.kind, &compile_literal.text, ty)?;
         Ok(Term::Constant(Some(bytes.into())))
     }
 
-    /// Builds a composite term, folding it to a constant if all parts are constant.
-    fn composite(ty: &CqlType, parts: Vec<Term>) -> Result<Term> {
-        if !parts.iter().all(Term::is_constant) {
-            return Ok(Term::Composite { ty: ty.clone(), parts });
+    /// Builds a composite term, folding it to a constant if all components are constant.
+    fn build_composite(ty: &CqlType, components: Vec<Term>) -> Result<Term> {
+        if !components.iter().all(Term::is_constant) {
+            return Ok(Term::Composite { ty: ty.clone(), components });
         }
-        let values: Vec<Option<&[u8]>> = parts
+        let values: Vec<Option<&[u8]>> = components
             .iter()
-            .map(|part| match part {
+            .map(|component| match component {
                 Term::Constant(bytes) => bytes.as_deref(),
                 _ => None,
             })
             .collect();
-        Ok(Term::Constant(Some(assemble(ty, &values)?.into())))
+        Ok(Term::Constant(Some(serialize_components(ty, &values)?.into())))
     }
 
     fn check_element(
@@ -182,7 +190,7 @@ impl<'a> TermCompiler<'a> {
         )))
     }
 
-    fn list(
+    fn compile_list(
         &mut self,
         list: &ast::Sequence,
         term: &ast::Term,
@@ -207,30 +215,38 @@ impl<'a> TermCompiler<'a> {
         for value in &list.elements {
             self.check_element(literal, "value", receiver, value, element)?;
         }
-        let part = Receiver::new(format!("value({})", receiver.name), (**element).clone());
-        let parts = list.elements.iter().map(|value| self.compile(value, &part));
-        let parts = parts.collect::<Result<_>>()?;
-        Self::composite(&receiver.ty, parts)
+        let element_receiver =
+            Receiver::new(format!("value({})", receiver.name), (**element).clone());
+        let components = list.elements.iter().map(|value| self.compile(value, &element_receiver));
+        let components = components.collect::<Result<_>>()?;
+        Self::build_composite(&receiver.ty, components)
     }
 
-    fn set(&mut self, set: &ast::Sequence, term: &ast::Term, receiver: &Receiver) -> Result<Term> {
+    fn compile_set(
+        &mut self,
+        compile_set: &ast::Sequence,
+        term: &ast::Term,
+        receiver: &Receiver,
+    ) -> Result<Term> {
         let element = match receiver.ty.unfrozen() {
             CqlType::Set(element) => element,
-            CqlType::Map(..) if set.elements.is_empty() => {
-                return Self::composite(&receiver.ty, Vec::new());
+            CqlType::Map(..) if compile_set.elements.is_empty() => {
+                return Self::build_composite(&receiver.ty, Vec::new());
             }
             _ => return Err(invalid_literal_error("set", term, receiver)),
         };
-        for value in &set.elements {
+        for value in &compile_set.elements {
             self.check_element("set", "value", receiver, value, element)?;
         }
-        let part = Receiver::new(format!("value({})", receiver.name), (**element).clone());
-        let parts = set.elements.iter().map(|value| self.compile(value, &part));
-        let parts = parts.collect::<Result<_>>()?;
-        Self::composite(&receiver.ty, parts)
+        let element_receiver =
+            Receiver::new(format!("value({})", receiver.name), (**element).clone());
+        let components =
+            compile_set.elements.iter().map(|value| self.compile(value, &element_receiver));
+        let components = components.collect::<Result<_>>()?;
+        Self::build_composite(&receiver.ty, components)
     }
 
-    fn map(
+    fn compile_map(
         &mut self,
         map: &ast::MapLiteral,
         term: &ast::Term,
@@ -245,17 +261,21 @@ impl<'a> TermCompiler<'a> {
         }
         let key = Receiver::new(format!("key({})", receiver.name), (**key).clone());
         let value = Receiver::new(format!("value({})", receiver.name), (**value).clone());
-        let mut parts = Vec::with_capacity(2 * map.entries.len());
+        let mut components = Vec::with_capacity(2 * map.entries.len());
         for (k, v) in &map.entries {
-            parts.push(self.compile(k, &key)?);
-            parts.push(self.compile(v, &value)?);
+            components.push(self.compile(k, &key)?);
+            components.push(self.compile(v, &value)?);
         }
-        Self::composite(&receiver.ty, parts)
+        Self::build_composite(&receiver.ty, components)
     }
 
-    fn tuple(&mut self, tuple: &ast::Sequence, receiver: &Receiver) -> Result<Term> {
+    fn compile_tuple(
+        &mut self,
+        compile_tuple: &ast::Sequence,
+        receiver: &Receiver,
+    ) -> Result<Term> {
         let CqlType::Tuple(types) = receiver.ty.unfrozen() else {
-            if let [single] = tuple.elements.as_slice() {
+            if let [single] = compile_tuple.elements.as_slice() {
                 return self.compile(single, receiver);
             }
             return Err(Error::invalid(format!(
@@ -263,41 +283,42 @@ impl<'a> TermCompiler<'a> {
                 receiver.name, receiver.ty
             )));
         };
-        if tuple.elements.len() > types.len() {
+        if compile_tuple.elements.len() > types.len() {
             return Err(Error::invalid(format!(
                 "Invalid tuple literal for {}: too many elements. Type {} expects {} but got {}",
                 receiver.name,
                 receiver.ty,
                 types.len(),
-                tuple.elements.len()
+                compile_tuple.elements.len()
             )));
         }
-        let mut parts = Vec::with_capacity(types.len());
-        for (index, (element, ty)) in tuple.elements.iter().zip(types).enumerate() {
+        let mut components = Vec::with_capacity(types.len());
+        for (index, (element, ty)) in compile_tuple.elements.iter().zip(types).enumerate() {
             if !self.is_assignable(element, ty) {
                 return Err(Error::invalid(format!(
                     "Invalid tuple literal for {}: component {index} is not of type {ty}",
                     receiver.name
                 )));
             }
-            let part = Receiver::new(format!("{}[{index}]", receiver.name), ty.clone());
-            parts.push(self.compile(element, &part)?);
+            let component_receiver =
+                Receiver::new(format!("{}[{index}]", receiver.name), ty.clone());
+            components.push(self.compile(element, &component_receiver)?);
         }
-        Self::composite(&receiver.ty, parts)
+        Self::build_composite(&receiver.ty, components)
     }
 
-    fn udt(&mut self, literal: &ast::UdtLiteral, receiver: &Receiver) -> Result<Term> {
+    fn compile_udt(&mut self, literal: &ast::UdtLiteral, receiver: &Receiver) -> Result<Term> {
         let CqlType::Udt(udt) = receiver.ty.unfrozen() else {
             return Err(Error::invalid(format!(
                 "Invalid user type literal for {} of type {}",
                 receiver.name, receiver.ty
             )));
         };
-        let mut parts = Vec::with_capacity(udt.fields.len());
+        let mut components = Vec::with_capacity(udt.fields.len());
         for (name, ty) in &udt.fields {
             let entry = literal.fields.iter().rfind(|(field, _)| field.as_str() == name);
             let Some((_, value)) = entry else {
-                parts.push(Term::Constant(None));
+                components.push(Term::Constant(None));
                 continue;
             };
             if !self.is_assignable(value, ty) {
@@ -306,8 +327,8 @@ impl<'a> TermCompiler<'a> {
                     receiver.name
                 )));
             }
-            let part = Receiver::new(format!("{}.{name}", receiver.name), ty.clone());
-            parts.push(self.compile(value, &part)?);
+            let field_receiver = Receiver::new(format!("{}.{name}", receiver.name), ty.clone());
+            components.push(self.compile(value, &field_receiver)?);
         }
         if let Some((field, _)) =
             literal.fields.iter().find(|(f, _)| udt.field(f.as_str()).is_none())
@@ -318,18 +339,18 @@ impl<'a> TermCompiler<'a> {
                 udt.name
             )));
         }
-        Self::composite(&receiver.ty, parts)
+        Self::build_composite(&receiver.ty, components)
     }
 
-    fn type_hint(&mut self, hint: &ast::TypeHint, receiver: &Receiver) -> Result<Term> {
-        let hinted = type_name::resolve(self.schema, self.keyspace, &hint.type_name)?;
-        if !self.is_assignable(&hint.term, &hinted) {
+    fn compile_type_hint(&mut self, hint: &ast::TypeHint, receiver: &Receiver) -> Result<Term> {
+        let hinted_type = type_name::resolve(self.schema, self.keyspace, &hint.type_name)?;
+        if !self.is_assignable(&hint.term, &hinted_type) {
             return Err(Error::invalid(format!(
                 "Cannot cast value {} to type {}",
                 hint.term, hint.type_name
             )));
         }
-        if !receiver.ty.is_value_compatible_with(&hinted) {
+        if !receiver.ty.is_value_compatible_with(&hinted_type) {
             return Err(Error::invalid(format!(
                 "Cannot assign value ({}){} to {} of type {}",
                 hint.type_name, hint.term, receiver.name, receiver.ty

@@ -6,7 +6,7 @@ use std::cell::{Cell, OnceCell};
 use cql_lite::types::normalize::normalize;
 use cql_lite::types::text::json::{Json, from_json, key_to_identifier, parse_json};
 use cql_lite::types::validate::validate;
-use cql_lite::types::{CqlType, frames};
+use cql_lite::types::{CqlType, serialization};
 use cql_lite::wire::BoundValue;
 use helenus_platform::random::Random;
 
@@ -29,7 +29,8 @@ pub(crate) struct Environment<'a> {
     computed_bytes: Cell<usize>,
 }
 
-/// Functions such as `to_json` can grow a short statement exponentially.
+/// Maximum total size of function results. Nested calls such as `to_json` can grow the result of a
+/// short statement exponentially.
 const COMPUTED_BYTES_MAX: usize = 128 << 20;
 
 impl<'a> Environment<'a> {
@@ -45,7 +46,7 @@ impl<'a> Environment<'a> {
 
 /// The value of a term.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Bound<'a> {
+pub(crate) enum TermValue<'a> {
     /// Null.
     Null,
     /// An unset bind marker, which leaves the target unchanged.
@@ -54,21 +55,21 @@ pub(crate) enum Bound<'a> {
     Bytes(Cow<'a, [u8]>),
 }
 
-impl<'a> Bound<'a> {
+impl<'a> TermValue<'a> {
     /// Returns the bytes, unless the value is null or unset.
     pub(crate) fn bytes(&self) -> Option<&[u8]> {
         match self {
-            Bound::Bytes(bytes) => Some(bytes),
-            Bound::Null | Bound::Unset => None,
+            TermValue::Bytes(bytes) => Some(bytes),
+            TermValue::Null | TermValue::Unset => None,
         }
     }
 
     /// Converts to an owned value.
-    pub(crate) fn into_owned(self) -> Bound<'static> {
+    pub(crate) fn into_owned(self) -> TermValue<'static> {
         match self {
-            Bound::Null => Bound::Null,
-            Bound::Unset => Bound::Unset,
-            Bound::Bytes(bytes) => Bound::Bytes(Cow::Owned(bytes.into_owned())),
+            TermValue::Null => TermValue::Null,
+            TermValue::Unset => TermValue::Unset,
+            TermValue::Bytes(bytes) => TermValue::Bytes(Cow::Owned(bytes.into_owned())),
         }
     }
 }
@@ -76,14 +77,14 @@ impl<'a> Bound<'a> {
 impl Term {
     /// Returns a marker's bound value without validating it. Other terms are evaluated normally,
     /// and callers must pass only terms whose evaluation cannot fail.
-    pub(crate) fn evaluate_unchecked<'a>(&'a self, environment: &Environment<'a>) -> Bound<'a> {
+    pub(crate) fn evaluate_unchecked<'a>(&'a self, environment: &Environment<'a>) -> TermValue<'a> {
         match self {
             Term::Marker { index, .. } => match environment.bindings.get(*index) {
-                BoundValue::Null => Bound::Null,
-                BoundValue::Unset => Bound::Unset,
-                BoundValue::Bytes(bytes) => Bound::Bytes(Cow::Borrowed(bytes)),
+                BoundValue::Null => TermValue::Null,
+                BoundValue::Unset => TermValue::Unset,
+                BoundValue::Bytes(bytes) => TermValue::Bytes(Cow::Borrowed(bytes)),
             },
-            other => other.evaluate(environment).unwrap_or(Bound::Unset),
+            other => other.evaluate(environment).unwrap_or(TermValue::Unset),
         }
     }
 
@@ -93,42 +94,44 @@ impl Term {
         &'a self,
         column: &CqlType,
         environment: &Environment<'a>,
-    ) -> Result<Bound<'a>> {
+    ) -> Result<TermValue<'a>> {
         match (self, column) {
-            (Term::Composite { ty, parts }, CqlType::Udt(_)) => {
-                composite(ty, parts, true, environment)
+            (Term::Composite { ty, components }, CqlType::Udt(_)) => {
+                evaluate_composite(ty, components, true, environment)
             }
             _ => self.evaluate(environment),
         }
     }
 
     /// Evaluates the term and validates the value against its type.
-    pub(crate) fn evaluate<'a>(&'a self, environment: &Environment<'a>) -> Result<Bound<'a>> {
+    pub(crate) fn evaluate<'a>(&'a self, environment: &Environment<'a>) -> Result<TermValue<'a>> {
         match self {
-            Term::Constant(None) => Ok(Bound::Null),
-            Term::Constant(Some(bytes)) => Ok(Bound::Bytes(Cow::Borrowed(bytes))),
+            Term::Constant(None) => Ok(TermValue::Null),
+            Term::Constant(Some(bytes)) => Ok(TermValue::Bytes(Cow::Borrowed(bytes))),
             Term::Marker { index, ty } => match environment.bindings.get(*index) {
-                BoundValue::Null => Ok(Bound::Null),
-                BoundValue::Unset => Ok(Bound::Unset),
+                BoundValue::Null => Ok(TermValue::Null),
+                BoundValue::Unset => Ok(TermValue::Unset),
                 BoundValue::Bytes(bytes) => {
                     validate(ty, bytes)?;
-                    Ok(Bound::Bytes(normalize(ty, bytes)?))
+                    Ok(TermValue::Bytes(normalize(ty, bytes)?))
                 }
             },
-            Term::Composite { ty, parts } => composite(ty, parts, false, environment),
+            Term::Composite { ty, components } => {
+                evaluate_composite(ty, components, false, environment)
+            }
             Term::Retyped { term, ty } => match term.evaluate(environment)? {
-                Bound::Bytes(bytes) => {
+                TermValue::Bytes(bytes) => {
                     validate(ty, &bytes)?;
-                    Ok(Bound::Bytes(normalize(ty, &bytes)?).into_owned())
+                    Ok(TermValue::Bytes(normalize(ty, &bytes)?).into_owned())
                 }
-                absent => Ok(absent),
+                null_or_unset => Ok(null_or_unset),
             },
             Term::Json(column) => json_value(column, environment),
             Term::Call(call) => {
                 let mut arguments = Vec::with_capacity(call.arguments.len());
                 for argument in &call.arguments {
                     arguments.push(match argument.evaluate(environment)? {
-                        Bound::Unset => {
+                        TermValue::Unset => {
                             return Err(Error::invalid(format!(
                                 "Invalid unset value for argument in call to function {}",
                                 call.function.name()
@@ -137,7 +140,7 @@ impl Term {
                         other => other,
                     });
                 }
-                let values: Vec<Option<&[u8]>> = arguments.iter().map(Bound::bytes).collect();
+                let values: Vec<Option<&[u8]>> = arguments.iter().map(TermValue::bytes).collect();
                 let result = call.function.call(&values, environment.now, environment.random)?;
                 environment
                     .computed_bytes
@@ -148,14 +151,14 @@ impl Term {
                          bytes; compute the values in the client"
                     )));
                 }
-                Ok(result.map_or(Bound::Null, |bytes| Bound::Bytes(Cow::Owned(bytes))))
+                Ok(result.map_or(TermValue::Null, |bytes| TermValue::Bytes(Cow::Owned(bytes))))
             }
         }
     }
 }
 
 /// Evaluates a column of an `INSERT JSON` object.
-fn json_value(column: &JsonColumn, environment: &Environment<'_>) -> Result<Bound<'static>> {
+fn json_value(column: &JsonColumn, environment: &Environment<'_>) -> Result<TermValue<'static>> {
     let values = match environment.json.get() {
         Some(values) => values,
         None => {
@@ -165,11 +168,11 @@ fn json_value(column: &JsonColumn, environment: &Environment<'_>) -> Result<Boun
     };
     let entry = values.iter().rev().find(|(name, _)| *name == column.name);
     let Some((_, json)) = entry else {
-        return Ok(if column.keep_missing { Bound::Unset } else { Bound::Null });
+        return Ok(if column.keep_missing { TermValue::Unset } else { TermValue::Null });
     };
     match from_json(&column.ty, json) {
-        Ok(Some(bytes)) => Ok(Bound::Bytes(Cow::Owned(bytes))),
-        Ok(None) => Ok(Bound::Null),
+        Ok(Some(bytes)) => Ok(TermValue::Bytes(Cow::Owned(bytes))),
+        Ok(None) => Ok(TermValue::Null),
         Err(error) => Err(Error::invalid(format!(
             "Error decoding JSON value for {}: {}",
             column.name, error.message
@@ -183,15 +186,15 @@ fn json_object(source: &JsonSource, environment: &Environment<'_>) -> Result<Vec
         return Err(Error::invalid("Got null for INSERT JSON values"));
     };
     let text = String::from_utf8_lossy(bytes);
-    let undecodable = |reason: &str| {
+    let decode_error = |reason: &str| {
         Error::invalid(format!(
             "Could not decode JSON string as a map: {reason}. (String was: {text})"
         ))
     };
-    let entries = match parse_json(&text).map_err(|error| undecodable(&error.message))? {
+    let entries = match parse_json(&text).map_err(|error| decode_error(&error.message))? {
         Json::Object(entries) => entries,
         Json::Null => return Err(Error::invalid("Got null for INSERT JSON values")),
-        _ => return Err(undecodable(&text)),
+        _ => return Err(decode_error(&text)),
     };
     let mut values = Vec::with_capacity(entries.len());
     for (key, value) in entries {
@@ -208,24 +211,24 @@ fn json_object(source: &JsonSource, environment: &Environment<'_>) -> Result<Vec
 
 /// Evaluates a collection, tuple or UDT literal. A value cannot be partially written, so an unset
 /// component is an error unless `unset_is_null`.
-fn composite<'a>(
+fn evaluate_composite<'a>(
     ty: &CqlType,
-    parts: &'a [Term],
+    components: &'a [Term],
     unset_is_null: bool,
     environment: &Environment<'a>,
-) -> Result<Bound<'a>> {
-    let mut values = Vec::with_capacity(parts.len());
-    for (index, part) in parts.iter().enumerate() {
-        match part.evaluate(environment)? {
-            Bound::Unset if !unset_is_null => return Err(unset_component(ty, index)),
+) -> Result<TermValue<'a>> {
+    let mut values = Vec::with_capacity(components.len());
+    for (index, component) in components.iter().enumerate() {
+        match component.evaluate(environment)? {
+            TermValue::Unset if !unset_is_null => return Err(unset_component_error(ty, index)),
             other => values.push(other),
         }
     }
-    let values: Vec<Option<&[u8]>> = values.iter().map(Bound::bytes).collect();
-    Ok(Bound::Bytes(Cow::Owned(assemble(ty, &values)?)))
+    let values: Vec<Option<&[u8]>> = values.iter().map(TermValue::bytes).collect();
+    Ok(TermValue::Bytes(Cow::Owned(serialize_components(ty, &values)?)))
 }
 
-fn unset_component(ty: &CqlType, index: usize) -> Error {
+fn unset_component_error(ty: &CqlType, index: usize) -> Error {
     let component = match ty.unfrozen() {
         CqlType::Udt(udt) => {
             let field = udt.fields.get(index).map_or("", |(name, _)| name);
@@ -238,37 +241,40 @@ fn unset_component(ty: &CqlType, index: usize) -> Error {
 }
 
 /// Serializes a composite value from its components. For a map, keys and values alternate.
-pub(crate) fn assemble(ty: &CqlType, parts: &[Option<&[u8]>]) -> Result<Vec<u8>> {
+pub(crate) fn serialize_components(ty: &CqlType, components: &[Option<&[u8]>]) -> Result<Vec<u8>> {
     let ty = ty.unfrozen();
     match ty {
         CqlType::Tuple(_) | CqlType::Udt(_) => {
             let mut out = Vec::new();
-            parts.iter().for_each(|part| frames::put_framed(&mut out, *part));
+            components
+                .iter()
+                .for_each(|component| serialization::put_length_prefixed(&mut out, *component));
             Ok(out)
         }
         CqlType::Vector(element, _) => {
             let mut out = Vec::new();
-            for part in parts {
+            for component in components {
                 // An empty value would shift the fixed-width elements after it.
-                let part = part.filter(|bytes| !bytes.is_empty() || element.is_empty_meaningful());
-                let Some(bytes) = part else {
+                let component =
+                    component.filter(|bytes| !bytes.is_empty() || element.is_empty_meaningful());
+                let Some(bytes) = component else {
                     return Err(Error::invalid("null is not supported inside vectors"));
                 };
-                frames::put_vector_element(&mut out, element, bytes);
+                serialization::put_vector_element(&mut out, element, bytes);
             }
             Ok(out)
         }
         _ => {
-            let mut builder = frames::CollectionBuilder::new();
+            let mut builder = serialization::CollectionBuilder::new();
             let is_map = matches!(ty, CqlType::Map(..));
-            let mut pending: Option<&[u8]> = None;
-            for part in parts {
-                let Some(bytes) = part else {
+            let mut pending_key: Option<&[u8]> = None;
+            for component in components {
+                let Some(bytes) = component else {
                     return Err(Error::invalid("null is not supported inside collections"));
                 };
-                match (is_map, pending.take()) {
+                match (is_map, pending_key.take()) {
                     (false, _) => builder.element(bytes),
-                    (true, None) => pending = Some(bytes),
+                    (true, None) => pending_key = Some(bytes),
                     (true, Some(key)) => builder.entry(key, bytes),
                 }
             }

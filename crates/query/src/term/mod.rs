@@ -14,7 +14,7 @@ use cql_lite::types::CqlType;
 use super::function::Call;
 
 pub(crate) use compile::{Markers, Receiver, TermCompiler};
-pub(crate) use evaluate::{Bound, Environment, assemble};
+pub(crate) use evaluate::{Environment, TermValue, serialize_components};
 
 /// A compiled term.
 #[derive(Debug, Clone)]
@@ -33,7 +33,7 @@ pub(crate) enum Term {
         /// The literal's type.
         ty: CqlType,
         /// The components. For a map, keys and values alternate.
-        parts: Vec<Term>,
+        components: Vec<Term>,
     },
     /// A function call.
     Call(Box<Call<Term>>),

@@ -1,8 +1,8 @@
-//! DDL behaviour that a recording from Cassandra 5.0 cannot specify.
+//! DDL behaviour that cannot be tested against responses recorded from Cassandra 5.0.
 
-use super::harness::Node;
+use super::harness::TestNode;
 
-fn describe_with_internals(node: &Node) -> String {
+fn describe_with_internals(node: &TestNode) -> String {
     let response = node.run("DESCRIBE TABLE t WITH INTERNALS").unwrap();
     let cells = response.rows().unwrap().iter().next().unwrap();
     String::from_utf8(cells[3].unwrap().to_vec()).unwrap()
@@ -10,7 +10,7 @@ fn describe_with_internals(node: &Node) -> String {
 
 #[test]
 fn describe_with_internals_replays_dropped_columns() {
-    let node = Node::with_keyspace();
+    let node = TestNode::with_keyspace();
     for statement in [
         "CREATE TYPE u (x int, l list<int>)",
         "CREATE TABLE t (k int, c int, \"S\" ascii static, a list<frozen<u>>, b int, \
@@ -23,8 +23,9 @@ fn describe_with_internals_replays_dropped_columns() {
         node.run(statement).unwrap();
     }
     let script = describe_with_internals(&node);
-    let readded = "DROP \"S\" USING TIMESTAMP 1234;\nALTER TABLE ks.t ADD \"S\" text static;";
-    assert!(script.contains(readded), "{script}");
+    let readd_statements =
+        "DROP \"S\" USING TIMESTAMP 1234;\nALTER TABLE ks.t ADD \"S\" text static;";
+    assert!(script.contains(readd_statements), "{script}");
     node.run("DROP TABLE t").unwrap();
     for statement in script.split_terminator(';') {
         node.run(statement).unwrap();
@@ -35,7 +36,7 @@ fn describe_with_internals_replays_dropped_columns() {
 /// The clock is frozen here, so write timestamps run ahead of it.
 #[test]
 fn drop_covers_writes_with_timestamps_ahead_of_the_clock() {
-    let node = Node::with_keyspace();
+    let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int PRIMARY KEY, v int)").unwrap();
     for key in 0..5 {
         node.run(&format!("UPDATE t SET v = 1 WHERE k = {key}")).unwrap();
@@ -49,7 +50,7 @@ fn drop_covers_writes_with_timestamps_ahead_of_the_clock() {
 #[test]
 fn legacy_options_map_to_their_replacements() {
     let options = |clause: &str| {
-        let node = Node::with_keyspace();
+        let node = TestNode::with_keyspace();
         let created = node.run(&format!("CREATE TABLE t (k int PRIMARY KEY) WITH {clause}"));
         created.map(|_| node.services.metadata.schema().table("ks", "t").unwrap().options.clone())
     };
@@ -74,7 +75,7 @@ fn legacy_options_map_to_their_replacements() {
 
 #[test]
 fn missing_features_are_reported_as_unsupported() {
-    let node = Node::with_keyspace();
+    let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int PRIMARY KEY, v text, e vector<float, 1>)").unwrap();
     node.run(
         "ALTER KEYSPACE ks WITH replication = \

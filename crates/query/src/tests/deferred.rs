@@ -2,21 +2,21 @@
 
 use cql_lite::wire::QueryOptions;
 
-use super::harness::{Node, Started};
+use super::harness::{StartedStatement, TestNode};
 use crate::Execution;
 
-fn start(node: &Node, cql: &str) -> Started {
+fn start(node: &TestNode, cql: &str) -> StartedStatement {
     node.start(&node.prepare(cql).unwrap(), &QueryOptions::default()).unwrap()
 }
 
-fn is_inline(started: &Started) -> bool {
+fn is_inline(started: &StartedStatement) -> bool {
     matches!(started.execution, Execution::Complete { .. })
 }
 
 /// Returns a node with counter rows 0 to 99 in partition 1, and a statement that increments them
 /// all, which exceeds the inline budget.
-fn with_counters() -> (Node, String) {
-    let node = Node::with_keyspace();
+fn node_with_counters() -> (TestNode, String) {
+    let node = TestNode::with_keyspace();
     node.run("CREATE TABLE c (k int, r int, n counter, PRIMARY KEY (k, r))").unwrap();
     let rows: Vec<String> = (0..100).map(|row| row.to_string()).collect();
     let update = format!("UPDATE c SET n = n + 1 WHERE k = 1 AND r IN ({})", rows.join(", "));
@@ -29,7 +29,7 @@ const SELECT: &str = "SELECT n FROM c WHERE k = 1 AND r = 0";
 
 #[test]
 fn small_local_statements_complete_inline() {
-    let (node, _) = with_counters();
+    let (node, _) = node_with_counters();
     node.run("CREATE TABLE t (k int PRIMARY KEY, v int, l list<int>)").unwrap();
     for cql in [
         "INSERT INTO t (k, v, l) VALUES (1, 1, [1, 2])",
@@ -47,7 +47,7 @@ fn small_local_statements_complete_inline() {
 
 #[test]
 fn deferred_update_holds_its_partition_lock() {
-    let (node, update) = with_counters();
+    let (node, update) = node_with_counters();
     let (first, second) = (start(&node, &update), start(&node, INCREMENT));
     assert!(!is_inline(&first) && !is_inline(&second));
     node.finish(first).unwrap();
@@ -57,7 +57,7 @@ fn deferred_update_holds_its_partition_lock() {
 
 #[test]
 fn dropped_update_writes_nothing_and_releases_its_lock() {
-    let (node, update) = with_counters();
+    let (node, update) = node_with_counters();
     drop(start(&node, &update));
     assert!(is_inline(&start(&node, INCREMENT)));
     assert_eq!(node.run(SELECT).unwrap().literals(), [["11"]]);
@@ -65,7 +65,7 @@ fn dropped_update_writes_nothing_and_releases_its_lock() {
 
 #[test]
 fn counter_batch_sums_deltas_and_honors_deletions() {
-    let node = Node::with_keyspace();
+    let node = TestNode::with_keyspace();
     node.run("CREATE TABLE c (k int, r int, s counter static, n counter, PRIMARY KEY (k, r))")
         .unwrap();
     let batch = "BEGIN COUNTER BATCH \

@@ -7,45 +7,45 @@ use cql_lite::wire::{
     failure_reason,
 };
 
-use super::harness::Node;
+use super::harness::TestNode;
 use crate::Guardrails;
 use helenus_common::config::Config;
 
 /// Returns a node with a keyspace and the given `[guardrails]` settings.
-fn node(settings: &[(&str, &str)]) -> Node {
-    let mut node = Node::with_keyspace();
-    set(&mut node, settings);
+fn node(settings: &[(&str, &str)]) -> TestNode {
+    let mut node = TestNode::with_keyspace();
+    set_guardrails(&mut node, settings);
     node
 }
 
-fn set(node: &mut Node, settings: &[(&str, &str)]) {
+fn set_guardrails(node: &mut TestNode, settings: &[(&str, &str)]) {
     let mut config = Config::default();
     for (key, value) in settings {
         config.set(&format!("guardrails.{key}"), value).unwrap();
     }
-    config.check().unwrap();
+    config.validate().unwrap();
     std::sync::Arc::get_mut(&mut node.services).unwrap().guardrails =
         Guardrails::new(config.guardrails);
 }
 
 /// Returns the warnings of a statement that must succeed.
-fn warnings(node: &Node, cql: &str) -> Vec<String> {
+fn warnings(node: &TestNode, cql: &str) -> Vec<String> {
     node.run(cql).unwrap_or_else(|error| panic!("{cql}: {error}")).warnings
 }
 
 /// Returns the error message of a statement that a guardrail must reject.
-fn rejection(node: &Node, cql: &str) -> String {
+fn rejection(node: &TestNode, cql: &str) -> String {
     let error = node.run(cql).map(|response| panic!("{cql}: {response:?}")).unwrap_err();
     assert_eq!(*error.kind, ErrorKind::Invalid, "{cql}");
     error.message
 }
 
-fn violated(name: &str, message: &str) -> String {
+fn violation_message(name: &str, message: &str) -> String {
     format!("Guardrail {name} violated: {message}")
 }
 
 /// Creates table `t` with one partition of `rows` rows, and deletes the odd ones.
-fn with_tombstones(node: &Node, rows: usize) {
+fn create_table_with_tombstones(node: &TestNode, rows: usize) {
     node.run("CREATE TABLE t (k int, c int, v int, PRIMARY KEY (k, c))").unwrap();
     for c in 0..rows {
         node.run(&format!("INSERT INTO t (k, c, v) VALUES (1, {c}, {c})")).unwrap();
@@ -59,7 +59,7 @@ fn with_tombstones(node: &Node, rows: usize) {
 fn tombstone_thresholds_warn_then_fail() {
     let settings = [("tombstone_warn_threshold", "20"), ("tombstone_failure_threshold", "40")];
     let mut node = node(&settings);
-    with_tombstones(&node, 50);
+    create_table_with_tombstones(&node, 50);
     assert_eq!(warnings(&node, "SELECT * FROM t WHERE k = 1 AND c < 40"), [""; 0]);
     let query = "SELECT c FROM t WHERE k = 1 AND c < 42";
     assert_eq!(
@@ -69,7 +69,10 @@ fn tombstone_thresholds_warn_then_fail() {
              -4069959284402364209 (see tombstone_warn_threshold)"
         )]
     );
-    set(&mut node, &[("tombstone_warn_threshold", "-1"), ("tombstone_failure_threshold", "24")]);
+    set_guardrails(
+        &mut node,
+        &[("tombstone_warn_threshold", "-1"), ("tombstone_failure_threshold", "24")],
+    );
     for query in [
         "SELECT * FROM t",
         "SELECT * FROM t WHERE k = 1",
@@ -82,16 +85,19 @@ fn tombstone_thresholds_warn_then_fail() {
                        READ_TOO_MANY_TOMBSTONES from /127.0.0.1:7000";
         assert_eq!(error.message, message, "{query}");
         let reason = failure_reason::READ_TOO_MANY_TOMBSTONES;
-        let failed = ErrorKind::ReadFailure {
+        let expected_kind = ErrorKind::ReadFailure {
             counts: ResponseCounts { consistency: Consistency::One, received: 0, block_for: 1 },
             failures: Failures { count: 1, reasons: vec![([127, 0, 0, 1].into(), reason)] },
             data_present: false,
         };
-        assert_eq!(*error.kind, failed, "{query}");
+        assert_eq!(*error.kind, expected_kind, "{query}");
     }
     let conditional = "UPDATE t SET v = 1 WHERE k = 1 AND c = 60 IF v = 2";
     assert_eq!(warnings(&node, conditional), [""; 0], "missing row");
-    set(&mut node, &[("tombstone_warn_threshold", "-1"), ("tombstone_failure_threshold", "-1")]);
+    set_guardrails(
+        &mut node,
+        &[("tombstone_warn_threshold", "-1"), ("tombstone_failure_threshold", "-1")],
+    );
     assert_eq!(warnings(&node, "SELECT * FROM t"), [""; 0]);
 }
 
@@ -102,18 +108,27 @@ fn tombstone_failure_stops_the_read_immediately() {
     for c in 0..2000 {
         node.run(&format!("DELETE FROM t WHERE k = 1 AND c = {c}")).unwrap();
     }
-    let scanned = || node.services.coordinator.replica.engine().metrics().read_tombstones.get();
-    let before = scanned();
+    let tombstones_scanned =
+        || node.services.coordinator.replica.engine().metrics().read_tombstones.get();
+    let initial_count = tombstones_scanned();
     node.run("SELECT * FROM t WHERE k = 1").unwrap_err();
-    assert!(scanned() - before <= 42, "{} tombstones", scanned() - before);
+    assert!(
+        tombstones_scanned() - initial_count <= 42,
+        "{} tombstones",
+        tombstones_scanned() - initial_count
+    );
 }
 
 #[test]
 fn tombstones_are_counted_per_page() {
     let mut node = node(&[]);
-    // A local read starts a new internal page only between work slices, so span several of them.
-    with_tombstones(&node, 1400);
-    set(&mut node, &[("tombstone_warn_threshold", "-1"), ("tombstone_failure_threshold", "300")]);
+    // A local read starts a new internal page only when it yields, so write enough rows to exhaust
+    // the work budget several times.
+    create_table_with_tombstones(&node, 1400);
+    set_guardrails(
+        &mut node,
+        &[("tombstone_warn_threshold", "-1"), ("tombstone_failure_threshold", "300")],
+    );
     let page = |cql: &str, size, state: Option<&[u8]>| {
         let prepared = node.prepare(cql).unwrap();
         let options =
@@ -204,10 +219,10 @@ fn select_guardrails_are_enforced() {
     };
     let page = |size, cql| execute(cql, Some(size), Consistency::One);
     assert_eq!(page(10, "SELECT * FROM t").unwrap(), [""; 0]);
-    let warned = "Query for table t with page size 11 exceeds warning threshold of 10.";
-    assert_eq!(page(11, "SELECT * FROM t").unwrap(), [violated("page_size", warned)]);
-    let failed = "Aborting query for table t, page size 21 exceeds fail threshold of 20.";
-    assert_eq!(page(21, "SELECT * FROM t").unwrap_err(), violated("page_size", failed));
+    let warning = "Query for table t with page size 11 exceeds warning threshold of 10.";
+    assert_eq!(page(11, "SELECT * FROM t").unwrap(), [violation_message("page_size", warning)]);
+    let failure = "Aborting query for table t, page size 21 exceeds fail threshold of 20.";
+    assert_eq!(page(21, "SELECT * FROM t").unwrap_err(), violation_message("page_size", failure));
     assert_eq!(page(21, "SELECT * FROM t LIMIT 21").unwrap(), [""; 0], "result fits in one page");
     assert!(page(21, "SELECT * FROM t LIMIT 22").is_err());
     assert_eq!(page(5000, "SELECT * FROM system.local").unwrap(), [""; 0]);
@@ -215,7 +230,7 @@ fn select_guardrails_are_enforced() {
     assert_eq!(warnings(&node, "SELECT * FROM t WHERE k IN (1, 2, 2)"), [""; 0]);
     assert_eq!(
         warnings(&node, "SELECT * FROM t WHERE k IN (1, 2, 3)"),
-        [violated(
+        [violation_message(
             "partition_keys_in_select",
             "Query with partition keys in IN clause on table t, with number of partition keys 3 \
              exceeds warning threshold of 2."
@@ -223,7 +238,7 @@ fn select_guardrails_are_enforced() {
     );
     assert_eq!(
         rejection(&node, "SELECT * FROM t WHERE k IN (1, 2, 3, 4)"),
-        violated(
+        violation_message(
             "partition_keys_in_select",
             "Aborting query with partition keys in IN clause on table t, number of partition \
              keys 4 exceeds fail threshold of 3."
@@ -231,7 +246,7 @@ fn select_guardrails_are_enforced() {
     );
     assert_eq!(
         warnings(&node, "SELECT * FROM t WHERE k = 1 AND c IN (1, 2, 3) AND d IN (1, 2)"),
-        [violated(
+        [violation_message(
             "in_select_cartesian_product",
             "The cartesian product of the IN restrictions on clustering key produces 6 values, \
              this exceeds warning threshold of 4."
@@ -239,7 +254,7 @@ fn select_guardrails_are_enforced() {
     );
     assert_eq!(
         rejection(&node, "SELECT * FROM t WHERE k = 1 AND c IN (1, 2, 3, 4) AND d IN (1, 2)"),
-        violated(
+        violation_message(
             "in_select_cartesian_product",
             "Aborting query because the cartesian product of the IN restrictions on clustering \
              key produces 8 values, this exceeds fail threshold of 6."
@@ -247,7 +262,7 @@ fn select_guardrails_are_enforced() {
     );
     assert_eq!(
         rejection(&node, "SELECT * FROM t WHERE v = 1 ALLOW FILTERING"),
-        violated(
+        violation_message(
             "allow_filtering",
             "Querying with ALLOW FILTERING is not allowed. ALLOW FILTERING can potentially visit \
              all the data in the table and have unpredictable performance."
@@ -256,11 +271,11 @@ fn select_guardrails_are_enforced() {
     node.run("SELECT * FROM system.local WHERE rack = 'x' ALLOW FILTERING").unwrap();
     assert_eq!(
         rejection(&node, "SELECT k FROM t GROUP BY k"),
-        violated("group_by", "GROUP BY functionality is not allowed")
+        violation_message("group_by", "GROUP BY functionality is not allowed")
     );
     assert_eq!(
         execute("SELECT * FROM t", None, Consistency::LocalOne).unwrap(),
-        [violated(
+        [violation_message(
             "read_consistency_levels",
             "Provided values [LOCAL_ONE] are not recommended for read consistency levels (warned \
              values are: [LOCAL_ONE])"
@@ -268,7 +283,7 @@ fn select_guardrails_are_enforced() {
     );
     assert_eq!(
         execute("SELECT * FROM t", None, Consistency::All).unwrap_err(),
-        violated(
+        violation_message(
             "read_consistency_levels",
             "Provided values [ALL] are not allowed for read consistency levels (disallowed \
              values are: [ALL, EACH_QUORUM])"
@@ -281,7 +296,7 @@ fn modification_guardrails_are_enforced() {
     let mut node = node(&[]);
     node.run("CREATE TABLE t (k int PRIMARY KEY, v int, l list<int>)").unwrap();
     node.run("INSERT INTO t (k, l) VALUES (1, [1, 2, 3])").unwrap();
-    set(
+    set_guardrails(
         &mut node,
         &[
             ("user_timestamps_enabled", "false"),
@@ -290,8 +305,10 @@ fn modification_guardrails_are_enforced() {
             ("write_consistency_levels_warned", "LOCAL_SERIAL"),
         ],
     );
-    let timestamp_error =
-        violated("user_timestamps", "User provided timestamps (USING TIMESTAMP) is not allowed");
+    let timestamp_error = violation_message(
+        "user_timestamps",
+        "User provided timestamps (USING TIMESTAMP) is not allowed",
+    );
     for cql in [
         "INSERT INTO t (k, v) VALUES (1, 1) USING TIMESTAMP 5",
         "DELETE FROM t USING TIMESTAMP 5 WHERE k = 1",
@@ -307,7 +324,7 @@ fn modification_guardrails_are_enforced() {
     ];
     for (cql, operation) in lists {
         let message = format!("{operation} requiring read before write is not allowed");
-        let expected = violated("read_before_write_list_operations", &message);
+        let expected = violation_message("read_before_write_list_operations", &message);
         assert_eq!(rejection(&node, cql), expected, "{cql}");
     }
     let write = |consistency, serial_consistency| {
@@ -317,8 +334,11 @@ fn modification_guardrails_are_enforced() {
     };
     assert_eq!(write(Consistency::One, None).unwrap(), [""; 0]);
     assert!(write(Consistency::Any, None).unwrap_err().contains("Provided values [ANY] are not"));
-    let warned = write(Consistency::One, Some(Consistency::LocalSerial)).unwrap();
-    assert!(warned[0].contains("[LOCAL_SERIAL] are not recommended"), "{warned:?}");
+    let serial_warnings = write(Consistency::One, Some(Consistency::LocalSerial)).unwrap();
+    assert!(
+        serial_warnings[0].contains("[LOCAL_SERIAL] are not recommended"),
+        "{serial_warnings:?}"
+    );
 }
 
 #[test]
@@ -333,17 +353,20 @@ fn timestamp_bounds_are_enforced() {
     let write =
         |timestamp: i64| format!("INSERT INTO t (k, v) VALUES (1, 1) USING TIMESTAMP {timestamp}");
     assert_eq!(warnings(&node, &write(now + 1_000_000)), [""; 0]);
-    let late = now + 1_000_001;
+    let future_timestamp = now + 1_000_001;
     let message = format!(
-        "The modification to table t has a timestamp {late} after the maximum allowable warning \
+        "The modification to table t has a timestamp {future_timestamp} after the maximum allowable warning \
          threshold {}. Timestamps too far in the future can lead to data that can't be easily \
          overwritten",
         now + 1_000_000
     );
-    assert_eq!(warnings(&node, &write(late)), [violated("maximum_timestamp", &message)]);
+    assert_eq!(
+        warnings(&node, &write(future_timestamp)),
+        [violation_message("maximum_timestamp", &message)]
+    );
     assert!(rejection(&node, &write(now + 3_600_000_001)).contains("allowable failure threshold"));
-    let early = rejection(&node, &write(now - 86_400_000_001));
-    assert!(early.contains("before the minimum allowable failure threshold"), "{early}");
+    let past_error = rejection(&node, &write(now - 86_400_000_001));
+    assert!(past_error.contains("before the minimum allowable failure threshold"), "{past_error}");
     assert_eq!(warnings(&node, "INSERT INTO t (k, v) VALUES (1, 1)"), [""; 0]);
 }
 
@@ -363,8 +386,8 @@ fn value_and_collection_limits_are_enforced() {
          m map<text, text>, f frozen<list<int>>, u u)",
     )
     .unwrap();
-    let value = |bytes: usize, name: &str, threshold: u64| {
-        violated(
+    let value_size_message = |bytes: usize, name: &str, threshold: u64| {
+        violation_message(
             "column_value_size",
             &format!(
                 "Value of column 'v' has size {bytes}, this exceeds the {name} threshold of \
@@ -374,12 +397,12 @@ fn value_and_collection_limits_are_enforced() {
     };
     let insert = |bytes| format!("INSERT INTO t (k, v) VALUES ('k', '{}')", "x".repeat(bytes));
     assert_eq!(warnings(&node, &insert(8)), [""; 0]);
-    assert_eq!(warnings(&node, &insert(9)), [value(9, "warning", 8)]);
-    assert_eq!(rejection(&node, &insert(65)), value(65, "failure", 64));
+    assert_eq!(warnings(&node, &insert(9)), [value_size_message(9, "warning", 8)]);
+    assert_eq!(rejection(&node, &insert(65)), value_size_message(65, "failure", 64));
     let key = "x".repeat(100);
     assert_eq!(warnings(&node, &format!("INSERT INTO t (k) VALUES ('{key}')")), [""; 0]);
-    let items = |column: &str, count: usize, name: &str, threshold: u64| {
-        violated(
+    let item_count_message = |column: &str, count: usize, name: &str, threshold: u64| {
+        violation_message(
             "items_per_collection",
             &format!(
                 "Detected collection {column} with {count} items, this exceeds the {name} \
@@ -387,23 +410,23 @@ fn value_and_collection_limits_are_enforced() {
             ),
         )
     };
-    let warned = |cql: &str| warnings(&node, cql);
-    assert_eq!(warned("INSERT INTO t (k, s) VALUES ('k', {'a', 'b', 'c'})"), [""; 0]);
+    let warnings_for = |cql: &str| warnings(&node, cql);
+    assert_eq!(warnings_for("INSERT INTO t (k, s) VALUES ('k', {'a', 'b', 'c'})"), [""; 0]);
     assert_eq!(
-        warned("INSERT INTO t (k, s) VALUES ('k', {'a', 'b', 'c', 'd'})"),
-        [items("s", 4, "warning", 3)]
+        warnings_for("INSERT INTO t (k, s) VALUES ('k', {'a', 'b', 'c', 'd'})"),
+        [item_count_message("s", 4, "warning", 3)]
     );
     assert_eq!(
-        warned("UPDATE t SET l = l + ['a', 'b', 'c', 'd'] WHERE k = 'k'"),
-        [items("l", 4, "warning", 3)]
+        warnings_for("UPDATE t SET l = l + ['a', 'b', 'c', 'd'] WHERE k = 'k'"),
+        [item_count_message("l", 4, "warning", 3)]
     );
     assert_eq!(
-        warned("UPDATE t SET l = ['a', 'b', 'c', 'd'] + l WHERE k = 'k'"),
-        [items("l", 4, "warning", 3)]
+        warnings_for("UPDATE t SET l = ['a', 'b', 'c', 'd'] + l WHERE k = 'k'"),
+        [item_count_message("l", 4, "warning", 3)]
     );
     assert_eq!(
-        warned("INSERT INTO t (k, f) VALUES ('k', [1, 2, 3, 4])")[1],
-        items("f", 4, "warning", 3)
+        warnings_for("INSERT INTO t (k, f) VALUES ('k', [1, 2, 3, 4])")[1],
+        item_count_message("f", 4, "warning", 3)
     );
     assert_eq!(
         rejection(
@@ -411,50 +434,53 @@ fn value_and_collection_limits_are_enforced() {
             "UPDATE t SET m = {'a': '', 'b': '', 'c': '', 'd': '', 'e': '', 'f': ''} \
                         WHERE k = 'k'"
         ),
-        items("m", 6, "failure", 5)
+        item_count_message("m", 6, "failure", 5)
     );
     assert_eq!(
-        warned("UPDATE t SET m = m + {'aaaaaaa': 'bbbbbbb', 'ccccccc': 'd'} WHERE k = 'k'"),
-        [violated(
+        warnings_for("UPDATE t SET m = m + {'aaaaaaa': 'bbbbbbb', 'ccccccc': 'd'} WHERE k = 'k'"),
+        [violation_message(
             "collection_size",
             "Detected collection m of size 22, this exceeds the warning threshold of 20."
         )]
     );
-    let long = "x".repeat(65);
+    let long_value = "x".repeat(65);
     for cql in [
-        format!("UPDATE t SET m['{long}'] = 'x' WHERE k = 'k'"),
-        format!("UPDATE t SET m['x'] = '{long}' WHERE k = 'k'"),
-        format!("UPDATE t SET m = m - {{'{long}'}} WHERE k = 'k'"),
-        format!("DELETE s['{long}'] FROM t WHERE k = 'k'"),
-        format!("UPDATE t SET u.b = '{long}' WHERE k = 'k'"),
-        format!("UPDATE t SET u = {{a: '{long}'}} WHERE k = 'k'"),
-        format!("INSERT INTO t JSON '{{\"k\": \"k\", \"l\": [\"{long}\"]}}'"),
-        format!("BEGIN BATCH INSERT INTO t (k, v) VALUES ('k', '{long}'); APPLY BATCH"),
-        format!("INSERT INTO t (k, v) VALUES ('new', '{long}') IF NOT EXISTS"),
+        format!("UPDATE t SET m['{long_value}'] = 'x' WHERE k = 'k'"),
+        format!("UPDATE t SET m['x'] = '{long_value}' WHERE k = 'k'"),
+        format!("UPDATE t SET m = m - {{'{long_value}'}} WHERE k = 'k'"),
+        format!("DELETE s['{long_value}'] FROM t WHERE k = 'k'"),
+        format!("UPDATE t SET u.b = '{long_value}' WHERE k = 'k'"),
+        format!("UPDATE t SET u = {{a: '{long_value}'}} WHERE k = 'k'"),
+        format!("INSERT INTO t JSON '{{\"k\": \"k\", \"l\": [\"{long_value}\"]}}'"),
+        format!("BEGIN BATCH INSERT INTO t (k, v) VALUES ('k', '{long_value}'); APPLY BATCH"),
+        format!("INSERT INTO t (k, v) VALUES ('new', '{long_value}') IF NOT EXISTS"),
     ] {
         assert!(rejection(&node, &cql).contains("has size 65"), "{cql}");
     }
     let prepared = node.prepare("INSERT INTO t (k, v) VALUES (?, ?)").unwrap();
     let mut values = ValuesBuilder::positional();
     values.push(BoundValue::Bytes(b"k")).unwrap();
-    values.push(BoundValue::Bytes(long.as_bytes())).unwrap();
+    values.push(BoundValue::Bytes(long_value.as_bytes())).unwrap();
     let options = QueryOptions { values: values.values(), ..QueryOptions::default() };
-    assert_eq!(node.execute(&prepared, &options).unwrap_err().message, value(65, "failure", 64));
+    assert_eq!(
+        node.execute(&prepared, &options).unwrap_err().message,
+        value_size_message(65, "failure", 64)
+    );
 }
 
 #[test]
 fn replication_factor_above_node_count_warns() {
     let node = node(&[]);
-    let warned = |replication: &str| {
+    let warnings_for = |replication: &str| {
         let text = format!("CREATE KEYSPACE w WITH replication = {{{replication}}}");
         let warnings = warnings(&node, &text);
         node.run("DROP KEYSPACE w").unwrap();
         warnings.join("\n")
     };
     let message = "Your replication factor 3 for keyspace w is higher than the number of nodes 1";
-    let simple = warned("'class': 'SimpleStrategy', 'replication_factor': 3");
+    let simple = warnings_for("'class': 'SimpleStrategy', 'replication_factor': 3");
     assert!(simple.contains(message), "{simple}");
-    let per_dc = warned("'class': 'NetworkTopologyStrategy', 'datacenter1': 3");
+    let per_dc = warnings_for("'class': 'NetworkTopologyStrategy', 'datacenter1': 3");
     assert!(per_dc.contains(&format!("{message} for datacenter datacenter1")), "{per_dc}");
 }
 
@@ -475,11 +501,11 @@ fn batch_limits_are_enforced() {
         )
     };
     assert_eq!(warnings(&node, &batch("", 2, 1)), [""; 0]);
-    let large = warnings(&node, &batch("", 2, 200));
+    let size_warnings = warnings(&node, &batch("", 2, 200));
     assert!(
-        large[0].starts_with("Batch for [ks.t] is of size ")
-            && large[0].contains(", exceeding specified threshold of 200 by "),
-        "{large:?}"
+        size_warnings[0].starts_with("Batch for [ks.t] is of size ")
+            && size_warnings[0].contains(", exceeding specified threshold of 200 by "),
+        "{size_warnings:?}"
     );
     assert_eq!(rejection(&node, &batch("", 2, 600)), "Batch too large");
     assert_eq!(

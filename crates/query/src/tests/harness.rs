@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
-use cql_lite::types::frames::nullable_list_elements;
+use cql_lite::types::serialization::nullable_list_elements;
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::frame::HEADER_BYTES;
 use cql_lite::wire::{
@@ -31,7 +31,7 @@ use helenus_common::config::{Guardrails as Limits, Threshold};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::read::RequestMonitor;
-use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, Timestamps};
+use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, TimestampGenerator};
 use helenus_replica::Workers;
 use helenus_schema::system::rows as schema_rows;
 use helenus_schema::{Change, Schema, Table};
@@ -39,9 +39,9 @@ use helenus_schema::{Change, Schema, Table};
 /// 2024-01-01 00:00:00 UTC, in microseconds.
 pub(super) const START_MICROS: i64 = 1_704_067_200_000_000;
 
-struct EngineTables(Engine);
+struct EngineApplier(Engine);
 
-impl Applier for EngineTables {
+impl Applier for EngineApplier {
     fn apply(&self, before: &ClusterState, after: &ClusterState, changes: &[Change]) -> Result<()> {
         let truncated_at = |table| after.truncated_at(table);
         let (before, after) = (&before.schema, &after.schema);
@@ -124,45 +124,51 @@ fn literal(ty: &CqlType, cell: Option<&[u8]>) -> String {
     format!("[{}]", elements.join(", "))
 }
 
-pub(super) struct Node {
+pub(super) struct TestNode {
     pub(super) services: Arc<Services>,
     runtime: SimRuntime,
     keyspace: Mutex<Option<String>>,
 }
 
-impl Node {
-    pub(super) fn new() -> Node {
+impl TestNode {
+    pub(super) fn new() -> TestNode {
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
         let clock = Arc::new(ManualClock::new(START_MICROS));
         let runtime = SimRuntime::new(7, clock.clone());
-        let shared: Arc<dyn Clock> = clock;
+        let shared_clock: Arc<dyn Clock> = clock;
         let random: Arc<dyn Random> = Arc::new(SeededRandom::new(7));
         let dir = Path::new("/metadata");
         disk.create_dir_all(dir).unwrap();
         let member = initial_member();
-        let metadata =
-            Metadata::create(disk.clone(), shared.clone(), dir, ClusterId([1; 16]), member.clone())
-                .unwrap();
+        let metadata = Metadata::create(
+            disk.clone(),
+            shared_clock.clone(),
+            dir,
+            ClusterId([1; 16]),
+            member.clone(),
+        )
+        .unwrap();
         let options = Options::new("/engine");
-        let engine = Engine::open(options, disk, shared.clone(), random.clone(), &[]).unwrap();
+        let engine =
+            Engine::open(options, disk, shared_clock.clone(), random.clone(), &[]).unwrap();
         let coordinator_read_size = Threshold::new(u64::MAX, 4 << 20);
         let limits = Limits { coordinator_read_size, ..Limits::default() };
         metadata.start(MetadataContext {
             runtime: Arc::new(runtime.clone()),
             random: random.clone(),
-            applier: Arc::new(EngineTables(engine.clone())),
+            applier: Arc::new(EngineApplier(engine.clone())),
             transport: Arc::new(NoTransport),
             liveness: Arc::new(AlwaysUp),
             local_member: member,
-            timing: Default::default(),
+            raft_timeouts: Default::default(),
         });
         let metadata = Arc::new(metadata);
-        let timestamps = Arc::new(Timestamps::new(shared.clone(), 0));
+        let timestamps = Arc::new(TimestampGenerator::new(shared_clock.clone(), 0));
         let counter_id = CounterId { host: [9; 16], generation: 1 };
-        let local = CoordinatorServices {
+        let coordinator_services = CoordinatorServices {
             replica: helenus_replica::LocalReplica::new(engine, metadata.clone()),
             locator: helenus_coordinator::ReplicaLocator::new(metadata.host_id(), None),
-            clock: shared.clone(),
+            clock: shared_clock.clone(),
             random: random.clone(),
             runtime: Arc::new(runtime.clone()),
             workers: Arc::new(Workers::new(&runtime, 1, 16)),
@@ -170,23 +176,23 @@ impl Node {
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             address: ([127, 0, 0, 1], 7000).into(),
         };
-        let coordinator = Coordinator::new(local, Timeouts::default(), None);
+        let coordinator = Coordinator::new(coordinator_services, Timeouts::default(), None);
         let services = Services {
             metadata,
             coordinator: Arc::new(coordinator),
             virtual_tables: Arc::new(SchemaTables),
-            clock: shared.clone(),
+            clock: shared_clock.clone(),
             random,
             timestamps,
             page_bytes_max: 1 << 20,
             guardrails: Guardrails::new(limits),
         };
-        Node { services: Arc::new(services), runtime, keyspace: Mutex::new(None) }
+        TestNode { services: Arc::new(services), runtime, keyspace: Mutex::new(None) }
     }
 
     /// Returns a node whose current keyspace is a new keyspace `ks`.
-    pub(super) fn with_keyspace() -> Node {
-        let node = Node::new();
+    pub(super) fn with_keyspace() -> TestNode {
+        let node = TestNode::new();
         let statement = "CREATE KEYSPACE ks WITH replication = \
             {'class': 'SimpleStrategy', 'replication_factor': 1}";
         node.run(statement).unwrap();
@@ -218,8 +224,8 @@ impl Node {
     }
 
     /// Runs a started statement to completion.
-    pub(super) fn finish(&self, started: Started) -> Result<QueryResult> {
-        let Started { execution, context, mut output } = started;
+    pub(super) fn finish(&self, started: StartedStatement) -> Result<QueryResult> {
+        let StartedStatement { execution, context, mut output } = started;
         if let Execution::Deferred(deferred) = execution {
             let services = self.services.clone();
             let complete = async move {
@@ -242,7 +248,7 @@ impl Node {
         &self,
         prepared: &Arc<Prepared>,
         options: &QueryOptions<'_>,
-    ) -> Result<Started> {
+    ) -> Result<StartedStatement> {
         let services = &self.services;
         let context = RequestContext::new(services.clock.wall_micros());
         let (schema, keyspace) = (services.metadata.schema(), self.keyspace.lock().clone());
@@ -256,28 +262,28 @@ impl Node {
         };
         let mut response = DetachedResponse::new(ProtocolVersion::V5, 1);
         let execution =
-            response.with(|out| execute(&request, prepared, &mut Budget::new(50), out))?;
-        Ok(Started { execution, context, output: Output(response) })
+            response.with_writer(|out| execute(&request, prepared, &mut Budget::new(50), out))?;
+        Ok(StartedStatement { execution, context, output: TestOutput(response) })
     }
 }
 
-/// A statement whose inline part has run.
-pub(super) struct Started {
+/// A statement that has run as far as it can on the fast path.
+pub(super) struct StartedStatement {
     pub(super) execution: Execution,
     context: RequestContext,
-    output: Output,
+    output: TestOutput,
 }
 
 /// A response without memory accounting.
-struct Output(DetachedResponse);
+struct TestOutput(DetachedResponse);
 
-impl RequestMonitor for Output {
-    fn take(&mut self) -> Output {
-        Output(std::mem::replace(&mut self.0, DetachedResponse::new(ProtocolVersion::V5, 1)))
+impl RequestMonitor for TestOutput {
+    fn take(&mut self) -> TestOutput {
+        TestOutput(std::mem::replace(&mut self.0, DetachedResponse::new(ProtocolVersion::V5, 1)))
     }
 }
 
-impl DeferredOutput for Output {
+impl DeferredOutput for TestOutput {
     fn response(&mut self) -> &mut DetachedResponse {
         &mut self.0
     }

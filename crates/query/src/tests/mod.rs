@@ -9,42 +9,42 @@ mod nesting;
 mod paging;
 mod prepared;
 
-use harness::Node;
+use harness::TestNode;
 
 /// Returns the schema that results from running `statements` in a new keyspace `ks`.
 pub(super) fn schema_from(statements: &[&str]) -> std::sync::Arc<helenus_schema::Schema> {
-    let node = Node::with_keyspace();
+    let node = TestNode::with_keyspace();
     statements.iter().for_each(|statement| drop(node.run(statement).unwrap()));
     node.services.metadata.schema()
 }
 
 #[test]
 fn describe_output_recreates_the_table() {
-    let node = Node::with_keyspace();
+    let node = TestNode::with_keyspace();
     node.run("CREATE TYPE u (x int, l list<int>)").unwrap();
     let create = "CREATE TABLE t (k int, \"C\" int, d text, s int static, v text, \
         l list<frozen<u>>, a map<int, frozen<set<text>>>, PRIMARY KEY (k, \"C\", d)) \
         WITH CLUSTERING ORDER BY (\"C\" DESC) AND comment = 'it''s' AND gc_grace_seconds = 5";
     node.run(create).unwrap();
-    let statement = |node: &Node| {
+    let describe_table = |node: &TestNode| {
         let response = node.run("DESCRIBE TABLE t").unwrap();
         let rows = response.rows().unwrap();
         let cells = rows.iter().next().unwrap();
         String::from_utf8(cells[3].unwrap().to_vec()).unwrap()
     };
-    let first = statement(&node);
+    let create_statement = describe_table(&node);
     assert!(
-        first.contains("    \"C\" int,\n    d text,\n    s int static,\n    v text,\n"),
-        "{first}"
+        create_statement.contains("    \"C\" int,\n    d text,\n    s int static,\n    v text,\n"),
+        "{create_statement}"
     );
     node.run("DROP TABLE t").unwrap();
-    node.run(&first).unwrap();
-    assert_eq!(statement(&node), first);
+    node.run(&create_statement).unwrap();
+    assert_eq!(describe_table(&node), create_statement);
 }
 
 #[test]
 fn repeated_operands_and_list_reads_are_bounded() {
-    let node = Node::with_keyspace();
+    let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int PRIMARY KEY, l list<text>)").unwrap();
     let update = |reads: usize| {
         let (value, reads) = ("x".repeat(1 << 20), ", l = l - ['y']".repeat(reads));
@@ -62,15 +62,16 @@ fn repeated_operands_and_list_reads_are_bounded() {
     assert!(select(200).unwrap_err().message.contains("operands"));
     let aggregates = format!("SELECT {} FROM t", vec!["max(l)"; 200].join(", "));
     assert!(node.run(&aggregates).unwrap_err().message.contains("operands"));
-    let doubling = format!("{}(text)'a'{}", "to_json(".repeat(22), ")".repeat(22));
-    let terms = format!("UPDATE t SET l = [{}] WHERE k = 1", vec![doubling; 24].join(", "));
+    let nested_to_json = format!("{}(text)'a'{}", "to_json(".repeat(22), ")".repeat(22));
+    let terms = format!("UPDATE t SET l = [{}] WHERE k = 1", vec![nested_to_json; 24].join(", "));
     assert!(node.run(&terms).unwrap_err().message.contains("function results"));
 }
 
-/// Not a recorded case, because Cassandra's results depend on hash order (`nested-call-typing`).
+/// Not a recorded conformance case, because Cassandra's results depend on hash order (see
+/// `nested-call-typing`).
 #[test]
 fn nested_arithmetic_neither_overflows_nor_truncates() {
-    let node = Node::with_keyspace();
+    let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int PRIMARY KEY, d double, b bigint, v varint, at timestamp)")
         .unwrap();
     for (column, term, expected) in [
@@ -94,7 +95,7 @@ fn nested_arithmetic_neither_overflows_nor_truncates() {
 
 #[test]
 fn drop_timestamp_never_decreases() {
-    let node = Node::with_keyspace();
+    let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int PRIMARY KEY, v int)").unwrap();
     for timestamp in [900, 1] {
         node.run(&format!("ALTER TABLE t DROP v USING TIMESTAMP {timestamp}")).unwrap();

@@ -3,17 +3,17 @@
 
 use cql_lite::parser::NESTING_MAX;
 
-use super::harness::Node;
+use super::harness::TestNode;
 
-fn node() -> Node {
-    let node = Node::with_keyspace();
+fn node() -> TestNode {
+    let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int PRIMARY KEY, v int, m map<int, int>)").unwrap();
     node.run("INSERT INTO t (k, v, m) VALUES (1, 1, {1: 1, 2: 2})").unwrap();
     node
 }
 
 /// Returns statements with a chain of `length` operators or subscripts.
-fn chained(length: usize) -> Vec<String> {
+fn chained_statements(length: usize) -> Vec<String> {
     let sum = |operand: &str| format!("{operand}{}", format!(" + {operand}").repeat(length));
     vec![
         format!("SELECT {} AS x FROM t", sum("k")),
@@ -30,13 +30,13 @@ fn chained(length: usize) -> Vec<String> {
 #[test]
 fn chains_are_accepted_up_to_nesting_limit() {
     let node = node();
-    for cql in chained(NESTING_MAX - 2) {
+    for cql in chained_statements(NESTING_MAX - 2) {
         node.run(&cql).unwrap();
     }
     let response = node.run("SELECT v FROM t WHERE k = 2");
     assert_eq!(response.unwrap().literals(), [["127"]]);
     for length in [NESTING_MAX + 1, 5000] {
-        for cql in chained(length) {
+        for cql in chained_statements(length) {
             let message = node.run(&cql).unwrap_err().message;
             let is_depth_error = message.ends_with("nested too deeply (more than 128 levels)");
             assert!(is_depth_error, "{}: {message}", &cql[..40]);
@@ -69,7 +69,7 @@ fn nested_calls_and_operators_work_up_to_limit() {
 #[test]
 fn nested_types_are_bounded_in_depth_and_size() {
     let create_until_error = |fields: &dyn Fn(usize) -> String| {
-        let node = Node::with_keyspace();
+        let node = TestNode::with_keyspace();
         node.run("CREATE TYPE t0 (a int)").unwrap();
         let first_error = (1..100).find_map(|index| {
             node.run(&format!("CREATE TYPE t{index} ({})", fields(index - 1))).err()
@@ -91,5 +91,5 @@ fn nested_types_are_bounded_in_depth_and_size() {
     assert_eq!(error.message, message);
     let (message, _) =
         create_until_error(&|previous| format!("a frozen<t{previous}>, b frozen<t{previous}>"));
-    assert_eq!(message, "A type cannot have more than 65536 parts");
+    assert_eq!(message, "A type cannot have more than 65536 component types");
 }

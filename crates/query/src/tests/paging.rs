@@ -2,10 +2,10 @@
 
 use cql_lite::wire::QueryOptions;
 
-use super::harness::Node;
+use super::harness::TestNode;
 
 /// Fetches every page of a query and returns the rows and the page sizes.
-fn pages(node: &Node, cql: &str, size: i32) -> (Vec<String>, Vec<usize>) {
+fn fetch_pages(node: &TestNode, cql: &str, size: i32) -> (Vec<String>, Vec<usize>) {
     let prepared = node.prepare(cql).unwrap();
     let (mut rows, mut sizes) = (Vec::new(), Vec::new());
     let mut state: Option<Vec<u8>> = None;
@@ -28,7 +28,7 @@ fn pages(node: &Node, cql: &str, size: i32) -> (Vec<String>, Vec<usize>) {
 
 #[test]
 fn concatenated_pages_equal_unpaged_result() {
-    let node = Node::with_keyspace();
+    let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int, c int, s int static, v int, PRIMARY KEY (k, c))").unwrap();
     for k in 0..7 {
         if k % 3 == 0 {
@@ -54,25 +54,26 @@ fn concatenated_pages_equal_unpaged_result() {
         "SELECT count(*) FROM t",
     ];
     for query in queries {
-        let (all_rows, _) = pages(&node, query, 10_000);
+        let (all_rows, _) = fetch_pages(&node, query, 10_000);
         assert!(!all_rows.is_empty(), "{query}");
         for size in 1..8 {
-            let (rows, sizes) = pages(&node, query, size);
+            let (rows, sizes) = fetch_pages(&node, query, size);
             assert_eq!(rows, all_rows, "{query} in pages of {size}");
-            let full = sizes.iter().rev().skip(1).all(|rows| *rows == size as usize);
-            assert!(full || query.contains("count(*) FROM t"), "{query}: {sizes:?}");
+            let are_pages_full = sizes.iter().rev().skip(1).all(|rows| *rows == size as usize);
+            assert!(are_pages_full || query.contains("count(*) FROM t"), "{query}: {sizes:?}");
         }
     }
 }
 
 /// Creates a table with two partitions, each with `rows` rows of 100,000 bytes.
-fn node_with_long_rows(rows: usize) -> Node {
-    let node = Node::with_keyspace();
+fn node_with_long_rows(rows: usize) -> TestNode {
+    let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int, c int, v text, PRIMARY KEY (k, c))").unwrap();
-    let long = "x".repeat(100_000);
+    let long_value = "x".repeat(100_000);
     for k in 0..2 {
         for c in 0..rows {
-            node.run(&format!("INSERT INTO t (k, c, v) VALUES ({k}, {c}, '{long}')")).unwrap();
+            node.run(&format!("INSERT INTO t (k, c, v) VALUES ({k}, {c}, '{long_value}')"))
+                .unwrap();
         }
     }
     node
@@ -85,13 +86,13 @@ fn page_ends_at_byte_limit() {
     for query in
         ["SELECT * FROM t", "SELECT JSON * FROM t", "SELECT k, c, max(v) FROM t GROUP BY k, c"]
     {
-        let (rows, sizes) = pages(&node, query, 10_000);
+        let (rows, sizes) = fetch_pages(&node, query, 10_000);
         assert_eq!(sizes, [11, 11, 8], "{query}");
-        let (all_rows, sizes) = pages(&node, query, 3);
+        let (all_rows, sizes) = fetch_pages(&node, query, 3);
         assert_eq!(sizes, [3; 10], "{query}");
         assert_eq!(rows, all_rows, "{query}");
     }
-    let (rows, sizes) = pages(&node, "SELECT c FROM t", 10_000);
+    let (rows, sizes) = fetch_pages(&node, "SELECT c FROM t", 10_000);
     assert_eq!((rows.len(), sizes), (30, vec![30]), "only returned columns count toward the limit");
 }
 

@@ -6,11 +6,11 @@ use cql_lite::wire::{
 };
 use helenus_platform::codec::Put;
 
-use super::harness::Node;
+use super::harness::TestNode;
 use crate::statement_id;
 
-fn node() -> Node {
-    let node = Node::with_keyspace();
+fn node() -> TestNode {
+    let node = TestNode::with_keyspace();
     for statement in [
         "CREATE TABLE t (a int, b text, c int, d int, s int static, v int, l list<int>, \
          m map<text, int>, PRIMARY KEY ((a, b), c, d))",
@@ -118,7 +118,7 @@ fn int(value: i32) -> Vec<u8> {
     bytes
 }
 
-fn run(node: &Node, cql: &str, values: &[BoundValue<'_>]) -> Result<Vec<String>, String> {
+fn run(node: &TestNode, cql: &str, values: &[BoundValue<'_>]) -> Result<Vec<String>, String> {
     let prepared = node.prepare(cql).map_err(|error| error.message)?;
     let mut builder = ValuesBuilder::positional();
     values.iter().for_each(|value| builder.push(*value).unwrap());
@@ -166,9 +166,9 @@ fn invalid_values_are_rejected() {
         assert_eq!(run(&node, insert, values).unwrap_err(), message);
     }
     node.run("CREATE TABLE b (k blob PRIMARY KEY)").unwrap();
-    let long = vec![1; 65_536];
+    let long_key = vec![1; 65_536];
     assert_eq!(
-        run(&node, "INSERT INTO b (k) VALUES (?)", &[BoundValue::Bytes(&long)]).unwrap_err(),
+        run(&node, "INSERT INTO b (k) VALUES (?)", &[BoundValue::Bytes(&long_key)]).unwrap_err(),
         "Key length of 65536 is longer than maximum of 65535"
     );
     let list = "SELECT * FROM one WHERE k IN ?";
@@ -232,11 +232,11 @@ fn invalid_consistency_levels_are_rejected() {
 fn plan_is_valid_until_its_table_changes() {
     let node = node();
     let prepared = node.prepare("SELECT * FROM one").unwrap();
-    let other = node.prepare("SELECT * FROM t").unwrap();
+    let other_statement = node.prepare("SELECT * FROM t").unwrap();
     node.run("ALTER TABLE one ADD x int").unwrap();
     let schema = node.services.metadata.schema();
     assert!(!prepared.is_current(&schema));
-    assert!(other.is_current(&schema));
+    assert!(other_statement.is_current(&schema));
     let reprepared = node.prepare("SELECT * FROM one").unwrap();
     assert_eq!(reprepared.id, prepared.id);
     assert_ne!(reprepared.metadata_id, prepared.metadata_id);

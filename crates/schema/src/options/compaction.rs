@@ -7,7 +7,7 @@ mod unified;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use super::parse::full_class;
+use super::parse::qualified_class_name;
 use crate::error::{Result, invalid_option};
 pub(crate) use engine::engine_options;
 
@@ -19,7 +19,7 @@ const TIME_WINDOW: &str = "TimeWindowCompactionStrategy";
 const UNIFIED: &str = "UnifiedCompactionStrategy";
 
 /// Sub-options common to all strategies.
-const COMMON: &[&str] = &[
+const COMMON_OPTIONS: &[&str] = &[
     "enabled",
     "log_all",
     "only_purge_repaired_tombstones",
@@ -28,7 +28,7 @@ const COMMON: &[&str] = &[
     "tombstone_threshold",
     "unchecked_tombstone_compaction",
 ];
-const THRESHOLDS: &[&str] = &["min_threshold", "max_threshold"];
+const THRESHOLD_OPTIONS: &[&str] = &["min_threshold", "max_threshold"];
 const SIZE_TIERED_OPTIONS: &[&str] = &["bucket_high", "bucket_low", "min_sstable_size"];
 const LEVELED_OPTIONS: &[&str] = &["fanout_size", "single_sstable_uplevel", "sstable_size_in_mb"];
 const TIME_WINDOW_OPTIONS: &[&str] = &[
@@ -51,11 +51,11 @@ const UNIFIED_OPTIONS: &[&str] = &[
     "unsafe_aggressive_sstable_expiration",
 ];
 
-/// The sub-options that each strategy accepts in addition to [`COMMON`].
+/// The sub-options that each strategy accepts in addition to [`COMMON_OPTIONS`].
 const STRATEGIES: [(&str, &[&[&str]]); 4] = [
-    (SIZE_TIERED, &[THRESHOLDS, SIZE_TIERED_OPTIONS]),
-    (LEVELED, &[THRESHOLDS, SIZE_TIERED_OPTIONS, LEVELED_OPTIONS]),
-    (TIME_WINDOW, &[THRESHOLDS, SIZE_TIERED_OPTIONS, TIME_WINDOW_OPTIONS]),
+    (SIZE_TIERED, &[THRESHOLD_OPTIONS, SIZE_TIERED_OPTIONS]),
+    (LEVELED, &[THRESHOLD_OPTIONS, SIZE_TIERED_OPTIONS, LEVELED_OPTIONS]),
+    (TIME_WINDOW, &[THRESHOLD_OPTIONS, SIZE_TIERED_OPTIONS, TIME_WINDOW_OPTIONS]),
     (UNIFIED, &[UNIFIED_OPTIONS]),
 ];
 
@@ -85,16 +85,21 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
         return Err(invalid_option("Missing sub-option 'class' for the 'compaction' option"));
     };
     let names = STRATEGIES.map(|(name, _)| name);
-    let Some(full) = full_class(&class, PACKAGE, &names) else {
+    let Some(qualified_class) = qualified_class_name(&class, PACKAGE, &names) else {
         let name = if class.contains('.') { class } else { format!("{PACKAGE}{class}") };
         return Err(invalid_option(format!("Unable to find compaction strategy class '{name}'")));
     };
-    let (strategy, lists) =
-        STRATEGIES.into_iter().find(|(name, _)| full.ends_with(name)).unwrap_or((UNIFIED, &[]));
+    let (strategy, option_groups) = STRATEGIES
+        .into_iter()
+        .find(|(name, _)| qualified_class.ends_with(name))
+        .unwrap_or((UNIFIED, &[]));
     check_common(&map)?;
     check_strategy_options(&map)?;
     let is_supported = |name: &String| {
-        COMMON.iter().chain(lists.iter().copied().flatten()).any(|other| other == name)
+        COMMON_OPTIONS
+            .iter()
+            .chain(option_groups.iter().copied().flatten())
+            .any(|supported| supported == name)
     };
     let unknown: Vec<&str> =
         map.keys().filter(|name| !is_supported(name)).map(String::as_str).collect();
@@ -110,16 +115,17 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
         map.entry("min_threshold".to_owned()).or_insert_with(|| "4".to_owned());
         map.entry("max_threshold".to_owned()).or_insert_with(|| "32".to_owned());
         check_thresholds(&map)?;
-        if let Some(size) = number::<i64>(&map, "min_sstable_size")?.filter(|size| *size < 0) {
+        if let Some(size) = parse_number::<i64>(&map, "min_sstable_size")?.filter(|size| *size < 0)
+        {
             return Err(invalid_option(format!("min_sstable_size must be non negative: {size}")));
         }
     }
-    map.insert("class".to_owned(), full);
+    map.insert("class".to_owned(), qualified_class);
     Ok(map)
 }
 
 /// Parses the numeric sub-option `name`, if present.
-fn number<T: FromStr>(map: &BTreeMap<String, String>, name: &str) -> Result<Option<T>> {
+fn parse_number<T: FromStr>(map: &BTreeMap<String, String>, name: &str) -> Result<Option<T>> {
     let parse = |text: &String| {
         text.parse().map_err(|_| {
             invalid_option(format!("{text} is not a parsable int (base10) for {name}"))
@@ -133,32 +139,32 @@ fn is_boolean(text: &str) -> bool {
 }
 
 fn check_common(map: &BTreeMap<String, String>) -> Result<()> {
-    if let Some(threshold) = number::<f32>(map, "tombstone_threshold")?
+    if let Some(threshold) = parse_number::<f32>(map, "tombstone_threshold")?
         && threshold < 0.0
     {
         return Err(invalid_option(format!(
             "tombstone_threshold must be greater than 0, but was {threshold:.6}"
         )));
     }
-    if let Some(interval) = number::<i64>(map, "tombstone_compaction_interval")?
+    if let Some(interval) = parse_number::<i64>(map, "tombstone_compaction_interval")?
         && interval < 0
     {
         return Err(invalid_option(format!(
             "tombstone_compaction_interval must be greater than 0, but was {interval}"
         )));
     }
-    let not_boolean = |name: &str| map.get(name).filter(|text| !is_boolean(text));
-    if let Some(text) = not_boolean("unchecked_tombstone_compaction") {
+    let invalid_boolean = |name: &str| map.get(name).filter(|text| !is_boolean(text));
+    if let Some(text) = invalid_boolean("unchecked_tombstone_compaction") {
         return Err(invalid_option(format!(
             "'unchecked_tombstone_compaction' should be either 'true' or 'false', not '{text}'"
         )));
     }
-    if let Some(text) = not_boolean("log_all") {
+    if let Some(text) = invalid_boolean("log_all") {
         return Err(invalid_option(format!(
             "'log_all' should either be 'true' or 'false', not {text}"
         )));
     }
-    if let Some(text) = not_boolean("enabled") {
+    if let Some(text) = invalid_boolean("enabled") {
         return Err(invalid_option(format!(
             "enabled should either be 'true' or 'false', not {text}"
         )));
@@ -177,8 +183,8 @@ fn check_common(map: &BTreeMap<String, String>) -> Result<()> {
 
 /// Validates strategy-specific values. The caller checks that the strategy accepts each sub-option.
 fn check_strategy_options(map: &BTreeMap<String, String>) -> Result<()> {
-    let low = number::<f64>(map, "bucket_low")?.unwrap_or(0.5);
-    let high = number::<f64>(map, "bucket_high")?.unwrap_or(1.5);
+    let low = parse_number::<f64>(map, "bucket_low")?.unwrap_or(0.5);
+    let high = parse_number::<f64>(map, "bucket_high")?.unwrap_or(1.5);
     if high <= low {
         return Err(invalid_option(format!(
             "Bucket high value ({high:?}) is less than or equal bucket low value ({low:?})"
@@ -194,7 +200,7 @@ fn check_strategy_options(map: &BTreeMap<String, String>) -> Result<()> {
             return Err(invalid_option(format!("{text} is not valid for {name}")));
         }
     }
-    if let Some(size) = number::<i32>(map, "compaction_window_size")?
+    if let Some(size) = parse_number::<i32>(map, "compaction_window_size")?
         && size < 1
     {
         return Err(invalid_option(format!(
@@ -214,21 +220,21 @@ fn check_strategy_options(map: &BTreeMap<String, String>) -> Result<()> {
              resurrect data deleted by tombstones in expired SSTables",
         ));
     }
-    if let Some(seconds) = number::<i64>(map, "expired_sstable_check_frequency_seconds")?
+    if let Some(seconds) = parse_number::<i64>(map, "expired_sstable_check_frequency_seconds")?
         && seconds < 0
     {
         return Err(invalid_option(format!(
             "expired_sstable_check_frequency_seconds must not be negative, but was {seconds}"
         )));
     }
-    if let Some(size) = number::<i32>(map, "sstable_size_in_mb")?
+    if let Some(size) = parse_number::<i32>(map, "sstable_size_in_mb")?
         && size < 1
     {
         return Err(invalid_option(format!(
             "sstable_size_in_mb must be larger than 0, but was {size}"
         )));
     }
-    if let Some(fanout) = number::<i32>(map, "fanout_size")?
+    if let Some(fanout) = parse_number::<i32>(map, "fanout_size")?
         && fanout < 1
     {
         return Err(invalid_option(format!("fanout_size must be larger than 0, but was {fanout}")));

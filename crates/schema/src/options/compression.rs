@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use cql_lite::types::text::java_double;
 use helenus_storage::{Compression, TableOptions};
 
-use super::parse::full_class;
+use super::parse::qualified_class_name;
 use crate::error::{Result, invalid_option};
 
 const PACKAGE: &str = "org.apache.cassandra.io.compress.";
@@ -61,15 +61,15 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
             "The 'class' option must not be empty. To disable compression use 'enabled' : false",
         ));
     }
-    let chunk = chunk_length(map.remove("chunk_length_in_kb"))?;
-    let ratio = min_ratio(map.remove("min_compress_ratio"))?;
-    let (full, options) = find_compressor(&class)?;
+    let chunk_kib = parse_chunk_length(map.remove("chunk_length_in_kb"))?;
+    let ratio = parse_min_ratio(map.remove("min_compress_ratio"))?;
+    let (qualified_class, options) = find_compressor(&class)?;
     if let Some(unknown) = map.keys().find(|name| !options.contains(&name.as_str())) {
         return Err(invalid_option(format!("Unknown compression options {unknown}")));
     }
     check_compressor_options(&map)?;
-    map.insert("class".to_owned(), full);
-    map.insert("chunk_length_in_kb".to_owned(), chunk.to_string());
+    map.insert("class".to_owned(), qualified_class);
+    map.insert("chunk_length_in_kb".to_owned(), chunk_kib.to_string());
     if ratio != 0.0 {
         map.insert("min_compress_ratio".to_owned(), java_double(ratio));
     }
@@ -78,15 +78,15 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
 
 fn find_compressor(class: &str) -> Result<(String, &'static [&'static str])> {
     let names = COMPRESSORS.map(|(name, _)| name);
-    let Some(full) = full_class(class, PACKAGE, &names) else {
+    let Some(qualified_class) = qualified_class_name(class, PACKAGE, &names) else {
         let name = if class.contains('.') { class.to_owned() } else { format!("{PACKAGE}{class}") };
         return Err(invalid_option(format!("Could not create Compression for type {name}")));
     };
-    let options = COMPRESSORS.iter().find(|(name, _)| full.ends_with(name));
-    Ok((full, options.map_or(&[], |(_, options)| *options)))
+    let options = COMPRESSORS.iter().find(|(name, _)| qualified_class.ends_with(name));
+    Ok((qualified_class, options.map_or(&[], |(_, options)| *options)))
 }
 
-fn chunk_length(text: Option<String>) -> Result<i32> {
+fn parse_chunk_length(text: Option<String>) -> Result<i32> {
     let Some(text) = text else { return Ok(16) };
     let length: i32 =
         text.parse().map_err(|_| invalid_option("Invalid value for chunk_length_in_kb"))?;
@@ -102,7 +102,7 @@ fn chunk_length(text: Option<String>) -> Result<i32> {
     Ok(length)
 }
 
-fn min_ratio(text: Option<String>) -> Result<f64> {
+fn parse_min_ratio(text: Option<String>) -> Result<f64> {
     let Some(text) = text else { return Ok(0.0) };
     match text.parse::<f64>() {
         Err(_) => Err(invalid_option(format!("Invalid value {text} for min_compress_ratio"))),
@@ -158,7 +158,7 @@ pub(super) fn engine_options(map: &BTreeMap<String, String>) -> TableOptions {
         "ZstdCompressor" => Compression::Zstd,
         _ => Compression::None,
     };
-    let chunk: Option<usize> = map.get("chunk_length_in_kb").and_then(|text| text.parse().ok());
+    let chunk_kib: Option<usize> = map.get("chunk_length_in_kb").and_then(|text| text.parse().ok());
     let level = map.get("compression_level").and_then(|text| text.parse().ok());
     let ratio = map.get("min_compress_ratio").and_then(|text| text.parse().ok());
     let default = TableOptions::default();
@@ -166,15 +166,15 @@ pub(super) fn engine_options(map: &BTreeMap<String, String>) -> TableOptions {
         compression,
         compression_level: level.unwrap_or(default.compression_level),
         compress_ratio_min: ratio.unwrap_or(default.compress_ratio_min),
-        block_bytes: chunk.map(|kib| kib.min(BLOCK_KIB_MAX) << 10),
+        block_bytes: chunk_kib.map(|kib| kib.min(BLOCK_KIB_MAX) << 10),
         ..default
     }
 }
 
 /// Returns a client warning if the chunk length exceeds the maximum block size.
 pub(super) fn chunk_length_warning(map: &BTreeMap<String, String>) -> Option<String> {
-    let chunk: usize = map.get("chunk_length_in_kb")?.parse().ok()?;
-    (chunk > BLOCK_KIB_MAX).then(|| {
+    let chunk_kib: usize = map.get("chunk_length_in_kb")?.parse().ok()?;
+    (chunk_kib > BLOCK_KIB_MAX).then(|| {
         format!("chunk_length_in_kb is stored, but blocks are limited to {BLOCK_KIB_MAX} KiB")
     })
 }
@@ -197,9 +197,9 @@ mod tests {
     fn compressors_are_normalized() {
         let normalized = |text: &str| normalize(&map(text)).unwrap();
         let zstd = normalized("class=ZstdCompressor compression_level=7 enabled=true");
-        let full =
+        let expected =
             format!("class={PACKAGE}ZstdCompressor chunk_length_in_kb=16 compression_level=7");
-        assert_eq!(zstd, map(&full));
+        assert_eq!(zstd, map(&expected));
         assert_eq!(normalize(&zstd).unwrap(), zstd);
         assert_eq!(normalized(""), map("enabled=false"));
         assert_eq!(normalized("enabled=false"), map("enabled=false"));
@@ -222,16 +222,16 @@ mod tests {
         ] {
             assert_eq!(engine(text).compression, expected, "{text}");
         }
-        let all = "class=ZstdCompressor compression_level=-7 min_compress_ratio=1.5 \
+        let all_options = "class=ZstdCompressor compression_level=-7 min_compress_ratio=1.5 \
                    chunk_length_in_kb=64";
-        let options = engine(all);
+        let options = engine(all_options);
         assert_eq!((options.compression_level, options.compress_ratio_min), (-7, 1.5));
         assert_eq!(options.block_bytes, Some(64 << 10));
         assert_eq!(engine("enabled=false").block_bytes, None);
 
-        let long = normalize(&map("class=LZ4Compressor chunk_length_in_kb=2048")).unwrap();
-        assert_eq!(engine_options(&long).block_bytes, Some(1 << 20));
-        assert!(chunk_length_warning(&long).unwrap().contains("limited to 1024 KiB"));
+        let large_chunks = normalize(&map("class=LZ4Compressor chunk_length_in_kb=2048")).unwrap();
+        assert_eq!(engine_options(&large_chunks).block_bytes, Some(1 << 20));
+        assert!(chunk_length_warning(&large_chunks).unwrap().contains("limited to 1024 KiB"));
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub const MAX_TTL_SECONDS: i32 = 20 * 365 * 24 * 3600;
 const BLOOM_FP_CHANCE_MIN: f64 = 6.71e-5;
 
 /// Options that Cassandra 4.0 removed. They are validated and ignored, with a warning.
-const OBSOLETE: [&str; 2] = ["dclocal_read_repair_chance", "read_repair_chance"];
+const OBSOLETE_OPTIONS: [&str; 2] = ["dclocal_read_repair_chance", "read_repair_chance"];
 
 /// The memtable configurations that Cassandra ships with. Helenus has one implementation.
 const MEMTABLES: [&str; 3] = ["default", "skiplist", "trie"];
@@ -47,7 +47,7 @@ impl TableOptions {
 
     /// Returns the validated options of a new table.
     pub fn new(properties: &Properties) -> Result<TableOptions> {
-        let mut options = TableOptions::default().with(properties)?;
+        let mut options = TableOptions::default().with_properties(properties)?;
         if !properties.has("bloom_filter_fp_chance") && compaction::is_leveled(&options.compaction)
         {
             options.bloom_filter_fp_chance = 0.1;
@@ -56,14 +56,14 @@ impl TableOptions {
     }
 
     /// Applies `properties` on top of these options and validates the result.
-    pub fn with(mut self, properties: &Properties) -> Result<TableOptions> {
-        properties.check_names(&[Self::NAMES.as_slice(), &OBSOLETE].concat())?;
-        for name in OBSOLETE {
+    pub fn with_properties(mut self, properties: &Properties) -> Result<TableOptions> {
+        properties.check_names(&[Self::NAMES.as_slice(), &OBSOLETE_OPTIONS].concat())?;
+        for name in OBSOLETE_OPTIONS {
             properties.double(name)?.map_or(Ok(()), |chance| check_probability(name, chance))?;
         }
         self.set_scalars(properties)?;
         if let Some(map) = properties.map("caching")? {
-            self.caching = caching(map)?;
+            self.caching = parse_caching(map)?;
         }
         if let Some(map) = properties.map("compaction")? {
             self.compaction = compaction::normalize(map)?;
@@ -81,7 +81,8 @@ impl TableOptions {
             self.compression = compression::normalize(&map)?;
         }
         if let Some(map) = properties.map("extensions")? {
-            let blobs = map.iter().map(|(name, text)| Ok((name.clone(), blob(name, text)?)));
+            let blobs =
+                map.iter().map(|(name, text)| Ok((name.clone(), parse_extension(name, text)?)));
             self.extensions = blobs.collect::<Result<_>>()?;
         }
         if let Some(text) = properties.text("speculative_retry")? {
@@ -91,7 +92,7 @@ impl TableOptions {
             self.additional_write_policy = speculative::normalize(text)?;
         }
         if let Some(text) = properties.text("read_repair")? {
-            self.read_repair = read_repair(text)?;
+            self.read_repair = parse_read_repair(text)?;
         }
         if let Some(text) = properties.text("memtable")? {
             if !MEMTABLES.contains(&text) {
@@ -101,44 +102,44 @@ impl TableOptions {
             }
             self.memtable = text.to_owned();
         }
-        self.check()?;
+        self.validate()?;
         Ok(self)
     }
 
     fn set_scalars(&mut self, properties: &Properties) -> Result<()> {
-        set(&mut self.allow_auto_snapshot, properties.boolean("allow_auto_snapshot")?);
-        set(&mut self.bloom_filter_fp_chance, properties.double("bloom_filter_fp_chance")?);
-        set(&mut self.cdc, properties.boolean("cdc")?);
-        set(&mut self.comment, properties.text("comment")?.map(str::to_owned));
-        set(&mut self.crc_check_chance, properties.double("crc_check_chance")?);
-        set(&mut self.default_time_to_live, properties.int("default_time_to_live")?);
-        set(&mut self.gc_grace_seconds, properties.int("gc_grace_seconds")?);
-        set(&mut self.incremental_backups, properties.boolean("incremental_backups")?);
-        set(&mut self.max_index_interval, properties.int("max_index_interval")?);
+        set_if_some(&mut self.allow_auto_snapshot, properties.boolean("allow_auto_snapshot")?);
+        set_if_some(&mut self.bloom_filter_fp_chance, properties.double("bloom_filter_fp_chance")?);
+        set_if_some(&mut self.cdc, properties.boolean("cdc")?);
+        set_if_some(&mut self.comment, properties.text("comment")?.map(str::to_owned));
+        set_if_some(&mut self.crc_check_chance, properties.double("crc_check_chance")?);
+        set_if_some(&mut self.default_time_to_live, properties.int("default_time_to_live")?);
+        set_if_some(&mut self.gc_grace_seconds, properties.int("gc_grace_seconds")?);
+        set_if_some(&mut self.incremental_backups, properties.boolean("incremental_backups")?);
+        set_if_some(&mut self.max_index_interval, properties.int("max_index_interval")?);
         let period = properties.int("memtable_flush_period_in_ms")?;
-        set(&mut self.memtable_flush_period_in_ms, period);
-        set(&mut self.min_index_interval, properties.int("min_index_interval")?);
+        set_if_some(&mut self.memtable_flush_period_in_ms, period);
+        set_if_some(&mut self.min_index_interval, properties.int("min_index_interval")?);
         Ok(())
     }
 
-    fn check(&self) -> Result<()> {
-        let fp = self.bloom_filter_fp_chance;
-        if !(fp > BLOOM_FP_CHANCE_MIN && fp <= 1.0) {
+    fn validate(&self) -> Result<()> {
+        let fp_chance = self.bloom_filter_fp_chance;
+        if !(fp_chance > BLOOM_FP_CHANCE_MIN && fp_chance <= 1.0) {
             return Err(invalid_option(format!(
                 "bloom_filter_fp_chance must be larger than 6.71E-5 and less than or equal to 1.0 \
-                 (got {fp:?})"
+                 (got {fp_chance:?})"
             )));
         }
         check_probability("crc_check_chance", self.crc_check_chance)?;
-        at_least("default_time_to_live", self.default_time_to_live, 0)?;
+        check_at_least("default_time_to_live", self.default_time_to_live, 0)?;
         if self.default_time_to_live > MAX_TTL_SECONDS {
             return Err(invalid_option(format!(
                 "default_time_to_live must be less than or equal to {MAX_TTL_SECONDS} (got {})",
                 self.default_time_to_live
             )));
         }
-        at_least("gc_grace_seconds", self.gc_grace_seconds, 0)?;
-        at_least("min_index_interval", self.min_index_interval, 1)?;
+        check_at_least("gc_grace_seconds", self.gc_grace_seconds, 0)?;
+        check_at_least("min_index_interval", self.min_index_interval, 1)?;
         if self.max_index_interval < self.min_index_interval {
             return Err(invalid_option(format!(
                 "max_index_interval must be greater than or equal to min_index_interval ({}) \
@@ -146,23 +147,23 @@ impl TableOptions {
                 self.min_index_interval, self.max_index_interval
             )));
         }
-        at_least("memtable_flush_period_in_ms", self.memtable_flush_period_in_ms, 0)
+        check_at_least("memtable_flush_period_in_ms", self.memtable_flush_period_in_ms, 0)
     }
 
     /// Returns warnings for the options in `properties` that have no effect and differ from their
     /// defaults. `self` must be the result of applying `properties`.
-    pub fn warnings(&self, changed: &Properties) -> Vec<String> {
+    pub fn warnings(&self, changed_names: &Properties) -> Vec<String> {
         let default = TableOptions::default();
         let mut names: Vec<String> = Vec::new();
         for (name, is_default) in self.ignored_options(&default) {
-            if changed.has(name) && !is_default {
+            if changed_names.has(name) && !is_default {
                 names.push(name.to_owned());
             }
         }
-        let obsolete = OBSOLETE.iter().filter(|name| changed.has(name));
+        let obsolete = OBSOLETE_OPTIONS.iter().filter(|name| changed_names.has(name));
         let mut warnings: Vec<String> =
             obsolete.map(|name| format!("Ignoring obsolete table option {name}")).collect();
-        for (option, stored, default, is_ignored, warning) in [
+        for (option, current, default, is_ignored, warning) in [
             (
                 "compaction",
                 &self.compaction,
@@ -179,10 +180,10 @@ impl TableOptions {
             ),
         ] {
             // A malformed option has already been rejected.
-            let Ok(Some(map)) = changed.map(option) else { continue };
-            let changed = map.keys().filter(|name| stored.get(*name) != default.get(*name));
-            let ignored = changed.filter(|name| is_ignored(name));
-            names.extend(ignored.map(|name| format!("{option}.{name}")));
+            let Ok(Some(map)) = changed_names.map(option) else { continue };
+            let changed_names = map.keys().filter(|name| current.get(*name) != default.get(*name));
+            let ignored_names = changed_names.filter(|name| is_ignored(name));
+            names.extend(ignored_names.map(|name| format!("{option}.{name}")));
             warnings.extend(warning);
         }
         if !names.is_empty() {
@@ -194,35 +195,35 @@ impl TableOptions {
         warnings
     }
 
-    /// Returns the options that have no effect, and whether each equals its value in `other`.
-    fn ignored_options(&self, other: &TableOptions) -> [(&'static str, bool); 12] {
-        let same_write_policy = self.additional_write_policy == other.additional_write_policy;
-        let same_period = self.memtable_flush_period_in_ms == other.memtable_flush_period_in_ms;
+    /// Returns the options that have no effect, and whether each equals its value in `defaults`.
+    fn ignored_options(&self, defaults: &TableOptions) -> [(&'static str, bool); 12] {
+        let same_write_policy = self.additional_write_policy == defaults.additional_write_policy;
+        let same_period = self.memtable_flush_period_in_ms == defaults.memtable_flush_period_in_ms;
         [
             ("additional_write_policy", same_write_policy),
-            ("allow_auto_snapshot", self.allow_auto_snapshot == other.allow_auto_snapshot),
-            ("caching", self.caching == other.caching),
-            ("cdc", self.cdc == other.cdc),
-            ("crc_check_chance", self.crc_check_chance == other.crc_check_chance),
-            ("extensions", self.extensions == other.extensions),
-            ("incremental_backups", self.incremental_backups == other.incremental_backups),
-            ("max_index_interval", self.max_index_interval == other.max_index_interval),
-            ("memtable", self.memtable == other.memtable),
+            ("allow_auto_snapshot", self.allow_auto_snapshot == defaults.allow_auto_snapshot),
+            ("caching", self.caching == defaults.caching),
+            ("cdc", self.cdc == defaults.cdc),
+            ("crc_check_chance", self.crc_check_chance == defaults.crc_check_chance),
+            ("extensions", self.extensions == defaults.extensions),
+            ("incremental_backups", self.incremental_backups == defaults.incremental_backups),
+            ("max_index_interval", self.max_index_interval == defaults.max_index_interval),
+            ("memtable", self.memtable == defaults.memtable),
             ("memtable_flush_period_in_ms", same_period),
-            ("min_index_interval", self.min_index_interval == other.min_index_interval),
-            ("read_repair", self.read_repair == other.read_repair),
+            ("min_index_interval", self.min_index_interval == defaults.min_index_interval),
+            ("read_repair", self.read_repair == defaults.read_repair),
         ]
     }
 }
 
-fn set<T>(field: &mut T, value: Option<T>) {
+fn set_if_some<T>(field: &mut T, value: Option<T>) {
     if let Some(value) = value {
         *field = value;
     }
 }
 
 /// Parses an extension value: `0x` followed by hexadecimal digits.
-fn blob(name: &str, text: &str) -> Result<Vec<u8>> {
+fn parse_extension(name: &str, text: &str) -> Result<Vec<u8>> {
     text.strip_prefix("0x").and_then(parse_hex).ok_or_else(|| {
         invalid_option(format!("Invalid value '{text}' for extension '{name}': must be a blob"))
     })
@@ -238,7 +239,7 @@ fn check_probability(name: &str, value: f64) -> Result<()> {
     Ok(())
 }
 
-fn at_least(name: &str, value: i32, min: i32) -> Result<()> {
+fn check_at_least(name: &str, value: i32, min: i32) -> Result<()> {
     if value < min {
         return Err(invalid_option(format!(
             "{name} must be greater than or equal to {min} (got {value})"
@@ -247,7 +248,7 @@ fn at_least(name: &str, value: i32, min: i32) -> Result<()> {
     Ok(())
 }
 
-fn caching(map: &BTreeMap<String, String>) -> Result<Caching> {
+fn parse_caching(map: &BTreeMap<String, String>) -> Result<Caching> {
     let unknown: Vec<&str> = map
         .keys()
         .map(String::as_str)
@@ -290,12 +291,12 @@ fn caching(map: &BTreeMap<String, String>) -> Result<Caching> {
 
 /// Returns the fully qualified Java name of `class` if it is one of the `known` classes in
 /// `package`.
-pub(super) fn full_class(class: &str, package: &str, known: &[&str]) -> Option<String> {
-    let short = class.strip_prefix(package).unwrap_or(class);
-    known.contains(&short).then(|| format!("{package}{short}"))
+pub(super) fn qualified_class_name(class: &str, package: &str, known: &[&str]) -> Option<String> {
+    let simple_name = class.strip_prefix(package).unwrap_or(class);
+    known.contains(&simple_name).then(|| format!("{package}{simple_name}"))
 }
 
-fn read_repair(text: &str) -> Result<ReadRepair> {
+fn parse_read_repair(text: &str) -> Result<ReadRepair> {
     match text.to_uppercase().as_str() {
         "BLOCKING" => Ok(ReadRepair::Blocking),
         "NONE" => Ok(ReadRepair::None),

@@ -10,28 +10,29 @@ pub(super) fn normalize(text: &str) -> Result<String> {
     for function in ["MIN", "MAX"] {
         let Some(rest) = upper.strip_prefix(function) else { continue };
         let inner = rest.trim().strip_prefix('(').and_then(|r| r.strip_suffix(')'));
-        let (left, right) = inner.and_then(|i| i.split_once(',')).ok_or_else(invalid)?;
-        let left = simple(left.trim()).ok_or_else(invalid)??;
-        let right = simple(right.trim()).ok_or_else(invalid)??;
+        let (first, second) = inner.and_then(|i| i.split_once(',')).ok_or_else(invalid)?;
+        let first = parse_simple_policy(first.trim()).ok_or_else(invalid)??;
+        let second = parse_simple_policy(second.trim()).ok_or_else(invalid)??;
         // Like Cassandra, reject two arguments of the same kind.
-        if left.ends_with('p') == right.ends_with('p') {
+        if first.ends_with('p') == second.ends_with('p') {
             return Err(invalid_option(format!(
                 "Invalid value {text} for option 'speculative_retry': \
                 MIN and MAX need one percentile and one fixed delay"
             )));
         }
-        let (percentile, delay) = if left.ends_with('p') { (left, right) } else { (right, left) };
+        let (percentile, delay) =
+            if first.ends_with('p') { (first, second) } else { (second, first) };
         return Ok(format!("{function}({percentile},{delay})"));
     }
     match upper.as_str() {
         "ALWAYS" => Ok("ALWAYS".to_owned()),
         "NEVER" | "NONE" => Ok("NEVER".to_owned()),
-        _ => simple(&upper).ok_or_else(invalid)?,
+        _ => parse_simple_policy(&upper).ok_or_else(invalid)?,
     }
 }
 
 /// Parses an upper-case percentile or fixed delay. Returns `None` if it is neither.
-fn simple(upper: &str) -> Option<Result<String>> {
+fn parse_simple_policy(upper: &str) -> Option<Result<String>> {
     let percentile = upper.strip_suffix("PERCENTILE").or_else(|| upper.strip_suffix('P'));
     if let Some(number) = percentile {
         let value: f64 = number.trim().parse().ok()?;

@@ -16,7 +16,7 @@ pub(super) const KEYSPACES: &[(&str, bool)] = &[
 ];
 
 /// Columns shared by `system_schema.tables` and `system_schema.views`.
-const OPTIONS: &str = "additional_write_policy text, allow_auto_snapshot boolean, \
+const OPTION_COLUMNS: &str = "additional_write_policy text, allow_auto_snapshot boolean, \
     bloom_filter_fp_chance double, caching frozen<map<text,text>>, cdc boolean, comment text, \
     compaction frozen<map<text,text>>, compression frozen<map<text,text>>, \
     crc_check_chance double, dclocal_read_repair_chance double, default_time_to_live int, \
@@ -26,13 +26,13 @@ const OPTIONS: &str = "additional_write_policy text, allow_auto_snapshot boolean
     read_repair_chance double, speculative_retry text";
 
 /// Columns shared by the latency tables.
-const LATENCY: &str = "count bigint, max_ms double, p50th_ms double, p99th_ms double, \
+const LATENCY_COLUMNS: &str = "count bigint, max_ms double, p50th_ms double, p99th_ms double, \
     per_second double";
 
-/// Expands to [`LATENCY`] in a definition.
+/// Expands to [`LATENCY_COLUMNS`] in a definition.
 const LATENCY_PLACEHOLDER: &str = "$LATENCY";
 
-/// Expands to [`OPTIONS`] in a definition.
+/// Expands to [`OPTION_COLUMNS`] in a definition.
 const OPTIONS_PLACEHOLDER: &str = "$OPTIONS";
 
 /// The tables in id order, starting at 1. Append only.
@@ -185,17 +185,19 @@ fn parse(line: &'static str) -> Option<TableDefinition> {
     Some(TableDefinition {
         keyspace,
         name,
-        partition_key: columns(partition_key),
-        clustering: columns(clustering),
-        regulars: columns(
-            &regulars.replace(OPTIONS_PLACEHOLDER, OPTIONS).replace(LATENCY_PLACEHOLDER, LATENCY),
+        partition_key: parse_columns(partition_key),
+        clustering: parse_columns(clustering),
+        regulars: parse_columns(
+            &regulars
+                .replace(OPTIONS_PLACEHOLDER, OPTION_COLUMNS)
+                .replace(LATENCY_PLACEHOLDER, LATENCY_COLUMNS),
         ),
     })
 }
 
 /// Splits a column list at commas outside angle brackets.
-fn columns(list: &str) -> Vec<(String, String)> {
-    let mut parsed = Vec::new();
+fn parse_columns(list: &str) -> Vec<(String, String)> {
+    let mut columns = Vec::new();
     let mut depth = 0;
     let mut start = 0;
     for (offset, c) in list.char_indices().chain([(list.len(), ',')]) {
@@ -206,14 +208,14 @@ fn columns(list: &str) -> Vec<(String, String)> {
                 if let Some((name, ty)) =
                     list.get(start..offset).and_then(|column| column.trim().split_once(' '))
                 {
-                    parsed.push((name.to_string(), ty.trim().to_string()));
+                    columns.push((name.to_string(), ty.trim().to_string()));
                 }
                 start = offset + 1;
             }
             _ => {}
         }
     }
-    parsed
+    columns
 }
 
 #[cfg(test)]
@@ -222,9 +224,9 @@ mod tests {
 
     #[test]
     fn all_definitions_parse() {
-        let all: Vec<_> = all().collect();
-        assert_eq!(all.len(), TABLES.len());
-        for table in &all {
+        let definitions: Vec<_> = all().collect();
+        assert_eq!(definitions.len(), TABLES.len());
+        for table in &definitions {
             assert!(
                 KEYSPACES.iter().any(|(name, _)| *name == table.keyspace),
                 "{}",
@@ -232,7 +234,8 @@ mod tests {
             );
             assert!(!table.partition_key.is_empty(), "{}", table.name);
         }
-        let tables = all.iter().find(|t| t.name == "tables" && t.keyspace == "system_schema");
+        let tables =
+            definitions.iter().find(|t| t.name == "tables" && t.keyspace == "system_schema");
         assert_eq!(tables.unwrap().regulars.len(), 23);
     }
 }

@@ -25,7 +25,7 @@ pub fn keyspaces() -> Vec<Keyspace> {
         keyspaces.push(Keyspace::new(KeyspaceId(id), (*name).to_string(), kind, options));
     }
     for (id, definition) in (1..).zip(definitions::all()) {
-        let table = table(TableId(id), &definition);
+        let table = build_table(TableId(id), &definition);
         if let Some(keyspace) = keyspaces.iter_mut().find(|k| k.name == definition.keyspace) {
             keyspace.tables.insert(table.name.clone(), Arc::new(table));
         }
@@ -33,9 +33,11 @@ pub fn keyspaces() -> Vec<Keyspace> {
     keyspaces
 }
 
-/// Whether this is a system keyspace that ALTER KEYSPACE accepts, because Cassandra replicates it.
+/// Returns whether this is a system keyspace that ALTER KEYSPACE accepts, because Cassandra
+/// replicates it.
 ///
-/// The options are stored and reported, but move no data: its tables are computed.
+/// The replication options are stored and reported, but changing them streams no data, because the
+/// keyspace's tables are virtual.
 #[must_use]
 pub fn is_replicated(keyspace: &str) -> bool {
     default_replication(keyspace).contains_key("replication_factor")
@@ -56,7 +58,7 @@ fn default_replication(keyspace: &str) -> BTreeMap<String, String> {
     }
 }
 
-fn table(id: TableId, definition: &definitions::TableDefinition) -> Table {
+fn build_table(id: TableId, definition: &definitions::TableDefinition) -> Table {
     let mut next_column_id = 0;
     let mut columns = |list: &[(String, String)], kind| {
         let mut columns: Vec<Column> = Vec::new();

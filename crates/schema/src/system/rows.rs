@@ -29,9 +29,11 @@ pub fn rows(
         ("system_schema", "tables") => {
             Some(tables(regular_keyspaces(schema)).map(table_row).collect())
         }
-        ("system_schema", "columns") => Some(columns(regular_keyspaces(schema))),
-        ("system_schema", "dropped_columns") => Some(dropped_columns(regular_keyspaces(schema))),
-        ("system_schema", "types") => Some(types(regular_keyspaces(schema))),
+        ("system_schema", "columns") => Some(column_rows(regular_keyspaces(schema))),
+        ("system_schema", "dropped_columns") => {
+            Some(dropped_column_rows(regular_keyspaces(schema)))
+        }
+        ("system_schema", "types") => Some(type_rows(regular_keyspaces(schema))),
         ("system_schema", _) => Some(Vec::new()),
         ("system_virtual_schema", "keyspaces") => {
             Some(virtual_keyspaces(schema).map(|keyspace| vec![text(&keyspace.name)]).collect())
@@ -41,7 +43,7 @@ pub fn rows(
                 .map(|t| vec![text(&t.keyspace), text(&t.name), text(&t.options.comment)])
                 .collect(),
         ),
-        ("system_virtual_schema", "columns") => Some(columns(virtual_keyspaces(schema))),
+        ("system_virtual_schema", "columns") => Some(column_rows(virtual_keyspaces(schema))),
         _ => None,
     }
 }
@@ -121,7 +123,7 @@ fn option_cells(options: &TableOptions) -> BTreeMap<&'static str, Cell> {
     ])
 }
 
-fn columns<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
+fn column_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
     let row = |table: &Table, column: &Column| {
         vec![
             text(&table.keyspace),
@@ -137,7 +139,7 @@ fn columns<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> 
     tables(keyspaces).flat_map(|table| table.columns().map(move |c| row(table, c))).collect()
 }
 
-fn dropped_columns<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
+fn dropped_column_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
     tables(keyspaces)
         .flat_map(|table| {
             table.dropped.values().map(|dropped| {
@@ -154,7 +156,7 @@ fn dropped_columns<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec
         .collect()
 }
 
-fn types<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
+fn type_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
     keyspaces
         .flat_map(|keyspace| keyspace.types.values())
         .map(|udt| {

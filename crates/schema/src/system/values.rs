@@ -58,28 +58,28 @@ pub fn inet(value: IpAddr) -> Cell {
 }
 
 /// Serializes a collection from already ordered elements. For a map, keys and values alternate.
-fn collection(count: usize, parts: impl Iterator<Item = Vec<u8>>) -> Cell {
+fn collection(count: usize, elements: impl Iterator<Item = Vec<u8>>) -> Cell {
     let mut bytes = Vec::new();
     bytes.put_i32_be(i32::try_from(count).unwrap_or(i32::MAX));
-    for part in parts {
-        bytes.put_i32_be(i32::try_from(part.len()).unwrap_or(i32::MAX));
-        bytes.put_bytes(&part);
+    for element in elements {
+        bytes.put_i32_be(i32::try_from(element.len()).unwrap_or(i32::MAX));
+        bytes.put_bytes(&element);
     }
     Some(bytes)
 }
 
 /// Serializes a `list<text>`, or a `set<text>` if the values are sorted.
 pub fn texts<T: AsRef<str>>(values: impl IntoIterator<Item = T>) -> Cell {
-    let parts: Vec<Vec<u8>> =
+    let elements: Vec<Vec<u8>> =
         values.into_iter().map(|value| value.as_ref().as_bytes().to_vec()).collect();
-    collection(parts.len(), parts.into_iter())
+    collection(elements.len(), elements.into_iter())
 }
 
 /// Serializes a map from text to bytes. The entries must be sorted by key.
 pub fn map<K: AsRef<[u8]>, V: AsRef<[u8]>>(entries: impl IntoIterator<Item = (K, V)>) -> Cell {
-    let parts: Vec<Vec<u8>> = entries
+    let elements: Vec<Vec<u8>> = entries
         .into_iter()
         .flat_map(|(key, value)| [key.as_ref().to_vec(), value.as_ref().to_vec()])
         .collect();
-    collection(parts.len() / 2, parts.into_iter())
+    collection(elements.len() / 2, elements.into_iter())
 }

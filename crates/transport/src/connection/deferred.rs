@@ -12,15 +12,15 @@ use cql_lite::wire::{DetachedResponse, ErrorBody, ProtocolVersion};
 use helenus_platform::runtime::BoxFuture;
 
 use crate::handler::DeferredResponse;
-use crate::memory::{ConnectionReservation, ResponseMemory, overloaded};
-use crate::metrics::{ServerMetrics, Timing};
+use crate::memory::{ConnectionReservation, ResponseMemory, overloaded_error};
+use crate::metrics::{RequestTiming, ServerMetrics};
 
 /// A request that left the fast path and completes asynchronously.
 pub(crate) struct DeferredRequest {
     pub(super) client: SocketAddr,
     pub(super) version: ProtocolVersion,
     pub(super) stream: i16,
-    pub(super) timing: Timing,
+    pub(super) timing: RequestTiming,
     pub(super) metrics: Arc<ServerMetrics>,
     pub(super) memory: Arc<ResponseMemory>,
     /// Memory reserved for the request's own state.
@@ -31,7 +31,7 @@ pub(crate) struct DeferredRequest {
 /// A deferred request's response and timing.
 pub(crate) struct CompletedRequest {
     pub(super) response: DeferredResponse,
-    pub(super) timing: Timing,
+    pub(super) timing: RequestTiming,
 }
 
 impl fmt::Debug for DeferredRequest {
@@ -58,7 +58,7 @@ impl Future for DeferredRequest {
             Err(panic) => {
                 let mut detached = DetachedResponse::new(version, stream);
                 let error = panic_error(panic.as_ref(), self.client, &self.metrics);
-                detached.with(|writer| writer.error(&error));
+                detached.with_writer(|writer| writer.error(&error));
                 let response = DeferredResponse::new(detached, None);
                 Poll::Ready(CompletedRequest { response, timing: self.timing.clone() })
             }
@@ -69,12 +69,12 @@ impl Future for DeferredRequest {
 impl DeferredRequest {
     /// Reserves memory for the response, or replaces it with OVERLOADED if there is none.
     fn reserve_or_reject(&self, mut response: DeferredResponse) -> DeferredResponse {
-        let mut reserved = response.reservation.take().unwrap_or_else(|| self.memory.reserve());
-        if reserved.try_resize(response.frame.capacity()) {
-            return DeferredResponse { reservation: Some(reserved), ..response };
+        let mut reservation = response.reservation.take().unwrap_or_else(|| self.memory.reserve());
+        if reservation.try_resize(response.frame.capacity()) {
+            return DeferredResponse { reservation: Some(reservation), ..response };
         }
         let mut detached = DetachedResponse::new(self.version, self.stream);
-        detached.with(|writer| writer.error(&overloaded()));
+        detached.with_writer(|writer| writer.error(&overloaded_error()));
         DeferredResponse::new(detached, None)
     }
 }

@@ -15,7 +15,7 @@ use super::output::Output;
 pub const CQL_VERSION: &str = "3.4.7";
 
 /// The settings negotiated by STARTUP.
-pub(super) struct Startup {
+pub(super) struct NegotiatedSettings {
     pub(super) framing: Framing,
     /// Per-frame body compression.
     pub(super) compression: Option<Compression>,
@@ -26,7 +26,7 @@ pub(super) struct Startup {
 }
 
 /// Returns the SUPPORTED response to OPTIONS.
-pub(super) fn supported() -> Response {
+pub(super) fn supported_response() -> Response {
     let versions = ProtocolVersion::ALL.map(|version| version.to_string()).to_vec();
     let entry = |key: &str, values: Vec<String>| (key.to_owned(), values);
     Response::Supported(vec![
@@ -38,10 +38,10 @@ pub(super) fn supported() -> Response {
 }
 
 /// Validates the STARTUP options. Unknown keys are retained but have no effect.
-pub(super) fn startup(
+pub(super) fn negotiate(
     version: ProtocolVersion,
     options: &[(&str, &str)],
-) -> Result<Startup, ErrorBody> {
+) -> Result<NegotiatedSettings, ErrorBody> {
     let options: Vec<(String, String)> = options
         .iter()
         .map(|(key, value)| (key.to_ascii_uppercase(), (*value).to_owned()))
@@ -67,11 +67,11 @@ pub(super) fn startup(
         }
     };
     let (framing, compression) = match (version.has_segments(), compression) {
-        (false, compression) => (Framing::Bare, compression),
+        (false, compression) => (Framing::Unsegmented, compression),
         (true, Some(_)) => (Framing::Segments(SegmentMode::Lz4), None),
         (true, None) => (Framing::Segments(SegmentMode::Plain), None),
     };
-    Ok(Startup { framing, compression, throws_on_overload, options })
+    Ok(NegotiatedSettings { framing, compression, throws_on_overload, options })
 }
 
 fn check_cql_version(text: &str) -> Result<(), ErrorBody> {

@@ -16,7 +16,7 @@ const READ_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Framing {
     /// Frames follow one another directly.
-    Bare,
+    Unsegmented,
     /// Frames are wrapped in segments (v5, after STARTUP).
     Segments(SegmentMode),
 }
@@ -44,19 +44,19 @@ pub(super) struct Input {
     /// Payloads of decoded segments.
     envelopes: BytesMut,
     /// Whether the last segment was not self-contained.
-    partial: bool,
+    is_last_segment_partial: bool,
     /// Remaining bytes of a rejected body.
-    skip: usize,
+    bytes_to_skip: usize,
 }
 
 impl Input {
     pub(super) fn new() -> Self {
         Input {
-            framing: Framing::Bare,
+            framing: Framing::Unsegmented,
             raw: BytesMut::new(),
             envelopes: BytesMut::new(),
-            partial: false,
-            skip: 0,
+            is_last_segment_partial: false,
+            bytes_to_skip: 0,
         }
     }
 
@@ -70,14 +70,14 @@ impl Input {
         &mut self.raw
     }
 
-    /// Returns the read size for a frame that lacks `missing` bytes.
-    pub(super) fn read_bytes(missing: usize) -> usize {
-        missing.clamp(READ_BYTES, READ_BYTES_MAX)
+    /// Returns the read size for a frame that lacks `missing_bytes` bytes.
+    pub(super) fn read_bytes(missing_bytes: usize) -> usize {
+        missing_bytes.clamp(READ_BYTES, READ_BYTES_MAX)
     }
 
     fn frames(&mut self) -> &mut BytesMut {
         match self.framing {
-            Framing::Bare => &mut self.raw,
+            Framing::Unsegmented => &mut self.raw,
             Framing::Segments(_) => &mut self.envelopes,
         }
     }
@@ -85,20 +85,22 @@ impl Input {
     /// Decodes the front of the input. After [`Decoded::Frame`], call [`Input::take`].
     pub(super) fn next(&mut self, body_bytes_max: usize) -> Decoded {
         loop {
-            let skipped = self.skip.min(self.frames().len());
+            let skipped = self.bytes_to_skip.min(self.frames().len());
             self.frames().advance(skipped);
-            self.skip -= skipped;
-            let next = if self.skip > 0 {
+            self.bytes_to_skip -= skipped;
+            let next = if self.bytes_to_skip > 0 {
                 // Skipped incrementally, so no memory is reserved for the whole body.
-                Decoded::Incomplete(self.skip.min(HEADER_BYTES))
+                Decoded::Incomplete(self.bytes_to_skip.min(HEADER_BYTES))
             } else {
                 peek_frame(self.frames(), body_bytes_max)
             };
             match (next, self.framing) {
-                (Decoded::Incomplete(missing), Framing::Segments(mode)) => {
+                (Decoded::Incomplete(missing_bytes), Framing::Segments(mode)) => {
                     match self.unwrap_segment(mode) {
                         Ok(None) => {}
-                        Ok(Some(segment)) => return Decoded::Incomplete(segment.max(missing)),
+                        Ok(Some(missing_segment_bytes)) => {
+                            return Decoded::Incomplete(missing_segment_bytes.max(missing_bytes));
+                        }
                         Err(error) => return Decoded::Corrupt(error),
                     }
                 }
@@ -114,12 +116,12 @@ impl Input {
     /// Skips the frame at the front, whose body may not have arrived yet.
     fn skip_frame(&mut self, header: &FrameHeader) {
         self.frames().advance(HEADER_BYTES);
-        self.skip = header.body_bytes as usize;
+        self.bytes_to_skip = header.body_bytes as usize;
     }
 
     /// Skips a partially received frame. Returns `None` if its header is incomplete.
     pub(super) fn skip_partial(&mut self) -> Option<FrameHeader> {
-        if self.skip > 0 {
+        if self.bytes_to_skip > 0 {
             return None;
         }
         let header = FrameHeader::parse(self.frames())?;
@@ -129,23 +131,23 @@ impl Input {
 
     /// Returns whether a frame is partially received.
     pub(super) fn is_partial(&self) -> bool {
-        self.skip > 0 || !self.raw.is_empty() || !self.envelopes.is_empty()
+        self.bytes_to_skip > 0 || !self.raw.is_empty() || !self.envelopes.is_empty()
     }
 
     pub(super) fn buffer_bytes(&self) -> usize {
         self.raw.capacity() + self.envelopes.capacity()
     }
 
-    /// Returns the additional buffer capacity needed for `missing` more bytes.
-    pub(super) fn additional_capacity(&mut self, missing: usize) -> usize {
+    /// Returns the additional buffer capacity needed for `missing_bytes` more bytes.
+    pub(super) fn additional_capacity(&mut self, missing_bytes: usize) -> usize {
         let frames = self.frames();
-        missing.saturating_sub(frames.capacity() - frames.len())
+        missing_bytes.saturating_sub(frames.capacity() - frames.len())
     }
 
     /// Allocates space for a large frame up front; incremental growth could use twice the memory.
-    pub(super) fn reserve(&mut self, missing: usize) {
-        if missing > READ_BYTES_MAX {
-            self.frames().reserve(missing);
+    pub(super) fn reserve(&mut self, missing_bytes: usize) {
+        if missing_bytes > READ_BYTES_MAX {
+            self.frames().reserve(missing_bytes);
         }
     }
 
@@ -164,11 +166,11 @@ impl Input {
         let Some(segment) = Segment::parse(&self.raw, mode)? else {
             return Ok(Some(bytes_missing(&self.raw, mode)));
         };
-        let in_envelope = !self.envelopes.is_empty() || self.skip > 0;
-        if in_envelope && (segment.self_contained || !self.partial) {
+        let in_envelope = !self.envelopes.is_empty() || self.bytes_to_skip > 0;
+        if in_envelope && (segment.self_contained || !self.is_last_segment_partial) {
             return Err(WireError::corrupt("envelope crosses a segment boundary"));
         }
-        self.partial = !segment.self_contained;
+        self.is_last_segment_partial = !segment.self_contained;
         segment.append_payload(&mut self.envelopes)?;
         let wire_bytes = segment.wire_bytes;
         self.raw.advance(wire_bytes);
@@ -188,7 +190,7 @@ impl Input {
             buffer.bytes = BytesMut::from(&buffer.bytes[..]);
         }
         match buffer.framing {
-            Framing::Bare => self.raw = buffer.bytes,
+            Framing::Unsegmented => self.raw = buffer.bytes,
             Framing::Segments(_) => self.envelopes = buffer.bytes,
         }
     }

@@ -1,6 +1,6 @@
 //! A client connection as an I/O-free state machine.
 //!
-//! Bytes enter through [`Connection::input`], are processed by [`Connection::turn`] and leave
+//! Bytes enter through [`Connection::input`], are processed by [`Connection::run_turn`] and leave
 //! through [`Connection::output`]. Requests execute in order. A response is sent:
 //! - immediately, after the responses that are already ready,
 //! - when the commit log watermark reaches its position (held in `output.rs`), or
@@ -43,21 +43,21 @@ pub use handshake::CQL_VERSION;
 
 use crate::clients::{ClientRegistration, Clients};
 use crate::events::{EventHub, Subscription};
-use crate::handler::{Client, ConnectionContext, Handled, Handler, Position};
+use crate::handler::{Client, ConnectionContext, Handler, HandlerOutcome, Position};
 use crate::limits::Limits;
 use crate::memory::{
-    BASE_BYTES, ConnectionReservation, ResponseMemory, SMALL_RESPONSE_BYTES, overloaded,
+    BASE_BYTES, ConnectionReservation, ResponseMemory, SMALL_RESPONSE_BYTES, overloaded_error,
 };
 use crate::metadata_refresh::MetadataRefresh;
-use crate::metrics::{RequestKind, ServerMetrics, Timing};
+use crate::metrics::{RequestKind, RequestTiming, ServerMetrics};
 use deferred::panic_error;
 use input::{Decoded, Framing, Input};
 use output::Output;
 
 /// Fixed budget cost of every request.
-const REQUEST_UNITS: u64 = 16;
+const REQUEST_WORK_UNITS: u64 = 16;
 
-/// Estimated memory that a deferred request retains per frame byte: bound values are kept as they
+/// Estimated memory that a deferred request retains per frame byte. Bound values are stored as they
 /// are, while literals expand into terms. Small requests are not tracked.
 const RETAINED_PER_BOUND_BYTE: usize = 2;
 const RETAINED_PER_TEXT_BYTE: usize = 8;
@@ -102,7 +102,7 @@ impl std::fmt::Debug for Services {
 
 /// The outcome of a turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Turn {
+pub enum TurnOutcome {
     /// More work is ready, but other tasks should run first.
     Yield,
     /// Approximately this many more bytes must be read.
@@ -125,7 +125,7 @@ pub(crate) enum ReadCapacity {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum ConnectionStage {
     AwaitingStartup,
     Ready,
     /// New requests are not accepted; accepted ones still get responses.
@@ -139,13 +139,13 @@ enum Stage {
 pub struct Connection {
     services: Services,
     client: Client,
-    stage: Stage,
+    stage: ConnectionStage,
     input: Input,
     output: Output,
     /// Buffer for decompressed frame bodies.
     scratch: Vec<u8>,
     /// Number of deferred requests in flight.
-    pending: usize,
+    deferred_count: usize,
     /// Deferred requests that have not been handed to the socket task yet.
     new_deferred: Vec<DeferredRequest>,
     /// The time at which the current request started.
@@ -170,7 +170,7 @@ pub struct Connection {
     /// Whether a limit has paused request processing.
     is_paused: bool,
     /// Whether the socket failed to accept all pending output.
-    client_is_behind: bool,
+    has_unsent_output: bool,
     memory_slot: WaiterSlot,
     /// Total bytes received and sent.
     transferred_bytes: u64,
@@ -192,7 +192,7 @@ impl Connection {
             reserved_read_bytes: 0,
             throws_on_overload: false,
             is_paused: false,
-            client_is_behind: false,
+            has_unsent_output: false,
             memory_slot: WaiterSlot::default(),
             transferred_bytes: 0,
             services,
@@ -203,11 +203,11 @@ impl Connection {
                 options: Arc::new([]),
                 metadata_refresh: Default::default(),
             },
-            stage: Stage::AwaitingStartup,
+            stage: ConnectionStage::AwaitingStartup,
             input: Input::new(),
             output: Output::new(),
             scratch: Vec::new(),
-            pending: 0,
+            deferred_count: 0,
             new_deferred: Vec::new(),
             now: Duration::ZERO,
             backoff_until: Duration::ZERO,
@@ -224,43 +224,45 @@ impl Connection {
 
     /// Returns whether STARTUP has completed and requests are being accepted.
     pub fn is_ready(&self) -> bool {
-        self.stage == Stage::Ready
+        self.stage == ConnectionStage::Ready
     }
 
     /// Stops accepting requests. Accepted requests still get responses.
     pub fn drain(&mut self) {
-        if self.stage != Stage::Closing {
-            self.stage = Stage::Draining;
+        if self.stage != ConnectionStage::Closing {
+            self.stage = ConnectionStage::Draining;
         }
     }
 
     /// Stops accepting requests and abandons those in flight.
     fn close(&mut self) {
-        self.stage = Stage::Closing;
+        self.stage = ConnectionStage::Closing;
     }
 
     /// Returns whether all work is finished and the socket can be closed.
     pub fn is_done(&self) -> bool {
         let is_flushed = self.output.unsent_bytes() == 0;
         match self.stage {
-            Stage::AwaitingStartup | Stage::Ready => false,
-            Stage::Draining => is_flushed && self.pending == 0 && !self.output.has_held(),
-            Stage::Closing => is_flushed,
+            ConnectionStage::AwaitingStartup | ConnectionStage::Ready => false,
+            ConnectionStage::Draining => {
+                is_flushed && self.deferred_count == 0 && !self.output.has_held()
+            }
+            ConnectionStage::Closing => is_flushed,
         }
     }
 
     /// Executes buffered requests, up to the limits of one turn.
-    pub fn turn(&mut self) -> Turn {
-        let mut budget = Budget::new(self.services.limits.turn_units);
+    pub fn run_turn(&mut self) -> TurnOutcome {
+        let mut budget = Budget::new(self.services.limits.turn_work_units);
         self.now = self.services.clock.monotonic();
         self.reserved_read_bytes = 0;
         for _ in 0..self.services.limits.turn_requests_max {
             if self.is_closing() {
-                return Turn::Closing;
+                return TurnOutcome::Closing;
             }
             self.back_off_if_rejected();
             if self.is_blocked() {
-                return Turn::Blocked;
+                return TurnOutcome::Blocked;
             }
             match self.input.next(self.body_bytes_max()) {
                 Decoded::Frame(header) => self.process_frame(header, &mut budget),
@@ -269,25 +271,29 @@ impl Connection {
                     handshake::reject_version(version, stream, &mut self.output);
                     self.close();
                 }
-                Decoded::Incomplete(missing) => return Turn::NeedInput(missing),
+                Decoded::Incomplete(missing_bytes) => return TurnOutcome::NeedInput(missing_bytes),
                 Decoded::Corrupt(error) => self.reject_corrupt(&error.message),
             }
             if budget.is_exhausted() {
                 break;
             }
         }
-        if self.is_closing() { Turn::Closing } else { Turn::Yield }
+        if self.is_closing() { TurnOutcome::Closing } else { TurnOutcome::Yield }
     }
 
     fn is_closing(&self) -> bool {
-        matches!(self.stage, Stage::Draining | Stage::Closing)
+        matches!(self.stage, ConnectionStage::Draining | ConnectionStage::Closing)
     }
 
     fn body_bytes_max(&self) -> usize {
         let limits = &self.services.limits;
         match self.stage {
-            Stage::AwaitingStartup => limits.first_frame_bytes_max.min(limits.frame_bytes_max),
-            Stage::Ready | Stage::Draining | Stage::Closing => limits.frame_bytes_max,
+            ConnectionStage::AwaitingStartup => {
+                limits.first_frame_bytes_max.min(limits.frame_bytes_max)
+            }
+            ConnectionStage::Ready | ConnectionStage::Draining | ConnectionStage::Closing => {
+                limits.frame_bytes_max
+            }
         }
     }
 
@@ -311,8 +317,8 @@ impl Connection {
     }
 
     /// Returns whether any deferred requests are in flight.
-    pub fn has_pending(&self) -> bool {
-        self.pending > 0
+    pub fn has_deferred(&self) -> bool {
+        self.deferred_count > 0
     }
 
     /// Returns whether the output has capacity for deferred responses and events.
@@ -327,7 +333,7 @@ impl Connection {
 
     /// Accepts the response of a deferred request.
     pub(super) fn complete(&mut self, CompletedRequest { response, timing }: CompletedRequest) {
-        self.pending = self.pending.saturating_sub(1);
+        self.deferred_count = self.deferred_count.saturating_sub(1);
         self.services.metrics.deferred.add(-1);
         self.now = self.services.clock.monotonic();
         self.update_response_estimate(response.frame.len());
@@ -350,32 +356,37 @@ impl Connection {
 
     /// Starts the turn's commit log write and releases held responses up to the watermark. If any
     /// remain, `waker` is woken when the watermark advances.
-    pub fn release(&mut self, waker: &Waker) {
+    pub fn release_held_responses(&mut self, waker: &Waker) {
         if !self.output.has_held() {
             return;
         }
         self.services.handler.write_out(self.output.max_held_position());
-        self.release_now();
+        self.release_up_to_watermark();
         if self.output.has_held() {
             let signal = self.services.handler.watermark_signal();
             signal.register(&mut self.watermark_slot, waker);
-            self.release_now();
+            self.release_up_to_watermark();
         }
     }
 
-    fn release_now(&mut self) {
+    fn release_up_to_watermark(&mut self) {
         // Read the failure first: positions reached before the log failed are still valid.
         let failure = self.services.handler.failure();
         let watermark = self.services.handler.watermark();
         let now = self.services.clock.monotonic();
         let Connection { output, tables, services, .. } = self;
         output.release(watermark, |timing| {
-            tables.record(&timing.tables, timing.work, now.saturating_sub(timing.started_at), now);
+            tables.record(
+                &timing.tables,
+                timing.operation_type,
+                now.saturating_sub(timing.started_at),
+                now,
+            );
             services.metrics.record_response(timing, now);
         });
         if let Some(error) = failure {
-            let failed = self.output.fail_held(&error, self.client.version);
-            self.services.metrics.errors.add(failed as u64);
+            let failed_count = self.output.fail_held(&error, self.client.version);
+            self.services.metrics.errors.add(failed_count as u64);
         }
     }
 
@@ -408,23 +419,23 @@ impl Connection {
         self.services.metrics.events.increment();
     }
 
-    /// Returns the bytes to send. Report progress with [`Connection::sent`].
+    /// Returns the bytes to send. Report progress with [`Connection::record_sent`].
     pub fn output(&mut self) -> &[u8] {
         self.output.flush();
         self.output.wire()
     }
 
     /// Records that `bytes` were received from the client.
-    pub fn received(&mut self, bytes: usize) {
+    pub fn record_received(&mut self, bytes: usize) {
         self.transferred_bytes += bytes as u64;
         self.services.metrics.received.add(bytes as u64);
     }
 
     /// Discards the first `bytes` of the output after they have been sent.
-    pub fn sent(&mut self, bytes: usize) {
+    pub fn record_sent(&mut self, bytes: usize) {
         self.services.metrics.sent.add(bytes as u64);
         self.transferred_bytes += bytes as u64;
-        self.output.sent(bytes);
+        self.output.record_sent(bytes);
     }
 
     fn reject_oversized(&mut self, header: &FrameHeader) {
@@ -434,12 +445,13 @@ impl Connection {
             self.body_bytes_max()
         );
         self.respond_error(header, &ErrorBody::invalid(message));
-        if self.stage == Stage::AwaitingStartup {
+        if self.stage == ConnectionStage::AwaitingStartup {
             self.close();
         }
     }
 
-    /// The stream id is unknown, so the error is sent on stream 0, as in Cassandra.
+    /// Rejects corrupt input and closes the connection. The stream id is unknown, so the error is
+    /// sent on stream 0, as in Cassandra.
     fn reject_corrupt(&mut self, message: &str) {
         tracing::warn!(client = %self.client.address, "closing connection: {message}");
         let mut writer = ResponseWriter::new(&mut self.output.ready, self.client.version, 0);
@@ -453,15 +465,15 @@ impl Connection {
 impl Connection {
     /// Processes and consumes the frame at the front of the input.
     fn process_frame(&mut self, header: FrameHeader, budget: &mut Budget) {
-        budget.spend(REQUEST_UNITS);
+        budget.spend(REQUEST_WORK_UNITS);
         let buffer = self.input.take();
-        if let Err(error) = self.decode(&header, buffer.body(&header), budget) {
+        if let Err(error) = self.decode_and_execute(&header, buffer.body(&header), budget) {
             self.respond_error(&header, &error);
         }
         self.input.restore(buffer, header.frame_bytes());
     }
 
-    fn decode(
+    fn decode_and_execute(
         &mut self,
         header: &FrameHeader,
         body: &[u8],
@@ -477,7 +489,7 @@ impl Connection {
         }
         let Some(compression) = self.output.compression() else {
             return Err(ErrorBody::protocol(
-                "a compressed frame on a connection without compression",
+                "received a compressed frame on a connection without compression",
             ));
         };
         let mut scratch = std::mem::take(&mut self.scratch);
@@ -497,7 +509,7 @@ impl Connection {
         // Unsupported versions were rejected earlier.
         let version = ProtocolVersion::from_number(header.version).unwrap_or(self.client.version);
         match self.stage {
-            Stage::AwaitingStartup => self.client.version = version,
+            ConnectionStage::AwaitingStartup => self.client.version = version,
             _ if version != self.client.version => {
                 let negotiated = self.client.version;
                 self.close();
@@ -514,7 +526,7 @@ impl Connection {
     /// Checks that the message is a request that is valid in the current stage.
     fn check_opcode(&mut self, header: &FrameHeader, opcode: Opcode) -> Result<(), ErrorBody> {
         if header.direction != Direction::Request || !opcode.is_request() {
-            if self.stage == Stage::AwaitingStartup {
+            if self.stage == ConnectionStage::AwaitingStartup {
                 self.close();
             }
             return Err(ErrorBody::protocol(format!(
@@ -523,8 +535,8 @@ impl Connection {
             )));
         }
         match (self.stage, opcode) {
-            (Stage::AwaitingStartup, Opcode::Startup | Opcode::Options) => Ok(()),
-            (Stage::AwaitingStartup, other) => Err(ErrorBody::protocol(format!(
+            (ConnectionStage::AwaitingStartup, Opcode::Startup | Opcode::Options) => Ok(()),
+            (ConnectionStage::AwaitingStartup, other) => Err(ErrorBody::protocol(format!(
                 "Unexpected message {other}, expecting STARTUP or OPTIONS"
             ))),
             (_, Opcode::Startup) => Err(ErrorBody::protocol(
@@ -550,18 +562,18 @@ impl Connection {
         match &decoded.request {
             Request::Startup(options) => self.handle_startup(version, header.stream, options),
             Request::Options => {
-                self.respond(header.stream, &handshake::supported());
+                self.respond(header.stream, &handshake::supported_response());
                 Ok(())
             }
             Request::Register(kinds) => {
-                self.register(kinds);
+                self.register_for_events(kinds);
                 self.respond(header.stream, &Response::Ready);
                 Ok(())
             }
             _ => {
                 self.check_statement(&decoded.request, body.len())?;
                 if self.should_reject() {
-                    return Err(overloaded());
+                    return Err(overloaded_error());
                 }
                 if let Some(kind) = RequestKind::from_opcode(opcode) {
                     self.dispatch(header.stream, kind, &decoded, body.len(), budget);
@@ -577,35 +589,40 @@ impl Connection {
         if body_bytes <= max {
             return Ok(());
         }
-        let longest = match request {
+        let longest_text_bytes = match request {
             Request::Query(query) => query.text.len(),
             Request::Prepare(prepare) => prepare.text.len(),
             Request::Batch(batch) => {
-                let text = |source| match source {
-                    StatementSource::Text(text) => text.len(),
+                let text_bytes = |source| match source {
+                    StatementSource::Text(text_bytes) => text_bytes.len(),
                     StatementSource::Prepared(_) => 0,
                 };
-                batch.statements.iter().map(|statement| text(statement.source)).max().unwrap_or(0)
+                batch
+                    .statements
+                    .iter()
+                    .map(|statement| text_bytes(statement.source))
+                    .max()
+                    .unwrap_or(0)
             }
             _ => 0,
         };
-        if longest <= max {
+        if longest_text_bytes <= max {
             return Ok(());
         }
         Err(ErrorBody::invalid(format!(
-            "Statement is too long: its text has {longest} bytes, and limits.max_statement_size \
+            "Statement is too long: its text has {longest_text_bytes} bytes, and limits.max_statement_size \
              allows {max}; bind values instead of writing them into the text"
         )))
     }
 
-    /// The response to STARTUP still uses the previous framing (v5 §2.3.1).
+    /// Handles STARTUP. Its response still uses the previous framing (v5 §2.3.1).
     fn handle_startup(
         &mut self,
         version: ProtocolVersion,
         stream: i16,
         options: &[(&str, &str)],
     ) -> Result<(), ErrorBody> {
-        let negotiated = handshake::startup(version, options)?;
+        let negotiated = handshake::negotiate(version, options)?;
         self.respond(stream, &Response::Ready);
         self.client.version = version;
         self.throws_on_overload = negotiated.throws_on_overload;
@@ -614,12 +631,12 @@ impl Connection {
         self.registration.set_ready(version, &self.client.options);
         self.output.set_framing(negotiated.framing, negotiated.compression);
         self.input.set_framing(negotiated.framing);
-        debug_assert!(version.has_segments() || negotiated.framing == Framing::Bare);
-        self.stage = Stage::Ready;
+        debug_assert!(version.has_segments() || negotiated.framing == Framing::Unsegmented);
+        self.stage = ConnectionStage::Ready;
         Ok(())
     }
 
-    fn register(&mut self, kinds: &[EventKind]) {
+    fn register_for_events(&mut self, kinds: &[EventKind]) {
         let events = self.services.events.clone();
         let (_, registered) =
             self.subscription.get_or_insert_with(|| (events.subscribe(), Vec::new()));
@@ -657,7 +674,7 @@ impl Connection {
         budget: &mut Budget,
     ) {
         self.registration.count_request();
-        let since = self.now;
+        let started_at = self.now;
         let metrics = &self.services.metrics;
         let version = self.client.version;
         let handler = &*self.services.handler;
@@ -668,10 +685,10 @@ impl Connection {
             tracing: body.tracing,
             budget,
             memory: Some(&self.response_memory),
-            work: OperationType::default(),
+            operation_type: OperationType::default(),
             tables: RequestTables::None,
         };
-        let handled = catch_unwind(AssertUnwindSafe(|| match &body.request {
+        let outcome = catch_unwind(AssertUnwindSafe(|| match &body.request {
             Request::Query(query) => handler.query(&mut context, query, &mut out),
             Request::Prepare(prepare) => handler.prepare(&mut context, prepare, &mut out),
             Request::Execute(execute) => handler.execute(&mut context, execute, &mut out),
@@ -680,19 +697,24 @@ impl Connection {
             Request::Startup(_)
             | Request::Options
             | Request::Register(_)
-            | Request::AuthResponse(_) => Handled::RESPONDED,
+            | Request::AuthResponse(_) => HandlerOutcome::RESPONDED,
         }));
-        let timing = Timing { kind, work: context.work, tables: context.tables, started_at: since };
-        let hold_until = match handled {
-            Ok(Handled::Responded { hold_until }) => {
+        let timing = RequestTiming {
+            kind,
+            operation_type: context.operation_type,
+            tables: context.tables,
+            started_at: started_at,
+        };
+        let hold_until = match outcome {
+            Ok(HandlerOutcome::Responded { hold_until }) => {
                 if out.is_empty() {
                     out.error(&ErrorBody::server("the handler produced no response"));
                 }
                 hold_until
             }
-            Ok(Handled::Pending(future)) => {
-                out.abandon();
-                self.pending += 1;
+            Ok(HandlerOutcome::Pending(future)) => {
+                out.discard();
+                self.deferred_count += 1;
                 metrics.deferred.add(1);
                 let metrics = metrics.clone();
                 let memory = self.response_memory.clone();
@@ -720,7 +742,7 @@ impl Connection {
         if !self.try_reserve_response(finished.start) {
             self.output.discard_frame(finished.start);
             let mut out = ResponseWriter::new(&mut self.output.ready, version, stream);
-            out.error(&overloaded());
+            out.error(&overloaded_error());
             out.finish();
             return self.finish_response(finished.start, stream, None, None, timing);
         }
@@ -734,7 +756,7 @@ impl Connection {
         stream: i16,
         hold_until: Option<Position>,
         keyspace: Option<String>,
-        timing: Timing,
+        timing: RequestTiming,
     ) {
         if let Some(keyspace) = keyspace {
             let keyspace: Arc<str> = Arc::from(keyspace);
@@ -749,7 +771,7 @@ impl Connection {
                 let now = self.now;
                 self.tables.record(
                     &timing.tables,
-                    timing.work,
+                    timing.operation_type,
                     now.saturating_sub(timing.started_at),
                     now,
                 );
@@ -798,22 +820,24 @@ impl Connection {
     /// make progress.
     fn is_overloaded(&self) -> bool {
         let limits = &self.services.limits;
-        let held = self.output.held_bytes();
-        let response_bytes = held + self.output.unsent_bytes();
-        if self.pending > 0 {
-            let node_pending = self.services.metrics.deferred.get();
-            let expected = self.pending.saturating_mul(self.expected_response_bytes);
-            if self.pending >= limits.pending_max
-                || usize::try_from(node_pending).is_ok_and(|count| count >= limits.node_pending_max)
-                || response_bytes.saturating_add(expected) >= limits.connection_bytes_in_flight_max
+        let held_bytes = self.output.held_bytes();
+        let response_bytes = held_bytes + self.output.unsent_bytes();
+        if self.deferred_count > 0 {
+            let node_deferred_count = self.services.metrics.deferred.get();
+            let expected_bytes = self.deferred_count.saturating_mul(self.expected_response_bytes);
+            if self.deferred_count >= limits.deferred_max
+                || usize::try_from(node_deferred_count)
+                    .is_ok_and(|count| count >= limits.node_deferred_max)
+                || response_bytes.saturating_add(expected_bytes)
+                    >= limits.connection_bytes_in_flight_max
                 || self.services.handler.is_backlogged()
             {
                 return true;
             }
         }
         let uses_shared_memory =
-            self.pending > 0 || self.client_is_behind || response_bytes > BASE_BYTES / 2;
-        held >= limits.held_bytes_max || (uses_shared_memory && self.services.memory.is_low())
+            self.deferred_count > 0 || self.has_unsent_output || response_bytes > BASE_BYTES / 2;
+        held_bytes >= limits.held_bytes_max || (uses_shared_memory && self.services.memory.is_low())
     }
 
     /// Returns whether request processing is paused.
@@ -844,16 +868,16 @@ impl Connection {
         self.throws_on_overload && self.is_overloaded()
     }
 
-    /// Reserves memory for the response just written at `start`. Returns `false` if there is none,
-    /// in which case the response must be replaced.
+    /// Reserves memory for the response just written at `start`. Returns `false` if memory is
+    /// unavailable, in which case the response must be replaced.
     fn try_reserve_response(&mut self, start: usize) -> bool {
-        let held = self.buffer_bytes();
-        if held <= self.reservation.capacity() || self.reservation.try_grow(held) {
+        let buffer_bytes = self.buffer_bytes();
+        if buffer_bytes <= self.reservation.capacity() || self.reservation.try_grow(buffer_bytes) {
             return true;
         }
         let is_small = self.output.ready.len().saturating_sub(start) <= SMALL_RESPONSE_BYTES;
         if is_small {
-            self.reservation.force_grow(held);
+            self.reservation.force_grow(buffer_bytes);
         }
         if !is_small {
             self.response_memory.record_rejection();
@@ -866,45 +890,47 @@ impl Connection {
         self.reservation.force_grow(self.buffer_bytes());
     }
 
-    /// The estimate rises to a large response immediately and halves with each smaller one.
+    /// Updates the estimated size of deferred responses. The estimate rises to a large response
+    /// immediately and halves with each smaller one.
     fn update_response_estimate(&mut self, bytes: usize) {
         self.expected_response_bytes = bytes.max(self.expected_response_bytes / 2);
     }
 
-    /// Returns how much may be read after [`Turn::NeedInput`]. Memory is
+    /// Returns how much may be read after [`TurnOutcome::NeedInput`]. Memory is
     /// reserved for a whole frame at once, so that partial frames cannot deadlock.
-    pub(crate) fn reserve_read(&mut self, missing: usize, waker: &Waker) -> ReadCapacity {
-        if !self.try_reserve_read(missing) {
+    pub(crate) fn reserve_read(&mut self, missing_bytes: usize, waker: &Waker) -> ReadCapacity {
+        if !self.try_reserve_read(missing_bytes) {
             // Free empty buffers and retry.
             self.release_buffers();
             if self.throws_on_overload
-                && !self.try_reserve_read(missing)
+                && !self.try_reserve_read(missing_bytes)
                 && let Some(header) = self.input.skip_partial()
             {
-                self.respond_error(&header, &overloaded());
+                self.respond_error(&header, &overloaded_error());
                 return ReadCapacity::Rejected;
             }
             self.services.memory.freed().register(&mut self.memory_slot, waker);
-            if !self.try_reserve_read(missing) {
+            if !self.try_reserve_read(missing_bytes) {
                 return ReadCapacity::Exhausted;
             }
         }
-        self.input.reserve(missing);
-        self.reserved_read_bytes = self.input.additional_capacity(missing).max(READ_BYTES_MIN);
+        self.input.reserve(missing_bytes);
+        self.reserved_read_bytes =
+            self.input.additional_capacity(missing_bytes).max(READ_BYTES_MIN);
         let capacity =
             self.reservation.capacity().saturating_sub(self.buffer_bytes()).max(READ_BYTES_MIN);
-        ReadCapacity::Bytes(Input::read_bytes(missing).min(capacity))
+        ReadCapacity::Bytes(Input::read_bytes(missing_bytes).min(capacity))
     }
 
-    fn try_reserve_read(&mut self, missing: usize) -> bool {
-        let needed = self.input.additional_capacity(missing).max(READ_BYTES_MIN);
+    fn try_reserve_read(&mut self, missing_bytes: usize) -> bool {
+        let needed = self.input.additional_capacity(missing_bytes).max(READ_BYTES_MIN);
         self.reservation.try_grow(self.buffer_bytes() + needed)
     }
 
-    /// Records whether the socket accepted all output. While memory is low, requests of a client
-    /// that is behind are not executed, since their responses would be discarded.
+    /// Records whether the socket accepted all output. While memory is low, the requests of a
+    /// client with unsent output are not executed, since their responses would be discarded.
     pub(crate) fn record_write(&mut self, all_sent: bool) {
-        self.client_is_behind = !all_sent;
+        self.has_unsent_output = !all_sent;
     }
 
     /// Returns whether a blocked connection can proceed. If memory is low, `waker` is woken when
@@ -932,7 +958,7 @@ impl Connection {
         self.output.release_buffers();
         self.scratch = Vec::new();
         self.new_deferred = Vec::new();
-        self.tables.release();
+        self.tables.release_cache();
         self.reservation.shrink(self.buffer_bytes() + self.reserved_read_bytes);
     }
 
@@ -945,7 +971,8 @@ impl Connection {
         self.transferred_bytes
     }
 
-    /// Returns whether this connection waits for its client while holding memory that others need.
+    /// Returns whether this connection is waiting for its client while holding memory that other
+    /// connections need.
     pub(crate) fn is_starving_others(&self) -> bool {
         let waits_for_client = self.output.unsent_bytes() > 0 || self.input.is_partial();
         waits_for_client
@@ -958,7 +985,7 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.services.handler.watermark_signal().unregister(&mut self.watermark_slot);
         self.services.memory.freed().unregister(&mut self.memory_slot);
-        self.services.metrics.deferred.add(-(self.pending as i64));
+        self.services.metrics.deferred.add(-(self.deferred_count as i64));
         if self.is_paused {
             self.services.metrics.paused.add(-1);
         }

@@ -4,11 +4,11 @@ use bytes::{Buf, BytesMut};
 use cql_lite::wire::compression::compress_frame;
 use cql_lite::wire::segment::wrap_envelopes;
 use cql_lite::wire::{Compression, ErrorBody, ProtocolVersion, ResponseWriter};
-use helenus_platform::held::HeldResponses;
+use helenus_platform::held_responses::HeldResponses;
 
 use super::input::Framing;
 use crate::handler::Position;
-use crate::metrics::Timing;
+use crate::metrics::RequestTiming;
 
 /// A buffer that grew beyond this size is freed once it is empty.
 const RETAINED_BUFFER_BYTES: usize = 128 << 10;
@@ -39,8 +39,8 @@ pub(super) struct Output {
     compression: Option<Compression>,
     /// Frames that are ready to send.
     pub(super) ready: BytesMut,
-    /// Tagged with their stream ids and timings.
-    held: HeldResponses<(i16, Timing)>,
+    /// Responses waiting for the commit log watermark, tagged with their stream ids and timings.
+    held: HeldResponses<(i16, RequestTiming)>,
     /// Encoded bytes for the network.
     wire: ByteQueue,
 }
@@ -48,7 +48,7 @@ pub(super) struct Output {
 impl Output {
     pub(super) fn new() -> Self {
         Output {
-            framing: Framing::Bare,
+            framing: Framing::Unsegmented,
             compression: None,
             ready: BytesMut::new(),
             held: HeldResponses::default(),
@@ -88,15 +88,26 @@ impl Output {
         self.ready = BytesMut::from(self.ready.get(..start).unwrap_or_default());
     }
 
-    /// Holds the finished frame at `start` of `ready` until the log reaches `until`.
-    pub(super) fn hold(&mut self, start: usize, until: Position, stream: i16, timing: Timing) {
+    /// Holds the finished frame at offset `start` of `ready` until the commit log watermark reaches
+    /// `until`.
+    pub(super) fn hold(
+        &mut self,
+        start: usize,
+        until: Position,
+        stream: i16,
+        timing: RequestTiming,
+    ) {
         let frame = self.ready.get(start..).unwrap_or_default();
         self.held.push(frame, until, (stream, timing));
         self.ready.truncate(start);
     }
 
     /// Releases responses held for positions up to `watermark`, calling `on_release` for each.
-    pub(super) fn release(&mut self, watermark: Position, mut on_release: impl FnMut(&Timing)) {
+    pub(super) fn release(
+        &mut self,
+        watermark: Position,
+        mut on_release: impl FnMut(&RequestTiming),
+    ) {
         self.held.release(watermark, |frame, (_, timing)| {
             self.ready.extend_from_slice(frame);
             on_release(timing);
@@ -155,10 +166,10 @@ impl Output {
         }
         let wire = &mut self.wire;
         match self.framing {
-            Framing::Bare if wire.bytes.is_empty() => {
+            Framing::Unsegmented if wire.bytes.is_empty() => {
                 std::mem::swap(&mut self.ready, &mut wire.bytes);
             }
-            Framing::Bare => wire.bytes.extend_from_slice(&self.ready),
+            Framing::Unsegmented => wire.bytes.extend_from_slice(&self.ready),
             Framing::Segments(mode) => wrap_envelopes(&self.ready, mode, &mut wire.bytes),
         }
         wire.peak = wire.peak.max(wire.bytes.len());
@@ -174,7 +185,7 @@ impl Output {
     }
 
     /// Discards the first `bytes` after they have been sent.
-    pub(super) fn sent(&mut self, bytes: usize) {
+    pub(super) fn record_sent(&mut self, bytes: usize) {
         self.wire.pop(bytes);
     }
 }

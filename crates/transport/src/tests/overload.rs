@@ -14,8 +14,8 @@ fn tight_limits() -> Limits {
     }
 }
 
-async fn greedy_client(fixture: &Fixture, server: &Server) -> Client {
-    let mut client = Client::connect(&fixture.network, server, ProtocolVersion::V4).await;
+async fn flooding_client(fixture: &Fixture, server: &Server) -> TestClient {
+    let mut client = TestClient::connect(&fixture.network, server, ProtocolVersion::V4).await;
     for stream in 0..100 {
         client.query(stream, "rows 50000").await;
     }
@@ -26,10 +26,11 @@ async fn greedy_client(fixture: &Fixture, server: &Server) -> Client {
 fn stalled_clients_are_closed_without_blocking_others() {
     let ((), _) = simulate(1, tight_limits(), |fixture| async move {
         let server = fixture.start().await;
-        let mut good = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
-        let mut greedy_clients = Vec::new();
+        let mut healthy_client =
+            TestClient::connect(&fixture.network, &server, ProtocolVersion::V4).await;
+        let mut flooding_clients = Vec::new();
         for _ in 0..40 {
-            greedy_clients.push(greedy_client(&fixture, &server).await);
+            flooding_clients.push(flooding_client(&fixture, &server).await);
         }
         fixture.runtime.sleep(Duration::from_millis(10)).await;
         let memory = fixture.services.memory.clone();
@@ -37,8 +38,11 @@ fn stalled_clients_are_closed_without_blocking_others() {
         // Each connection may exceed the limit by one small response.
         assert!(memory.reserved() <= (4 << 20) + 40 * (64 << 10), "{}", memory.reserved());
         for _ in 0..100 {
-            good.query(1, "rows 1000").await;
-            assert!(matches!(good.receive().await.unwrap(), Some((1, Response::Result(_)))));
+            healthy_client.query(1, "rows 1000").await;
+            assert!(matches!(
+                healthy_client.receive().await.unwrap(),
+                Some((1, Response::Result(_)))
+            ));
         }
         assert_eq!(server.connections(), 41);
         let metrics = &fixture.services.metrics;
@@ -47,8 +51,8 @@ fn stalled_clients_are_closed_without_blocking_others() {
         // A large request is rejected until the stalled connections are closed.
         let mut rejected = 0;
         loop {
-            good.query(1, "rows 900000").await;
-            match good.receive().await.unwrap() {
+            healthy_client.query(1, "rows 900000").await;
+            match healthy_client.receive().await.unwrap() {
                 Some((1, Response::Error(_))) => rejected += 1,
                 Some((1, Response::Result(_))) => break,
                 other => panic!("{other:?}"),
@@ -57,7 +61,7 @@ fn stalled_clients_are_closed_without_blocking_others() {
         }
         assert!((2..40).contains(&rejected), "{rejected}");
         assert!(metrics.stalled.get() > 0);
-        drop(greedy_clients);
+        drop(flooding_clients);
         fixture.runtime.sleep(Duration::from_secs(3)).await;
         assert_eq!((memory.reserved(), metrics.paused.get()), (0, 0));
     });
@@ -67,16 +71,17 @@ fn stalled_clients_are_closed_without_blocking_others() {
 fn slow_reader_is_not_closed() {
     let ((), _) = simulate(2, tight_limits(), |fixture| async move {
         let server = fixture.start().await;
-        let mut slow = Vec::new();
+        let mut slow_clients = Vec::new();
         for _ in 0..40 {
-            slow.push(greedy_client(&fixture, &server).await);
+            slow_clients.push(flooding_client(&fixture, &server).await);
         }
         fixture.runtime.sleep(Duration::from_millis(10)).await;
         assert!(fixture.services.memory.is_low());
         for _ in 0..15 {
             fixture.runtime.sleep(Duration::from_secs(1)).await;
-            for client in &mut slow {
-                // Read several: some are short errors, many of which fit in the client's buffer.
+            for client in &mut slow_clients {
+                // Read several responses, because some are short errors and many of those fit in
+                // the client's buffer.
                 for _ in 0..5 {
                     assert!(client.receive().await.unwrap().is_some());
                 }
@@ -92,26 +97,26 @@ fn blocked_request_resumes_when_memory_is_freed() {
         let server = fixture.start().await;
         // Disable compression so that the request stays large.
         let codec = ClientCodec::new(ProtocolVersion::V4, false);
-        let mut waiter = Client::connect_with(&fixture.network, &server, codec).await;
-        let mut greedy_clients = Vec::new();
+        let mut blocked_client = TestClient::connect_with(&fixture.network, &server, codec).await;
+        let mut flooding_clients = Vec::new();
         for _ in 0..40 {
-            greedy_clients.push(greedy_client(&fixture, &server).await);
+            flooding_clients.push(flooding_client(&fixture, &server).await);
         }
         fixture.runtime.sleep(Duration::from_millis(10)).await;
         let finished = Arc::new(std::sync::atomic::AtomicBool::new(false));
-        let done = finished.clone();
-        let long = format!("void{}", " ".repeat(500_000));
+        let finished_flag = finished.clone();
+        let long_statement = format!("void{}", " ".repeat(500_000));
         fixture.runtime.spawn(
             "waiter",
             Box::pin(async move {
-                waiter.query(1, &long).await;
-                assert_eq!(waiter.receive().await.unwrap(), Some((1, VOID)));
-                done.store(true, Ordering::SeqCst);
+                blocked_client.query(1, &long_statement).await;
+                assert_eq!(blocked_client.receive().await.unwrap(), Some((1, VOID)));
+                finished_flag.store(true, Ordering::SeqCst);
             }),
         );
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert!(!finished.load(Ordering::SeqCst), "no memory is available yet");
-        greedy_clients.truncate(5);
+        flooding_clients.truncate(5);
         fixture.runtime.sleep(Duration::from_millis(10)).await;
         assert!(finished.load(Ordering::SeqCst));
     });
@@ -121,7 +126,7 @@ fn blocked_request_resumes_when_memory_is_freed() {
 fn idle_connection_releases_memory() {
     let ((), _) = simulate(4, tight_limits(), |fixture| async move {
         let server = fixture.start().await;
-        let mut client = Client::connect(&fixture.network, &server, ProtocolVersion::V4).await;
+        let mut client = TestClient::connect(&fixture.network, &server, ProtocolVersion::V4).await;
         for _ in 0..3 {
             client.query(1, "rows 60000").await;
             client.query(2, "void").await;

@@ -7,7 +7,7 @@ use super::{ClientTask, Inspector, QueryError, QueryParams};
 use crate::workload::locked;
 
 /// Period for which all clients contend for one key.
-const SAME_KEY_MILLIS: u128 = 250;
+const KEY_PERIOD_MILLIS: u128 = 250;
 
 /// Returns the `[applied]` flag and the `owner` column of a result.
 fn read_claim(rows: &Rows) -> Option<(bool, Option<String>)> {
@@ -20,14 +20,14 @@ fn read_claim(rows: &Rows) -> Option<(bool, Option<String>)> {
 
 impl ClientTask {
     pub(super) async fn claim(&mut self) {
-        let key = (self.shared.clock.monotonic().as_millis() / SAME_KEY_MILLIS) as u64;
-        self.written += 1;
-        let claimant = format!("c{}w{}", self.number, self.written);
-        locked(&self.shared.oracle).claims.begin(key, &claimant);
+        let key = (self.context.clock.monotonic().as_millis() / KEY_PERIOD_MILLIS) as u64;
+        self.write_count += 1;
+        let claimant = format!("c{}w{}", self.number, self.write_count);
+        locked(&self.context.oracle).claims.begin(key, &claimant);
         let text =
             format!("INSERT INTO one.claims (k, owner) VALUES ({key}, '{claimant}') IF NOT EXISTS");
         let result = self.execute(&text, QueryParams::new(Consistency::Quorum)).await;
-        let mut oracle = locked(&self.shared.oracle);
+        let mut oracle = locked(&self.context.oracle);
         let violation = match result {
             Ok(rows) => match read_claim(&rows) {
                 Some((true, _)) => oracle.claims.observe_owner(key, &claimant),

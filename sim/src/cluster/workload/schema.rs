@@ -36,7 +36,7 @@ impl ClientTask {
     /// Writes a row to the private table and reads it back, possibly through another node.
     pub(super) async fn use_private_table(&mut self) {
         let value = self.new_value();
-        let key = self.written;
+        let key = self.write_count;
         let Some(model) = &mut self.private_table else { return };
         let text = model.insert(key, &value);
         let result = self.execute_private(&text).await;
@@ -56,23 +56,23 @@ impl ClientTask {
 
     /// After recovery, verifies the private table through every member.
     pub(super) async fn verify_private_table(&mut self) {
-        let deadline = self.shared.clock.monotonic() + RECOVERY_TIMEOUT;
-        for node in self.shared.members() {
+        let deadline = self.context.clock.monotonic() + RECOVERY_TIMEOUT;
+        for node in self.context.members() {
             while let Err(error) = self.read_private_table_via(node).await {
                 if matches!(error, QueryError::Invalid(_)) {
                     // Already recorded as a violation.
                     break;
                 }
-                if self.shared.clock.monotonic() > deadline {
+                if self.context.clock.monotonic() > deadline {
                     let table = self.private_table.as_ref().map_or("", PrivateTable::name);
                     let message = format!(
                         "client {} can no longer read {table} via node {node}: {error}",
                         self.number
                     );
-                    locked(&self.shared.oracle).record_violation(message);
+                    locked(&self.context.oracle).record_violation(message);
                     return;
                 }
-                self.shared.runtime.sleep(RETRY_INTERVAL).await;
+                self.context.runtime.sleep(RETRY_INTERVAL).await;
             }
         }
     }
@@ -81,14 +81,14 @@ impl ClientTask {
         let Some(model) = &self.private_table else { return Ok(()) };
         let text = model.select(None);
         self.connect_to(node).await?;
-        let ownership_epoch = self.shared.stable_ownership_epoch();
+        let ownership_epoch = self.context.stable_ownership_epoch();
         let rows = self.execute_private_on(node, &text).await?;
         self.observe_private_table(None, &rows, ownership_epoch);
         Ok(())
     }
 
     async fn read_private_table(&mut self, single_row: bool) {
-        let ownership_epoch = self.shared.stable_ownership_epoch();
+        let ownership_epoch = self.context.stable_ownership_epoch();
         let Some(model) = &self.private_table else { return };
         let selected_key = if single_row { model.random_key(&self.random) } else { None };
         let text = model.select(selected_key);
@@ -112,11 +112,11 @@ impl ClientTask {
         };
         let values: BTreeMap<u64, Cells> = rows.iter().filter_map(row).collect();
         let Some(model) = &mut self.private_table else { return };
-        let is_monotonic = self.shared.is_monotonic(ownership_epoch);
+        let is_monotonic = self.context.is_monotonic(ownership_epoch);
         let violations = model.observe(selected_key, &values, is_monotonic);
         let node = self.connection.as_ref().map_or(0, |(node, _)| *node);
         let reader = format!("client {} via node {node} at QUORUM", self.number);
-        locked(&self.shared.oracle).observe_private_table(&reader, &violations);
+        locked(&self.context.oracle).observe_private_table(&reader, &violations);
     }
 
     /// Executes a statement on the private table.
@@ -131,33 +131,33 @@ impl ClientTask {
         let schema_is_current = self
             .private_table
             .as_ref()
-            .is_some_and(|model| self.shared.node_has_table(node, model));
+            .is_some_and(|model| self.context.node_has_table(node, model));
         self.execute_on_connection(text, QueryParams::new(Consistency::Quorum), schema_is_current)
             .await
     }
 
     async fn create_table(&mut self) {
-        self.written += 1;
-        let table = format!("t{}x{}", self.number, self.written);
+        self.write_count += 1;
+        let table = format!("t{}x{}", self.number, self.write_count);
         let text = format!("CREATE TABLE IF NOT EXISTS sim.{table} (k bigint PRIMARY KEY, v text)");
         if self.execute(&text, QueryParams::new(Consistency::Quorum)).await.is_ok() {
-            locked(&self.shared.oracle).table_created(&table);
+            locked(&self.context.oracle).record_create_table(&table);
             self.private_table = Some(PrivateTable::new(table));
         }
     }
 
     async fn add_column(&mut self) {
-        self.written += 1;
+        self.write_count += 1;
         // A column whose creation has an unknown outcome is never used. The next one gets a new
         // name.
-        let column = format!("a{}", self.written);
+        let column = format!("a{}", self.write_count);
         let Some(model) = &self.private_table else { return };
         let text = format!("ALTER TABLE sim.{} ADD {column} text", model.name());
         let result = self.execute_private(&text).await;
         if result.is_ok()
             && let Some(model) = &mut self.private_table
         {
-            locked(&self.shared.oracle).column_added(model.name(), &column);
+            locked(&self.context.oracle).record_add_column(model.name(), &column);
             model.add_column(column);
         }
     }
@@ -174,15 +174,15 @@ impl ClientTask {
     }
 
     async fn drop_table(&mut self) {
-        let old = {
+        let existing_table = {
             let prefix = format!("t{}x", self.number);
-            let oracle = locked(&self.shared.oracle);
-            let old = oracle.tables().find(|table| table.starts_with(&prefix));
-            old.map(str::to_owned)
+            let oracle = locked(&self.context.oracle);
+            let existing_table = oracle.tables().find(|table| table.starts_with(&prefix));
+            existing_table.map(str::to_owned)
         };
-        let Some(table) = old else { return };
+        let Some(table) = existing_table else { return };
         self.private_table.take_if(|model| model.name() == table);
-        locked(&self.shared.oracle).drop_table(&table);
+        locked(&self.context.oracle).begin_drop_table(&table);
         let text = format!("DROP TABLE IF EXISTS sim.{table}");
         drop(self.execute(&text, QueryParams::new(Consistency::Quorum)).await);
     }

@@ -11,9 +11,9 @@ const READ_KEYS_PER_CLIENT: u64 = 12;
 impl ClientTask {
     pub(super) async fn use_unique_keys(&mut self) {
         let first = FIRST_WRITE_ONCE_KEY + self.number * WRITE_ONCE_KEYS_PER_CLIENT;
-        if self.written < READ_KEYS_PER_CLIENT || self.random.next_bool(0.3) {
-            let (key, value) = (first + self.written, Some("v".to_owned()));
-            self.written += 1;
+        if self.write_count < READ_KEYS_PER_CLIENT || self.random.next_bool(0.3) {
+            let (key, value) = (first + self.write_count, Some("v".to_owned()));
+            self.write_count += 1;
             let text = write_statement(key, &value);
             let write = self.new_write(vec![(key, value)]);
             return self.write_at(&text, write, Consistency::Quorum).await;

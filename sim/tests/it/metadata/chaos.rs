@@ -1,4 +1,4 @@
-//! Random members propose changes under power cuts, partitions, and delayed, duplicated and lost
+//! Random members propose changes under power losses, partitions, and delayed, duplicated and lost
 //! messages. Then all faults stop, and the group must recover.
 //!
 //! Checks that there is a single history, that no acknowledged change is lost, and that all members
@@ -11,13 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use helenus_common::fault_injection::InjectedFault;
 use helenus_node::Node;
-use helenus_platform::disk::PowerCutOptions;
+use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::net::Latency;
 use helenus_platform::random::Random;
 use helenus_sim::SimCluster;
 use parking_lot::Mutex;
 
-use super::{change, create_keyspace, started, state};
+use super::{create_keyspace, propose_keyspace, start_cluster, state};
 use crate::seeds;
 
 const MACHINES: usize = 8;
@@ -34,42 +34,42 @@ struct History {
 
 /// Records every state that a node publishes.
 async fn observe(number: usize, node: Node, history: Arc<Mutex<History>>) {
-    let (metadata, mut previous) = (node.metadata(), 0);
+    let (metadata, mut previous_epoch) = (node.metadata(), 0);
     loop {
-        let (signaled, state) = (metadata.signal().epoch(), metadata.state());
-        if state.epoch != previous {
+        let (version, state) = (metadata.signal().version(), metadata.state());
+        if state.epoch != previous_epoch {
             let (bytes, mut history) = (state.encode(), history.lock());
             let expected = history.states.entry(state.epoch).or_insert_with(|| bytes.clone());
-            if *expected != bytes || state.epoch < previous {
+            if *expected != bytes || state.epoch < previous_epoch {
                 history.violations.push(format!("node {number} diverges at epoch {}", state.epoch));
             }
-            previous = state.epoch;
+            previous_epoch = state.epoch;
         }
-        metadata.signal().wait_past(signaled).await;
+        metadata.signal().changed_since(version).await;
     }
 }
 
-struct Chaos {
+struct ChaosTest {
     cluster: SimCluster,
     history: Arc<Mutex<History>>,
     /// The number of machines that have been started.
     members: usize,
     /// Nodes whose current process has an observer.
-    observed: BTreeSet<usize>,
+    observed_nodes: BTreeSet<usize>,
     /// Probability per step that a connection is reset, which loses its messages in flight.
     reset_probability: f64,
     proposals: u64,
 }
 
-impl Chaos {
-    fn below(&self, bound: usize) -> usize {
+impl ChaosTest {
+    fn random_index(&self, bound: usize) -> usize {
         self.cluster.random.below(bound as u64) as usize
     }
 
     fn crash(&mut self, node: usize) {
         let coin_flip = || self.cluster.random.next_bool(0.5);
-        self.cluster.crash_with(node, PowerCutOptions { torn: coin_flip(), reorder: coin_flip() });
-        self.observed.remove(&node);
+        self.cluster.crash_with(node, PowerLossOptions { torn: coin_flip(), reorder: coin_flip() });
+        self.observed_nodes.remove(&node);
     }
 
     /// Runs the cluster, observes new processes and crashes machines whose disk has lost power.
@@ -84,21 +84,24 @@ impl Chaos {
                 if let Some(reason) = machine.failure() {
                     self.history.lock().violations.push(format!("node {number}: {reason}"));
                     self.crash(number);
-                } else if let Some(node) = machine.node().filter(|_| self.observed.insert(number)) {
+                } else if let Some(node) =
+                    machine.node().filter(|_| self.observed_nodes.insert(number))
+                {
                     let observer = observe(number, node, self.history.clone());
                     machine.group.runtime().spawn("observer", Box::pin(observer));
                 }
             }
             if self.cluster.random.next_bool(self.reset_probability) {
-                let [one, other] = [(); 2].map(|()| self.cluster.ip(self.below(self.members)));
-                self.cluster.network.reset(one, other);
+                let [first, second] =
+                    [(); 2].map(|()| self.cluster.ip(self.random_index(self.members)));
+                self.cluster.network.reset(first, second);
             }
-            let before = self.cluster.now();
-            if before >= end {
+            let step_start = self.cluster.now();
+            if step_start >= end {
                 return;
             }
             self.cluster.run_for(STEP);
-            if self.cluster.now() == before {
+            if self.cluster.now() == step_start {
                 // Every machine is down.
                 self.cluster.clock.advance(STEP);
             }
@@ -114,12 +117,12 @@ impl Chaos {
     }
 
     fn inject_random_event(&mut self) {
-        let node = self.below(self.members);
+        let node = self.random_index(self.members);
         let is_serving = self.cluster.machines[node].node().is_some();
         let (cluster, random) = (&self.cluster, &self.cluster.random);
         match random.below(8) {
             0 | 1 if is_serving => {
-                cluster.disk(node).cut_at_sync(cluster.disk(node).syncs() + 1 + random.below(12));
+                cluster.disk(node).crash_at_sync(cluster.disk(node).syncs() + 1 + random.below(12));
             }
             2 => self.crash(node),
             3 => {
@@ -142,7 +145,7 @@ impl Chaos {
     }
 
     fn propose(&mut self) {
-        let machine = &self.cluster.machines[self.below(self.members)];
+        let machine = &self.cluster.machines[self.random_index(self.members)];
         let Some(node) = machine.node() else { return };
         self.proposals += 1;
         let (name, history) = (format!("k{}", self.proposals), self.history.clone());
@@ -161,7 +164,7 @@ impl Chaos {
     fn run_rounds(&mut self, rounds: u64) {
         for _ in 0..rounds {
             self.inject_random_event();
-            (0..1 + self.below(4)).for_each(|_| self.propose());
+            (0..1 + self.random_index(4)).for_each(|_| self.propose());
             self.run_for(Duration::from_millis(200 + self.cluster.random.below(3_000)));
             if self.has_violations() {
                 return;
@@ -190,8 +193,8 @@ impl Chaos {
         self.set_network_faults(Latency::default(), 0.0);
         let members = 0..self.members;
         for node in members.clone() {
-            // Cancel any scheduled power cut.
-            self.cluster.disk(node).cut_at_sync(u64::MAX);
+            // Cancel any scheduled power loss.
+            self.cluster.disk(node).crash_at_sync(u64::MAX);
             self.cluster.start(node);
         }
         self.wait_until("all nodes serve", |cluster| {
@@ -200,7 +203,7 @@ impl Chaos {
         // Proposals still in flight are not checked.
         let acknowledged = self.history.lock().acknowledged.clone();
         self.wait_until("a change succeeds", |cluster| {
-            change(cluster, 0, &format!("healed{}", cluster.now().as_millis())).is_ok()
+            propose_keyspace(cluster, 0, &format!("healed{}", cluster.now().as_millis())).is_ok()
         })?;
         self.wait_until("epochs converge", |cluster| {
             members.clone().all(|node| state(cluster, node).epoch == state(cluster, 0).epoch)
@@ -225,16 +228,16 @@ struct Outcome {
 
 fn run(seed: u64, fault: Option<InjectedFault>, rounds: u64) -> Outcome {
     let members = 3 + (seed % 3) as usize;
-    let mut chaos = Chaos {
-        cluster: started(seed, members, MACHINES),
+    let mut chaos = ChaosTest {
+        cluster: start_cluster(seed, members, MACHINES),
         history: Arc::default(),
         members,
-        observed: BTreeSet::new(),
+        observed_nodes: BTreeSet::new(),
         reset_probability: 0.0,
         proposals: 0,
     };
     match fault {
-        Some(fault) => fault.during(|| chaos.run_rounds(rounds)),
+        Some(fault) => fault.scope(|| chaos.run_rounds(rounds)),
         None => chaos.run_rounds(rounds),
     }
     let failure = if chaos.has_violations() { None } else { chaos.recover().err() };

@@ -25,7 +25,7 @@ use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions};
 use helenus_sim::SimCluster;
 
 /// Starts the first `members` machines: node 0 initializes a cluster and the others join in turn.
-fn started(seed: u64, members: usize, machines: usize) -> SimCluster {
+fn start_cluster(seed: u64, members: usize, machines: usize) -> SimCluster {
     VOTER_DEMOTION_TIMEOUT.set(Some(Duration::from_secs(10)));
     let mut cluster = SimCluster::new(seed, machines);
     cluster.start_with_seeds(0, &[]);
@@ -58,7 +58,11 @@ async fn create_keyspace(node: Node, name: String) -> Result<ChangeOutcome, Erro
     node.metadata().change(plan).await
 }
 
-fn change(cluster: &SimCluster, node: usize, keyspace: &str) -> Result<ChangeOutcome, Error> {
+fn propose_keyspace(
+    cluster: &SimCluster,
+    node: usize,
+    keyspace: &str,
+) -> Result<ChangeOutcome, Error> {
     cluster.block_on(create_keyspace(cluster.node(node), keyspace.to_owned()))
 }
 
@@ -83,7 +87,7 @@ fn await_voters(cluster: &SimCluster, count: usize) {
 }
 
 /// Runs until dead nodes have been convicted and may be demoted.
-fn pass_demotion_timeout(cluster: &SimCluster) {
+fn wait_out_demotion_timeout(cluster: &SimCluster) {
     cluster.run_for(Duration::from_secs(35));
 }
 
@@ -127,20 +131,20 @@ fn join_rejection(cluster: &SimCluster, candidate: Member) -> String {
 
 #[test]
 fn schema_survives_restarts_and_snapshots_without_id_reuse() {
-    let cluster = started(1, 1, 1);
+    let cluster = start_cluster(1, 1, 1);
     cluster.create_keyspace("k", 1);
     cluster.create_keyspace("dropped", 1);
     cluster.ddl("DROP KEYSPACE dropped");
     let before = state(&cluster, 0);
     cluster.restart(0);
     let after = state(&cluster, 0);
-    assert_eq!((after.epoch, after.schema.version), (4, before.schema.version));
+    assert_eq!((after.epoch, after.schema.epoch), (4, before.schema.epoch));
     assert_eq!(after.schema.schema_version, before.schema.schema_version);
     assert_eq!(after.schema.next_keyspace_id(), before.schema.next_keyspace_id());
     assert!(after.schema.keyspace("k").is_some() && after.schema.keyspace("dropped").is_none());
-    let encoded = ClusterState::decode(&after.encode(), after.epoch).unwrap();
-    assert_eq!(encoded.schema.next_keyspace_id(), before.schema.next_keyspace_id());
-    assert_eq!((encoded.members, encoded.ring), (after.members.clone(), after.ring.clone()));
+    let decoded = ClusterState::decode(&after.encode(), after.epoch).unwrap();
+    assert_eq!(decoded.schema.next_keyspace_id(), before.schema.next_keyspace_id());
+    assert_eq!((decoded.members, decoded.ring), (after.members.clone(), after.ring.clone()));
 
     cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
     force_snapshots(&cluster);
@@ -152,20 +156,20 @@ fn schema_survives_restarts_and_snapshots_without_id_reuse() {
 
 #[test]
 fn failed_plan_changes_nothing() {
-    let cluster = started(2, 1, 1);
-    assert!(change(&cluster, 0, "system").is_err());
+    let cluster = start_cluster(2, 1, 1);
+    assert!(propose_keyspace(&cluster, 0, "system").is_err());
     assert_eq!(state(&cluster, 0).epoch, 1);
 }
 
 #[test]
 fn any_of_three_members_can_change_schema() {
-    let mut cluster = started(3, 1, 3);
-    change(&cluster, 0, "alone").unwrap();
+    let mut cluster = start_cluster(3, 1, 3);
+    propose_keyspace(&cluster, 0, "alone").unwrap();
     add_node(&mut cluster, 1, 0);
     add_node(&mut cluster, 2, 1);
     await_voters(&cluster, 3);
     for (node, name) in ["one", "two", "three"].into_iter().enumerate() {
-        assert!(change(&cluster, node, name).unwrap().lagging.is_empty());
+        assert!(propose_keyspace(&cluster, node, name).unwrap().lagging.is_empty());
         // A completed change is visible on every member.
         for other in 0..3 {
             assert!(state(&cluster, other).schema.keyspace(name).is_some(), "{name} at {other}");
@@ -173,9 +177,9 @@ fn any_of_three_members_can_change_schema() {
     }
     assert!((1..3).all(|node| state(&cluster, node).ring == state(&cluster, 0).ring));
     assert_eq!(state(&cluster, 0).ring.members().len(), 3);
-    // The group tolerates one member being down, which catches up after a restart.
+    // The group tolerates one member being down, and that member catches up after a restart.
     cluster.crash(0);
-    change(&cluster, 2, "without").unwrap();
+    propose_keyspace(&cluster, 2, "without").unwrap();
     cluster.restart(0);
     cluster
         .run_until("node 0 catches up", || state(&cluster, 0).schema.keyspace("without").is_some());
@@ -183,17 +187,17 @@ fn any_of_three_members_can_change_schema() {
 
 #[test]
 fn change_without_majority_fails_with_reason() {
-    let cluster = started(4, 2, 2);
+    let cluster = start_cluster(4, 2, 2);
     cluster.crash(1);
-    let error = change(&cluster, 0, "k").unwrap_err().to_string();
+    let error = propose_keyspace(&cluster, 0, "k").unwrap_err().to_string();
     assert!(error.contains("needs a majority") && error.contains("2 of 2"), "{error}");
     cluster.start(1);
-    change(&cluster, 0, "l").unwrap();
+    propose_keyspace(&cluster, 0, "l").unwrap();
 }
 
 #[test]
 fn voters_are_capped_at_five_and_replaced_on_leave() {
-    let cluster = started(5, 7, 7);
+    let cluster = start_cluster(5, 7, 7);
     cluster.run_until("all are in the ring", || state(&cluster, 0).ring.members().len() == 7);
     assert_eq!(voters(&cluster).len(), 5);
     let leaving = voters(&cluster).into_iter().find(|node| *node != 0).unwrap();
@@ -210,15 +214,15 @@ fn voters_are_capped_at_five_and_replaced_on_leave() {
 /// One of three voters dies and a new node joins. The quorum must be two of three, not three of
 /// four.
 #[test]
-fn long_dead_voter_is_demoted_when_spare() {
-    let mut cluster = started(11, 3, 4);
+fn dead_voter_is_demoted_once_replacement_joins() {
+    let mut cluster = start_cluster(11, 3, 4);
     cluster.crash(2);
-    pass_demotion_timeout(&cluster);
+    wait_out_demotion_timeout(&cluster);
     assert_eq!(voters(&cluster), [0, 1, 2], "demotion would not shrink the quorum of two");
     add_node(&mut cluster, 3, 0);
     cluster.run_until("the dead voter is replaced", || voters(&cluster) == [0, 1, 3]);
     cluster.crash(1);
-    change(&cluster, 3, "of_two").unwrap();
+    propose_keyspace(&cluster, 3, "of_two").unwrap();
     // The demoted member returns and is promoted again.
     cluster.start(1);
     cluster.start(2);
@@ -227,11 +231,11 @@ fn long_dead_voter_is_demoted_when_spare() {
 
 #[test]
 fn learner_replaces_dead_voter() {
-    let cluster = started(12, 6, 6);
+    let cluster = start_cluster(12, 6, 6);
     let crash_voter = || {
         let voter = voters(&cluster).into_iter().find(|node| *node != 0).unwrap();
         cluster.crash(voter);
-        pass_demotion_timeout(&cluster);
+        wait_out_demotion_timeout(&cluster);
         voter
     };
     let dead = crash_voter();
@@ -244,23 +248,24 @@ fn learner_replaces_dead_voter() {
 
 #[test]
 fn leader_can_leave() {
-    let cluster = started(6, 3, 3);
+    let cluster = start_cluster(6, 3, 3);
     assert_eq!(cluster.node(0).metadata().raft_status().role, Role::Leader);
     cluster.admin(0, Command::Decommission { force: false }).unwrap();
     cluster.crash(0);
-    change(&cluster, 2, "after").unwrap();
+    propose_keyspace(&cluster, 2, "after").unwrap();
     assert_eq!(voters(&cluster), [1, 2]);
 }
 
 #[test]
 fn rejected_join_reports_reason() {
-    let cluster = started(7, 2, 2);
+    let cluster = start_cluster(7, 2, 2);
     let existing = member(&cluster, 1);
-    let copy = Member { internode_address: ([10, 0, 0, 99], 7000).into(), ..existing.clone() };
+    let duplicate_host =
+        Member { internode_address: ([10, 0, 0, 99], 7000).into(), ..existing.clone() };
     let address_conflict = Member { host_id: HostId([50; 16]), ..existing };
-    let outdated = Member { host_id: HostId([51; 16]), feature_level: 0, ..copy.clone() };
+    let outdated = Member { host_id: HostId([51; 16]), feature_level: 0, ..duplicate_host.clone() };
     for (candidate, reason) in [
-        (copy, "two nodes must not run from copies"),
+        (duplicate_host, "two nodes must not run from copies"),
         (address_conflict, "has the address"),
         (outdated, "use a newer release"),
     ] {
@@ -271,16 +276,16 @@ fn rejected_join_reports_reason() {
 
 #[test]
 fn concurrent_joins_get_distinct_tokens() {
-    let mut cluster = started(8, 2, 7);
+    let mut cluster = start_cluster(8, 2, 7);
     (2..7).for_each(|node| cluster.start_with_seeds(node, &[node % 2]));
     cluster.await_serving(2..7);
-    cluster.run_until("all are normal", || cluster.normal_count(0) == 7);
+    cluster.run_until("all are normal", || cluster.normal_member_count(0) == 7);
     assert!(state(&cluster, 0).members.full_ring().is_ok());
 }
 
 #[test]
 fn restarted_member_publishes_new_address() {
-    let mut cluster = started(9, 2, 2);
+    let mut cluster = start_cluster(9, 2, 2);
     let (host, new_ip) = (member(&cluster, 1).host_id, IpAddr::from([10, 1, 0, 7]));
     cluster.crash(1);
     cluster.machines[1].config.listen_address = new_ip;
@@ -292,7 +297,7 @@ fn restarted_member_publishes_new_address() {
 
 #[test]
 fn lagging_member_applies_truncation_from_snapshot() {
-    let cluster = started(10, 3, 3);
+    let cluster = start_cluster(10, 3, 3);
     cluster.create_keyspace("k", 3);
     cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
     cluster.execute(0, "INSERT INTO k.t (a) VALUES (1)", Consistency::All).unwrap();

@@ -11,22 +11,22 @@ use super::{flush, sstable};
 
 /// Starts two nodes that both replicate a counter table.
 fn two_nodes(seed: u64) -> SimCluster {
-    let cluster = SimCluster::new(seed, 2).started();
+    let cluster = SimCluster::new(seed, 2).start_all();
     cluster.create_keyspace("k", 2);
     let table = "CREATE TABLE k.c (a int PRIMARY KEY, n counter)";
     cluster.ddl(table);
     cluster
 }
 
-fn count(cluster: &SimCluster, index: usize) -> i64 {
-    let rows = cluster.execute(index, "SELECT n FROM k.c WHERE a = 1", Consistency::All).unwrap();
+fn count(cluster: &SimCluster, node: usize) -> i64 {
+    let rows = cluster.execute(node, "SELECT n FROM k.c WHERE a = 1", Consistency::All).unwrap();
     i64::from_be_bytes(rows.iter().next().unwrap()[0].unwrap().try_into().unwrap())
 }
 
-fn increment(cluster: &SimCluster, index: usize, times: usize) {
+fn increment(cluster: &SimCluster, node: usize, times: usize) {
     for _ in 0..times {
         let cql = "UPDATE k.c SET n = n + 1 WHERE a = 1";
-        cluster.execute(index, cql, Consistency::All).unwrap();
+        cluster.execute(node, cql, Consistency::All).unwrap();
     }
 }
 
@@ -42,7 +42,7 @@ fn increments_survive_restore_from_old_backup() {
         cluster.run_for(Duration::from_secs(2));
     };
     cluster.stop(1);
-    let backup = cluster.disk(1).fork(5);
+    let backup = cluster.disk(1).deep_copy(5);
     restart(&cluster);
     let generation = cluster.node(1).identity().counter_generation;
     increment(&cluster, 1, 10);

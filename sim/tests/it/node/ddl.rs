@@ -22,7 +22,7 @@ fn assert_row_count(cluster: &SimCluster, expected: usize) {
 
 #[test]
 fn dropped_cells_stay_hidden_on_every_replica_after_a_restart() {
-    let cluster = SimCluster::new(7, 3).started();
+    let cluster = SimCluster::new(7, 3).start_all();
     cluster.create_keyspace("k", 3);
     run(&cluster, "CREATE TABLE k.t (k int PRIMARY KEY, v int)");
     run(&cluster, "UPDATE k.t SET v = 1 WHERE k = 1");
@@ -40,7 +40,7 @@ fn dropped_cells_stay_hidden_on_every_replica_after_a_restart() {
 
 #[test]
 fn system_keyspace_replication_is_persisted_without_a_range_movement() {
-    let cluster = SimCluster::new(7, 3).started();
+    let cluster = SimCluster::new(7, 3).start_all();
     let replication = "{'class': 'SimpleStrategy', 'replication_factor': 5}";
     for name in ["system_auth", "system_distributed", "system_traces"] {
         let before = cluster.node(0).metadata().state();

@@ -7,10 +7,10 @@ use helenus_node::admin::protocol::Command;
 use helenus_sim::SimCluster;
 
 const QUORUM: Consistency = Consistency::Quorum;
-const FULL: usize = 1;
+const FULL_DISK_NODE: usize = 1;
 
 fn setup(seed: u64) -> SimCluster {
-    let cluster = SimCluster::new(seed, 3).started();
+    let cluster = SimCluster::new(seed, 3).start_all();
     for cql in [
         "CREATE KEYSPACE k WITH replication = {'class': 'NetworkTopologyStrategy', 'datacenter1': 3}",
         "CREATE TABLE k.t (a int PRIMARY KEY, v text)",
@@ -42,12 +42,12 @@ fn write_large(cluster: &SimCluster, rows: std::ops::Range<usize>) {
 fn full_disk_is_invisible_to_clients_and_node_catches_up() {
     let cluster = setup(31);
     write_large(&cluster, 0..30);
-    cluster.disk(FULL).set_full(true);
+    cluster.disk(FULL_DISK_NODE).set_full(true);
     write_large(&cluster, 30..300);
-    let message = cluster.admin(FULL, Command::Ready).unwrap_err();
+    let message = cluster.admin(FULL_DISK_NODE, Command::Ready).unwrap_err();
     assert!(message.contains("the disk is full"), "{message}");
-    let before = execute_fast(&cluster, FULL, "SELECT a FROM k.t", Consistency::One);
-    assert!(before < 250, "{before} rows: the disk was not full");
+    let local_rows = execute_fast(&cluster, FULL_DISK_NODE, "SELECT a FROM k.t", Consistency::One);
+    assert!(local_rows < 250, "{local_rows} rows: the disk was not full");
     for index in 0..3 {
         for row in (index..300).step_by(7) {
             assert_eq!(
@@ -73,24 +73,26 @@ fn full_disk_is_invisible_to_clients_and_node_catches_up() {
     cluster.run_for(Duration::from_secs(60));
     write_large(&cluster, 306..330);
 
-    cluster.disk(FULL).set_full(false);
-    cluster.run_until("node accepts writes", || cluster.node(FULL).engine().disk_full().is_none());
+    cluster.disk(FULL_DISK_NODE).set_full(false);
+    cluster.run_until("node accepts writes", || {
+        cluster.node(FULL_DISK_NODE).engine().disk_full().is_none()
+    });
     cluster.run_until("hints are delivered", || {
-        execute_fast(&cluster, FULL, "SELECT a FROM k.t", Consistency::One) == 330
+        execute_fast(&cluster, FULL_DISK_NODE, "SELECT a FROM k.t", Consistency::One) == 330
     });
     let counter_query = "SELECT a FROM k.n WHERE a = 1 AND v = 3 ALLOW FILTERING";
     cluster.run_until("counter hints are delivered", || {
-        execute_fast(&cluster, FULL, counter_query, Consistency::One) == 1
+        execute_fast(&cluster, FULL_DISK_NODE, counter_query, Consistency::One) == 1
     });
     write_large(&cluster, 330..360);
-    assert_eq!(execute_fast(&cluster, FULL, "SELECT a FROM k.t", Consistency::All), 360);
+    assert_eq!(execute_fast(&cluster, FULL_DISK_NODE, "SELECT a FROM k.t", Consistency::All), 360);
 }
 
 #[test]
 fn schema_changes_apply_after_disk_space_is_freed() {
     let cluster = setup(32);
     write_large(&cluster, 0..30);
-    cluster.disk(FULL).set_full(true);
+    cluster.disk(FULL_DISK_NODE).set_full(true);
     write_large(&cluster, 30..100);
     cluster.execute(0, "CREATE TABLE k.later (a int PRIMARY KEY)", QUORUM).unwrap();
     cluster.execute(0, "TRUNCATE k.t", QUORUM).unwrap();
@@ -99,20 +101,25 @@ fn schema_changes_apply_after_disk_space_is_freed() {
         execute_fast(&cluster, index, &format!("INSERT INTO k.later (a) VALUES ({row})"), QUORUM);
         execute_fast(&cluster, index, &format!("INSERT INTO k.t (a) VALUES ({row})"), QUORUM);
     }
-    // The node has not applied the truncation, so writes that it coordinated would be lost.
+    // The node has not applied the truncation, so any writes that it coordinated would be lost.
     let accepts_statements =
         |node| cluster.execute(node, "SELECT key FROM system.local", Consistency::One).is_ok();
     assert_eq!([0, 1, 2].map(accepts_statements), [true, false, true]);
     cluster.run_for(Duration::from_secs(30));
-    let version = |cluster: &SimCluster, index| cluster.node(index).metadata().state().epoch;
-    assert!(version(&cluster, FULL) < version(&cluster, 0));
+    let epoch = |cluster: &SimCluster, index| cluster.node(index).metadata().state().epoch;
+    assert!(epoch(&cluster, FULL_DISK_NODE) < epoch(&cluster, 0));
 
-    cluster.disk(FULL).set_full(false);
-    cluster.run_until("node catches up", || version(&cluster, FULL) == version(&cluster, 0));
+    cluster.disk(FULL_DISK_NODE).set_full(false);
+    cluster.run_until("node catches up", || epoch(&cluster, FULL_DISK_NODE) == epoch(&cluster, 0));
     for table in ["later", "t"] {
         let cql = format!("SELECT a FROM k.{table}");
-        cluster.run_until(table, || execute_fast(&cluster, FULL, &cql, Consistency::One) == 20);
+        cluster.run_until(table, || {
+            execute_fast(&cluster, FULL_DISK_NODE, &cql, Consistency::One) == 20
+        });
     }
-    assert!(cluster.node(FULL).engine().failure().is_none() && accepts_statements(FULL));
-    cluster.execute(FULL, "CREATE TABLE k.last (a int PRIMARY KEY)", QUORUM).unwrap();
+    assert!(
+        cluster.node(FULL_DISK_NODE).engine().failure().is_none()
+            && accepts_statements(FULL_DISK_NODE)
+    );
+    cluster.execute(FULL_DISK_NODE, "CREATE TABLE k.last (a int PRIMARY KEY)", QUORUM).unwrap();
 }

@@ -11,7 +11,7 @@ use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
 
 /// Starts node 0 without seeds, so that it initializes a cluster, and leaves the others stopped.
-fn initialized(seed: u64, machines: usize) -> SimCluster {
+fn initialized_cluster(seed: u64, machines: usize) -> SimCluster {
     let mut cluster = SimCluster::new(seed, machines);
     cluster.start_with_seeds(0, &[]);
     cluster.await_serving([0]);
@@ -37,14 +37,15 @@ fn any_start_order_forms_one_cluster() {
                 (1..3).all(|index| cluster.node(index).identity().cluster_id == cluster_id),
                 "{order:?}"
             );
-            cluster
-                .run_until("all normal", || (0..3).all(|index| cluster.normal_count(index) == 3));
+            cluster.run_until("all normal", || {
+                (0..3).all(|index| cluster.normal_member_count(index) == 3)
+            });
         }
     }
 }
 
-/// Otherwise clients get spurious UNAVAILABLE errors, and schema changes do not wait for live
-/// nodes.
+/// If they did not, clients would get spurious UNAVAILABLE errors, and schema changes would not
+/// wait for live nodes.
 #[test]
 fn serving_nodes_see_each_other_up() {
     for seed in 20..40 {
@@ -71,17 +72,17 @@ fn serving_nodes_see_each_other_up() {
 #[test]
 fn node_is_seen_up_before_it_becomes_pending() {
     for seed in 50..60 {
-        let mut cluster = initialized(seed, 3);
-        let first = cluster.node(0);
+        let mut cluster = initialized_cluster(seed, 3);
+        let seed_node = cluster.node(0);
         (1..3).for_each(|index| cluster.start_with_seeds(index, &[0]));
         let mut has_joined = false;
-        while cluster.normal_count(0) < 3 {
+        while cluster.normal_member_count(0) < 3 {
             cluster.run_for(Duration::from_micros(20));
-            let state = first.metadata().state();
+            let state = seed_node.metadata().state();
             for member in state.members.active().filter(|m| m.state == MemberState::Joining) {
                 has_joined = true;
                 let address = member.internode_address;
-                assert!(first.liveness().is_up(&member.host_id), "seed {seed}: {address}");
+                assert!(seed_node.liveness().is_up(&member.host_id), "seed {seed}: {address}");
             }
         }
         assert!(has_joined);
@@ -91,7 +92,7 @@ fn node_is_seen_up_before_it_becomes_pending() {
 /// Replica placement depends on the data center.
 #[test]
 fn restart_in_different_data_center_is_rejected() {
-    let mut cluster = SimCluster::new(62, 3).started();
+    let mut cluster = SimCluster::new(62, 3).start_all();
     cluster.stop(1);
     cluster.machines[1].config.data_center = "elsewhere".to_owned();
     cluster.start_with_seeds(1, &[0, 1, 2]);
@@ -108,7 +109,7 @@ fn restart_in_different_data_center_is_rejected() {
 /// Models containers, which get a new address on every start.
 #[test]
 fn cluster_recovers_when_all_addresses_change() {
-    let mut cluster = SimCluster::new(63, 3).started();
+    let mut cluster = SimCluster::new(63, 3).start_all();
     let hosts = [0, 1, 2].map(|index| cluster.node(index).identity().host_id);
     (0..3).for_each(|index| cluster.crash(index));
     for (machine, last) in cluster.machines.iter_mut().zip(1..) {
@@ -128,15 +129,15 @@ fn cluster_recovers_when_all_addresses_change() {
 /// A dead joining node would block writes and other joins.
 #[test]
 fn dead_joining_node_can_be_removed() {
-    let mut cluster = initialized(61, 3);
-    let first = cluster.node(0);
+    let mut cluster = initialized_cluster(61, 3);
+    let seed_node = cluster.node(0);
     // Delay messages so that the node crashes before it learns that it may start streaming.
     let delay = Duration::from_millis(30);
-    let delays = Latency { min: delay, max: delay, ..Latency::default() };
-    cluster.network.set_link_latency(cluster.ip(0), cluster.ip(1), delays);
+    let latency = Latency { min: delay, max: delay, ..Latency::default() };
+    cluster.network.set_link_latency(cluster.ip(0), cluster.ip(1), latency);
     cluster.start_with_seeds(1, &[0]);
     let in_state = |state| {
-        let members = first.metadata().state();
+        let members = seed_node.metadata().state();
         let matching = members.members.active().find(|member| member.state == state);
         matching.map(|member| member.host_id)
     };
@@ -149,14 +150,14 @@ fn dead_joining_node_can_be_removed() {
     cluster.crash(1);
     assert!(remove(&cluster, 1).unwrap_err().contains("is up"), "the node is not convicted yet");
     let dead_host = in_state(MemberState::Joining).unwrap();
-    cluster.run_until("node is marked down", || !first.liveness().is_up(&dead_host));
+    cluster.run_until("node is marked down", || !seed_node.liveness().is_up(&dead_host));
     remove(&cluster, 1).unwrap();
     assert_eq!(in_state(MemberState::Joining), None);
     cluster.start_with_seeds(2, &[0]);
     cluster.await_serving([2]);
-    let other = cluster.node(2).identity().host_id;
+    let normal_host = cluster.node(2).identity().host_id;
     cluster.crash(2);
-    cluster.run_until("node is marked down", || !first.liveness().is_up(&other));
+    cluster.run_until("node is marked down", || !seed_node.liveness().is_up(&normal_host));
     assert!(remove(&cluster, 2).unwrap_err().contains("owns ranges"));
 }
 
@@ -168,14 +169,14 @@ fn wiped_seed_joins_as_new_node() {
     cluster.run_until("all are voters", || {
         cluster.node(2).metadata().state().members.raft_config().voters.len() == 3
     });
-    let (before, cluster_id) =
+    let (old_host_id, cluster_id) =
         (cluster.node(0).identity().host_id, cluster.node(0).identity().cluster_id);
     cluster.wipe(0);
     cluster.start(0);
     cluster.await_serving([0]);
     let identity = cluster.node(0).identity();
     assert_eq!(identity.cluster_id, cluster_id);
-    assert_ne!(identity.host_id, before);
+    assert_ne!(identity.host_id, old_host_id);
     // It restarts under its new host id, although the previous owner of its address is still a
     // member.
     cluster.crash(0);
@@ -188,7 +189,7 @@ fn wiped_seed_joins_as_new_node() {
 #[test]
 fn wiped_seed_does_not_initialize_second_cluster() {
     for initial_nodes in [&[0, 1, 2][..], &[0, 1]] {
-        let mut cluster = SimCluster::new(17, 3).started();
+        let mut cluster = SimCluster::new(17, 3).start_all();
         cluster.run_until("all are voters", || {
             cluster.node(2).metadata().state().members.raft_config().voters.len() == 3
         });
@@ -212,8 +213,8 @@ fn wiped_seed_does_not_initialize_second_cluster() {
 
 #[test]
 fn peers_table_shows_schema_disagreement() {
-    let cluster = SimCluster::new(18, 3).started();
-    let versions = |cluster: &SimCluster| {
+    let cluster = SimCluster::new(18, 3).start_all();
+    let schema_version_count = |cluster: &SimCluster| {
         let cql = "SELECT schema_version FROM system.peers_v2";
         let rows = cluster.execute(0, cql, Consistency::One).unwrap();
         rows.iter().map(|row| row[0].unwrap().to_vec()).collect::<BTreeSet<_>>().len()
@@ -221,9 +222,9 @@ fn peers_table_shows_schema_disagreement() {
     cluster.crash(2);
     cluster.run_for(Duration::from_secs(10));
     cluster.create_keyspace("k", 1);
-    assert_eq!(versions(&cluster), 1, "gossip may still predate the change");
+    assert_eq!(schema_version_count(&cluster), 1, "gossip may still predate the change");
     cluster.run_for(Duration::from_secs(11));
-    assert_eq!(versions(&cluster), 2);
+    assert_eq!(schema_version_count(&cluster), 2);
 }
 
 #[test]
@@ -253,7 +254,7 @@ fn clone_of_live_node_is_rejected_and_original_is_unaffected() {
     cluster.start_with_seeds(1, &[0, 1]);
     cluster.run_until("both start", || cluster.is_serving(0) && cluster.is_serving(1));
     cluster.run_for(Duration::from_secs(2));
-    cluster.machines[2].disk = cluster.disk(1).fork(5);
+    cluster.machines[2].disk = cluster.disk(1).deep_copy(5);
     cluster.start_with_seeds(2, &[0, 1]);
     let message = cluster.await_failure(2);
     assert!(message.contains("a data directory was copied"), "{message}");
@@ -268,31 +269,31 @@ fn clone_of_live_node_is_rejected_and_original_is_unaffected() {
 
 #[test]
 fn interrupted_join_resumes_without_duplicate_member() {
-    let mut cluster = initialized(9, 2);
+    let mut cluster = initialized_cluster(9, 2);
     cluster.start_with_seeds(1, &[0]);
     cluster.await_serving([1]);
-    let calls = cluster.disk(1).calls();
-    for call in (1..calls).step_by(4) {
-        let mut cluster = initialized(9, 2);
-        cluster.disk(1).cut_at_call(call);
+    let io_ops = cluster.disk(1).io_ops();
+    for io_op in (1..io_ops).step_by(4) {
+        let mut cluster = initialized_cluster(9, 2);
+        cluster.disk(1).crash_at_io_op(io_op);
         cluster.start_with_seeds(1, &[0]);
-        cluster.run_until("power cut", || {
+        cluster.run_until("power loss", || {
             cluster.disk(1).is_powered_off() || cluster.machines[1].node().is_some()
         });
         cluster.crash(1);
         cluster.start_with_seeds(1, &[0]);
-        cluster.run_until(&format!("node joins after power cut at call {call}"), || {
+        cluster.run_until(&format!("node joins after power loss at I/O operation {io_op}"), || {
             cluster.is_serving(1)
         });
-        cluster.run_until("normal", || cluster.normal_count(0) == 2);
+        cluster.run_until("normal", || cluster.normal_member_count(0) == 2);
         let members = cluster.node(0).metadata().state().members.all().count();
-        assert_eq!(members, 2, "cut at call {call}");
+        assert_eq!(members, 2, "power loss at I/O operation {io_op}");
     }
 }
 
 #[test]
 fn drivers_receive_events_for_changes_on_other_nodes() {
-    let mut cluster = initialized(10, 2);
+    let mut cluster = initialized_cluster(10, 2);
     let mut events = cluster.node(0).events().subscribe();
     cluster.start_with_seeds(1, &[0]);
     cluster.await_serving([1]);
@@ -309,9 +310,9 @@ fn drivers_receive_events_for_changes_on_other_nodes() {
     while let Some(event) = events.try_next().unwrap() {
         received.push(Event::clone(&event));
     }
-    let schema = received.iter().filter(|event| matches!(event, Event::Schema(_))).count();
+    let schema_events = received.iter().filter(|event| matches!(event, Event::Schema(_))).count();
     received.retain(|event| !matches!(event, Event::Schema(_)));
-    assert_eq!(schema, 1);
+    assert_eq!(schema_events, 1);
     assert_eq!(
         received,
         [

@@ -27,13 +27,15 @@ fn two_dc_cluster(seed: u64, local_nodes: usize, replicas: [usize; 2]) -> SimClu
             config.data_center = "far".to_owned();
         }
     });
-    let cluster = cluster.started();
-    let far = match replicas[1] {
+    let cluster = cluster.start_all();
+    let remote_factor = match replicas[1] {
         0 => String::new(),
-        far => format!(", 'far': {far}"),
+        remote_factor => format!(", 'far': {remote_factor}"),
     };
-    let replication =
-        format!("{{'class': 'NetworkTopologyStrategy', 'datacenter1': {}{far}}}", replicas[0]);
+    let replication = format!(
+        "{{'class': 'NetworkTopologyStrategy', 'datacenter1': {}{remote_factor}}}",
+        replicas[0]
+    );
     cluster.ddl(&format!("CREATE KEYSPACE k WITH replication = {replication}"));
     cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
     cluster.run_for(Duration::from_secs(5));

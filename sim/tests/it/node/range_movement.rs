@@ -13,7 +13,7 @@ use super::{compact, decommission, flush, insert_mutation, two_dc_cluster};
 
 /// Starts three nodes that all replicate one table.
 fn setup(seed: u64) -> SimCluster {
-    let cluster = SimCluster::new(seed, 3).started();
+    let cluster = SimCluster::new(seed, 3).start_all();
     cluster.create_keyspace("k", 3);
     let table = "CREATE TABLE k.t (a int PRIMARY KEY) WITH gc_grace_seconds = 1";
     cluster.ddl(table);
@@ -98,13 +98,14 @@ fn conditional_write_is_rejected_on_former_replica() {
     cluster.run_for(Duration::from_secs(5));
     let write = |index: usize| {
         let node = cluster.node(index);
-        let (mutation, decided_at) = (insert_mutation(&node, 1), node.metadata().epoch());
+        let (mutation, write_epoch) = (insert_mutation(&node, 1), node.metadata().epoch());
         let (consistency, kind) = (Consistency::One, WriteType::Cas);
-        let options = WriteOptions { consistency, kind, created_micros: None, deferred: false };
+        let options =
+            WriteOptions { consistency, write_type: kind, created_micros: None, deferred: false };
         node.services().coordinator.write(
             &RequestContext::new(0),
             &[&mutation],
-            decided_at,
+            write_epoch,
             options,
         )
     };
@@ -128,17 +129,17 @@ fn regained_range_renews_counter_id() {
     assert!(after.iter().zip(&before).all(|(after, before)| after > before), "{after:?}");
 }
 
-/// Either node could be decommissioned on its own.
+/// Either decommission would be allowed on its own, but not both.
 #[test]
 fn concurrent_decommissions_preserve_replication_factor() {
     let cluster = two_dc_cluster(46, 4, [3, 0]);
     let request = |node| cluster.admin_request(node, Command::Decommission { force: false });
     let results = cluster.block_on(join_all([1, 2].map(request)));
-    let failure: Vec<String> = results.into_iter().filter_map(Result::err).collect();
-    assert!(failure.len() == 1 && failure[0].contains("nodes would remain"), "{failure:?}");
+    let failures: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    assert!(failures.len() == 1 && failures[0].contains("nodes would remain"), "{failures:?}");
 }
 
-/// It would stay in the leaving state forever.
+/// The last node would otherwise stay in the leaving state forever.
 #[test]
 fn last_node_cannot_be_decommissioned() {
     let mut cluster = SimCluster::new(54, 2);
@@ -146,11 +147,12 @@ fn last_node_cannot_be_decommissioned() {
     cluster.await_serving([0]);
     assert!(decommission(&cluster, 0, true).unwrap_err().contains("the last normal node"));
     cluster.start_with_seeds(1, &[0]);
-    cluster
-        .run_until("another node joins", || cluster.is_serving(1) && cluster.normal_count(0) == 2);
+    cluster.run_until("another node joins", || {
+        cluster.is_serving(1) && cluster.normal_member_count(0) == 2
+    });
     decommission(&cluster, 0, true).unwrap();
     assert!(decommission(&cluster, 1, true).unwrap_err().contains("the last normal node"));
-    assert_eq!(cluster.normal_count(1), 1);
+    assert_eq!(cluster.normal_member_count(1), 1);
 }
 
 /// With two replicas, a quorum write reached both, so the surviving one is a complete source.
@@ -161,7 +163,8 @@ fn wiped_seed_bootstraps_from_surviving_replica() {
     insert(&cluster, 0..50);
     cluster.wipe(2);
     cluster.start(2);
-    cluster.run_until("node joins", || cluster.is_serving(2) && cluster.normal_count(0) == 4);
+    cluster
+        .run_until("node joins", || cluster.is_serving(2) && cluster.normal_member_count(0) == 4);
     cluster.run_until("ownership transition completes", || {
         cluster.node(0).metadata().state().transition.is_none()
     });
@@ -189,19 +192,20 @@ fn wiped_seed_is_listed_once_in_peers() {
 }
 
 fn check_wiped_seed_peers(seed: u64) {
-    let mut cluster = SimCluster::new(seed, 3).started();
+    let mut cluster = SimCluster::new(seed, 3).start_all();
     cluster.wipe(2);
     cluster.start(2);
-    cluster.run_until("node joins", || cluster.is_serving(2) && cluster.normal_count(0) == 4);
+    cluster
+        .run_until("node joins", || cluster.is_serving(2) && cluster.normal_member_count(0) == 4);
     cluster.await_all_up();
     let host = |index: usize| cluster.node(index).identity().host_id.0.to_vec();
     for index in 0..3 {
         let cql = "SELECT host_id FROM system.peers_v2";
         let rows = cluster.execute(index, cql, Consistency::One).unwrap();
         let mut peers: Vec<Vec<u8>> = rows.iter().map(|row| row[0].unwrap().to_vec()).collect();
-        let mut others: Vec<Vec<u8>> = (0..3).filter(|other| *other != index).map(host).collect();
+        let mut expected: Vec<Vec<u8>> = (0..3).filter(|other| *other != index).map(host).collect();
         peers.sort();
-        others.sort();
-        assert_eq!(peers, others, "seed {seed}, via node {index}");
+        expected.sort();
+        assert_eq!(peers, expected, "seed {seed}, via node {index}");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cql_lite::types::frames::{list_elements, map_entries};
+use cql_lite::types::serialization::{list_elements, map_entries};
 use cql_lite::wire::{Consistency, ErrorKind, QueryOptions};
 use helenus_cluster::raft::Role;
 use helenus_common::HostId;
@@ -64,7 +64,7 @@ fn cross_dc_writes_survive_forwarder_failures() {
     cluster.heal();
     // The forwarder receives writes but cannot reach the other replicas.
     for other in [2, 3] {
-        cluster.cut(1, other);
+        cluster.partition_one_way(1, other);
     }
     write(&cluster, 30..50, Consistency::EachQuorum);
     cluster.heal();
@@ -106,14 +106,14 @@ fn decommission_transfers_hints() {
     cluster.run_until("hints are delivered", || rows_on(&cluster, 3) == 30);
 }
 
-/// The three-hour hint window does not start over.
+/// The three-hour hint window is not reset when the coordinator restarts.
 #[test]
 fn hint_window_survives_restart() {
     let mut cluster = two_dc_cluster(32, 3, [2, 1]);
-    let far = cluster.node(3).identity().host_id;
+    let remote_host = cluster.node(3).identity().host_id;
     cluster.crash(3);
     cluster.run_for(Duration::from_secs(20));
-    assert!(store_hint(&cluster, far, 1));
+    assert!(store_hint(&cluster, remote_host, 1));
     // Skip past the window, then run long enough for the downtime to be persisted.
     cluster.clock.advance(Duration::from_secs(4 * 3600));
     cluster.run_for(Duration::from_secs(70));
@@ -121,10 +121,10 @@ fn hint_window_survives_restart() {
     // The coordinator's own downtime does not count.
     cluster.start_with_seeds(0, &[1, 2]);
     cluster.await_serving([0]);
-    assert!(!store_hint(&cluster, far, 2));
+    assert!(!store_hint(&cluster, remote_host, 2));
     cluster.start_with_seeds(3, &[1, 2]);
     cluster.run_until("hints are delivered", || cluster.is_serving(3) && rows_on(&cluster, 3) == 1);
-    assert!(store_hint(&cluster, far, 3));
+    assert!(store_hint(&cluster, remote_host, 3));
 }
 
 /// An in-flight write may still produce a hint, which must also be transferred.
@@ -152,10 +152,10 @@ fn decommission_rejects_new_writes_and_drains_in_flight_ones() {
     assert_eq!(rows_on(&cluster, 3), 2);
 }
 
-/// Such a hint may miss the hint transfer.
+/// A hint stored during decommission may miss the hint transfer.
 #[test]
 fn hint_stored_during_decommission_is_not_counted() {
-    let cluster = SimCluster::new(31, 3).started();
+    let cluster = SimCluster::new(31, 3).start_all();
     let node = cluster.node(0);
     let hints = node.hints().unwrap();
     let decommission_during_write = || {
@@ -177,33 +177,33 @@ fn quorum_reads_prefer_fast_replicas() {
         cluster.now() - start_time
     };
     let (min, max) = (Duration::from_millis(40), Duration::from_millis(50));
-    let slow = Latency { min, max, ..Latency::default() };
-    for far in 1..4 {
-        cluster.set_latency(0, far, slow);
+    let slow_latency = Latency { min, max, ..Latency::default() };
+    for slow_node in 1..4 {
+        cluster.set_latency(0, slow_node, slow_latency);
         for row in 0..30 {
             read(row);
         }
         let longest = (0..40).map(read).max().unwrap();
-        assert!(longest < min, "{longest:?} with a slow link to node {far}");
-        cluster.set_latency(0, far, Latency::default());
+        assert!(longest < min, "{longest:?} with a slow link to node {slow_node}");
+        cluster.set_latency(0, slow_node, Latency::default());
     }
 }
 
-/// Writes twenty rows to three nodes, then truncates the table while one node is cut off from the
-/// metadata leader. Returns the cluster, the lagging node and the other follower.
+/// Writes twenty rows to three nodes, then truncates the table while one node is partitioned from
+/// the metadata leader. Returns the cluster, the lagging node and the other follower.
 fn cluster_with_missed_truncation(seed: u64) -> (SimCluster, usize, usize) {
-    let cluster = SimCluster::new(seed, 3).started();
+    let cluster = SimCluster::new(seed, 3).start_all();
     cluster.create_keyspace("k", 3);
     cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
     write(&cluster, 0..20, Consistency::All);
     let leader = (0..3)
         .find(|index| cluster.node(*index).metadata().raft_status().role == Role::Leader)
         .unwrap();
-    let (lagging, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (lagging, follower) = ((leader + 1) % 3, (leader + 2) % 3);
     // The lagging node misses the truncation but can still reach the other follower.
-    cluster.cut(leader, lagging);
+    cluster.partition_one_way(leader, lagging);
     cluster.execute(leader, "TRUNCATE k.t", Consistency::One).unwrap();
-    (cluster, lagging, other)
+    (cluster, lagging, follower)
 }
 
 /// The coordinator still has the rows, and learns from replica responses that its metadata is
@@ -225,7 +225,7 @@ fn quorum_read_waits_for_missed_truncation() {
 /// Writes acknowledged by a lagging coordinator must survive once it applies the truncation.
 #[test]
 fn writes_via_lagging_coordinator_survive_truncation() {
-    let (cluster, lagging, other) = cluster_with_missed_truncation(26);
+    let (cluster, lagging, follower) = cluster_with_missed_truncation(26);
     let write = |row: u32| {
         let cql = format!("INSERT INTO k.t (a) VALUES ({row})");
         cluster.execute(lagging, &cql, Consistency::Quorum).is_ok()
@@ -235,7 +235,7 @@ fn writes_via_lagging_coordinator_survive_truncation() {
     cluster.run_for(Duration::from_secs(20));
     let written = written + (110..120).filter(|row| write(*row)).count();
     assert!(written >= 10);
-    let result = cluster.execute(other, "SELECT a FROM k.t", Consistency::Quorum).unwrap();
+    let result = cluster.execute(follower, "SELECT a FROM k.t", Consistency::Quorum).unwrap();
     assert!(result.len() >= written && result.len() <= 20, "{} of {written}", result.len());
 }
 
@@ -262,8 +262,8 @@ fn hint_survives_drop_of_one_of_its_tables() {
 fn mutation_applies_despite_one_dropped_table() {
     let cluster = two_dc_cluster(28, 4, [4, 0]);
     cluster.ddl("CREATE TABLE k.u (a int PRIMARY KEY)");
-    let dropped = cluster.node(0).metadata().schema().table("k", "u").unwrap().id;
-    cluster.node(3).engine().drop_table(dropped).unwrap();
+    let dropped_table = cluster.node(0).metadata().schema().table("k", "u").unwrap().id;
+    cluster.node(3).engine().drop_table(dropped_table).unwrap();
     let cql = "BEGIN UNLOGGED BATCH INSERT INTO k.t (a) VALUES (1); \
                 INSERT INTO k.u (a) VALUES (1); APPLY BATCH";
     cluster.execute(0, cql, Consistency::All).unwrap();
@@ -284,7 +284,7 @@ fn single_node_data_center_uses_local_batchlog() {
 fn replicated_aggregate_counts_tombstones_per_page() {
     let cluster = SimCluster::new(45, 3)
         .configure(|_, config| config.set("guardrails.tombstone_failure_threshold", "40").unwrap())
-        .started();
+        .start_all();
     cluster.create_keyspace("k", 3);
     let table = "CREATE TABLE k.t (a int, b int, v int, w int, PRIMARY KEY (a, b))";
     cluster.ddl(table);
@@ -305,7 +305,7 @@ fn replicated_aggregate_counts_tombstones_per_page() {
 
 #[test]
 fn hints_for_former_replica_are_redirected() {
-    let cluster = SimCluster::new(37, 3).started();
+    let cluster = SimCluster::new(37, 3).start_all();
     cluster.create_keyspace("k", 1);
     cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
     let target = cluster.node(1).identity().host_id;

@@ -7,14 +7,14 @@ use helenus_sim::SimCluster;
 
 use super::{flush, messages_sent, sstable};
 
-const SLOW: usize = 0;
+const SLOW_NODE: usize = 0;
 const ROWS: usize = 120;
 /// Maximum delay of the slow disk.
 const DELAY: Duration = Duration::from_millis(800);
 
 /// Starts a cluster in which the slow node has none of the rows in memtables or caches.
 fn setup(seed: u64, speculative_retry: &str) -> SimCluster {
-    let cluster = SimCluster::new(seed, 3).started();
+    let cluster = SimCluster::new(seed, 3).start_all();
     cluster.create_keyspace("k", 3);
     cluster.ddl(&format!(
         "CREATE TABLE k.t (a int PRIMARY KEY, v text) \
@@ -23,12 +23,12 @@ fn setup(seed: u64, speculative_retry: &str) -> SimCluster {
     let value = "s".repeat(8000);
     for row in 0..ROWS {
         let cql = format!("INSERT INTO k.t (a, v) VALUES ({row}, '{value}')");
-        cluster.execute(SLOW, &cql, Consistency::All).unwrap();
+        cluster.execute(SLOW_NODE, &cql, Consistency::All).unwrap();
     }
-    flush(&cluster, SLOW);
-    cluster.crash(SLOW);
-    cluster.disk(SLOW).set_cache_miss_probability(1.0);
-    cluster.start(SLOW);
+    flush(&cluster, SLOW_NODE);
+    cluster.crash(SLOW_NODE);
+    cluster.disk(SLOW_NODE).set_cache_miss_probability(1.0);
+    cluster.start(SLOW_NODE);
     cluster.await_all_up();
     cluster
 }
@@ -41,7 +41,7 @@ fn read_via_slow_node(
 ) -> Vec<Duration> {
     let read = |row| {
         let cql = format!("SELECT v FROM k.t WHERE a = {row}");
-        let (rows, latency) = cluster.timed(|| cluster.count_rows(SLOW, &cql, consistency));
+        let (rows, latency) = cluster.timed(|| cluster.count_rows(SLOW_NODE, &cql, consistency));
         assert_eq!(rows, 1, "row {row}");
         latency
     };
@@ -52,7 +52,7 @@ fn read_via_slow_node(
 fn slow_local_disk_triggers_speculation_then_is_avoided() {
     for (seed, consistency) in [(41, Consistency::One), (42, Consistency::Quorum)] {
         let cluster = setup(seed, "99p");
-        cluster.machines[SLOW].group.set_worker_delay(DELAY);
+        cluster.machines[SLOW_NODE].group.set_worker_delay(DELAY);
         let latencies = read_via_slow_node(&cluster, 0..ROWS, consistency);
         let longest = latencies.iter().max().unwrap();
         let speculation_window = Duration::from_millis(20)..Duration::from_millis(100);
@@ -78,15 +78,15 @@ fn disk_read_speculation_follows_table_option() {
 #[test]
 fn local_corruption_falls_back_to_other_replicas() {
     let cluster = setup(44, "99p");
-    let (path, bytes) = sstable(&cluster, SLOW, "t");
+    let (path, bytes) = sstable(&cluster, SLOW_NODE, "t");
     // Corrupt a data block.
-    cluster.disk(SLOW).flip_bit(&path, bytes * 4).unwrap();
+    cluster.disk(SLOW_NODE).flip_bit(&path, bytes * 4).unwrap();
     read_via_slow_node(&cluster, 0..ROWS, Consistency::One);
-    assert!(!cluster.node(SLOW).engine().corrupt_sstables().is_empty());
+    assert!(!cluster.node(SLOW_NODE).engine().corrupt_sstables().is_empty());
     // Corrupt the end of the file, so that the SSTable cannot be opened.
-    cluster.crash(SLOW);
-    cluster.disk(SLOW).flip_bit(&path, bytes * 8 - 9).unwrap();
-    cluster.start(SLOW);
+    cluster.crash(SLOW_NODE);
+    cluster.disk(SLOW_NODE).flip_bit(&path, bytes * 8 - 9).unwrap();
+    cluster.start(SLOW_NODE);
     cluster.await_all_up();
     read_via_slow_node(&cluster, 0..ROWS, Consistency::One);
 }

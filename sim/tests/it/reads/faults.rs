@@ -17,7 +17,7 @@ fn write_marker(cluster: &ReadCluster, nodes: &[usize], row: u32) {
     cluster.write_statement(nodes, &cql);
 }
 
-/// With five data nodes, a query is split into parts with different replicas.
+/// With five data nodes, a query is split into subreads with different replicas.
 #[test]
 fn quorum_read_tolerates_one_faulty_replica() {
     let (mut hung, mut failed) = (0, 0);
@@ -33,12 +33,12 @@ fn quorum_read_tolerates_one_faulty_replica() {
                 cluster.flush_or_compact();
             }
             let query = cluster.random_query();
-            // Adjacent ranges are merged while a quorum of replicas is common to them, which may
+            // Adjacent ranges are merged as long as they share a quorum of replicas, which may
             // leave a range read without a spare.
-            let has_spare = cluster.outsider == 3 || query.cql.contains("WHERE p ");
+            let has_spare = cluster.reference_node == 3 || query.cql.contains("WHERE p ");
             let behavior = if has_spare { Flaky } else { Healthy };
-            cluster.set_behavior(&[cluster.below(cluster.outsider)], behavior);
-            let coordinator = cluster.below(cluster.machines.len());
+            cluster.set_behavior(&[cluster.random_index(cluster.reference_node)], behavior);
+            let coordinator = cluster.random_index(cluster.machines.len());
             cluster.assert_reads_all_writes(coordinator, &query, Quorum);
         }
         for replica in cluster.replicas.iter() {
@@ -55,7 +55,7 @@ fn quorum_read_tolerates_one_faulty_replica() {
 fn hung_replica_costs_one_speculation_delay() {
     let cluster = ReadCluster::new(7, 3, 3);
     (0..60).for_each(|_| cluster.write_to_majority());
-    let (coordinator, query) = (cluster.outsider, cluster.full_scan());
+    let (coordinator, query) = (cluster.reference_node, cluster.full_scan());
     cluster.assert_reads_all_writes(coordinator, &query, All);
     let expected = cluster.expected(&query);
     // Returns the latency of a successful read and the replicas that it contacted.
@@ -66,14 +66,17 @@ fn hung_replica_costs_one_speculation_delay() {
         (latency, cluster.take_contacted())
     };
     cluster.run_for(RANKING_TTL);
-    let (healthy, contacted) = read();
+    let (healthy_latency, contacted) = read();
     assert_eq!(contacted.len(), 2);
 
-    let hung = contacted[0];
-    cluster.set_behavior(&[hung], HangReads);
-    let (delay, (silent, _)) = (Duration::from_millis(20), read());
-    assert!(silent >= delay && silent < healthy + delay * 2, "{silent:?}, {healthy:?} before");
-    assert!(!read().1.contains(&hung), "the hung replica must rank last");
+    let hung_replica = contacted[0];
+    cluster.set_behavior(&[hung_replica], HangReads);
+    let (delay, (hung_latency, _)) = (Duration::from_millis(20), read());
+    assert!(
+        hung_latency >= delay && hung_latency < healthy_latency + delay * 2,
+        "{hung_latency:?}, {healthy_latency:?} before"
+    );
+    assert!(!read().1.contains(&hung_replica), "the hung replica must rank last");
 
     cluster.ddl("ALTER TABLE k.t WITH speculative_retry = 'NEVER'");
     cluster.run_for(RANKING_TTL);
@@ -140,7 +143,7 @@ fn read_repair_uses_spare_when_replica_disk_is_full() {
         let cluster = ReadCluster::new(seed, 3, 3);
         for _ in 0..60 {
             // Node 2 has no write that the others lack.
-            cluster.write([&[0][..], &[1], &[0, 1], &[0, 1, 2]][cluster.below(4)]);
+            cluster.write([&[0][..], &[1], &[0, 1], &[0, 1, 2]][cluster.random_index(4)]);
         }
         write_marker(&cluster, &[0], 0);
         cluster.rank_last(0, &[2]);

@@ -83,13 +83,14 @@ impl Replica {
     }
 }
 
-/// Data nodes, followed by an outsider in another data center that holds only the reference table.
+/// Data nodes, followed by a reference node in another data center that holds only the reference
+/// table.
 struct ReadCluster {
     cluster: SimCluster,
     replicas: Rc<Vec<Replica>>,
-    outsider: usize,
+    reference_node: usize,
     /// The number of partitions that writes and reads choose from.
-    keys: u64,
+    partition_count: u64,
     /// The statements written so far, for failure messages.
     history: RefCell<Vec<String>>,
     _interceptor: Interceptor,
@@ -111,7 +112,7 @@ impl ReadCluster {
             config.block_cache_bytes = if random.next_bool(0.5) { 4 << 10 } else { 64 << 10 };
             (config.timeouts.read, config.timeouts.range) = (READ_TIMEOUT, READ_TIMEOUT);
         });
-        let cluster = cluster.started();
+        let cluster = cluster.start_all();
         for (keyspace, data_center, factor) in
             [("k", "data", replication_factor), ("reference", "outside", 1)]
         {
@@ -130,14 +131,22 @@ impl ReadCluster {
         }
         let keys = 1 + random.below(6);
         let replicas: Rc<Vec<_>> = Rc::new(cluster.nodes().map(|_| Replica::default()).collect());
-        let (shared, current_node) = (replicas.clone(), cluster.current_node());
-        let _interceptor =
-            Interceptor::install(move |message| shared[current_node()?].fault(message, &random));
+        let (interceptor_replicas, current_node) = (replicas.clone(), cluster.current_node());
+        let _interceptor = Interceptor::install(move |message| {
+            interceptor_replicas[current_node()?].fault(message, &random)
+        });
         let history = RefCell::default();
-        ReadCluster { cluster, replicas, outsider: data_nodes, keys, history, _interceptor }
+        ReadCluster {
+            cluster,
+            replicas,
+            reference_node: data_nodes,
+            partition_count: keys,
+            history,
+            _interceptor,
+        }
     }
 
-    fn below(&self, bound: usize) -> usize {
+    fn random_index(&self, bound: usize) -> usize {
         self.random.below(bound as u64) as usize
     }
 
@@ -170,13 +179,13 @@ impl ReadCluster {
     }
 
     /// Returns the time in seconds, which a test passes to statements that must agree on expiry.
-    fn seconds(&self) -> i32 {
+    fn now_seconds(&self) -> i32 {
         i32::try_from(self.clock.wall_micros() / 1_000_000).unwrap()
     }
 
     /// Applies a random write to the reference table and to the replicas among `nodes`.
     fn write(&self, nodes: &[usize]) {
-        self.write_statement(nodes, &workload::write(&self.random, self.keys));
+        self.write_statement(nodes, &workload::write(&self.random, self.partition_count));
     }
 
     /// Like [`Self::write`], for a statement in which `TABLE` stands for the table.
@@ -184,11 +193,12 @@ impl ReadCluster {
         self.history.borrow_mut().push(format!("{nodes:?}: {cql:.300}"));
         // Timestamps are out of order, and sometimes equal.
         let spread = if self.random.next_bool(0.3) { 3 } else { 20_000_000 };
-        let seconds = self.seconds();
+        let seconds = self.now_seconds();
         let timestamp = i64::from(seconds) * 1_000_000 + self.random.below(spread) as i64;
-        let others: Vec<usize> = (0..self.outsider).filter(|node| !nodes.contains(node)).collect();
+        let others: Vec<usize> =
+            (0..self.reference_node).filter(|node| !nodes.contains(node)).collect();
         self.set_behavior(&others, Behavior::RejectWrites);
-        for (node, table) in [(nodes[0], "k.t"), (self.outsider, "reference.t")] {
+        for (node, table) in [(nodes[0], "k.t"), (self.reference_node, "reference.t")] {
             let options = QueryOptions {
                 consistency: Consistency::One,
                 timestamp: Some(timestamp),
@@ -204,19 +214,19 @@ impl ReadCluster {
 
     /// Returns a random non-empty subset of `nodes`.
     fn subset(&self, nodes: &[usize]) -> Vec<usize> {
-        let mask = 1 + self.below((1 << nodes.len()) - 1);
+        let mask = 1 + self.random_index((1 << nodes.len()) - 1);
         let selected = nodes.iter().enumerate().filter(|(bit, _)| mask & (1 << bit) != 0);
         selected.map(|(_, node)| *node).collect()
     }
 
     /// Applies a random write to all data nodes, or to all but one.
     fn write_to_majority(&self) {
-        let skipped = self.below(self.outsider + 1);
-        self.write(&(0..self.outsider).filter(|node| *node != skipped).collect::<Vec<_>>());
+        let skipped = self.random_index(self.reference_node + 1);
+        self.write(&(0..self.reference_node).filter(|node| *node != skipped).collect::<Vec<_>>());
     }
 
     fn flush_or_compact(&self) {
-        let node = self.below(self.outsider);
+        let node = self.random_index(self.reference_node);
         flush(self, node);
         if self.random.next_bool(0.3) {
             compact(self, node);
@@ -224,11 +234,11 @@ impl ReadCluster {
     }
 
     fn random_query(&self) -> Query {
-        Query::random(&self.random, self.keys, self.seconds())
+        Query::random(&self.random, self.partition_count, self.now_seconds())
     }
 
     fn full_scan(&self) -> Query {
-        Query::full_scan(self.seconds())
+        Query::full_scan(self.now_seconds())
     }
 
     /// Reads all pages of a query from `k.t`.
@@ -244,7 +254,7 @@ impl ReadCluster {
     /// Returns the result of a query over all writes so far.
     fn expected(&self, query: &Query) -> ResultRows {
         let query = Query { page_size: None, ..query.clone() };
-        self.read_table("reference.t", self.outsider, &query, Consistency::NodeLocal).unwrap()
+        self.read_table("reference.t", self.reference_node, &query, Consistency::NodeLocal).unwrap()
     }
 
     /// Asserts that a query returns the result of all writes so far.

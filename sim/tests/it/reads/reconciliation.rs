@@ -1,4 +1,4 @@
-//! A read returns the reconciled data of its replicas and leaves it on each of them.
+//! A read returns the reconciled data of its replicas and writes it back to each of them.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use crate::seeds;
 
 const ROUNDS: usize = 40;
 
-/// Reads from exactly two of the three replicas, through one of them or through the outsider.
-/// Returns the number of read repairs.
+/// Reads from exactly two of the three replicas, coordinated by one of them or by the reference
+/// node. Returns the number of read repairs.
 #[track_caller]
 fn assert_pair_reads_all_writes(cluster: &ReadCluster, pair: [usize; 2], query: &Query) -> u64 {
-    let coordinator = [pair[0], pair[1], cluster.outsider][cluster.below(3)];
+    let coordinator = [pair[0], pair[1], cluster.reference_node][cluster.random_index(3)];
     cluster.set_behavior(&[3 - pair[0] - pair[1]], Behavior::FailReads);
     let before = cluster.read_repairs(coordinator);
     cluster.assert_reads_all_writes(coordinator, query, Quorum);
@@ -29,9 +29,9 @@ fn assert_pair_reads_all_writes(cluster: &ReadCluster, pair: [usize; 2], query: 
 /// Makes the replicas diverge, reads from two of them, then from one of those and the third.
 /// Returns the number of read repairs in the first read.
 fn run_round(cluster: &ReadCluster) -> u64 {
-    let third = cluster.below(3);
+    let third = cluster.random_index(3);
     let pair = [(third + 1) % 3, (third + 2) % 3];
-    for _ in 0..1 + cluster.below(8) {
+    for _ in 0..1 + cluster.random_index(8) {
         let mut nodes = cluster.subset(&pair);
         nodes.extend(cluster.random.next_bool(0.5).then_some(third));
         cluster.write(&nodes);
@@ -44,16 +44,16 @@ fn run_round(cluster: &ReadCluster) -> u64 {
     }
     let query = cluster.random_query();
     let repairs = assert_pair_reads_all_writes(cluster, pair, &query);
-    for _ in 0..cluster.below(3) {
+    for _ in 0..cluster.random_index(3) {
         cluster.write(&[third]);
     }
     if !query.has_limit() {
         // Reads are monotonic: either replica of the pair now supplies the data of both.
-        assert_pair_reads_all_writes(cluster, [pair[cluster.below(2)], third], &query);
+        assert_pair_reads_all_writes(cluster, [pair[cluster.random_index(2)], third], &query);
     }
     // A read at ALL sees every write. The full scan also makes the replicas identical again.
     for query in [cluster.random_query(), cluster.full_scan()] {
-        cluster.assert_reads_all_writes(cluster.below(4), &query, All);
+        cluster.assert_reads_all_writes(cluster.random_index(4), &query, All);
     }
     repairs
 }

@@ -19,7 +19,7 @@ use crate::node::{flush, insert_mutation};
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 fn two_nodes(seed: u64, columns: &str) -> SimCluster {
-    let cluster = SimCluster::new(seed, 2).started();
+    let cluster = SimCluster::new(seed, 2).start_all();
     cluster.create_keyspace("k", 2);
     cluster.ddl(&format!("CREATE TABLE k.t {columns}"));
     cluster
@@ -35,8 +35,8 @@ fn fill(cluster: &SimCluster, count: usize) {
 
 fn full_scan(cluster: &SimCluster) -> ReplicaCommand {
     let table = cluster.node(1).metadata().schema().table("k", "t").unwrap().id;
-    let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-    ReplicaCommand::new(ReadCommand::new(table, all, 0))
+    let full_range = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+    ReplicaCommand::new(ReadCommand::new(table, full_range, 0))
 }
 
 /// Reads a page directly from the replica's engine.
@@ -123,7 +123,10 @@ fn failures_carry_specific_codes() {
     write(&cluster, "DELETE FROM k.t WHERE p = 1");
     let mut command = full_scan(&cluster);
     command.read.tombstones_max = 0;
-    assert_eq!(failure_code(remote_read(&cluster, ReadKind::Page, &command)), failure::TOMBSTONES);
+    assert_eq!(
+        failure_code(remote_read(&cluster, ReadKind::Page, &command)),
+        failure::TOO_MANY_TOMBSTONES
+    );
     command.read.table = TableId(77_777);
     let unknown = remote_read(&cluster, ReadKind::Page, &command);
     assert_eq!(failure_code(unknown), failure::UNKNOWN_TABLE);
@@ -139,13 +142,13 @@ fn read_waits_for_newer_epoch() {
     fill(&cluster, 10);
     // Let the voter promotion that follows the join finish.
     cluster.run_for(Duration::from_secs(5));
-    let (command, next) = (full_scan(&cluster), cluster.node(1).metadata().epoch() + 1);
+    let (command, next_epoch) = (full_scan(&cluster), cluster.node(1).metadata().epoch() + 1);
     let read = |epoch| send(&cluster, ReadRequest::encode(epoch, true, ReadKind::Page, &command));
-    let (unreachable_epoch, elapsed) = cluster.timed(|| cluster.block_on(read(next + 1000)));
+    let (unreachable_epoch, elapsed) = cluster.timed(|| cluster.block_on(read(next_epoch + 1000)));
     assert_eq!(unreachable_epoch, Err(RequestError::Timeout));
     assert!(elapsed >= TIMEOUT);
 
-    let response = cluster.spawn(read(next));
+    let response = cluster.spawn(read(next_epoch));
     cluster.run_for(Duration::from_millis(500));
     assert!(response.get().is_none(), "responded before reaching the epoch");
     cluster.create_keyspace("other", 1);

@@ -11,8 +11,8 @@ use helenus_sim::SimCluster;
 use crate::node::messages_sent;
 
 /// Returns three nodes with one replica each of `keys` partitions of `rows` rows.
-fn populated(seed: u64, keys: u32, rows: u32) -> SimCluster {
-    let cluster = SimCluster::new(seed, 3).started();
+fn populated_cluster(seed: u64, keys: u32, rows: u32) -> SimCluster {
+    let cluster = SimCluster::new(seed, 3).start_all();
     cluster.create_keyspace("k", 1);
     cluster.ddl("CREATE TABLE k.t (p int, c int, PRIMARY KEY (p, c))");
     for (p, c) in (0..keys).flat_map(|p| (0..rows).map(move |c| (p, c))) {
@@ -51,7 +51,7 @@ fn scan(cluster: &SimCluster, page_size: i32) -> (Vec<i64>, Duration, u64) {
 
 #[test]
 fn sparse_scan_reads_ranges_concurrently() {
-    let cluster = populated(31, 20, 1);
+    let cluster = populated_cluster(31, 20, 1);
     let delay = Duration::from_millis(5);
     for peer in [1, 2] {
         cluster.set_latency(0, peer, Latency { min: delay, max: delay, ..Latency::default() });
@@ -64,9 +64,9 @@ fn sparse_scan_reads_ranges_concurrently() {
 }
 
 #[test]
-fn dense_scan_prefetches_little() {
+fn dense_scan_limits_prefetching() {
     // About ten rows in each range.
-    let cluster = populated(32, 240, 2);
+    let cluster = populated_cluster(32, 240, 2);
     for page_size in [5, 50, 100] {
         let (tokens, _, requests) = scan(&cluster, page_size);
         assert_eq!(tokens.len(), page_size as usize);

@@ -1,6 +1,6 @@
 //! Row filters for client reads, replica comparison and compaction.
 //!
-//! All functions treat entries hidden by `dropped` as if they had never been written.
+//! All functions treat entries hidden by `dropped_columns` as if they had never been written.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use crate::error::Result;
@@ -12,7 +12,7 @@ use crate::model::{ColumnSet, Deletion, DroppedColumns};
 /// The result of filtering a row for a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct LiveRowStats {
-    /// Whether the row has a live liveness or any live cell, selected or not.
+    /// Whether the row has live primary key liveness or any live cell, selected or not.
     pub exists: bool,
     /// Number of live cells written.
     pub cells: u32,
@@ -30,16 +30,16 @@ pub fn live_row(
     covering: Deletion,
     now: i64,
     columns: &ColumnSet,
-    dropped: &DroppedColumns,
+    dropped_columns: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<LiveRowStats> {
     let start = out.len();
-    let stats = match fully_live_stats(row, covering, columns, dropped)? {
+    let stats = match fully_live_stats(row, covering, columns, dropped_columns)? {
         Some(stats) => {
             out.extend_from_slice(row.bytes());
             stats
         }
-        None => write_live(row, covering, now, columns, dropped, out)?,
+        None => write_live(row, covering, now, columns, dropped_columns, out)?,
     };
     if !stats.exists {
         out.truncate(start);
@@ -55,14 +55,14 @@ pub fn live_row_ref<'a>(
     covering: Deletion,
     now: i64,
     columns: &ColumnSet,
-    dropped: &DroppedColumns,
+    dropped_columns: &DroppedColumns,
     scratch: &'a mut Vec<u8>,
 ) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
-    if let Some(stats) = fully_live_stats(row, covering, columns, dropped)? {
+    if let Some(stats) = fully_live_stats(row, covering, columns, dropped_columns)? {
         return Ok((stats, stats.exists.then_some(row)));
     }
     scratch.clear();
-    let stats = write_live(row, covering, now, columns, dropped, scratch)?;
+    let stats = write_live(row, covering, now, columns, dropped_columns, scratch)?;
     let live = if stats.exists { Some(RowRef::parse(scratch)?) } else { None };
     Ok((stats, live))
 }
@@ -73,7 +73,7 @@ fn fully_live_stats(
     row: RowRef<'_>,
     covering: Deletion,
     columns: &ColumnSet,
-    dropped: &DroppedColumns,
+    dropped_columns: &DroppedColumns,
 ) -> Result<Option<LiveRowStats>> {
     let is_plain = covering.is_none()
         && row.deletion().is_none()
@@ -86,7 +86,7 @@ fn fully_live_stats(
         match entry? {
             entry @ Entry::Cell(Cell {
                 kind: CellKind::Live | CellKind::Counter, column, ..
-            }) if columns.contains(column) && !dropped.hides(&entry) => {
+            }) if columns.contains(column) && !dropped_columns.hides(&entry) => {
                 cells += 1;
             }
             _ => return Ok(None),
@@ -101,7 +101,7 @@ fn write_live(
     covering: Deletion,
     now: i64,
     columns: &ColumnSet,
-    dropped: &DroppedColumns,
+    dropped_columns: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<LiveRowStats> {
     let mut stats = LiveRowStats::default();
@@ -109,18 +109,19 @@ fn write_live(
         stats.tombstones += 1;
     }
     let deletion = covering.newer(row.deletion());
-    let mut liveness = row.liveness().filter(|info| !deletion.deletes(info.timestamp));
-    if liveness.is_some_and(|info| !info.is_live(now)) {
+    let mut liveness =
+        row.liveness().filter(|liveness_info| !deletion.deletes(liveness_info.timestamp));
+    if liveness.is_some_and(|liveness_info| !liveness_info.is_live(now)) {
         stats.tombstones += 1;
         liveness = None;
     }
     stats.exists = liveness.is_some();
     let mut writer = RowWriter::new(out, liveness, Deletion::NONE, row.original_key());
-    let mut shadow = ShadowFilter::new(deletion);
+    let mut shadow_filter = ShadowFilter::new(deletion);
     let mut scratch = Vec::new();
     for entry in row.entries() {
-        match shadow.apply(entry?, &mut scratch)? {
-            Some(entry) if dropped.hides(&entry) => {}
+        match shadow_filter.apply(entry?, &mut scratch)? {
+            Some(entry) if dropped_columns.hides(&entry) => {}
             Some(Entry::Cell(cell)) if cell.is_live(now) => {
                 stats.exists = true;
                 if columns.contains(cell.column) {
@@ -141,50 +142,53 @@ fn write_live(
 pub(crate) fn is_permanently_live(
     row: RowRef<'_>,
     covering: Deletion,
-    dropped: &DroppedColumns,
+    dropped_columns: &DroppedColumns,
 ) -> Result<bool> {
-    Ok(fully_live_stats(row, covering, &ColumnSet::All, dropped)?.is_some_and(|stats| stats.exists))
+    Ok(fully_live_stats(row, covering, &ColumnSet::All, dropped_columns)?
+        .is_some_and(|stats| stats.exists))
 }
 
 /// Appends to `out` the part of a merged row that compaction retains at `now` (seconds since the
 /// Unix epoch) under the deletion `covering`.
 ///
-/// Expired cells lose their values. A tombstone is dropped if `purge(timestamp,
+/// Expired cells lose their values. A tombstone is dropped if `can_purge(timestamp,
 /// local_deletion_time)` confirms that it can shadow no data at or below that timestamp. A counter
-/// tombstone shadows every shard, so it passes `i64::MAX`. Returns `false`, appending nothing, if
-/// the result is empty.
+/// tombstone shadows every shard, so `i64::MAX` is passed as its timestamp. Returns `false`,
+/// appending nothing, if the result is empty.
 pub fn purge_row(
     row: RowRef<'_>,
     covering: Deletion,
     now: i64,
-    purge: &dyn Fn(i64, i64) -> bool,
-    dropped: &DroppedColumns,
+    can_purge: &dyn Fn(i64, i64) -> bool,
+    dropped_columns: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<bool> {
     let mut deletion = row.deletion();
-    let shadow = covering.newer(deletion);
-    let purgeable = |deletion: Deletion| purge(deletion.timestamp, deletion.local_deletion_time);
-    if deletion <= covering || !deletion.is_none() && purgeable(deletion) {
+    let shadow_filter = covering.newer(deletion);
+    let is_purgeable =
+        |deletion: Deletion| can_purge(deletion.timestamp, deletion.local_deletion_time);
+    if deletion <= covering || !deletion.is_none() && is_purgeable(deletion) {
         deletion = Deletion::NONE;
     }
-    let is_retained = |info: &Liveness| {
-        let written_at = info.expiry.saturating_sub(i64::from(info.ttl));
-        !shadow.deletes(info.timestamp) && (info.is_live(now) || !purge(info.timestamp, written_at))
+    let is_retained = |liveness_info: &Liveness| {
+        let written_at = liveness_info.expiry.saturating_sub(i64::from(liveness_info.ttl));
+        !shadow_filter.deletes(liveness_info.timestamp)
+            && (liveness_info.is_live(now) || !can_purge(liveness_info.timestamp, written_at))
     };
     let liveness = row.liveness().filter(is_retained);
     let original_key = newest_original_key(&[row], covering)?;
     let mut writer = RowWriter::new(out, liveness, deletion, original_key);
-    let mut shadow = ShadowFilter::new(shadow);
+    let mut shadow_filter = ShadowFilter::new(shadow_filter);
     let mut scratch = Vec::new();
     for entry in row.entries() {
-        match shadow.apply(entry?, &mut scratch)? {
-            Some(entry) if dropped.hides(&entry) => {}
+        match shadow_filter.apply(entry?, &mut scratch)? {
+            Some(entry) if dropped_columns.hides(&entry) => {}
             Some(Entry::Cell(cell)) => {
-                if let Some(retained) = purge_cell(cell, now, purge) {
+                if let Some(retained) = purge_cell(cell, now, can_purge) {
                     writer.push(&Entry::Cell(retained));
                 }
             }
-            Some(entry @ Entry::ColumnDeletion(_, deletion)) if !purgeable(deletion) => {
+            Some(entry @ Entry::ColumnDeletion(_, deletion)) if !is_purgeable(deletion) => {
                 writer.push(&entry);
             }
             _ => {}
@@ -212,17 +216,19 @@ pub struct CanonicalRowStats {
 /// versions produce equal bytes on every replica.
 ///
 /// Values of unselected columns are omitted, except for counters. Those cells only determine
-/// whether the row exists, whichever replica's version wins.
+/// whether the row exists, and that does not depend on their values.
 pub fn canonical_row(
     row: RowRef<'_>,
     covering: Deletion,
     now: i64,
     gc_before: i64,
     columns: &ColumnSet,
-    dropped: &DroppedColumns,
+    dropped_columns: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<CanonicalRowStats> {
-    if let Some(LiveRowStats { exists, .. }) = fully_live_stats(row, covering, columns, dropped)? {
+    if let Some(LiveRowStats { exists, .. }) =
+        fully_live_stats(row, covering, columns, dropped_columns)?
+    {
         if exists {
             out.extend_from_slice(row.bytes());
         }
@@ -231,28 +237,31 @@ pub fn canonical_row(
     let is_past_grace = |local_deletion_time: i64| local_deletion_time < gc_before;
     let mut stats = CanonicalRowStats::default();
     let mut deletion = row.deletion();
-    let shadow = covering.newer(deletion);
+    let shadow_filter = covering.newer(deletion);
     if !deletion.is_none() {
         stats.tombstones += 1;
         if deletion <= covering || is_past_grace(deletion.local_deletion_time) {
             deletion = Deletion::NONE;
         }
     }
-    let mut liveness = row.liveness().filter(|info| !shadow.deletes(info.timestamp));
-    if let Some(info) = liveness {
-        stats.exists = info.is_live(now);
+    let mut liveness =
+        row.liveness().filter(|liveness_info| !shadow_filter.deletes(liveness_info.timestamp));
+    if let Some(liveness_info) = liveness {
+        stats.exists = liveness_info.is_live(now);
         stats.tombstones += u32::from(!stats.exists);
-        if !stats.exists && is_past_grace(info.expiry.saturating_sub(i64::from(info.ttl))) {
+        if !stats.exists
+            && is_past_grace(liveness_info.expiry.saturating_sub(i64::from(liveness_info.ttl)))
+        {
             liveness = None;
         }
     }
     let original_key = newest_original_key(&[row], covering)?;
     let mut writer = RowWriter::new(out, liveness, deletion, original_key);
-    let mut shadow = ShadowFilter::new(shadow);
+    let mut shadow_filter = ShadowFilter::new(shadow_filter);
     let mut scratch = Vec::new();
     for entry in row.entries() {
-        match shadow.apply(entry?, &mut scratch)? {
-            Some(entry) if dropped.hides(&entry) => {}
+        match shadow_filter.apply(entry?, &mut scratch)? {
+            Some(entry) if dropped_columns.hides(&entry) => {}
             Some(Entry::Cell(cell)) if cell.is_live(now) => {
                 stats.exists = true;
                 let keeps_value = columns.contains(cell.column) || cell.kind == CellKind::Counter;
@@ -281,7 +290,11 @@ fn without_value(cell: Cell<'_>) -> Cell<'_> {
     Cell { value: &[], original_path: None, ..cell }
 }
 
-fn purge_cell<'a>(cell: Cell<'a>, now: i64, purge: &dyn Fn(i64, i64) -> bool) -> Option<Cell<'a>> {
+fn purge_cell<'a>(
+    cell: Cell<'a>,
+    now: i64,
+    can_purge: &dyn Fn(i64, i64) -> bool,
+) -> Option<Cell<'a>> {
     if cell.is_live(now) {
         return Some(cell);
     }
@@ -289,7 +302,7 @@ fn purge_cell<'a>(cell: Cell<'a>, now: i64, purge: &dyn Fn(i64, i64) -> bool) ->
     // A counter tombstone shadows shards of any timestamp.
     let is_counter_tombstone = matches!(cell.kind, CellKind::CounterTombstone { .. });
     let shadowed_max = if is_counter_tombstone { i64::MAX } else { cell.timestamp };
-    if purge(shadowed_max, deleted_at) {
+    if can_purge(shadowed_max, deleted_at) {
         return None;
     }
     match cell.kind {

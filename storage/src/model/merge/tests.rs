@@ -28,7 +28,8 @@ enum RowOp {
 }
 
 fn deletion() -> impl Strategy<Value = Deletion> {
-    (TIMES, TIMES).prop_map(|(timestamp, at)| Deletion::new(timestamp, at))
+    (TIMES, TIMES)
+        .prop_map(|(timestamp, local_deletion_time)| Deletion::new(timestamp, local_deletion_time))
 }
 
 fn covering() -> impl Strategy<Value = Deletion> {
@@ -240,7 +241,7 @@ fn reference(rows: &[Vec<u8>], covering: Deletion, now: i64) -> VisibleRow {
             }
             continue;
         }
-        let winner = cells.iter().max_by(|first, other| first.reconcile(other)).unwrap();
+        let winner = cells.iter().max_by(|first, second| first.reconcile(second)).unwrap();
         if winner.is_live(now) && !shadowing.deletes(winner.timestamp) {
             visible.insert(cell_key, (winner.timestamp, winner.ttl(), winner.value.to_vec()));
         }
@@ -275,19 +276,22 @@ proptest! {
 
     #[test]
     fn merge_is_commutative_associative_and_idempotent(
-        rows in rows(), at in 0..6usize, early in covering(), covering in covering()
+        rows in rows(), split_index in 0..6usize, earlier_deletion in covering(),
+        covering in covering()
     ) {
-        let all = merged(&rows, covering);
+        let merged_row = merged(&rows, covering);
         let mut reversed = rows.clone();
         reversed.reverse();
-        prop_assert_eq!(&merged(&reversed, covering), &all);
-        let (left, right) = rows.split_at(at.min(rows.len()));
+        prop_assert_eq!(&merged(&reversed, covering), &merged_row);
+        let (left, right) = rows.split_at(split_index.min(rows.len()));
         let (left, right) = (merged(left, Deletion::NONE), merged(right, covering));
-        prop_assert_eq!(&merged(&[left.clone(), right.clone()], covering), &all);
-        let early = if early <= covering { early } else { Deletion::NONE };
-        prop_assert_eq!(&merged(&[merged(&[left], early), right], covering), &all);
-        prop_assert_eq!(&merged(&[all.clone(), all.clone()], covering), &all);
-        prop_assert_eq!(&merged(&[all.clone(), rows[0].clone()], covering), &all);
+        prop_assert_eq!(&merged(&[left.clone(), right.clone()], covering), &merged_row);
+        let earlier_deletion =
+            if earlier_deletion <= covering { earlier_deletion } else { Deletion::NONE };
+        let left = merged(&[left], earlier_deletion);
+        prop_assert_eq!(&merged(&[left, right], covering), &merged_row);
+        prop_assert_eq!(&merged(&[merged_row.clone(), merged_row.clone()], covering), &merged_row);
+        prop_assert_eq!(&merged(&[merged_row.clone(), rows[0].clone()], covering), &merged_row);
     }
 
     #[test]
@@ -295,29 +299,31 @@ proptest! {
         rows in rows(), covering in covering(), now in TIMES
     ) {
         let expected = reference(&rows, covering, now);
-        prop_assert_eq!(visible_row(&merged(&rows, covering), Deletion::NONE, now), expected.clone());
+        let visible = visible_row(&merged(&rows, covering), Deletion::NONE, now);
+        prop_assert_eq!(visible, expected.clone());
         prop_assert_eq!(visible_row(&merged(&rows, Deletion::NONE), covering, now), expected);
     }
 
     #[test]
     fn compaction_timing_does_not_affect_reads(
-        rows in rows(), at in 0..6usize, compacted in TIMES, later in 0..2i64
+        rows in rows(), split_index in 0..6usize, compacted_at in TIMES, delay in 0..2i64
     ) {
-        let now = compacted + later;
-        let (left, right) = rows.split_at(at.min(rows.len()));
+        let now = compacted_at + delay;
+        let (left, right) = rows.split_at(split_index.min(rows.len()));
         let (left, right) = (merged(left, Deletion::NONE), merged(right, Deletion::NONE));
         let expected = live(&merged(&rows, Deletion::NONE), Deletion::NONE, now);
-        let left = purged(&left, compacted, false);
-        let all = merged(&[left, right], Deletion::NONE);
-        prop_assert_eq!(&live(&all, Deletion::NONE, now), &expected);
-        prop_assert_eq!(&live(&purged(&all, compacted, true), Deletion::NONE, now), &expected);
+        let left = purged(&left, compacted_at, false);
+        let merged_row = merged(&[left, right], Deletion::NONE);
+        prop_assert_eq!(&live(&merged_row, Deletion::NONE, now), &expected);
+        let purged_row = purged(&merged_row, compacted_at, true);
+        prop_assert_eq!(&live(&purged_row, Deletion::NONE, now), &expected);
     }
 
     #[test]
     fn full_purge_leaves_only_live_data(rows in rows(), now in TIMES) {
-        let all = merged(&rows, Deletion::NONE);
-        let remaining = purged(&all, now, true);
-        let (stats, out) = live(&all, Deletion::NONE, now);
+        let merged_row = merged(&rows, Deletion::NONE);
+        let remaining = purged(&merged_row, now, true);
+        let (stats, out) = live(&merged_row, Deletion::NONE, now);
         prop_assert_eq!(remaining, if stats.exists { out } else { build(&[]) });
     }
 }
@@ -354,10 +360,10 @@ fn out_of_order_entries_are_rejected() {
         row.finish().unwrap()
     });
     // Concatenate both entries with the higher column first, using a wrapping column delta.
-    let mut forged = high.clone();
-    forged.extend_from_slice(&[0xFF, 0xFF, 0xFF, 0xFF, 0x0F]);
-    forged.extend_from_slice(&low[10..]);
-    let rows = [RowRef::parse(&forged).unwrap(), RowRef::parse(&low).unwrap()];
+    let mut malformed = high.clone();
+    malformed.extend_from_slice(&[0xFF, 0xFF, 0xFF, 0xFF, 0x0F]);
+    malformed.extend_from_slice(&low[10..]);
+    let rows = [RowRef::parse(&malformed).unwrap(), RowRef::parse(&low).unwrap()];
     let mut out = b"kept".to_vec();
     assert!(merge_rows(&rows, Deletion::NONE, &mut out).is_err());
     assert_eq!(out, b"kept");

@@ -12,7 +12,7 @@ fn row(value: &[u8]) -> Vec<u8> {
     row.finish().unwrap()
 }
 
-fn sample() -> Vec<u8> {
+fn sample_mutation() -> Vec<u8> {
     let key = PartitionKeyRef { token: Token(-7), key: b"key" };
     let mut mutation = MutationBuilder::new(KeyspaceId(3), key);
     let update = mutation.table(TableId(5));
@@ -27,7 +27,7 @@ fn sample() -> Vec<u8> {
 
 #[test]
 fn mutation_round_trips() {
-    let bytes = sample();
+    let bytes = sample_mutation();
     let mutation = MutationRef::parse(&bytes).unwrap();
     mutation.validate().unwrap();
     assert_eq!(mutation.keyspace(), KeyspaceId(3));
@@ -50,10 +50,10 @@ fn mutation_round_trips() {
 
 #[test]
 fn newer_version_is_rejected() {
-    let mut bytes = sample();
+    let mut bytes = sample_mutation();
     bytes[0] = 2;
     let error = MutationRef::parse(&bytes).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Newer);
+    assert_eq!(error.kind(), ErrorKind::NewerFormat);
     assert!(error.to_string().contains("format version 2"), "{error}");
 }
 
@@ -81,8 +81,8 @@ fn empty_range_tombstone_is_omitted() {
 
 #[test]
 fn corrupt_input_never_panics() {
-    let bytes = sample();
-    let walk = |bytes: &[u8]| -> Result<()> {
+    let bytes = sample_mutation();
+    let decode_all = |bytes: &[u8]| -> Result<()> {
         let mutation = MutationRef::parse(bytes)?;
         for update in mutation.tables() {
             let update = update?;
@@ -91,17 +91,18 @@ fn corrupt_input_never_panics() {
         }
         mutation.validate()
     };
-    walk(&bytes).unwrap();
-    for at in 0..bytes.len() {
+    decode_all(&bytes).unwrap();
+    for offset in 0..bytes.len() {
         // Every truncation is detected, except at an update boundary.
-        let truncated = walk(&bytes[..at]);
+        let truncated_result = decode_all(&bytes[..offset]);
         assert!(
-            truncated.is_err() || MutationRef::parse(&bytes[..at]).unwrap().tables().count() < 2
+            truncated_result.is_err()
+                || MutationRef::parse(&bytes[..offset]).unwrap().tables().count() < 2
         );
         for bit in 0..8 {
             let mut corrupted = bytes.clone();
-            corrupted[at] ^= 1 << bit;
-            let _ = walk(&corrupted);
+            corrupted[offset] ^= 1 << bit;
+            let _ = decode_all(&corrupted);
         }
     }
 }

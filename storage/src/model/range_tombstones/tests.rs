@@ -7,12 +7,12 @@ use super::*;
 
 const POSITIONS: usize = 24;
 
-fn at(position: usize) -> Slice {
+fn position_at(position: usize) -> Slice {
     Slice::copy(&[u8::try_from(position).unwrap()])
 }
 
 fn range(start: usize, end: usize) -> PositionRange {
-    PositionRange::new(at(start), at(end))
+    PositionRange::new(position_at(start), position_at(end))
 }
 
 fn deletion(timestamp: i64) -> Deletion {
@@ -20,16 +20,21 @@ fn deletion(timestamp: i64) -> Deletion {
 }
 
 /// Returns the markers that the model implies for `start..end`.
-fn expected(model: &[Deletion], start: usize, end: usize, reversed: bool) -> Vec<Unfiltered> {
+fn expected_markers(
+    model: &[Deletion],
+    start: usize,
+    end: usize,
+    reversed: bool,
+) -> Vec<Unfiltered> {
     let mut markers = Vec::new();
-    let inside = |position: usize| start <= position && position < end;
+    let is_inside = |position: usize| start <= position && position < end;
     let covering =
-        |position: usize| if inside(position) { model[position] } else { Deletion::NONE };
+        |position: usize| if is_inside(position) { model[position] } else { Deletion::NONE };
     for position in 0..=POSITIONS {
         let before = if position == 0 { Deletion::NONE } else { covering(position - 1) };
         let after = if position == POSITIONS { Deletion::NONE } else { covering(position) };
         if before != after {
-            markers.push(Unfiltered::Marker { position: at(position), before, after });
+            markers.push(Unfiltered::Marker { position: position_at(position), before, after });
         }
     }
     if reversed {
@@ -41,32 +46,33 @@ fn expected(model: &[Deletion], start: usize, end: usize, reversed: bool) -> Vec
 proptest! {
     #[test]
     fn newest_deletion_wins_at_every_position(
-        added in vec((0..=POSITIONS, 0..=POSITIONS, 0..5i64), 0..40),
+        tombstones in vec((0..=POSITIONS, 0..=POSITIONS, 0..5i64), 0..40),
         start in 0..=POSITIONS, end in 0..=POSITIONS
     ) {
         let mut ranges = RangeTombstones::new();
         let mut model = [Deletion::NONE; POSITIONS];
-        for (from, to, timestamp) in added {
+        for (from, to, timestamp) in tombstones {
             let snapshot = (ranges.clone(), model);
             ranges.add(&range(from, to), deletion(timestamp));
             for slot in model.iter_mut().take(to).skip(from) {
                 *slot = slot.newer(deletion(timestamp));
             }
-            let whole: Vec<_> = snapshot.0.markers(&range(0, POSITIONS), false).collect();
-            prop_assert_eq!(whole, expected(&snapshot.1, 0, POSITIONS, false));
+            let snapshot_markers: Vec<_> =
+                snapshot.0.markers(&range(0, POSITIONS), false).collect();
+            prop_assert_eq!(snapshot_markers, expected_markers(&snapshot.1, 0, POSITIONS, false));
         }
         for (position, slot) in model.iter().enumerate() {
-            prop_assert_eq!(ranges.covering(&at(position)), *slot);
+            prop_assert_eq!(ranges.covering(&position_at(position)), *slot);
         }
         for reversed in [false, true] {
             let markers: Vec<_> = ranges.markers(&range(start, end), reversed).collect();
-            prop_assert_eq!(markers, expected(&model, start, end, reversed));
+            prop_assert_eq!(markers, expected_markers(&model, start, end, reversed));
         }
-        let all_markers = expected(&model, 0, POSITIONS, false);
-        let opened = |marker: &&Unfiltered| {
+        let all_markers = expected_markers(&model, 0, POSITIONS, false);
+        let opens_range = |marker: &&Unfiltered| {
             matches!(marker, Unfiltered::Marker { after, .. } if !after.is_none())
         };
-        prop_assert_eq!(ranges.len(), all_markers.iter().filter(opened).count());
+        prop_assert_eq!(ranges.len(), all_markers.iter().filter(opens_range).count());
     }
 }
 

@@ -26,7 +26,7 @@ pub struct RowBuilder {
     original_key: Option<Vec<u8>>,
     /// Base timestamp. Set once the header is written to `row`.
     base: Option<i64>,
-    last: LastEntry,
+    last_entry: LastEntry,
     /// Set when `row` is not canonical, so that `finish` needs a second pass.
     needs_sort: bool,
 }
@@ -146,34 +146,34 @@ impl RowBuilder {
     fn push(&mut self, entry: &Entry<'_>) -> &mut RowBuilder {
         self.needs_sort |= self.base.is_some() && !self.is_in_order(entry);
         let column = entry.column().0;
-        if self.last.column != column {
-            self.last.deletion = Deletion::NONE;
+        if self.last_entry.column != column {
+            self.last_entry.deletion = Deletion::NONE;
         }
-        let shadowing = self.deletion.newer(self.last.deletion);
-        self.needs_sort |= shadowing.deletes(entry.timestamp());
-        let (base, previous_column) = (self.base, self.last.column);
+        let active_deletion = self.deletion.newer(self.last_entry.deletion);
+        self.needs_sort |= active_deletion.deletes(entry.timestamp());
+        let (base, previous_column) = (self.base, self.last_entry.column);
         let mut writer = self.writer();
         if let Some(base) = base {
             writer.resume(base, previous_column);
         }
         let (base, path) = writer.push(entry);
         self.base = Some(base);
-        self.last.column = column;
-        self.last.path = path;
-        self.last.is_cell = matches!(entry, Entry::Cell(_));
+        self.last_entry.column = column;
+        self.last_entry.path = path;
+        self.last_entry.is_cell = matches!(entry, Entry::Cell(_));
         if let Entry::ColumnDeletion(_, deletion) = entry {
-            self.last.deletion = self.last.deletion.newer(*deletion);
+            self.last_entry.deletion = self.last_entry.deletion.newer(*deletion);
         }
         self
     }
 
     /// Returns whether the entry sorts after the last one.
     fn is_in_order(&self, entry: &Entry<'_>) -> bool {
-        let path = self.last.path.clone().and_then(|range| self.row.get(range));
-        let last = (self.last.column, self.last.is_cell, path);
+        let path = self.last_entry.path.clone().and_then(|range| self.row.get(range));
+        let last_sort_key = (self.last_entry.column, self.last_entry.is_cell, path);
         match entry {
-            Entry::Cell(cell) => last < (cell.column.0, true, cell.path),
-            Entry::ColumnDeletion(column, _) => last < (column.0, false, None),
+            Entry::Cell(cell) => last_sort_key < (cell.column.0, true, cell.path),
+            Entry::ColumnDeletion(column, _) => last_sort_key < (column.0, false, None),
         }
     }
 }

@@ -17,9 +17,9 @@ use crate::model::row::Entry;
 pub(super) fn base_timestamp(
     liveness: Option<Liveness>,
     deletion: Deletion,
-    first: Option<&Entry<'_>>,
+    first_entry: Option<&Entry<'_>>,
 ) -> i64 {
-    match (liveness, first) {
+    match (liveness, first_entry) {
         (Some(liveness), _) => liveness.timestamp,
         (None, _) if !deletion.is_none() => deletion.timestamp,
         (None, Some(Entry::Cell(cell))) => cell.timestamp,
@@ -99,8 +99,8 @@ impl<'o, 'a> RowWriter<'o, 'a> {
         }
     }
 
-    fn write_header(&mut self, first: Option<&Entry<'_>>) -> i64 {
-        let base = base_timestamp(self.liveness, self.deletion, first);
+    fn write_header(&mut self, first_entry: Option<&Entry<'_>>) -> i64 {
+        let base = base_timestamp(self.liveness, self.deletion, first_entry);
         let mut flags = 0;
         if let Some(liveness) = self.liveness {
             flags |= if liveness.is_expiring() { LIVENESS | LIVENESS_EXPIRING } else { LIVENESS };

@@ -117,10 +117,10 @@ fn empty_row_is_valid() {
 #[test]
 fn validate_accepts_only_canonical_bytes_after_bit_flips() {
     let bytes = sample_row();
-    for at in 0..bytes.len() {
+    for offset in 0..bytes.len() {
         for bit in 0..8 {
             let mut corrupted = bytes.clone();
-            corrupted[at] ^= 1 << bit;
+            corrupted[offset] ^= 1 << bit;
             let Ok(row) = RowRef::parse(&corrupted) else { continue };
             let decoded: Result<Vec<_>> = row.entries().collect();
             if row.validate().is_ok() {

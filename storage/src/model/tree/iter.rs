@@ -44,20 +44,20 @@ impl<T: TreeItem> Iterator for TreeIter<T> {
     fn next(&mut self) -> Option<T> {
         let items = self.leaf.as_ref()?.items();
         let item = items.get(self.index)?;
-        let outside = match self.reversed {
+        let is_out_of_range = match self.reversed {
             false => item.key() >= self.end.as_bytes(),
             true => item.key() < self.start.as_bytes(),
         };
-        if outside {
+        if is_out_of_range {
             self.leaf = None;
             return None;
         }
         let item = item.clone();
-        let next = match self.reversed {
+        let next_index = match self.reversed {
             false => Some(self.index + 1).filter(|index| *index < items.len()),
             true => self.index.checked_sub(1),
         };
-        match next {
+        match next_index {
             Some(index) => self.index = index,
             None => self.next_leaf(item.key()),
         }

@@ -26,18 +26,18 @@ fn items(tree: &Tree<Pair>, start: u16, end: u16, reversed: bool) -> Vec<Pair> {
 
 /// Recomputes the heap usage node by node.
 fn recompute_heap_bytes(node: &Node<Pair>) -> usize {
-    let below = match node {
+    let descendant_bytes = match node {
         Node::Leaf(items) => {
             assert!(!items.is_empty() && items.len() <= FANOUT);
             0
         }
-        Node::Inner { separators: lows, children } => {
-            assert!(children.len() <= FANOUT && lows.len() + 1 == children.len());
-            lows.iter().map(|low| memory::arc_size(low.len())).sum::<usize>()
+        Node::Inner { separators, children } => {
+            assert!(children.len() <= FANOUT && separators.len() + 1 == children.len());
+            separators.iter().map(|key| memory::arc_size(key.len())).sum::<usize>()
                 + children.iter().map(|child| recompute_heap_bytes(child)).sum::<usize>()
         }
     };
-    node.heap_bytes() + below
+    node.heap_bytes() + descendant_bytes
 }
 
 fn check(tree: &Tree<Pair>, model: &BTreeMap<Slice, u32>) {
@@ -84,8 +84,9 @@ proptest! {
         prop_assert_eq!(&reversed_items, &expected);
         let floor = model.range(..=key(start)).next_back();
         prop_assert_eq!(tree.floor(&key(start)).map(|pair| pair.1), floor.map(|(_, v)| *v));
-        let below = model.range(..key(start)).next_back();
-        prop_assert_eq!(tree.below(&key(start)).map(|pair| pair.1), below.map(|(_, v)| *v));
+        let predecessor = model.range(..key(start)).next_back();
+        let actual = tree.predecessor(&key(start)).map(|pair| pair.1);
+        prop_assert_eq!(actual, predecessor.map(|(_, v)| *v));
     }
 }
 
@@ -117,7 +118,7 @@ fn update_copies_only_its_path() {
         _ => panic!("a tree of 10,000 items has inner nodes"),
     };
     let (old, new) = (children(&snapshot), children(&tree));
-    let shared = old.iter().zip(&new).filter(|(old, new)| Arc::ptr_eq(old, new)).count();
-    assert_eq!(shared, old.len() - 1);
+    let shared_count = old.iter().zip(&new).filter(|(old, new)| Arc::ptr_eq(old, new)).count();
+    assert_eq!(shared_count, old.len() - 1);
     assert_eq!(snapshot.get(&key(5)).unwrap().1, 0);
 }

@@ -80,7 +80,7 @@ enum State {
 
 impl Compressor {
     /// Creates a compressor. `level` applies only to Zstandard. A block is stored uncompressed
-    /// unless it shrinks below 15/16 of its size and by a factor of `ratio_min`.
+    /// unless compression saves more than 1/16 of its size and achieves a ratio above `ratio_min`.
     pub(crate) fn new(compression: Compression, level: i32, ratio_min: f64) -> Result<Compressor> {
         let state = match compression {
             Compression::None | Compression::Lz4 => State::Stateless,
@@ -100,7 +100,7 @@ impl Compressor {
 
     /// Appends the compressed content and returns the codec used. Appends nothing and returns
     /// `Compression::None` if the savings are too small.
-    pub(super) fn put(&mut self, out: &mut Vec<u8>, content: &[u8]) -> Compression {
+    pub(super) fn append_compressed(&mut self, out: &mut Vec<u8>, content: &[u8]) -> Compression {
         if self.compression == Compression::None || content.is_empty() {
             return Compression::None;
         }
@@ -208,20 +208,20 @@ mod tests {
             for (seed, length) in [(1, 16 << 10), (2, 70), (3, 300 << 10), (4, 1000)] {
                 let content = text(seed, length);
                 let mut out = vec![9; 3];
-                assert_eq!(compressor.put(&mut out, &content), compression);
+                assert_eq!(compressor.append_compressed(&mut out, &content), compression);
                 let stored = &out[3..];
                 assert!(stored.len() < length * 9 / 10, "{compression:?}: {}", stored.len());
                 let mut decoded = vec![0; length];
                 assert!(decompress(compression, stored, &mut decoded));
                 assert!(decoded == content);
-                for wrong in [length - 1, length + 1] {
-                    assert!(!decompress(compression, stored, &mut vec![0; wrong]));
+                for wrong_length in [length - 1, length + 1] {
+                    assert!(!decompress(compression, stored, &mut vec![0; wrong_length]));
                 }
             }
-            let mut noise = vec![0; 5000];
-            SeededRandom::new(1).fill(&mut noise);
+            let mut random_bytes = vec![0; 5000];
+            SeededRandom::new(1).fill(&mut random_bytes);
             let mut out = Vec::new();
-            assert_eq!(compressor.put(&mut out, &noise), Compression::None);
+            assert_eq!(compressor.append_compressed(&mut out, &random_bytes), Compression::None);
             assert!(out.is_empty());
         }
     }
@@ -231,7 +231,7 @@ mod tests {
         for compression in Compression::ALL.into_iter().skip(1) {
             let content = vec![7; 8 << 20];
             let mut out = Vec::new();
-            Compressor::new(compression, 19, 0.0).unwrap().put(&mut out, &content);
+            Compressor::new(compression, 19, 0.0).unwrap().append_compressed(&mut out, &content);
             let bound = max_decompressed_len(compression, out.len());
             assert!(content.len() <= bound, "{compression:?}: {} bytes", out.len());
         }
@@ -242,18 +242,18 @@ mod tests {
         let content = text(1, 16 << 10);
         for (ratio, expected) in [(1.1, Compression::Zstd), (1000.0, Compression::None)] {
             let mut compressor = Compressor::new(Compression::Zstd, 3, ratio).unwrap();
-            assert_eq!(compressor.put(&mut Vec::new(), &content), expected);
+            assert_eq!(compressor.append_compressed(&mut Vec::new(), &content), expected);
         }
     }
 
     #[test]
     fn higher_level_compresses_better() {
-        let stored = |level| {
+        let compressed_len = |level| {
             let mut out = Vec::new();
             let mut compressor = Compressor::new(Compression::Zstd, level, 0.0).unwrap();
-            compressor.put(&mut out, &text(1, 256 << 10));
+            compressor.append_compressed(&mut out, &text(1, 256 << 10));
             out.len()
         };
-        assert!(stored(19) < stored(-50));
+        assert!(compressed_len(19) < compressed_len(-50));
     }
 }

@@ -91,7 +91,7 @@ pub(crate) fn put_bound(out: &mut Vec<u8>, bound: &PartitionBound) -> bool {
 
 /// Returns the length of the common prefix.
 #[inline]
-pub(crate) fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
+pub(crate) fn shared_prefix_len(a: &[u8], b: &[u8]) -> usize {
     let (a_words, a_rest) = a.as_chunks::<8>();
     let (b_words, _) = b.as_chunks::<8>();
     let words = a_words.iter().zip(b_words).take_while(|(x, y)| x == y).count();
@@ -102,10 +102,11 @@ pub(crate) fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
     words * 8 + a_tail.iter().zip(b_tail).take_while(|(x, y)| x == y).count()
 }
 
-/// Returns the shortest separator `s` with `last < s <= first`. Requires `last < first`.
+/// Returns the shortest separator `s` with `last < s <= first`, where `last` is the last key of one
+/// block and `first` is the first key of the next. Requires `last < first`.
 pub(crate) fn separator<'a>(last: &[u8], first: &'a [u8]) -> &'a [u8] {
     debug_assert!(last < first);
-    first.get(..=shared_prefix(last, first)).unwrap_or(first)
+    first.get(..=shared_prefix_len(last, first)).unwrap_or(first)
 }
 
 #[cfg(test)]
@@ -123,16 +124,16 @@ mod tests {
     #[test]
     fn composites_compare_as_token_then_key_then_position() {
         let keys: [&[u8]; 8] = [b"", b"\0", b"\0\0", b"\0\x01", b"\0\xff", b"a", b"a\0", b"a\x01"];
-        let mut all = Vec::new();
+        let mut tuples = Vec::new();
         for token in [i64::MIN, -1, 0, 1, i64::MAX] {
             for key in keys {
                 for position in [&[][..], &[0x00], &[0x30, 5, 0x80], &[0x80], &[0xFF]] {
-                    all.push((token, key, position));
+                    tuples.push((token, key, position));
                 }
             }
         }
-        for a in &all {
-            for b in &all {
+        for a in &tuples {
+            for b in &tuples {
                 let (left, right) = (composite(a.0, a.1, a.2), composite(b.0, b.1, b.2));
                 assert_eq!(left.cmp(&right), a.cmp(b), "{a:?} {b:?}");
             }
@@ -164,9 +165,9 @@ mod tests {
             let mut target = Vec::new();
             let is_bounded = put_bound(&mut target, bound);
             for key in &keys {
-                let head = composite(key.token.0, &key.key, &[]);
+                let header_key = composite(key.token.0, &key.key, &[]);
                 let last = composite(key.token.0, &key.key, &[0xFF, 0xFF]);
-                let is_after = is_bounded && target <= head;
+                let is_after = is_bounded && target <= header_key;
                 assert_eq!(is_after, bound.is_before(key.as_ref()), "{bound:?} {key:?}");
                 assert_eq!(is_bounded && target <= last, is_after, "{bound:?} splits {key:?}");
             }
@@ -185,7 +186,7 @@ mod tests {
         for (last, first) in pairs {
             let prefix = separator(last, first);
             assert!(last < prefix && prefix <= first);
-            assert_eq!(prefix.len(), shared_prefix(last, first) + 1);
+            assert_eq!(prefix.len(), shared_prefix_len(last, first) + 1);
         }
     }
 }

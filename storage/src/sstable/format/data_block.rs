@@ -24,10 +24,10 @@ pub(crate) struct DataBlock {
     /// One per partition.
     tokens: Box<[Token]>,
     entries_end: usize,
-    starts_at: usize,
-    runs_at: usize,
-    partitions: usize,
-    runs: usize,
+    partition_starts_offset: usize,
+    runs_offset: usize,
+    partition_count: usize,
+    run_count: usize,
     flags: u8,
 }
 
@@ -35,28 +35,28 @@ pub(crate) struct DataBlock {
 #[derive(Debug)]
 pub(crate) struct PartitionEntry {
     /// The partition's header is in an earlier block, and this block continues it.
-    pub continued: bool,
+    pub is_continuation: bool,
     pub key: Range<usize>,
     pub deletion: Deletion,
     pub static_row: Option<Range<usize>>,
     /// Start and end offsets of the partition's rows and markers.
-    pub body: usize,
+    pub entries_start: usize,
     pub end: usize,
 }
 
 /// The runs of one partition in one block.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Runs {
-    first: usize,
+    start: usize,
     end: usize,
     /// Indexes into the block's run offset array, which omits each partition's first run.
-    listed: Range<usize>,
+    offset_indexes: Range<usize>,
 }
 
 impl Runs {
     /// Returns the number of runs.
     pub(crate) fn count(&self) -> usize {
-        if self.first == self.end { 0 } else { 1 + self.listed.len() }
+        if self.start == self.end { 0 } else { 1 + self.offset_indexes.len() }
     }
 }
 
@@ -64,16 +64,16 @@ impl Runs {
 #[derive(Debug)]
 pub(crate) struct Entry {
     /// Whether the entry starts a run and so stores its position in full.
-    pub run_start: bool,
+    pub is_run_start: bool,
     /// Range tombstone open just before this entry. Set only at the start of a run.
-    pub open: Deletion,
+    pub open_deletion: Deletion,
     /// Length of the position prefix shared with the previous entry.
-    pub shared: usize,
+    pub shared_len: usize,
     /// Unshared suffix of the position.
-    pub rest: Range<usize>,
+    pub position_suffix: Range<usize>,
     pub body: EntryBody,
     /// Offset of the next entry.
-    pub next: usize,
+    pub next_offset: usize,
 }
 
 /// Payload of an entry.
@@ -107,37 +107,42 @@ impl DataBlock {
     /// Parses a block's content and validates its trailer.
     pub(crate) fn parse(content: Slice) -> Result<DataBlock, CodecError> {
         let length = content.len();
-        let error = |what| CodecError { offset: length, expected: what };
-        let trailer_at = length.checked_sub(TRAILER_BYTES).ok_or(error("data block trailer"))?;
-        let mut trailer = Reader::new(content.get(trailer_at..).unwrap_or_default());
+        let error = |message| CodecError { offset: length, expected: message };
+        let trailer_offset =
+            length.checked_sub(TRAILER_BYTES).ok_or(error("truncated data block trailer"))?;
+        let mut trailer = Reader::new(content.get(trailer_offset..).unwrap_or_default());
         let partitions = trailer.u32_le()? as usize;
         let runs = trailer.u32_le()? as usize;
         let flags = trailer.u8()?;
         if flags & !(WIDE | CONTINUES | DERIVED) != 0 {
-            return Err(error("data block flags"));
+            return Err(error("unknown data block flags"));
         }
         let width = if flags & WIDE == 0 { 2 } else { 4 };
-        let below =
+        let array_start =
             |at: usize, count: usize, width: usize| at.checked_sub(count.checked_mul(width)?);
         let token_bytes = if flags & DERIVED == 0 { TOKEN_BYTES } else { 0 };
         let locate_arrays = |()| {
-            let runs_at = below(trailer_at, runs, width)?;
-            let starts_at = below(runs_at, partitions, width)?;
-            Some((runs_at, starts_at, below(starts_at, partitions, token_bytes)?))
+            let runs_offset = array_start(trailer_offset, runs, width)?;
+            let partition_starts_offset = array_start(runs_offset, partitions, width)?;
+            Some((
+                runs_offset,
+                partition_starts_offset,
+                array_start(partition_starts_offset, partitions, token_bytes)?,
+            ))
         };
-        let (runs_at, starts_at, entries_end) =
-            locate_arrays(()).ok_or(error("data block arrays"))?;
+        let (runs_offset, partition_starts_offset, entries_end) =
+            locate_arrays(()).ok_or(error("data block offset arrays exceed the block size"))?;
         if partitions == 0 {
-            return Err(error("partitions of a data block"));
+            return Err(error("data block has no partitions"));
         }
         let mut block = DataBlock {
             content,
             tokens: Box::default(),
             entries_end,
-            starts_at,
-            runs_at,
-            partitions,
-            runs,
+            partition_starts_offset,
+            runs_offset,
+            partition_count: partitions,
+            run_count: runs,
             flags,
         };
         block.tokens = block.read_tokens()?;
@@ -145,13 +150,13 @@ impl DataBlock {
     }
 
     fn read_tokens(&self) -> Result<Box<[Token]>, CodecError> {
-        let mut stored = Reader::new(self.bytes(self.entries_end..self.starts_at));
+        let mut stored = Reader::new(self.bytes(self.entries_end..self.partition_starts_offset));
         let token = |partition| match self.flags & DERIVED {
             0 => read_token(&mut stored),
-            _ => Ok(murmur3_token(self.key_at(self.start(partition)?)?)),
+            _ => Ok(murmur3_token(self.key_at(self.partition_start(partition)?)?)),
         };
         // The allocation is bounded: each partition has a start offset of at least two bytes.
-        (0..self.partitions).map(token).collect()
+        (0..self.partition_count).map(token).collect()
     }
 
     /// Returns the block's content.
@@ -166,8 +171,8 @@ impl DataBlock {
     }
 
     /// Returns the number of partitions with data in this block.
-    pub(crate) fn partitions(&self) -> usize {
-        self.partitions
+    pub(crate) fn partition_count(&self) -> usize {
+        self.partition_count
     }
 
     /// Returns the heap usage in bytes.
@@ -182,53 +187,54 @@ impl DataBlock {
 
     /// Returns the token of a partition.
     pub(crate) fn token(&self, partition: usize) -> Result<Token, CodecError> {
-        self.tokens.get(partition).copied().ok_or(self.error("token of a partition"))
+        self.tokens.get(partition).copied().ok_or(self.error("partition index out of range"))
     }
 
-    fn error(&self, what: &'static str) -> CodecError {
-        CodecError { offset: self.entries_end, expected: what }
+    fn error(&self, message: &'static str) -> CodecError {
+        CodecError { offset: self.entries_end, expected: message }
     }
 
-    fn offset(&self, array: Range<usize>, index: usize) -> Result<usize, CodecError> {
-        let wide = self.flags & WIDE != 0;
-        let width = if wide { 4 } else { 2 };
+    fn read_offset(&self, array: Range<usize>, index: usize) -> Result<usize, CodecError> {
+        let is_wide = self.flags & WIDE != 0;
+        let width = if is_wide { 4 } else { 2 };
         let mut reader = Reader::new(self.bytes(array));
         reader.skip(index.saturating_mul(width))?;
-        let offset = if wide { reader.u32_le()? as usize } else { reader.u16_le()? as usize };
+        let offset = if is_wide { reader.u32_le()? as usize } else { reader.u16_le()? as usize };
         if offset <= self.entries_end {
             Ok(offset)
         } else {
-            Err(self.error("offset in a data block"))
+            Err(self.error("data block offset out of range"))
         }
     }
 
-    fn start(&self, partition: usize) -> Result<usize, CodecError> {
-        self.offset(self.starts_at..self.runs_at, partition)
+    fn partition_start(&self, partition: usize) -> Result<usize, CodecError> {
+        self.read_offset(self.partition_starts_offset..self.runs_offset, partition)
     }
 
-    fn listed_run(&self, run: usize) -> Result<usize, CodecError> {
-        self.offset(self.runs_at..self.content.len() - TRAILER_BYTES, run)
+    fn run_offset(&self, run: usize) -> Result<usize, CodecError> {
+        self.read_offset(self.runs_offset..self.content.len() - TRAILER_BYTES, run)
     }
 
     /// Returns the end offset of a partition's entries.
-    fn end(&self, partition: usize) -> Result<usize, CodecError> {
-        if partition + 1 < self.partitions {
-            self.start(partition + 1)
+    fn partition_end(&self, partition: usize) -> Result<usize, CodecError> {
+        if partition + 1 < self.partition_count {
+            self.partition_start(partition + 1)
         } else {
             Ok(self.entries_end)
         }
     }
 
-    /// Runs `read` on the bytes `at..end`, making error offsets relative to the block.
+    /// Runs `read` on the bytes `start..end`, making error offsets relative to the block.
     #[inline]
     fn read_entries<'a, T>(
         &'a self,
-        at: usize,
+        start: usize,
         end: usize,
         read: impl FnOnce(&mut Reader<'a>) -> Result<T, CodecError>,
     ) -> Result<T, CodecError> {
-        let bytes = self.content.get(at..end).ok_or(self.error("entry of a data block"))?;
-        read(&mut Reader::new(bytes)).map_err(|e| CodecError { offset: at + e.offset, ..e })
+        let bytes =
+            self.content.get(start..end).ok_or(self.error("data block entry out of range"))?;
+        read(&mut Reader::new(bytes)).map_err(|e| CodecError { offset: start + e.offset, ..e })
     }
 
     /// Returns the key of the partition entry at `start`.
@@ -249,7 +255,7 @@ impl DataBlock {
         let mut partition = self.tokens.partition_point(|candidate| *candidate < token);
         // Token collisions are rare, so a linear scan suffices.
         while self.tokens.get(partition) == Some(&token) {
-            match self.key_at(self.start(partition)?)?.cmp(key) {
+            match self.key_at(self.partition_start(partition)?)?.cmp(key) {
                 Ordering::Less => partition += 1,
                 order => return Ok((partition, order.is_eq())),
             }
@@ -259,22 +265,22 @@ impl DataBlock {
 
     /// Returns the index of the partition with this key, if it has data in this block.
     pub(crate) fn find(&self, token: Token, key: &[u8]) -> Result<Option<usize>, CodecError> {
-        let (partition, found) = self.lower_bound(token, key)?;
-        Ok(found.then_some(partition))
+        let (partition, is_match) = self.lower_bound(token, key)?;
+        Ok(is_match.then_some(partition))
     }
 
     /// Decodes a partition header.
     pub(crate) fn partition(&self, partition: usize) -> Result<PartitionEntry, CodecError> {
-        let (start, end) = (self.start(partition)?, self.end(partition)?);
+        let (start, end) = (self.partition_start(partition)?, self.partition_end(partition)?);
         self.read_entries(start, end, |reader| {
             let flags = reader.u8()?;
-            let known = PARTITION_DELETION | PARTITION_STATIC_ROW | PARTITION_CONTINUED;
-            let continued = flags & PARTITION_CONTINUED != 0;
-            if flags & !known != 0 || (continued && flags != PARTITION_CONTINUED) {
-                return Err(reader.error("flags of a partition"));
+            let known_flags = PARTITION_DELETION | PARTITION_STATIC_ROW | PARTITION_CONTINUED;
+            let is_continuation = flags & PARTITION_CONTINUED != 0;
+            if flags & !known_flags != 0 || (is_continuation && flags != PARTITION_CONTINUED) {
+                return Err(reader.error("invalid partition flags"));
             }
             let key = read_range(reader, start, MAX_KEY_BYTES);
-            let key = key.map_err(|_| reader.error("partition key"))?;
+            let key = key.map_err(|_| reader.error("invalid partition key"))?;
             let deletion = match flags & PARTITION_DELETION {
                 0 => Deletion::NONE,
                 _ => read_deletion(reader)?,
@@ -284,29 +290,36 @@ impl DataBlock {
                 _ => Some(read_range(reader, start, usize::MAX)?),
             };
             let body = start + reader.position();
-            Ok(PartitionEntry { continued, key, deletion, static_row, body, end })
+            Ok(PartitionEntry {
+                is_continuation,
+                key,
+                deletion,
+                static_row,
+                entries_start: body,
+                end,
+            })
         })
     }
 
-    /// Returns the runs of a partition whose entries start at `body`.
-    pub(crate) fn runs(&self, partition: usize, body: usize) -> Result<Runs, CodecError> {
-        let end = self.end(partition)?;
-        if body > end {
-            return Err(self.error("runs of a partition"));
+    /// Returns the runs of a partition whose entries start at `entries_start`.
+    pub(crate) fn runs(&self, partition: usize, entries_start: usize) -> Result<Runs, CodecError> {
+        let end = self.partition_end(partition)?;
+        if entries_start > end {
+            return Err(self.error("partition entries start after their end"));
         }
-        if self.runs == 0 {
-            return Ok(Runs { first: body, end, listed: 0..0 });
+        if self.run_count == 0 {
+            return Ok(Runs { start: entries_start, end, offset_indexes: 0..0 });
         }
-        let listed = self.run_bound(body)?..self.run_bound(end)?;
-        Ok(Runs { first: body, end, listed })
+        let offset_indexes = self.run_lower_bound(entries_start)?..self.run_lower_bound(end)?;
+        Ok(Runs { start: entries_start, end, offset_indexes })
     }
 
-    /// Returns the index of the first listed run at or after `offset`.
-    fn run_bound(&self, offset: usize) -> Result<usize, CodecError> {
-        let (mut low, mut high) = (0, self.runs);
+    /// Returns the index of the first run offset that is at or after `offset`.
+    fn run_lower_bound(&self, offset: usize) -> Result<usize, CodecError> {
+        let (mut low, mut high) = (0, self.run_count);
         while low < high {
             let middle = low.midpoint(high);
-            if self.listed_run(middle)? < offset {
+            if self.run_offset(middle)? < offset {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -317,13 +330,19 @@ impl DataBlock {
 
     /// Returns the byte range of a run.
     pub(crate) fn run(&self, runs: &Runs, run: usize) -> Result<Range<usize>, CodecError> {
-        let at = |run: usize| match run {
-            0 => Ok(runs.first),
-            _ if run <= runs.listed.len() => self.listed_run(runs.listed.start + run - 1),
+        let run_start_offset = |run: usize| match run {
+            0 => Ok(runs.start),
+            _ if run <= runs.offset_indexes.len() => {
+                self.run_offset(runs.offset_indexes.start + run - 1)
+            }
             _ => Ok(runs.end),
         };
-        let range = at(run)?..at(run + 1)?;
-        if range.start < range.end { Ok(range) } else { Err(self.error("run of a data block")) }
+        let range = run_start_offset(run)?..run_start_offset(run + 1)?;
+        if range.start < range.end {
+            Ok(range)
+        } else {
+            Err(self.error("empty or inverted run in data block"))
+        }
     }
 
     /// Returns the last run that starts at or before `position`, or the first run if there is none.
@@ -335,7 +354,7 @@ impl DataBlock {
             let middle = low.midpoint(high);
             let range = self.run(runs, middle)?;
             let entry = self.entry(range.start, range.end)?;
-            if self.bytes(entry.rest) <= position {
+            if self.bytes(entry.position_suffix) <= position {
                 low = middle;
             } else {
                 high = middle;
@@ -344,33 +363,41 @@ impl DataBlock {
         Ok(low)
     }
 
-    /// Decodes the entry at offset `at` of a run that ends at `end`.
+    /// Decodes the entry at `offset` in a run that ends at `end`.
     #[inline]
-    pub(crate) fn entry(&self, at: usize, end: usize) -> Result<Entry, CodecError> {
-        self.read_entries(at, end, |reader| {
+    pub(crate) fn entry(&self, offset: usize, end: usize) -> Result<Entry, CodecError> {
+        self.read_entries(offset, end, |reader| {
             let flags = reader.u8()?;
-            let (marker, run_start) = (flags & ENTRY_MARKER != 0, flags & ENTRY_RUN_START != 0);
-            let known = ENTRY_MARKER | ENTRY_RUN_START | ENTRY_OPEN | ENTRY_BEFORE | ENTRY_AFTER;
+            let (marker, is_run_start) = (flags & ENTRY_MARKER != 0, flags & ENTRY_RUN_START != 0);
+            let known_flags =
+                ENTRY_MARKER | ENTRY_RUN_START | ENTRY_OPEN | ENTRY_BEFORE | ENTRY_AFTER;
             let is_consistent = (marker || flags & (ENTRY_BEFORE | ENTRY_AFTER) == 0)
-                && (run_start || flags & ENTRY_OPEN == 0);
-            if flags & !known != 0 || !is_consistent {
-                return Err(reader.error("flags of an entry"));
+                && (is_run_start || flags & ENTRY_OPEN == 0);
+            if flags & !known_flags != 0 || !is_consistent {
+                return Err(reader.error("invalid entry flags"));
             }
             let deletion = |reader: &mut Reader<'_>, flag| match flags & flag {
                 0 => Ok(Deletion::NONE),
                 _ => read_deletion(reader),
             };
-            let open = deletion(reader, ENTRY_OPEN)?;
-            let shared = if run_start { 0 } else { reader.varint()? as usize };
-            let rest = read_range(reader, at, usize::MAX)?;
+            let open_deletion = deletion(reader, ENTRY_OPEN)?;
+            let shared_len = if is_run_start { 0 } else { reader.varint()? as usize };
+            let position_suffix = read_range(reader, offset, usize::MAX)?;
             let body = match marker {
-                false => EntryBody::Row(read_range(reader, at, usize::MAX)?),
+                false => EntryBody::Row(read_range(reader, offset, usize::MAX)?),
                 true => EntryBody::Marker {
                     before: deletion(reader, ENTRY_BEFORE)?,
                     after: deletion(reader, ENTRY_AFTER)?,
                 },
             };
-            Ok(Entry { run_start, open, shared, rest, body, next: at + reader.position() })
+            Ok(Entry {
+                is_run_start,
+                open_deletion,
+                shared_len,
+                position_suffix,
+                body,
+                next_offset: offset + reader.position(),
+            })
         })
     }
 }

@@ -34,7 +34,7 @@
 
 use helenus_platform::codec::{Put, varint_len};
 
-use super::composite::{put_token, shared_prefix};
+use super::composite::{put_token, shared_prefix_len};
 use super::murmur3::murmur3_token;
 use crate::model::{Deletion, Token};
 
@@ -71,7 +71,7 @@ pub(crate) struct DataBuilder {
     starts: Vec<u32>,
     runs: Vec<u32>,
     /// Entries in the current run; 0 before the first entry of a partition.
-    in_run: usize,
+    entries_in_run: usize,
     last_position: Vec<u8>,
     /// Whether any token in the block differs from the Murmur3 token of its key.
     has_custom_tokens: bool,
@@ -98,11 +98,11 @@ impl DataBuilder {
 
     /// Returns whether the current partition has a row or marker in this block.
     pub(crate) fn partition_has_entries(&self) -> bool {
-        self.in_run > 0
+        self.entries_in_run > 0
     }
 
     /// Starts a partition. `key_hash` is the Murmur3 token of its key.
-    pub(crate) fn partition(
+    pub(crate) fn start_partition(
         &mut self,
         token: Token,
         key_hash: Token,
@@ -118,7 +118,7 @@ impl DataBuilder {
             flags |= PARTITION_STATIC_ROW;
         }
         self.has_custom_tokens |= key_hash != token;
-        self.partition_entry(flags, token, key);
+        self.put_partition_entry(flags, token, key);
         if !deletion.is_none() {
             put_deletion(&mut self.entries, deletion);
         }
@@ -128,38 +128,39 @@ impl DataBuilder {
     }
 
     /// Continues the partition from the previous block.
-    pub(crate) fn continued(&mut self, token: Token, key: &[u8]) {
+    pub(crate) fn continue_partition(&mut self, token: Token, key: &[u8]) {
         debug_assert!(self.is_empty());
         self.has_custom_tokens = murmur3_token(key) != token;
-        self.partition_entry(PARTITION_CONTINUED, token, key);
+        self.put_partition_entry(PARTITION_CONTINUED, token, key);
         self.repeated_key_bytes = self.entries.len();
     }
 
-    fn partition_entry(&mut self, flags: u8, token: Token, key: &[u8]) {
+    fn put_partition_entry(&mut self, flags: u8, token: Token, key: &[u8]) {
         put_token(&mut self.tokens, token);
         self.starts.push(self.entries.len() as u32);
-        self.in_run = 0;
+        self.entries_in_run = 0;
         self.entries.put_u8(flags);
         self.entries.put_bytes_varint(key);
     }
 
-    /// Appends a row to the current partition. `open` is the range tombstone that covers it.
-    pub(crate) fn row(&mut self, position: &[u8], row: &[u8], open: Deletion) {
-        self.position(0, position, open);
-        self.entries.put_bytes_varint(row);
+    /// Appends a row to the current partition. `open_deletion` is the range tombstone that covers
+    /// it.
+    pub(crate) fn add_row(&mut self, position: &[u8], add_row: &[u8], open_deletion: Deletion) {
+        self.put_position(0, position, open_deletion);
+        self.entries.put_bytes_varint(add_row);
         self.rows += 1;
     }
 
     /// Appends a marker to the current partition. `before` and `after` are the range tombstones
     /// open on either side.
-    pub(crate) fn marker(&mut self, position: &[u8], before: Deletion, after: Deletion) {
+    pub(crate) fn add_marker(&mut self, position: &[u8], before: Deletion, after: Deletion) {
         let mut flags = ENTRY_MARKER;
         for (deletion, flag) in [(before, ENTRY_BEFORE), (after, ENTRY_AFTER)] {
             if !deletion.is_none() {
                 flags |= flag;
             }
         }
-        self.position(flags, position, before);
+        self.put_position(flags, position, before);
         for deletion in [before, after] {
             if !deletion.is_none() {
                 put_deletion(&mut self.entries, deletion);
@@ -167,42 +168,42 @@ impl DataBuilder {
         }
     }
 
-    fn position(&mut self, flags: u8, position: &[u8], open: Deletion) {
+    fn put_position(&mut self, flags: u8, put_position: &[u8], open_deletion: Deletion) {
         debug_assert!(!self.is_empty());
-        let starts_run = self.in_run == 0 || self.in_run == RUN_ENTRIES;
+        let starts_run = self.entries_in_run == 0 || self.entries_in_run == RUN_ENTRIES;
         if starts_run {
-            if self.in_run > 0 {
+            if self.entries_in_run > 0 {
                 self.runs.push(self.entries.len() as u32);
             }
-            let open_flag = if open.is_none() { 0 } else { ENTRY_OPEN };
+            let open_flag = if open_deletion.is_none() { 0 } else { ENTRY_OPEN };
             self.entries.put_u8(flags | ENTRY_RUN_START | open_flag);
-            if !open.is_none() {
-                put_deletion(&mut self.entries, open);
+            if !open_deletion.is_none() {
+                put_deletion(&mut self.entries, open_deletion);
             }
-            self.entries.put_bytes_varint(position);
-            self.in_run = 1;
+            self.entries.put_bytes_varint(put_position);
+            self.entries_in_run = 1;
         } else {
-            debug_assert!(self.last_position.as_slice() <= position);
-            let shared = shared_prefix(&self.last_position, position);
+            debug_assert!(self.last_position.as_slice() <= put_position);
+            let shared_len = shared_prefix_len(&self.last_position, put_position);
             self.entries.put_u8(flags);
-            self.entries.put_varint(shared as u64);
-            self.entries.put_bytes_varint(position.get(shared..).unwrap_or_default());
-            self.in_run += 1;
+            self.entries.put_varint(shared_len as u64);
+            self.entries.put_bytes_varint(put_position.get(shared_len..).unwrap_or_default());
+            self.entries_in_run += 1;
         }
         self.last_position.clear();
-        self.last_position.extend_from_slice(position);
+        self.last_position.extend_from_slice(put_position);
     }
 
     /// Replaces the contents of `out` with the encoded block and resets the builder.
     pub(crate) fn finish(&mut self, continues: bool, out: &mut Vec<u8>) {
         out.clear();
-        let wide = self.entries.len() > usize::from(u16::MAX);
+        let is_wide = self.entries.len() > usize::from(u16::MAX);
         out.put_bytes(&self.entries);
         if self.has_custom_tokens {
             out.put_bytes(&self.tokens);
         }
         for offset in self.starts.iter().chain(&self.runs) {
-            match wide {
+            match is_wide {
                 true => out.put_u32_le(*offset),
                 false => out.put_u16_le(*offset as u16),
             }
@@ -211,12 +212,12 @@ impl DataBuilder {
         out.put_u32_le(self.runs.len() as u32);
         let flag = |set, flag| if set { flag } else { 0 };
         let derived = flag(!self.has_custom_tokens, DERIVED);
-        out.put_u8(flag(wide, WIDE) | flag(continues, CONTINUES) | derived);
+        out.put_u8(flag(is_wide, WIDE) | flag(continues, CONTINUES) | derived);
         self.entries.clear();
         self.tokens.clear();
         self.starts.clear();
         self.runs.clear();
-        self.in_run = 0;
+        self.entries_in_run = 0;
         self.has_custom_tokens = false;
         self.repeated_key_bytes = 0;
         self.rows = 0;

@@ -38,7 +38,7 @@ type Line = [u64; LINE_WORDS];
 
 #[derive(Debug)]
 struct FilterSegment {
-    first: Token,
+    first_token: Token,
     keys: u64,
     probes: u8,
     lines: Vec<Line>,
@@ -81,19 +81,19 @@ fn probe_bits(hash: u64, probes: u8) -> impl Iterator<Item = (usize, u64)> {
 }
 
 impl FilterSegment {
-    fn new(first: Token, hashes: &[u64], params: FilterParams) -> FilterSegment {
+    fn new(first_token: Token, hashes: &[u64], params: FilterParams) -> FilterSegment {
         let bits = hashes.len() as f64 * params.bits_per_key;
         let lines = ((bits / LINE_BITS).ceil() as usize).max(1);
         let mut lines = vec![[0; LINE_WORDS]; lines];
         for hash in hashes {
-            let at = line_index(*hash, lines.len());
+            let line_number = line_index(*hash, lines.len());
             for (word, bit) in probe_bits(*hash, params.probes) {
-                if let Some(word) = lines.get_mut(at).and_then(|line| line.get_mut(word)) {
+                if let Some(word) = lines.get_mut(line_number).and_then(|line| line.get_mut(word)) {
                     *word |= bit;
                 }
             }
         }
-        FilterSegment { first, keys: hashes.len() as u64, probes: params.probes, lines }
+        FilterSegment { first_token, keys: hashes.len() as u64, probes: params.probes, lines }
     }
 
     #[inline]
@@ -106,7 +106,7 @@ impl FilterSegment {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        put_token(out, self.first);
+        put_token(out, self.first_token);
         out.put_varint(self.keys);
         out.put_u8(self.probes);
         out.put_varint(self.lines.len() as u64);
@@ -114,22 +114,25 @@ impl FilterSegment {
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<FilterSegment, CodecError> {
-        let first = read_token(reader)?;
+        let first_token = read_token(reader)?;
         let keys = reader.varint()?;
         let probes = reader.u8()?;
         let lines = reader.varint()?;
         let bytes = lines.checked_mul(64).filter(|bytes| *bytes <= reader.remaining() as u64);
-        let bytes = reader.bytes(bytes.ok_or(reader.error("lines of a filter"))? as usize)?;
-        let mut all = Vec::with_capacity(lines as usize);
+        let bytes =
+            reader
+                .bytes(bytes.ok_or(reader.error("filter line count exceeds the section size"))?
+                    as usize)?;
+        let mut decoded_lines = Vec::with_capacity(lines as usize);
         for chunk in bytes.as_chunks::<64>().0 {
             let mut words = Reader::new(chunk);
             let mut line = [0; LINE_WORDS];
             for word in &mut line {
                 *word = words.u64_le()?;
             }
-            all.push(line);
+            decoded_lines.push(line);
         }
-        Ok(FilterSegment { first, keys, probes, lines: all })
+        Ok(FilterSegment { first_token, keys, probes, lines: decoded_lines })
     }
 }
 
@@ -140,7 +143,7 @@ impl Filter {
         if self.segments.is_empty() {
             return true;
         }
-        let segment = self.segments.partition_point(|segment| segment.first <= token);
+        let segment = self.segments.partition_point(|segment| segment.first_token <= token);
         match segment.checked_sub(1).and_then(|segment| self.segments.get(segment)) {
             Some(segment) => segment.may_contain(mix(token)),
             None => false,
@@ -149,7 +152,7 @@ impl Filter {
 
     /// Returns each segment's first token and key count, in token order.
     pub(crate) fn segments(&self) -> impl DoubleEndedIterator<Item = (Token, u64)> + '_ {
-        self.segments.iter().map(|segment| (segment.first, segment.keys))
+        self.segments.iter().map(|segment| (segment.first_token, segment.keys))
     }
 
     /// Appends the section.
@@ -164,12 +167,16 @@ impl Filter {
         let mut filter = Filter::default();
         for _ in 0..reader.varint()? {
             let segment = FilterSegment::decode(&mut reader)?;
-            if filter.segments.last().is_some_and(|last| last.first > segment.first) {
-                return Err(reader.error("filter segments in token order"));
+            if filter.segments.last().is_some_and(|last| last.first_token > segment.first_token) {
+                return Err(reader.error("filter segments are not in token order"));
             }
             filter.segments.push(segment);
         }
-        if reader.is_empty() { Ok(filter) } else { Err(reader.error("end of the filter")) }
+        if reader.is_empty() {
+            Ok(filter)
+        } else {
+            Err(reader.error("trailing bytes after the filter"))
+        }
     }
 
     /// Returns the heap usage in bytes.
@@ -181,7 +188,7 @@ impl Filter {
     /// Returns one line of text per segment.
     pub(crate) fn describe(&self) -> impl Iterator<Item = String> + '_ {
         self.segments.iter().map(|segment| {
-            let (token, lines) = (segment.first.0, segment.lines.len());
+            let (token, lines) = (segment.first_token.0, segment.lines.len());
             let bits = lines as f64 * LINE_BITS / segment.keys.max(1) as f64;
             let (keys, probes) = (segment.keys, segment.probes);
             format!("from token {token}: {keys} keys, {bits:.1} bits per key, {probes} probes")
@@ -200,13 +207,13 @@ struct FilterParams {
 /// a line with `n` keys each bit is set with probability 1 - (1 - 1/512)^(n * probes).
 fn expected_fp_rate(bits_per_key: f64, probes: u32) -> f64 {
     let mean = LINE_BITS / bits_per_key;
-    let clear_after_one = (1.0 - 1.0 / LINE_BITS).powi(probes as i32);
-    let mut weight = (-mean).exp();
-    let (mut clear, mut fp_rate) = (1.0, 0.0);
+    let p_clear_after_one_key = (1.0 - 1.0 / LINE_BITS).powi(probes as i32);
+    let mut poisson_weight = (-mean).exp();
+    let (mut p_bit_clear, mut fp_rate) = (1.0, 0.0);
     for keys in 1..(mean * 2.0) as u32 + 64 {
-        weight *= mean / f64::from(keys);
-        clear *= clear_after_one;
-        fp_rate += weight * (1.0f64 - clear).powi(probes as i32);
+        poisson_weight *= mean / f64::from(keys);
+        p_bit_clear *= p_clear_after_one_key;
+        fp_rate += poisson_weight * (1.0f64 - p_bit_clear).powi(probes as i32);
     }
     fp_rate
 }
@@ -218,36 +225,36 @@ impl FilterParams {
     /// Returns the smallest parameters that achieve `fp_rate`. The result is cached, because
     /// computing it takes longer than writing a small SSTable and most tables use the same rate.
     fn for_fp_rate(fp_rate: f64) -> FilterParams {
-        let mut last = CACHED_PARAMS.lock();
-        match *last {
+        let mut cached = CACHED_PARAMS.lock();
+        match *cached {
             Some((cached_rate, params)) if cached_rate == fp_rate => params,
-            _ => last.insert((fp_rate, FilterParams::compute(fp_rate))).1,
+            _ => cached.insert((fp_rate, FilterParams::compute(fp_rate))).1,
         }
     }
 
     /// Finds the parameters by bisection.
     fn compute(fp_rate: f64) -> FilterParams {
-        let best = |bits: f64| {
-            let all = (1..=PROBES_MAX).map(|probes| (expected_fp_rate(bits, probes), probes));
-            all.min_by(|a, b| a.0.total_cmp(&b.0)).unwrap_or((1.0, 1))
+        let best_probe_count = |bits: f64| {
+            let fp_rates = (1..=PROBES_MAX).map(|probes| (expected_fp_rate(bits, probes), probes));
+            fp_rates.min_by(|a, b| a.0.total_cmp(&b.0)).unwrap_or((1.0, 1))
         };
         let (mut low, mut high) = (1.0, BITS_PER_KEY_MAX);
         for _ in 0..8 {
             let middle = (low + high) / 2.0;
-            if best(middle).0 <= fp_rate {
+            if best_probe_count(middle).0 <= fp_rate {
                 high = middle;
             } else {
                 low = middle;
             }
         }
-        FilterParams { bits_per_key: high, probes: best(high).1 as u8 }
+        FilterParams { bits_per_key: high, probes: best_probe_count(high).1 as u8 }
     }
 }
 
 /// Builds a filter from tokens in ascending order.
 pub(crate) struct FilterBuilder {
     params: Option<FilterParams>,
-    first: Token,
+    first_token: Token,
     hashes: Vec<u64>,
     filter: Filter,
 }
@@ -259,7 +266,7 @@ impl FilterBuilder {
         let params = (fp_rate < 1.0).then(|| FilterParams::for_fp_rate(fp_rate));
         FilterBuilder {
             params,
-            first: Token(i64::MIN),
+            first_token: Token(i64::MIN),
             hashes: Vec::new(),
             filter: Filter::default(),
         }
@@ -276,7 +283,7 @@ impl FilterBuilder {
             self.finish_segment();
         }
         if self.hashes.is_empty() {
-            self.first = token;
+            self.first_token = token;
         }
         if self.hashes.last() != Some(&hash) {
             self.hashes.push(hash);
@@ -285,7 +292,7 @@ impl FilterBuilder {
 
     fn finish_segment(&mut self) {
         if let Some(params) = self.params.filter(|_| !self.hashes.is_empty()) {
-            self.filter.segments.push(FilterSegment::new(self.first, &self.hashes, params));
+            self.filter.segments.push(FilterSegment::new(self.first_token, &self.hashes, params));
             self.hashes.clear();
         }
     }
@@ -318,10 +325,10 @@ mod tests {
         for (fp_rate, bits_max) in [(0.1, 6.0), (0.01, 10.8), (0.001, 17.5), (0.0001, 28.0)] {
             let filter = filter(fp_rate, (0..100_000).map(|n| n * 10));
             assert!((0..100_000).all(|n| filter.may_contain(Token(n * 10))));
-            let tries = 400_000;
+            let lookups = 400_000;
             let false_positives =
-                (0..tries).filter(|n| filter.may_contain(Token(n * 10 + 3))).count();
-            let rate = false_positives as f64 / tries as f64;
+                (0..lookups).filter(|n| filter.may_contain(Token(n * 10 + 3))).count();
+            let rate = false_positives as f64 / lookups as f64;
             assert!(rate < fp_rate * 1.3 && rate > fp_rate * 0.5, "{fp_rate}: {rate}");
             let bits = filter.heap_bytes() as f64 * 8.0 / 100_000.0;
             assert!(bits < bits_max, "{fp_rate}: {bits} bits per key");

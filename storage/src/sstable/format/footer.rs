@@ -8,12 +8,12 @@
 //!                       0x02 BLOCKS: consists of individually checksummed blocks
 //!                u64 LE offset
 //!                u64 LE length
-//!                u32 LE CRC-32 of the section, salted as a block at its offset; 0 with BLOCKS
+//!                u32 LE salted CRC-32 of the section (see `frame`); 0 if the BLOCKS flag is set
 //!
 //! footer, the last 64 bytes:
 //! 0    8  offset of the directory, u64 LE
 //! 8    4  length of the directory, u32 LE
-//! 12   4  CRC-32 LE of the directory, salted as a block at its offset
+//! 12   4  salted CRC-32 of the directory (see `frame`), u32 LE
 //! 16   8  length of the file, u64 LE
 //! 24  16  SSTable id, as in the header
 //! 40   8  must be zero
@@ -37,7 +37,7 @@ use crate::model::SsTableId;
 const MAGIC: &[u8; 8] = b"TsunEleH";
 /// Size of the footer.
 pub(crate) const FOOTER_BYTES: usize = 64;
-const CHECKED_BYTES: usize = 52;
+const CHECKSUMMED_BYTES: usize = 52;
 /// Maximum size of the directory.
 pub(crate) const DIRECTORY_BYTES_MAX: usize = 1 << 16;
 const NAME_BYTES_MAX: usize = 64;
@@ -61,7 +61,7 @@ pub(crate) enum FooterError {
     /// The footer is corrupt.
     Corrupt(CodecError),
     /// The footer is valid but has this newer format version.
-    Newer(u32),
+    UnsupportedVersion(u32),
 }
 
 impl From<CodecError> for FooterError {
@@ -81,7 +81,7 @@ impl Footer {
         out.put_bytes(&self.id.0);
         out.put_u64_le(0);
         out.put_u32_le(VERSION);
-        debug_assert_eq!(out.len(), CHECKED_BYTES);
+        debug_assert_eq!(out.len(), CHECKSUMMED_BYTES);
         let crc = crc32(&out);
         out.put_u32_le(crc);
         out.put_bytes(MAGIC);
@@ -90,17 +90,18 @@ impl Footer {
 
     /// Reads a footer.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Footer, FooterError> {
-        let error = |offset, what| FooterError::Corrupt(CodecError { offset, expected: what });
+        let error =
+            |offset, message| FooterError::Corrupt(CodecError { offset, expected: message });
         let mut tail = Reader::new(bytes);
-        let checked = tail.bytes(CHECKED_BYTES)?;
+        let checksummed_bytes = tail.bytes(CHECKSUMMED_BYTES)?;
         let crc = tail.u32_le()?;
         if tail.rest() != MAGIC {
             return Err(error(56, "footer: bad magic number"));
         }
-        if crc != crc32(checked) {
+        if crc != crc32(checksummed_bytes) {
             return Err(error(0, "footer: checksum mismatch"));
         }
-        let mut reader = Reader::new(checked);
+        let mut reader = Reader::new(checksummed_bytes);
         let footer = Footer {
             directory_offset: reader.u64_le()?,
             directory_length: reader.u32_le()?,
@@ -111,10 +112,10 @@ impl Footer {
         let reserved = reader.u64_le()?;
         let version = reader.u32_le()?;
         if version > VERSION {
-            return Err(FooterError::Newer(version));
+            return Err(FooterError::UnsupportedVersion(version));
         }
         if version != VERSION || reserved != 0 {
-            return Err(error(40, "reserved bytes and version of the footer"));
+            return Err(error(40, "footer: invalid version or nonzero reserved bytes"));
         }
         Ok(footer)
     }
@@ -127,7 +128,7 @@ pub(crate) struct Section {
     /// Whether a reader that does not recognize the section must reject the file.
     pub required: bool,
     /// Whether the section consists of individually checksummed blocks.
-    pub blocks: bool,
+    pub has_block_checksums: bool,
     pub offset: u64,
     pub length: u64,
     pub crc: u32,
@@ -147,7 +148,7 @@ pub(crate) fn encode_directory(sections: &[Section]) -> Vec<u8> {
     for section in sections {
         out.put_bytes_varint(section.name.as_bytes());
         let flag = |set, bit| if set { bit } else { 0 };
-        out.put_u8(flag(section.required, REQUIRED) | flag(section.blocks, BLOCKS));
+        out.put_u8(flag(section.required, REQUIRED) | flag(section.has_block_checksums, BLOCKS));
         out.put_u64_le(section.offset);
         out.put_u64_le(section.length);
         out.put_u32_le(section.crc);
@@ -163,28 +164,32 @@ pub(crate) fn decode_directory(
 ) -> Result<Vec<Section>, CodecError> {
     let mut reader = Reader::new(bytes);
     let mut sections = Vec::new();
-    let mut next = start;
+    let mut expected_offset = start;
     for _ in 0..reader.varint()? {
         let name = reader.bytes_varint(NAME_BYTES_MAX)?;
-        let name = std::str::from_utf8(name).map_err(|_| reader.error("name of a section"))?;
+        let name = std::str::from_utf8(name)
+            .map_err(|_| reader.error("section name is not valid UTF-8"))?;
         let flags = reader.u8()?;
         let section = Section {
             name: name.to_owned(),
             required: flags & REQUIRED != 0,
-            blocks: flags & BLOCKS != 0,
+            has_block_checksums: flags & BLOCKS != 0,
             offset: reader.u64_le()?,
             length: reader.u64_le()?,
             crc: reader.u32_le()?,
         };
         let flags_known = flags & !(REQUIRED | BLOCKS) == 0;
-        if !flags_known || section.offset != next || (section.blocks && section.crc != 0) {
-            return Err(reader.error("section of the directory"));
+        if !flags_known
+            || section.offset != expected_offset
+            || (section.has_block_checksums && section.crc != 0)
+        {
+            return Err(reader.error("invalid section entry in the directory"));
         }
-        next = section.end();
+        expected_offset = section.end();
         sections.push(section);
     }
-    if next != end || !reader.is_empty() {
-        return Err(reader.error("end of the directory"));
+    if expected_offset != end || !reader.is_empty() {
+        return Err(reader.error("directory has trailing bytes or does not cover all sections"));
     }
     Ok(sections)
 }
@@ -227,17 +232,17 @@ mod tests {
         };
         let mut bytes = footer.encode();
         bytes[48] = 9;
-        let crc = crc32(&bytes[..CHECKED_BYTES]);
+        let crc = crc32(&bytes[..CHECKSUMMED_BYTES]);
         bytes[52..56].copy_from_slice(&[0, 8, 16, 24].map(|shift| (crc >> shift) as u8));
-        assert!(matches!(Footer::decode(&bytes), Err(FooterError::Newer(9))));
+        assert!(matches!(Footer::decode(&bytes), Err(FooterError::UnsupportedVersion(9))));
     }
 
     #[test]
-    fn sections_must_tile_the_file() {
+    fn sections_must_be_contiguous() {
         let section = |name: &str, offset, length| Section {
             name: name.to_owned(),
             required: true,
-            blocks: false,
+            has_block_checksums: false,
             offset,
             length,
             crc: 4,

@@ -4,7 +4,7 @@
 //! 0      1  kind << 4 | codec     kind 1 = data, 2 = index; codec: 0 for none, see `codec.rs`
 //! 1      4  content length, little-endian: bytes after decompression
 //! 5      n  the content, compressed unless the codec is 0
-//! 5 + n  4  CRC-32, little-endian, of everything before it, salted
+//! 5 + n  4  salted CRC-32 of all preceding bytes, little-endian
 //! ```
 //!
 //! The salt is the CRC-32 of the 16-byte SSTable id and the block's file offset (8 bytes,
@@ -26,9 +26,9 @@ use crate::options::Compression;
 
 /// Framing overhead per block.
 pub(crate) const FRAME_BYTES: usize = 9;
-const HEAD_BYTES: usize = 5;
+const HEADER_BYTES: usize = 5;
 /// Maximum uncompressed block size: enough for the largest row with its key and position.
-pub(crate) const CONTENT_BYTES_MAX: usize = (1 << 30) + (16 << 20);
+pub(crate) const UNCOMPRESSED_BYTES_MAX: usize = (1 << 30) + (16 << 20);
 
 /// The type of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(crate) fn salt(id: &SsTableId, offset: u64) -> u32 {
 }
 
 /// Appends a framed block that will be written at file offset `offset`.
-pub(crate) fn put(
+pub(crate) fn encode(
     out: &mut Vec<u8>,
     id: &SsTableId,
     offset: u64,
@@ -59,11 +59,11 @@ pub(crate) fn put(
     compressor: &mut Compressor,
     content: &[u8],
 ) {
-    debug_assert!(content.len() <= CONTENT_BYTES_MAX);
+    debug_assert!(content.len() <= UNCOMPRESSED_BYTES_MAX);
     let start = out.len();
     out.put_u8(0);
     out.put_u32_le(content.len() as u32);
-    let compression = compressor.put(out, content);
+    let compression = compressor.append_compressed(out, content);
     if compression == Compression::None {
         out.put_bytes(content);
     }
@@ -80,8 +80,8 @@ pub(crate) fn decode(
     id: &SsTableId,
     offset: u64,
 ) -> Result<(BlockKind, Arc<[u8]>), CodecError> {
-    let error = |what| CodecError { offset: 0, expected: what };
-    let (framed, crc) = stored.split_last_chunk::<4>().ok_or(error("block frame"))?;
+    let error = |message| CodecError { offset: 0, expected: message };
+    let (framed, crc) = stored.split_last_chunk::<4>().ok_or(error("truncated block frame"))?;
     if Reader::new(crc).u32_le()? != crc32_salted(salt(id, offset), framed) {
         return Err(error("block: checksum mismatch"));
     }
@@ -90,18 +90,21 @@ pub(crate) fn decode(
     let kind = match tag >> 4 {
         1 => BlockKind::Data,
         2 => BlockKind::Index,
-        _ => return Err(error("block kind")),
+        _ => return Err(error("unknown block kind")),
     };
-    let compression = compression_from_tag(tag & 0x0f).ok_or(error("block compression"))?;
+    let compression =
+        compression_from_tag(tag & 0x0f).ok_or(error("unknown block compression codec"))?;
     let length = reader.u32_le()? as usize;
     let payload = reader.rest();
-    debug_assert_eq!(reader.position(), HEAD_BYTES);
-    if length > CONTENT_BYTES_MAX {
+    debug_assert_eq!(reader.position(), HEADER_BYTES);
+    if length > UNCOMPRESSED_BYTES_MAX {
         return Err(error("block content length over the limit"));
     }
     if compression == Compression::None {
         let fits = payload.len() == length;
-        return fits.then(|| (kind, Arc::from(payload))).ok_or(error("block content length"));
+        return fits
+            .then(|| (kind, Arc::from(payload)))
+            .ok_or(error("block content length mismatch"));
     }
     if length > max_decompressed_len(compression, payload.len()) {
         return Err(error("block content length: exceeds the codec's maximum expansion"));
@@ -109,7 +112,7 @@ pub(crate) fn decode(
     let mut content: Arc<[u8]> = std::iter::repeat_n(0, length).collect();
     let buffer = Arc::get_mut(&mut content).unwrap_or_default();
     let is_valid = decompress(compression, payload, buffer);
-    is_valid.then_some((kind, content)).ok_or(error("compressed content of a block"))
+    is_valid.then_some((kind, content)).ok_or(error("block decompression failed"))
 }
 
 #[cfg(test)]
@@ -123,7 +126,7 @@ mod tests {
     fn framed(compression: Compression, content: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         let mut compressor = Compressor::new(compression, 3, 0.0).unwrap();
-        put(&mut out, &ID, 4096, BlockKind::Data, &mut compressor, content);
+        encode(&mut out, &ID, 4096, BlockKind::Data, &mut compressor, content);
         out
     }
 
@@ -166,13 +169,13 @@ mod tests {
     fn impossible_length_is_rejected_before_allocation() {
         for (tag, max_ratio) in [(0x11, 255), (0x12, 22), (0x13, 1032), (0x14, 32 << 10)] {
             for (length, is_rejected) in [(max_ratio * 10 + 1, true), (max_ratio * 10, false)] {
-                let mut bomb = vec![tag];
-                bomb.put_u32_le(length);
-                bomb.put_bytes(&[0; 10]);
-                let crc = crc32_salted(salt(&ID, 0), &bomb);
-                bomb.put_u32_le(crc);
-                let what = decode(&bomb, &ID, 0).unwrap_err().expected;
-                assert_eq!(what.contains("maximum expansion"), is_rejected, "{what}");
+                let mut oversized_frame = vec![tag];
+                oversized_frame.put_u32_le(length);
+                oversized_frame.put_bytes(&[0; 10]);
+                let crc = crc32_salted(salt(&ID, 0), &oversized_frame);
+                oversized_frame.put_u32_le(crc);
+                let message = decode(&oversized_frame, &ID, 0).unwrap_err().expected;
+                assert_eq!(message.contains("maximum expansion"), is_rejected, "{message}");
             }
         }
     }

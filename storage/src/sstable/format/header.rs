@@ -100,22 +100,26 @@ impl Header {
         reader.skip(12)?;
         let length = reader.clone().u32_le()? as usize;
         let range = FIXED_BYTES + 4..=FIXED_BYTES + 4 + LOG_INTERVALS_MAX * 16;
-        if range.contains(&length) { Ok(length) } else { Err(reader.error("header length")) }
+        if range.contains(&length) {
+            Ok(length)
+        } else {
+            Err(reader.error("invalid header length"))
+        }
     }
 
     /// Decodes a header that occupies all of `bytes`.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Header, CodecError> {
         let error = |offset, what| CodecError { offset, expected: what };
-        let (content, crc) = bytes.split_last_chunk::<4>().ok_or(error(0, "header"))?;
+        let (content, crc) = bytes.split_last_chunk::<4>().ok_or(error(0, "truncated header"))?;
         if Reader::new(crc).u32_le()? != crc32(content) {
             return Err(error(0, "header: checksum mismatch"));
         }
         let mut reader = Reader::new(content);
         if reader.bytes(8)? != MAGIC || reader.u32_le()? != VERSION {
-            return Err(error(0, "magic and version of the header"));
+            return Err(error(0, "invalid header magic or version"));
         }
         if reader.u32_le()? as usize != bytes.len() {
-            return Err(error(12, "header length"));
+            return Err(error(12, "invalid header length"));
         }
         let id = SsTableId(read_id(&mut reader)?);
         let origin = read_id(&mut reader)?;
@@ -132,7 +136,7 @@ impl Header {
         }
         let count = reader.u32_le()? as usize;
         if count > LOG_INTERVALS_MAX || reader.remaining() != count * 16 {
-            return Err(error(88, "number of log intervals"));
+            return Err(error(88, "invalid log interval count"));
         }
         let mut log_intervals = Vec::with_capacity(count);
         for _ in 0..count {
@@ -142,7 +146,7 @@ impl Header {
             id,
             origin,
             table,
-            compression: compression.ok_or(error(52, "compression"))?,
+            compression: compression.ok_or(error(52, "unknown compression codec"))?,
             shards,
             written_at,
             repaired_at,

@@ -54,8 +54,8 @@ impl TombstoneHistogram {
 
     /// Estimates the number of tombstones created before `seconds`. Never overestimates.
     pub fn count_before(&self, seconds: i64) -> u64 {
-        // A bin with drop time d holds deletions up to d, so it counts only if d is before
-        // `seconds`.
+        // A bin holds deletion times up to its upper bound, so it is counted only if that bound is
+        // before `seconds`.
         let limit = u64::try_from(seconds).unwrap_or(0).div_ceil(self.bin_width());
         self.bins.range(..limit).fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }
@@ -77,11 +77,11 @@ impl TombstoneHistogram {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(self.exponent);
         out.put_varint(self.bins.len() as u64);
-        let mut last = 0;
+        let mut previous_bin = 0;
         for (bin, count) in &self.bins {
-            out.put_varint(bin - last);
+            out.put_varint(bin - previous_bin);
             out.put_varint(*count);
-            last = *bin;
+            previous_bin = *bin;
         }
     }
 
@@ -90,13 +90,13 @@ impl TombstoneHistogram {
         let exponent = reader.u8()?;
         let bins = reader.varint()?;
         if exponent > EXPONENT_MAX || bins > BINS_MAX as u64 {
-            return Err(reader.error("size of a histogram"));
+            return Err(reader.error("histogram bin width or bin count out of range"));
         }
         let mut histogram = TombstoneHistogram { exponent, bins: BTreeMap::new() };
         let mut bin = 0u64;
         for _ in 0..bins {
-            let step = reader.varint()?;
-            bin = bin.checked_add(step).ok_or(reader.error("bin of a histogram"))?;
+            let delta = reader.varint()?;
+            bin = bin.checked_add(delta).ok_or(reader.error("histogram bin overflows"))?;
             histogram.bins.insert(bin, reader.varint()?);
         }
         Ok(histogram)
@@ -116,12 +116,12 @@ mod tests {
         }
         assert!(histogram.bins().count() <= BINS_MAX);
         assert_eq!(histogram.total(), 5000);
-        for at in (1_700_000_000..1_701_100_000).step_by(9_999) {
-            let exact = times.iter().filter(|time| **time < at).count() as u64;
+        for cutoff in (1_700_000_000..1_701_100_000).step_by(9_999) {
+            let exact = times.iter().filter(|time| **time < cutoff).count() as u64;
             let bin_width = histogram.bin_width() as i64;
             let lower_bound =
-                times.iter().filter(|time| **time < at - 2 * bin_width).count() as u64;
-            let estimate = histogram.count_before(at);
+                times.iter().filter(|time| **time < cutoff - 2 * bin_width).count() as u64;
+            let estimate = histogram.count_before(cutoff);
             assert!(
                 lower_bound <= estimate && estimate <= exact,
                 "{lower_bound} {estimate} {exact}"

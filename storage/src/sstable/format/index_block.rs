@@ -3,11 +3,11 @@
 //! ```text
 //! content   := separators
 //!              runs     offset of every 16th separator, u32 LE each
-//!              offsets  of every data block, and of the end of the last, minus the first
-//!              rows     clustered rows before every data block, and after the last, minus those
-//!                       before the first
-//!              u64 LE   offset of the first data block in the file
-//!              u64 LE   clustered rows in all data blocks of the table before the first
+//!              offsets  start of every data block and end of the last, relative to `first offset`
+//!              rows     clustered rows before every data block and after the last, counted from
+//!                       the first data block of this index block
+//!              u64 LE   first offset: file offset of the first data block
+//!              u64 LE   clustered rows in the SSTable before the first data block
 //!              u32 LE   number of data blocks
 //!              u8       0x01 WIDE: offsets and rows are u64 LE, else u32 LE
 //! separator := every 16th, beginning with the first: varint length, bytes
@@ -23,7 +23,7 @@ use std::cmp::Ordering;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-use super::composite::shared_prefix;
+use super::composite::shared_prefix_len;
 use crate::model::Slice;
 
 /// Restart interval: every 16th separator is stored in full.
@@ -49,11 +49,11 @@ pub(crate) struct IndexEntry {
 pub(crate) struct IndexBuilder {
     separators: Vec<u8>,
     runs: Vec<u8>,
-    /// Block offsets relative to `first`, followed by the end of the last block.
+    /// Block offsets relative to `first_entry`, followed by the end of the last block.
     offsets: Vec<u64>,
     rows: Vec<u64>,
-    first: Option<IndexEntry>,
-    last: Vec<u8>,
+    first_entry: Option<IndexEntry>,
+    last_separator: Vec<u8>,
 }
 
 impl IndexBuilder {
@@ -69,19 +69,19 @@ impl IndexBuilder {
 
     /// Adds a data block, which must immediately follow the previous one in the file.
     pub(crate) fn add(&mut self, separator: &[u8], entry: IndexEntry) {
-        if self.first.is_none() {
+        if self.first_entry.is_none() {
             self.offsets.push(0);
             self.rows.push(0);
         }
-        let first = *self.first.get_or_insert(entry);
+        let first = *self.first_entry.get_or_insert(entry);
         let starts_run = self.count().is_multiple_of(RUN_ENTRIES);
         let out = &mut self.separators;
         if starts_run {
             self.runs.put_u32_le(out.len() as u32);
             out.put_bytes_varint(separator);
         } else {
-            debug_assert!(self.last.as_slice() < separator);
-            let shared = shared_prefix(&self.last, separator);
+            debug_assert!(self.last_separator.as_slice() < separator);
+            let shared = shared_prefix_len(&self.last_separator, separator);
             out.put_varint(shared as u64);
             out.put_bytes_varint(separator.get(shared..).unwrap_or_default());
         }
@@ -89,8 +89,8 @@ impl IndexBuilder {
         debug_assert_eq!(self.offsets.last(), Some(&offset));
         self.offsets.push(offset + u64::from(entry.stored_len));
         self.rows.push(entry.rows_before - first.rows_before + u64::from(entry.rows));
-        self.last.clear();
-        self.last.extend_from_slice(separator);
+        self.last_separator.clear();
+        self.last_separator.extend_from_slice(separator);
     }
 
     /// Replaces the contents of `out` with the encoded block and resets the builder.
@@ -98,17 +98,17 @@ impl IndexBuilder {
         out.clear();
         out.put_bytes(&self.separators);
         out.put_bytes(&self.runs);
-        let wide = self.offsets.iter().chain(&self.rows).any(|n| u32::try_from(*n).is_err());
+        let is_wide = self.offsets.iter().chain(&self.rows).any(|n| u32::try_from(*n).is_err());
         for number in self.offsets.iter().chain(&self.rows) {
-            match wide {
+            match is_wide {
                 true => out.put_u64_le(*number),
                 false => out.put_u32_le(*number as u32),
             }
         }
-        out.put_u64_le(self.first.map_or(0, |first| first.offset));
-        out.put_u64_le(self.first.map_or(0, |first| first.rows_before));
+        out.put_u64_le(self.first_entry.map_or(0, |first| first.offset));
+        out.put_u64_le(self.first_entry.map_or(0, |first| first.rows_before));
         out.put_u32_le(self.count() as u32);
-        out.put_u8(if wide { WIDE } else { 0 });
+        out.put_u8(if is_wide { WIDE } else { 0 });
         *self = IndexBuilder::default();
     }
 }
@@ -122,52 +122,57 @@ pub(crate) struct IndexBlock {
     /// The eight bytes of each separator after the common prefix, as integers for binary search.
     /// Ties require comparing the full separators.
     abbreviations: Box<[u64]>,
-    runs_at: usize,
-    offsets_at: usize,
-    rows_at: usize,
+    runs_start: usize,
+    offsets_start: usize,
+    rows_start: usize,
     first_offset: u64,
-    first_rows: u64,
+    rows_before_first: u64,
     count: usize,
-    wide: bool,
+    is_wide: bool,
 }
 
 impl IndexBlock {
     /// Parses a block's content and validates its trailer.
     pub(crate) fn parse(content: Slice) -> Result<IndexBlock, CodecError> {
         let length = content.len();
-        let error = |what| CodecError { offset: length, expected: what };
-        let trailer_at = length.checked_sub(TRAILER_BYTES).ok_or(error("index block trailer"))?;
-        let mut trailer = Reader::new(content.get(trailer_at..).unwrap_or_default());
-        let (first_offset, first_rows) = (trailer.u64_le()?, trailer.u64_le()?);
+        let error = |message| CodecError { offset: length, expected: message };
+        let trailer_start =
+            length.checked_sub(TRAILER_BYTES).ok_or(error("truncated index block trailer"))?;
+        let mut trailer = Reader::new(content.get(trailer_start..).unwrap_or_default());
+        let (first_offset, rows_before_first) = (trailer.u64_le()?, trailer.u64_le()?);
         let count = trailer.u32_le()? as usize;
-        let wide = match trailer.u8()? {
+        let is_wide = match trailer.u8()? {
             0 => false,
             WIDE => true,
-            _ => return Err(error("flags of an index block")),
+            _ => return Err(error("unknown index block flags")),
         };
         // `count` comes from a u32, so this cannot overflow.
-        let numbers = (count + 1) * if wide { 8 } else { 4 };
+        let array_bytes = (count + 1) * if is_wide { 8 } else { 4 };
         let locate_arrays = |()| {
-            let rows_at = trailer_at.checked_sub(numbers)?;
-            let offsets_at = rows_at.checked_sub(numbers)?;
-            Some((rows_at, offsets_at, offsets_at.checked_sub(count.div_ceil(RUN_ENTRIES) * 4)?))
+            let rows_start = trailer_start.checked_sub(array_bytes)?;
+            let offsets_start = rows_start.checked_sub(array_bytes)?;
+            Some((
+                rows_start,
+                offsets_start,
+                offsets_start.checked_sub(count.div_ceil(RUN_ENTRIES) * 4)?,
+            ))
         };
-        let (rows_at, offsets_at, runs_at) =
-            locate_arrays(()).ok_or(error("index block arrays"))?;
+        let (rows_start, offsets_start, runs_start) =
+            locate_arrays(()).ok_or(error("index block arrays exceed the block size"))?;
         if count == 0 {
-            return Err(error("entries of an index block"));
+            return Err(error("index block has no entries"));
         }
         let mut block = IndexBlock {
             content,
             common_prefix_len: 0,
             abbreviations: Box::default(),
-            runs_at,
-            offsets_at,
-            rows_at,
+            runs_start,
+            offsets_start,
+            rows_start,
             first_offset,
-            first_rows,
+            rows_before_first,
             count,
-            wide,
+            is_wide,
         };
         block.read_abbreviations()?;
         Ok(block)
@@ -178,7 +183,7 @@ impl IndexBlock {
         self.entry(0, &mut first)?;
         self.entry(self.count - 1, &mut separator)?;
         // Separators are sorted, so the common prefix of the first and last is common to all.
-        self.common_prefix_len = shared_prefix(&first, &separator);
+        self.common_prefix_len = shared_prefix_len(&first, &separator);
         // The allocation is bounded by the content size: each entry takes at least two bytes.
         let mut abbreviations = Vec::with_capacity(self.count);
         for run in 0..self.count.div_ceil(RUN_ENTRIES) {
@@ -209,39 +214,41 @@ impl IndexBlock {
 
     /// Returns a reader over the separators, positioned at the start of `run`.
     fn run(&self, run: usize) -> Result<Reader<'_>, CodecError> {
-        let start = self.reader_at(self.runs_at + run * 4).u32_le()? as usize;
-        let separators = self.content.get(start..self.runs_at);
-        let error = CodecError { offset: start, expected: "run of an index block" };
+        let start = self.reader_at(self.runs_start + run * 4).u32_le()? as usize;
+        let separators = self.content.get(start..self.runs_start);
+        let error = CodecError { offset: start, expected: "index block run out of range" };
         separators.map(Reader::new).ok_or(error)
     }
 
     /// Returns the entry at `index` without decoding its separator.
     pub(crate) fn location(&self, index: usize) -> Result<IndexEntry, CodecError> {
         if index >= self.count {
-            let what = "entry of an index block";
-            return Err(CodecError { offset: self.offsets_at, expected: what });
+            let message = "index block entry out of range";
+            return Err(CodecError { offset: self.offsets_start, expected: message });
         }
-        let pair = |at: usize| {
-            let mut reader = self.reader_at(at + index * if self.wide { 8 } else { 4 });
-            if self.wide {
+        let read_pair = |at: usize| {
+            let mut reader = self.reader_at(at + index * if self.is_wide { 8 } else { 4 });
+            if self.is_wide {
                 Ok((reader.u64_le()?, reader.u64_le()?))
             } else {
                 Ok((u64::from(reader.u32_le()?), u64::from(reader.u32_le()?)))
             }
         };
-        let (offset, offset_end) = pair(self.offsets_at)?;
-        let (rows_before, rows_end) = pair(self.rows_at)?;
+        let (offset, offset_end) = read_pair(self.offsets_start)?;
+        let (rows_before, rows_end) = read_pair(self.rows_start)?;
         let difference = |start: u64, end: u64| u32::try_from(end.checked_sub(start)?).ok();
         let build_entry = |()| {
             Some(IndexEntry {
                 offset: self.first_offset.checked_add(offset)?,
                 stored_len: difference(offset, offset_end)?,
-                rows_before: self.first_rows.checked_add(rows_before)?,
+                rows_before: self.rows_before_first.checked_add(rows_before)?,
                 rows: difference(rows_before, rows_end)?,
             })
         };
-        build_entry(())
-            .ok_or(CodecError { offset: self.offsets_at, expected: "location of a data block" })
+        build_entry(()).ok_or(CodecError {
+            offset: self.offsets_start,
+            expected: "invalid data block location",
+        })
     }
 
     /// Returns the index of the data block at file offset `offset`.
@@ -261,15 +268,15 @@ impl IndexBlock {
     /// Returns the last data block whose separator is at or before `target`, or the first block if
     /// there is none.
     pub(crate) fn search(&self, target: &[u8]) -> Result<(usize, IndexEntry), CodecError> {
-        let found = self.search_index(target)?;
-        Ok((found, self.location(found)?))
+        let entry_index = self.search_index(target)?;
+        Ok((entry_index, self.location(entry_index)?))
     }
 
     fn search_index(&self, target: &[u8]) -> Result<usize, CodecError> {
-        let common = self.run(0)?.bytes_varint(usize::MAX)?;
-        let common = common.get(..self.common_prefix_len).unwrap_or(common);
-        let (start, rest) = target.split_at_checked(common.len()).unwrap_or((target, &[]));
-        match start.cmp(common) {
+        let common_prefix = self.run(0)?.bytes_varint(usize::MAX)?;
+        let common_prefix = common_prefix.get(..self.common_prefix_len).unwrap_or(common_prefix);
+        let (start, rest) = target.split_at_checked(common_prefix.len()).unwrap_or((target, &[]));
+        match start.cmp(common_prefix) {
             Ordering::Less => return Ok(0),
             Ordering::Greater => return Ok(self.count - 1),
             Ordering::Equal => {}
@@ -300,15 +307,15 @@ impl IndexBlock {
         }
         let mut reader = self.run(low)?;
         let first = reader.bytes_varint(usize::MAX)?;
-        let mut found = low * RUN_ENTRIES;
+        let mut entry_index = low * RUN_ENTRIES;
         if first > target {
-            return Ok(found);
+            return Ok(entry_index);
         }
         // `matched` is the common prefix length of the target and the previous separator, which is
         // at or before the target. The next separator's shared length decides the comparison,
         // unless it equals `matched`.
-        let mut matched = shared_prefix(first, target);
-        for index in found + 1..self.count.min((low + 1) * RUN_ENTRIES) {
+        let mut matched = shared_prefix_len(first, target);
+        for index in entry_index + 1..self.count.min((low + 1) * RUN_ENTRIES) {
             let shared = reader.varint()? as usize;
             let rest = reader.bytes_varint(usize::MAX)?;
             match shared.cmp(&matched) {
@@ -319,12 +326,12 @@ impl IndexBlock {
                     if rest > target_rest {
                         break;
                     }
-                    matched += shared_prefix(rest, target_rest);
+                    matched += shared_prefix_len(rest, target_rest);
                 }
             }
-            found = index;
+            entry_index = index;
         }
-        Ok(found)
+        Ok(entry_index)
     }
 
     /// Returns the entry at `index` and replaces the contents of `separator` with its separator.
@@ -335,8 +342,8 @@ impl IndexBlock {
     ) -> Result<IndexEntry, CodecError> {
         let entry = self.location(index)?;
         let mut reader = self.run(index / RUN_ENTRIES)?;
-        for in_run in 0..=index % RUN_ENTRIES {
-            read_separator(&mut reader, in_run == 0, separator)?;
+        for index_in_run in 0..=index % RUN_ENTRIES {
+            read_separator(&mut reader, index_in_run == 0, separator)?;
         }
         Ok(entry)
     }
@@ -350,7 +357,7 @@ fn read_separator(
 ) -> Result<(), CodecError> {
     let shared = if starts_run { 0 } else { reader.varint()? as usize };
     if shared > separator.len() {
-        return Err(reader.error("separator of an index block"));
+        return Err(reader.error("shared prefix is longer than the previous separator"));
     }
     separator.truncate(shared);
     separator.put_bytes(reader.bytes_varint(usize::MAX)?);
@@ -362,7 +369,7 @@ fn read_separator(
 #[inline]
 fn abbreviate(bytes: &[u8]) -> u64 {
     match bytes.first_chunk::<8>() {
-        Some(whole) => Reader::new(whole).u64_be().unwrap_or(0),
+        Some(prefix) => Reader::new(prefix).u64_be().unwrap_or(0),
         None => (0..8).fold(0, |value, at| value << 8 | u64::from(*bytes.get(at).unwrap_or(&0))),
     }
 }
@@ -405,11 +412,11 @@ mod tests {
             }
             for target in targets {
                 let expected = separators.partition_point(|s| *s <= target).saturating_sub(1);
-                let (found, entry) = block.search(&target).unwrap();
-                assert_eq!(found, expected);
+                let (entry_index, entry) = block.search(&target).unwrap();
+                assert_eq!(entry_index, expected);
                 let mut separator = Vec::new();
-                assert_eq!(block.entry(found, &mut separator).unwrap(), entry);
-                assert_eq!(separator, separators[found]);
+                assert_eq!(block.entry(entry_index, &mut separator).unwrap(), entry);
+                assert_eq!(separator, separators[entry_index]);
             }
             assert!(block.entry(count as usize, &mut Vec::new()).is_err());
         }
@@ -427,12 +434,12 @@ mod tests {
         let mut content = Vec::new();
         builder.finish(&mut content);
         let block = IndexBlock::parse(Slice::from(content)).unwrap();
-        let (found, last) = block.search(b"cc").unwrap();
-        assert_eq!((found, last.offset, last.stored_len), (2, 9 + (6 << 30), 3 << 30));
+        let (entry_index, last) = block.search(b"cc").unwrap();
+        assert_eq!((entry_index, last.offset, last.stored_len), (2, 9 + (6 << 30), 3 << 30));
     }
 
     #[test]
-    fn offsets_and_ordinals_add_up() {
+    fn offsets_and_row_counts_are_cumulative() {
         let (_, block) = block(40);
         let mut expected = block.entry(0, &mut Vec::new()).unwrap();
         assert_eq!((expected.offset, expected.rows_before), (100, 7));

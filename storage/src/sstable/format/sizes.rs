@@ -42,11 +42,11 @@ impl PartitionSizes {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         for counts in [&self.bytes, &self.cells] {
             out.put_varint(counts.bins().count() as u64);
-            let mut last = 0;
+            let mut previous_bucket = 0;
             for (bucket, count) in counts.bins() {
-                out.put_varint((bucket - last) as u64);
+                out.put_varint((bucket - previous_bucket) as u64);
                 out.put_varint(count);
-                last = bucket;
+                previous_bucket = bucket;
             }
         }
     }
@@ -54,14 +54,18 @@ impl PartitionSizes {
     /// Reads the section.
     pub(crate) fn decode(section: &[u8]) -> Result<PartitionSizes, CodecError> {
         let mut reader = Reader::new(section);
-        let bytes = counts(&mut reader)?;
-        let cells = counts(&mut reader)?;
+        let bytes = read_counts(&mut reader)?;
+        let cells = read_counts(&mut reader)?;
         let sizes = PartitionSizes { bytes, cells };
-        if reader.is_empty() { Ok(sizes) } else { Err(reader.error("end of the sizes")) }
+        if reader.is_empty() {
+            Ok(sizes)
+        } else {
+            Err(reader.error("trailing bytes after the size histograms"))
+        }
     }
 }
 
-fn counts(reader: &mut Reader<'_>) -> Result<BucketCounts, CodecError> {
+fn read_counts(reader: &mut Reader<'_>) -> Result<BucketCounts, CodecError> {
     let bins = reader.varint()?;
     let mut counts = BucketCounts::default();
     let mut bucket = 0_u64;
@@ -69,7 +73,7 @@ fn counts(reader: &mut Reader<'_>) -> Result<BucketCounts, CodecError> {
         bucket = bucket.saturating_add(reader.varint()?);
         let count = reader.varint()?;
         if bucket >= BUCKETS as u64 || !counts.add(bucket as usize, count) {
-            return Err(reader.error("bucket of a size"));
+            return Err(reader.error("invalid size histogram bucket"));
         }
     }
     Ok(counts)
@@ -94,9 +98,9 @@ mod tests {
             assert!(PartitionSizes::decode(&section[..len]).is_err(), "{len} bytes");
         }
         assert!(PartitionSizes::decode(&[1, 144, 1, 1, 0]).is_err());
-        let mut both = sizes.clone();
-        both.merge(&sizes);
-        assert_eq!((both.bytes.count(), both.cells.count()), (1000, 1000));
-        assert_eq!(both.cells.quantile(0.5), sizes.cells.quantile(0.5));
+        let mut merged = sizes.clone();
+        merged.merge(&sizes);
+        assert_eq!((merged.bytes.count(), merged.cells.count()), (1000, 1000));
+        assert_eq!(merged.cells.quantile(0.5), sizes.cells.quantile(0.5));
     }
 }

@@ -92,8 +92,9 @@ impl RowSketch {
 
     /// Appends the sketch.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        let used = || self.registers.iter().enumerate().filter(|(_, value)| **value > 0);
-        let count = used().count();
+        let nonzero_registers =
+            || self.registers.iter().enumerate().filter(|(_, value)| **value > 0);
+        let count = nonzero_registers().count();
         if count * SPARSE_BYTES >= REGISTERS {
             out.put_u8(2);
             out.put_bytes(self.registers.as_slice());
@@ -101,7 +102,7 @@ impl RowSketch {
         }
         out.put_u8(1);
         out.put_varint(count as u64);
-        for (index, value) in used() {
+        for (index, value) in nonzero_registers() {
             out.put_u16_le(index as u16);
             out.put_u8(*value);
         }
@@ -117,10 +118,10 @@ impl RowSketch {
                 for _ in 0..count {
                     let index = usize::from(reader.u16_le()?);
                     let value = reader.u8()?;
-                    let error = reader.error("row sketch register");
+                    let error = reader.error("row sketch register index out of range");
                     let register = sketch.registers.get_mut(index).ok_or(error)?;
                     if index < min_index || value == 0 || value > VALUE_MAX {
-                        return Err(reader.error("row sketch register"));
+                        return Err(reader.error("invalid row sketch register"));
                     }
                     *register = value;
                     min_index = index + 1;
@@ -129,11 +130,11 @@ impl RowSketch {
             2 => {
                 let values = reader.bytes(REGISTERS)?;
                 if values.iter().any(|value| *value > VALUE_MAX) {
-                    return Err(reader.error("row sketch register"));
+                    return Err(reader.error("invalid row sketch register"));
                 }
                 sketch.registers.copy_from_slice(values);
             }
-            _ => return Err(reader.error("row sketch encoding")),
+            _ => return Err(reader.error("unknown row sketch encoding")),
         }
         Ok(sketch)
     }
@@ -172,9 +173,9 @@ mod tests {
 
     #[test]
     fn merge_counts_shared_rows_once() {
-        let mut both = sketch(0..20_000);
-        both.merge(&sketch(10_000..30_000));
-        assert_eq!(both, sketch(0..30_000));
+        let mut merged = sketch(0..20_000);
+        merged.merge(&sketch(10_000..30_000));
+        assert_eq!(merged, sketch(0..30_000));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! ```text
 //! section `stats` := u64 LE each: partitions, rows, static rows, cells, partition deletions,
 //!                      range markers, row deletions, column deletions, cell tombstones,
-//!                      expiring cells, counter cells, content bytes
+//!                      expiring cells, counter cells, uncompressed bytes
 //!                    i64 LE each: min timestamp, max timestamp,
 //!                      min local deletion time, max local deletion time
 //!                    varint bytes of the largest row, varint bytes of the largest partition
@@ -55,7 +55,7 @@ pub struct SsTableStats {
     /// Counter cells.
     pub counters: u64,
     /// Uncompressed size of the data blocks.
-    pub content_bytes: u64,
+    pub uncompressed_bytes: u64,
     /// Minimum write timestamp in microseconds; `i64::MAX` if the SSTable is empty.
     pub min_timestamp: i64,
     /// Maximum write timestamp in microseconds; `i64::MIN` if the SSTable is empty.
@@ -93,7 +93,7 @@ impl SsTableStats {
         self.cell_tombstones > 0 && self.cells == self.counters + self.cell_tombstones
     }
 
-    fn counts(&mut self) -> [&mut u64; 12] {
+    fn count_fields_mut(&mut self) -> [&mut u64; 12] {
         [
             &mut self.partitions,
             &mut self.rows,
@@ -106,11 +106,11 @@ impl SsTableStats {
             &mut self.cell_tombstones,
             &mut self.expiring,
             &mut self.counters,
-            &mut self.content_bytes,
+            &mut self.uncompressed_bytes,
         ]
     }
 
-    fn times(&mut self) -> [&mut i64; 4] {
+    fn time_fields_mut(&mut self) -> [&mut i64; 4] {
         [
             &mut self.min_timestamp,
             &mut self.max_timestamp,
@@ -122,8 +122,8 @@ impl SsTableStats {
     /// Appends the section.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut copy = self.clone();
-        copy.counts().iter().for_each(|count| out.put_u64_le(**count));
-        copy.times().iter().for_each(|time| out.put_i64_le(**time));
+        copy.count_fields_mut().iter().for_each(|count| out.put_u64_le(**count));
+        copy.time_fields_mut().iter().for_each(|time| out.put_i64_le(**time));
         out.put_varint(self.largest_row_bytes);
         out.put_varint(self.largest_partition_bytes);
         out.put_u8(u8::from(self.keys.is_some()));
@@ -146,32 +146,36 @@ impl SsTableStats {
     pub(crate) fn decode(section: &[u8]) -> Result<SsTableStats, CodecError> {
         let mut reader = Reader::new(section);
         let mut stats = SsTableStats::default();
-        for count in stats.counts() {
+        for count in stats.count_fields_mut() {
             *count = reader.u64_le()?;
         }
-        for time in stats.times() {
+        for time in stats.time_fields_mut() {
             *time = reader.i64_le()?;
         }
         stats.largest_row_bytes = reader.varint()?;
         stats.largest_partition_bytes = reader.varint()?;
-        if present(&mut reader)? {
+        if read_presence_flag(&mut reader)? {
             stats.keys = Some((read_key(&mut reader)?, read_key(&mut reader)?));
         }
-        if present(&mut reader)? {
+        if read_presence_flag(&mut reader)? {
             let mut position = || reader.bytes_varint(usize::MAX).map(Slice::copy);
             stats.positions = Some((position()?, position()?));
         }
         stats.drop_times = TombstoneHistogram::decode(&mut reader)?;
         stats.row_sketch = Arc::new(RowSketch::decode(&mut reader)?);
-        if reader.is_empty() { Ok(stats) } else { Err(reader.error("end of the statistics")) }
+        if reader.is_empty() {
+            Ok(stats)
+        } else {
+            Err(reader.error("trailing bytes after the statistics"))
+        }
     }
 }
 
-fn present(reader: &mut Reader<'_>) -> Result<bool, CodecError> {
+fn read_presence_flag(reader: &mut Reader<'_>) -> Result<bool, CodecError> {
     match reader.u8()? {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err(reader.error("presence byte of the statistics")),
+        _ => Err(reader.error("invalid presence flag in the statistics")),
     }
 }
 
@@ -196,7 +200,7 @@ impl Default for SsTableStats {
             cell_tombstones: 0,
             expiring: 0,
             counters: 0,
-            content_bytes: 0,
+            uncompressed_bytes: 0,
             min_timestamp: i64::MAX,
             max_timestamp: i64::MIN,
             min_local_deletion_time: i64::MAX,
@@ -219,10 +223,10 @@ mod tests {
     #[test]
     fn stats_round_trip() {
         let mut stats = SsTableStats::default();
-        for (number, count) in stats.counts().into_iter().enumerate() {
+        for (number, count) in stats.count_fields_mut().into_iter().enumerate() {
             *count = 1000 + number as u64;
         }
-        for (number, time) in stats.times().into_iter().enumerate() {
+        for (number, time) in stats.time_fields_mut().into_iter().enumerate() {
             *time = -5 + number as i64;
         }
         let key =

@@ -39,13 +39,13 @@ impl TopIndex {
     pub(crate) fn add(
         &mut self,
         separator: &[u8],
-        (offset, stored): (u64, u32),
+        (offset, stored_len): (u64, u32),
         rows_before: u64,
         data_blocks: usize,
     ) {
         self.separators.put_bytes(separator);
         let separator_end = self.separators.len();
-        self.entries.push(TopEntry { separator_end, offset, stored_len: stored, rows_before });
+        self.entries.push(TopEntry { separator_end, offset, stored_len: stored_len, rows_before });
         self.data_blocks += data_blocks as u64;
     }
 
@@ -67,23 +67,28 @@ impl TopIndex {
         let count = reader.varint()?;
         // An entry takes at least four bytes.
         if count > section.len() as u64 / 4 {
-            return Err(reader.error("number of index blocks"));
+            return Err(reader.error("index block count exceeds the section size"));
         }
         let mut top = TopIndex::default();
         top.entries.reserve_exact(count as usize);
         for index in 0..count as usize {
             let separator = reader.bytes_varint(usize::MAX)?;
             if index > 0 && top.separator(index - 1) >= separator {
-                return Err(reader.error("separators in ascending order"));
+                return Err(reader.error("separators are not in ascending order"));
             }
             let offset = reader.varint()?;
-            let stored = reader.varint()?;
-            let stored = u32::try_from(stored).map_err(|_| reader.error("index block length"))?;
-            top.add(separator, (offset, stored), reader.varint()?, 0);
+            let stored_len = reader.varint()?;
+            let stored_len = u32::try_from(stored_len)
+                .map_err(|_| reader.error("index block length out of range"))?;
+            top.add(separator, (offset, stored_len), reader.varint()?, 0);
         }
         top.data_blocks = reader.varint()?;
         top.separators.shrink_to_fit();
-        if reader.is_empty() { Ok(top) } else { Err(reader.error("end of the index")) }
+        if reader.is_empty() {
+            Ok(top)
+        } else {
+            Err(reader.error("trailing bytes after the index"))
+        }
     }
 
     /// Returns the number of index blocks.
@@ -103,7 +108,7 @@ impl TopIndex {
 
     /// Returns the separator of an index block, or an empty slice if `index` is out of range.
     pub(crate) fn separator(&self, index: usize) -> &[u8] {
-        let start = index.checked_sub(1).and_then(|before| self.entries.get(before));
+        let start = index.checked_sub(1).and_then(|previous| self.entries.get(previous));
         let start = start.map_or(0, |entry| entry.separator_end);
         let end = self.entries.get(index).map_or(start, |entry| entry.separator_end);
         self.separators.get(start..end).unwrap_or_default()

@@ -96,9 +96,10 @@ impl TestCluster {
     pub(crate) fn page(&mut self, replica: usize, command: &ReplicaCommand) -> ReplicaRead {
         let engine = self.replicas[replica].engine();
         let mut read = ReplicaRead::new(command.clone());
-        let units = if self.random.next_bool(0.5) { u64::MAX } else { 1 + self.random.below(30) };
+        let budget_units =
+            if self.random.next_bool(0.5) { u64::MAX } else { 1 + self.random.below(30) };
         loop {
-            match engine.read_replica(&mut read, &mut Budget::new(units)).unwrap() {
+            match engine.read_replica(&mut read, &mut Budget::new(budget_units)).unwrap() {
                 ReadStatus::Done => break,
                 ReadStatus::Stopped => {
                     self.coverage.stopped_pages += 1;
@@ -127,7 +128,7 @@ impl TestCluster {
     /// the read repairs.
     pub(crate) fn read(
         &mut self,
-        base: &ReplicaCommand,
+        base_command: &ReplicaCommand,
         rows: usize,
     ) -> (Vec<ResultPartition>, Vec<ReadRepair>) {
         let mut collector = Collector::default();
@@ -136,32 +137,32 @@ impl TestCluster {
         loop {
             collector.begin_page(rows);
             let bytes_max = [1, 100, 1 << 20][self.random.below(3) as usize];
-            let mut merge = Reconciliation::new(
-                base.read.clone(),
+            let mut reconciliation = Reconciliation::new(
+                base_command.read.clone(),
                 from,
                 KEYSPACE,
                 self.replicas.len(),
                 bytes_max,
             );
-            let outcome = self.merge(&mut merge, base, &mut collector);
-            read_repairs.extend(merge.take_read_repairs().unwrap());
+            let outcome = self.reconcile(&mut reconciliation, base_command, &mut collector);
+            read_repairs.extend(reconciliation.take_read_repairs().unwrap());
             if outcome == ReconcileStatus::Done {
                 self.coverage.read_repairs += read_repairs.len() as u64;
                 return (collector.partitions, read_repairs);
             }
-            from = Some(next_page_position(&collector, &base.read));
+            from = Some(next_page_position(&collector, &base_command.read));
         }
     }
 
-    fn merge(
+    fn reconcile(
         &mut self,
-        merge: &mut Reconciliation,
-        base: &ReplicaCommand,
+        reconciliation: &mut Reconciliation,
+        base_command: &ReplicaCommand,
         collector: &mut Collector,
     ) -> ReconcileStatus {
         let mut rounds = 0;
         loop {
-            let requests = match merge.run(collector).unwrap() {
+            let requests = match reconciliation.run(collector).unwrap() {
                 ReconcileStatus::NeedsPages(requests) => requests,
                 outcome => return outcome,
             };
@@ -170,8 +171,9 @@ impl TestCluster {
             rounds += 1;
             for request in requests {
                 self.coverage.partition_short_reads += u64::from(request.only_partition.is_some());
-                let page = self.page(request.replica, &request.command(base)).into_page().unwrap();
-                merge.add(request.replica, page).unwrap();
+                let page =
+                    self.page(request.replica, &request.command(base_command)).into_page().unwrap();
+                reconciliation.add_page(request.replica, page).unwrap();
             }
         }
     }
@@ -200,7 +202,7 @@ impl TestCluster {
 
 /// Returns the position at which the client's next page starts.
 fn next_page_position(collector: &Collector, command: &ReadCommand) -> PagingPosition {
-    let (key, position, rows) = collector.end();
+    let (key, position, rows) = collector.page_end();
     let progress = match position {
         None => PartitionProgress::Complete,
         Some(position) if command.reversed => PartitionProgress::UpTo(Slice::from(position)),
@@ -209,5 +211,5 @@ fn next_page_position(collector: &Collector, command: &ReadCommand) -> PagingPos
             PartitionProgress::UpTo(Slice::from(position))
         }
     };
-    PagingPosition { key, progress, rows }
+    PagingPosition { key, progress, partition_rows: rows }
 }

@@ -19,7 +19,7 @@ fn encoded(command: &ReplicaCommand) -> Vec<u8> {
 fn key_in_read(read: &ReadCommand, cluster: &TestCluster) -> Option<PartitionKey> {
     let random = &cluster.random;
     match &read.partitions {
-        Partitions::One(key) => Some(key.clone()),
+        Partitions::Single(key) => Some(key.clone()),
         Partitions::Many(keys) => keys.get(random.below(keys.len() as u64) as usize).cloned(),
         Partitions::Range { start, end } => {
             let model = cluster.models.get(&read.table)?;
@@ -42,7 +42,8 @@ fn random_command(cluster: &TestCluster) -> ReplicaCommand {
             1 => PartitionProgress::UpTo(Slice::copy(&[0x30, random.below(256) as u8])),
             _ => PartitionProgress::Complete,
         };
-        command.from = Some(PagingPosition { key, progress, rows: random.below(1 << 32) as u32 });
+        command.resume_from =
+            Some(PagingPosition { key, progress, partition_rows: random.below(1 << 32) as u32 });
     }
     command
 }
@@ -58,28 +59,34 @@ fn commands_round_trip_and_invalid_input_is_rejected() {
     let mut rejected = 0;
     for _ in 0..2000 {
         let command = random_command(&cluster);
-        with_position += u64::from(command.from.is_some());
+        with_position += u64::from(command.resume_from.is_some());
         let bytes = encoded(&command);
         let decoded = ReplicaCommand::decode(&bytes).unwrap();
         assert_eq!(format!("{decoded:?}"), format!("{command:?}"));
-        let cut = random.below(bytes.len() as u64) as usize;
-        assert!(ReplicaCommand::decode(&bytes[..cut]).is_err(), "cut at {cut}: {command:?}");
-        let mut longer = bytes.clone();
-        longer.push(0);
-        assert!(ReplicaCommand::decode(&longer).is_err());
+        let offset = random.below(bytes.len() as u64) as usize;
+        assert!(
+            ReplicaCommand::decode(&bytes[..offset]).is_err(),
+            "truncated at {offset}: {command:?}"
+        );
+        let mut extended = bytes.clone();
+        extended.push(0);
+        assert!(ReplicaCommand::decode(&extended).is_err());
         let mut flipped = bytes.clone();
-        flipped[cut] ^= 1 << random.below(8);
+        flipped[offset] ^= 1 << random.below(8);
         // Any accepted input must round-trip, apart from non-minimal varints.
         match ReplicaCommand::decode(&flipped) {
-            Ok(other) => {
-                let reencoded = ReplicaCommand::decode(&encoded(&other)).unwrap();
-                assert_eq!(format!("{reencoded:?}"), format!("{other:?}"));
+            Ok(decoded_mutant) => {
+                let reencoded = ReplicaCommand::decode(&encoded(&decoded_mutant)).unwrap();
+                assert_eq!(format!("{reencoded:?}"), format!("{decoded_mutant:?}"));
             }
             Err(_) => rejected += 1,
         }
-        let mut newer = bytes;
-        newer[0] = 2;
-        assert_eq!(ReplicaCommand::decode(&newer).unwrap_err().kind(), ErrorKind::Newer);
+        let mut newer_version = bytes;
+        newer_version[0] = 2;
+        assert_eq!(
+            ReplicaCommand::decode(&newer_version).unwrap_err().kind(),
+            ErrorKind::NewerFormat
+        );
     }
     assert!(
         with_position > 500 && rejected > 100,
@@ -95,15 +102,15 @@ fn counts_are_validated_before_allocation() {
     let mut command = random_command(&cluster);
     command.read.partitions = Partitions::Many(Vec::new());
     command.read.slices = Vec::new();
-    command.from = None;
+    command.resume_from = None;
     command.read.columns = ColumnSet::All;
     // The encoding ends with the partition and slice counts.
-    let plain = encoded(&command);
-    assert!(plain.ends_with(&[2, 0, 0]), "{plain:?}");
-    for huge in [&[0xff, 0xff, 0xff, 0xff, 0x0f][..], &[0x80, 0x80, 0x40]] {
-        for at in [plain.len() - 2, plain.len() - 1] {
-            let mut malformed = plain[..at].to_vec();
-            malformed.extend_from_slice(huge);
+    let valid = encoded(&command);
+    assert!(valid.ends_with(&[2, 0, 0]), "{valid:?}");
+    for huge_count in [&[0xff, 0xff, 0xff, 0xff, 0x0f][..], &[0x80, 0x80, 0x40]] {
+        for count_offset in [valid.len() - 2, valid.len() - 1] {
+            let mut malformed = valid[..count_offset].to_vec();
+            malformed.extend_from_slice(huge_count);
             malformed.resize(malformed.len() + 1 + random.below(64) as usize, 0);
             assert!(ReplicaCommand::decode(&malformed).is_err());
         }

@@ -12,12 +12,12 @@ use crate::harness::KEYSPACE;
 use crate::ops::{self, WIDE};
 
 /// Reconciles `page` with a valid page. Any result is acceptable except a panic.
-fn merge(command: &ReadCommand, good: &[u8], page: Vec<u8>) -> Result<()> {
+fn merge(command: &ReadCommand, valid_page: &[u8], page: Vec<u8>) -> Result<()> {
     let mut merge = Reconciliation::new(command.clone(), None, KEYSPACE, 2, 1 << 20);
     let mut sink = Collector::default();
     assert!(matches!(merge.run(&mut sink), Ok(ReconcileStatus::NeedsPages(_))));
-    merge.add(0, good.to_vec())?;
-    merge.add(1, page)?;
+    merge.add_page(0, valid_page.to_vec())?;
+    merge.add_page(1, page)?;
     merge.run(&mut sink)?;
     merge.take_read_repairs()?;
     Ok(())
@@ -31,27 +31,31 @@ fn corrupt_pages_are_reported_without_panic() {
         let mutation = cluster.encode(&ops::write(&random, 3));
         cluster.replicas[0].write(&[&mutation]).unwrap();
     }
-    let all = || Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+    let all_partitions =
+        || Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     for reversed in [false, true] {
-        let mut read = ReadCommand::new(WIDE, all(), cluster.now());
+        let mut read = ReadCommand::new(WIDE, all_partitions(), cluster.now());
         read.reversed = reversed;
         let page = cluster.page(0, &ReplicaCommand::new(read.clone())).into_page().unwrap();
         assert!(page.len() > 1000, "{} bytes", page.len());
         for end in 0..page.len() {
-            let cut = page[..end].to_vec();
-            let error = merge(&read, &page, cut.clone()).unwrap_err().to_string();
+            let truncated = page[..end].to_vec();
+            let error = merge(&read, &page, truncated.clone()).unwrap_err().to_string();
             assert!(error.contains("the page of replica 1"), "{error}");
-            assert!(page_mutations(cut, &read, None, KEYSPACE, 1000).is_err(), "cut at {end}");
+            assert!(
+                page_mutations(truncated, &read, None, KEYSPACE, 1000).is_err(),
+                "truncated at {end}"
+            );
         }
-        for at in 0..page.len() {
+        for offset in 0..page.len() {
             let mut flipped = page.clone();
-            flipped[at] ^= 1 << random.below(8);
+            flipped[offset] ^= 1 << random.below(8);
             let _ = page_mutations(flipped.clone(), &read, None, KEYSPACE, 1000);
             let _ = merge(&read, &page, flipped);
         }
-        let mut longer = page.clone();
-        longer.push(0);
-        assert!(merge(&read, &page, longer).is_err());
+        let mut extended = page.clone();
+        extended.push(0);
+        assert!(merge(&read, &page, extended).is_err());
         read.reversed = !reversed;
         assert!(
             merge(&read, &page, page.clone()).is_err(),

@@ -35,14 +35,18 @@ fn shuffled<T: Clone>(random: &SeededRandom, items: &[T]) -> Vec<T> {
 fn compare_pages(cluster: &mut TestCluster, read: &ReadCommand, seed: u64) {
     let mut command = cluster.with_random_limits(read.clone());
     loop {
-        let first = cluster.page(0, &command);
+        let reference_page = cluster.page(0, &command);
         for replica in 1..cluster.replicas.len() {
             let other = cluster.page(replica, &command);
-            assert_eq!(first.page(), other.page(), "seed {seed}, replica {replica}: {command:#?}");
+            assert_eq!(
+                reference_page.page(),
+                other.page(),
+                "seed {seed}, replica {replica}: {command:#?}"
+            );
         }
-        match first.stopped_at() {
+        match reference_page.stopped_at() {
             None => return,
-            Some(position) => command.from = Some(position.clone()),
+            Some(position) => command.resume_from = Some(position.clone()),
         }
     }
 }
@@ -63,14 +67,15 @@ fn stream_table(cluster: &mut TestCluster, table: TableId, seed: u64) {
         let position = page.stopped_at().cloned();
         let bytes = page.into_page().unwrap();
         let (mutations, end) =
-            page_mutations(bytes, &command.read, command.from.as_ref(), KEYSPACE, 200).unwrap();
+            page_mutations(bytes, &command.read, command.resume_from.as_ref(), KEYSPACE, 200)
+                .unwrap();
         for mutation in &mutations {
             target.write(&[mutation]).unwrap();
         }
         assert_eq!(end.is_none(), position.is_none());
         match position {
             None => break,
-            position => command.from = position,
+            position => command.resume_from = position,
         }
     }
     cluster.replicas.push(target);
@@ -91,8 +96,8 @@ fn check_divergence(cluster: &mut TestCluster, write: &WriteOp, seed: u64) -> bo
         columns: None,
         limit: u32::MAX,
         distinct: false,
-        page: usize::MAX,
-        units: u64::MAX,
+        page_size: usize::MAX,
+        budget_units: u64::MAX,
         fresh_cursors: false,
     };
     let before = expected(&op, &cluster.models[&write.table], read.now);
@@ -154,9 +159,9 @@ fn run(seed: u64, count: u64) -> u64 {
 
 #[test]
 fn equal_data_gives_equal_pages_in_any_layout() {
-    let first = env_or("HELENUS_REPLICA_SEED", 0);
+    let first_seed = env_or("HELENUS_REPLICA_SEED", 0);
     let mut divergences = 0;
-    for seed in first..first + env_or("HELENUS_REPLICA_RUNS", 40) {
+    for seed in first_seed..first_seed + env_or("HELENUS_REPLICA_RUNS", 40) {
         divergences += run(seed, env_or("HELENUS_REPLICA_OPS", 300));
     }
     assert!(divergences > 0, "no write changed the visible data");

@@ -27,11 +27,11 @@ fn compare(cluster: &mut TestCluster, op: &ReadOp, seed: u64) {
     let model = &cluster.models[&op.table];
     let (read, expected) = (read_command(op, model, now), expected(op, model, now));
     let command = cluster.with_random_limits(read);
-    let (actual, read_repairs) = cluster.read(&command, op.page);
+    let (actual, read_repairs) = cluster.read(&command, op.page_size);
     assert_eq!(actual, expected, "seed {seed}: {command:#?}");
     if cluster.random.next_bool(0.3) {
         cluster.apply(&read_repairs);
-        let (repaired, read_repairs) = cluster.read(&command, op.page);
+        let (repaired, read_repairs) = cluster.read(&command, op.page_size);
         assert_eq!(repaired, expected, "seed {seed}, repaired: {command:#?}");
         assert_eq!(read_repairs, [], "seed {seed}: {command:#?}");
     }
@@ -82,9 +82,9 @@ fn run(seed: u64, count: u64) -> Coverage {
 
 #[test]
 fn reconciled_reads_match_union_of_replicas() {
-    let first = env_or("HELENUS_REPLICA_SEED", 0);
+    let first_seed = env_or("HELENUS_REPLICA_SEED", 0);
     let mut total = Coverage::default();
-    for seed in first..first + env_or("HELENUS_REPLICA_RUNS", 40) {
+    for seed in first_seed..first_seed + env_or("HELENUS_REPLICA_RUNS", 40) {
         let coverage = run(seed, env_or("HELENUS_REPLICA_OPS", 400));
         total.short_reads += coverage.short_reads;
         total.partition_short_reads += coverage.partition_short_reads;
@@ -94,8 +94,8 @@ fn reconciled_reads_match_union_of_replicas() {
         total.yields += coverage.yields;
         total.read_repairs += coverage.read_repairs;
     }
-    let Coverage { short_reads, partition_short_reads: partition_rests, stopped_pages, .. } = total;
-    let counts = [short_reads, partition_rests, stopped_pages, total.stopped_at_markers];
+    let Coverage { short_reads, partition_short_reads, stopped_pages, .. } = total;
+    let counts = [short_reads, partition_short_reads, stopped_pages, total.stopped_at_markers];
     let counts = counts.iter().chain([&total.needed_blocks, &total.yields, &total.read_repairs]);
     assert!(counts.copied().all(|count| count > 0), "some code paths were not covered: {total:?}");
 }

@@ -52,9 +52,9 @@ fn flip(disk: &dyn Disk, path: &Path, bit: u64) {
 fn scan(table: &Arc<SsTable>) -> Result<Vec<(PartitionHeader, Vec<Unfiltered>)>, Error> {
     let access = BlockingAccess::new(None);
     let mut cursor = table.cursor();
-    let mut all = Vec::new();
+    let mut partitions = Vec::new();
     let mut bound = PartitionBound::Min;
-    while let Some(head) =
+    while let Some(header) =
         cursor.next_partition(&access, &bound).map_err(|stop| stop.into_error(table))?
     {
         cursor.slice(&PositionRange::full(), false);
@@ -62,10 +62,10 @@ fn scan(table: &Arc<SsTable>) -> Result<Vec<(PartitionHeader, Vec<Unfiltered>)>,
         while let Some(item) = cursor.next(&access).map_err(|stop| stop.into_error(table))? {
             items.push(item);
         }
-        bound = PartitionBound::AfterKey(head.key.clone());
-        all.push((head, items));
+        bound = PartitionBound::AfterKey(header.key.clone());
+        partitions.push((header, items));
     }
-    Ok(all)
+    Ok(partitions)
 }
 
 fn assert_located(error: &Error, path: &Path, bit: u64, regions: &[Region]) {
@@ -82,7 +82,7 @@ fn assert_located(error: &Error, path: &Path, bit: u64, regions: &[Region]) {
 }
 
 /// Flips each of `bits` in turn and asserts that the corruption is detected.
-fn check_flips(disk: &dyn Disk, path: &Path, bits: impl Iterator<Item = u64>, read: bool) {
+fn check_flips(disk: &dyn Disk, path: &Path, bits: impl Iterator<Item = u64>, also_scan: bool) {
     let regions = regions(disk, path);
     let cache = BlockCache::new(0);
     let intact = scan(&SsTable::open(disk, path, &cache).unwrap()).unwrap();
@@ -92,7 +92,7 @@ fn check_flips(disk: &dyn Disk, path: &Path, bits: impl Iterator<Item = u64>, re
             panic!("bit {bit} was not detected");
         };
         assert_located(&error, path, bit, &regions);
-        if read && let Ok(table) = SsTable::open(disk, path, &cache) {
+        if also_scan && let Ok(table) = SsTable::open(disk, path, &cache) {
             match scan(&table) {
                 Ok(actual) => assert!(actual == intact, "bit {bit}: incorrect row"),
                 Err(error) => assert_located(&error, path, bit, &regions),
@@ -141,10 +141,10 @@ fn truncated_or_extended_file_is_rejected() {
     file.read_exact_at(0, &mut bytes).unwrap();
     file.write_all_at(length, b"x").unwrap();
     assert_eq!(verify(&*disk, &path).unwrap_err().kind(), ErrorKind::Corrupt);
-    for cut in (0..length).rev() {
-        file.set_len(cut).unwrap();
+    for truncated_len in (0..length).rev() {
+        file.set_len(truncated_len).unwrap();
         let error = verify(&*disk, &path).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Corrupt, "{cut} bytes: {error}");
+        assert_eq!(error.kind(), ErrorKind::Corrupt, "{truncated_len} bytes: {error}");
     }
 }
 
@@ -160,8 +160,8 @@ fn swapped_blocks_are_detected() {
     let inspect_options = InspectOptions { blocks: true, rows: false };
     inspect(&*disk, table.path(), inspect_options, &mut |line| {
         let words: Vec<_> = line.trim().split([' ', ',']).collect();
-        if let ["data", "block", _, stored, "bytes", "at", offset, ..] = words[..] {
-            blocks.push((stored.parse::<usize>().unwrap(), offset.parse::<u64>().unwrap()));
+        if let ["data", "block", _, stored_len, "bytes", "at", offset, ..] = words[..] {
+            blocks.push((stored_len.parse::<usize>().unwrap(), offset.parse::<u64>().unwrap()));
         }
     })
     .unwrap();

@@ -14,11 +14,11 @@ use helenus_storage::sstable::{BlockCache, murmur3_token, verify};
 
 use super::support::{ModelPartition, key, memory_disk, options, write};
 
-const TEXT: &str = include_str!("../../../../docs/format/sstable.md");
+const DOCUMENT: &str = include_str!("../../../../docs/format/sstable.md");
 
 /// Returns the lines of the fenced block that follows `heading`.
-fn block(heading: &str) -> Vec<&'static str> {
-    let mut lines = TEXT.lines().skip_while(|line| *line != heading);
+fn code_block(heading: &str) -> Vec<&'static str> {
+    let mut lines = DOCUMENT.lines().skip_while(|line| *line != heading);
     lines.by_ref().find(|line| line.starts_with("```")).unwrap();
     lines.take_while(|line| !line.starts_with("```")).collect()
 }
@@ -26,7 +26,7 @@ fn block(heading: &str) -> Vec<&'static str> {
 /// Parses the hex dump, checking each line's offset.
 fn dump_bytes() -> Vec<u8> {
     let mut bytes = Vec::new();
-    for line in block("## A whole file, byte by byte") {
+    for line in code_block("## A whole file, byte by byte") {
         let Some((offset, rest)) = line.split_once("  ") else {
             continue;
         };
@@ -47,25 +47,25 @@ fn example() -> Vec<ModelPartition> {
         builder.cell(Cell::live(ColumnId(2), timestamp, value));
         Slice::from(builder.finish().unwrap())
     };
-    let at = |text: &[u8]| Slice::copy(text);
-    let named = |name: &[u8]| key(murmur3_token(name).0, name);
+    let to_slice = |text: &[u8]| Slice::copy(text);
+    let murmur3_key = |name: &[u8]| key(murmur3_token(name).0, name);
     let range_deletion = Deletion::new(900, 60);
-    let head = |key, deletion, static_row| PartitionHeader { key, deletion, static_row };
+    let header = |key, deletion, static_row| PartitionHeader { key, deletion, static_row };
     let first = ModelPartition {
-        head: head(named(b"bob"), Deletion::new(500, 30), None),
-        items: vec![Unfiltered::Row { position: at(b"\x30a\x80"), row: row(1000, b"one") }],
+        header: header(murmur3_key(b"bob"), Deletion::new(500, 30), None),
+        items: vec![Unfiltered::Row { position: to_slice(b"\x30a\x80"), row: row(1000, b"one") }],
     };
     let second = ModelPartition {
-        head: head(named(b"ann"), Deletion::NONE, Some(row(1001, b"s"))),
+        header: header(murmur3_key(b"ann"), Deletion::NONE, Some(row(1001, b"s"))),
         items: vec![
             Unfiltered::Marker {
-                position: at(b"\x30a\x00"),
+                position: to_slice(b"\x30a\x00"),
                 before: Deletion::NONE,
                 after: range_deletion,
             },
-            Unfiltered::Row { position: at(b"\x30a\x80"), row: row(1002, b"two") },
+            Unfiltered::Row { position: to_slice(b"\x30a\x80"), row: row(1002, b"two") },
             Unfiltered::Marker {
-                position: at(b"\x30b\xFF"),
+                position: to_slice(b"\x30b\xFF"),
                 before: range_deletion,
                 after: Deletion::NONE,
             },
@@ -98,6 +98,6 @@ fn inspect_output_matches_listing() {
     let mut lines = Vec::new();
     let inspect_options = InspectOptions { blocks: true, rows: true };
     inspect(&disk, &path, inspect_options, &mut |line| lines.push(line.to_owned())).unwrap();
-    let listing = block("## Output of `helenus inspect`");
+    let listing = code_block("## Output of `helenus inspect`");
     assert!(lines == listing, "inspect output:\n{}", lines.join("\n"));
 }

@@ -26,26 +26,28 @@ fn read_slice(
 }
 
 fn random_bound(generator: &Generator, partitions: &[ModelPartition]) -> PartitionBound {
-    let pick = &partitions[generator.below(partitions.len() as u64) as usize].head.key;
-    let near = PartitionKey {
-        token: Token(pick.token.0.saturating_add(generator.below(3) as i64 - 1)),
-        key: pick.key.sub(0..pick.key.len() - pick.key.len().min(generator.below(2) as usize)),
+    let existing_key = &partitions[generator.below(partitions.len() as u64) as usize].header.key;
+    let nearby_key = PartitionKey {
+        token: Token(existing_key.token.0.saturating_add(generator.below(3) as i64 - 1)),
+        key: existing_key.key.subslice(
+            0..existing_key.key.len() - existing_key.key.len().min(generator.below(2) as usize),
+        ),
     };
     match generator.below(8) {
         0 => PartitionBound::Min,
         1 => PartitionBound::Max,
-        2 => PartitionBound::Before(near.token),
-        3 => PartitionBound::After(near.token),
-        4 => PartitionBound::AtKey(near),
-        5 => PartitionBound::AfterKey(near),
-        6 => PartitionBound::AtKey(pick.clone()),
-        _ => PartitionBound::AfterKey(pick.clone()),
+        2 => PartitionBound::Before(nearby_key.token),
+        3 => PartitionBound::After(nearby_key.token),
+        4 => PartitionBound::AtKey(nearby_key),
+        5 => PartitionBound::AfterKey(nearby_key),
+        6 => PartitionBound::AtKey(existing_key.clone()),
+        _ => PartitionBound::AfterKey(existing_key.clone()),
     }
 }
 
 fn check(seed: u64) {
     let generator = Generator::new(seed);
-    let (partitions, spread) = generator.partitions();
+    let (partitions, component_range) = generator.partitions();
     let mut options = options();
     options.block_bytes = [64, 500, 4096, 16 << 10][generator.below(4) as usize];
     options.compression = Compression::ALL[generator.below(5) as usize];
@@ -60,10 +62,10 @@ fn check(seed: u64) {
     let mut cursor = table.cursor();
     for _ in 0..100 {
         let partition = &partitions[generator.below(partitions.len() as u64) as usize];
-        let head = access.retry(|access| cursor.seek_partition(access, &partition.head.key));
-        assert_eq!(head.as_ref(), Some(&partition.head));
+        let header = access.retry(|access| cursor.seek_partition(access, &partition.header.key));
+        assert_eq!(header.as_ref(), Some(&partition.header));
         for _ in 0..generator.below(4) {
-            let (range, reversed) = (generator.range(spread), generator.below(2) == 0);
+            let (range, reversed) = (generator.range(component_range), generator.below(2) == 0);
             read_slice(&mut cursor, &access, partition, &range, reversed);
         }
     }
@@ -75,16 +77,17 @@ fn check(seed: u64) {
     // A scan with random seeks.
     let mut bound = PartitionBound::Min;
     for _ in 0..300 {
-        let next = partitions.iter().find(|p| bound.is_before(p.head.key.as_ref()));
-        let head = access.retry(|access| cursor.next_partition(access, &bound));
-        assert_eq!(head.as_ref(), next.map(|p| &p.head), "{bound:?}");
+        let next = partitions.iter().find(|p| bound.is_before(p.header.key.as_ref()));
+        let header = access.retry(|access| cursor.next_partition(access, &bound));
+        assert_eq!(header.as_ref(), next.map(|p| &p.header), "{bound:?}");
         bound = match next {
             Some(partition) => {
                 if generator.below(2) == 0 {
-                    let (range, reversed) = (generator.range(spread), generator.below(2) == 0);
+                    let (range, reversed) =
+                        (generator.range(component_range), generator.below(2) == 0);
                     read_slice(&mut cursor, &access, partition, &range, reversed);
                 }
-                PartitionBound::AfterKey(partition.head.key.clone())
+                PartitionBound::AfterKey(partition.header.key.clone())
             }
             None => random_bound(&generator, &partitions),
         };

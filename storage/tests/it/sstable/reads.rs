@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use helenus_platform::disk::{Disk, FaultyDisk, PowerCutOptions};
+use helenus_platform::disk::{Disk, FaultyDisk, PowerLossOptions};
 use helenus_storage::model::{
     Cell, ColumnId, Deletion, Liveness, LogPosition, PartitionBound, PartitionHeader,
     PositionRange, RowBuilder, Slice, SsTableId, Unfiltered,
@@ -14,25 +14,27 @@ use helenus_storage::sstable::{
 use helenus_storage::{Compression, ErrorKind};
 
 use super::support::{
-    FlakyAccess, ModelPartition, key, memory_disk, numbered, numbered_rows, options, row, write,
+    FlakyAccess, ModelPartition, key, memory_disk, numbered_position, numbered_rows, options, row,
+    write,
 };
 
-fn narrow(count: i64) -> Vec<ModelPartition> {
+fn single_row_partitions(count: i64) -> Vec<ModelPartition> {
     (0..count).map(|n| numbered_rows(key(n * 10, b"some key"), 1, 100)).collect()
 }
 
 #[test]
 fn absent_key_reads_no_block_and_present_key_reads_two() {
-    let table = write(&memory_disk(), 1, options(), &narrow(10_000), &BlockCache::new(0));
+    let table =
+        write(&memory_disk(), 1, options(), &single_row_partitions(10_000), &BlockCache::new(0));
     let access = FlakyAccess::new(&table, 0, 1);
     let mut cursor = table.cursor();
     let mut find = |token, bytes: &[u8]| {
-        let before = access.requests.get();
-        let found = access.retry(|access| cursor.seek_partition(access, &key(token, bytes)));
-        (found.is_some(), access.requests.get() - before)
+        let requests_before = access.requests.get();
+        let seek_result = access.retry(|access| cursor.seek_partition(access, &key(token, bytes)));
+        (seek_result.is_some(), access.requests.get() - requests_before)
     };
-    for outside in [-1, 99_991, i64::MAX, i64::MIN] {
-        assert_eq!(find(outside, b"some key"), (false, 0));
+    for token_out_of_range in [-1, 99_991, i64::MAX, i64::MIN] {
+        assert_eq!(find(token_out_of_range, b"some key"), (false, 0));
     }
     let false_positives = (0..10_000).filter(|n| find(n * 10 + 1, b"some key").1 > 0).count();
     assert!(false_positives < 200, "{false_positives}");
@@ -40,27 +42,27 @@ fn absent_key_reads_no_block_and_present_key_reads_two() {
     assert_eq!(find(50_000, b"some key"), (true, 0), "the cursor pins its blocks");
     assert_eq!(find(20_000, b"some key"), (true, 1), "the cursor pins the index block");
     let access = FlakyAccess::new(&table, 0, 1);
-    let mut fresh = table.cursor();
+    let mut new_cursor = table.cursor();
     let target = key(70_000, b"some key");
-    assert!(access.retry(|access| fresh.seek_partition(access, &target)).is_some());
+    assert!(access.retry(|access| new_cursor.seek_partition(access, &target)).is_some());
     assert_eq!(access.requests.get(), 2);
-    fresh.slice(&PositionRange::full(), false);
-    assert!(access.retry(|access| fresh.next(access)).is_some());
-    assert!(access.retry(|access| fresh.next(access)).is_none());
+    new_cursor.slice(&PositionRange::full(), false);
+    assert!(access.retry(|access| new_cursor.next(access)).is_some());
+    assert!(access.retry(|access| new_cursor.next(access)).is_none());
     assert_eq!(access.requests.get(), 2, "a small partition is read from one block");
 }
 
-fn writer_error(items: &[Unfiltered], end: bool) -> String {
+fn writer_error(items: &[Unfiltered], ends_partition: bool) -> String {
     let disk = memory_disk();
     let dir = Path::new("/data");
     disk.create_dir_all(dir).unwrap();
     let mut writer = SsTableWriter::create(&disk, dir, SsTableId([1; 16]), options()).unwrap();
-    let head = |key| PartitionHeader { key, deletion: Deletion::NONE, static_row: None };
-    writer.partition(&head(key(3, b"k"))).unwrap();
-    let pushed = items.iter().try_for_each(|item| writer.push(item));
-    let error = match pushed {
-        Ok(()) if end => writer.end_partition().unwrap_err(),
-        Ok(()) => writer.partition(&head(key(2, b"k"))).unwrap_err(),
+    let header = |key| PartitionHeader { key, deletion: Deletion::NONE, static_row: None };
+    writer.start_partition(&header(key(3, b"k"))).unwrap();
+    let push_result = items.iter().try_for_each(|item| writer.push(item));
+    let error = match push_result {
+        Ok(()) if ends_partition => writer.end_partition().unwrap_err(),
+        Ok(()) => writer.start_partition(&header(key(2, b"k"))).unwrap_err(),
         Err(error) => error,
     };
     assert_eq!(error.kind(), ErrorKind::Invalid);
@@ -71,28 +73,29 @@ fn writer_error(items: &[Unfiltered], end: bool) -> String {
 
 #[test]
 fn out_of_order_input_is_rejected() {
-    let at = |number| Unfiltered::Row { position: numbered(number), row: row(1, b"v") };
-    let marker = |position: &[u8], before, after| Unfiltered::Marker {
+    let row_at =
+        |number| Unfiltered::Row { position: numbered_position(number), row: row(1, b"v") };
+    let marker = |position: &[u8], requests_before, after| Unfiltered::Marker {
         position: Slice::copy(position),
-        before,
+        before: requests_before,
         after,
     };
-    let (none, some) = (Deletion::NONE, Deletion::new(3, 4));
-    assert!(writer_error(&[at(2), at(1)], true).contains("positions are out of order"));
-    assert!(writer_error(&[at(2), at(2)], true).contains("positions are out of order"));
+    let (none, deletion) = (Deletion::NONE, Deletion::new(3, 4));
+    assert!(writer_error(&[row_at(2), row_at(1)], true).contains("positions are out of order"));
+    assert!(writer_error(&[row_at(2), row_at(2)], true).contains("positions are out of order"));
     assert!(
-        writer_error(&[marker(&[0], some, none)], true)
+        writer_error(&[marker(&[0], deletion, none)], true)
             .contains("does not match the open range tombstone")
     );
-    assert!(writer_error(&[marker(&[0], none, some)], true).contains("open at the end"));
-    assert!(writer_error(&[at(1)], false).contains("started before the previous one ended"));
+    assert!(writer_error(&[marker(&[0], none, deletion)], true).contains("open at the end"));
+    assert!(writer_error(&[row_at(1)], false).contains("started before the previous one ended"));
     let disk = memory_disk();
     disk.create_dir_all(Path::new("/data")).unwrap();
     let id = SsTableId([1; 16]);
     let mut writer = SsTableWriter::create(&disk, Path::new("/data"), id, options()).unwrap();
     for key in [key(3, b"k"), key(3, b"k")] {
-        let head = PartitionHeader { key, deletion: none, static_row: None };
-        match writer.partition(&head) {
+        let header = PartitionHeader { key, deletion: none, static_row: None };
+        match writer.start_partition(&header) {
             Ok(()) => writer.end_partition().unwrap(),
             Err(error) => assert!(error.to_string().contains("partitions are out of order")),
         }
@@ -112,12 +115,12 @@ fn stats_reflect_written_data() {
     let bytes = |builder: RowBuilder| Slice::from(builder.finish().unwrap());
     let open = Deletion::new(35, 700);
     let items = vec![
-        Unfiltered::Row { position: numbered(1), row: bytes(first) },
-        Unfiltered::Row { position: numbered(2), row: bytes(second) },
+        Unfiltered::Row { position: numbered_position(1), row: bytes(first) },
+        Unfiltered::Row { position: numbered_position(2), row: bytes(second) },
         Unfiltered::Marker { position: Slice::copy(&[0x40]), before: Deletion::NONE, after: open },
         Unfiltered::Marker { position: Slice::copy(&[0xFF]), before: open, after: Deletion::NONE },
     ];
-    let head = PartitionHeader {
+    let header = PartitionHeader {
         key: key(-4, b"one"),
         deletion: Deletion::new(20, 400),
         static_row: Some(bytes(static_row)),
@@ -126,7 +129,7 @@ fn stats_reflect_written_data() {
     let mut options = options();
     options.log_intervals = vec![(LogPosition(5), LogPosition(9))];
     options.pending_session = Some([6; 16]);
-    let partitions = [ModelPartition { head, items }, last];
+    let partitions = [ModelPartition { header, items }, last];
     let table = write(&memory_disk(), 1, options, &partitions, &BlockCache::new(0));
     table.verify().unwrap();
     assert_eq!(table.header().log_intervals, [(LogPosition(5), LogPosition(9))]);
@@ -139,7 +142,7 @@ fn stats_reflect_written_data() {
     let times = (stats.min_local_deletion_time, stats.max_local_deletion_time);
     assert_eq!(times, (400, i64::MAX));
     assert_eq!(stats.keys, Some((key(-4, b"one"), key(9, b"two"))));
-    assert_eq!(stats.positions, Some((numbered(0), Slice::copy(&[0xFF]))));
+    assert_eq!(stats.positions, Some((numbered_position(0), Slice::copy(&[0xFF]))));
     assert_eq!((stats.drop_times.total(), stats.drop_times.count_before(721)), (6, 4));
 }
 
@@ -147,17 +150,17 @@ fn stats_reflect_written_data() {
 fn cache_respects_capacity_and_blocking_scans_bypass_it() {
     let disk = memory_disk();
     let cache = BlockCache::new(1 << 20);
-    let table = write(&disk, 1, options(), &narrow(40_000), &cache);
+    let table = write(&disk, 1, options(), &single_row_partitions(40_000), &cache);
     let scan = |access: &dyn BlockAccess| {
         let mut cursor = table.cursor();
         let mut bound = PartitionBound::Min;
         let mut count = 0;
-        while let Some(head) = cursor.next_partition(access, &bound).unwrap() {
+        while let Some(header) = cursor.next_partition(access, &bound).unwrap() {
             cursor.slice(&PositionRange::full(), false);
             while cursor.next(access).unwrap().is_some() {
                 count += 1;
             }
-            bound = PartitionBound::AfterKey(head.key);
+            bound = PartitionBound::AfterKey(header.key);
         }
         assert_eq!(count, 40_000);
     };
@@ -175,14 +178,14 @@ fn cold_block_is_missing_until_fetched_even_without_cache() {
     let faulty = FaultyDisk::new(1);
     faulty.set_cache_miss_probability(1.0);
     let disk: Arc<dyn Disk> = Arc::new(faulty);
-    let table = write(&disk, 1, options(), &narrow(1000), &BlockCache::new(0));
+    let table = write(&disk, 1, options(), &single_row_partitions(1000), &BlockCache::new(0));
     let cache = BlockCache::new(0);
     let access = CacheAccess::new(&cache);
     let mut cursor = table.cursor();
     let mut missing = 0;
-    let found = loop {
+    let seek_result = loop {
         match cursor.seek_partition(&access, &key(500, b"some key")) {
-            Ok(found) => break found,
+            Ok(seek_result) => break seek_result,
             Err(ReadStop::Missing(block)) => {
                 missing += 1;
                 access.fetch(&table, block).unwrap();
@@ -190,12 +193,12 @@ fn cold_block_is_missing_until_fetched_even_without_cache() {
             Err(ReadStop::Error(error)) => panic!("{error}"),
         }
     };
-    assert!(found.is_some());
+    assert!(seek_result.is_some());
     assert_eq!(missing, 2, "an index block and a data block");
 }
 
 #[test]
-fn sstable_is_complete_or_absent_after_power_cut() {
+fn sstable_is_complete_or_absent_after_power_loss() {
     let partitions = [numbered_rows(key(1, b"k"), 20_000, 40)];
     let write = |disk: &FaultyDisk| {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -208,7 +211,7 @@ fn sstable_is_complete_or_absent_after_power_cut() {
         let id = SsTableId([1; 16]);
         let mut writer = SsTableWriter::create(&disk, dir, id, options)?;
         for partition in &partitions {
-            writer.partition(&partition.head)?;
+            writer.start_partition(&partition.header)?;
             partition.items.iter().try_for_each(|item| writer.push(item))?;
             writer.end_partition()?;
         }
@@ -219,15 +222,15 @@ fn sstable_is_complete_or_absent_after_power_cut() {
     write(&disk).unwrap();
     let syncs = disk.syncs();
     assert!(syncs > 4, "{syncs}");
-    for cut in 1..=syncs + 1 {
-        let disk = FaultyDisk::new(cut);
-        disk.cut_at_sync(cut);
-        let written = write(&disk).is_ok();
-        assert_eq!(written, cut > syncs);
-        disk.power_cut(PowerCutOptions { torn: true, reorder: true });
+    for crash_at in 1..=syncs + 1 {
+        let disk = FaultyDisk::new(crash_at);
+        disk.crash_at_sync(crash_at);
+        let is_finished = write(&disk).is_ok();
+        assert_eq!(is_finished, crash_at > syncs);
+        disk.power_loss(PowerLossOptions { torn: true, reorder: true });
         let path = Path::new("/data").join(format!("{}.sst", SsTableId([1; 16])));
         let exists = disk.exists(&path).unwrap_or(false);
-        assert!(exists || !written, "cut {cut}: a finished SSTable was lost");
+        assert!(exists || !is_finished, "crash at sync {crash_at}: a finished SSTable was lost");
         if exists {
             verify(&disk, &path).unwrap();
         }
@@ -242,17 +245,17 @@ fn adjacent_blocks_are_fetched_together() {
     let mut options = options();
     options.block_bytes = 2000;
     let partition = numbered_rows(key(1, b"k"), 20_000, 40);
-    let target = partition.head.key.clone();
+    let target = partition.header.key.clone();
     let table = write(&disk, 1, options, &[partition], &BlockCache::new(0));
     for reversed in [false, true] {
         let cache = BlockCache::new(64 << 20);
         let access = CacheAccess::new(&cache);
         let mut cursor = table.cursor();
-        let (mut stops, mut rows, mut is_started) = (0, 0, false);
+        let (mut misses, mut rows, mut is_started) = (0, 0, false);
         loop {
             let stop = match is_started {
-                false => cursor.seek_partition(&access, &target).map(|found| {
-                    assert!(found.is_some());
+                false => cursor.seek_partition(&access, &target).map(|seek_result| {
+                    assert!(seek_result.is_some());
                     cursor.slice(&PositionRange::full(), reversed);
                     is_started = true;
                 }),
@@ -267,16 +270,16 @@ fn adjacent_blocks_are_fetched_together() {
             };
             if let Err(stop) = stop {
                 let ReadStop::Missing(block) = stop else { panic!("{stop:?}") };
-                stops += 1;
+                misses += 1;
                 let readahead = cursor.readahead(block, reversed, 16);
                 assert_eq!(readahead[0], block);
-                for (block_ref, read) in table.read_blocks(&readahead).unwrap() {
-                    cache.insert(block_ref, read);
+                for (block_ref, loaded_block) in table.read_blocks(&readahead).unwrap() {
+                    cache.insert(block_ref, loaded_block);
                 }
             }
         }
         assert_eq!(rows, 20_000);
-        let blocks = table.stats().content_bytes / 2000;
-        assert!(blocks > 300 && stops < blocks / 8, "{stops} stops for {blocks} blocks");
+        let blocks = table.stats().uncompressed_bytes / 2000;
+        assert!(blocks > 300 && misses < blocks / 8, "{misses} misses for {blocks} blocks");
     }
 }

@@ -19,7 +19,7 @@ use helenus_storage::sstable::{
 /// A partition in the model.
 #[derive(Clone, Debug)]
 pub(crate) struct ModelPartition {
-    pub head: PartitionHeader,
+    pub header: PartitionHeader,
     pub items: Vec<Unfiltered>,
 }
 
@@ -35,19 +35,19 @@ pub(crate) fn row(timestamp: i64, value: &[u8]) -> Slice {
 }
 
 /// Returns the position of a row in a table with one integer clustering column.
-pub(crate) fn numbered(number: u32) -> Slice {
+pub(crate) fn numbered_position(number: u32) -> Slice {
     let [a, b, c, d] = number.to_be_bytes();
     Slice::copy(&[0x30, a, b, c, d, 0x80])
 }
 
 /// Returns a partition of rows numbered from 0, with values of `value_bytes` bytes.
 pub(crate) fn numbered_rows(key: PartitionKey, rows: u32, value_bytes: usize) -> ModelPartition {
-    let head = PartitionHeader { key, deletion: Deletion::NONE, static_row: None };
+    let header = PartitionHeader { key, deletion: Deletion::NONE, static_row: None };
     let items = (0..rows).map(|number| {
         let row = row(i64::from(number), &vec![number as u8; value_bytes]);
-        Unfiltered::Row { position: numbered(number), row }
+        Unfiltered::Row { position: numbered_position(number), row }
     });
-    ModelPartition { head, items: items.collect() }
+    ModelPartition { header, items: items.collect() }
 }
 
 pub(crate) fn write(
@@ -61,7 +61,7 @@ pub(crate) fn write(
     disk.create_dir_all(dir).unwrap();
     let mut writer = SsTableWriter::create(disk, dir, SsTableId([id; 16]), options).unwrap();
     for partition in partitions {
-        writer.partition(&partition.head).unwrap();
+        writer.start_partition(&partition.header).unwrap();
         partition.items.iter().for_each(|item| writer.push(item).unwrap());
         writer.end_partition().unwrap();
     }
@@ -85,31 +85,33 @@ pub(crate) fn expected(
     if range.is_empty() {
         return Vec::new();
     }
-    let mut open = Deletion::NONE;
-    let mut inside = Vec::new();
+    let mut open_deletion = Deletion::NONE;
+    let mut items_in_range = Vec::new();
     for item in items {
-        let opening = item.position() < &range.start
+        let precedes_range = item.position() < &range.start
             || (item.position() == &range.start && matches!(item, Unfiltered::Marker { .. }));
         match item {
-            Unfiltered::Marker { after, .. } if opening => open = *after,
-            _ if !opening && item.position() < &range.end => inside.push(item.clone()),
+            Unfiltered::Marker { after, .. } if precedes_range => open_deletion = *after,
+            _ if !precedes_range && item.position() < &range.end => {
+                items_in_range.push(item.clone())
+            }
             _ => {}
         }
     }
     let mut out = Vec::new();
-    if !open.is_none() {
+    if !open_deletion.is_none() {
         let position = range.start.clone();
-        out.push(Unfiltered::Marker { position, before: Deletion::NONE, after: open });
+        out.push(Unfiltered::Marker { position, before: Deletion::NONE, after: open_deletion });
     }
-    for item in &inside {
+    for item in &items_in_range {
         if let Unfiltered::Marker { after, .. } = item {
-            open = *after;
+            open_deletion = *after;
         }
     }
-    out.extend(inside);
-    if !open.is_none() {
+    out.extend(items_in_range);
+    if !open_deletion.is_none() {
         let position = range.end.clone();
-        out.push(Unfiltered::Marker { position, before: open, after: Deletion::NONE });
+        out.push(Unfiltered::Marker { position, before: open_deletion, after: Deletion::NONE });
     }
     if reversed {
         out.reverse();
@@ -141,18 +143,18 @@ impl Generator {
         bytes
     }
 
-    fn component(&self, spread: u64) -> Vec<u8> {
+    fn component(&self, component_range: u64) -> Vec<u8> {
         let mut out = vec![0x30];
-        out.extend_from_slice(&(self.below(spread) as u16).to_be_bytes());
+        out.extend_from_slice(&(self.below(component_range) as u16).to_be_bytes());
         out
     }
 
     /// Returns a random row position, prefix bound or partition bound.
-    pub(crate) fn position(&self, spread: u64) -> Slice {
+    pub(crate) fn position(&self, component_range: u64) -> Slice {
         let mut out = Vec::new();
         let components = self.below(3);
         for _ in 0..components {
-            out.extend(self.component(spread));
+            out.extend(self.component(component_range));
         }
         let end = match (components, self.below(4)) {
             (2, 0 | 1) => 0x80,
@@ -163,15 +165,16 @@ impl Generator {
         Slice::from(out)
     }
 
-    pub(crate) fn range(&self, spread: u64) -> PositionRange {
+    pub(crate) fn range(&self, component_range: u64) -> PositionRange {
         match self.below(6) {
             0 => PositionRange::full(),
             1 => {
-                let (prefix, row) = (self.component(spread), self.component(spread));
+                let (prefix, row) =
+                    (self.component(component_range), self.component(component_range));
                 PositionRange::for_prefix(&[prefix, row].concat())
             }
             _ => {
-                let (a, b) = (self.position(spread), self.position(spread));
+                let (a, b) = (self.position(component_range), self.position(component_range));
                 // Occasionally return an empty or inverted range.
                 if self.below(10) == 0 || a <= b {
                     PositionRange::new(a, b)
@@ -186,21 +189,22 @@ impl Generator {
         Deletion::new(self.below(1000) as i64, self.below(1_000_000) as i64)
     }
 
-    fn items(&self, count: u64, spread: u64, value_max: u64) -> Vec<Unfiltered> {
-        let mut positions: Vec<Slice> = (0..count).map(|_| self.position(spread)).collect();
+    fn items(&self, count: u64, component_range: u64, value_max: u64) -> Vec<Unfiltered> {
+        let mut positions: Vec<Slice> =
+            (0..count).map(|_| self.position(component_range)).collect();
         positions.sort();
         positions.dedup();
         let mut items = Vec::new();
-        let mut open = Deletion::NONE;
+        let mut open_deletion = Deletion::NONE;
         for position in positions {
             let is_row = position.last() == Some(&0x80);
             if !is_row || self.below(50) == 0 {
-                let change = position.as_ref() != [0xFF] && self.below(3) > 0;
-                let after = if change { self.deletion() } else { Deletion::NONE };
-                if after != open {
+                let opens_tombstone = position.as_ref() != [0xFF] && self.below(3) > 0;
+                let after = if opens_tombstone { self.deletion() } else { Deletion::NONE };
+                if after != open_deletion {
                     let position = position.clone();
-                    items.push(Unfiltered::Marker { position, before: open, after });
-                    open = after;
+                    items.push(Unfiltered::Marker { position, before: open_deletion, after });
+                    open_deletion = after;
                 }
             }
             if is_row {
@@ -209,9 +213,13 @@ impl Generator {
                 items.push(Unfiltered::Row { position, row });
             }
         }
-        if !open.is_none() {
+        if !open_deletion.is_none() {
             let position = Slice::copy(&[0xFF]);
-            items.push(Unfiltered::Marker { position, before: open, after: Deletion::NONE });
+            items.push(Unfiltered::Marker {
+                position,
+                before: open_deletion,
+                after: Deletion::NONE,
+            });
         }
         items
     }
@@ -219,7 +227,7 @@ impl Generator {
     /// Returns sorted partitions of varied shapes, and the value range of their clustering
     /// components.
     pub(crate) fn partitions(&self) -> (Vec<ModelPartition>, u64) {
-        let spread = 1 + self.below(400);
+        let component_range = 1 + self.below(400);
         let tokens = [1, 20, 1 << 20][self.below(3) as usize];
         // Vary the mix of Murmur3 and custom tokens.
         let custom_percent = [0, 2, 98, 100][self.below(4) as usize];
@@ -248,10 +256,10 @@ impl Generator {
             };
             let deletion = if self.below(5) == 0 { self.deletion() } else { Deletion::NONE };
             let static_row = (self.below(4) == 0).then(|| row(5, &self.bytes(value_max)));
-            let head = PartitionHeader { key, deletion, static_row };
-            ModelPartition { head, items: self.items(count, spread, value_max) }
+            let header = PartitionHeader { key, deletion, static_row };
+            ModelPartition { header, items: self.items(count, component_range, value_max) }
         });
-        (partitions.collect(), spread)
+        (partitions.collect(), component_range)
     }
 }
 
@@ -284,8 +292,8 @@ impl FlakyAccess {
             match call(self) {
                 Ok(value) => return value,
                 Err(ReadStop::Missing(block)) => {
-                    let read = self.table.read_block(block).unwrap();
-                    *self.fetched.borrow_mut() = Some((block, read));
+                    let loaded_block = self.table.read_block(block).unwrap();
+                    *self.fetched.borrow_mut() = Some((block, loaded_block));
                 }
                 Err(ReadStop::Error(error)) => panic!("{error}"),
             }

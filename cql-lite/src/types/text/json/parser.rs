@@ -23,7 +23,7 @@ const QUOTED_CHARS_MAX: usize = 200;
 pub fn parse_json(text: &str) -> Result<Json, ValueError> {
     let mut deserializer = serde_json::Deserializer::from_str(text);
     deserializer.disable_recursion_limit();
-    let parsed = JsonSeed { rest: text, depth: 0, values: 0 }.deserialize(&mut deserializer);
+    let parsed = JsonSeed { rest: text, depth: 0, value_count: 0 }.deserialize(&mut deserializer);
     parsed.and_then(|json| deserializer.end().map(|()| json)).map_err(|error| {
         let ellipsis = if text.chars().nth(QUOTED_CHARS_MAX).is_some() { "…" } else { "" };
         ValueError::invalid(format!(
@@ -35,11 +35,12 @@ pub fn parse_json(text: &str) -> Result<Json, ValueError> {
 /// Builds a [`Json`] in one pass.
 ///
 /// Scalars are read as [`RawValue`]s to keep their digits. Reading containers that way would rescan
-/// the input at every level, so `rest` follows the deserializer to tell which of the two is next.
+/// the input at every level, so `rest` tracks the deserializer's position to determine whether a
+/// scalar or a container is next.
 struct JsonSeed<'a> {
     rest: &'a str,
     depth: usize,
-    values: usize,
+    value_count: usize,
 }
 
 impl JsonSeed<'_> {
@@ -67,8 +68,8 @@ impl<'de> DeserializeSeed<'de> for &mut JsonSeed<'de> {
         if self.depth > DEPTH_MAX {
             return Err(Error::custom("nesting is too deep"));
         }
-        self.values += 1;
-        if self.values > VALUES_MAX {
+        self.value_count += 1;
+        if self.value_count > VALUES_MAX {
             return Err(Error::custom(format_args!("more than {VALUES_MAX} values")));
         }
         self.skip_punctuation();

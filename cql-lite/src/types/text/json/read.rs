@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::{Json, parse_json};
 use crate::types::error::{Result, ValueError};
-use crate::types::frames::{CollectionBuilder, put_framed, put_vector_element};
+use crate::types::serialization::{CollectionBuilder, put_length_prefixed, put_vector_element};
 use crate::types::{CqlType, UdtType, normalize, validate};
 
 use super::super::{parse, parse_hex};
@@ -15,8 +15,8 @@ pub fn from_json(ty: &CqlType, json: &Json) -> Result<Option<Vec<u8>>> {
         return Ok(None);
     }
     let bytes = read(ty, json)?;
-    let normal = normalize(ty, &bytes)?.into_owned();
-    Ok(Some(normal))
+    let normalized = normalize(ty, &bytes)?.into_owned();
+    Ok(Some(normalized))
 }
 
 /// Converts a JSON object key to an identifier: verbatim if it has inner quotes, lower-cased
@@ -28,7 +28,7 @@ pub fn key_to_identifier(key: &str) -> String {
     }
 }
 
-fn expected(description: &str, json: &Json) -> ValueError {
+fn type_mismatch(description: &str, json: &Json) -> ValueError {
     let message = format!("Expected {description}, but got a {}: {json}", json.class_name());
     ValueError::invalid(message)
 }
@@ -42,7 +42,7 @@ fn read(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
         | CqlType::Tuple(_)
         | CqlType::Udt(_)
         | CqlType::Vector(..) => {
-            let json = nested(json)?;
+            let json = parse_embedded_json(json)?;
             read_nested(ty, &json)
         }
         scalar => {
@@ -57,33 +57,38 @@ fn read_nested(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
     match ty {
         CqlType::Set(element) => {
             let description = "a list (representing a set)";
-            collection(element, json, description, "Invalid null element in set")
+            read_collection(element, json, description, "Invalid null element in set")
         }
         CqlType::Map(key, value) => read_map(key, value, json),
         CqlType::Tuple(types) => read_tuple(types, json),
         CqlType::Udt(udt) => read_udt(udt, json),
         CqlType::Vector(element, dimension) => read_vector(element, *dimension, json),
         CqlType::List(element) => {
-            collection(element, json, "a list", "Invalid null element in list")
+            read_collection(element, json, "a list", "Invalid null element in list")
         }
         other => Err(ValueError::invalid(format!("{other} is not a nested type"))),
     }
 }
 
 /// Parses a nested value given as a string of JSON, which is the only form available to map keys.
-fn nested(json: &Json) -> Result<Cow<'_, Json>> {
+fn parse_embedded_json(json: &Json) -> Result<Cow<'_, Json>> {
     match json {
         Json::String(text) => parse_json(text).map(Cow::Owned),
         other => Ok(Cow::Borrowed(other)),
     }
 }
 
-fn collection(ty: &CqlType, json: &Json, description: &str, null: &str) -> Result<Vec<u8>> {
-    let Json::Array(elements) = json else { return Err(expected(description, json)) };
+fn read_collection(
+    ty: &CqlType,
+    json: &Json,
+    description: &str,
+    null_message: &str,
+) -> Result<Vec<u8>> {
+    let Json::Array(elements) = json else { return Err(type_mismatch(description, json)) };
     let mut builder = CollectionBuilder::new();
     for element in elements {
         if *element == Json::Null {
-            return Err(ValueError::invalid(null));
+            return Err(ValueError::invalid(null_message));
         }
         builder.element(&read(ty, element)?);
     }
@@ -91,7 +96,7 @@ fn collection(ty: &CqlType, json: &Json, description: &str, null: &str) -> Resul
 }
 
 fn read_map(key: &CqlType, value: &CqlType, json: &Json) -> Result<Vec<u8>> {
-    let Json::Object(entries) = json else { return Err(expected("a map", json)) };
+    let Json::Object(entries) = json else { return Err(type_mismatch("a map", json)) };
     let mut builder = CollectionBuilder::new();
     for (k, v) in entries {
         if *v == Json::Null {
@@ -104,7 +109,7 @@ fn read_map(key: &CqlType, value: &CqlType, json: &Json) -> Result<Vec<u8>> {
 
 fn read_tuple(types: &[CqlType], json: &Json) -> Result<Vec<u8>> {
     let Json::Array(elements) = json else {
-        return Err(expected("a list representation of a tuple", json));
+        return Err(type_mismatch("a list representation of a tuple", json));
     };
     let problem = match elements.len().cmp(&types.len()) {
         std::cmp::Ordering::Greater => "contains extra",
@@ -121,16 +126,16 @@ fn read_components<'a>(
     let mut out = Vec::new();
     for (ty, json) in components {
         let bytes = if *json == Json::Null { None } else { Some(read(ty, json)?) };
-        put_framed(&mut out, bytes.as_deref());
+        put_length_prefixed(&mut out, bytes.as_deref());
     }
     Ok(out)
 }
 
 fn read_udt(udt: &UdtType, json: &Json) -> Result<Vec<u8>> {
-    let Json::Object(entries) = json else { return Err(expected("a map", json)) };
-    let named: Vec<_> =
+    let Json::Object(entries) = json else { return Err(type_mismatch("a map", json)) };
+    let fields: Vec<_> =
         entries.iter().map(|(key, value)| (key_to_identifier(key), value)).collect();
-    let unknown = named.iter().find(|(name, _)| udt.field(name).is_none());
+    let unknown = fields.iter().find(|(name, _)| udt.field(name).is_none());
     if let Some((name, _)) = unknown {
         return Err(ValueError::invalid(format!(
             "Unknown field '{name}' in value of user defined type {}",
@@ -138,14 +143,14 @@ fn read_udt(udt: &UdtType, json: &Json) -> Result<Vec<u8>> {
         )));
     }
     let value_of = |field: &str| {
-        let last = named.iter().rev().find(|(name, _)| name == field);
+        let last = fields.iter().rev().find(|(name, _)| name == field);
         last.map_or(&Json::Null, |(_, value)| *value)
     };
     read_components(udt.fields.iter().map(|(name, ty)| (ty, value_of(name))))
 }
 
 fn read_vector(element: &CqlType, dimension: usize, json: &Json) -> Result<Vec<u8>> {
-    let Json::Array(elements) = json else { return Err(expected("a list", json)) };
+    let Json::Array(elements) = json else { return Err(type_mismatch("a list", json)) };
     if elements.len() != dimension {
         return Err(ValueError::invalid(format!(
             "List had incorrect size: expected {dimension} but given {}; {json}",
@@ -168,12 +173,12 @@ fn read_vector(element: &CqlType, dimension: usize, json: &Json) -> Result<Vec<u
 
 fn read_scalar(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
     match ty {
-        CqlType::Tinyint => integer(ty, json, "a byte value"),
-        CqlType::Smallint => integer(ty, json, "a short value"),
-        CqlType::Int => integer(ty, json, "an int value"),
-        CqlType::Bigint | CqlType::Counter => integer(ty, json, "a bigint value"),
-        CqlType::Float => number(ty, json, "a float value"),
-        CqlType::Double => number(ty, json, "a double value"),
+        CqlType::Tinyint => read_integer(ty, json, "a byte value"),
+        CqlType::Smallint => read_integer(ty, json, "a short value"),
+        CqlType::Int => read_integer(ty, json, "an int value"),
+        CqlType::Bigint | CqlType::Counter => read_integer(ty, json, "a bigint value"),
+        CqlType::Float => read_float(ty, json, "a float value"),
+        CqlType::Double => read_float(ty, json, "a double value"),
         CqlType::Varint => parse::parse(ty, &json.to_string())
             .ok()
             .filter(|bytes| !bytes.is_empty())
@@ -190,12 +195,12 @@ fn read_scalar(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
         CqlType::Boolean => match json {
             Json::Boolean(value) => Ok(vec![u8::from(*value)]),
             Json::String(text) => parse::parse(ty, text),
-            _ => Err(expected("a boolean value", json)),
+            _ => Err(type_mismatch("a boolean value", json)),
         },
         CqlType::Timestamp => match json {
             Json::String(text) => parse::parse(ty, text),
             Json::Number(text) if text.parse::<i64>().is_ok() => parse::parse(ty, text),
-            _ => Err(expected("a long or a datestring representation of a date value", json)),
+            _ => Err(type_mismatch("a long or a datestring representation of a date value", json)),
         },
         CqlType::Blob | CqlType::Custom(_) | CqlType::Empty => read_blob(json),
         _ => {
@@ -211,25 +216,25 @@ fn read_scalar(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
             };
             match json {
                 Json::String(text) => parse::parse(ty, text),
-                _ => Err(expected(description, json)),
+                _ => Err(type_mismatch(description, json)),
             }
         }
     }
 }
 
 /// Reads an integer from a JSON number or string.
-fn integer(ty: &CqlType, json: &Json, description: &str) -> Result<Vec<u8>> {
+fn read_integer(ty: &CqlType, json: &Json, description: &str) -> Result<Vec<u8>> {
     match json {
         Json::String(text) => parse::parse(ty, text),
-        Json::Number(text) => parse::parse(ty, text).map_err(|_| expected(description, json)),
-        _ => Err(expected(description, json)),
+        Json::Number(text) => parse::parse(ty, text).map_err(|_| type_mismatch(description, json)),
+        _ => Err(type_mismatch(description, json)),
     }
 }
 
-fn number(ty: &CqlType, json: &Json, description: &str) -> Result<Vec<u8>> {
+fn read_float(ty: &CqlType, json: &Json, description: &str) -> Result<Vec<u8>> {
     match json {
         Json::String(text) | Json::Number(text) => parse::parse(ty, text),
-        _ => Err(expected(description, json)),
+        _ => Err(type_mismatch(description, json)),
     }
 }
 

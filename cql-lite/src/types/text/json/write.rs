@@ -11,26 +11,26 @@ use super::super::{
 
 /// Formats a serialized value as JSON, like `toJson`. `None` becomes `null`.
 pub fn to_json(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
-    print(ty, value, NotFinite::Null)
+    print(ty, value, NonFiniteFormat::Null)
 }
 
 /// Formats a serialized value as JSON that round-trips through [`from_json`](super::from_json). NaN
 /// and infinities become strings, where [`to_json`] writes `null`.
 pub fn to_json_with_nan(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
-    print(ty, value, NotFinite::String)
+    print(ty, value, NonFiniteFormat::String)
 }
 
 /// The representation of NaN and infinities, which JSON numbers cannot express.
 #[derive(Clone, Copy)]
-enum NotFinite {
+enum NonFiniteFormat {
     Null,
     String,
 }
 
-fn print(ty: &CqlType, value: Option<&[u8]>, special: NotFinite) -> Result<String> {
+fn print(ty: &CqlType, value: Option<&[u8]>, non_finite: NonFiniteFormat) -> Result<String> {
     let mut out = String::new();
     match value {
-        Some(bytes) => write(ty, &decode_result(ty, bytes)?, special, &mut out),
+        Some(bytes) => write(ty, &decode_result(ty, bytes)?, non_finite, &mut out),
         None => out.push_str("null"),
     }
     Ok(out)
@@ -63,16 +63,16 @@ fn escape(text: &str) -> String {
     out
 }
 
-fn write(ty: &CqlType, value: &Value, special: NotFinite, out: &mut String) {
+fn write(ty: &CqlType, value: &Value, non_finite: NonFiniteFormat, out: &mut String) {
     match (value, ty.unfrozen()) {
         (Value::List(elements) | Value::Set(elements), CqlType::List(ty) | CqlType::Set(ty)) => {
-            write_array(elements.iter().map(|element| (&**ty, Some(element))), special, out);
+            write_array(elements.iter().map(|element| (&**ty, Some(element))), non_finite, out);
         }
         (Value::Vector(elements), CqlType::Vector(ty, _)) => {
-            write_array(elements.iter().map(|element| (&**ty, Some(element))), special, out);
+            write_array(elements.iter().map(|element| (&**ty, Some(element))), non_finite, out);
         }
         (Value::Tuple(components), CqlType::Tuple(types)) => {
-            write_array(types.iter().zip(components.iter().map(Option::as_ref)), special, out);
+            write_array(types.iter().zip(components.iter().map(Option::as_ref)), non_finite, out);
         }
         (Value::Map(entries), CqlType::Map(key, value)) => {
             out.push('{');
@@ -80,20 +80,20 @@ fn write(ty: &CqlType, value: &Value, special: NotFinite, out: &mut String) {
                 if index > 0 {
                     out.push_str(", ");
                 }
-                write_key(key, k, special, out);
+                write_key(key, k, non_finite, out);
                 out.push_str(": ");
-                write(value, v, special, out);
+                write(value, v, non_finite, out);
             }
             out.push('}');
         }
-        (Value::Udt(fields), CqlType::Udt(udt)) => write_udt(udt, fields, special, out),
-        (scalar, _) => write_scalar(scalar, special, out),
+        (Value::Udt(fields), CqlType::Udt(udt)) => write_udt(udt, fields, non_finite, out),
+        (scalar, _) => write_scalar(scalar, non_finite, out),
     }
 }
 
 fn write_array<'a>(
     elements: impl Iterator<Item = (&'a CqlType, Option<&'a Value>)>,
-    special: NotFinite,
+    non_finite: NonFiniteFormat,
     out: &mut String,
 ) {
     out.push('[');
@@ -101,22 +101,27 @@ fn write_array<'a>(
         if index > 0 {
             out.push_str(", ");
         }
-        write_nullable(ty, element, special, out);
+        write_nullable(ty, element, non_finite, out);
     }
     out.push(']');
 }
 
-fn write_nullable(ty: &CqlType, value: Option<&Value>, special: NotFinite, out: &mut String) {
+fn write_nullable(
+    ty: &CqlType,
+    value: Option<&Value>,
+    non_finite: NonFiniteFormat,
+    out: &mut String,
+) {
     match value {
-        Some(value) => write(ty, value, special, out),
+        Some(value) => write(ty, value, non_finite, out),
         None => out.push_str("null"),
     }
 }
 
 /// Writes a map key. JSON keys must be strings, so other values are quoted.
-fn write_key(ty: &CqlType, key: &Value, special: NotFinite, out: &mut String) {
+fn write_key(ty: &CqlType, key: &Value, non_finite: NonFiniteFormat, out: &mut String) {
     let mut text = String::new();
-    write(ty, key, special, &mut text);
+    write(ty, key, non_finite, &mut text);
     if text.starts_with('"') {
         out.push_str(&text);
     } else {
@@ -124,22 +129,27 @@ fn write_key(ty: &CqlType, key: &Value, special: NotFinite, out: &mut String) {
     }
 }
 
-fn write_udt(udt: &UdtType, fields: &[Option<Value>], special: NotFinite, out: &mut String) {
+fn write_udt(
+    udt: &UdtType,
+    fields: &[Option<Value>],
+    non_finite: NonFiniteFormat,
+    out: &mut String,
+) {
     out.push('{');
     for (index, ((name, ty), value)) in udt.fields.iter().zip(fields).enumerate() {
         if index > 0 {
             out.push_str(", ");
         }
         // A name that is not all lower case keeps its own quotes inside the JSON string.
-        let lower = *name == name.to_lowercase();
-        out.push_str(&if lower { quote(name) } else { quote(&format!("\"{name}\"")) });
+        let is_lowercase = *name == name.to_lowercase();
+        out.push_str(&if is_lowercase { quote(name) } else { quote(&format!("\"{name}\"")) });
         out.push_str(": ");
-        write_nullable(ty, value.as_ref(), special, out);
+        write_nullable(ty, value.as_ref(), non_finite, out);
     }
     out.push('}');
 }
 
-fn write_scalar(value: &Value, special: NotFinite, out: &mut String) {
+fn write_scalar(value: &Value, non_finite: NonFiniteFormat, out: &mut String) {
     match value {
         Value::Ascii(text) | Value::Text(text) => out.push_str(&quote(text)),
         Value::Blob(bytes) => out.push_str(&format!("\"0x{}\"", hex(bytes))),
@@ -151,10 +161,10 @@ fn write_scalar(value: &Value, special: NotFinite, out: &mut String) {
         Value::Varint(value) => out.push_str(&value.to_string()),
         Value::Decimal(value) => out.push_str(&value.to_string()),
         Value::Float(value) if !value.is_finite() => {
-            write_special(&java_float(*value), special, out);
+            write_non_finite(&java_float(*value), non_finite, out);
         }
         Value::Double(value) if !value.is_finite() => {
-            write_special(&java_double(*value), special, out);
+            write_non_finite(&java_double(*value), non_finite, out);
         }
         Value::Float(value) => out.push_str(&java_float(*value)),
         Value::Double(value) => out.push_str(&java_double(*value)),
@@ -170,10 +180,10 @@ fn write_scalar(value: &Value, special: NotFinite, out: &mut String) {
     }
 }
 
-fn write_special(name: &str, special: NotFinite, out: &mut String) {
-    match special {
-        NotFinite::Null => out.push_str("null"),
-        NotFinite::String => out.push_str(&quote(name)),
+fn write_non_finite(name: &str, non_finite: NonFiniteFormat, out: &mut String) {
+    match non_finite {
+        NonFiniteFormat::Null => out.push_str("null"),
+        NonFiniteFormat::String => out.push_str(&quote(name)),
     }
 }
 

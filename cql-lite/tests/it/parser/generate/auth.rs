@@ -10,7 +10,7 @@ use super::Generator;
 
 impl Generator<'_> {
     pub(super) fn auth_statement(&mut self) -> Statement {
-        match self.below(13) {
+        match self.choose_below(13) {
             0 => self.list_statement(),
             1 => Statement::CreateRole(CreateRole {
                 if_not_exists: self.flag(),
@@ -53,7 +53,7 @@ impl Generator<'_> {
     }
 
     fn list_statement(&mut self) -> Statement {
-        match self.below(4) {
+        match self.choose_below(4) {
             0 => Statement::ListUsers,
             1 => Statement::ListSuperusers,
             2 => Statement::ListRoles(ListRoles {
@@ -114,7 +114,7 @@ impl Generator<'_> {
     }
 
     fn resource(&mut self) -> Resource {
-        match self.below(12) {
+        match self.choose_below(12) {
             0 => Resource::AllKeyspaces,
             1 => Resource::Keyspace(self.name()),
             2 => Resource::AllTables(self.name()),

@@ -19,7 +19,7 @@ use cql_lite::ast::{
 /// Builds syntax trees from a sequence of choices.
 pub(super) struct Generator<'a> {
     choices: std::slice::Iter<'a, u32>,
-    markers: usize,
+    marker_count: usize,
 }
 
 /// Names that need no quotes, most of them keywords.
@@ -50,31 +50,31 @@ const FRAGMENTS: [&str; 12] = ["x", "X", "'", "\"", "$", "$$", " ", "\n", "日",
 
 impl<'a> Generator<'a> {
     pub(super) fn new(choices: &'a [u32]) -> Self {
-        Generator { choices: choices.iter(), markers: 0 }
+        Generator { choices: choices.iter(), marker_count: 0 }
     }
 
     /// Returns the next choice, in `0..bound`.
-    fn below(&mut self, bound: usize) -> usize {
+    fn choose_below(&mut self, bound: usize) -> usize {
         self.choices.next().map_or(0, |choice| *choice as usize % bound)
     }
 
     fn flag(&mut self) -> bool {
-        self.below(2) == 1
+        self.choose_below(2) == 1
     }
 
     fn one_of<T: Copy>(&mut self, values: &[T]) -> T {
-        let index = self.below(values.len());
+        let index = self.choose_below(values.len());
         *values.get(index).unwrap()
     }
 
-    fn option<T>(&mut self, make: impl FnOnce(&mut Self) -> T) -> Option<T> {
-        if self.flag() { Some(make(self)) } else { None }
+    fn option<T>(&mut self, generate: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        if self.flag() { Some(generate(self)) } else { None }
     }
 
     /// Generates between `min` and `min + 2` items.
-    fn repeat<T>(&mut self, min: usize, mut make: impl FnMut(&mut Self) -> T) -> Vec<T> {
-        let count = min + self.below(3);
-        (0..count).map(|_| make(self)).collect()
+    fn repeat<T>(&mut self, min: usize, mut generate: impl FnMut(&mut Self) -> T) -> Vec<T> {
+        let count = min + self.choose_below(3);
+        (0..count).map(|_| generate(self)).collect()
     }
 
     /// Generates a possibly empty string that needs escaping.
@@ -82,12 +82,12 @@ impl<'a> Generator<'a> {
         self.repeat(0, |generator| generator.one_of(&FRAGMENTS)).concat()
     }
 
-    fn name_from(&mut self, plain: &[&str]) -> Identifier {
-        if self.below(4) == 3 {
+    fn name_from(&mut self, unquoted_names: &[&str]) -> Identifier {
+        if self.choose_below(4) == 3 {
             let name = format!("{}{}", self.one_of(&FRAGMENTS), self.text());
             return Identifier { name, quoted: true, position: Position::START };
         }
-        let name = self.one_of(plain).to_owned();
+        let name = self.one_of(unquoted_names).to_owned();
         Identifier { name, quoted: false, position: Position::START }
     }
 
@@ -110,14 +110,14 @@ impl<'a> Generator<'a> {
     }
 
     /// Generates a role name. A user name cannot be double-quoted or a keyword.
-    fn role(&mut self, user: bool) -> RoleName {
-        let quoting = match self.below(3) {
+    fn role(&mut self, is_user: bool) -> RoleName {
+        let quoting = match self.choose_below(3) {
             0 => Quoting::Bare,
-            2 if !user => Quoting::Identifier,
+            2 if !is_user => Quoting::Identifier,
             _ => Quoting::String,
         };
         let name = match quoting {
-            Quoting::Bare if user => "a".to_owned(),
+            Quoting::Bare if is_user => "a".to_owned(),
             Quoting::Bare => self.one_of(&NAMES).to_owned(),
             Quoting::Identifier => format!("x{}", self.text()),
             Quoting::String => self.text(),
@@ -127,8 +127,8 @@ impl<'a> Generator<'a> {
 
     fn marker(&mut self) -> BindMarker {
         let name = self.option(Self::name);
-        self.markers += 1;
-        BindMarker { index: self.markers - 1, name, position: Position::START }
+        self.marker_count += 1;
+        BindMarker { index: self.marker_count - 1, name, position: Position::START }
     }
 
     fn native(&mut self) -> NativeType {
@@ -136,13 +136,13 @@ impl<'a> Generator<'a> {
     }
 
     fn type_name(&mut self) -> TypeName {
-        let kind = match self.below(9) {
+        let kind = match self.choose_below(9) {
             0 => TypeKind::Native(self.native()),
             1 => TypeKind::List(Box::new(self.type_name())),
             2 => TypeKind::Set(Box::new(self.type_name())),
             3 => TypeKind::Map(Box::new(self.type_name()), Box::new(self.type_name())),
             4 => TypeKind::Tuple(self.repeat(1, Self::type_name)),
-            5 => TypeKind::Vector(Box::new(self.type_name()), self.below(2000) as i32),
+            5 => TypeKind::Vector(Box::new(self.type_name()), self.choose_below(2000) as i32),
             6 => {
                 let inner = self.type_name();
                 match inner.kind {
@@ -161,7 +161,7 @@ impl<'a> Generator<'a> {
 
     /// Generates an arbitrary statement.
     pub(super) fn statement(&mut self) -> Statement {
-        match self.below(6) {
+        match self.choose_below(6) {
             0 | 1 => Statement::Select(Box::new(self.select())),
             2 => self.modification(),
             3 => self.table_statement(),

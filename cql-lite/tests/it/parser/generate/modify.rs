@@ -10,14 +10,14 @@ use super::Generator;
 
 impl Generator<'_> {
     pub(super) fn modification(&mut self) -> Statement {
-        match self.below(6) {
+        match self.choose_below(6) {
             0 => Statement::Insert(Box::new(self.insert())),
             1 => Statement::Update(Box::new(self.update())),
             2 => Statement::Delete(Box::new(self.delete())),
             3 => Statement::Batch(Batch {
                 kind: self.one_of(&[BatchKind::Logged, BatchKind::Unlogged, BatchKind::Counter]),
                 attributes: self.attributes(),
-                statements: self.repeat(0, |generator| match generator.below(3) {
+                statements: self.repeat(0, |generator| match generator.choose_below(3) {
                     0 => Modification::Insert(generator.insert()),
                     1 => Modification::Update(generator.update()),
                     _ => Modification::Delete(generator.delete()),
@@ -73,7 +73,7 @@ impl Generator<'_> {
 
     fn assignment(&mut self) -> Assignment {
         let column = self.name();
-        let operation = match self.below(6) {
+        let operation = match self.choose_below(6) {
             0 => AssignmentOperation::Set(self.term()),
             1 => AssignmentOperation::Add(self.term()),
             2 => AssignmentOperation::Subtract(self.term()),
@@ -85,7 +85,7 @@ impl Generator<'_> {
     }
 
     fn delete(&mut self) -> Delete {
-        let targets = self.repeat(0, |generator| match generator.below(3) {
+        let targets = self.repeat(0, |generator| match generator.choose_below(3) {
             0 => DeleteTarget::Column(generator.name()),
             1 => DeleteTarget::Element { column: generator.name(), key: generator.term() },
             _ => DeleteTarget::Field { column: generator.name(), field: generator.name() },
@@ -99,17 +99,17 @@ impl Generator<'_> {
     }
 
     fn condition(&mut self) -> Option<IfClause> {
-        match self.below(4) {
+        match self.choose_below(4) {
             0 | 1 => None,
             2 => Some(IfClause::Exists),
             _ => Some(IfClause::Conditions(self.repeat(1, |generator| {
                 let column = generator.name();
-                let part = match generator.below(3) {
+                let part = match generator.choose_below(3) {
                     0 => ConditionPart::Whole,
                     1 => ConditionPart::Element(generator.term()),
                     _ => ConditionPart::Field(generator.name()),
                 };
-                let predicate = match generator.below(4) {
+                let predicate = match generator.choose_below(4) {
                     2 if part == ConditionPart::Whole => Predicate::Contains(generator.term()),
                     3 if part == ConditionPart::Whole => Predicate::ContainsKey(generator.term()),
                     1 => generator.in_values(Self::term),

@@ -18,7 +18,7 @@ const TARGETS: [IndexTargetKind; 5] = [
 
 impl Generator<'_> {
     pub(super) fn schema_statement(&mut self) -> Statement {
-        match self.below(14) {
+        match self.choose_below(14) {
             0 => Statement::Describe(self.describe()),
             1 => Statement::CreateKeyspace(CreateKeyspace {
                 if_not_exists: self.flag(),
@@ -73,7 +73,7 @@ impl Generator<'_> {
     fn alter_type(&mut self) -> AlterType {
         let if_exists = self.flag();
         let name = self.type_reference();
-        let alteration = match self.below(3) {
+        let alteration = match self.choose_below(3) {
             0 => TypeAlteration::Add {
                 if_not_exists: self.flag(),
                 field: self.name(),

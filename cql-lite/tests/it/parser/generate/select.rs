@@ -59,12 +59,12 @@ impl Generator<'_> {
     }
 
     fn signed_selector(&mut self) -> Selector {
-        if self.below(8) == 7 {
+        if self.choose_below(8) == 7 {
             let operand = self.signed_selector();
             return Selector::Negate(Box::new(Negate { operand, position: Position::START }));
         }
         let base = self.simple_selector();
-        if ends_parenthesized(&base) || self.below(4) < 3 {
+        if ends_parenthesized(&base) || self.choose_below(4) < 3 {
             return base;
         }
         let steps = self.repeat(1, Self::path_step);
@@ -72,7 +72,7 @@ impl Generator<'_> {
     }
 
     fn path_step(&mut self) -> PathStep {
-        match self.below(5) {
+        match self.choose_below(5) {
             0 => PathStep::Field(self.name()),
             1 => PathStep::Element(self.term()),
             2 => PathStep::Slice(Some(self.term()), None),
@@ -87,9 +87,9 @@ impl Generator<'_> {
 
     fn simple_selector(&mut self) -> Selector {
         let position = Position::START;
-        match self.below(13) {
+        match self.choose_below(13) {
             0..=2 => Selector::Column(self.name()),
-            3 => Selector::Term(match self.below(3) {
+            3 => Selector::Term(match self.choose_below(3) {
                 0 => Term::Literal(self.literal()),
                 1 => Term::Null(position),
                 _ => Term::Marker(self.marker()),
@@ -131,7 +131,7 @@ impl Generator<'_> {
     }
 
     pub(super) fn describe(&mut self) -> Describe {
-        let target = match self.below(15) {
+        let target = match self.choose_below(15) {
             0 => DescribeTarget::Cluster,
             1 => DescribeTarget::Schema { full: self.flag() },
             2 => DescribeTarget::Keyspaces,

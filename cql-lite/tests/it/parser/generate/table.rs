@@ -10,7 +10,7 @@ use super::Generator;
 
 impl Generator<'_> {
     pub(super) fn table_statement(&mut self) -> Statement {
-        match self.below(6) {
+        match self.choose_below(6) {
             0 | 1 => Statement::CreateTable(Box::new(self.create_table())),
             2 => Statement::AlterTable(Box::new(AlterTable {
                 if_exists: self.flag(),
@@ -50,7 +50,7 @@ impl Generator<'_> {
     pub(super) fn properties(&mut self, min: usize) -> Vec<Property> {
         let mut properties = self.repeat(min, |generator| Property {
             name: generator.name(),
-            value: match generator.below(3) {
+            value: match generator.choose_below(3) {
                 0 => PropertyValue::Literal(generator.literal()),
                 1 => PropertyValue::Map(generator.property_map()),
                 _ => PropertyValue::Keyword(Identifier::new("values")),
@@ -62,10 +62,10 @@ impl Generator<'_> {
         properties
     }
 
-    fn table_options(&mut self, view: bool) -> Vec<TableOption> {
+    fn table_options(&mut self, is_view: bool) -> Vec<TableOption> {
         let mut options: Vec<TableOption> =
             self.properties(0).into_iter().map(TableOption::Property).collect();
-        if !view && self.flag() {
+        if !is_view && self.flag() {
             options.push(TableOption::CompactStorage(Position::START));
         }
         if self.flag() {
@@ -115,7 +115,7 @@ impl Generator<'_> {
     }
 
     fn table_alteration(&mut self) -> TableAlteration {
-        match self.below(7) {
+        match self.choose_below(7) {
             0 => TableAlteration::Add {
                 if_not_exists: self.flag(),
                 columns: self.repeat(1, Self::column),
@@ -123,7 +123,7 @@ impl Generator<'_> {
             1 => TableAlteration::Drop {
                 if_exists: self.flag(),
                 columns: self.repeat(1, Self::name),
-                timestamp: self.option(|generator| generator.below(1000) as i64 - 500),
+                timestamp: self.option(|generator| generator.choose_below(1000) as i64 - 500),
             },
             2 => TableAlteration::Rename { if_exists: self.flag(), renames: self.renames() },
             3 => TableAlteration::DropCompactStorage,

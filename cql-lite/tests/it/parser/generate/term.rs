@@ -51,7 +51,7 @@ impl Generator<'_> {
         operand: fn(&mut Self) -> T,
     ) -> T {
         let first = operand(self);
-        if self.below(4) < 3 {
+        if self.choose_below(4) < 3 {
             return first;
         }
         let rest = self.repeat(1, |generator| ArithmeticStep {
@@ -71,7 +71,7 @@ impl Generator<'_> {
     }
 
     fn signed_term(&mut self) -> Term {
-        let negative = self.below(8) == 7;
+        let negative = self.choose_below(8) == 7;
         let operand = self.simple_term();
         if !negative {
             return operand;
@@ -98,7 +98,7 @@ impl Generator<'_> {
 
     fn simple_term(&mut self) -> Term {
         let position = Position::START;
-        match self.below(12) {
+        match self.choose_below(12) {
             0..=2 => Term::Literal(self.literal()),
             3 => Term::Null(position),
             4 => Term::Marker(self.marker()),
@@ -135,7 +135,7 @@ impl Generator<'_> {
         if self.flag() {
             return Term::Marker(self.marker());
         }
-        let text = self.below(1000).to_string();
+        let text = self.choose_below(1000).to_string();
         Term::Literal(Literal { kind: LiteralKind::Integer, text, position: Position::START })
     }
 
@@ -169,10 +169,10 @@ impl Generator<'_> {
 
     pub(super) fn relation(&mut self) -> Relation {
         let position = Position::START;
-        let (target, predicate) = match self.below(5) {
+        let (target, predicate) = match self.choose_below(5) {
             0 | 1 => {
                 let column = RelationTarget::Column(self.name());
-                let predicate = match self.below(7) {
+                let predicate = match self.choose_below(7) {
                     0 => self.compare(Self::term),
                     1 => self.between(Self::term),
                     2 => self.in_values(Self::term),
@@ -189,7 +189,7 @@ impl Generator<'_> {
             }
             3 => {
                 let columns = self.repeat(1, Self::name);
-                let predicate = match self.below(4) {
+                let predicate = match self.choose_below(4) {
                     0 => self.compare(Self::tuple_or_marker),
                     1 => self.in_values(Self::tuple),
                     2 => self.in_values(Self::marker_term),

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use super::{FaultyDisk, locked};
 
-/// The kind of a disk call, for fault injection.
+/// The kind of a disk I/O operation, for fault injection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CallKind {
+pub enum IoOpKind {
     /// Checks existence, reads a length, lists a directory or opens a file.
     Lookup,
     /// Reads bytes.
@@ -23,9 +23,9 @@ pub enum CallKind {
     SyncDir,
 }
 
-/// Selects which unsynced changes may survive a power cut. By default none do.
+/// Selects which unsynced changes may survive a power loss. By default none do.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PowerCutOptions {
+pub struct PowerLossOptions {
     /// A prefix of the changes survives, and the last one may be torn at a 512-byte sector
     /// boundary.
     pub torn: bool,
@@ -33,13 +33,13 @@ pub struct PowerCutOptions {
     pub reorder: bool,
 }
 
-impl PowerCutOptions {
+impl PowerLossOptions {
     /// Every combination, from mildest to harshest.
-    pub const ALL: [PowerCutOptions; 4] = [
-        PowerCutOptions { torn: false, reorder: false },
-        PowerCutOptions { torn: true, reorder: false },
-        PowerCutOptions { torn: false, reorder: true },
-        PowerCutOptions { torn: true, reorder: true },
+    pub const ALL: [PowerLossOptions; 4] = [
+        PowerLossOptions { torn: false, reorder: false },
+        PowerLossOptions { torn: true, reorder: false },
+        PowerLossOptions { torn: false, reorder: true },
+        PowerLossOptions { torn: true, reorder: true },
     ];
 }
 
@@ -47,14 +47,14 @@ impl PowerCutOptions {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct InjectedError(pub(super) io::ErrorKind);
 
-pub(super) type DelayHook = Arc<dyn Fn(CallKind) + Send + Sync>;
+pub(super) type DelayHook = Arc<dyn Fn(IoOpKind) + Send + Sync>;
 
 #[derive(Debug, Clone, Copy)]
 struct ScheduledFault {
-    /// The value of `calls` at which the fault fires.
-    at_call: u64,
+    /// The value of `io_ops` at which the fault fires.
+    at_io_op: u64,
     kind: io::ErrorKind,
-    /// Whether all later calls fail too.
+    /// Whether all later operations fail too.
     persistent: bool,
 }
 
@@ -64,13 +64,13 @@ pub(super) struct Faults {
     /// Incremented on every crash, which invalidates handles from earlier generations.
     pub(super) generation: u64,
     powered_off: bool,
-    calls: u64,
+    io_ops: u64,
     syncs: u64,
     scheduled: Option<ScheduledFault>,
-    cut_at_sync: Option<u64>,
-    cut_at_call: Option<u64>,
+    crash_at_sync: Option<u64>,
+    crash_at_io_op: Option<u64>,
     fail_sync: bool,
-    full: bool,
+    disk_full: bool,
     /// Overrides the reported free space.
     pub(super) free_bytes: Option<u64>,
     read_only: bool,
@@ -84,17 +84,17 @@ impl fmt::Debug for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "Faults {{ generation: {}, calls: {}, syncs: {} }}",
-            self.generation, self.calls, self.syncs
+            "Faults {{ generation: {}, io_ops: {}, syncs: {} }}",
+            self.generation, self.io_ops, self.syncs
         )
     }
 }
 
 impl Faults {
-    /// Counts a call. `Err` means it has no effect; `Ok(Some)` means it fails midway.
-    pub(super) fn begin_call(
+    /// Counts an I/O operation. `Err` means it has no effect; `Ok(Some)` means it fails midway.
+    pub(super) fn begin_op(
         &mut self,
-        call: CallKind,
+        op_kind: IoOpKind,
         generation: Option<u64>,
     ) -> Result<Option<InjectedError>, io::Error> {
         if generation.is_some_and(|generation| generation != self.generation) {
@@ -103,29 +103,29 @@ impl Faults {
         if self.powered_off {
             return Err(powered_off_error());
         }
-        self.calls += 1;
-        let syncing = matches!(call, CallKind::Sync | CallKind::SyncDir);
-        self.syncs += u64::from(syncing);
-        let cut = self.cut_at_call == Some(self.calls)
-            || (syncing && self.cut_at_sync == Some(self.syncs));
-        if cut {
+        self.io_ops += 1;
+        let is_sync = matches!(op_kind, IoOpKind::Sync | IoOpKind::SyncDir);
+        self.syncs += u64::from(is_sync);
+        let loses_power = self.crash_at_io_op == Some(self.io_ops)
+            || (is_sync && self.crash_at_sync == Some(self.syncs));
+        if loses_power {
             self.powered_off = true;
             return Err(powered_off_error());
         }
         if let Some(scheduled) = self.scheduled
-            && (self.calls == scheduled.at_call
-                || scheduled.persistent && self.calls > scheduled.at_call)
+            && (self.io_ops == scheduled.at_io_op
+                || scheduled.persistent && self.io_ops > scheduled.at_io_op)
         {
             return Ok(Some(InjectedError(scheduled.kind)));
         }
-        if syncing && self.fail_sync {
+        if is_sync && self.fail_sync {
             return Ok(Some(InjectedError(io::ErrorKind::Other)));
         }
         Ok(None)
     }
 
     pub(super) fn check_space(&self) -> io::Result<()> {
-        if self.full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        if self.disk_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     pub(super) fn check_writable(&self) -> io::Result<()> {
@@ -140,8 +140,8 @@ impl Faults {
 
     pub(super) fn clear_scheduled(&mut self) {
         self.scheduled = None;
-        self.cut_at_sync = None;
-        self.cut_at_call = None;
+        self.crash_at_sync = None;
+        self.crash_at_io_op = None;
         self.fail_sync = false;
     }
 }
@@ -158,44 +158,46 @@ impl FaultyDisk {
         locked(&self.state).faults.syncs
     }
 
-    /// Returns the number of calls of any kind so far.
+    /// Returns the number of I/O operations of any kind so far.
     #[must_use]
-    pub fn calls(&self) -> u64 {
-        locked(&self.state).faults.calls
+    pub fn io_ops(&self) -> u64 {
+        locked(&self.state).faults.io_ops
     }
 
-    /// Cuts the power instead of performing the `n`th sync (1-based, as counted by
-    /// [`FaultyDisk::syncs`]). Every call then fails until [`FaultyDisk::power_cut`] determines
-    /// what survived.
-    pub fn cut_at_sync(&self, n: u64) {
-        locked(&self.state).faults.cut_at_sync = Some(n);
+    /// Simulates a power loss in place of the `n`th sync (1-based, as counted by
+    /// [`FaultyDisk::syncs`]). Every operation then fails until [`FaultyDisk::power_loss`]
+    /// determines which data survived.
+    pub fn crash_at_sync(&self, n: u64) {
+        locked(&self.state).faults.crash_at_sync = Some(n);
     }
 
-    /// Cuts the power instead of performing the `n`th call (1-based, as counted by
-    /// [`FaultyDisk::calls`]).
-    pub fn cut_at_call(&self, n: u64) {
-        locked(&self.state).faults.cut_at_call = Some(n);
+    /// Simulates a power loss in place of the `n`th I/O operation (1-based, as counted by
+    /// [`FaultyDisk::io_ops`]).
+    pub fn crash_at_io_op(&self, n: u64) {
+        locked(&self.state).faults.crash_at_io_op = Some(n);
     }
 
-    /// Returns whether a scheduled cut has fired and the power is still off.
+    /// Returns whether a scheduled power loss has occurred and the power is still off.
     #[must_use]
     pub fn is_powered_off(&self) -> bool {
         locked(&self.state).faults.powered_off
     }
 
-    /// Lets `n` more calls succeed, then fails all calls with `kind` until [`FaultyDisk::heal`].
-    pub fn fail_after_calls(&self, n: u64, kind: io::ErrorKind) {
+    /// Lets `n` more operations succeed, then fails all operations with `kind` until
+    /// [`FaultyDisk::heal`].
+    pub fn fail_after_io_ops(&self, n: u64, kind: io::ErrorKind) {
         self.schedule_fault(n, kind, true);
     }
 
-    /// Lets `n` more calls succeed, then fails exactly one call with `kind`.
-    pub fn fail_one_call_after(&self, n: u64, kind: io::ErrorKind) {
+    /// Lets `n` more operations succeed, then fails exactly one with `kind`.
+    pub fn fail_one_io_op_after(&self, n: u64, kind: io::ErrorKind) {
         self.schedule_fault(n, kind, false);
     }
 
     fn schedule_fault(&self, n: u64, kind: io::ErrorKind, persistent: bool) {
         let faults = &mut locked(&self.state).faults;
-        faults.scheduled = Some(ScheduledFault { at_call: faults.calls + n + 1, kind, persistent });
+        faults.scheduled =
+            Some(ScheduledFault { at_io_op: faults.io_ops + n + 1, kind, persistent });
     }
 
     /// Makes every sync fail while set. Data covered by a failed sync may be lost even if a later
@@ -206,7 +208,7 @@ impl FaultyDisk {
 
     /// Simulates a full disk: writes succeed only within 4 KiB blocks that are already allocated.
     pub fn set_full(&self, full: bool) {
-        locked(&self.state).faults.full = full;
+        locked(&self.state).faults.disk_full = full;
     }
 
     /// Sets the free space reported while the disk is not full (default 1 TiB). Writes do not
@@ -231,17 +233,17 @@ impl FaultyDisk {
         locked(&self.state).faults.short_read_probability = probability;
     }
 
-    /// Sets a hook that runs before every call, outside all locks. It may sleep or advance a test
-    /// clock.
-    pub fn set_delay_hook(&self, set_delay_hook: Option<Arc<dyn Fn(CallKind) + Send + Sync>>) {
-        locked(&self.state).faults.delay_hook = set_delay_hook;
+    /// Sets a hook that runs before every I/O operation, outside all locks. It may sleep or advance
+    /// a test clock.
+    pub fn set_delay_hook(&self, hook: Option<Arc<dyn Fn(IoOpKind) + Send + Sync>>) {
+        locked(&self.state).faults.delay_hook = hook;
     }
 
-    /// Clears scheduled call failures, sync failures and the disk-full condition.
+    /// Clears scheduled I/O failures, sync failures and the disk-full condition.
     pub fn heal(&self) {
         let faults = &mut locked(&self.state).faults;
         faults.scheduled = None;
         faults.fail_sync = false;
-        faults.full = false;
+        faults.disk_full = false;
     }
 }

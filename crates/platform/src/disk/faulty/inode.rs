@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use super::PowerCutOptions;
+use super::PowerLossOptions;
 use crate::random::Random;
 
 /// The unit that the device writes atomically.
@@ -28,13 +28,13 @@ enum Change {
 pub(super) struct Inode {
     /// The page cache, which reads observe.
     cached: Vec<u8>,
-    /// The contents that survive a power cut.
+    /// The contents that survive a power loss.
     durable: Vec<u8>,
     /// Changes applied to `cached` but not `durable`, oldest first. A failed sync may drop a change
     /// from this list without making it durable, although it stays visible in the cache.
     pending: Vec<Change>,
     /// Bytes allocated on the device.
-    reserved: u64,
+    allocated_bytes: u64,
 }
 
 fn to_index(n: u64) -> io::Result<usize> {
@@ -67,14 +67,14 @@ impl Change {
     /// Splits a write at sector boundaries. Other changes are atomic.
     fn sectors(&self) -> Vec<(Option<u64>, Change)> {
         let Change::Write { offset, bytes } = self else { return vec![(None, self.clone())] };
-        let (mut at, mut rest) = (*offset, bytes.as_slice());
+        let (mut position, mut rest) = (*offset, bytes.as_slice());
         let mut pieces = Vec::new();
         while !rest.is_empty() {
-            let to_boundary = (SECTOR_BYTES - at % SECTOR_BYTES) as usize;
+            let to_boundary = (SECTOR_BYTES - position % SECTOR_BYTES) as usize;
             let (piece, remainder) = rest.split_at(to_boundary.min(rest.len()));
-            let change = Change::Write { offset: at, bytes: piece.to_vec() };
-            pieces.push((Some(at / SECTOR_BYTES), change));
-            at += piece.len() as u64;
+            let change = Change::Write { offset: position, bytes: piece.to_vec() };
+            pieces.push((Some(position / SECTOR_BYTES), change));
+            position += piece.len() as u64;
             rest = remainder;
         }
         pieces
@@ -87,24 +87,24 @@ impl Inode {
     }
 
     pub(super) fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
-        let from = self.cached.get(to_index(offset)?..).unwrap_or_default();
-        let n = from.len().min(out.len());
-        if let (Some(to), Some(from)) = (out.get_mut(..n), from.get(..n)) {
-            to.copy_from_slice(from);
+        let source = self.cached.get(to_index(offset)?..).unwrap_or_default();
+        let n = source.len().min(out.len());
+        if let (Some(to), Some(source)) = (out.get_mut(..n), source.get(..n)) {
+            to.copy_from_slice(source);
         }
         Ok(n)
     }
 
-    fn record_change(&mut self, record_change: Change) {
-        record_change.apply(&mut self.cached);
-        self.pending.push(record_change);
+    fn record_change(&mut self, change: Change) {
+        change.apply(&mut self.cached);
+        self.pending.push(change);
     }
 
     pub(super) fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let end = offset.checked_add(bytes.len() as u64).ok_or(io::ErrorKind::InvalidInput)?;
         to_index(end)?;
         if !bytes.is_empty() {
-            self.reserved = self.reserved.max(end);
+            self.allocated_bytes = self.allocated_bytes.max(end);
             self.record_change(Change::Write { offset, bytes: bytes.to_vec() });
         }
         Ok(())
@@ -112,19 +112,19 @@ impl Inode {
 
     /// Returns how many bytes of `offset..end` lie in already allocated blocks.
     pub(super) fn allocated_in(&self, offset: u64, end: u64) -> u64 {
-        self.reserved.next_multiple_of(BLOCK_BYTES).min(end).saturating_sub(offset)
+        self.allocated_bytes.next_multiple_of(BLOCK_BYTES).min(end).saturating_sub(offset)
     }
 
     pub(super) fn set_len(&mut self, len: u64) -> io::Result<()> {
         to_index(len)?;
-        self.reserved = self.reserved.min(len);
+        self.allocated_bytes = self.allocated_bytes.min(len);
         self.record_change(Change::SetLen(len));
         Ok(())
     }
 
     pub(super) fn allocate(&mut self, len: u64) -> io::Result<()> {
         to_index(len)?;
-        self.reserved = self.reserved.max(len);
+        self.allocated_bytes = self.allocated_bytes.max(len);
         if self.len() < len {
             self.record_change(Change::Grow(len));
         }
@@ -147,34 +147,34 @@ impl Inode {
         }
     }
 
-    /// Reduces the file to the contents that survive a power cut.
-    pub(super) fn cut_power(&mut self, options: PowerCutOptions, random: &dyn Random) {
+    /// Reduces the file to the contents that survive a power loss.
+    pub(super) fn power_loss(&mut self, options: PowerLossOptions, random: &dyn Random) {
         let pending = std::mem::take(&mut self.pending);
         match options {
-            PowerCutOptions { torn: false, reorder: false } => {}
-            PowerCutOptions { torn: true, reorder: false } => self.keep_prefix(&pending, random),
-            PowerCutOptions { torn: false, reorder: true } => {
+            PowerLossOptions { torn: false, reorder: false } => {}
+            PowerLossOptions { torn: true, reorder: false } => self.keep_prefix(&pending, random),
+            PowerLossOptions { torn: false, reorder: true } => {
                 let probability = survival_probability(random);
                 for change in pending.iter().filter(|_| random.next_bool(probability)) {
                     change.apply(&mut self.durable);
                 }
             }
-            PowerCutOptions { torn: true, reorder: true } => self.keep_sectors(&pending, random),
+            PowerLossOptions { torn: true, reorder: true } => self.keep_sectors(&pending, random),
         }
         self.cached = self.durable.clone();
-        self.reserved = self.len();
+        self.allocated_bytes = self.len();
     }
 
     /// Keeps a prefix of the changes, with the last one torn at a sector boundary.
     fn keep_prefix(&mut self, pending: &[Change], random: &dyn Random) {
         let count = random.below(pending.len() as u64 + 1) as usize;
-        let (complete, rest) = pending.split_at(count.min(pending.len()));
-        for change in complete {
+        let (intact_changes, rest) = pending.split_at(count.min(pending.len()));
+        for change in intact_changes {
             change.apply(&mut self.durable);
         }
-        let torn = rest.first().map(Change::sectors).unwrap_or_default();
-        let count = random.below(torn.len() as u64 + 1) as usize;
-        for (_, piece) in torn.iter().take(count) {
+        let torn_sectors = rest.first().map(Change::sectors).unwrap_or_default();
+        let count = random.below(torn_sectors.len() as u64 + 1) as usize;
+        for (_, piece) in torn_sectors.iter().take(count) {
             piece.apply(&mut self.durable);
         }
     }
@@ -202,18 +202,18 @@ impl Inode {
 
     /// Flips a bit in both the cached and the durable contents.
     pub(super) fn flip_bit(&mut self, bit: u64) -> io::Result<()> {
-        let at = to_index(bit / 8)?;
+        let byte_index = to_index(bit / 8)?;
         let mask = 1u8 << (bit % 8);
-        let byte = self.cached.get_mut(at).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let byte = self.cached.get_mut(byte_index).ok_or(io::ErrorKind::UnexpectedEof)?;
         *byte ^= mask;
-        if let Some(byte) = self.durable.get_mut(at) {
+        if let Some(byte) = self.durable.get_mut(byte_index) {
             *byte ^= mask;
         }
         Ok(())
     }
 }
 
-/// Picks the probability that a change survives a reordering cut: low, even or high.
+/// Picks the probability that a change survives a power loss with reordering: 0.1, 0.5 or 0.9.
 pub(super) fn survival_probability(random: &dyn Random) -> f64 {
     match random.below(3) {
         0 => 0.1,

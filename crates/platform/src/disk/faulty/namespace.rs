@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use super::PowerCutOptions;
+use super::PowerLossOptions;
 use super::inode::survival_probability;
 use crate::disk::tree::{Node, Tree};
 use crate::random::Random;
 
-/// A namespace change that a power cut keeps or loses atomically. A rename sets two names.
+/// A namespace change that a power loss keeps or loses atomically. A rename sets two names.
 #[derive(Debug, Clone)]
 struct Change<F>(Vec<(PathBuf, Option<Node<F>>)>);
 
@@ -29,7 +29,7 @@ impl<F: Clone> Change<F> {
 pub(super) struct Namespace<F> {
     /// The entries that the process observes.
     pub(super) cached: Tree<F>,
-    /// The entries that survive a power cut.
+    /// The entries that survive a power loss.
     pub(super) durable: Tree<F>,
     /// Changes applied to `cached` but not `durable`, oldest first.
     pending: Vec<Change<F>>,
@@ -69,8 +69,8 @@ impl<F: Clone> Namespace<F> {
         self.pending = unsynced;
     }
 
-    /// Reduces the namespace to the entries that survive a power cut.
-    pub(super) fn cut_power(&mut self, options: PowerCutOptions, random: &dyn Random) {
+    /// Reduces the namespace to the entries that survive a power loss.
+    pub(super) fn power_loss(&mut self, options: PowerLossOptions, random: &dyn Random) {
         let pending = std::mem::take(&mut self.pending);
         if options.reorder {
             let probability = survival_probability(random);
@@ -89,8 +89,8 @@ impl<F: Clone> Namespace<F> {
 
     /// Returns a copy with every file mapped through `replace`.
     pub(super) fn map(&self, mut replace: impl FnMut(&F) -> F) -> Self {
-        let mut change = |change: &Change<F>| {
-            let names = change.0.iter().map(|(path, node)| {
+        let mut map_change = |map_change: &Change<F>| {
+            let names = map_change.0.iter().map(|(path, node)| {
                 let node = node.as_ref().map(|node| match node {
                     Node::Dir => Node::Dir,
                     Node::File(file) => Node::File(replace(file)),
@@ -99,7 +99,7 @@ impl<F: Clone> Namespace<F> {
             });
             Change(names.collect())
         };
-        let pending = self.pending.iter().map(&mut change).collect();
+        let pending = self.pending.iter().map(&mut map_change).collect();
         let cached = self.cached.map(&mut replace);
         Namespace { cached, durable: self.durable.map(&mut replace), pending }
     }

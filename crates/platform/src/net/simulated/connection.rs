@@ -30,7 +30,7 @@ impl Side {
 
 /// Bytes and their arrival time. An empty segment marks the end of the stream.
 struct Segment {
-    at: Duration,
+    arrives_at: Duration,
     bytes: Bytes,
 }
 
@@ -53,7 +53,7 @@ struct Endpoint {
 
 impl Endpoint {
     fn last_arrival(&self) -> Duration {
-        self.sent.back().map_or(Duration::ZERO, |segment| segment.at)
+        self.sent.back().map_or(Duration::ZERO, |segment| segment.arrives_at)
     }
 
     fn wake(&mut self, wakers: &mut Vec<Waker>) {
@@ -82,16 +82,19 @@ pub(super) enum WriteCapacity {
 
 pub(super) struct Connection {
     addresses: [SocketAddr; 2],
-    ends: [Endpoint; 2],
+    endpoints: [Endpoint; 2],
 }
 
 impl Connection {
     pub(super) fn new(client: SocketAddr, server: SocketAddr) -> Self {
-        Connection { addresses: [client, server], ends: [Endpoint::default(), Endpoint::default()] }
+        Connection {
+            addresses: [client, server],
+            endpoints: [Endpoint::default(), Endpoint::default()],
+        }
     }
 
-    fn end(&mut self, side: Side) -> &mut Endpoint {
-        let [client, server] = &mut self.ends;
+    fn endpoint(&mut self, side: Side) -> &mut Endpoint {
+        let [client, server] = &mut self.endpoints;
         match side {
             Side::Client => client,
             Side::Server => server,
@@ -109,59 +112,74 @@ impl Connection {
 
     /// Returns the sides that are on host `ip` and have not been killed.
     pub(super) fn sides_on(&self, ip: IpAddr) -> Vec<Side> {
-        let sides = [Side::Client, Side::Server].into_iter().zip(&self.ends);
+        let sides = [Side::Client, Side::Server].into_iter().zip(&self.endpoints);
         let local = sides.filter(|(side, end)| self.direction(*side).0 == ip && !end.killed);
         local.map(|(side, _)| side).collect()
     }
 
     pub(super) fn is_fully_closed(&self) -> bool {
-        self.ends.iter().all(|end| end.closed)
+        self.endpoints.iter().all(|end| end.closed)
     }
 
-    /// If the peer has reset the connection, returns `Ok` if the reset arrived by `until`, and
-    /// otherwise its arrival time.
-    fn peer_reset(&mut self, side: Side, until: Duration) -> Option<Result<(), Duration>> {
-        let at = self.end(side.other()).reset_at?;
-        Some(if at <= until { Ok(()) } else { Err(at) })
+    /// Returns `None` if the peer has not reset the connection, `Some(Ok(()))` if its reset arrived
+    /// by `delivered_until`, and otherwise `Some(Err(_))` with the reset's arrival time.
+    fn peer_reset(
+        &mut self,
+        side: Side,
+        delivered_until: Duration,
+    ) -> Option<Result<(), Duration>> {
+        let arrives_at = self.endpoint(side.other()).reset_at?;
+        Some(if arrives_at <= delivered_until { Ok(()) } else { Err(arrives_at) })
     }
 
-    /// Reads at most `max` of the bytes that have arrived by `until`.
-    pub(super) fn read(&mut self, side: Side, until: Duration, max: usize) -> ReadOutcome {
-        if self.end(side).killed {
+    /// Reads at most `max` of the bytes that have arrived by `delivered_until`.
+    pub(super) fn read(
+        &mut self,
+        side: Side,
+        delivered_until: Duration,
+        max: usize,
+    ) -> ReadOutcome {
+        if self.endpoint(side).killed {
             return ReadOutcome::Killed;
         }
-        let reset = match self.peer_reset(side, until) {
+        let reset = match self.peer_reset(side, delivered_until) {
             Some(Ok(())) => return ReadOutcome::Reset,
-            Some(Err(at)) => Some(at),
+            Some(Err(arrives_at)) => Some(arrives_at),
             None => None,
         };
-        let from = self.end(side.other());
-        let Some(front) = from.sent.front_mut() else { return ReadOutcome::Pending(reset) };
-        if front.at > until {
-            return ReadOutcome::Pending(Some(reset.map_or(front.at, |at| at.min(front.at))));
+        let peer = self.endpoint(side.other());
+        let Some(front) = peer.sent.front_mut() else { return ReadOutcome::Pending(reset) };
+        if front.arrives_at > delivered_until {
+            return ReadOutcome::Pending(Some(
+                reset.map_or(front.arrives_at, |arrives_at| arrives_at.min(front.arrives_at)),
+            ));
         }
         if front.bytes.is_empty() {
             return ReadOutcome::Eof;
         }
         let bytes = front.bytes.split_to(max.min(front.bytes.len()));
         if !front.bytes.has_remaining() {
-            from.sent.pop_front();
+            peer.sent.pop_front();
         }
-        from.sent_bytes -= bytes.len();
+        peer.sent_bytes -= bytes.len();
         ReadOutcome::Bytes(bytes)
     }
 
     /// Returns how many bytes `side` can write.
-    pub(super) fn write_capacity(&mut self, side: Side, until: Duration) -> WriteCapacity {
-        if self.end(side).killed {
+    pub(super) fn write_capacity(
+        &mut self,
+        side: Side,
+        delivered_until: Duration,
+    ) -> WriteCapacity {
+        if self.endpoint(side).killed {
             return WriteCapacity::Killed;
         }
-        let reset = match self.peer_reset(side, until) {
+        let reset = match self.peer_reset(side, delivered_until) {
             Some(Ok(())) => return WriteCapacity::Reset,
-            Some(Err(at)) => Some(at),
+            Some(Err(arrives_at)) => Some(arrives_at),
             None => None,
         };
-        let end = self.end(side);
+        let end = self.endpoint(side);
         if end.write_closed {
             return WriteCapacity::Broken;
         }
@@ -171,95 +189,97 @@ impl Connection {
         }
     }
 
-    /// Sends `bytes` to arrive at `at`, or after earlier writes if those are later. Writing to a
-    /// closed peer triggers a reset that arrives at `reset_at`.
+    /// Sends `bytes` to arrive at `arrives_at`, or after earlier writes if those are later. Writing
+    /// to a closed peer triggers a reset that arrives at `reset_at`.
     pub(super) fn write(
         &mut self,
         side: Side,
         bytes: Bytes,
-        at: Duration,
+        arrives_at: Duration,
         reset_at: Duration,
         wakers: &mut Vec<Waker>,
     ) {
-        if self.end(side.other()).closed {
-            self.end(side.other()).reset_at.get_or_insert(reset_at);
-            self.end(side).wake(wakers);
+        if self.endpoint(side.other()).closed {
+            self.endpoint(side.other()).reset_at.get_or_insert(reset_at);
+            self.endpoint(side).wake(wakers);
             return;
         }
-        let end = self.end(side);
-        let at = at.max(end.last_arrival());
+        let end = self.endpoint(side);
+        let arrives_at = arrives_at.max(end.last_arrival());
         end.sent_bytes += bytes.len();
-        end.sent.push_back(Segment { at, bytes });
-        wakers.extend(self.end(side.other()).reader.take());
+        end.sent.push_back(Segment { arrives_at, bytes });
+        wakers.extend(self.endpoint(side.other()).reader.take());
     }
 
     /// Shuts down the write half of `side`.
-    pub(super) fn shutdown(&mut self, side: Side, at: Duration, wakers: &mut Vec<Waker>) {
-        let end = self.end(side);
+    pub(super) fn shutdown(&mut self, side: Side, arrives_at: Duration, wakers: &mut Vec<Waker>) {
+        let end = self.endpoint(side);
         if !std::mem::replace(&mut end.write_closed, true) {
-            let at = at.max(end.last_arrival());
-            end.sent.push_back(Segment { at, bytes: Bytes::new() });
+            let arrives_at = arrives_at.max(end.last_arrival());
+            end.sent.push_back(Segment { arrives_at, bytes: Bytes::new() });
         }
-        wakers.extend(self.end(side.other()).reader.take());
+        wakers.extend(self.endpoint(side.other()).reader.take());
     }
 
     /// Closes the socket of `side`. Closing with unread bytes resets the connection.
-    pub(super) fn close(&mut self, side: Side, at: Duration, wakers: &mut Vec<Waker>) {
-        let unread = self.end(side.other()).sent_bytes > 0;
-        self.end(side).closed = true;
-        if self.end(side).killed {
+    pub(super) fn close(&mut self, side: Side, arrives_at: Duration, wakers: &mut Vec<Waker>) {
+        let has_unread_bytes = self.endpoint(side.other()).sent_bytes > 0;
+        self.endpoint(side).closed = true;
+        if self.endpoint(side).killed {
             return;
         }
-        if unread {
-            self.end(side).reset_at.get_or_insert(at);
-            self.end(side.other()).wake(wakers);
+        if has_unread_bytes {
+            self.endpoint(side).reset_at.get_or_insert(arrives_at);
+            self.endpoint(side.other()).wake(wakers);
         } else {
-            self.shutdown(side, at, wakers);
+            self.shutdown(side, arrives_at, wakers);
         }
     }
 
-    /// Marks the host of `side` as killed. The peer receives a reset at `at`.
-    pub(super) fn kill(&mut self, side: Side, at: Duration, wakers: &mut Vec<Waker>) {
-        let end = self.end(side);
+    /// Marks the host of `side` as killed. The peer receives a reset at `arrives_at`.
+    pub(super) fn kill(&mut self, side: Side, arrives_at: Duration, wakers: &mut Vec<Waker>) {
+        let end = self.endpoint(side);
         end.killed = true;
-        end.reset_at.get_or_insert(at);
-        self.ends.iter_mut().for_each(|end| end.wake(wakers));
+        end.reset_at.get_or_insert(arrives_at);
+        self.endpoints.iter_mut().for_each(|end| end.wake(wakers));
     }
 
     /// Resets both sides immediately, regardless of link state.
     pub(super) fn reset_now(&mut self, wakers: &mut Vec<Waker>) {
-        for end in &mut self.ends {
+        for end in &mut self.endpoints {
             end.reset_at = Some(Duration::ZERO);
             end.wake(wakers);
         }
     }
 
-    /// Delays the data from `side` that had not arrived by `since` until `redeliver_at`.
+    /// Delays the data from `side` that had not arrived by `blocked_at` until `redeliver_at`.
     pub(super) fn retransmit(
         &mut self,
         side: Side,
-        since: Duration,
+        blocked_at: Duration,
         redeliver_at: Duration,
         wakers: &mut Vec<Waker>,
     ) {
-        let end = self.end(side);
-        for segment in end.sent.iter_mut().filter(|segment| segment.at > since) {
-            segment.at = segment.at.max(redeliver_at);
+        let end = self.endpoint(side);
+        for segment in end.sent.iter_mut().filter(|segment| segment.arrives_at > blocked_at) {
+            segment.arrives_at = segment.arrives_at.max(redeliver_at);
         }
-        end.reset_at = end.reset_at.map(|at| if at > since { at.max(redeliver_at) } else { at });
-        self.end(side.other()).wake(wakers);
+        end.reset_at = end.reset_at.map(|arrives_at| {
+            if arrives_at > blocked_at { arrives_at.max(redeliver_at) } else { arrives_at }
+        });
+        self.endpoint(side.other()).wake(wakers);
     }
 
     pub(super) fn register_reader(&mut self, side: Side, waker: &Waker) {
-        self.end(side).reader = Some(waker.clone());
+        self.endpoint(side).reader = Some(waker.clone());
     }
 
     pub(super) fn register_writer(&mut self, side: Side, waker: &Waker) {
-        self.end(side).writer = Some(waker.clone());
+        self.endpoint(side).writer = Some(waker.clone());
     }
 
     /// Wakes the peer's writer after `side` has read and freed buffer space.
     pub(super) fn wake_peer_writer(&mut self, side: Side, wakers: &mut Vec<Waker>) {
-        wakers.extend(self.end(side.other()).writer.take());
+        wakers.extend(self.endpoint(side.other()).writer.take());
     }
 }

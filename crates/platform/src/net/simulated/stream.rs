@@ -36,11 +36,12 @@ impl SimStream {
         self.client_address
     }
 
-    /// Schedules a wake-up at `at`. Bytes arrive in order, so a single replaceable timer suffices.
-    fn wake_at(&mut self, at: Duration, context: &mut Context<'_>) {
-        if self.timer.as_ref().is_none_or(|(scheduled, _)| *scheduled != at) {
-            let delay = at.saturating_sub(self.shared.clock.monotonic());
-            self.timer = Some((at, self.shared.runtime.sleep(delay)));
+    /// Schedules a wake-up at `arrives_at`. Bytes arrive in order, so a single replaceable timer
+    /// suffices.
+    fn wake_at(&mut self, arrives_at: Duration, context: &mut Context<'_>) {
+        if self.timer.as_ref().is_none_or(|(scheduled, _)| *scheduled != arrives_at) {
+            let delay = arrives_at.saturating_sub(self.shared.clock.monotonic());
+            self.timer = Some((arrives_at, self.shared.runtime.sleep(delay)));
         }
         if let Some((_, timer)) = &mut self.timer
             && timer.as_mut().poll(context).is_ready()
@@ -52,11 +53,11 @@ impl SimStream {
 }
 
 /// Returns the time up to which data sent to `side` has been delivered, and whether the link is
-/// cut. Later data waits for the link to heal.
-fn arrived_until(state: &NetworkState, id: u64, side: Side, now: Duration) -> (Duration, bool) {
+/// blocked. Later data waits for the link to heal.
+fn delivery_horizon(state: &NetworkState, id: u64, side: Side, now: Duration) -> (Duration, bool) {
     let direction = state.connections.get(&id).map(|c| c.direction(side.other()));
-    match direction.and_then(|direction| state.cut.get(&direction)) {
-        Some(since) => (now.min(*since), true),
+    match direction.and_then(|direction| state.blocked_links.get(&direction)) {
+        Some(blocked_at) => (now.min(*blocked_at), true),
         None => (now, false),
     }
 }
@@ -74,16 +75,16 @@ impl Stream for SimStream {
     ) -> Poll<io::Result<usize>> {
         let (id, side) = (self.id, self.side);
         let outcome = self.shared.update(|state, now, wakers| {
-            let (until, is_cut) = arrived_until(state, id, side, now);
+            let (delivered_until, is_blocked) = delivery_horizon(state, id, side, now);
             let Some(connection) = state.connections.get_mut(&id) else {
                 return ReadOutcome::Killed;
             };
-            let outcome = connection.read(side, until, max);
+            let outcome = connection.read(side, delivered_until, max);
             match outcome {
                 ReadOutcome::Bytes(_) => connection.wake_peer_writer(side, wakers),
-                ReadOutcome::Pending(at) => {
+                ReadOutcome::Pending(arrives_at) => {
                     connection.register_reader(side, context.waker());
-                    return ReadOutcome::Pending(at.filter(|_| !is_cut));
+                    return ReadOutcome::Pending(arrives_at.filter(|_| !is_blocked));
                 }
                 ReadOutcome::Eof | ReadOutcome::Reset | ReadOutcome::Killed => {}
             }
@@ -97,9 +98,9 @@ impl Stream for SimStream {
             ReadOutcome::Eof => Poll::Ready(Ok(0)),
             ReadOutcome::Reset => Poll::Ready(Err(reset_error())),
             ReadOutcome::Killed => Poll::Ready(Err(host_killed_error())),
-            ReadOutcome::Pending(at) => {
-                if let Some(at) = at {
-                    self.wake_at(at, context);
+            ReadOutcome::Pending(arrives_at) => {
+                if let Some(arrives_at) = arrives_at {
+                    self.wake_at(arrives_at, context);
                 }
                 Poll::Pending
             }
@@ -112,21 +113,21 @@ impl Stream for SimStream {
         }
         let (id, side) = (self.id, self.side);
         let capacity = self.shared.update(|state, now, wakers| {
-            let (until, is_cut) = arrived_until(state, id, side, now);
+            let (delivered_until, is_blocked) = delivery_horizon(state, id, side, now);
             let Some(connection) = state.connections.get(&id) else { return WriteCapacity::Killed };
             let outbound = connection.direction(side);
-            let at = now + state.delay(outbound);
-            let reset_arrival = at + state.delay((outbound.1, outbound.0));
+            let arrives_at = now + state.delay(outbound);
+            let reset_arrival = arrives_at + state.delay((outbound.1, outbound.0));
             let Some(connection) = state.connections.get_mut(&id) else {
                 return WriteCapacity::Killed;
             };
-            match connection.write_capacity(side, until) {
+            match connection.write_capacity(side, delivered_until) {
                 WriteCapacity::Bytes(capacity) => {
                     let chunk = bytes.get(..capacity.min(bytes.len())).unwrap_or_default();
                     connection.write(
                         side,
                         Bytes::copy_from_slice(chunk),
-                        at,
+                        arrives_at,
                         reset_arrival,
                         wakers,
                     );
@@ -134,7 +135,7 @@ impl Stream for SimStream {
                 }
                 WriteCapacity::Full(reset_at) => {
                     connection.register_writer(side, context.waker());
-                    WriteCapacity::Full(reset_at.filter(|_| !is_cut))
+                    WriteCapacity::Full(reset_at.filter(|_| !is_blocked))
                 }
                 error => error,
             }
@@ -144,9 +145,9 @@ impl Stream for SimStream {
             WriteCapacity::Broken => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
             WriteCapacity::Reset => Poll::Ready(Err(reset_error())),
             WriteCapacity::Killed => Poll::Ready(Err(host_killed_error())),
-            WriteCapacity::Full(at) => {
-                if let Some(at) = at {
-                    self.wake_at(at, context);
+            WriteCapacity::Full(arrives_at) => {
+                if let Some(arrives_at) = arrives_at {
+                    self.wake_at(arrives_at, context);
                 }
                 Poll::Pending
             }
@@ -159,9 +160,9 @@ impl Stream for SimStream {
             let Some(outbound) = state.connections.get(&id).map(|c| c.direction(side)) else {
                 return;
             };
-            let at = now + state.delay(outbound);
+            let arrives_at = now + state.delay(outbound);
             if let Some(connection) = state.connections.get_mut(&id) {
-                connection.shutdown(side, at, wakers);
+                connection.shutdown(side, arrives_at, wakers);
             }
         });
         Poll::Ready(Ok(()))
@@ -175,9 +176,9 @@ impl Drop for SimStream {
             let Some(outbound) = state.connections.get(&id).map(|c| c.direction(side)) else {
                 return;
             };
-            let at = now + state.delay(outbound);
+            let arrives_at = now + state.delay(outbound);
             let Some(connection) = state.connections.get_mut(&id) else { return };
-            connection.close(side, at, wakers);
+            connection.close(side, arrives_at, wakers);
             if connection.is_fully_closed() {
                 state.connections.remove(&id);
             }

@@ -45,7 +45,7 @@ async fn read(stream: &mut dyn Stream) -> Result<BytesMut, Error> {
     Ok(buffer)
 }
 
-fn kind(result: Result<BytesMut, Error>) -> ErrorKind {
+fn error_kind(result: Result<BytesMut, Error>) -> ErrorKind {
     result.unwrap_err().kind()
 }
 
@@ -90,14 +90,14 @@ fn bytes_are_delayed_and_ordered() {
 }
 
 #[test]
-fn cut_blocks_one_direction_until_healed() {
+fn blocked_link_delays_one_direction_until_healed() {
     let Fixture { runtime, clock, network } = fixture(2);
     let spawner = runtime.clone();
     let result = runtime.block_on(100_000, async move {
         let ((mut client, mut server), _listener) = connect_pair(&network).await;
         write_all(&mut *client, b"before").await.unwrap();
         assert_eq!(&read(&mut *server).await.unwrap()[..], b"before");
-        network.cut(A, B);
+        network.block_link(A, B);
         write_all(&mut *client, b"held").await.unwrap();
         write_all(&mut *server, b"back").await.unwrap();
         assert_eq!(&read(&mut *client).await.unwrap()[..], b"back");
@@ -115,21 +115,25 @@ fn cut_blocks_one_direction_until_healed() {
         assert_eq!(&read(&mut *server).await.unwrap()[..], b"held");
         let healed = Duration::from_nanos(healed_at.load(Ordering::SeqCst));
         assert!(healed >= Duration::from_secs(30));
-        let late = clock.monotonic() - healed;
-        assert!(late >= Duration::from_micros(50) && late < Duration::from_millis(2), "{late:?}");
+        let delivery_delay = clock.monotonic() - healed;
+        assert!(
+            delivery_delay >= Duration::from_micros(50)
+                && delivery_delay < Duration::from_millis(2),
+            "{delivery_delay:?}"
+        );
     });
     result.unwrap();
 }
 
 #[test]
-fn connect_over_cut_link_times_out() {
+fn connect_over_blocked_link_times_out() {
     let Fixture { runtime, clock, network } = fixture(3);
     let result = runtime.block_on(100_000, async move {
         let (_pair, _listener) = connect_pair(&network).await;
         let address = SocketAddr::new(B, PORT);
         let start = clock.monotonic();
-        // Cutting either direction blocks the handshake.
-        network.cut(B, A);
+        // Blocking either direction prevents the handshake.
+        network.block_link(B, A);
         let error = network.host(A).connect(address).await.err().unwrap();
         assert_eq!(error.kind(), ErrorKind::TimedOut);
         let elapsed = clock.monotonic() - start;
@@ -147,13 +151,13 @@ fn killed_host_resets_connections_and_can_restart() {
     let Fixture { runtime, network, .. } = fixture(4);
     let result = runtime.block_on(100_000, async move {
         let ((mut client, mut server), mut listener) = connect_pair(&network).await;
-        let old = network.host(B);
+        let stale_host = network.host(B);
         network.kill(B);
-        assert_eq!(kind(read(&mut *client).await), ErrorKind::ConnectionReset);
-        assert_eq!(kind(read(&mut *server).await), ErrorKind::ConnectionAborted);
+        assert_eq!(error_kind(read(&mut *client).await), ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(read(&mut *server).await), ErrorKind::ConnectionAborted);
         assert!(poll_fn(|cx| listener.poll_accept(cx)).await.is_err());
-        assert!(old.bind(SocketAddr::new(B, PORT)).await.is_err());
-        assert!(old.connect(SocketAddr::new(A, PORT)).await.is_err());
+        assert!(stale_host.bind(SocketAddr::new(B, PORT)).await.is_err());
+        assert!(stale_host.connect(SocketAddr::new(A, PORT)).await.is_err());
         let error = network.host(A).connect(SocketAddr::new(B, PORT)).await.err().unwrap();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
         let ((mut client, mut server), _listener) = connect_pair(&network).await;
@@ -180,7 +184,7 @@ fn power_loss_is_silent_until_link_heals() {
         let poll = poll_fn(|cx| Poll::Ready(client.poll_read(cx, &mut buffer, 10))).await;
         assert!(poll.is_pending());
         network.heal_all();
-        assert_eq!(kind(read(&mut *client).await), ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(read(&mut *client).await), ErrorKind::ConnectionReset);
         drop(client);
         assert_eq!(network.connections(), 0);
     });
@@ -195,8 +199,8 @@ fn reset_reaches_both_sides_and_unread_bytes_cause_reset() {
         let ((mut client, mut server), listener) = connect_pair(&network).await;
         network.partition(&[A], &[B]);
         network.reset(B, A);
-        assert_eq!(kind(read(&mut *client).await), ErrorKind::ConnectionReset);
-        assert_eq!(kind(read(&mut *server).await), ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(read(&mut *client).await), ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(read(&mut *server).await), ErrorKind::ConnectionReset);
         network.heal_all();
         drop(listener);
 
@@ -204,7 +208,7 @@ fn reset_reaches_both_sides_and_unread_bytes_cause_reset() {
         write_all(&mut *client, b"unread").await.unwrap();
         sleeper.sleep(Duration::from_millis(1)).await;
         drop(server);
-        assert_eq!(kind(read(&mut *client).await), ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(read(&mut *client).await), ErrorKind::ConnectionReset);
         drop(listener);
 
         // The first write to a closed connection succeeds; only later ones see the reset.

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{BoxFuture, FORK_PARALLELISM, Inner, Runtime, SimRuntime};
+use super::{BoxFuture, FORK_JOIN_PARALLELISM, Inner, Runtime, SimRuntime};
 use crate::clock::{Clock, ManualClock};
-use crate::fork::{ForkJob, ForkJoin};
+use crate::fork_join::{ForkJoin, SteppedJob};
 
 /// The group of ungrouped tasks. It has no entry and is never delayed.
 pub(super) const ROOT: u64 = 0;
@@ -127,7 +127,7 @@ impl SimGroup {
     }
 
     /// Steps the wall clock forward or backward by `micros`.
-    pub fn step_wall(&self, micros: i64) {
+    pub fn step_wall_clock(&self, micros: i64) {
         self.clock.update(|skew| skew.offset_micros = skew.offset_micros.saturating_add(micros));
     }
 
@@ -137,7 +137,7 @@ impl SimGroup {
     }
 
     /// Removes all skew and drift, as an NTP step does.
-    pub fn heal_clock(&self) {
+    pub fn reset_clock(&self) {
         self.clock.update(|skew| *skew = Skew { since: skew.since, ..Skew::default() });
     }
 
@@ -175,7 +175,7 @@ impl SkewedClock {
         self.skew.lock()
     }
 
-    /// Applies `change` after folding the accumulated drift into the offset.
+    /// Applies `update` after folding the accumulated drift into the offset.
     fn update(&self, update: impl FnOnce(&mut Skew)) {
         let now = self.base.monotonic();
         let mut skew = self.lock();
@@ -203,7 +203,12 @@ struct GroupRuntime {
 }
 
 impl GroupRuntime {
-    fn start(&self, is_worker: bool, name: &'static str, future: BoxFuture<'static, ()>) {
+    fn spawn_if_current(
+        &self,
+        is_worker: bool,
+        name: &'static str,
+        future: BoxFuture<'static, ()>,
+    ) {
         let is_current = self
             .inner
             .lock()
@@ -228,21 +233,21 @@ impl std::fmt::Debug for GroupRuntime {
 
 impl ForkJoin for GroupRuntime {
     fn parallelism(&self) -> usize {
-        FORK_PARALLELISM
+        FORK_JOIN_PARALLELISM
     }
 
-    fn fork_join(&self, _name: &'static str, jobs: Vec<ForkJob<'_>>) {
+    fn fork_join(&self, _name: &'static str, jobs: Vec<SteppedJob<'_>>) {
         self.inner.fork_join(jobs);
     }
 }
 
 impl Runtime for GroupRuntime {
     fn spawn(&self, name: &'static str, future: BoxFuture<'static, ()>) {
-        self.start(false, name, future);
+        self.spawn_if_current(false, name, future);
     }
 
     fn spawn_worker(&self, name: &'static str, future: BoxFuture<'static, ()>) {
-        self.start(true, name, future);
+        self.spawn_if_current(true, name, future);
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {

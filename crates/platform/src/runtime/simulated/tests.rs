@@ -20,15 +20,15 @@ fn run(seed: u64) -> (u64, Vec<u64>) {
         runtime.spawn("worker", Box::pin(future));
     }
     drop(sender);
-    let seen = runtime.block_on(10_000, async move {
-        let mut seen = Vec::new();
+    let received = runtime.block_on(10_000, async move {
+        let mut received = Vec::new();
         while let Some(value) = receiver.recv().await {
-            seen.push(value);
+            received.push(value);
         }
-        seen
+        received
     });
     assert!(clock.monotonic() >= Duration::from_millis(40));
-    (runtime.trace_hash(), seen.unwrap())
+    (runtime.trace_hash(), received.unwrap())
 }
 
 #[test]
@@ -95,39 +95,42 @@ impl TwoGroups {
 
     /// Runs for `millis` and returns how much each counter advanced.
     fn run(&self, millis: u64) -> [u64; 2] {
-        let before = self.counts.each_ref().map(|count| count.load(Ordering::SeqCst));
+        let initial_counts = self.counts.each_ref().map(|count| count.load(Ordering::SeqCst));
         self.runtime.run_for(Duration::from_millis(millis));
-        [0, 1].map(|index| self.counts[index].load(Ordering::SeqCst) - before[index])
+        [0, 1].map(|index| self.counts[index].load(Ordering::SeqCst) - initial_counts[index])
     }
 }
 
 #[test]
 fn killed_group_restarts_without_affecting_others() {
     let fixture = TwoGroups::new(1);
-    let before = fixture.run(10);
-    assert!(before[0] > 5 && before[1] > 5, "{before:?}");
-    let old = fixture.groups[0].runtime();
+    let initial_counts = fixture.run(10);
+    assert!(initial_counts[0] > 5 && initial_counts[1] > 5, "{initial_counts:?}");
+    let stale_runtime = fixture.groups[0].runtime();
     fixture.groups[0].kill();
     assert_eq!((fixture.groups[0].task_count(), fixture.groups[1].task_count()), (0, 1));
     // A runtime handle from the killed generation spawns nothing.
-    old.spawn("ghost", Box::pin(std::future::pending()));
+    stale_runtime.spawn("stale", Box::pin(std::future::pending()));
     assert_eq!(fixture.groups[0].task_count(), 0);
-    let dead = fixture.run(10);
-    assert!(dead[0] == 0 && dead[1] > 5, "{dead:?}");
+    let counts_after_kill = fixture.run(10);
+    assert!(counts_after_kill[0] == 0 && counts_after_kill[1] > 5, "{counts_after_kill:?}");
     fixture.start(0);
-    let restarted = fixture.run(10);
-    assert!(restarted[0] > 5 && restarted[1] > 5, "{restarted:?}");
+    let counts_after_restart = fixture.run(10);
+    assert!(counts_after_restart[0] > 5 && counts_after_restart[1] > 5, "{counts_after_restart:?}");
 }
 
 #[test]
 fn current_group_is_reported_during_poll() {
     let fixture = TwoGroups::new(1);
-    let (runtime, seen) = (fixture.runtime.clone(), Arc::new(Mutex::new(None)));
-    let slot = seen.clone();
+    let (runtime, group_name) = (fixture.runtime.clone(), Arc::new(Mutex::new(None)));
+    let slot = group_name.clone();
     let probe = async move { *slot.lock() = runtime.current_group_name() };
     fixture.groups[1].runtime().spawn("probe", Box::pin(probe));
     fixture.run(1);
-    assert_eq!((seen.lock().as_deref(), fixture.runtime.current_group_name()), (Some("two"), None));
+    assert_eq!(
+        (group_name.lock().as_deref(), fixture.runtime.current_group_name()),
+        (Some("two"), None)
+    );
 }
 
 #[test]
@@ -152,14 +155,15 @@ fn paused_group_does_not_run_while_time_passes() {
     let fixture = TwoGroups::new(1);
     fixture.run(5);
     fixture.groups[0].pause();
-    let (before, wall) = (fixture.clock.monotonic(), fixture.groups[0].clock().wall_micros());
-    let paused = fixture.run(20);
-    assert!(paused[0] == 0 && paused[1] > 10, "{paused:?}");
-    assert!(fixture.groups[0].clock().monotonic() >= before + Duration::from_millis(20));
-    assert!(fixture.groups[0].clock().wall_micros() >= wall + 15_000);
+    let (start_monotonic, start_wall) =
+        (fixture.clock.monotonic(), fixture.groups[0].clock().wall_micros());
+    let counts_while_paused = fixture.run(20);
+    assert!(counts_while_paused[0] == 0 && counts_while_paused[1] > 10, "{counts_while_paused:?}");
+    assert!(fixture.groups[0].clock().monotonic() >= start_monotonic + Duration::from_millis(20));
+    assert!(fixture.groups[0].clock().wall_micros() >= start_wall + 15_000);
     fixture.groups[0].resume();
-    let resumed = fixture.run(10);
-    assert!(resumed[0] > 5, "{resumed:?}");
+    let counts_after_resume = fixture.run(10);
+    assert!(counts_after_resume[0] > 5, "{counts_after_resume:?}");
     // Killing a paused group clears the pause.
     fixture.groups[0].pause();
     fixture.run(5);
@@ -171,26 +175,26 @@ fn paused_group_does_not_run_while_time_passes() {
 #[test]
 fn clock_skew_affects_only_its_group() {
     let fixture = TwoGroups::new(1);
-    let [one, two] = fixture.groups.each_ref().map(SimGroup::clock);
-    assert_eq!(one.wall_micros(), two.wall_micros());
-    fixture.groups[0].step_wall(-3_000_000);
-    assert_eq!(one.wall_micros(), two.wall_micros() - 3_000_000);
+    let [skewed_clock, reference_clock] = fixture.groups.each_ref().map(SimGroup::clock);
+    assert_eq!(skewed_clock.wall_micros(), reference_clock.wall_micros());
+    fixture.groups[0].step_wall_clock(-3_000_000);
+    assert_eq!(skewed_clock.wall_micros(), reference_clock.wall_micros() - 3_000_000);
     fixture.groups[0].set_drift(1_000);
     fixture.clock.advance(Duration::from_secs(10));
     fixture.groups[0].set_drift(0);
     fixture.clock.advance(Duration::from_secs(10));
-    assert_eq!(one.wall_micros(), two.wall_micros() - 3_000_000 + 10_000);
-    assert_eq!(one.monotonic(), two.monotonic());
-    fixture.groups[0].heal_clock();
-    assert_eq!(one.wall_micros(), two.wall_micros());
+    assert_eq!(skewed_clock.wall_micros(), reference_clock.wall_micros() - 3_000_000 + 10_000);
+    assert_eq!(skewed_clock.monotonic(), reference_clock.monotonic());
+    fixture.groups[0].reset_clock();
+    assert_eq!(skewed_clock.wall_micros(), reference_clock.wall_micros());
 }
 
 #[test]
 fn worker_delay_slows_only_its_group() {
     let fixture = TwoGroups::new(1);
     fixture.groups[0].set_worker_delay(Duration::from_millis(20));
-    let slow = fixture.run(200);
-    assert!((5..60).contains(&slow[0]) && slow[1] > 150, "{slow:?}");
+    let counts = fixture.run(200);
+    assert!((5..60).contains(&counts[0]) && counts[1] > 150, "{counts:?}");
     fixture.groups[0].set_worker_delay(Duration::ZERO);
     fixture.run(20);
     assert!(fixture.run(20)[0] > 10);

@@ -1,6 +1,6 @@
 //! Schema guardrails.
 
-use super::{node, rejection, set, violated, warnings};
+use super::{node, rejection, set_guardrails, violation_message, warnings};
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
@@ -25,16 +25,16 @@ fn schema_limits_are_enforced() {
              {{'class': 'NetworkTopologyStrategy', 'datacenter1': {factor}}}"
         )
     };
-    let warned = warnings(&node, &keyspace("two", 1));
+    let keyspace_warnings = warnings(&node, &keyspace("two", 1));
     assert_eq!(
-        warned[..2],
+        keyspace_warnings[..2],
         [
-            violated(
+            violation_message(
                 "keyspaces",
                 "Creating keyspace two, current number of keyspaces 2 exceeds warning threshold \
                  of 1."
             ),
-            violated(
+            violation_message(
                 "minimum_replication_factor",
                 "The keyspace two has a replication factor of 1, below the warning threshold of 2."
             )
@@ -43,7 +43,7 @@ fn schema_limits_are_enforced() {
     assert_eq!(warnings(&node, &keyspace("two", 1)), [""; 0], "keyspace already exists");
     assert_eq!(
         rejection(&node, &keyspace("three", 1)),
-        violated(
+        violation_message(
             "keyspaces",
             "Cannot have more than 2 keyspaces, aborting the creation of \
                                keyspace three"
@@ -52,7 +52,7 @@ fn schema_limits_are_enforced() {
     node.run("DROP KEYSPACE two").unwrap();
     assert_eq!(
         rejection(&node, &keyspace("two", 4)),
-        violated(
+        violation_message(
             "maximum_replication_factor",
             "The keyspace two has a replication factor of 4, above the failure threshold of 3."
         )
@@ -61,26 +61,29 @@ fn schema_limits_are_enforced() {
     assert_eq!(warnings(&node, "CREATE TABLE a (k int PRIMARY KEY, v int)"), [""; 0]);
     assert_eq!(
         warnings(&node, "CREATE TABLE b (k int PRIMARY KEY)"),
-        [violated(
+        [violation_message(
             "tables",
             "Creating table b, current number of tables 2 exceeds warning threshold of 1."
         )]
     );
     assert_eq!(
         rejection(&node, "CREATE TABLE c (k int PRIMARY KEY)"),
-        violated("tables", "Cannot have more than 2 tables, aborting the creation of table c")
+        violation_message(
+            "tables",
+            "Cannot have more than 2 tables, aborting the creation of table c"
+        )
     );
     assert_eq!(warnings(&node, "CREATE TABLE IF NOT EXISTS b (k int PRIMARY KEY)"), [""; 0]);
     assert_eq!(
         warnings(&node, "ALTER TABLE a ADD w int"),
-        [violated(
+        [violation_message(
             "columns_per_table",
             "The table a has 3 columns, this exceeds the warning threshold of 2."
         )]
     );
     assert_eq!(
         rejection(&node, "ALTER TABLE a ADD x int"),
-        violated(
+        violation_message(
             "columns_per_table",
             "Tables cannot have more than 3 columns, but 4 provided for table a"
         )
@@ -92,14 +95,14 @@ fn schema_limits_are_enforced() {
     );
     assert_eq!(
         warnings(&node, "CREATE TYPE u (a int, b int)"),
-        [violated(
+        [violation_message(
             "fields_per_udt",
             "The user type u has 2 columns, this exceeds the warning threshold of 1."
         )]
     );
     assert_eq!(
         rejection(&node, "ALTER TYPE u ADD c int"),
-        violated(
+        violation_message(
             "fields_per_udt",
             "User types cannot have more than 2 columns, but 3 provided for user type u."
         )
@@ -107,14 +110,14 @@ fn schema_limits_are_enforced() {
     let vector = "CREATE TABLE b (k int PRIMARY KEY, v list<frozen<vector<float, 3>>>)";
     assert_eq!(
         warnings(&node, vector)[1],
-        violated(
+        violation_message(
             "vector_dimensions",
             "Column v has a vector of 3 dimensions, this exceeds the warning threshold of 2."
         )
     );
     assert_eq!(
         rejection(&node, "ALTER TABLE b ADD w vector<float, 5>"),
-        violated(
+        violation_message(
             "vector_dimensions",
             "Column w has a vector of 5 dimensions, this exceeds the failure threshold of 4."
         )
@@ -127,16 +130,16 @@ fn schema_changes_can_be_disabled() {
     node.run("CREATE TABLE t (k int PRIMARY KEY, v int)").unwrap();
     let create_twcs = "CREATE TABLE w (k int PRIMARY KEY) WITH compaction = \
                    {'class': 'TimeWindowCompactionStrategy'}";
-    let warned = warnings(&node, create_twcs);
+    let twcs_warnings = warnings(&node, create_twcs);
     assert!(
-        warned[0].starts_with(
+        twcs_warnings[0].starts_with(
             "Guardrail zero_ttl_on_twcs violated: 0 default_time_to_live on a table with \
              TimeWindowCompactionStrategy compaction strategy is not recommended. It is suspicious"
         ),
-        "{warned:?}"
+        "{twcs_warnings:?}"
     );
     node.run("DROP TABLE w").unwrap();
-    set(
+    set_guardrails(
         &mut node,
         &[
             ("drop_truncate_table_enabled", "false"),
@@ -150,20 +153,24 @@ fn schema_changes_can_be_disabled() {
             ("table_properties_warned", "comment"),
         ],
     );
-    let drop_error = violated(
+    let drop_error = violation_message(
         "drop_truncate_table_enabled",
         "DROP and TRUNCATE TABLE functionality is not \
                                                  allowed",
     );
-    let alter_error = violated("alter_table", "ALTER TABLE changing columns is not allowed");
+    let alter_error =
+        violation_message("alter_table", "ALTER TABLE changing columns is not allowed");
     let compression_error =
-        violated("uncompressed_tables_enabled", "Uncompressed table is not allowed");
+        violation_message("uncompressed_tables_enabled", "Uncompressed table is not allowed");
     for (cql, expected) in [
         ("DROP TABLE t", &drop_error),
         ("TRUNCATE t", &drop_error),
         (
             "DROP KEYSPACE ks",
-            &violated("drop_keyspace_enabled", "DROP KEYSPACE functionality is not allowed"),
+            &violation_message(
+                "drop_keyspace_enabled",
+                "DROP KEYSPACE functionality is not allowed",
+            ),
         ),
         ("ALTER TABLE t ADD w int", &alter_error),
         ("ALTER TABLE t DROP v", &alter_error),
@@ -176,11 +183,11 @@ fn schema_changes_can_be_disabled() {
         (
             "CREATE KEYSPACE s WITH replication = {'class': 'SimpleStrategy', \
              'replication_factor': 1}",
-            &violated("simplestrategy", "SimpleStrategy is not allowed"),
+            &violation_message("simplestrategy", "SimpleStrategy is not allowed"),
         ),
         (
             "ALTER TABLE t WITH cdc = true",
-            &violated(
+            &violation_message(
                 "table_properties",
                 "Provided values [cdc] are not allowed for Table Properties (disallowed values \
                  are: [cdc])",
@@ -193,12 +200,12 @@ fn schema_changes_can_be_disabled() {
     assert_eq!(
         warnings(&node, "ALTER TABLE t WITH comment = 'x' AND gc_grace_seconds = 7")[..2],
         [
-            violated(
+            violation_message(
                 "table_properties",
                 "Ignoring provided values [gc_grace_seconds] as they are not supported for Table \
                  Properties (ignored values are: [gc_grace_seconds])"
             ),
-            violated(
+            violation_message(
                 "table_properties",
                 "Provided values [comment] are not recommended for Table Properties (warned \
                  values are: [comment])"

@@ -30,33 +30,34 @@ pub(crate) fn engine_options(map: &BTreeMap<String, String>) -> CompactionOption
     let class = map.get("class").map_or("", String::as_str);
     let is_time_window = class.ends_with(TIME_WINDOW);
     let strategy = if is_time_window {
-        StrategyOptions::TimeWindow(time_window(map))
+        StrategyOptions::TimeWindow(time_window_options(map))
     } else if class.ends_with(LEVELED) {
-        StrategyOptions::Unified(leveled(map))
+        StrategyOptions::Unified(leveled_options(map))
     } else if class.ends_with(SIZE_TIERED) {
-        StrategyOptions::Unified(size_tiered(map))
+        StrategyOptions::Unified(size_tiered_options(map))
     } else {
         StrategyOptions::Unified(unified::parse(map).unwrap_or_default())
     };
-    // Time windows expire as a whole, so tombstone compactions only run if explicitly configured.
+    // Each time window expires all at once, so tombstone compactions only run if explicitly
+    // configured.
     let names = ["tombstone_threshold", "tombstone_compaction_interval"];
     let is_configured = names.iter().any(|name| map.contains_key(*name));
-    let ratio = number(map, "tombstone_threshold").or(default.tombstone_ratio_max);
+    let ratio = parse_number(map, "tombstone_threshold").or(default.tombstone_ratio_max);
     CompactionOptions {
         enabled: map.get("enabled").is_none_or(|value| !value.eq_ignore_ascii_case("false")),
         strategy,
         tombstone_ratio_max: ratio.filter(|_| is_configured || !is_time_window),
-        tombstone_interval_seconds: number(map, "tombstone_compaction_interval")
+        tombstone_interval_seconds: parse_number(map, "tombstone_compaction_interval")
             .unwrap_or(default.tombstone_interval_seconds),
-        tombstone_unchecked: is_true(map, "unchecked_tombstone_compaction"),
+        unchecked_tombstone_compaction: is_true(map, "unchecked_tombstone_compaction"),
         only_purge_repaired: is_true(map, "only_purge_repaired_tombstones"),
-        expired_check_seconds: number(map, "expired_sstable_check_frequency_seconds")
+        expired_check_seconds: parse_number(map, "expired_sstable_check_frequency_seconds")
             .unwrap_or(default.expired_check_seconds),
-        expired_ignores_overlaps: false,
+        unsafe_aggressive_expiration: false,
     }
 }
 
-fn number<T: FromStr>(map: &BTreeMap<String, String>, name: &str) -> Option<T> {
+fn parse_number<T: FromStr>(map: &BTreeMap<String, String>, name: &str) -> Option<T> {
     map.get(name).and_then(|text| text.parse().ok())
 }
 
@@ -64,54 +65,56 @@ pub(super) fn is_true(map: &BTreeMap<String, String>, name: &str) -> bool {
     map.get(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-fn size_tiered(map: &BTreeMap<String, String>) -> UnifiedOptions {
+fn size_tiered_options(map: &BTreeMap<String, String>) -> UnifiedOptions {
     let default = UnifiedOptions::default();
-    let tier: i32 = number(map, "min_threshold").unwrap_or(4).max(2);
+    let min_threshold: i32 = parse_number(map, "min_threshold").unwrap_or(4).max(2);
     // The lowest level's upper bound is the flush size times the fan factor.
-    let floor = number::<u64>(map, "min_sstable_size");
-    let flush =
-        floor.map(|bytes| bytes / u64::from(tier.unsigned_abs())).filter(|bytes| *bytes > 0);
+    let min_sstable_size = parse_number::<u64>(map, "min_sstable_size");
+    let flush_bytes = min_sstable_size
+        .map(|bytes| bytes / u64::from(min_threshold.unsigned_abs()))
+        .filter(|bytes| *bytes > 0);
     UnifiedOptions {
-        scaling: vec![tier - 2],
-        flush_bytes: flush,
-        overlap_max: number(map, "max_threshold").unwrap_or(default.overlap_max),
+        scaling: vec![min_threshold - 2],
+        flush_bytes: flush_bytes,
+        overlap_max: parse_number(map, "max_threshold").unwrap_or(default.overlap_max),
         ..default
     }
 }
 
-fn leveled(map: &BTreeMap<String, String>) -> UnifiedOptions {
+fn leveled_options(map: &BTreeMap<String, String>) -> UnifiedOptions {
     let default = UnifiedOptions::default();
-    let fanout: i32 = number(map, "fanout_size").unwrap_or(10).max(2);
-    let mebibytes: u64 = number(map, "sstable_size_in_mb").unwrap_or(160);
+    let fanout: i32 = parse_number(map, "fanout_size").unwrap_or(10).max(2);
+    let mebibytes: u64 = parse_number(map, "sstable_size_in_mb").unwrap_or(160);
     UnifiedOptions {
         scaling: vec![2 - fanout],
         target_bytes: Some(mebibytes << 20),
         min_bytes: Some(0),
         base_shards: 1,
-        growth: 0.0,
-        overlap_max: number(map, "max_threshold").unwrap_or(default.overlap_max),
+        sstable_growth: 0.0,
+        overlap_max: parse_number(map, "max_threshold").unwrap_or(default.overlap_max),
         ..default
     }
 }
 
-fn time_window(map: &BTreeMap<String, String>) -> TimeWindowOptions {
+fn time_window_options(map: &BTreeMap<String, String>) -> TimeWindowOptions {
     let default = TimeWindowOptions::default();
     let text = |name: &str| map.get(name).map_or("", String::as_str);
-    let unit = match text("compaction_window_unit") {
+    let unit_seconds = match text("compaction_window_unit") {
         "MINUTES" => 60,
         "HOURS" => 3600,
         _ => 24 * 3600,
     };
     TimeWindowOptions {
-        window_seconds: number::<u64>(map, "compaction_window_size").unwrap_or(1) * unit,
+        window_seconds: parse_number::<u64>(map, "compaction_window_size").unwrap_or(1)
+            * unit_seconds,
         timestamps_per_second: match text("timestamp_resolution") {
             "SECONDS" => 1,
             "MILLISECONDS" => 1000,
             "NANOSECONDS" => 1_000_000_000,
             _ => 1_000_000,
         },
-        tier: number(map, "min_threshold").unwrap_or(default.tier),
-        files_max: number(map, "max_threshold").unwrap_or(default.files_max),
+        min_threshold: parse_number(map, "min_threshold").unwrap_or(default.min_threshold),
+        files_max: parse_number(map, "max_threshold").unwrap_or(default.files_max),
     }
 }
 
@@ -121,12 +124,12 @@ mod tests {
     use super::super::tests::map;
     use super::*;
 
-    fn engine(text: &str) -> CompactionOptions {
+    fn parse_engine_options(text: &str) -> CompactionOptions {
         engine_options(&normalize(&map(text)).unwrap())
     }
 
     fn unified_options(text: &str) -> UnifiedOptions {
-        match engine(text).strategy {
+        match parse_engine_options(text).strategy {
             StrategyOptions::Unified(options) => options,
             StrategyOptions::TimeWindow(options) => panic!("{options:?}"),
         }
@@ -150,7 +153,7 @@ mod tests {
     fn leveled_maps_to_leveled_scaling() {
         let defaults = unified_options("class=LeveledCompactionStrategy");
         assert_eq!((defaults.scaling, defaults.target_bytes), (vec![-8], Some(160 << 20)));
-        assert_eq!((defaults.growth, defaults.base_shards), (0.0, 1));
+        assert_eq!((defaults.sstable_growth, defaults.base_shards), (0.0, 1));
         let configured =
             unified_options("class=LeveledCompactionStrategy sstable_size_in_mb=5 fanout_size=4");
         assert_eq!((configured.scaling, configured.target_bytes), (vec![-2], Some(5 << 20)));
@@ -164,10 +167,10 @@ mod tests {
 
     #[test]
     fn time_window_disables_tombstone_compaction_by_default() {
-        let defaults = engine("class=TimeWindowCompactionStrategy");
+        let defaults = parse_engine_options("class=TimeWindowCompactionStrategy");
         assert_eq!(defaults.strategy, StrategyOptions::TimeWindow(TimeWindowOptions::default()));
         assert_eq!(defaults.tombstone_ratio_max, None);
-        let configured = engine(
+        let configured = parse_engine_options(
             "class=TimeWindowCompactionStrategy compaction_window_size=3 \
              compaction_window_unit=HOURS timestamp_resolution=MILLISECONDS min_threshold=5 \
              max_threshold=9 tombstone_threshold=0.5 expired_sstable_check_frequency_seconds=7",
@@ -175,7 +178,7 @@ mod tests {
         let windows = TimeWindowOptions {
             window_seconds: 3 * 3600,
             timestamps_per_second: 1000,
-            tier: 5,
+            min_threshold: 5,
             files_max: 9,
         };
         assert_eq!(configured.strategy, StrategyOptions::TimeWindow(windows));
@@ -187,7 +190,7 @@ mod tests {
 
     #[test]
     fn common_options_reach_engine() {
-        let configured = engine(
+        let configured = parse_engine_options(
             "class=UnifiedCompactionStrategy enabled=FALSE tombstone_threshold=0.3 \
              tombstone_compaction_interval=60 unchecked_tombstone_compaction=True \
              only_purge_repaired_tombstones=true",
@@ -196,7 +199,7 @@ mod tests {
             enabled: false,
             tombstone_ratio_max: Some(0.3),
             tombstone_interval_seconds: 60,
-            tombstone_unchecked: true,
+            unchecked_tombstone_compaction: true,
             only_purge_repaired: true,
             ..CompactionOptions::default()
         };

@@ -14,39 +14,41 @@ const DEFAULT_TARGET_BYTES: u64 = 1 << 30;
 pub(super) fn parse(map: &BTreeMap<String, String>) -> Result<UnifiedOptions> {
     let default = UnifiedOptions::default();
     let text = |name: &str| map.get(name).map(String::as_str);
-    let target_bytes = text("target_sstable_size").map(target_size).transpose()?;
-    let flush_bytes = text("flush_size_override").map(flush_size).transpose()?;
+    let target_bytes = text("target_sstable_size").map(parse_target_size).transpose()?;
+    let flush_bytes = text("flush_size_override").map(parse_flush_size).transpose()?;
     let target_or_default = target_bytes.unwrap_or(DEFAULT_TARGET_BYTES);
     let min_bytes =
-        text("min_sstable_size").map(|text| min_size(text, target_or_default)).transpose()?;
+        text("min_sstable_size").map(|text| parse_min_size(text, target_or_default)).transpose()?;
     Ok(UnifiedOptions {
-        scaling: text("scaling_parameters").map_or(Ok(default.scaling), scaling)?,
+        scaling: text("scaling_parameters")
+            .map_or(Ok(default.scaling), parse_scaling_parameters)?,
         target_bytes,
         min_bytes,
         flush_bytes,
-        base_shards: text("base_shard_count").map_or(Ok(default.base_shards), base_shards)?,
-        growth: text("sstable_growth").map_or(Ok(default.growth), growth)?,
+        base_shards: text("base_shard_count").map_or(Ok(default.base_shards), parse_base_shards)?,
+        sstable_growth: text("sstable_growth").map_or(Ok(default.sstable_growth), parse_growth)?,
         overlap_max: text("max_sstables_to_compact")
-            .map_or(Ok(default.overlap_max), max_sstables)?,
-        overlaps: text("overlap_inclusion_method").map_or(Ok(default.overlaps), inclusion)?,
+            .map_or(Ok(default.overlap_max), parse_max_sstables)?,
+        overlap_inclusion: text("overlap_inclusion_method")
+            .map_or(Ok(default.overlap_inclusion), parse_overlap_inclusion)?,
     })
 }
 
-fn target_size(text: &str) -> Result<u64> {
+fn parse_target_size(text: &str) -> Result<u64> {
     let name = "target_sstable_size";
-    let bytes = size(text)
+    let bytes = parse_size(text)
         .ok_or_else(|| invalid_option(format!("{name} {text} is not a valid size in bytes")))?;
-    at_least_a_mebibyte(name, text, bytes)
+    require_one_mebibyte(name, text, bytes)
 }
 
-fn flush_size(text: &str) -> Result<u64> {
+fn parse_flush_size(text: &str) -> Result<u64> {
     let name = "flush_size_override";
-    let bytes = size(text)
+    let bytes = parse_size(text)
         .ok_or_else(|| invalid_option(format!("{name} {text} is not a valid size in bytes")))?;
-    at_least_a_mebibyte(name, text, bytes)
+    require_one_mebibyte(name, text, bytes)
 }
 
-fn at_least_a_mebibyte(name: &str, text: &str, bytes: u64) -> Result<u64> {
+fn require_one_mebibyte(name: &str, text: &str, bytes: u64) -> Result<u64> {
     if bytes < MEBIBYTE {
         let message = format!("{name} {text} is not acceptable, size must be at least 1.000MiB");
         return Err(invalid_option(message));
@@ -54,8 +56,8 @@ fn at_least_a_mebibyte(name: &str, text: &str, bytes: u64) -> Result<u64> {
     Ok(bytes)
 }
 
-fn min_size(text: &str, target_size: u64) -> Result<u64> {
-    let bytes = size(text).ok_or_else(|| {
+fn parse_min_size(text: &str, target_size: u64) -> Result<u64> {
+    let bytes = parse_size(text).ok_or_else(|| {
         invalid_option(format!("{text} is not a valid size in bytes for min_sstable_size"))
     })?;
     let limit = (target_size as f64 * 0.5f64.sqrt()).ceil();
@@ -71,7 +73,7 @@ fn min_size(text: &str, target_size: u64) -> Result<u64> {
 
 /// Parses a byte size: a decimal number with an optional binary (`MiB`, `Mi`) or SI (`MB`, `M`)
 /// unit.
-pub(super) fn size(text: &str) -> Option<u64> {
+pub(super) fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (digits, unit) = text.split_at_checked(end)?;
@@ -94,8 +96,8 @@ pub(super) fn size(text: &str) -> Option<u64> {
     (bytes < u64::MAX as f64).then_some(bytes as u64)
 }
 
-fn base_shards(text: &str) -> Result<u32> {
-    let count: i32 = int(text, "base_shard_count")?;
+fn parse_base_shards(text: &str) -> Result<u32> {
+    let count: i32 = parse_int(text, "base_shard_count")?;
     u32::try_from(count).ok().filter(|count| *count > 0).ok_or_else(|| {
         let message =
             format!("Invalid configuration, base_shard_count should be positive: {count}");
@@ -103,20 +105,20 @@ fn base_shards(text: &str) -> Result<u32> {
     })
 }
 
-/// A value of 0 or less selects the default limit.
-fn max_sstables(text: &str) -> Result<usize> {
-    let count: i32 = int(text, "max_sstables_to_compact")?;
+/// Parses `max_sstables_to_compact`. A value of 0 or less selects the default limit.
+fn parse_max_sstables(text: &str) -> Result<usize> {
+    let count: i32 = parse_int(text, "max_sstables_to_compact")?;
     let default = UnifiedOptions::default().overlap_max;
     Ok(usize::try_from(count).ok().filter(|count| *count > 0).unwrap_or(default))
 }
 
-fn int(text: &str, name: &str) -> Result<i32> {
+fn parse_int(text: &str, name: &str) -> Result<i32> {
     text.parse()
         .map_err(|_| invalid_option(format!("{text} is not a parsable int (base10) for {name}")))
 }
 
 /// Parses a fraction such as `0.333` or `33.3%`.
-fn growth(text: &str) -> Result<f64> {
+fn parse_growth(text: &str) -> Result<f64> {
     let (digits, divisor) = text.strip_suffix('%').map_or((text, 1.0), |digits| (digits, 100.0));
     let invalid =
         || invalid_option(format!("sstable_growth {text} is not a valid number between 0 and 1"));
@@ -127,7 +129,7 @@ fn growth(text: &str) -> Result<f64> {
     Ok(growth)
 }
 
-fn inclusion(text: &str) -> Result<OverlapInclusion> {
+fn parse_overlap_inclusion(text: &str) -> Result<OverlapInclusion> {
     match text.to_uppercase().as_str() {
         "NONE" => Ok(OverlapInclusion::None),
         "SINGLE" => Ok(OverlapInclusion::Single),
@@ -140,24 +142,24 @@ fn inclusion(text: &str) -> Result<OverlapInclusion> {
 }
 
 /// Parses a comma-separated list of `T4`, `L10`, `N` or integer values.
-fn scaling(list: &str) -> Result<Vec<i32>> {
-    list.split(',').map(|part| scaling_parameter(part.trim())).collect()
+fn parse_scaling_parameters(list: &str) -> Result<Vec<i32>> {
+    list.split(',').map(|parameter| parse_scaling_parameter(parameter.trim())).collect()
 }
 
-fn scaling_parameter(part: &str) -> Result<i32> {
+fn parse_scaling_parameter(parameter: &str) -> Result<i32> {
     let fanout = |digits: &str| {
         let is_digits = digits.bytes().all(|byte| byte.is_ascii_digit());
         digits.parse::<i32>().ok().filter(|fanout| is_digits && *fanout >= 2)
     };
-    let scaling = match part.split_at_checked(1) {
+    let scaling = match parameter.split_at_checked(1) {
         Some(("N", "")) => Some(0),
         Some(("T", digits)) => fanout(digits).map(|fanout| fanout - 2),
         Some(("L", digits)) => fanout(digits).map(|fanout| 2 - fanout),
-        _ => part.parse().ok(),
+        _ => parameter.parse().ok(),
     };
     scaling.ok_or_else(|| {
         invalid_option(format!(
-            "Scaling parameter {part} must match N, Lm or Tn where m, n are integers >= 2, or be \
+            "Scaling parameter {parameter} must match N, Lm or Tn where m, n are integers >= 2, or be \
              an integer"
         ))
     })
@@ -179,10 +181,10 @@ mod tests {
             ("4096", 4096),
             ("0B", 0),
         ] {
-            assert_eq!(size(text), Some(bytes), "{text}");
+            assert_eq!(parse_size(text), Some(bytes), "{text}");
         }
         for invalid in ["", "MiB", "-1MiB", "1XB", "1.2.3", "1e999"] {
-            assert_eq!(size(invalid), None, "{invalid}");
+            assert_eq!(parse_size(invalid), None, "{invalid}");
         }
     }
 
@@ -199,9 +201,9 @@ mod tests {
             min_bytes: Some(50 << 20),
             flush_bytes: Some(20 << 20),
             base_shards: 3,
-            growth: 0.5,
+            sstable_growth: 0.5,
             overlap_max: 10,
-            overlaps: OverlapInclusion::Single,
+            overlap_inclusion: OverlapInclusion::Single,
         };
         assert_eq!(parse(&input).unwrap(), expected);
         assert_eq!(parse(&map("")).unwrap(), UnifiedOptions::default());

@@ -23,10 +23,10 @@ fn tight_limits() -> Limits {
     }
 }
 
-fn open(version: ProtocolVersion, throws: bool, limits: Limits) -> Harness {
+fn open(version: ProtocolVersion, throws_on_overload: bool, limits: Limits) -> Harness {
     let mut harness = Harness::with_limits(version, false, limits);
     let mut options = harness.codec.startup_options();
-    if throws {
+    if throws_on_overload {
         options.push(("THROW_ON_OVERLOAD", "1"));
     }
     harness.send(0, &Request::Startup(options));
@@ -36,10 +36,10 @@ fn open(version: ProtocolVersion, throws: bool, limits: Limits) -> Harness {
 }
 
 /// Reserves the entire shared pool.
-fn hog(harness: &Harness) -> ConnectionReservation {
-    let mut hog = ConnectionReservation::new(&harness.connection.services.memory);
-    hog.force_grow(BASE_BYTES + 1024 * KIB);
-    hog
+fn exhaust_pool(harness: &Harness) -> ConnectionReservation {
+    let mut pool_reservation = ConnectionReservation::new(&harness.connection.services.memory);
+    pool_reservation.force_grow(BASE_BYTES + 1024 * KIB);
+    pool_reservation
 }
 
 #[track_caller]
@@ -54,7 +54,7 @@ fn assert_overloaded(response: &Response) {
 fn feed(harness: &mut Harness, bytes: &mut BytesMut) -> ReadCapacity {
     loop {
         let turn = harness.run();
-        let Turn::NeedInput(missing) = turn else { panic!("{turn:?}") };
+        let TurnOutcome::NeedInput(missing) = turn else { panic!("{turn:?}") };
         match harness.connection.reserve_read(missing, Waker::noop()) {
             ReadCapacity::Bytes(_) if bytes.is_empty() => return ReadCapacity::Bytes(0),
             ReadCapacity::Bytes(max) => {
@@ -78,35 +78,35 @@ fn query_bytes(harness: &Harness, stream: i16, text: &str) -> BytesMut {
 #[test]
 fn exhausted_pool_rejects_only_large_responses() {
     for version in ProtocolVersion::ALL {
-        for throws in [false, true] {
-            let mut harness = open(version, throws, tight_limits());
-            let hog = hog(&harness);
+        for throws_on_overload in [false, true] {
+            let mut harness = open(version, throws_on_overload, tight_limits());
+            let pool_reservation = exhaust_pool(&harness);
             assert_eq!(harness.query_one("void"), VOID);
             assert!(matches!(harness.query_one("rows 3000"), Response::Result(_)));
             assert_overloaded(&harness.query_one("rows 100000"));
-            if throws {
+            if throws_on_overload {
                 assert_eq!(harness.query_one("void"), VOID);
             } else {
                 // The connection backs off briefly, then resumes although memory is still low.
                 harness.query(1, "void");
-                assert_eq!(harness.run(), Turn::Blocked);
+                assert_eq!(harness.run(), TurnOutcome::Blocked);
                 let remaining = harness.connection.remaining_backoff().unwrap();
                 harness.clock.advance(remaining);
                 harness.run();
                 assert_eq!(harness.receive(), [(1, VOID)]);
                 assert_overloaded(&harness.query_one("rows 100000"));
                 harness.query(1, "void");
-                assert_eq!(harness.run(), Turn::Blocked);
+                assert_eq!(harness.run(), TurnOutcome::Blocked);
             }
-            drop(hog);
-            if !throws {
+            drop(pool_reservation);
+            if !throws_on_overload {
                 assert!(harness.connection.can_make_progress(), "memory is available again");
                 harness.run();
                 assert_eq!(harness.receive(), [(1, VOID)]);
             }
             assert!(matches!(harness.query_one("rows 100000"), Response::Result(_)));
             let rejected = harness.connection.services.metrics.overloaded.get();
-            assert_eq!(rejected, if throws { 1 } else { 2 });
+            assert_eq!(rejected, if throws_on_overload { 1 } else { 2 });
         }
     }
 }
@@ -115,13 +115,13 @@ fn exhausted_pool_rejects_only_large_responses() {
 fn large_request_waits_for_full_reservation() {
     for version in ProtocolVersion::ALL {
         let mut harness = open(version, false, tight_limits());
-        let reserved = hog(&harness);
+        let pool_reservation = exhaust_pool(&harness);
         let mut bytes = query_bytes(&harness, 1, &format!("void{}", " ".repeat(500 * KIB)));
         assert_eq!(feed(&mut harness, &mut bytes), ReadCapacity::Exhausted);
         let remaining = bytes.len();
         assert_eq!(feed(&mut harness, &mut bytes), ReadCapacity::Exhausted);
         assert_eq!(bytes.len(), remaining, "no further bytes are read");
-        drop(reserved);
+        drop(pool_reservation);
         assert_eq!(feed(&mut harness, &mut bytes), ReadCapacity::Bytes(0));
         assert_eq!(harness.receive(), [(1, VOID)]);
         harness.connection.release_buffers();
@@ -139,8 +139,8 @@ fn deferred_request_memory_is_reserved_until_completion() {
     assert!(harness.connection.services.memory.reserved() > 1024 * KIB);
     // The pool is overcommitted, so the next request waits.
     harness.query(2, "void");
-    assert_eq!(harness.run(), Turn::Blocked);
-    harness.handler.finish_later(0);
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
+    harness.handler.complete_deferred(0);
     harness.poll_deferred();
     harness.run();
     assert_eq!(harness.receive(), [(1, VOID), (2, VOID)]);
@@ -154,23 +154,23 @@ fn partial_frame_keeps_its_reservation() {
     let mut bytes = query_bytes(&harness, 1, &format!("void{}", " ".repeat(500 * KIB)));
     let mut rest = bytes.split_off(20 * KIB);
     assert_eq!(feed(&mut harness, &mut bytes), ReadCapacity::Bytes(0));
-    let reserved = hog(&harness);
+    let pool_reservation = exhaust_pool(&harness);
     assert_eq!(feed(&mut harness, &mut rest), ReadCapacity::Bytes(0));
     assert_eq!(harness.receive(), [(1, VOID)]);
-    drop(reserved);
+    drop(pool_reservation);
 }
 
 #[test]
 fn throw_on_overload_rejects_large_request() {
     for version in ProtocolVersion::ALL {
         let mut harness = open(version, true, tight_limits());
-        let hog = hog(&harness);
+        let pool_reservation = exhaust_pool(&harness);
         let mut bytes = query_bytes(&harness, 1, &format!("void{}", " ".repeat(700 * KIB)));
         bytes.extend_from_slice(&query_bytes(&harness, 2, "void"));
         let capacity = feed(&mut harness, &mut bytes);
         if version.has_segments() && capacity == ReadCapacity::Exhausted {
             // A segment's contents are unknown until it is complete.
-            drop(hog);
+            drop(pool_reservation);
             assert_eq!(feed(&mut harness, &mut bytes), ReadCapacity::Bytes(0));
             assert_eq!(harness.receive().len(), 2);
             continue;
@@ -184,18 +184,18 @@ fn throw_on_overload_rejects_large_request() {
 
 #[test]
 fn node_deferred_limit_allows_one_request_per_connection() {
-    let limits = Limits { node_pending_max: 10, ..Limits::default() };
+    let limits = Limits { node_deferred_max: 10, ..Limits::default() };
     let mut harness = open(ProtocolVersion::V4, false, limits.clone());
     let metrics = harness.connection.services.metrics.clone();
     metrics.deferred.add(10);
     for stream in 1..4 {
         harness.query(stream, "later");
     }
-    assert_eq!(harness.run(), Turn::Blocked);
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
     assert_eq!(harness.deferred.len(), 1, "one request is always allowed");
-    harness.handler.finish_later(0);
+    harness.handler.complete_deferred(0);
     harness.poll_deferred();
-    assert_eq!(harness.run(), Turn::Blocked);
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
     assert_eq!(harness.receive(), [(1, VOID)]);
     metrics.deferred.add(-10);
     harness.run();
@@ -210,7 +210,7 @@ fn node_deferred_limit_allows_one_request_per_connection() {
     let responses = harness.receive();
     assert_overloaded(&responses[0].1);
     assert_eq!((responses[0].0, responses[1].0), (2, 3), "only statements are rejected");
-    harness.handler.finish_later(0);
+    harness.handler.complete_deferred(0);
     harness.poll_deferred();
     assert_eq!(harness.receive(), [(1, VOID)]);
     assert_eq!(harness.query_one("void"), VOID);
@@ -223,9 +223,9 @@ fn worker_backlog_allows_one_request_per_connection() {
     for (stream, text) in [(1, "void"), (2, "later"), (3, "later"), (4, "void")] {
         harness.query(stream, text);
     }
-    assert_eq!(harness.run(), Turn::Blocked);
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
     assert_eq!((harness.receive(), harness.deferred.len()), (vec![(1, VOID)], 1));
-    harness.handler.finish_later(0);
+    harness.handler.complete_deferred(0);
     harness.poll_deferred();
     harness.run();
     assert_eq!((harness.receive(), harness.deferred.len()), (vec![(2, VOID)], 1));
@@ -243,7 +243,7 @@ fn deferred_responses_are_bounded_by_size_estimate() {
     }
     harness.run();
     assert_eq!(harness.deferred.len(), 10, "the response size is still unknown");
-    (0..10).for_each(|_| harness.handler.finish_later(0));
+    (0..10).for_each(|_| harness.handler.complete_deferred(0));
     harness.poll_deferred();
     let responses = harness.receive();
     let rejected = responses.iter().filter(|(_, a)| matches!(a, Response::Error(_))).count();
@@ -251,11 +251,11 @@ fn deferred_responses_are_bounded_by_size_estimate() {
     for stream in 0..10 {
         harness.query(stream, "later 100000");
     }
-    assert_eq!(harness.run(), Turn::Blocked);
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
     assert_eq!(harness.deferred.len(), 6, "five 100,000-byte responses fit into 512 KiB, plus one");
     // All complete before any is consumed: responses beyond the connection limit are rejected.
     let requests: Vec<_> = harness.deferred.drain(..).collect();
-    (0..6).for_each(|_| harness.handler.finish_later(0));
+    (0..6).for_each(|_| harness.handler.complete_deferred(0));
     let mut context = std::task::Context::from_waker(Waker::noop());
     let completions: Vec<_> = requests
         .into_iter()
@@ -277,14 +277,14 @@ fn deferred_responses_are_bounded_by_size_estimate() {
 fn statement_limit_excludes_bound_values() {
     let limits = Limits { statement_bytes_max: 1000, ..Limits::default() };
     let mut harness = open(ProtocolVersion::V4, false, limits);
-    let long = format!("void{}", " ".repeat(1000));
+    let long_statement = format!("void{}", " ".repeat(1000));
     assert!(
-        message(&harness.query_one(&long))
+        error_message(&harness.query_one(&long_statement))
             .contains("1004 bytes, and limits.max_statement_size allows 1000")
     );
-    harness.send(1, &Request::Prepare(Prepare { text: &long, keyspace: None }));
+    harness.send(1, &Request::Prepare(Prepare { text: &long_statement, keyspace: None }));
     let mut batch = BatchBuilder::new();
-    for text in ["void", &long] {
+    for text in ["void", &long_statement] {
         let source = StatementSource::Text(text);
         batch.push(&BatchStatement { source, values: Values::EMPTY }).unwrap();
     }
@@ -292,13 +292,13 @@ fn statement_limit_excludes_bound_values() {
     let options = QueryOptions::default();
     harness.send(2, &Request::Batch(Batch { kind: BatchKind::Logged, statements, options }));
     let mut values = ValuesBuilder::positional();
-    values.push(BoundValue::Bytes(long.as_bytes())).unwrap();
+    values.push(BoundValue::Bytes(long_statement.as_bytes())).unwrap();
     let options = QueryOptions { values: values.values(), ..QueryOptions::default() };
     harness.send(3, &Request::Query(Query { text: "void", options }));
     harness.run();
     let responses = harness.receive();
-    assert!(message(&responses[0].1).contains("Statement is too long"));
-    assert!(message(&responses[1].1).contains("Statement is too long"));
+    assert!(error_message(&responses[0].1).contains("Statement is too long"));
+    assert!(error_message(&responses[1].1).contains("Statement is too long"));
     assert_eq!(responses[2], (3, VOID));
 }
 
@@ -311,7 +311,7 @@ fn idle_connection_releases_buffers() {
             harness.query(stream, "hold 1");
         }
         harness.run();
-        harness.handler.advance(1);
+        harness.handler.advance_watermark(1);
         harness.run();
         assert_eq!(harness.receive().len(), 40);
         assert!(harness.connection.has_buffers());

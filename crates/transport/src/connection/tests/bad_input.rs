@@ -13,7 +13,7 @@ fn first_response(bytes: &[u8]) -> (Vec<u8>, Connection) {
     harness.connection.input().extend_from_slice(bytes);
     harness.run();
     let output = harness.connection.output().to_vec();
-    harness.connection.sent(output.len());
+    harness.connection.record_sent(output.len());
     (output, harness.connection)
 }
 
@@ -70,11 +70,11 @@ fn options_before_startup_uses_request_version() {
 fn unexpected_messages_get_cassandra_errors() {
     let mut harness = Harness::with_limits(ProtocolVersion::V5, false, Limits::default());
     let response = harness.query_one("void");
-    assert_eq!(message(&response), "Unexpected message QUERY, expecting STARTUP or OPTIONS");
+    assert_eq!(error_message(&response), "Unexpected message QUERY, expecting STARTUP or OPTIONS");
     let mut startup_error = |options: Vec<(&'static str, &'static str)>| {
         harness.send(7, &Request::Startup(options));
         harness.run();
-        message(&harness.receive()[0].1).to_owned()
+        error_message(&harness.receive()[0].1).to_owned()
     };
     assert_eq!(startup_error(vec![]), "Missing value CQL_VERSION in STARTUP message");
     assert!(startup_error(vec![("CQL_VERSION", "2.0.0")]).starts_with("CQL version 2.0.0 is not"));
@@ -95,7 +95,7 @@ fn unexpected_messages_get_cassandra_errors() {
     harness.run();
     let responses = harness.receive();
     assert_eq!(
-        message(&responses[0].1),
+        error_message(&responses[0].1),
         "Unexpected message STARTUP, the connection is already initialized"
     );
     assert_eq!(responses.len(), 2);
@@ -111,24 +111,24 @@ fn raw_frame(version: u8, flags: u8, opcode: u8, body: &[u8]) -> Vec<u8> {
 
 #[test]
 fn malformed_message_fails_without_closing_connection() {
-    let bad: &[(&[u8], &str)] = &[
+    let cases: &[(&[u8], &str)] = &[
         (&raw_frame(4, 0, 4, b"x"), "Unknown opcode 4"),
         (&raw_frame(4, 0, 8, b""), "Wrong protocol direction"),
         (&raw_frame(0x84, 0, 7, b"x"), "Wrong protocol direction"),
         (&raw_frame(4, 0, 7, b"\x7f\xff\xff\xffabc"), "truncated message"),
         (&raw_frame(4, 0, 7, b"\xff\xff\xff\xffabc"), "negative string length -1"),
-        (&raw_frame(4, 1, 7, b"abc"), "a compressed frame on a connection without"),
+        (&raw_frame(4, 1, 7, b"abc"), "received a compressed frame on a connection without"),
         (&raw_frame(4, 4, 7, b"\xff\xff"), "truncated message"),
         (&raw_frame(4, 0, 0x0B, b"\x00\x01\x00\x01x"), "Invalid value 'x' for Type"),
         (&raw_frame(4, 0, 0x0D, b"\x05\x00\x00\x00\x01\x00"), "Invalid BATCH message type 5"),
     ];
     let mut harness = Harness::open(ProtocolVersion::V4, false);
-    for (frame, expected) in bad {
+    for (frame, expected) in cases {
         harness.connection.input().extend_from_slice(frame);
         harness.run();
         let responses = harness.receive();
         assert_eq!(responses[0].0, 3);
-        assert!(message(&responses[0].1).starts_with(expected), "{responses:?}");
+        assert!(error_message(&responses[0].1).starts_with(expected), "{responses:?}");
         assert_eq!(harness.query_one("void"), VOID);
     }
 }
@@ -139,7 +139,7 @@ fn version_change_closes_connection() {
     harness.connection.input().extend_from_slice(&raw_frame(3, 0, 5, b""));
     harness.run();
     assert_eq!(
-        message(&harness.receive()[0].1),
+        error_message(&harness.receive()[0].1),
         "Invalid message version. Got 3/v3 but previous messages on this connection had version \
          4/v4"
     );
@@ -161,10 +161,13 @@ fn oversized_body_is_skipped() {
         let mut responses = Vec::new();
         for chunk in bytes.chunks(70_000) {
             harness.connection.input().extend_from_slice(chunk);
-            assert!(matches!(harness.run(), Turn::NeedInput(_)));
+            assert!(matches!(harness.run(), TurnOutcome::NeedInput(_)));
             responses.extend(harness.receive());
         }
-        assert!(message(&responses[0].1).starts_with("Request is too big: length "), "{version}");
+        assert!(
+            error_message(&responses[0].1).starts_with("Request is too big: length "),
+            "{version}"
+        );
         assert_eq!((responses[0].0, &responses[1]), (5, &(6, VOID)));
     }
 }
@@ -190,7 +193,9 @@ fn decompression_bomb_is_rejected_before_allocating() {
     body.extend(lz4_bytes());
     harness.connection.input().extend_from_slice(&raw_frame(4, 1, 7, &body));
     harness.run();
-    assert!(message(&harness.receive()[0].1).contains("uncompressed length of 1073741824 bytes"));
+    assert!(
+        error_message(&harness.receive()[0].1).contains("uncompressed length of 1073741824 bytes")
+    );
     assert!(harness.connection.scratch.capacity() < 1 << 20);
     assert_eq!(harness.query_one("void"), VOID);
 }
@@ -211,10 +216,10 @@ fn corrupt_segment_closes_connection() {
         let bytes = harness.connection.input();
         let last = bytes.len() - 1;
         bytes[last] ^= 1;
-        assert_eq!(harness.run(), Turn::Closing);
+        assert_eq!(harness.run(), TurnOutcome::Closing);
         let responses = harness.receive();
         assert_eq!(responses[0], (1, VOID));
-        assert!(message(&responses[1].1).contains("checksum"));
+        assert!(error_message(&responses[1].1).contains("checksum"));
         assert!(harness.connection.is_done());
     }
 }
@@ -231,8 +236,8 @@ fn random_input_does_not_panic_or_grow_buffers() {
         if round % 3 == 0 {
             // A valid frame with a few corrupted bytes.
             harness.query(1, "rows 100");
-            let good = harness.connection.input().split();
-            bytes = good.to_vec();
+            let valid_frame = harness.connection.input().split();
+            bytes = valid_frame.to_vec();
             for _ in 0..random.below(4) {
                 let index = random.below(bytes.len() as u64) as usize;
                 bytes[index] = random.next_u64() as u8;
@@ -244,7 +249,7 @@ fn random_input_does_not_panic_or_grow_buffers() {
         }
         harness.connection.input().extend_from_slice(&bytes);
         let turn = harness.run();
-        assert!(matches!(turn, Turn::NeedInput(_) | Turn::Closing), "{turn:?}");
+        assert!(matches!(turn, TurnOutcome::NeedInput(_) | TurnOutcome::Closing), "{turn:?}");
         assert!(harness.connection.output.unsent_bytes() < 10_000);
     }
 }

@@ -53,14 +53,14 @@ impl Harness {
     }
 
     /// Runs turns until the connection stops yielding, and returns the last outcome.
-    pub(super) fn run(&mut self) -> Turn {
+    pub(super) fn run(&mut self) -> TurnOutcome {
         loop {
             let waker = Waker::noop();
             self.connection.forward_events(waker);
-            let turn = self.connection.turn();
+            let turn = self.connection.run_turn();
             self.deferred.extend(self.connection.drain_new_deferred());
-            self.connection.release(waker);
-            if turn != Turn::Yield {
+            self.connection.release_held_responses(waker);
+            if turn != TurnOutcome::Yield {
                 return turn;
             }
         }
@@ -80,7 +80,7 @@ impl Harness {
     /// Drains and decodes the output.
     pub(super) fn receive(&mut self) -> Vec<(i16, Response)> {
         let output = self.connection.output().to_vec();
-        self.connection.sent(output.len());
+        self.connection.record_sent(output.len());
         self.codec.input().extend_from_slice(&output);
         let mut responses = Vec::new();
         while let Some((stream, body)) = self.codec.decode().unwrap() {

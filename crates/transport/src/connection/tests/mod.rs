@@ -13,7 +13,7 @@ use cql_lite::wire::{
 };
 
 use super::*;
-use crate::fake::{VOID, message};
+use crate::fake::{VOID, error_message};
 use harness::Harness;
 
 /// Returns every protocol version, with and without compression.
@@ -38,7 +38,7 @@ fn all_request_types_work_in_all_versions() {
         harness.send(4, &Request::Batch(Batch { kind, statements, options }));
         harness.send(5, &Request::Options);
         harness.send(6, &Request::Register(vec![EventKind::SchemaChange]));
-        assert!(matches!(harness.run(), Turn::NeedInput(_)));
+        assert!(matches!(harness.run(), TurnOutcome::NeedInput(_)));
         let responses = harness.receive();
         let streams: Vec<_> = responses.iter().map(|(stream, _)| *stream).collect();
         assert_eq!(streams, [1, 2, 3, 4, 5, 6]);
@@ -101,7 +101,7 @@ fn requests_are_decoded_byte_by_byte() {
         let mut responses = Vec::new();
         for byte in bytes {
             harness.connection.input().extend_from_slice(&[byte]);
-            assert!(matches!(harness.run(), Turn::NeedInput(1..)));
+            assert!(matches!(harness.run(), TurnOutcome::NeedInput(1..)));
             responses.extend(harness.receive());
         }
         assert_eq!(responses.len(), 2);
@@ -127,11 +127,11 @@ fn held_responses_wait_for_watermark_without_blocking_others() {
         }
         harness.run();
         assert_eq!(harness.receive(), [(2, VOID), (4, VOID)]);
-        harness.handler.advance(19);
-        harness.connection.release(Waker::noop());
+        harness.handler.advance_watermark(19);
+        harness.connection.release_held_responses(Waker::noop());
         assert_eq!(harness.receive(), [(1, VOID)]);
-        harness.handler.advance(20);
-        harness.connection.release(Waker::noop());
+        harness.handler.advance_watermark(20);
+        harness.connection.release_held_responses(Waker::noop());
         assert_eq!(harness.receive(), [(3, VOID)]);
         assert!(!harness.connection.output.has_held());
     }
@@ -146,7 +146,7 @@ fn log_failure_fails_held_responses() {
     harness.handler.watermark.store(10, Ordering::SeqCst);
     *harness.handler.failure.lock() = Some(ErrorBody::server("the log failed"));
     harness.handler.signal.notify_all();
-    harness.connection.release(Waker::noop());
+    harness.connection.release_held_responses(Waker::noop());
     let error = Response::Error(ErrorBody::server("the log failed"));
     assert_eq!(harness.receive(), [(1, VOID), (2, error.clone())]);
     harness.query(3, "hold 30");
@@ -164,16 +164,16 @@ fn deferred_requests_complete_out_of_order() {
         harness.run();
         assert_eq!(harness.receive(), [(2, VOID)]);
         assert_eq!(harness.deferred.len(), 3);
-        harness.handler.finish_later(1);
+        harness.handler.complete_deferred(1);
         harness.poll_deferred();
         assert_eq!(harness.receive(), [(3, VOID)]);
-        harness.handler.finish_later(1);
-        harness.handler.finish_later(0);
+        harness.handler.complete_deferred(1);
+        harness.handler.complete_deferred(0);
         harness.poll_deferred();
         let responses = harness.receive();
         assert_eq!(responses[0], (1, VOID));
-        assert_eq!(message(&responses[1].1), "internal error: injected deferred panic");
-        assert_eq!(harness.connection.pending, 0);
+        assert_eq!(error_message(&responses[1].1), "internal error: injected deferred panic");
+        assert_eq!(harness.connection.deferred_count, 0);
     }
 }
 
@@ -190,7 +190,7 @@ fn panic_fails_only_its_request() {
         responses[1],
         (2, Response::Error(ErrorBody::server("internal error: injected panic")))
     );
-    assert_eq!(message(&responses[2].1), "the handler produced no response");
+    assert_eq!(error_message(&responses[2].1), "the handler produced no response");
 }
 
 #[test]
@@ -200,15 +200,15 @@ fn turn_ends_at_request_or_work_limit() {
     for _ in 0..max + 1 {
         harness.query(1, "void");
     }
-    assert_eq!(harness.connection.turn(), Turn::Yield);
+    assert_eq!(harness.connection.run_turn(), TurnOutcome::Yield);
     assert_eq!(harness.handler.calls.load(Ordering::SeqCst), max);
     harness.run();
     harness.receive();
     harness.query(1, "work 1000000");
     harness.query(1, "void");
-    assert_eq!(harness.connection.turn(), Turn::Yield);
+    assert_eq!(harness.connection.run_turn(), TurnOutcome::Yield);
     assert_eq!(harness.receive().len(), 1);
-    assert!(matches!(harness.connection.turn(), Turn::NeedInput(_)));
+    assert!(matches!(harness.connection.run_turn(), TurnOutcome::NeedInput(_)));
 }
 
 #[test]
@@ -218,36 +218,36 @@ fn unread_output_blocks_requests() {
     for stream in 0..100 {
         harness.query(stream, "rows 1000");
     }
-    assert_eq!(harness.run(), Turn::Blocked);
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
     assert!(!harness.connection.can_accept_responses());
     let bytes = harness.connection.output.unsent_bytes();
     assert!((10_000..12_000).contains(&bytes), "{bytes}");
     assert_eq!(harness.receive().len(), 10);
-    assert_eq!(harness.run(), Turn::Blocked);
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
 }
 
 #[test]
 fn deferred_and_held_limits_block_requests() {
-    let limits = Limits { pending_max: 2, held_bytes_max: 100, ..Limits::default() };
+    let limits = Limits { deferred_max: 2, held_bytes_max: 100, ..Limits::default() };
     let mut harness = Harness::open_with(ProtocolVersion::V4, false, limits);
     for stream in 0..3 {
         harness.query(stream, "later");
     }
-    assert_eq!(harness.run(), Turn::Blocked);
-    harness.handler.finish_later(0);
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
+    harness.handler.complete_deferred(0);
     harness.poll_deferred();
-    assert_eq!(harness.run(), Turn::Blocked);
-    assert_eq!(harness.connection.pending, 2);
-    harness.handler.finish_later(0);
-    harness.handler.finish_later(0);
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
+    assert_eq!(harness.connection.deferred_count, 2);
+    harness.handler.complete_deferred(0);
+    harness.handler.complete_deferred(0);
     harness.poll_deferred();
     harness.receive();
     for stream in 0..20 {
         harness.query(stream, "hold 1");
     }
-    assert_eq!(harness.run(), Turn::Blocked);
-    harness.handler.advance(1);
-    assert!(matches!(harness.run(), Turn::Blocked | Turn::NeedInput(_)));
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
+    harness.handler.advance_watermark(1);
+    assert!(matches!(harness.run(), TurnOutcome::Blocked | TurnOutcome::NeedInput(_)));
     harness.run();
     assert_eq!(harness.receive().len(), 20);
 }
@@ -286,11 +286,11 @@ fn drain_completes_accepted_requests() {
     harness.run();
     harness.connection.drain();
     harness.query(3, "void");
-    assert_eq!(harness.run(), Turn::Closing);
+    assert_eq!(harness.run(), TurnOutcome::Closing);
     assert!(!harness.connection.is_done());
-    harness.handler.finish_later(0);
+    harness.handler.complete_deferred(0);
     harness.poll_deferred();
-    harness.handler.advance(1);
+    harness.handler.advance_watermark(1);
     harness.run();
     assert!(!harness.connection.is_done());
     assert_eq!(harness.receive(), [(1, VOID), (2, VOID)]);

@@ -17,14 +17,14 @@ const RETAINED_BUFFER_BYTES: usize = 128 << 10;
 pub struct HeldResponses<T> {
     buffer: BytesMut,
     /// Peak length of `buffer` since it was allocated.
-    peak: usize,
+    peak_len: usize,
     entries: VecDeque<Entry<T>>,
     max_position: u64,
 }
 
 #[derive(Debug)]
 struct Entry<T> {
-    until: u64,
+    position: u64,
     bytes: usize,
     tag: T,
 }
@@ -33,7 +33,7 @@ impl<T> Default for HeldResponses<T> {
     fn default() -> Self {
         HeldResponses {
             buffer: BytesMut::new(),
-            peak: 0,
+            peak_len: 0,
             entries: VecDeque::new(),
             max_position: 0,
         }
@@ -41,25 +41,25 @@ impl<T> Default for HeldResponses<T> {
 }
 
 impl<T> HeldResponses<T> {
-    /// Holds `response` until the watermark reaches `until`.
-    pub fn push(&mut self, response: &[u8], until: u64, tag: T) {
+    /// Holds `response` until the watermark reaches `position`.
+    pub fn push(&mut self, response: &[u8], position: u64, tag: T) {
         self.buffer.extend_from_slice(response);
-        self.peak = self.peak.max(self.buffer.len());
-        self.entries.push_back(Entry { until, bytes: response.len(), tag });
-        self.max_position = self.max_position.max(until);
+        self.peak_len = self.peak_len.max(self.buffer.len());
+        self.entries.push_back(Entry { position, bytes: response.len(), tag });
+        self.max_position = self.max_position.max(position);
     }
 
     /// Passes the responses held for positions up to `watermark` to `send`, and removes them.
     pub fn release(&mut self, watermark: u64, mut send: impl FnMut(&[u8], &T)) {
-        let mut released = 0;
-        while let Some(entry) = self.entries.front().filter(|entry| entry.until <= watermark) {
-            let end = released + entry.bytes;
-            send(self.buffer.get(released..end).unwrap_or_default(), &entry.tag);
-            released = end;
+        let mut released_bytes = 0;
+        while let Some(entry) = self.entries.front().filter(|entry| entry.position <= watermark) {
+            let end = released_bytes + entry.bytes;
+            send(self.buffer.get(released_bytes..end).unwrap_or_default(), &entry.tag);
+            released_bytes = end;
             self.entries.pop_front();
         }
-        self.buffer.advance(released);
-        if self.peak > RETAINED_BUFFER_BYTES {
+        self.buffer.advance(released_bytes);
+        if self.peak_len > RETAINED_BUFFER_BYTES {
             self.free_if_empty();
         }
     }
@@ -104,8 +104,8 @@ mod tests {
     #[test]
     fn releases_in_order_up_to_watermark() {
         let mut held = HeldResponses::default();
-        for (response, until, tag) in [("a", 1, 1), ("bb", 5, 2), ("ccc", 2, 3), ("d", 9, 4)] {
-            held.push(response.as_bytes(), until, tag);
+        for (response, position, tag) in [("a", 1, 1), ("bb", 5, 2), ("ccc", 2, 3), ("d", 9, 4)] {
+            held.push(response.as_bytes(), position, tag);
         }
         let mut release = |watermark| {
             let mut sent = Vec::new();

@@ -10,12 +10,12 @@ use helenus_client::raw::RawClient;
 use crate::process::Node;
 
 /// A well-behaved concurrent client that verifies every response until stopped.
-pub(crate) struct Bystander {
+pub(crate) struct CanaryClient {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<u32>>,
 }
 
-impl Bystander {
+impl CanaryClient {
     pub(crate) fn start(node: &Node) -> Self {
         let mut client = RawClient::open(node.address, ProtocolVersion::V5, true);
         client.run(
@@ -26,14 +26,14 @@ impl Bystander {
         let insert = client.prepare("INSERT INTO neighbour.t (k, v) VALUES (?, ?)");
         let select = client.prepare("SELECT v FROM neighbour.t WHERE k = ?");
         let stop = Arc::new(AtomicBool::new(false));
-        let stopped = stop.clone();
+        let stop_flag = stop.clone();
         let thread = std::thread::spawn(move || {
             let mut rounds = 0u32;
-            while !stopped.load(Ordering::SeqCst) || rounds < 10 {
+            while !stop_flag.load(Ordering::SeqCst) || rounds < 10 {
                 let (key, value) = ((rounds % 100).to_be_bytes(), rounds.to_be_bytes());
                 let values = [BoundValue::Bytes(&key), BoundValue::Bytes(&value)];
-                let written = client.execute(&insert, &values);
-                assert_eq!(written, Response::Result(ResultBody::Void));
+                let response = client.execute(&insert, &values);
+                assert_eq!(response, Response::Result(ResultBody::Void));
                 match client.execute(&select, &values[..1]) {
                     Response::Result(ResultBody::Rows(rows)) => {
                         let actual: Vec<_> = rows.iter().collect();
@@ -45,7 +45,7 @@ impl Bystander {
             }
             rounds
         });
-        Bystander { stop, thread: Some(thread) }
+        CanaryClient { stop, thread: Some(thread) }
     }
 
     /// Stops the client and returns the number of successful write and read rounds.
@@ -55,7 +55,7 @@ impl Bystander {
     }
 }
 
-impl Drop for Bystander {
+impl Drop for CanaryClient {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
     }

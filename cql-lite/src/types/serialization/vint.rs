@@ -13,9 +13,9 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 /// Reads an unsigned vint. Like Cassandra, accepts non-minimal encodings.
 pub(in crate::types) fn read_unsigned(reader: &mut Reader<'_>) -> Result<u64, CodecError> {
     let first = reader.u8()?;
-    let extra = first.leading_ones();
-    let mut value = if extra >= 7 { 0 } else { u64::from(first & (0x7f >> extra)) };
-    for byte in reader.bytes(extra as usize)? {
+    let extra_bytes = first.leading_ones();
+    let mut value = if extra_bytes >= 7 { 0 } else { u64::from(first & (0x7f >> extra_bytes)) };
+    for byte in reader.bytes(extra_bytes as usize)? {
         value = value << 8 | u64::from(*byte);
     }
     Ok(value)
@@ -31,14 +31,14 @@ pub(in crate::types) fn read_signed(reader: &mut Reader<'_>) -> Result<i64, Code
 pub(in crate::types) fn write_unsigned(out: &mut Vec<u8>, value: u64) {
     let bits = 64 - (value | 1).leading_zeros();
     // One byte holds 7 bits and every further byte 7 more, up to the ninth, which holds 8.
-    let extra = if bits > 56 { 8 } else { (bits - 1) / 7 };
-    let marker = !(0xffu16 >> extra) as u8;
-    if extra == 8 {
+    let extra_bytes = if bits > 56 { 8 } else { (bits - 1) / 7 };
+    let marker = !(0xffu16 >> extra_bytes) as u8;
+    if extra_bytes == 8 {
         out.put_u8(0xff);
     } else {
-        out.put_u8(marker | (value >> (8 * extra)) as u8);
+        out.put_u8(marker | (value >> (8 * extra_bytes)) as u8);
     }
-    for index in (0..extra).rev() {
+    for index in (0..extra_bytes).rev() {
         out.put_u8((value >> (8 * index)) as u8);
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::random::{Random, SeededRandom};
 
 /// A job that runs in steps. Each call performs one step and returns whether more remain.
-pub type ForkJob<'a> = Box<dyn FnMut() -> bool + Send + 'a>;
+pub type SteppedJob<'a> = Box<dyn FnMut() -> bool + Send + 'a>;
 
 /// Runs jobs in parallel.
 pub trait ForkJoin: fmt::Debug + Send + Sync {
@@ -17,77 +17,77 @@ pub trait ForkJoin: fmt::Debug + Send + Sync {
     fn parallelism(&self) -> usize;
 
     /// Runs all jobs to completion. A panic in a job propagates to the caller.
-    fn fork_join(&self, name: &'static str, jobs: Vec<ForkJob<'_>>);
+    fn fork_join(&self, name: &'static str, jobs: Vec<SteppedJob<'_>>);
 }
 
 /// Runs jobs one after another on the calling thread.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Sequential;
+pub struct SequentialExecutor;
 
-impl ForkJoin for Sequential {
+impl ForkJoin for SequentialExecutor {
     fn parallelism(&self) -> usize {
         1
     }
 
-    fn fork_join(&self, _name: &'static str, jobs: Vec<ForkJob<'_>>) {
+    fn fork_join(&self, _name: &'static str, jobs: Vec<SteppedJob<'_>>) {
         jobs.into_iter().for_each(|mut job| while job() {});
     }
 }
 
 /// Runs each job on its own thread, using the calling thread for one of them.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Threads;
+pub struct ThreadExecutor;
 
-impl ForkJoin for Threads {
+impl ForkJoin for ThreadExecutor {
     fn parallelism(&self) -> usize {
         thread::available_parallelism().map_or(1, usize::from)
     }
 
-    fn fork_join(&self, name: &'static str, jobs: Vec<ForkJob<'_>>) {
-        let helpers = jobs.len().saturating_sub(1);
+    fn fork_join(&self, name: &'static str, jobs: Vec<SteppedJob<'_>>) {
+        let helper_threads = jobs.len().saturating_sub(1);
         let queue = Mutex::new(jobs);
-        let next = || queue.lock().pop();
-        let work = || {
-            while let Some(mut job) = next() {
+        let next_job = || queue.lock().pop();
+        let run_jobs = || {
+            while let Some(mut job) = next_job() {
                 while job() {}
             }
         };
         thread::scope(|scope| {
-            for _ in 0..helpers {
-                let started =
-                    thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, work);
-                if let Err(error) = started {
+            for _ in 0..helper_threads {
+                let spawn_result =
+                    thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, run_jobs);
+                if let Err(error) = spawn_result {
                     // The running threads and the caller take the remaining jobs.
                     tracing::warn!(worker = name, %error, "failed to spawn thread");
                     break;
                 }
             }
-            work();
+            run_jobs();
         });
     }
 }
 
 /// Interleaves the steps of all jobs on the calling thread, in seeded random order.
 #[derive(Debug)]
-pub struct Interleaved {
+pub struct InterleavedExecutor {
     random: SeededRandom,
     parallelism: usize,
 }
 
-impl Interleaved {
-    /// Creates a scheduler seeded with `seed` that reports the given `parallelism`.
+impl InterleavedExecutor {
+    /// Creates an executor seeded with `seed` that reports the given `parallelism`.
     #[must_use]
     pub fn new(seed: u64, parallelism: usize) -> Self {
         Self { random: SeededRandom::new(seed), parallelism: parallelism.max(1) }
     }
 }
 
-impl ForkJoin for Interleaved {
+impl ForkJoin for InterleavedExecutor {
     fn parallelism(&self) -> usize {
         self.parallelism
     }
 
-    fn fork_join(&self, _name: &'static str, jobs: Vec<ForkJob<'_>>) {
+    fn fork_join(&self, _name: &'static str, jobs: Vec<SteppedJob<'_>>) {
         run_interleaved(&self.random, jobs, |_| {});
     }
 }
@@ -95,10 +95,10 @@ impl ForkJoin for Interleaved {
 /// Runs steps of randomly chosen jobs until all finish, passing each job's index to `on_step`.
 pub(crate) fn run_interleaved(
     random: &dyn Random,
-    jobs: Vec<ForkJob<'_>>,
+    jobs: Vec<SteppedJob<'_>>,
     mut on_step: impl FnMut(u64),
 ) {
-    let mut remaining: Vec<(u64, ForkJob<'_>)> = (0..).zip(jobs).collect();
+    let mut remaining: Vec<(u64, SteppedJob<'_>)> = (0..).zip(jobs).collect();
     while !remaining.is_empty() {
         let index = usize::try_from(random.below(remaining.len() as u64)).unwrap_or(0);
         let Some((job_index, job)) = remaining.get_mut(index) else { return };
@@ -119,30 +119,30 @@ mod tests {
     use crate::runtime::{Runtime, SimRuntime};
 
     /// Returns the job index of each step, in execution order.
-    fn order(fork: &dyn ForkJoin) -> Vec<usize> {
-        let seen = Mutex::new(Vec::new());
+    fn step_order(executor: &dyn ForkJoin) -> Vec<usize> {
+        let steps = Mutex::new(Vec::new());
         let jobs = (0..4).map(|job_index| {
-            let (seen, mut remaining) = (&seen, job_index + 1);
-            let job: ForkJob<'_> = Box::new(move || {
-                seen.lock().push(job_index);
+            let (steps, mut remaining) = (&steps, job_index + 1);
+            let job: SteppedJob<'_> = Box::new(move || {
+                steps.lock().push(job_index);
                 remaining -= 1;
                 remaining > 0
             });
             job
         });
-        fork.fork_join("test", jobs.collect());
-        seen.into_inner()
+        executor.fork_join("test", jobs.collect());
+        steps.into_inner()
     }
 
     #[test]
     fn every_step_runs_exactly_once() {
-        assert_eq!(order(&Sequential), [0, 1, 1, 2, 2, 2, 3, 3, 3, 3]);
-        for fork in [&Threads as &dyn ForkJoin, &Interleaved::new(3, 4)] {
-            let mut order = order(fork);
+        assert_eq!(step_order(&SequentialExecutor), [0, 1, 1, 2, 2, 2, 3, 3, 3, 3]);
+        for executor in [&ThreadExecutor as &dyn ForkJoin, &InterleavedExecutor::new(3, 4)] {
+            let mut order = step_order(executor);
             order.sort_unstable();
-            assert_eq!(order, [0, 1, 1, 2, 2, 2, 3, 3, 3, 3], "{fork:?}");
+            assert_eq!(order, [0, 1, 1, 2, 2, 2, 3, 3, 3, 3], "{executor:?}");
         }
-        assert!(Threads.parallelism() >= 1 && Sequential.parallelism() == 1);
+        assert!(ThreadExecutor.parallelism() >= 1 && SequentialExecutor.parallelism() == 1);
     }
 
     #[test]
@@ -150,7 +150,7 @@ mod tests {
         let arrived = AtomicU64::new(0);
         let jobs = (0..2).map(|_| {
             let (arrived, mut has_arrived) = (&arrived, false);
-            let job: ForkJob<'_> = Box::new(move || {
+            let job: SteppedJob<'_> = Box::new(move || {
                 if !has_arrived {
                     has_arrived = true;
                     arrived.fetch_add(1, Ordering::SeqCst);
@@ -161,28 +161,30 @@ mod tests {
             });
             job
         });
-        Threads.fork_join("test", jobs.collect());
+        ThreadExecutor.fork_join("test", jobs.collect());
     }
 
     #[test]
     fn interleaving_is_deterministic_and_traced() {
-        assert_eq!(order(&Interleaved::new(1, 4)), order(&Interleaved::new(1, 4)));
-        assert!(
-            (2..20).any(|seed| order(&Interleaved::new(seed, 4)) != order(&Interleaved::new(1, 4)))
+        assert_eq!(
+            step_order(&InterleavedExecutor::new(1, 4)),
+            step_order(&InterleavedExecutor::new(1, 4))
         );
-        let simulated = |seed| {
+        assert!((2..20).any(|seed| step_order(&InterleavedExecutor::new(seed, 4))
+            != step_order(&InterleavedExecutor::new(1, 4))));
+        let simulated_order = |seed| {
             let runtime = SimRuntime::new(seed, Arc::new(ManualClock::new(0)));
             let runtime: Arc<dyn Runtime> = Arc::new(runtime);
-            order(runtime.as_ref())
+            step_order(runtime.as_ref())
         };
-        assert_eq!(simulated(1), simulated(1));
-        assert!((2..20).any(|seed| simulated(seed) != simulated(1)));
-        let traced = |seed| {
+        assert_eq!(simulated_order(1), simulated_order(1));
+        assert!((2..20).any(|seed| simulated_order(seed) != simulated_order(1)));
+        let trace_hash = |seed| {
             let runtime = SimRuntime::new(seed, Arc::new(ManualClock::new(0)));
-            order(&runtime);
+            step_order(&runtime);
             runtime.trace_hash()
         };
-        assert_eq!(traced(5), traced(5));
-        assert_ne!(traced(5), 0);
+        assert_eq!(trace_hash(5), trace_hash(5));
+        assert_ne!(trace_hash(5), 0);
     }
 }

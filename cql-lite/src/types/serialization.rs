@@ -1,4 +1,4 @@
-//! The wire format of collections, tuples, UDTs and vectors.
+//! Serialization of collections, tuples, UDTs and vectors.
 //!
 //! - list, set: i32 count, then per element i32 length and the bytes.
 //! - map: i32 count of entries, then per entry key and value, each i32 length and the bytes.
@@ -29,7 +29,7 @@ pub struct Elements<'a> {
 impl<'a> Elements<'a> {
     fn new(bytes: &'a [u8], type_name: &'static str, per_entry: usize) -> Result<Elements<'a>> {
         let mut reader = Reader::new(bytes);
-        let count = reader.i32_be().map_err(|_| too_short(type_name))?;
+        let count = reader.i32_be().map_err(|_| truncated_error(type_name))?;
         let Ok(entries) = usize::try_from(count) else {
             return Err(ValueError::invalid(format!(
                 "The data cannot be deserialized as a {type_name}"
@@ -39,7 +39,9 @@ impl<'a> Elements<'a> {
         // Each element needs at least a 4-byte length, so a larger count is rejected up front.
         if remaining > reader.remaining() / 4 {
             let mut probe = Elements { reader, remaining, type_name };
-            return Err(probe.find_map(|element| element.err()).unwrap_or(too_short(type_name)));
+            return Err(probe
+                .find_map(|element| element.err())
+                .unwrap_or(truncated_error(type_name)));
         }
         Ok(Elements { reader, remaining, type_name })
     }
@@ -50,7 +52,7 @@ impl<'a> Elements<'a> {
     }
 
     /// Collects the remaining elements, allowing nulls, which occur in results such as `ttl(map)`.
-    pub fn nullable(mut self) -> Result<Vec<Option<&'a [u8]>>> {
+    pub fn collect_nullable(mut self) -> Result<Vec<Option<&'a [u8]>>> {
         let mut out = Vec::with_capacity(self.remaining);
         while self.remaining > 0 {
             self.remaining -= 1;
@@ -60,10 +62,11 @@ impl<'a> Elements<'a> {
     }
 
     fn read(&mut self) -> Result<Option<&'a [u8]>> {
-        let length = self.reader.i32_be().map_err(|_| too_short(self.type_name))?;
+        let length = self.reader.i32_be().map_err(|_| truncated_error(self.type_name))?;
         match usize::try_from(length) {
             Ok(length) => {
-                let bytes = self.reader.bytes(length).map_err(|_| too_short(self.type_name))?;
+                let bytes =
+                    self.reader.bytes(length).map_err(|_| truncated_error(self.type_name))?;
                 Ok(Some(bytes))
             }
             Err(_) => Ok(None),
@@ -95,7 +98,7 @@ impl<'a> Iterator for Elements<'a> {
     }
 }
 
-fn too_short(type_name: &str) -> ValueError {
+fn truncated_error(type_name: &str) -> ValueError {
     ValueError::invalid(format!("Not enough bytes to read a {type_name}"))
 }
 
@@ -120,7 +123,7 @@ pub fn map_entries(bytes: &[u8]) -> Result<Vec<(&[u8], &[u8])>> {
     let mut entries = Vec::with_capacity(elements.remaining() / 2);
     while let Some(key) = elements.next() {
         let key = key?;
-        let value = elements.next().unwrap_or_else(|| Err(too_short("map")))?;
+        let value = elements.next().unwrap_or_else(|| Err(truncated_error("map")))?;
         entries.push((key, value));
     }
     Ok(entries)
@@ -128,7 +131,7 @@ pub fn map_entries(bytes: &[u8]) -> Result<Vec<(&[u8], &[u8])>> {
 
 /// Returns the elements of a serialized list that may contain nulls, such as one bound to `IN ?`.
 pub fn nullable_list_elements(bytes: &[u8]) -> Result<Vec<Option<&[u8]>>> {
-    list_elements(bytes)?.nullable()
+    list_elements(bytes)?.collect_nullable()
 }
 
 /// Returns the `count` components of a serialized tuple. Missing components are null.
@@ -183,23 +186,23 @@ pub fn vector_elements<'a>(
         return Err(ValueError::invalid("Invalid empty vector value"));
     }
     let ty = || format!("vector<{element}, {dimension}>");
-    let short = || ValueError::invalid(format!("Not enough bytes to read a {}", ty()));
+    let truncated = || ValueError::invalid(format!("Not enough bytes to read a {}", ty()));
     let mut reader = Reader::new(bytes);
-    let fixed = element.fixed_length();
+    let fixed_length = element.fixed_length();
     // Each element takes at least one byte.
     if dimension > bytes.len() {
-        return Err(short());
+        return Err(truncated());
     }
     let mut out = Vec::with_capacity(dimension);
     for _ in 0..dimension {
-        let length = match fixed {
+        let length = match fixed_length {
             Some(length) => length,
             None => {
-                let length = vint::read_unsigned(&mut reader).map_err(|_| short())?;
-                usize::try_from(length).map_err(|_| short())?
+                let length = vint::read_unsigned(&mut reader).map_err(|_| truncated())?;
+                usize::try_from(length).map_err(|_| truncated())?
             }
         };
-        out.push(reader.bytes(length).map_err(|_| short())?);
+        out.push(reader.bytes(length).map_err(|_| truncated())?);
     }
     match reader.remaining() {
         0 => Ok(out),
@@ -231,13 +234,13 @@ impl CollectionBuilder {
 
     /// Appends a list or set element.
     pub fn element(&mut self, bytes: &[u8]) {
-        put_framed(&mut self.bytes, Some(bytes));
+        put_length_prefixed(&mut self.bytes, Some(bytes));
         self.entries = self.entries.saturating_add(1);
     }
 
     /// Appends a map entry.
     pub fn entry(&mut self, key: &[u8], value: &[u8]) {
-        put_framed(&mut self.bytes, Some(key));
+        put_length_prefixed(&mut self.bytes, Some(key));
         self.element(value);
     }
 
@@ -254,7 +257,7 @@ impl CollectionBuilder {
 }
 
 /// Appends a component of a tuple or UDT.
-pub fn put_framed(out: &mut Vec<u8>, component: Option<&[u8]>) {
+pub fn put_length_prefixed(out: &mut Vec<u8>, component: Option<&[u8]>) {
     match component {
         Some(bytes) => {
             out.put_i32_be(bytes.len() as i32);
@@ -304,8 +307,8 @@ mod tests {
     #[test]
     fn missing_components_are_null_and_extra_ones_are_rejected() {
         let mut bytes = Vec::new();
-        put_framed(&mut bytes, Some(b"x"));
-        put_framed(&mut bytes, None);
+        put_length_prefixed(&mut bytes, Some(b"x"));
+        put_length_prefixed(&mut bytes, None);
         assert_eq!(tuple_components(&bytes, 3), Ok(vec![Some(&b"x"[..]), None, None]));
         let extra = message(tuple_components(&bytes, 1));
         assert_eq!(extra, "Invalid remaining data after end of tuple value");

@@ -11,7 +11,7 @@ use super::*;
 use crate::frame::{Decoded, FrameWriter, next_frame};
 use crate::message::{self, Message, MessageHeader, MessageReader};
 
-fn real_node(runtime: &Arc<TokioRuntime>, number: u8, limits: Limits) -> Internode {
+fn tcp_node(runtime: &Arc<TokioRuntime>, number: u8, limits: Limits) -> Internode {
     let platform = Platform {
         network: Arc::new(TokioNetwork),
         runtime: runtime.clone(),
@@ -28,8 +28,8 @@ fn requests_round_trip_over_tcp() {
     for compression in [false, true] {
         let limits = Limits { compression, ..Limits::default() };
         let (a, b) = (
-            Arc::new(real_node(&runtime, 1, limits.clone())),
-            real_node(&runtime, 2, limits.clone()),
+            Arc::new(tcp_node(&runtime, 1, limits.clone())),
+            tcp_node(&runtime, 2, limits.clone()),
         );
         runtime.block_on(async {
             let local = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -41,17 +41,17 @@ fn requests_round_trip_over_tcp() {
                 deadline: a.deadline(Duration::from_secs(30)),
                 trace: None,
             };
-            let all: Vec<_> = (0..5000_u32)
+            let requests: Vec<_> = (0..5000_u32)
                 .map(|n| {
                     let payload = vec![n as u8; (n % 700) as usize];
                     (payload.clone(), a.request(&target, request(payload)))
                 })
                 .collect();
-            let large = a.request(&target, request(vec![8; 10 << 20]));
-            for (payload, response) in all {
+            let large_response = a.request(&target, request(vec![8; 10 << 20]));
+            for (payload, response) in requests {
                 assert_eq!(response.await, Ok(payload.into()));
             }
-            assert_eq!(large.await.map(|reply| reply.len()), Ok(10 << 20));
+            assert_eq!(large_response.await.map(|reply| reply.len()), Ok(10 << 20));
             b.close().await;
             let after_close = a.request(&target, request(Vec::new())).await;
             assert!(
@@ -66,16 +66,16 @@ fn requests_round_trip_over_tcp() {
 const DOCUMENT: &str = include_str!("../../../../docs/format/internode.md");
 
 /// Parses the document's hex dump, checking each line against its annotation.
-fn dump() -> BytesMut {
+fn parse_hex_dump() -> BytesMut {
     let (_, rest) = DOCUMENT.split_once("```hex\n").unwrap();
     let (dump, _) = rest.split_once("```").unwrap();
-    let mut all = BytesMut::new();
+    let mut example_bytes = BytesMut::new();
     for line in dump.lines() {
-        let mut parts = line.split('|').map(str::trim);
-        let (hex, field) = (parts.next().unwrap(), parts.next().expect(line));
+        let mut columns = line.split('|').map(str::trim);
+        let (hex, field) = (columns.next().unwrap(), columns.next().expect(line));
         let bytes: Vec<u8> =
             hex.split(' ').map(|byte| u8::from_str_radix(byte, 16).expect(line)).collect();
-        all.extend_from_slice(&bytes);
+        example_bytes.extend_from_slice(&bytes);
         let (name, value) = field.split_once(" = ").expect(line);
         let mut reader = Reader::new(&bytes);
         let actual = match name.split(' ').next().unwrap() {
@@ -98,7 +98,7 @@ fn dump() -> BytesMut {
         };
         assert_eq!(Ok(actual), expected, "{line}");
     }
-    all
+    example_bytes
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn documented_example_matches_encoding() {
             feature_level: 1,
         },
         instance: 42,
-        expected: Some(HostId::from_u128(0x7654_3210_fedc_4ba9_8877_6655_4433_2211)),
+        expected_host_id: Some(HostId::from_u128(0x7654_3210_fedc_4ba9_8877_6655_4433_2211)),
         channel: Channel::Normal as u8,
         lz4: true,
     });
@@ -147,8 +147,8 @@ fn documented_example_matches_encoding() {
             Message::Response(id, Err(failure)) => {
                 message::put_failure(writer.begin(), *id, failure)
             }
-            Message::Fragment(id, part) => {
-                message::put_response_fragment(writer.begin(), *id, part, false)
+            Message::Fragment(id, fragment) => {
+                message::put_response_fragment(writer.begin(), *id, fragment, false)
             }
         }
         writer.end();
@@ -159,16 +159,18 @@ fn documented_example_matches_encoding() {
     writer.finish();
     bytes.put_bytes(writer.bytes());
     let hex: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    let mut dumped = dump();
-    assert_eq!(dumped, bytes, "{}", hex.join(" "));
-    assert_eq!(Handshake::decode(&mut dumped), Ok(Some(hello)));
+    let mut documented_bytes = parse_hex_dump();
+    assert_eq!(documented_bytes, bytes, "{}", hex.join(" "));
+    assert_eq!(Handshake::decode(&mut documented_bytes), Ok(Some(hello)));
     for expected in [&requests, &responses] {
-        let Ok(Decoded::Body(body)) = next_frame(&mut dumped, 1000) else { panic!("no frame") };
+        let Ok(Decoded::Body(body)) = next_frame(&mut documented_bytes, 1000) else {
+            panic!("no frame")
+        };
         let mut messages = MessageReader::new(body);
         for message in expected {
             assert_eq!(messages.next(), Ok(Some(message.clone())));
         }
         assert_eq!(messages.next(), Ok(None));
     }
-    assert!(dumped.is_empty());
+    assert!(documented_bytes.is_empty());
 }

@@ -35,9 +35,9 @@ pub(crate) struct SealedSegment {
 
 /// All sealed segments, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct SegmentLedger(Mutex<Vec<SealedSegment>>);
+pub(crate) struct SealedSegments(Mutex<Vec<SealedSegment>>);
 
-impl SegmentLedger {
+impl SealedSegments {
     fn lock(&self) -> MutexGuard<'_, Vec<SealedSegment>> {
         self.0.lock()
     }
@@ -58,27 +58,27 @@ impl SegmentLedger {
         self.lock().retain(|sealed| sealed.base != base);
     }
 
-    /// Returns the fully durable segments whose dirty intervals are all covered.
-    pub(crate) fn covered(
+    /// Returns the fully durable segments whose dirty intervals have all been flushed.
+    pub(crate) fn recyclable(
         &self,
         durable: u64,
-        covered: &dyn Fn(TableId, LogPosition, LogPosition) -> bool,
+        is_flushed: &dyn Fn(TableId, LogPosition, LogPosition) -> bool,
     ) -> Vec<SealedSegment> {
-        // Call `covered` outside the lock, since it may take locks of its own.
+        // Call `is_flushed` outside the lock, since it may take locks of its own.
         let mut candidates = self.lock().clone();
         candidates.retain(|sealed| {
-            let all_covered = |dirty: &DirtyIntervals| {
+            let is_all_flushed = |dirty: &DirtyIntervals| {
                 dirty.iter().all(|(table, (start, end))| {
-                    covered(*table, LogPosition(*start), LogPosition(*end))
+                    is_flushed(*table, LogPosition(*start), LogPosition(*end))
                 })
             };
-            sealed.end <= durable && sealed.dirty.as_ref().is_some_and(all_covered)
+            sealed.end <= durable && sealed.dirty.as_ref().is_some_and(is_all_flushed)
         });
         candidates
     }
 
     /// Returns the base of each segment and of its predecessor.
-    pub(crate) fn links(&self) -> Vec<(u64, Option<u64>)> {
+    pub(crate) fn predecessor_links(&self) -> Vec<(u64, Option<u64>)> {
         self.lock().iter().map(|sealed| (sealed.base, sealed.previous)).collect()
     }
 
@@ -87,12 +87,13 @@ impl SegmentLedger {
     }
 
     /// Returns the base and dirty tables of the oldest dirty segment.
-    pub(crate) fn oldest(&self) -> Option<(LogPosition, Vec<TableId>)> {
+    pub(crate) fn oldest_dirty(&self) -> Option<(LogPosition, Vec<TableId>)> {
         let sealed = self.lock();
-        let dirty = |sealed: &SealedSegment| {
-            sealed.dirty.as_ref().filter(|dirty| !dirty.is_empty()).cloned()
+        let dirty_intervals = |sealed: &SealedSegment| {
+            sealed.dirty.as_ref().filter(|dirty_intervals| !dirty_intervals.is_empty()).cloned()
         };
-        let (base, dirty) = sealed.iter().find_map(|sealed| Some((sealed.base, dirty(sealed)?)))?;
-        Some((LogPosition(base), dirty.into_keys().collect()))
+        let (base, dirty_intervals) =
+            sealed.iter().find_map(|sealed| Some((sealed.base, dirty_intervals(sealed)?)))?;
+        Some((LogPosition(base), dirty_intervals.into_keys().collect()))
     }
 }

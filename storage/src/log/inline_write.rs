@@ -22,17 +22,17 @@ use crate::model::LogPosition;
 
 /// Larger writes are left to the worker, since copying them takes longer than waking a thread and
 /// delays the caller's other requests.
-const WRITE_OUT_BYTES_MAX: usize = 256 << 10;
+const INLINE_WRITE_BYTES_MAX: usize = 256 << 10;
 /// A page cache write slower than this was blocked on the disk or preempted. The two are
 /// indistinguishable here.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(2);
 /// Consecutive slow writes that indicate a slow disk. Preemption hits about one 10 µs write in a
 /// few hundred, not three in a row.
 const SLOW_WRITES_MAX: u32 = 3;
-/// Time for which inline writes are disabled after that.
+/// Time for which inline writes are disabled once the disk is considered slow.
 const SLOW_DISK_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum rounds in which one caller writes other writers' records before handing over to the
-/// worker. A round is cheaper than a wake-up.
+/// Maximum number of times that one caller writes other writers' records before handing over to the
+/// worker. Such a write is cheaper than a wake-up.
 const ROUNDS_MAX: usize = 8;
 
 impl Worker {
@@ -51,7 +51,7 @@ impl CommitLog {
     /// In periodic mode they are written inline unless another thread is writing. Otherwise the
     /// worker is woken. Never waits for a lock held across a sync, and blocks on the disk only if a
     /// page cache write does.
-    pub fn write_out(&self, position: LogPosition) {
+    pub fn submit_deferred(&self, position: LogPosition) {
         if self.written() >= position {
             return;
         }
@@ -60,35 +60,35 @@ impl CommitLog {
         }
         let mut status = self.tail.lock().status();
         for _ in 0..ROUNDS_MAX {
-            if !status.has_data || !status.open {
+            if !status.has_data || !status.is_open {
                 return;
             }
-            if status.bytes > WRITE_OUT_BYTES_MAX {
+            if status.bytes > INLINE_WRITE_BYTES_MAX {
                 break;
             }
             // The holder checks the tail after releasing the lock.
             let Some(mut worker) = self.worker.try_lock() else { return };
             let started_at = self.clock.monotonic();
             if started_at < worker.slow_until {
-                self.release(worker);
+                self.unlock_and_wake_worker(worker);
                 break;
             }
             if !matches!(self.tail.lock().state, LogState::Open) {
-                return self.release(worker);
+                return self.unlock_and_wake_worker(worker);
             }
             let was_synced = worker.has_synced_all();
-            let written = self.write(&mut worker);
+            let result = self.write(&mut worker);
             let ended_at = worker.idle_since.max(started_at);
             worker.record_write_latency(ended_at - started_at, ended_at);
             drop(worker);
-            if let Err(error) = written {
+            if let Err(error) = result {
                 self.fail(error);
                 return;
             }
             // Check only after releasing the lock; see the module documentation.
             status = self.tail.lock().status();
             // The worker schedules the sync and creates the next segment.
-            if was_synced || status.needs_next {
+            if was_synced || status.needs_next_segment {
                 self.work_signal.notify_all();
             }
         }
@@ -98,15 +98,15 @@ impl CommitLog {
 
     /// Wakes the worker if it has not been notified of the waiting records.
     fn wake_worker(&self) {
-        let wake = self.tail.lock().should_wake_worker();
-        if wake {
+        let should_wake = self.tail.lock().should_wake_worker();
+        if should_wake {
             self.work_signal.notify_all();
         }
     }
 
     /// Releases the worker lock and wakes the worker for records appended in the meantime. A caller
     /// that stops writing must release the lock this way.
-    pub(super) fn release(&self, worker: MutexGuard<'_, Worker>) {
+    pub(super) fn unlock_and_wake_worker(&self, worker: MutexGuard<'_, Worker>) {
         drop(worker);
         self.wake_worker();
     }
@@ -114,6 +114,6 @@ impl CommitLog {
     /// Returns whether records are waiting that the worker may not have been woken for.
     pub(super) fn has_waiting_records(&self) -> bool {
         let status = self.tail.lock().status();
-        status.open && status.waiting > 0
+        status.is_open && status.waiting_records > 0
     }
 }
