@@ -330,13 +330,7 @@ impl Gossiper {
         if let Some(view) = &self.view {
             return view.clone();
         }
-        let EndpointTable {
-            hosts,
-            heartbeat_states: heartbeat_states,
-            health,
-            endpoints: endpoints,
-            ..
-        } = &mut self.table;
+        let EndpointTable { hosts, heartbeat_states, health, endpoints, .. } = &mut self.table;
         let columns = hosts.iter().zip(heartbeat_states).zip(health).zip(endpoints);
         let nodes = columns.map(|(((host, state), health), endpoints)| {
             let EndpointState { entries, view, .. } = endpoints;
@@ -381,7 +375,7 @@ impl Gossiper {
     #[must_use]
     pub fn heartbeats(&self) -> Vec<HeartbeatStatus> {
         let now = self.active_time.now();
-        let EndpointTable { hosts, heartbeat_states: heartbeat_states, health, .. } = &self.table;
+        let EndpointTable { hosts, heartbeat_states, health, .. } = &self.table;
         let columns = hosts.iter().zip(heartbeat_states).zip(health);
         let status = |((host, state), health): ((&HostId, &HeartbeatState), &EndpointHealth)| {
             let is_monitored = *host != self.local_host && health.liveness != Liveness::Departed;
@@ -436,7 +430,7 @@ impl Gossiper {
             cluster_id: self.config.cluster_id,
             host: self.local_host,
             generation: self.local_generation,
-            exchange_id: exchange_id,
+            exchange_id,
             shadow,
             body,
         }
@@ -472,7 +466,7 @@ impl Gossiper {
         );
         let node_count = self.table.len();
         let local_generation = self.local_generation;
-        let EndpointTable { hosts, heartbeat_states: heartbeat_states, .. } = &self.table;
+        let EndpointTable { hosts, heartbeat_states, .. } = &self.table;
         let digest = |index: usize| {
             let HeartbeatState { generation, version, .. } = heartbeat_states[index];
             GossipDigest { host: hosts[index], generation, version }

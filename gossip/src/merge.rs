@@ -330,7 +330,7 @@ impl Gossiper {
         let quarantine_expires_at = now.saturating_add(micros(self.config.quarantine));
         let mut index = 0;
         while index < self.table.len() {
-            let EndpointHealth { liveness: liveness, liveness_changed_at: since, .. } =
+            let EndpointHealth { liveness, liveness_changed_at: since, .. } =
                 self.table.health[index];
             let is_joining = self.table.endpoints[index].status == Some(Status::Joining);
             let expired = match liveness {

@@ -165,7 +165,7 @@ pub(super) fn complete(
         qualifier = words.pop().map(|word| word.name);
     }
     let all_words = self::tokenize(text.get(statement_start..).unwrap_or_default());
-    let context = CompletionContext { schema, keyspace, words, all_words: all_words, qualifier };
+    let context = CompletionContext { schema, keyspace, words, all_words, qualifier };
     let is_lowercase = partial_text.chars().any(char::is_lowercase);
     let mut candidates = context.candidates();
     for candidate in &mut candidates {

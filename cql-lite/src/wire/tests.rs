@@ -228,17 +228,13 @@ fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
         ErrorKind::Overloaded,
         ErrorKind::Bootstrapping,
         ErrorKind::Truncate,
+        ErrorKind::WriteTimeout { counts, write_type: WriteType::BatchLog, contentions: None },
         ErrorKind::WriteTimeout {
-            counts: counts,
-            write_type: WriteType::BatchLog,
-            contentions: None,
-        },
-        ErrorKind::WriteTimeout {
-            counts: counts,
+            counts,
             write_type: WriteType::Cas,
             contentions: v5.then_some(3),
         },
-        ErrorKind::ReadTimeout { counts: counts, data_present: true },
+        ErrorKind::ReadTimeout { counts, data_present: true },
         ErrorKind::Syntax,
         ErrorKind::Unauthorized,
         ErrorKind::Invalid,
@@ -251,12 +247,8 @@ fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
         let failures = Failures { count: 1, reasons: if v5 { reasons } else { vec![] } };
         let text = || "x".to_owned();
         kinds.extend([
-            ErrorKind::ReadFailure {
-                counts: counts,
-                failures: failures.clone(),
-                data_present: false,
-            },
-            ErrorKind::WriteFailure { counts: counts, failures, write_type: WriteType::Simple },
+            ErrorKind::ReadFailure { counts, failures: failures.clone(), data_present: false },
+            ErrorKind::WriteFailure { counts, failures, write_type: WriteType::Simple },
             ErrorKind::FunctionFailure {
                 keyspace: text(),
                 function: text(),
@@ -266,7 +258,7 @@ fn errors(version: ProtocolVersion) -> Vec<ErrorKind> {
         ]);
     }
     if v5 {
-        kinds.push(ErrorKind::CasWriteUnknown { counts: counts });
+        kinds.push(ErrorKind::CasWriteUnknown { counts });
     }
     kinds
 }
@@ -294,10 +286,10 @@ fn errors_are_downgraded_for_older_versions() {
             other => panic!("{other:?}"),
         }
     };
-    let cas = ErrorKind::CasWriteUnknown { counts: counts };
+    let cas = ErrorKind::CasWriteUnknown { counts };
     assert_eq!(round_trip(cas, ProtocolVersion::V4), (0x1100, "message".to_owned()));
     let failures = Failures::default();
-    let read = ErrorKind::ReadFailure { counts: counts, failures, data_present: false };
+    let read = ErrorKind::ReadFailure { counts, failures, data_present: false };
     assert_eq!(round_trip(read, ProtocolVersion::V3), (0x1200, "message".to_owned()));
     assert_eq!(round_trip(ErrorKind::CdcWriteFailure, ProtocolVersion::V3).0, 0x2200);
 }

@@ -56,7 +56,7 @@ pub enum WaitReason {
 impl std::fmt::Display for WaitReason {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            WaitReason::SeedMajority { reachable, total: total } => write!(
+            WaitReason::SeedMajority { reachable, total } => write!(
                 formatter,
                 "{reachable} of {total} seeds are reachable, but initializing a cluster \
                  requires a majority: start more seeds"
@@ -70,7 +70,7 @@ impl std::fmt::Display for WaitReason {
                 "a starting seed belongs to a different cluster than the other seeds: \
                  list the seeds of one cluster only",
             ),
-            WaitReason::UnresolvedSeeds { resolved, total: total } => write!(
+            WaitReason::UnresolvedSeeds { resolved, total } => write!(
                 formatter,
                 "resolved the addresses of {resolved} of {total} seeds, but initializing a \
                  cluster requires all of them"

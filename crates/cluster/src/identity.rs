@@ -161,7 +161,7 @@ impl Identity {
         let path = dir.join(FILE_NAME);
         let io_error = |operation| {
             let path = path.clone();
-            move |source| IdentityError::Io { operation: operation, path, source }
+            move |source| IdentityError::Io { operation, path, source }
         };
         if !disk.exists(&path).map_err(io_error("checking for"))? {
             return Ok(None);
@@ -191,10 +191,8 @@ impl Identity {
 
     fn decode(body: &[u8]) -> Result<Result<Self, u16>, CodecError> {
         let mut reader = Reader::new(body);
-        let error = |reader: &Reader<'_>, expected| CodecError {
-            offset: reader.position(),
-            expected: expected,
-        };
+        let error =
+            |reader: &Reader<'_>, expected| CodecError { offset: reader.position(), expected };
         if reader.bytes(4)? != MAGIC {
             return Err(error(&reader, "bad magic number"));
         }

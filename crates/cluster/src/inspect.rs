@@ -100,7 +100,7 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
         Change::ReplicationChangeComplete { keyspace } => {
             emit(&format!("    keyspace {keyspace:?} completed its replication change"));
         }
-        Change::TransitionComplete { start_epoch: start_epoch } => {
+        Change::TransitionComplete { start_epoch } => {
             emit(&format!("    ownership transition from epoch {start_epoch} complete"));
         }
         Change::PutMember(member) => {

@@ -188,7 +188,7 @@ impl ClusterState {
                 Change::FeatureLevel(level) => {
                     new_state.feature_level = new_state.feature_level.max(*level);
                 }
-                Change::TransitionComplete { start_epoch: start_epoch } => {
+                Change::TransitionComplete { start_epoch } => {
                     new_state
                         .transition
                         .take_if(|transition| transition.start_epoch == *start_epoch);

@@ -303,7 +303,7 @@ impl Coordinator {
             return Ok(request);
         }
         let ring_epoch = self.metadata.ring_epoch();
-        Err(ReplicaError::StaleRing { placement_epoch: placement_epoch, ring_epoch }.into())
+        Err(ReplicaError::StaleRing { placement_epoch, ring_epoch }.into())
     }
 }
 

@@ -508,7 +508,7 @@ impl Coordinator {
             created_micros: options.created_micros.unwrap_or_else(|| self.clock.wall_micros()),
             hints: peers.hints.clone(),
             reads: peers.reads.clone(),
-            state: Mutex::new(HandlerState { mutations: mutations, waker: None }),
+            state: Mutex::new(HandlerState { mutations, waker: None }),
         });
         self.hint_down_replicas(&handler, &replica_sets);
         self.send(peers, &handler, options);
@@ -706,7 +706,7 @@ fn unavailable_to_timeout(error: Error, write_type: WriteType, counts: ResponseC
     if !matches!(*error.kind, ErrorKind::Unavailable { .. }) {
         return error;
     }
-    let kind = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
+    let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
     let reason = "but the write had already started when the ring changed and may take effect";
     Error::new(kind, format!("{}, {reason}", error.message))
 }
@@ -728,7 +728,7 @@ pub(super) fn indeterminate_error(
     write_type: WriteType,
     counts: ResponseCounts,
 ) -> Error {
-    let kind = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
+    let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
     Error::new(kind, format!("the write had already started and may take effect: {reason}"))
 }
 
@@ -763,11 +763,8 @@ mod tests {
         let counts = ResponseCounts { consistency, received: 1, block_for: 3 };
         let unavailable = ErrorKind::Unavailable { consistency, required: 2, alive: 1 };
         let kind = WriteType::Counter;
-        let timeout = ErrorKind::WriteTimeout {
-            counts: counts,
-            write_type: WriteType::Counter,
-            contentions: None,
-        };
+        let timeout =
+            ErrorKind::WriteTimeout { counts, write_type: WriteType::Counter, contentions: None };
         assert_eq!(
             *unavailable_to_timeout(Error::new(unavailable, "too few replicas"), kind, counts).kind,
             timeout

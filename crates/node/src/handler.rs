@@ -293,7 +293,10 @@ impl RequestHandler {
         trace: Option<&Arc<Trace>>,
         out: &mut ResponseWriter<'_>,
         execute: F,
-    ) -> HandlerOutcome where F: FnOnce(&RequestContext, &mut Budget, &mut ResponseWriter<'_>) -> Result<Execution> {
+    ) -> HandlerOutcome
+    where
+        F: FnOnce(&RequestContext, &mut Budget, &mut ResponseWriter<'_>) -> Result<Execution>,
+    {
         let context = RequestContext {
             origin: Some(connection.client.address),
             trace: trace.cloned(),

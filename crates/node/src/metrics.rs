@@ -138,7 +138,7 @@ impl NodeMetrics {
             let kind = if name.ends_with("_now") { MetricKind::Gauge } else { MetricKind::Counter };
             registry.callback(metric_name(name, kind), help, kind, move || {
                 let value = engine.metrics().all().get(index).map_or(0, |(_, _, value)| *value);
-unlabeled(value as f64)
+                unlabeled(value as f64)
             });
         }
     }

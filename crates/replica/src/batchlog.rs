@@ -218,7 +218,7 @@ mod tests {
         let leaving = cluster_with(MemberState::Leaving);
         assert!(!is_closed(&leaving, &host));
         let after_streaming = |ring_epoch| {
-            let change = Change::StreamingComplete { host, ring_epoch: ring_epoch };
+            let change = Change::StreamingComplete { host, ring_epoch };
             leaving.with_changes(leaving.epoch + 1, ProposalId([2; 16]), &[change]).unwrap()
         };
         assert!(is_closed(&after_streaming(leaving.ring_epoch), &host));

@@ -93,10 +93,8 @@ mod tests {
 
     fn with_streaming_complete(state: &ClusterState, hosts: &[u8]) -> ClusterState {
         let ring_epoch = state.ring_epoch;
-        let completion_for = |host: &u8| Change::StreamingComplete {
-            host: HostId([*host; 16]),
-            ring_epoch: ring_epoch,
-        };
+        let completion_for =
+            |host: &u8| Change::StreamingComplete { host: HostId([*host; 16]), ring_epoch };
         apply(state, &hosts.iter().map(completion_for).collect::<Vec<_>>())
     }
 
@@ -185,8 +183,7 @@ mod tests {
         let left_ring = apply(&transferred, &changes);
         let start_epoch = left_ring.epoch;
         assert_eq!(completion_changes(&left_ring, &HostId([5; 16]), true).unwrap(), []);
-        let transition_complete =
-            apply(&left_ring, &[Change::TransitionComplete { start_epoch: start_epoch }]);
+        let transition_complete = apply(&left_ring, &[Change::TransitionComplete { start_epoch }]);
         let final_changes =
             completion_changes(&transition_complete, &HostId([5; 16]), false).unwrap();
         assert_eq!(states(&final_changes), [(5, MemberState::Left)]);

@@ -124,15 +124,7 @@ fn main() -> ExitCode {
                     let serialize = false;
                     print_row(
                         name,
-                        &Plan {
-                            scenario,
-                            nodes,
-                            seconds,
-                            loss,
-                            seed,
-                            config,
-                            serialize: serialize,
-                        },
+                        &Plan { scenario, nodes, seconds, loss, seed, config, serialize },
                     );
                 }
             }
@@ -145,7 +137,7 @@ fn print_row(name: &str, plan: &Plan) {
     let clock = RealClock::new();
     let outcome = scenario::run(plan);
     let micros = clock.monotonic().as_micros() as f64 / outcome.rounds.max(1) as f64;
-    let Outcome { stats: stats, seconds_to_recover, .. } = &outcome;
+    let Outcome { stats, seconds_to_recover, .. } = &outcome;
     let recovery = seconds_to_recover.iter().copied().fold(f64::NAN, f64::max);
     println!(
         "| {} | {} ms, {}, {} | {} | {} | {}{} | {:.1}{} | {:.1} | {:.1} | {} | {:.0} | {:016x} |",

@@ -80,15 +80,7 @@ pub(super) fn read_message(bytes: &[u8]) -> Result<Message, MessageError> {
         return Err(malformed(&reader, "trailing bytes"));
     }
     let shadow = flags & FLAG_SHADOW != 0;
-    Ok(Message {
-        cluster_name,
-        cluster_id,
-        host,
-        generation,
-        exchange_id: exchange_id,
-        shadow,
-        body,
-    })
+    Ok(Message { cluster_name, cluster_id, host, generation, exchange_id, shadow, body })
 }
 
 fn malformed(reader: &Reader<'_>, field: &'static str) -> MessageError {

@@ -71,7 +71,7 @@ fn body() -> impl Strategy<Value = Body> {
         (digests(), deltas(), any::<bool>()).prop_map(|(requests, deltas, complete)| Body::Ack {
             requests,
             deltas,
-            complete: complete
+            complete
         }),
         deltas().prop_map(|deltas| Body::Ack2 { deltas }),
     ]

@@ -97,7 +97,7 @@ impl Simulation {
     /// Returns the parsed strategy for a replication factor.
     fn strategy(&self, factor: usize) -> Strategy {
         if !self.options.network_topology_strategy {
-            return Strategy::Simple { factor: factor };
+            return Strategy::Simple { factor };
         }
         let factors_by_dc = self.replicas_by_data_center(factor).into_iter();
         let factors = factors_by_dc.map(|(name, count)| (name.to_owned(), count)).collect();

@@ -281,7 +281,7 @@ impl<'a> CompactionPlanner<'a> {
             if stats.max_local_deletion_time < gc_before && is_eligible(file.id()) {
                 let may_shadow_all = stats.may_have_counter_tombstones();
                 let timestamp_max = if may_shadow_all { i64::MAX } else { stats.max_timestamp };
-                expired.push(ExpiredSsTable { id: file.id(), bounds: bounds, timestamp_max });
+                expired.push(ExpiredSsTable { id: file.id(), bounds, timestamp_max });
             } else {
                 retained_bounds.push(bounds);
             }

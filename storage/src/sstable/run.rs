@@ -66,7 +66,7 @@ impl Run {
             let is_first = offset == entries.start;
             if entry.is_run_start != is_first || entry.shared_len > self.last_position.len() {
                 return Err(CodecError {
-                    offset: offset,
+                    offset,
                     expected: "invalid run start flag or shared prefix length",
                 });
             }

@@ -228,7 +228,7 @@ impl SsTable {
                     || entry.shared_len > position.len()
                 {
                     return Err(CodecError {
-                        offset: offset,
+                        offset,
                         expected: "invalid run start flag or shared prefix length",
                     }
                     .into());
@@ -239,7 +239,7 @@ impl SsTable {
                 // A row may have the same position as the preceding marker.
                 if scan.previous_key != full_key || !matches!(entry.body, EntryBody::Row(_)) {
                     check_order(&mut scan.previous_key, &full_key, unchecked_separator)
-                        .map_err(|message| CodecError { offset: offset, expected: message })?;
+                        .map_err(|message| CodecError { offset, expected: message })?;
                 }
                 if let EntryBody::Row(row) = entry.body {
                     check_row(data.bytes(row)).map_err(EntryError::Row)?;

@@ -321,8 +321,7 @@ impl SsTableWriter {
         if self.leaf.count() == 0 {
             self.leaf_start = (self.block_separator.clone(), self.rows_before);
         }
-        let entry =
-            IndexEntry { offset, stored_len: stored_len, rows_before: self.rows_before, rows };
+        let entry = IndexEntry { offset, stored_len, rows_before: self.rows_before, rows };
         self.leaf.add(&self.block_separator, entry);
         self.rows_before += u64::from(rows);
         if self.leaf.len() >= self.options.block_bytes && self.leaf.count() >= INDEX_ENTRIES_MIN {

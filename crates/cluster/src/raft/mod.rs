@@ -307,12 +307,12 @@ impl Raft {
     pub fn receive(&mut self, from: HostId, message: Message, now: Duration) -> Option<Message> {
         match message {
             Message::RequestVote {
-                pre_vote: pre_vote,
+                pre_vote,
                 term,
                 last_log_index: last_index,
                 last_log_term: last_term,
             } => Some(self.handle_request_vote(from, pre_vote, term, (last_term, last_index), now)),
-            Message::RequestVoteResponse { pre_vote: pre_vote, term, granted } => {
+            Message::RequestVoteResponse { pre_vote, term, granted } => {
                 self.handle_vote_response(from, pre_vote, term, granted, now);
                 None
             }
@@ -330,7 +330,7 @@ impl Raft {
                 entries,
                 now,
             )),
-            Message::AppendEntriesResponse { term, success: success, index } => {
+            Message::AppendEntriesResponse { term, success, index } => {
                 self.handle_append_response(from, term, success, index, now);
                 None
             }

@@ -123,7 +123,7 @@ mod tests {
         assert!(decode_leader_response(&[]).is_ok());
         let counts = ResponseCounts { consistency: Consistency::Quorum, received: 1, block_for: 2 };
         let write_type = WriteType::Counter;
-        let kind = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
+        let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
         let response = encode_error(Error::new(kind.clone(), "late"));
         let error = decode_leader_response(&response).unwrap_err();
         assert_eq!((*error.kind, error.message.as_str()), (kind, "late"));

@@ -206,10 +206,10 @@ fn to_client_error(
     if let RequestError::Failed(remote_failure) = error {
         let failed_replicas = [(leader.target.address, failure::reason(remote_failure.code))];
         let (failures, message) = failure::describe_failures(0, &failed_replicas);
-        let kind = ErrorKind::WriteFailure { counts: counts, failures, write_type };
+        let kind = ErrorKind::WriteFailure { counts, failures, write_type };
         return Error::new(kind, format!("{message} ({})", remote_failure.text));
     }
-    let kind = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
+    let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
     Error::new(kind, "Operation timed out - received only 0 responses.")
 }
 
@@ -224,7 +224,7 @@ mod tests {
         let kind = |results| combine_results(results, counts).map_err(|error| *error.kind);
         assert_eq!(kind(vec![unapplied(), unapplied()]), Err(ErrorKind::Bootstrapping));
         let write_type = WriteType::Counter;
-        let timeout = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
+        let timeout = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
         assert_eq!(kind(vec![Ok(None), unapplied()]), Err(timeout.clone()));
         let timed_out = || Err(Error::new(timeout.clone(), "late"));
         assert_eq!(kind(vec![unapplied(), timed_out()]), Err(timeout.clone()));

@@ -434,7 +434,7 @@ impl HintStore {
                 reason,
             };
             match record {
-                HintRecord::Hint { header: header, mutation, end } => {
+                HintRecord::Hint { header, mutation, end } => {
                     read.offset = end as u64;
                     if is_expired(header.created_micros, mutation, now_micros, grace) {
                         batch.expired += 1;

@@ -59,16 +59,13 @@ impl ReadError {
                 let (received, block_for) = (to_i32(received), to_i32(block_for));
                 let counts = ResponseCounts { consistency, received, block_for };
                 let message = format!("Operation timed out - received only {received} responses.");
-                Error::new(ErrorKind::ReadTimeout { counts: counts, data_present }, message)
+                Error::new(ErrorKind::ReadTimeout { counts, data_present }, message)
             }
             ReadError::Failure { received, block_for, data_present, failures } => {
                 let (failures, message) = failure::describe_failures(received, &failures);
                 let (received, block_for) = (to_i32(received), to_i32(block_for));
                 let counts = ResponseCounts { consistency, received, block_for };
-                Error::new(
-                    ErrorKind::ReadFailure { counts: counts, failures, data_present },
-                    message,
-                )
+                Error::new(ErrorKind::ReadFailure { counts, failures, data_present }, message)
             }
             ReadError::ReplanFailed(error) => error,
             ReadError::Local(error) => error.into(),

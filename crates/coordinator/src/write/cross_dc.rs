@@ -129,8 +129,7 @@ impl CrossDcSender<'_> {
             forwarder,
             deadline: self.deadline,
         });
-        let relay_targets =
-            RelayTargets { callback: callback, nodes, deadline: self.now + forward_timeout };
+        let relay_targets = RelayTargets { callback, nodes, deadline: self.now + forward_timeout };
         let (request, callback) = (request.clone(), self.handler.clone());
         self.internode
             .request_relayed(&node.target, request, callback, forwarder_tag, relay_targets)

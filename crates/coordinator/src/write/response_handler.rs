@@ -152,14 +152,14 @@ impl WriteResponseHandler {
     fn error(&self, mutation: &MutationState) -> Error {
         let (counts, write_type) = (self.mutation_response_counts(mutation), self.write_type);
         if mutation.failures.is_empty() {
-            let kind = ErrorKind::WriteTimeout { counts: counts, write_type, contentions: None };
+            let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
             let received = counts.received;
             let message = format!("Operation timed out - received only {received} responses.");
             return Error::new(kind, message);
         }
         let acked = mutation.placement.count_toward(&mutation.block_for, &mutation.acked);
         let (failures, message) = failure::describe_failures(acked, &mutation.failures);
-        Error::new(ErrorKind::WriteFailure { counts: counts, failures, write_type }, message)
+        Error::new(ErrorKind::WriteFailure { counts, failures, write_type }, message)
     }
 
     pub(super) fn store_hint(&self, mutation: &mut MutationState, number: NodeIndex) {

@@ -117,7 +117,7 @@ fn next_action(local_address: SocketAddr, seeds: &Seeds, report: &ShadowReport) 
     match decide(local_address, &seeds.addresses, report) {
         InitDecision::Initialize if !seeds.unresolved.is_empty() => {
             let resolved = seeds.addresses.len();
-            InitDecision::Wait(WaitReason::UnresolvedSeeds { resolved: resolved, total: total })
+            InitDecision::Wait(WaitReason::UnresolvedSeeds { resolved, total })
         }
         decision => decision,
     }

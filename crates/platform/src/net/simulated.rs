@@ -7,9 +7,9 @@
 //!   [`Latency`].
 //! - A blocked link loses no data, which arrives after the link heals. Meanwhile the writer fills
 //!   its
-//! buffer and blocks without an error.
+//!   buffer and blocks without an error.
 //! - A connect over a blocked link retries after 1, 2, 4, … seconds and fails after
-//! [`CONNECT_TIMEOUT`].
+//!   [`CONNECT_TIMEOUT`].
 //! - Closing a connection with unread bytes, or writing after the peer has closed, resets it. So
 //!   does [`SimNetwork::kill`], as the kernel does when a process dies. To simulate a silent power
 //!   loss, call [`SimNetwork::isolate`] before killing the host.

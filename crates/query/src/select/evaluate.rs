@@ -209,7 +209,7 @@ impl<'a> Evaluator<'a> {
                 let key = self.next_term_value(next_term);
                 collection_element(&base.ty(), value, key.as_deref())
             }
-            Selector::Slice { base, from, to, ty, is_multi_cell: is_multi_cell } => {
+            Selector::Slice { base, from, to, ty, is_multi_cell } => {
                 let value = self.evaluate(base, next_term)?;
                 let bounds = self.bounds(from.is_some(), to.is_some(), next_term);
                 collection_slice(ty, value, &bounds, *is_multi_cell)

@@ -317,7 +317,7 @@ impl SelectExecution {
             fingerprint: self.fingerprint,
             key: key.key.to_vec(),
             position: position.as_ref().map(|position| position.to_vec()),
-            remaining_limit: remaining_limit,
+            remaining_limit,
             rows_returned: u32::try_from(progress.last_partition_rows).unwrap_or(u32::MAX),
         };
         Some(state.encode())

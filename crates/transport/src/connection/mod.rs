@@ -703,7 +703,7 @@ impl Connection {
             kind,
             operation_type: context.operation_type,
             tables: context.tables,
-            started_at: started_at,
+            started_at,
         };
         let hold_until = match outcome {
             Ok(HandlerOutcome::Responded { hold_until }) => {

@@ -45,7 +45,7 @@ impl TopIndex {
     ) {
         self.separators.put_bytes(separator);
         let separator_end = self.separators.len();
-        self.entries.push(TopEntry { separator_end, offset, stored_len: stored_len, rows_before });
+        self.entries.push(TopEntry { separator_end, offset, stored_len, rows_before });
         self.data_blocks += data_blocks as u64;
     }
 

@@ -75,7 +75,7 @@ fn size_tiered_options(map: &BTreeMap<String, String>) -> UnifiedOptions {
         .filter(|bytes| *bytes > 0);
     UnifiedOptions {
         scaling: vec![min_threshold - 2],
-        flush_bytes: flush_bytes,
+        flush_bytes,
         overlap_max: parse_number(map, "max_threshold").unwrap_or(default.overlap_max),
         ..default
     }
