@@ -24,7 +24,7 @@ pub enum StateError {
     #[error("metadata log: trailing bytes after entry")]
     TrailingBytes,
     #[error(
-        "metadata log: {subject} has format version {version}, but this build supports \
+        "metadata log: {subject} has format version {version}, but this build supports up to \
          {supported}: use the release that wrote it"
     )]
     UnsupportedVersion { subject: &'static str, version: u8, supported: u8 },

@@ -85,5 +85,5 @@ fn read_error_triggers_stop_policy() {
     assert!(run(&node, "SELECT * FROM k.t").is_err());
     assert_eq!(outcome(&fixture, &node), Outcome::Stopped);
     let message = node.readiness().unwrap_err().to_string();
-    assert!(message.contains("disk failure: /data/engine/tables/"), "{message}");
+    assert!(message.contains("disk failure: table k.t: /data/engine/tables/"), "{message}");
 }

@@ -6,8 +6,7 @@
 //! - Bytes arrive intact and in order, each write after a delay sampled from the link's
 //!   [`Latency`].
 //! - A blocked link loses no data, which arrives after the link heals. Meanwhile the writer fills
-//!   its
-//!   buffer and blocks without an error.
+//!   its buffer and blocks without an error.
 //! - A connect over a blocked link retries after 1, 2, 4, … seconds and fails after
 //!   [`CONNECT_TIMEOUT`].
 //! - Closing a connection with unread bytes, or writing after the peer has closed, resets it. So
