@@ -128,10 +128,10 @@ impl Gossiper {
         // Send the full state, so that it applies whatever version a peer has.
         let (deltas, _) = self.build_deltas(&[(local_index as u32, 0)], &mut budget);
         shutdown.body = Body::Ack2 { deltas };
-        let live_indexes = |index: &usize| {
+        let is_live = |index: &usize| {
             *index != local_index && self.table.health[*index].liveness == Liveness::Up
         };
-        let live_indexes = (0..self.table.len()).filter(live_indexes);
+        let live_indexes = (0..self.table.len()).filter(is_live);
         let peers: Vec<SocketAddr> =
             live_indexes.filter_map(|index| self.table.endpoints[index].address).collect();
         for peer in peers {
@@ -233,11 +233,11 @@ impl Gossiper {
         let start = self.random.below(to_request.len() as u64) as usize;
         to_request.rotate_left(start);
         let mut used_bytes = 0;
-        let request_count = to_request.iter().take_while(|digest| {
+        let fitting = to_request.iter().take_while(|digest| {
             used_bytes += digest_len(digest, sender_generation);
             used_bytes <= half_budget && budget.try_take(digest_len(digest, sender_generation))
         });
-        let request_count = request_count.count();
+        let request_count = fitting.count();
         to_request.truncate(request_count);
         to_request
     }

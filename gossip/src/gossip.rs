@@ -275,9 +275,9 @@ impl Gossiper {
     /// Sets a local application state. Setting an unchanged value is a no-op.
     pub fn set_local_state(&mut self, key: StateKey, value: Value) -> Result<(), Error> {
         let index = self.local_index();
-        let old_status =
+        let old_value =
             self.table.endpoints[index].entries.get(key).map(|entry| entry.value.clone());
-        if old_status.as_ref() == Some(&value) {
+        if old_value.as_ref() == Some(&value) {
             return Ok(());
         }
         if key == StateKey::STATUS {
@@ -332,8 +332,8 @@ impl Gossiper {
         }
         let EndpointTable { hosts, heartbeat_states, health, endpoints, .. } = &mut self.table;
         let columns = hosts.iter().zip(heartbeat_states).zip(health).zip(endpoints);
-        let nodes = columns.map(|(((host, state), health), endpoints)| {
-            let EndpointState { entries, view, .. } = endpoints;
+        let nodes = columns.map(|(((host, state), health), endpoint)| {
+            let EndpointState { entries, view, .. } = endpoint;
             let up = health.liveness == Liveness::Up;
             let build = || Arc::new(EndpointView::new(*host, state.generation, up, entries));
             Arc::clone(view.get_or_insert_with(build))

@@ -178,12 +178,10 @@ impl Gossiper {
                 conflicts.push(Conflict::Generation { known: known_generation, address });
             }
         }
-        for (index, known_generation) in self.table.endpoints.iter().enumerate() {
+        for (index, endpoint) in self.table.endpoints.iter().enumerate() {
             let host = self.table.hosts[index];
-            let departed = known_generation.status.is_some_and(Status::is_departed);
-            if host != self.local_host
-                && known_generation.address == Some(self.local_address)
-                && !departed
+            let departed = endpoint.status.is_some_and(Status::is_departed);
+            if host != self.local_host && endpoint.address == Some(self.local_address) && !departed
             {
                 conflicts.push(Conflict::Address { host });
             }

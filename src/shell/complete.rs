@@ -150,7 +150,7 @@ pub(super) fn complete(
         })
         .filter(|_| statements.rest.is_none() && !before_cursor.trim_end().ends_with(';'));
     let statement_start =
-        statements.rest.or(open_command.copied()).map_or(cursor, |command| command.offset);
+        statements.rest.or(open_command.copied()).map_or(cursor, |piece| piece.offset);
     let typed_text = before_cursor.get(statement_start..).unwrap_or_default();
     let word_start = last_word_start(typed_text);
     if in_string(typed_text) {

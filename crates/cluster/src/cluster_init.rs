@@ -86,8 +86,8 @@ pub fn decide(local: SocketAddr, seeds: &[SocketAddr], report: &ShadowReport) ->
         let responses = report.responses.iter().filter(|response| response.in_shadow == in_shadow);
         responses.filter_map(|response| response.cluster_id).collect()
     };
-    let (serving_ids, seed_count) = (cluster_ids(false), &cluster_ids(true) | &cluster_ids(false));
-    let mut clusters = seed_count.iter().copied();
+    let (serving_ids, all_ids) = (cluster_ids(false), &cluster_ids(true) | &cluster_ids(false));
+    let mut clusters = all_ids.iter().copied();
     match (clusters.next(), clusters.next()) {
         (Some(first), Some(second)) if serving_ids.len() > 1 => {
             return InitDecision::Abort(format!(
@@ -108,17 +108,17 @@ pub fn decide(local: SocketAddr, seeds: &[SocketAddr], report: &ShadowReport) ->
         }
         (None, _) => {}
     }
-    let mut seed_count = seeds.to_vec();
-    seed_count.sort_unstable();
-    seed_count.dedup();
+    let mut unique_seeds = seeds.to_vec();
+    unique_seeds.sort_unstable();
+    unique_seeds.dedup();
     // A node with no configured seeds is its own only seed.
-    let initializer = seed_count.first().copied().unwrap_or(local);
-    let is_seed = seed_count.is_empty() || seed_count.contains(&local);
+    let initializer = unique_seeds.first().copied().unwrap_or(local);
+    let is_seed = unique_seeds.is_empty() || unique_seeds.contains(&local);
     let responded = |seed: &&SocketAddr| {
         **seed != local && report.responses.iter().any(|response| response.address == **seed)
     };
-    let reachable = seed_count.iter().filter(responded).count() + usize::from(is_seed);
-    let seed_count = seed_count.len().max(1);
+    let reachable = unique_seeds.iter().filter(responded).count() + usize::from(is_seed);
+    let seed_count = unique_seeds.len().max(1);
     if initializer != local {
         return InitDecision::Wait(WaitReason::Initializer(initializer));
     }
@@ -188,8 +188,8 @@ mod tests {
             for order in permutations(count) {
                 let mut clusters = vec![None; count];
                 let mut initialized = 0;
-                for started_nodes in 1..=count {
-                    let started_nodes = &order[..started_nodes];
+                for started_count in 1..=count {
+                    let started_nodes = &order[..started_count];
                     // Let every running node decide until a fixed point is reached.
                     for _ in 0..=count {
                         for node in started_nodes

@@ -168,7 +168,7 @@ impl Identity {
         }
         let file = disk.open(&path).map_err(io_error("opening"))?;
         let len = file.len().map_err(io_error("reading the size of"))?;
-        let corrupt = |operation| IdentityError::Corrupt { path: path.clone(), reason: operation };
+        let corrupt = |reason| IdentityError::Corrupt { path: path.clone(), reason };
         if len > FILE_BYTES_MAX {
             return Err(corrupt("file too large"));
         }

@@ -122,10 +122,10 @@ fn replayable_mutations(
     now_micros: i64,
 ) -> Option<Vec<Vec<u8>>> {
     let gc_grace = SchemaGcGrace(state.schema.clone());
-    let gc_grace =
+    let grace_periods =
         batch.records.iter().filter_map(|record| gc_grace.smallest_grace_seconds(record));
     let age_seconds = now_micros.saturating_sub(batch.created_micros) / 1_000_000;
-    if gc_grace.min().is_some_and(|grace| age_seconds >= grace) {
+    if grace_periods.min().is_some_and(|grace| age_seconds >= grace) {
         return None;
     }
     let is_excluded = |table| {

@@ -159,13 +159,15 @@ impl Placement {
             let replication = transition.replications.get(&keyspace.id);
             (transition.ring.clone(), replication.map_or_else(|| strategy.clone(), parse_strategy))
         });
-        let previous_factors = previous.as_ref().filter(|(_, previous)| *previous != strategy);
+        let previous_factors =
+            previous.as_ref().filter(|(_, previous_strategy)| *previous_strategy != strategy);
         let factors = ReplicationFactors::from_strategy(&strategy, &state.ring);
         let next_factors = ReplicationFactors::from_strategy(&next_strategy, &state.pending_ring);
         let mut placement = Placement {
             epoch: state.epoch,
-            previous_factors: previous_factors
-                .map(|(ring, previous)| ReplicationFactors::from_strategy(previous, ring)),
+            previous_factors: previous_factors.map(|(ring, previous_strategy)| {
+                ReplicationFactors::from_strategy(previous_strategy, ring)
+            }),
             next_factors: (next_factors != factors).then_some(next_factors),
             factors,
             local_data_center: local_member

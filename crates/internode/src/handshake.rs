@@ -270,9 +270,9 @@ pub(super) fn validate_hello(
     lz4: bool,
     hello: &Hello,
 ) -> Result<Welcome, Rejection> {
-    let peer_cluster_id = hello.versions;
-    let Some(version) = SUPPORTED_VERSIONS.highest_common(peer_cluster_id) else {
-        let (older, newer) = if peer_cluster_id.lowest > SUPPORTED_VERSIONS.highest {
+    let peer_versions = hello.versions;
+    let Some(version) = SUPPORTED_VERSIONS.highest_common(peer_versions) else {
+        let (older, newer) = if peer_versions.lowest > SUPPORTED_VERSIONS.highest {
             ("this node", "the peer")
         } else {
             ("the peer", "this node")
@@ -282,8 +282,8 @@ pub(super) fn validate_hello(
             format!(
                 "peer supports internode protocol versions {} to {}, this node {} to {}: \
                  {newer} is too many releases ahead; upgrade {older} first",
-                peer_cluster_id.lowest,
-                peer_cluster_id.highest,
+                peer_versions.lowest,
+                peer_versions.highest,
                 SUPPORTED_VERSIONS.lowest,
                 SUPPORTED_VERSIONS.highest
             ),

@@ -111,8 +111,8 @@ pub(super) fn put_request(out: &mut BytesMut, header: &MessageHeader, payload: &
     if let Some(id) = header.id {
         out.put_u64_be(id);
     }
-    if let Some(trace_flag) = &header.trace {
-        out.put_bytes(trace_flag);
+    if let Some(trace) = &header.trace {
+        out.put_bytes(trace);
     }
     if has_relays {
         put_relays(out, &header.relays);

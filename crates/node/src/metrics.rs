@@ -247,20 +247,20 @@ impl NodeMetrics {
                 MetricKind::Gauge,
                 "helenus_metadata_queue_length",
                 "Messages, proposals and queries queued for the local metadata Raft task.",
-                |definitions| definitions.pending as u64,
+                |stats| stats.pending as u64,
             ),
             (
                 MetricKind::Counter,
                 "helenus_metadata_commit_timeouts_total",
                 "Proposals by this node that were not committed in time: DDL, TRUNCATE \
                  and membership changes. Membership changes are retried.",
-                |definitions| definitions.commit_timeouts,
+                |stats| stats.commit_timeouts,
             ),
             (
                 MetricKind::Counter,
                 "helenus_metadata_apply_timeouts_total",
                 "Times a live member did not apply a committed proposal in time.",
-                |definitions| definitions.ack_timeouts,
+                |stats| stats.ack_timeouts,
             ),
         ];
         for (kind, name, help, read) in definitions {
@@ -273,7 +273,7 @@ impl NodeMetrics {
 
     fn register_connections(&self, registry: &Registry) {
         let register_per_channel =
-            |direction, (name, help, definition): MetricDef<ConnectionInfo, usize>| {
+            |direction, (name, help, read): MetricDef<ConnectionInfo, usize>| {
                 let admin = self.admin.clone();
                 registry.callback(name, help, MetricKind::Gauge, move || {
                     let connections = admin
@@ -287,8 +287,7 @@ impl NodeMetrics {
                         let labels = vec![("channel", channel.name().to_owned())];
                         (
                             labels,
-                            connections.iter().filter(is_match).map(definition).sum::<usize>()
-                                as f64,
+                            connections.iter().filter(is_match).map(read).sum::<usize>() as f64,
                         )
                     };
                     Channel::ALL.map(sample).into()
@@ -353,26 +352,26 @@ impl NodeMetrics {
             (
                 "helenus_hints_stored_total",
                 "Hints stored for replicas that missed a write.",
-                |backlog| &backlog.accepted,
+                |stats| &stats.accepted,
             ),
             (
                 "helenus_hints_rejected_total",
                 "Hints not stored because the hint window has passed, a limit was reached \
                  or hinted handoff is disabled.",
-                |backlog| &backlog.rejected,
+                |stats| &stats.rejected,
             ),
-            ("helenus_hints_delivered_total", "Hints acknowledged by their targets.", |backlog| {
-                &backlog.delivered
+            ("helenus_hints_delivered_total", "Hints acknowledged by their targets.", |stats| {
+                &stats.delivered
             }),
             (
                 "helenus_hints_failed_batches_total",
                 "Hint batches that were not acknowledged and will be retried.",
-                |backlog| &backlog.failed_batches,
+                |stats| &stats.failed_batches,
             ),
             (
                 "helenus_hints_expired_total",
                 "Hints discarded because they expired or their tables were dropped.",
-                |backlog| &backlog.expired,
+                |stats| &stats.expired,
             ),
         ];
         for (name, help, read) in counters {
@@ -384,14 +383,12 @@ impl NodeMetrics {
             });
         }
         let gauges: [MetricDef<HintBacklog, u64>; 3] = [
-            ("helenus_hints_files", "Hint files per target.", |backlogs| backlogs.files),
-            ("helenus_hints_bytes", "Bytes of hints on disk per target.", |backlogs| {
-                backlogs.bytes
-            }),
+            ("helenus_hints_files", "Hint files per target.", |backlog| backlog.files),
+            ("helenus_hints_bytes", "Bytes of hints on disk per target.", |backlog| backlog.bytes),
             (
                 "helenus_hints_pending_bytes",
                 "Bytes of hints not yet written to disk per target.",
-                |backlogs| backlogs.pending_bytes,
+                |backlog| backlog.pending_bytes,
             ),
         ];
         for (name, help, read) in gauges {

@@ -216,15 +216,15 @@ mod tests {
             assert!(not_ready.starts_with("HTTP/1.0 503"), "{not_ready}");
             assert!(not_ready.ends_with("\r\n\r\nnot ready: joining\n"));
             assert!(send_request(&network, address, get).await.starts_with("HTTP/1.0 200"));
-            let malformed = send_request(&network, address, b"GET / HTTP/1.0\r\n\r\n").await;
-            assert!(malformed.starts_with("HTTP/1.0 404"));
-            let malformed =
+            let rejection = send_request(&network, address, b"GET / HTTP/1.0\r\n\r\n").await;
+            assert!(rejection.starts_with("HTTP/1.0 404"));
+            let rejection =
                 send_request(&network, address, b"POST /metrics HTTP/1.0\r\n\r\n").await;
-            assert!(malformed.starts_with("HTTP/1.0 405"));
-            let malformed = send_request(&network, address, &[b'x'; REQUEST_BYTES_MAX]).await;
-            assert!(malformed.starts_with("HTTP/1.0 400"));
-            let malformed = send_request(&network, address, b"GET /metrics SMTP\r\n\r\n").await;
-            assert!(malformed.starts_with("HTTP/1.0 400"));
+            assert!(rejection.starts_with("HTTP/1.0 405"));
+            let rejection = send_request(&network, address, &[b'x'; REQUEST_BYTES_MAX]).await;
+            assert!(rejection.starts_with("HTTP/1.0 400"));
+            let rejection = send_request(&network, address, b"GET /metrics SMTP\r\n\r\n").await;
+            assert!(rejection.starts_with("HTTP/1.0 400"));
             // An incomplete request times out, and dropping the handle stops the endpoint.
             assert_eq!(send_request(&network, address, b"GET").await, "");
             drop(endpoint);

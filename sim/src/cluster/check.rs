@@ -285,8 +285,8 @@ impl Simulation {
                     let context = self.workload_context();
                     async move {
                         let mut inspector = Inspector::connect(context, node).await?;
-                        let local_result = inspector.read_all_rows(Consistency::One).await?;
-                        Ok((local_result, inspector.read_counters(Consistency::One).await?))
+                        let local_rows = inspector.read_all_rows(Consistency::One).await?;
+                        Ok((local_rows, inspector.read_counters(Consistency::One).await?))
                     }
                 })?;
             // Unacknowledged writes may still arrive, for example as hints.
@@ -294,9 +294,9 @@ impl Simulation {
             let reader = format!("node {node} at ONE, after a read at ALL");
             let (rows, local_counts) = local_result;
             for key in oracle.keys() {
-                let (local_result, value_at_all) = (rows.get(&key), rows_at_all.get(&key));
-                let value = local_result.cloned().flatten();
-                if local_result != value_at_all && !oracle.is_current(key, &value) {
+                let (local_value, value_at_all) = (rows.get(&key), rows_at_all.get(&key));
+                let value = local_value.cloned().flatten();
+                if local_value != value_at_all && !oracle.is_current(key, &value) {
                     let description =
                         format!("{reader}: key {key} is {value:?}, expected {value_at_all:?}");
                     oracle.record_violation(description);

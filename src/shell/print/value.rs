@@ -286,18 +286,14 @@ impl ValueStyle {
         format!("{integer_part}{}", rest.replacen('.', &self.decimal_separator.to_string(), 1))
     }
 
-    fn print_text(&self, out: &mut String, print_text: &str, nested: bool) {
-        let print_text = if nested {
-            format!("'{}'", print_text.replace('\'', "''"))
-        } else {
-            print_text.to_owned()
-        };
+    fn print_text(&self, out: &mut String, text: &str, nested: bool) {
+        let text = if nested { format!("'{}'", text.replace('\'', "''")) } else { text.to_owned() };
         if !self.escape {
-            out.push_str(&print_text);
+            out.push_str(&text);
             return;
         }
-        let mut escaped = String::with_capacity(print_text.len());
-        for character in print_text.chars() {
+        let mut escaped = String::with_capacity(text.len());
+        for character in text.chars() {
             match character {
                 // As in cqlsh, backslashes are doubled only when colors are off.
                 '\\' if !self.colors => escaped.push_str("\\\\"),

@@ -127,9 +127,9 @@ impl CompactionJob {
                 .inputs
                 .iter()
                 .map(|file| state.cleanup_ranges_in_sstable(self.table.id, file.id()));
-            let rows_purged = self.table.options.load().dropped_columns.clone();
+            let dropped_columns = self.table.options.load().dropped_columns.clone();
             Box::new(
-                Rewriter::new(sources, output, &rows_purged)
+                Rewriter::new(sources, output, &dropped_columns)
                     .with_cleanup_ranges(cleanup_ranges.collect()),
             )
         });

@@ -146,10 +146,10 @@ impl<'a> CompactionPlanner<'a> {
         if is_enabled && compactions.requested.front().is_some_and(CompactionRequest::has_started) {
             // Do not let flushed SSTables accumulate while a long request is running.
             let (strategy, now) = (self.strategy(), self.trusted_clock.now().seconds);
-            let unclaimed: Vec<Candidate> =
+            let candidates: Vec<Candidate> =
                 unclaimed(compactions).into_iter().map(|file| candidate(file)).collect();
-            if strategy.pending_compactions(&unclaimed, now) > PREEMPTION_THRESHOLD
-                && let Some(plan) = strategy.plan_without_reclaim(&unclaimed, now)
+            if strategy.pending_compactions(&candidates, now) > PREEMPTION_THRESHOLD
+                && let Some(plan) = strategy.plan_without_reclaim(&candidates, now)
             {
                 return Some(plan);
             }

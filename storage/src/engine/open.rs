@@ -129,8 +129,7 @@ fn drop_unlisted_tables(
 ) -> Result<()> {
     let state = manifest.state();
     let position = state.last_position();
-    let is_listed =
-        |id: &TableId| listed_tables.iter().any(|(listed_tables, _, _)| listed_tables == id);
+    let is_listed = |id: &TableId| listed_tables.iter().any(|(listed_id, _, _)| listed_id == id);
     let unlisted_ids = state.tables.keys().filter(|id| !is_listed(id));
     let edits: Vec<Edit> = unlisted_ids.map(|&table| Edit::DropTable { table, position }).collect();
     if edits.is_empty() { Ok(()) } else { manifest.commit(&edits) }

@@ -145,17 +145,16 @@ impl EngineInner {
             for update in mutation.tables() {
                 let update = update?;
                 let summary = UpdateSummary::new_strict(&update)?;
-                let existing_index =
-                    tables.iter().position(|table_index| table_index.id == update.table());
+                let existing_index = tables.iter().position(|table| table.id == update.table());
                 let table_index = match existing_index {
                     Some(index) => index,
                     None => {
-                        let table_index = self.tables.get(update.table())?;
-                        if table_index.keyspace != mutation.keyspace() {
+                        let table = self.tables.get(update.table())?;
+                        if table.keyspace != mutation.keyspace() {
                             let message = "mutation updates a table in another keyspace";
                             return Err(Error::invalid(message));
                         }
-                        tables.push(table_index);
+                        tables.push(table);
                         tables.len() - 1
                     }
                 };

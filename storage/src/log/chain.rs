@@ -202,12 +202,12 @@ pub(crate) fn find_bit_flip(
     let Ok(header) = GroupHeader::decode(rest, salt, position(offset)) else {
         let mut header_bytes = rest.get(..GROUP_HEADER_BYTES)?.to_vec();
         let mut end = 0;
-        let file_offset = find_correcting_flip(&mut header_bytes, |header_bytes| {
+        let flip_offset = find_correcting_flip(&mut header_bytes, |header_bytes| {
             let decoded = GroupHeader::decode(header_bytes, salt, position(offset));
             decoded.map(|header| end = GROUP_HEADER_BYTES + header.length as usize).is_ok()
         })?;
-        let is_written = shares_sector(offset + file_offset, offset)
-            && has_nonzero(rest.get(file_offset + 1..end)?);
+        let is_written = shares_sector(offset + flip_offset, offset)
+            && has_nonzero(rest.get(flip_offset + 1..end)?);
         return is_written.then_some(position(offset));
     };
     let records_offset = offset + GROUP_HEADER_BYTES;
@@ -218,7 +218,7 @@ pub(crate) fn find_bit_flip(
     let record = group.get(start..)?;
     let mut prefix = record.get(..BIT_FLIP_SEARCH_BYTES).unwrap_or(record).to_vec();
     let mut size = 0;
-    let file_offset = find_correcting_flip(&mut prefix, |prefix| {
+    let flip_offset = find_correcting_flip(&mut prefix, |prefix| {
         let decoded = RecordRef::decode(prefix, salt, position(start));
         decoded.map(|record| size = record.size).is_ok()
     })?;
@@ -228,8 +228,8 @@ pub(crate) fn find_bit_flip(
     let checksum_offsets =
         [Some(offset), Some(start), next_record.filter(|r| is_valid(r)).map(|_| next_offset)];
     let mut checksum_offsets = checksum_offsets.into_iter().flatten();
-    let is_written = checksum_offsets.any(|checksum| shares_sector(start + file_offset, checksum))
-        && has_nonzero(group.get(start + file_offset + 1..)?);
+    let is_written = checksum_offsets.any(|checksum| shares_sector(start + flip_offset, checksum))
+        && has_nonzero(group.get(start + flip_offset + 1..)?);
     is_written.then_some(position(start))
 }
 

@@ -103,9 +103,9 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
             "the commit log ends at position {end} but was durable up to {durable}: a \
              segment is missing or corrupt"
         );
-        let last_base =
-            scanned.last().map_or(store.dir.as_path(), |last_base| &last_base.segment.path);
-        return Err(Error::corrupt(message).at_file(last_base, None));
+        let last_path =
+            scanned.last().map_or(store.dir.as_path(), |last_scanned| &last_scanned.segment.path);
+        return Err(Error::corrupt(message).at_file(last_path, None));
     }
     let plan = plan_recovery(scanned, durable, options.skip_corrupt, &mut skipped_errors)?;
     let last_base = plan.retained.last().map(|retained| retained.segment.base());

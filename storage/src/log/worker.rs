@@ -266,7 +266,8 @@ impl CommitLog {
             if worker.unsynced.is_empty() {
                 worker.unsynced_since = self.clock.monotonic();
             }
-            if worker.unsynced.last().is_none_or(|last_group| !Arc::ptr_eq(last_group, segment)) {
+            if worker.unsynced.last().is_none_or(|last_segment| !Arc::ptr_eq(last_segment, segment))
+            {
                 worker.unsynced.push(segment.clone());
             }
             worker.written = end;

@@ -33,30 +33,30 @@ impl<'a> UpdateSummary<'a> {
 
     #[inline]
     fn validate(update: &TableUpdateRef<'a>, is_strict: bool) -> Result<UpdateSummary<'a>> {
-        let check = |visit_row: &RowRef<'_>, timestamps: &mut TimestampRange| match is_strict {
-            true => visit_row.validate_into(timestamps),
-            false => check_row(visit_row, timestamps),
+        let check = |row: &RowRef<'_>, timestamps: &mut TimestampRange| match is_strict {
+            true => row.validate_into(timestamps),
+            false => check_row(row, timestamps),
         };
         let mut timestamps = TimestampRange::NONE;
         timestamps.add_deletion(update.partition_deletion());
         let mut has_static_row = false;
-        if let Some(visit_row) = update.static_row() {
-            let visit_row = RowRef::parse(visit_row)?;
-            check(&visit_row, &mut timestamps)?;
-            has_static_row = !visit_row.is_empty();
+        if let Some(row) = update.static_row() {
+            let row = RowRef::parse(row)?;
+            check(&row, &mut timestamps)?;
+            has_static_row = !row.is_empty();
         }
         let (mut rows, mut last_row, mut range_timestamps) = (0, None, TimestampRange::NONE);
-        let mut visit_row = |position: &'a [u8], visit_row: RowRef<'a>| {
+        let mut visit_row = |position: &'a [u8], row: RowRef<'a>| {
             if position.last() != Some(&position::ROW) {
                 return Err(Error::corrupt("row has an invalid clustering position"));
             }
             if is_strict {
                 position::check_row_length(position.len())?;
             }
-            check(&visit_row, &mut timestamps)?;
-            if !visit_row.is_empty() {
+            check(&row, &mut timestamps)?;
+            if !row.is_empty() {
                 rows += 1;
-                last_row = Some((position, visit_row));
+                last_row = Some((position, row));
             }
             Ok(())
         };

@@ -231,8 +231,8 @@ pub(crate) struct Reconciler<'o, 'a> {
 impl<'o, 'a> Reconciler<'o, 'a> {
     /// Creates a reconciler. `active_deletion` is the newest of the row, range and partition
     /// deletions.
-    pub(crate) fn new(writer: RowWriter<'o, 'a>, shadow_filter: Deletion) -> Reconciler<'o, 'a> {
-        let shadow_filter = ShadowFilter::new(shadow_filter);
+    pub(crate) fn new(writer: RowWriter<'o, 'a>, row_deletion: Deletion) -> Reconciler<'o, 'a> {
+        let shadow_filter = ShadowFilter::new(row_deletion);
         let (shards, scratch) = (Vec::new(), Vec::new());
         Reconciler {
             writer,
@@ -345,14 +345,14 @@ impl ShadowFilter {
     ) -> Result<Option<Entry<'s>>> {
         let cell = match entry {
             Entry::ColumnDeletion(_, deletion) if deletion <= self.row_deletion => return Ok(None),
-            Entry::ColumnDeletion(column_deletion, deletion) => {
-                self.column_deletion = (column_deletion, deletion);
+            Entry::ColumnDeletion(column, deletion) => {
+                self.column_deletion = (column, deletion);
                 return Ok(Some(entry));
             }
             Entry::Cell(cell) => cell,
         };
         let column_deletion = match self.column_deletion {
-            (column_deletion, deletion) if column_deletion == cell.column => deletion,
+            (column, deletion) if column == cell.column => deletion,
             _ => Deletion::NONE,
         };
         let is_shadowed =

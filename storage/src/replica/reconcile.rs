@@ -415,13 +415,8 @@ impl Reconciliation {
             });
         }
         let mut versions = Vec::with_capacity(rows.len());
-        for has_unfetched in &rows {
-            versions.push(
-                has_unfetched
-                    .as_ref()
-                    .map(|has_unfetched| RowRef::parse(has_unfetched))
-                    .transpose()?,
-            );
+        for row in &rows {
+            versions.push(row.as_ref().map(|row| RowRef::parse(row)).transpose()?);
         }
         let covering = current.header.deletion.newer(current.open_deletion);
         let mut buffer = std::mem::take(&mut self.merged);
@@ -439,8 +434,8 @@ impl Reconciliation {
                 self.has_unfetched_differences |= has_unfetched;
             }
         }
-        let has_unfetched = UnfilteredRow { position, row: merged, covering, is_last: false };
-        let flow = self.live_rows(sink).row(&current.header, has_unfetched)?;
+        let merged_row = UnfilteredRow { position, row: merged, covering, is_last: false };
+        let flow = self.live_rows(sink).row(&current.header, merged_row)?;
         self.merged = buffer;
         self.apply_flow(flow, current, Some(position), sink)
     }

@@ -132,15 +132,15 @@ impl BlockCursor {
     pub(super) fn readahead(&self, block: BlockRef, forward: bool, count: usize) -> Vec<BlockRef> {
         let leaves = self.leaf.iter().chain(self.current.as_ref().map(|position| &position.leaf));
         for index in leaves.filter_map(|leaf| leaf.block.index().ok()) {
-            let Some(is_first) = index.find_offset(block.offset) else {
+            let Some(first_entry) = index.find_offset(block.offset) else {
                 continue;
             };
             let steps = 0..count.min(index.count());
             let entry_indexes = steps.map_while(|step| match forward {
-                true => Some(is_first + step).filter(|leaf_index| *leaf_index < index.count()),
-                false => is_first.checked_sub(step),
+                true => Some(first_entry + step).filter(|entry_index| *entry_index < index.count()),
+                false => first_entry.checked_sub(step),
             });
-            let locations = entry_indexes.map_while(|leaf_index| index.location(leaf_index).ok());
+            let locations = entry_indexes.map_while(|entry_index| index.location(entry_index).ok());
             let mut bytes = 0;
             let within_byte_limit = locations.take_while(|position| {
                 let is_first = bytes == 0;

@@ -196,9 +196,9 @@ fn describe_leaf(
         let (offset, stored_len, rows) = (entry.offset, entry.stored_len, entry.rows);
         emit_line(&format!("    data block {number}: {stored_len} bytes at {offset}, {rows} rows"));
         emit_line(&format!("      from {}", hex(&separator)));
-        let index_ref = table.block_ref(offset, stored_len);
-        let block = table.read_block(index_ref)?;
-        let data = block.data().map_err(|e| table.block_error(index_ref, e))?;
+        let data_ref = table.block_ref(offset, stored_len);
+        let block = table.read_block(data_ref)?;
+        let data = block.data().map_err(|e| table.block_error(data_ref, e))?;
         let (partitions, content) = (data.partition_count(), data.content().len());
         let suffix = if data.continues() { ", last partition continues" } else { "" };
         emit_line(&format!("      {content} bytes uncompressed, {partitions} partitions{suffix}"));

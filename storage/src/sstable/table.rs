@@ -80,8 +80,8 @@ pub(super) struct SectionReader<'a> {
 impl SectionReader<'_> {
     /// Converts a decoding error into a corruption error for this file.
     pub(super) fn corrupt(&self, section: &str, offset: u64, error: CodecError) -> Error {
-        let CodecError { offset: relative_offset, expected: message } = error;
-        Error::corrupt(format!("SSTable, section {section}, at byte {relative_offset}: {message}"))
+        let CodecError { offset: relative_offset, expected } = error;
+        Error::corrupt(format!("SSTable, section {section}, at byte {relative_offset}: {expected}"))
             .at_file(self.path, Some(offset.saturating_add(relative_offset as u64)))
     }
 
@@ -358,9 +358,9 @@ impl SsTable {
 
     /// Converts an error from decoding a block's content into a corruption error.
     pub(super) fn block_error(&self, block: BlockRef, error: CodecError) -> Error {
-        let CodecError { offset, expected: message } = error;
+        let CodecError { offset, expected } = error;
         let message = format!(
-            "SSTable, section {BLOCKS}, at byte {offset} of the decompressed block: {message}"
+            "SSTable, section {BLOCKS}, at byte {offset} of the decompressed block: {expected}"
         );
         Error::corrupt(message).at_file(&self.path, Some(block.offset))
     }

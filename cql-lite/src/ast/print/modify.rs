@@ -133,9 +133,9 @@ impl Display for Modification {
     }
 }
 
-fn write_if_clause(f: &mut Formatter<'_>, write_if_clause: Option<&IfClause>) -> Result {
-    match write_if_clause {
-        Some(write_if_clause) => write!(f, " {write_if_clause}"),
+fn write_if_clause(f: &mut Formatter<'_>, condition: Option<&IfClause>) -> Result {
+    match condition {
+        Some(condition) => write!(f, " {condition}"),
         None => Ok(()),
     }
 }

@@ -35,14 +35,14 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
         }
         let is_leader = inner.raft_status.load().role == Role::Leader;
         let state = inner.state.load_full();
-        let latest_state = inner.clock.monotonic();
+        let now = inner.clock.monotonic();
         let track_liveness = is_leader && can_demote_voter(&state);
-        down_voters.update(&state, track_liveness.then_some(&*context.liveness), latest_state);
+        down_voters.update(&state, track_liveness.then_some(&*context.liveness), now);
         let timeout = VOTER_DEMOTION_TIMEOUT;
         #[cfg(feature = "fault-injection")]
         let timeout =
             helenus_common::fault_injection::VOTER_DEMOTION_TIMEOUT.get().unwrap_or(timeout);
-        let dead_voter = down_voters.down_longer_than(timeout, latest_state);
+        let dead_voter = down_voters.down_longer_than(timeout, now);
         let (action, should_retry) = match local_member_update(&state, &context, inner.host_id) {
             None if is_leader && !inner.has_left() => {
                 next_leader_action(&inner, &proposer, &state, dead_voter).await
@@ -57,7 +57,7 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
             let changed = select(inner.changed.changed_since(seen_version), liveness_changed);
             // Retry actions that are needed but not yet possible.
             let retry_delay = should_retry.then_some(RETRY_INTERVAL);
-            match retry_delay.or(down_voters.next_expiry(timeout, latest_state)) {
+            match retry_delay.or(down_voters.next_expiry(timeout, now)) {
                 Some(delay) => drop(context.runtime.timeout(delay, changed).await),
                 None => drop(changed.await),
             }

@@ -96,8 +96,8 @@ fn empty_and_single_node_rings_are_valid() {
     let two_token_member = member(0, "dc1", "r1", vec![9, 7]);
     assert_eq!(Ring::single_node(two_token_member.clone()).ranges().len(), 2);
     assert_eq!(Ring::single_node(two_token_member).primary_ownership(), [1.0]);
-    let one_token_ring = member(0, "dc1", "r1", vec![7]);
-    let one_token_ring = Arc::new(Ring::new(vec![one_token_ring]).unwrap());
+    let only_member = member(0, "dc1", "r1", vec![7]);
+    let one_token_ring = Arc::new(Ring::new(vec![only_member]).unwrap());
     let ranges: Vec<TokenRange> = one_token_ring.ranges().collect();
     assert_eq!(ranges, [TokenRange { start: 7, end: 7, owner: MemberIndex(0) }]);
     assert_eq!(one_token_ring.primary_ownership(), [1.0]);
@@ -155,9 +155,9 @@ fn network_topology_strategy_spreads_replicas_over_racks() {
                 };
                 let expected_racks = racks(&nodes).len().min(replicas.len());
                 assert_eq!(racks(&replicas).len(), expected_racks, "seed {seed}, {name}");
-                if let Some(expected) = replicas.first() {
+                if let Some(first_replica) = replicas.first() {
                     assert_eq!(
-                        expected, &nodes[0],
+                        first_replica, &nodes[0],
                         "seed {seed}: first replica must be the data center's first node"
                     );
                 }

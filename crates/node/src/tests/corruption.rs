@@ -92,8 +92,8 @@ fn start_outcome(
         }
     }
     // The node accepts writes and reads them back.
-    let message = "INSERT INTO k.empty (k, c, v) VALUES (1, 2, 'three')";
-    run(&node, message).unwrap_or_else(|error| panic!("{context}: {error}"));
+    let insert = "INSERT INTO k.empty (k, c, v) VALUES (1, 2, 'three')";
+    run(&node, insert).unwrap_or_else(|error| panic!("{context}: {error}"));
     assert_eq!(formatted_rows(&node, "empty").unwrap().len(), 1, "{context}");
     outcome
 }
@@ -171,8 +171,8 @@ fn corruption_of_any_file_is_reported_or_harmless() {
         let directory = populate(stopped_cleanly);
         for (path, bytes) in read_all_files(&directory.fixture.disk, Path::new(DIR)) {
             for (mode, corrupt) in CORRUPTIONS {
-                let case_mode = if stopped_cleanly { "stopped" } else { "killed" };
-                let context = format!("{case_mode}, {} {mode}", path.display());
+                let shutdown = if stopped_cleanly { "stopped" } else { "killed" };
+                let context = format!("{shutdown}, {} {mode}", path.display());
                 let contents = corrupt(bytes.clone(), &random);
                 match run_case(&directory, &path, contents, &context) {
                     Ok(outcome) => {

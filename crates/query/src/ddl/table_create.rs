@@ -250,14 +250,14 @@ fn clustering_order(
     let mut order: Vec<(&str, bool)> = Vec::new();
     for option in &statement.options {
         let TableOption::ClusteringOrder { columns, .. } = option else { continue };
-        for (column, is_descending) in columns {
+        for (column, direction) in columns {
             let name = column.as_str();
             if order.iter().any(|(seen, _)| *seen == name) {
                 return Err(Error::invalid(format!(
                     "Duplicate column '{name}' in CLUSTERING ORDER BY clause for table '{table}'"
                 )));
             }
-            order.push((name, *is_descending == Direction::Descending));
+            order.push((name, *direction == Direction::Descending));
         }
     }
     let is_clustering = |name: &str| clustering.iter().any(|column| column.as_str() == name);

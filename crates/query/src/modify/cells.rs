@@ -73,8 +73,7 @@ pub(super) fn apply(
             let removed: HashSet<&[u8]> =
                 serialization::list_elements(&values)?.collect::<std::result::Result<_, _>>()?;
             let elements = reads.cells(scope, column.id, writer.row)?;
-            let mut matches =
-                elements.iter().filter(|(_, evaluate)| removed.contains(&evaluate[..]));
+            let mut matches = elements.iter().filter(|(_, value)| removed.contains(&value[..]));
             matches.try_for_each(|(path, _)| writer.set_element(path, None, &TermValue::Null))
         }
         Action::Increment(term, negative) => {

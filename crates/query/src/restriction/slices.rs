@@ -347,14 +347,14 @@ fn slice_ranges(
     let (lower, upper) = (evaluate_bound(lower)?, evaluate_bound(upper)?);
     let mut ranges = Vec::new();
     for prefix in prefixes {
-        let ranges_for_bound =
-            |bound: &Option<(Option<Vec<_>>, bool)>, lower_ranges: bool| match bound {
-                Some((Some(evaluate_bound), inclusive)) => {
-                    half_open_ranges(prefix, evaluate_bound, *inclusive, lower_ranges, columns)
-                }
-                Some((None, _)) if lower_ranges == descending => Ok(Vec::new()),
-                _ => Ok(vec![PositionRange::for_prefix(prefix)]),
-            };
+        let ranges_for_bound = |bound: &Option<(Option<Vec<_>>, bool)>, is_lower: bool| match bound
+        {
+            Some((Some(values), inclusive)) => {
+                half_open_ranges(prefix, values, *inclusive, is_lower, columns)
+            }
+            Some((None, _)) if is_lower == descending => Ok(Vec::new()),
+            _ => Ok(vec![PositionRange::for_prefix(prefix)]),
+        };
         let (lower_ranges, upper_ranges) =
             (ranges_for_bound(&lower, true)?, ranges_for_bound(&upper, false)?);
         for low in &lower_ranges {

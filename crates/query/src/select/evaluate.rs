@@ -310,8 +310,8 @@ pub(super) fn collection_element<'a>(
     match ty.unfrozen() {
         CqlType::Map(key_type, _) => {
             let entries = serialization::map_entries(&bytes)?.into_iter();
-            let mut candidate = entries.filter(|(k, _)| compare(key_type, k, key).is_eq());
-            Ok(candidate.next().map(|(_, value)| Cow::Owned(value.to_vec())))
+            let mut matches = entries.filter(|(k, _)| compare(key_type, k, key).is_eq());
+            Ok(matches.next().map(|(_, value)| Cow::Owned(value.to_vec())))
         }
         CqlType::Set(element) => {
             for candidate in serialization::set_elements(&bytes)? {

@@ -59,11 +59,11 @@ impl PagingState {
         let limit_flag = if self.remaining_limit.is_some() { HAS_LIMIT } else { 0 };
         out.put_u8(position_flag | limit_flag);
         out.put_bytes_varint(&self.key);
-        if let Some(position_flag) = &self.position {
-            out.put_bytes_varint(position_flag);
+        if let Some(position) = &self.position {
+            out.put_bytes_varint(position);
         }
-        if let Some(limit_flag) = self.remaining_limit {
-            out.put_varint(limit_flag);
+        if let Some(limit) = self.remaining_limit {
+            out.put_varint(limit);
         }
         out.put_varint(u64::from(self.rows_returned));
         let checksum = crc32_salted(SALT, &out);

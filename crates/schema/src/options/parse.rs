@@ -152,15 +152,15 @@ impl TableOptions {
 
     /// Returns warnings for the options in `properties` that have no effect and differ from their
     /// defaults. `self` must be the result of applying `properties`.
-    pub fn warnings(&self, changed_names: &Properties) -> Vec<String> {
+    pub fn warnings(&self, changed: &Properties) -> Vec<String> {
         let default = TableOptions::default();
         let mut names: Vec<String> = Vec::new();
         for (name, is_default) in self.ignored_options(&default) {
-            if changed_names.has(name) && !is_default {
+            if changed.has(name) && !is_default {
                 names.push(name.to_owned());
             }
         }
-        let obsolete = OBSOLETE_OPTIONS.iter().filter(|name| changed_names.has(name));
+        let obsolete = OBSOLETE_OPTIONS.iter().filter(|name| changed.has(name));
         let mut warnings: Vec<String> =
             obsolete.map(|name| format!("Ignoring obsolete table option {name}")).collect();
         for (option, current, default, is_ignored, warning) in [
@@ -180,7 +180,7 @@ impl TableOptions {
             ),
         ] {
             // A malformed option has already been rejected.
-            let Ok(Some(map)) = changed_names.map(option) else { continue };
+            let Ok(Some(map)) = changed.map(option) else { continue };
             let changed_names = map.keys().filter(|name| current.get(*name) != default.get(*name));
             let ignored_names = changed_names.filter(|name| is_ignored(name));
             names.extend(ignored_names.map(|name| format!("{option}.{name}")));

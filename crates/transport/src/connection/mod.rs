@@ -594,7 +594,7 @@ impl Connection {
             Request::Prepare(prepare) => prepare.text.len(),
             Request::Batch(batch) => {
                 let text_bytes = |source| match source {
-                    StatementSource::Text(text_bytes) => text_bytes.len(),
+                    StatementSource::Text(text) => text.len(),
                     StatementSource::Prepared(_) => 0,
                 };
                 batch

@@ -164,7 +164,7 @@ pub fn purge_row(
     out: &mut Vec<u8>,
 ) -> Result<bool> {
     let mut deletion = row.deletion();
-    let shadow_filter = covering.newer(deletion);
+    let effective_deletion = covering.newer(deletion);
     let is_purgeable =
         |deletion: Deletion| can_purge(deletion.timestamp, deletion.local_deletion_time);
     if deletion <= covering || !deletion.is_none() && is_purgeable(deletion) {
@@ -172,13 +172,13 @@ pub fn purge_row(
     }
     let is_retained = |liveness_info: &Liveness| {
         let written_at = liveness_info.expiry.saturating_sub(i64::from(liveness_info.ttl));
-        !shadow_filter.deletes(liveness_info.timestamp)
+        !effective_deletion.deletes(liveness_info.timestamp)
             && (liveness_info.is_live(now) || !can_purge(liveness_info.timestamp, written_at))
     };
     let liveness = row.liveness().filter(is_retained);
     let original_key = newest_original_key(&[row], covering)?;
     let mut writer = RowWriter::new(out, liveness, deletion, original_key);
-    let mut shadow_filter = ShadowFilter::new(shadow_filter);
+    let mut shadow_filter = ShadowFilter::new(effective_deletion);
     let mut scratch = Vec::new();
     for entry in row.entries() {
         match shadow_filter.apply(entry?, &mut scratch)? {
@@ -237,7 +237,7 @@ pub fn canonical_row(
     let is_past_grace = |local_deletion_time: i64| local_deletion_time < gc_before;
     let mut stats = CanonicalRowStats::default();
     let mut deletion = row.deletion();
-    let shadow_filter = covering.newer(deletion);
+    let effective_deletion = covering.newer(deletion);
     if !deletion.is_none() {
         stats.tombstones += 1;
         if deletion <= covering || is_past_grace(deletion.local_deletion_time) {
@@ -245,7 +245,7 @@ pub fn canonical_row(
         }
     }
     let mut liveness =
-        row.liveness().filter(|liveness_info| !shadow_filter.deletes(liveness_info.timestamp));
+        row.liveness().filter(|liveness_info| !effective_deletion.deletes(liveness_info.timestamp));
     if let Some(liveness_info) = liveness {
         stats.exists = liveness_info.is_live(now);
         stats.tombstones += u32::from(!stats.exists);
@@ -257,7 +257,7 @@ pub fn canonical_row(
     }
     let original_key = newest_original_key(&[row], covering)?;
     let mut writer = RowWriter::new(out, liveness, deletion, original_key);
-    let mut shadow_filter = ShadowFilter::new(shadow_filter);
+    let mut shadow_filter = ShadowFilter::new(effective_deletion);
     let mut scratch = Vec::new();
     for entry in row.entries() {
         match shadow_filter.apply(entry?, &mut scratch)? {

@@ -38,10 +38,10 @@ impl SimStream {
 
     /// Schedules a wake-up at `arrives_at`. Bytes arrive in order, so a single replaceable timer
     /// suffices.
-    fn wake_at(&mut self, arrives_at: Duration, context: &mut Context<'_>) {
-        if self.timer.as_ref().is_none_or(|(scheduled, _)| *scheduled != arrives_at) {
-            let delay = arrives_at.saturating_sub(self.shared.clock.monotonic());
-            self.timer = Some((arrives_at, self.shared.runtime.sleep(delay)));
+    fn wake_at(&mut self, deadline: Duration, context: &mut Context<'_>) {
+        if self.timer.as_ref().is_none_or(|(scheduled, _)| *scheduled != deadline) {
+            let delay = deadline.saturating_sub(self.shared.clock.monotonic());
+            self.timer = Some((deadline, self.shared.runtime.sleep(delay)));
         }
         if let Some((_, timer)) = &mut self.timer
             && timer.as_mut().poll(context).is_ready()
@@ -145,9 +145,9 @@ impl Stream for SimStream {
             WriteCapacity::Broken => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
             WriteCapacity::Reset => Poll::Ready(Err(reset_error())),
             WriteCapacity::Killed => Poll::Ready(Err(host_killed_error())),
-            WriteCapacity::Full(arrives_at) => {
-                if let Some(arrives_at) = arrives_at {
-                    self.wake_at(arrives_at, context);
+            WriteCapacity::Full(retry_at) => {
+                if let Some(retry_at) = retry_at {
+                    self.wake_at(retry_at, context);
                 }
                 Poll::Pending
             }
