@@ -69,7 +69,7 @@ pub(super) fn run(config: &Config) -> Result<(), String> {
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
             address = %server.address(),
-            commit_log = ?config.durability,
+            commit_log_sync = %format!("{:?}", config.durability).to_lowercase(),
             "serving"
         );
         announce_ready(&server.address().to_string(), config);

@@ -21,12 +21,7 @@ pub fn run(data: &[u8]) {
     }
     let _ = counters::decode_leader_response(data);
     let Ok(request) = ReadRequest::decode(data) else { return };
-    let ReadRequest {
-        placement_epoch: placement_epoch,
-        is_initial: is_initial,
-        kind: read_kind,
-        command,
-    } = request;
+    let ReadRequest { placement_epoch, is_initial, kind: read_kind, command } = request;
     assert!(command.bytes_max <= PAGE_BYTES_MAX);
     let round_tripped = ReadRequest::encode(placement_epoch, is_initial, read_kind, &command);
     let round_tripped =

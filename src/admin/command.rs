@@ -14,7 +14,7 @@ use super::render::SizeFormat;
 pub(crate) enum AdminCommand {
     /// Show the status, load and token count of each node in the cluster
     #[command(
-        after_help = "Owns is the share of a keyspace's data that a node replicates. It is shown if a \
+        after_help = "The Owns column shows the share of a keyspace's data that a node replicates. It is shown if a \
         keyspace is given or all keyspaces have the same replication \
         settings.\n\nExamples:\n  helenus status\n  helenus status shop\n  helenus status \
         --json | jq '.[].status'"
@@ -27,7 +27,7 @@ pub(crate) enum AdminCommand {
     },
     /// Show the token ring
     #[command(
-        after_help = "Owns has the same meaning as in `helenus status`.\n\nExamples:\n  helenus ring\n  \
+        after_help = "The Owns column is explained in `helenus status`.\n\nExamples:\n  helenus ring\n  \
             helenus ring shop"
     )]
     Ring {
@@ -90,7 +90,7 @@ pub(crate) enum AdminCommand {
     },
     /// Show latency histograms of coordinated client requests
     #[command(
-        after_help = "Latency is measured from reading a request until its response can be sent, over \
+        after_help = "Latency is measured from receipt of a request until its response is ready, over \
             the last few minutes. CAS and view latencies are not recorded.\n\nExamples:\n  helenus \
             proxyhistograms"
     )]
@@ -213,7 +213,7 @@ pub(crate) enum AdminCommand {
         #[arg(short, long)]
         force: bool,
     },
-    /// Remove a node that failed while bootstrapping or just after leaving the ring
+    /// Remove a dead node that owns no ranges (failed bootstrap or unfinished decommission)
     #[command(
         after_help = "Such a node can block writes and other topology changes. Removing a node that owns \
         ranges is not supported yet; restart it instead.\n\nExamples:\n  helenus removenode \
@@ -237,7 +237,7 @@ pub(crate) enum AdminCommand {
     },
     /// Show latency and partition size histograms for tables
     #[command(
-        after_help = "Latencies are local to the storage engine. SSTables is the number consulted per \
+        after_help = "Latencies are local to the storage engine. The SSTables column counts the files consulted per \
             single-partition read. Both cover the last few minutes. A partition is counted \
             once for each SSTable that contains it.\n\nExamples:\n  helenus tablehistograms \
             shop orders\n  helenus tablehistograms shop.orders"
@@ -355,7 +355,7 @@ pub(crate) struct SnapshotArgs {
     /// Snapshot name [default: the current time in milliseconds]
     #[arg(short, long, value_name = "TAG")]
     pub(super) tag: Option<String>,
-    /// Snapshot only this table of the one given keyspace (also -cf)
+    /// Table to snapshot; requires exactly one keyspace (also -cf)
     #[arg(long, visible_alias = "column-family", conflicts_with = "kt_list")]
     pub(super) table: Option<String>,
     /// Comma-separated tables to snapshot (also -kt, -kc)

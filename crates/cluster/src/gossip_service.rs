@@ -538,7 +538,7 @@ impl GossipTask {
             }
             Event::ClusterNameMismatch { address, name } => self.log_name_mismatch(address, &name),
             Event::Up(host) => {
-                tracing::info!(peer = %self.describe_peer(host), %host, "node is up")
+                tracing::info!(peer = %self.describe_peer(host), host_id = %host, "node is up")
             }
             Event::Down(host) => {
                 let (peer, view) = (self.describe_peer(host), self.machine.view());
@@ -546,7 +546,7 @@ impl GossipTask {
                     Some(Status::Left | Status::Removed) => {
                         tracing::info!(%peer, %host, "node has left the cluster");
                     }
-                    _ => tracing::warn!(%peer, %host, "node is down"),
+                    _ => tracing::warn!(%peer, host_id = %host, "node is down"),
                 }
             }
             _ => {}

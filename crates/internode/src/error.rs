@@ -65,8 +65,8 @@ impl Failure {
     pub const PANICKED: u16 = 3;
     /// The response exceeded the size limit.
     pub const RESPONSE_TOO_LARGE: u16 = 4;
-    /// The relaying node received no response from the final recipient.
-    pub const RELAY_FAILED: u16 = 5;
+    /// The forwarding node received no response from the final recipient.
+    pub const FORWARDING_FAILED: u16 = 5;
     /// The first verb-specific code.
     pub const FIRST_VERB_CODE: u16 = 100;
     /// The service that handles the verb has not started yet. Reserved for every verb.
@@ -94,7 +94,7 @@ pub enum RejectReason {
     /// The node at this address does not have the expected host id.
     HostIdMismatch = 3,
     /// The peer has the same host id as this node.
-    ClonedHostId = 4,
+    DuplicateHostId = 4,
     /// The node connected to itself.
     SelfConnection = 5,
     /// A live node at another address has the host id.
@@ -112,7 +112,7 @@ impl RejectReason {
         RejectReason::VersionMismatch,
         RejectReason::ClusterMismatch,
         RejectReason::HostIdMismatch,
-        RejectReason::ClonedHostId,
+        RejectReason::DuplicateHostId,
         RejectReason::SelfConnection,
         RejectReason::HostIdInUse,
         RejectReason::TooManyConnections,

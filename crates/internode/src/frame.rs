@@ -23,7 +23,7 @@ pub const FRAME_BYTES_TARGET: usize = 128 << 10;
 /// Size of the frame header.
 pub const FRAME_HEADER_BYTES: usize = 17;
 /// Upper bound on a message's size excluding its payload (see `message.rs`).
-pub(super) const MESSAGE_OVERHEAD_MAX: usize = 64 + super::message::RELAYS_BYTES_MAX;
+pub(super) const MESSAGE_OVERHEAD_MAX: usize = 64 + super::message::FORWARD_LIST_BYTES_MAX;
 /// Shorter bodies are not worth compressing.
 const COMPRESS_BYTES_MIN: usize = 512;
 /// Maximum LZ4 compression ratio.

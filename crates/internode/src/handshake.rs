@@ -315,8 +315,9 @@ pub(super) fn validate_hello(
         return Err(Rejection::new(
             RejectReason::HostIdMismatch,
             format!(
-                "expected host {} but found {} at this address: gossip will report a \
-                 reassigned address; if this persists, check the internode addresses of \
+                "expected host {} but found {} at this address: if the address was \
+                 reassigned, gossip will propagate the change; otherwise check the \
+                 internode addresses of \
                  both nodes",
                 expected, identity.host_id
             ),
@@ -354,7 +355,7 @@ pub(super) fn validate_welcome(hello: &Hello, welcome: &Welcome) -> Result<(), R
 
 pub(super) fn duplicate_host_id(host_id: HostId) -> Rejection {
     Rejection::new(
-        RejectReason::ClonedHostId,
+        RejectReason::DuplicateHostId,
         format!(
             "two nodes have the host id {}: a data directory was copied; stop one of them \
              and restart it with an empty directory",
@@ -489,7 +490,7 @@ mod tests {
         assert_eq!(reason(&hello(2, Some(9))).map(|w| w.lz4), Ok(true));
         assert!(reason(&hello(2, None)).is_ok());
         assert_eq!(reason(&hello(2, Some(8))).unwrap_err(), RejectReason::ClusterMismatch);
-        assert_eq!(reason(&hello(1, Some(9))).unwrap_err(), RejectReason::ClonedHostId);
+        assert_eq!(reason(&hello(1, Some(9))).unwrap_err(), RejectReason::DuplicateHostId);
         assert_eq!(
             reason(&Hello { instance: 7, ..hello(1, None) }),
             Err(RejectReason::SelfConnection)
@@ -531,7 +532,7 @@ mod tests {
         assert_eq!(reason(&welcome_from(2, Some(9))), Ok(()));
         assert_eq!(reason(&welcome_from(2, Some(8))), Err(RejectReason::ClusterMismatch));
         assert_eq!(reason(&welcome_from(3, Some(9))), Err(RejectReason::HostIdMismatch));
-        assert_eq!(reason(&welcome_from(1, Some(9))), Err(RejectReason::ClonedHostId));
+        assert_eq!(reason(&welcome_from(1, Some(9))), Err(RejectReason::DuplicateHostId));
         assert_eq!(
             reason(&Welcome { version: 2, ..welcome_from(2, None) }),
             Err(RejectReason::VersionMismatch)

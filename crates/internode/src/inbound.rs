@@ -255,14 +255,14 @@ impl InboundConnection {
             }
             Ok(verb) => verb,
             Err(failure) => {
-                for relay in &header.relays {
-                    self.write_response(Some(relay.id), Err(&failure), None);
+                for forward in &header.forward_to {
+                    self.write_response(Some(forward.id), Err(&failure), None);
                 }
                 return self.write_response(header.id, Err(&failure), None);
             }
         };
-        if !header.relays.is_empty() {
-            self.relay_request(verb, header, &payload, deadline);
+        if !header.forward_to.is_empty() {
+            self.forward_request(verb, header, &payload, deadline);
         }
         let payload_bytes = payload.len();
         let (trace, is_request) = (header.trace, header.id.is_some());
@@ -295,7 +295,7 @@ impl InboundConnection {
     }
 
     /// Forwards a request to its additional recipients.
-    fn relay_request(
+    fn forward_request(
         &mut self,
         verb: Verb,
         header: &MessageHeader,
@@ -304,19 +304,19 @@ impl InboundConnection {
     ) {
         // Copy the payload so that the slowest recipient does not pin the read buffer.
         let payload = Bytes::copy_from_slice(payload);
-        for relay in &header.relays {
+        for forward in &header.forward_to {
             let request = Request { verb, payload: payload.clone(), deadline, trace: header.trace };
-            let target = Target { address: relay.address, host_id: Some(relay.host_id) };
+            let target = Target { address: forward.address, host_id: Some(forward.host_id) };
             let forwarded = self.shared.request(&target, request);
             let response = Box::pin(async move {
                 let result = forwarded.await.map_err(|error| match error {
                     RequestError::Failed(failure) => failure,
-                    error => Failure::new(Failure::RELAY_FAILED, error.to_string()),
+                    error => Failure::new(Failure::FORWARDING_FAILED, error.to_string()),
                 });
                 Response { result, hold_until: None }
             });
-            self.shared.metrics.relayed.increment();
-            self.spawn_deferred(Some(relay.id), deadline, payload.len(), response);
+            self.shared.metrics.forwarded.increment();
+            self.spawn_deferred(Some(forward.id), deadline, payload.len(), response);
         }
     }
 

@@ -72,9 +72,9 @@ pub use handler::{
 };
 pub use handshake::{Handshake, Hello, NodeIdentity, SUPPORTED_VERSIONS, VersionRange, Welcome};
 pub use limits::Limits;
-pub use message::RELAYS_MAX;
+pub use message::FORWARD_TARGETS_MAX;
 pub use metrics::{InternodeMetrics, VerbStats};
-pub use request::{RelayTargets, Request, ResponseCallback, ResponseFuture};
+pub use request::{ForwardingInfo, Request, ResponseCallback, ResponseFuture};
 pub use service::Internode;
 pub use status::{ConnectionInfo, ConnectionState, Direction};
 pub use verb::{Channel, Verb};

@@ -47,7 +47,7 @@ pub struct Limits {
     /// Time without a response after a send before the peer is pinged.
     pub probe_interval: Duration,
     /// Time without a response after a send before the connection is closed.
-    pub silence_timeout: Duration,
+    pub liveness_timeout: Duration,
     /// Timeout for receiving the rest of a large frame.
     pub frame_timeout: Duration,
     /// Time after which an unused connection is closed.
@@ -80,7 +80,7 @@ impl Default for Limits {
             backoff_max: Duration::from_secs(10),
             sweep_interval: Duration::from_millis(16),
             probe_interval: Duration::from_secs(1),
-            silence_timeout: Duration::from_secs(10),
+            liveness_timeout: Duration::from_secs(10),
             frame_timeout: Duration::from_secs(30),
             idle_timeout: Duration::from_secs(300),
             drain_timeout: Duration::from_secs(5),

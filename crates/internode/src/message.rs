@@ -3,11 +3,11 @@
 //! ```text
 //! u32_be  length of the rest
 //! u8      kind: 1 one-way, 2 request, 3 response, 4 failure, 5 response fragment
-//! 1, 2  | u8 verb | u8 flags: 01 a trace id follows, 02 (kind 2 only) a relay list follows;
+//! 1, 2  | u8 verb | u8 flags: 01 a trace id follows, 02 (kind 2 only) a forward list follows;
 //!       |   other bits are zero
 //!       | u32_be milliseconds from sending until the deadline
 //!       | u64_be request id (kind 2 only) | 16 bytes trace id (flag 01 only)
-//!       | relay list (flag 02 only): u8 count, 1 to 16, and for each recipient:
+//!       | forward list (flag 02 only): u8 count, 1 to 16, and for each recipient:
 //!       |   u64_be request id | 16 bytes host id | u8 4 or 6 | IP address | u16_be port
 //!       | payload: the rest
 //! 3     | u64_be request id | payload: the rest
@@ -34,13 +34,13 @@ const RESPONSE: u8 = 3;
 const FAILURE: u8 = 4;
 const FRAGMENT: u8 = 5;
 const FLAG_TRACE: u8 = 1;
-const FLAG_RELAYS: u8 = 2;
+const FLAG_FORWARD: u8 = 2;
 /// Size of the length prefix.
 const LENGTH_BYTES: usize = 4;
 /// Maximum number of additional recipients of a request.
-pub const RELAYS_MAX: usize = 16;
-/// Maximum encoded size of a relay list.
-pub(super) const RELAYS_BYTES_MAX: usize = 1 + RELAYS_MAX * (8 + 16 + 1 + 16 + 2);
+pub const FORWARD_TARGETS_MAX: usize = 16;
+/// Maximum encoded size of a forward list.
+pub(super) const FORWARD_LIST_BYTES_MAX: usize = 1 + FORWARD_TARGETS_MAX * (8 + 16 + 1 + 16 + 2);
 
 /// The header of a request or one-way message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,38 +53,38 @@ pub(super) struct MessageHeader {
     pub(super) remaining: Duration,
     pub(super) trace: Option<[u8; 16]>,
     /// Additional recipients to forward the request to.
-    pub(super) relays: Vec<Relay>,
+    pub(super) forward_to: Vec<ForwardTarget>,
 }
 
-/// An entry of the relay list on the wire.
+/// An entry of the forward list on the wire.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Relay {
+pub(super) struct ForwardTarget {
     /// The request id for this recipient's response.
     pub(super) id: u64,
     pub(super) host_id: HostId,
     pub(super) address: std::net::SocketAddr,
 }
 
-fn put_relays(out: &mut BytesMut, relays: &[Relay]) {
-    // There are at most `RELAYS_MAX`.
-    out.put_u8(u8::try_from(relays.len()).unwrap_or(u8::MAX));
-    for relay in relays {
-        out.put_u64_be(relay.id);
-        out.put_bytes(&relay.host_id.0);
-        put_address(out, relay.address);
+fn put_forward_list(out: &mut BytesMut, forward_to: &[ForwardTarget]) {
+    // There are at most `FORWARD_TARGETS_MAX`.
+    out.put_u8(u8::try_from(forward_to.len()).unwrap_or(u8::MAX));
+    for forward in forward_to {
+        out.put_u64_be(forward.id);
+        out.put_bytes(&forward.host_id.0);
+        put_address(out, forward.address);
     }
 }
 
-fn read_relays(reader: &mut Reader<'_>) -> Result<Vec<Relay>, CodecError> {
+fn read_forward_list(reader: &mut Reader<'_>) -> Result<Vec<ForwardTarget>, CodecError> {
     let count = usize::from(reader.u8()?);
-    if count == 0 || count > RELAYS_MAX {
-        return Err(reader.error("a valid relay count"));
+    if count == 0 || count > FORWARD_TARGETS_MAX {
+        return Err(reader.error("a valid forward count"));
     }
-    let relay = |_| {
+    let forward = |_| {
         let (id, host_id) = (reader.u64_be()?, read_host_id(reader)?);
-        Ok(Relay { id, host_id, address: read_address(reader)? })
+        Ok(ForwardTarget { id, host_id, address: read_address(reader)? })
     };
-    (0..count).map(relay).collect()
+    (0..count).map(forward).collect()
 }
 
 /// A decoded message.
@@ -102,9 +102,9 @@ pub(super) enum Message {
 pub(super) fn put_request(out: &mut BytesMut, header: &MessageHeader, payload: &[u8]) {
     let start = begin_message(out, if header.id.is_some() { REQUEST } else { ONE_WAY });
     out.put_u8(header.verb);
-    let has_relays = header.id.is_some() && !header.relays.is_empty();
+    let has_forward_list = header.id.is_some() && !header.forward_to.is_empty();
     let trace_flag = if header.trace.is_some() { FLAG_TRACE } else { 0 };
-    out.put_u8(trace_flag | if has_relays { FLAG_RELAYS } else { 0 });
+    out.put_u8(trace_flag | if has_forward_list { FLAG_FORWARD } else { 0 });
     // Round up: zero would mean that the message has expired.
     let millis = header.remaining.as_nanos().div_ceil(1_000_000);
     out.put_u32_be(u32::try_from(millis).unwrap_or(u32::MAX));
@@ -114,8 +114,8 @@ pub(super) fn put_request(out: &mut BytesMut, header: &MessageHeader, payload: &
     if let Some(trace) = &header.trace {
         out.put_bytes(trace);
     }
-    if has_relays {
-        put_relays(out, &header.relays);
+    if has_forward_list {
+        put_forward_list(out, &header.forward_to);
     }
     out.put_bytes(payload);
     end_message(out, start);
@@ -208,7 +208,8 @@ fn parse(message: Bytes) -> Result<Message, CodecError> {
     match kind {
         ONE_WAY | REQUEST => {
             let (verb, flags) = (reader.u8()?, reader.u8()?);
-            let allowed_flags = if kind == REQUEST { FLAG_TRACE | FLAG_RELAYS } else { FLAG_TRACE };
+            let allowed_flags =
+                if kind == REQUEST { FLAG_TRACE | FLAG_FORWARD } else { FLAG_TRACE };
             if flags & !allowed_flags != 0 {
                 return Err(reader.error("known message flags"));
             }
@@ -220,13 +221,13 @@ fn parse(message: Bytes) -> Result<Message, CodecError> {
             } else {
                 None
             };
-            let relays = match flags & FLAG_RELAYS {
+            let forward_to = match flags & FLAG_FORWARD {
                 0 => Vec::new(),
-                _ => read_relays(&mut reader)?,
+                _ => read_forward_list(&mut reader)?,
             };
             let offset = reader.position();
             Ok(Message::Request(
-                MessageHeader { verb, id, remaining, trace, relays },
+                MessageHeader { verb, id, remaining, trace, forward_to },
                 message.slice(offset..),
             ))
         }
@@ -259,11 +260,11 @@ mod tests {
 
     fn request(id: Option<u64>, trace: Option<[u8; 16]>, micros: u64) -> Message {
         let remaining = Duration::from_micros(micros);
-        let header = MessageHeader { verb: 200, id, remaining, trace, relays: Vec::new() };
+        let header = MessageHeader { verb: 200, id, remaining, trace, forward_to: Vec::new() };
         Message::Request(header, Bytes::from_static(b"payload"))
     }
 
-    fn relayed_request(count: u64) -> Message {
+    fn forwarded_request(count: u64) -> Message {
         let Message::Request(header, payload) = request(Some(5), Some([3; 16]), 1000) else {
             unreachable!("the helper always builds a request")
         };
@@ -271,9 +272,10 @@ mod tests {
             0 => "10.0.0.1:7000".parse().unwrap(),
             _ => "[fd00::1]:7001".parse().unwrap(),
         };
-        let relay = |id| Relay { id, host_id: HostId([id as u8; 16]), address: address(id) };
+        let forward =
+            |id| ForwardTarget { id, host_id: HostId([id as u8; 16]), address: address(id) };
         Message::Request(
-            MessageHeader { relays: (1..=count).map(relay).collect(), ..header },
+            MessageHeader { forward_to: (1..=count).map(forward).collect(), ..header },
             payload,
         )
     }
@@ -305,8 +307,8 @@ mod tests {
         let messages = [
             request(None, None, 5000),
             request(Some(u64::MAX), Some([3; 16]), 1000),
-            relayed_request(2),
-            relayed_request(16),
+            forwarded_request(2),
+            forwarded_request(16),
             Message::Response(9, Ok(Bytes::new())),
             Message::Fragment(9, Bytes::from_static(b"partial")),
             Message::Response(10, Ok(Bytes::from_static(b"rows"))),
@@ -365,7 +367,7 @@ mod tests {
             &[0, 0, 0, 1, 9],
             &[0, 0, 0, 3, 1, 2, 0],
             &[0, 0, 0, 7, 1, 2, 8, 0, 0, 0, 1],
-            // An empty relay list, and a one-way message with a relay list.
+            // An empty forward list, and a one-way message with a forward list.
             &[0, 0, 0, 16, 2, 2, 2, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0],
             &[0, 0, 0, 8, 1, 2, 2, 0, 0, 0, 1, 1],
             &[0, 0, 0, 7, 1, 2, 1, 0, 0, 0, 1],

@@ -33,7 +33,7 @@ pub struct InternodeMetrics {
     /// Outbound connections that were lost or could not be opened.
     pub(super) connections_failed: PerChannel,
     /// Requests from other data centers that this node forwarded within its own.
-    pub(super) relayed: Arc<Counter>,
+    pub(super) forwarded: Arc<Counter>,
     /// Inbound connections rejected.
     pub(super) rejected: Arc<Counter>,
     /// Connections closed because of corrupt or malformed input.
@@ -102,8 +102,8 @@ impl InternodeMetrics {
                 "helenus_internode_connections_failed_total",
                 "Outbound internode connections that were lost or could not be opened.",
             ),
-            relayed: unlabeled(
-                "helenus_internode_relayed_total",
+            forwarded: unlabeled(
+                "helenus_internode_forwarded_total",
                 "Requests forwarded to other nodes on behalf of a peer.",
             ),
             rejected: unlabeled(

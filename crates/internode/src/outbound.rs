@@ -19,9 +19,9 @@ use super::Target;
 use super::error::{Rejection, RequestError};
 use super::frame::FRAME_BYTES_TARGET;
 use super::handler::Peer;
-use super::message::Relay;
+use super::message::ForwardTarget;
 use super::pending::{PendingRequest, PendingRequests};
-use super::request::{RelayTargets, ResponseCallback};
+use super::request::{ForwardingInfo, ResponseCallback};
 use super::shared::Shared;
 use super::verb::{Channel, Verb};
 use socket::CloseReason;
@@ -38,7 +38,7 @@ pub(super) struct OutgoingMessage {
     /// The request id, assigned on enqueue; `None` for one-way messages.
     pub(super) id: Option<u64>,
     /// Additional recipients that the peer forwards the request to. Set on enqueue.
-    pub(super) relays: Vec<Relay>,
+    pub(super) forward_to: Vec<ForwardTarget>,
     /// Set on enqueue.
     pub(super) queued_at: Duration,
 }
@@ -54,7 +54,7 @@ pub(super) struct ReplyTo {
     pub(super) callback: Option<Arc<dyn ResponseCallback>>,
     pub(super) tag: u32,
     /// Additional recipients that also respond.
-    pub(super) relay_targets: Option<RelayTargets>,
+    pub(super) forwarding: Option<ForwardingInfo>,
 }
 
 enum LinkState {
@@ -186,15 +186,15 @@ impl OutboundConnection {
         state.last_used_at = now;
         let had_deadlines = state.has_deadlines();
         let accounted_bytes = message.accounted_bytes();
-        if let Some(ReplyTo { callback, tag, relay_targets: relayed }) = reply_to {
+        if let Some(ReplyTo { callback, tag, forwarding: forwarded }) = reply_to {
             message.id = Some(state.pending.add(callback, tag, message.deadline));
-            if let Some(RelayTargets { callback, nodes, deadline }) = relayed {
-                let relay = |(target, tag): (Target, u32)| {
+            if let Some(ForwardingInfo { callback, nodes, deadline }) = forwarded {
+                let forward = |(target, tag): (Target, u32)| {
                     let id = state.pending.add(Some(callback.clone()), tag, deadline);
                     let host_id = target.host_id.unwrap_or(HostId::NIL);
-                    Relay { id, host_id, address: target.address }
+                    ForwardTarget { id, host_id, address: target.address }
                 };
-                message.relays = nodes.into_iter().map(relay).collect();
+                message.forward_to = nodes.into_iter().map(forward).collect();
             }
         }
         message.queued_at = now;
@@ -330,7 +330,7 @@ impl OutboundConnection {
                 if let Some(id) = message.id {
                     state.pending.mark_sent(id);
                 }
-                message.relays.iter().for_each(|relay| state.pending.mark_sent(relay.id));
+                message.forward_to.iter().for_each(|forward| state.pending.mark_sent(forward.id));
                 batch.push(message);
             }
             if !batch.is_empty() {
@@ -543,7 +543,7 @@ impl OutboundConnection {
             state.awaiting_response_since = Some(now);
         }
         let unresponsive_for = now.saturating_sub(state.awaiting_response_since?);
-        if unresponsive_for >= limits.silence_timeout {
+        if unresponsive_for >= limits.liveness_timeout {
             let reason = format!("no response for {} seconds", unresponsive_for.as_secs());
             state.abort_reason = Some(Arc::from(reason));
             return state.waker.take();
@@ -552,16 +552,16 @@ impl OutboundConnection {
             return None;
         }
         state.is_probing = true;
-        let deadline = now + limits.silence_timeout;
+        let deadline = now + limits.liveness_timeout;
         let id = Some(state.pending.add(None, 0, deadline));
-        let (payload, relays) = (Bytes::new(), Vec::new());
+        let (payload, forward_to) = (Bytes::new(), Vec::new());
         let probe = OutgoingMessage {
             verb: Verb::Ping,
             payload,
             deadline,
             trace: None,
             id,
-            relays,
+            forward_to,
             queued_at: now,
         };
         state.queued_bytes += probe.accounted_bytes();

@@ -122,7 +122,7 @@ pub(super) fn register(
             state.peer.address != peer.address || state.peer.remote.ip() != peer.remote.ip();
         is_different_address
             && !state.close.is_triggered()
-            && state.idle_time(now) < limits.silence_timeout
+            && state.idle_time(now) < limits.liveness_timeout
     });
     if let Some(conflict) = conflict {
         return Err(host_id_in_use(&peer, conflict));

@@ -36,12 +36,12 @@ pub trait ResponseCallback: Send + Sync {
     fn respond(&self, tag: u32, response: Result<Bytes, RequestError>);
 }
 
-/// The additional recipients of a relayed request.
+/// The additional recipients of a forwarded request.
 ///
 /// The request is sent once, to a node that forwards it and returns each response as it arrives.
 /// Each recipient has its own request id, so the sender sees a separate response, timeout or
 /// connection failure for each. Recipients see an ordinary request, which is never forwarded again.
-pub struct RelayTargets {
+pub struct ForwardingInfo {
     /// Receives the responses of the additional recipients.
     pub callback: Arc<dyn ResponseCallback>,
     /// Each recipient and the tag for its response.
@@ -50,9 +50,9 @@ pub struct RelayTargets {
     pub deadline: Duration,
 }
 
-impl std::fmt::Debug for RelayTargets {
+impl std::fmt::Debug for ForwardingInfo {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("RelayTargets").field("nodes", &self.nodes).finish_non_exhaustive()
+        formatter.debug_struct("ForwardingInfo").field("nodes", &self.nodes).finish_non_exhaustive()
     }
 }
 

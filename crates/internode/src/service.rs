@@ -17,10 +17,10 @@ use super::handler::{MessageHandler, Peer};
 use super::handshake::NodeIdentity;
 use super::limits::Limits;
 use super::listener;
-use super::message::RELAYS_MAX;
+use super::message::FORWARD_TARGETS_MAX;
 use super::metrics::{InternodeMetrics, VerbStats};
 use super::outbound::ReplyTo;
-use super::request::{RelayTargets, Request, ResponseCallback, ResponseFuture};
+use super::request::{ForwardingInfo, Request, ResponseCallback, ResponseFuture};
 use super::shared::Shared;
 use super::status::{self, ConnectionInfo};
 use super::verb::Verb;
@@ -96,7 +96,7 @@ impl Internode {
         callback: Arc<dyn ResponseCallback>,
         tag: u32,
     ) -> Result<(), RequestError> {
-        let reply_to = ReplyTo { callback: Some(callback), tag, relay_targets: None };
+        let reply_to = ReplyTo { callback: Some(callback), tag, forwarding: None };
         self.shared.enqueue(target, request, Some(reply_to), false)
     }
 
@@ -115,30 +115,32 @@ impl Internode {
         callback: Arc<dyn ResponseCallback>,
         tag: u32,
     ) -> Result<(), RequestError> {
-        let reply_to = ReplyTo { callback: Some(callback), tag, relay_targets: None };
+        let reply_to = ReplyTo { callback: Some(callback), tag, forwarding: None };
         self.shared.enqueue(target, request, Some(reply_to), true)
     }
 
     /// Like [`Internode::request_deferred`], but `target` also forwards the request to up to
-    /// [`RELAYS_MAX`] other nodes.
+    /// [`FORWARD_TARGETS_MAX`] other nodes.
     ///
-    /// A response with code [`Failure::RELAY_FAILED`](super::Failure) means only that `target`
+    /// A response with code [`Failure::FORWARDING_FAILED`](super::Failure) means only that `target`
     /// could not reach that node.
     ///
     /// # Errors
     ///
     /// Fails if the request cannot be queued, in which case no callback is called.
-    pub fn request_relayed(
+    pub fn request_forwarded(
         &self,
         target: &Target,
         request: Request,
         callback: Arc<dyn ResponseCallback>,
         tag: u32,
-        relay_targets: RelayTargets,
+        forwarding: ForwardingInfo,
     ) -> Result<(), RequestError> {
-        debug_assert!((1..=RELAYS_MAX).contains(&relay_targets.nodes.len()), "{relay_targets:?}");
-        let reply_to =
-            ReplyTo { callback: Some(callback), tag, relay_targets: Some(relay_targets) };
+        debug_assert!(
+            (1..=FORWARD_TARGETS_MAX).contains(&forwarding.nodes.len()),
+            "{forwarding:?}"
+        );
+        let reply_to = ReplyTo { callback: Some(callback), tag, forwarding: Some(forwarding) };
         self.shared.enqueue(target, request, Some(reply_to), true)
     }
 

@@ -142,8 +142,9 @@ impl Shared {
             return Err(RequestError::TooLarge { bytes: payload.len(), max });
         }
         let channel = self.channel_for(verb, payload.len());
-        let (id, relays, queued_at) = (None, Vec::new(), Duration::ZERO);
-        let mut message = OutgoingMessage { verb, payload, deadline, trace, id, relays, queued_at };
+        let (id, forward_to, queued_at) = (None, Vec::new(), Duration::ZERO);
+        let mut message =
+            OutgoingMessage { verb, payload, deadline, trace, id, forward_to, queued_at };
         loop {
             match self.connection(*target, channel).send(message, reply_to, defer_flush) {
                 Ok(()) => return Ok(()),
@@ -156,7 +157,7 @@ impl Shared {
     /// Enqueues a request and returns a future for its response.
     pub(super) fn request(self: &Arc<Self>, target: &Target, request: Request) -> ResponseFuture {
         let slot = Arc::new(ResponseSlot::default());
-        let reply_to = ReplyTo { callback: Some(slot.clone()), tag: 0, relay_targets: None };
+        let reply_to = ReplyTo { callback: Some(slot.clone()), tag: 0, forwarding: None };
         let queued = self.enqueue(target, request, Some(reply_to), false);
         ResponseFuture(queued.map(|()| slot).map_err(Some))
     }

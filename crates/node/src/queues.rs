@@ -2,7 +2,7 @@
 
 use super::store::POOL_QUEUE_CAPACITY;
 use helenus_coordinator::Coordinator;
-use helenus_internode::{Direction, Internode, RELAYS_MAX};
+use helenus_internode::{Direction, FORWARD_TARGETS_MAX, Internode};
 use helenus_replica::Workers;
 
 /// Size of a keepalive ping. Pings bypass the queue limit, with at most one per connection.
@@ -51,7 +51,7 @@ pub(crate) fn queue_usage(
         name: "in-flight requests on one connection",
         size: outbound.iter().map(|connection| connection.pending).max().unwrap_or(0),
         // A forwarded request awaits several responses.
-        limit: limits.requests_max + RELAYS_MAX + 1,
+        limit: limits.requests_max + FORWARD_TARGETS_MAX + 1,
     });
     queues
 }

@@ -1,5 +1,6 @@
 //! The [`Runtime`] trait. Short asynchronous tasks share executor threads, and workers that may
-//! block on disk get dedicated threads. The simulated runtime runs both on one thread, from a seed.
+//! block on disk get dedicated threads. The simulated runtime runs both on one thread with a
+//! seeded, deterministic scheduler.
 
 pub mod real;
 #[cfg(feature = "simulation")]

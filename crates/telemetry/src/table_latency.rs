@@ -1,4 +1,4 @@
-//! Per-table coordinator latencies, from reading a request until its response can be sent.
+//! Per-table coordinator latencies, from receipt of a request until its response is ready.
 //!
 //! Recording is lock-free and only allocates on a table's first use.
 

@@ -129,7 +129,8 @@ impl RangeStreamer {
         self.update_progress(|progress| {
             *progress = StreamingProgress { ranges_total, ..StreamingProgress::default() };
         });
-        tracing::info!(ranges = pending.len(), ranges_total, "streaming pending ranges");
+        let keyspaces: BTreeSet<_> = pending.iter().map(|range| &range.keyspace.name).collect();
+        tracing::info!(ranges = pending.len(), ?keyspaces, "streaming pending ranges");
         self.stats.sessions_started.fetch_add(1, Ordering::Relaxed);
         if let Err(error) = self.run_session(pending).await {
             self.update_progress(|progress| progress.blocked_on = Some(error.to_string()));

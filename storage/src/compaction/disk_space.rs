@@ -55,7 +55,7 @@ impl DiskSpace {
         let needed_bytes: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
         let available = self.available_bytes();
         let selected = select_fitting(files, available);
-        let is_all_or_nothing = matches!(plan.reason, Reason::Request | Reason::Split);
+        let is_all_or_nothing = matches!(plan.reason, Reason::Manual | Reason::Split);
         if selected.len() < plan.inputs.len() && is_all_or_nothing || selected.is_empty() {
             let message = format!(
                 "not enough disk space for compaction: {needed_bytes} bytes needed, {available} available"

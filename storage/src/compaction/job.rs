@@ -86,7 +86,7 @@ impl CompactionJob {
             if error.kind() == ErrorKind::TooLarge {
                 self.exclude_oversized_inputs(&mut compactions);
             }
-            if self.belongs_to_request(&compactions) {
+            if self.is_manual_compaction(&compactions) {
                 compactions.requested.pop_front();
             }
         }
@@ -169,7 +169,7 @@ impl CompactionJob {
     }
 
     /// Returns whether this job is part of the compaction request at the head of the queue.
-    fn belongs_to_request(&self, compactions: &CompactionState) -> bool {
+    fn is_manual_compaction(&self, compactions: &CompactionState) -> bool {
         let requested = compactions.requested.front();
         requested
             .is_some_and(|request| self.plan.inputs.iter().all(|id| request.includes_input(*id)))
@@ -223,13 +223,13 @@ impl CompactionJob {
         drop(sstables_guard);
         shared.remove_files(&self.inputs)?;
         let mut compactions = table.compactions();
-        if self.plan.reason == Reason::Tombstones || self.plan.reason == Reason::Request {
+        if self.plan.reason == Reason::Tombstones || self.plan.reason == Reason::Manual {
             for file in &files {
                 let ratio = CompactionPlanner::new(shared, table).purgeable_ratio(file);
-                compactions.tombstone_attempts.insert(file.id(), ratio);
+                compactions.last_purgeable_ratios.insert(file.id(), ratio);
             }
         }
-        if self.belongs_to_request(&compactions) {
+        if self.is_manual_compaction(&compactions) {
             let outputs: Vec<SsTableId> = files.iter().map(|file| file.id()).collect();
             if let Some(requested) = compactions.requested.front_mut() {
                 requested.record_completed(&self.plan, &outputs);
@@ -278,7 +278,7 @@ fn purge_policy_fn<'a>(
     table: &'a Table,
     inputs: &'a [SsTableId],
 ) -> impl Fn(&PartitionKey) -> PurgePolicy + 'a {
-    let PurgeTime { seconds: now, is_suspended } = shared.trusted_clock.now();
+    let PurgeTime { seconds: now, is_suspended } = shared.purge_clock.now();
     let options = table.options.load();
     // Repair is not implemented, so no data counts as repaired.
     let is_purge_disabled = is_suspended || options.compaction.only_purge_repaired;
@@ -286,7 +286,7 @@ fn purge_policy_fn<'a>(
         if is_purge_disabled { i64::MIN } else { now.saturating_sub(options.gc_grace_seconds) };
     let now = now.saturating_sub(shared.options.expiry_margin_seconds);
     move |key| {
-        let min_overlap_timestamp = match shared.purges_too_early() {
+        let min_overlap_timestamp = match shared.skips_overlap_check() {
             false => min_overlap_timestamp(&table.view.load(), inputs, key),
             true => None,
         };

@@ -31,7 +31,7 @@ pub(crate) struct CompactionPlanner<'a> {
     table: &'a Table,
     options: &'a Options,
     clock: &'a dyn Clock,
-    trusted_clock: &'a TrustedClock,
+    purge_clock: &'a TrustedClock,
     manifest: &'a Manifest,
     disk_space: &'a DiskSpace,
 }
@@ -46,8 +46,8 @@ pub(super) struct PlannedCompaction {
 
 impl<'a> CompactionPlanner<'a> {
     pub(crate) fn new(shared: &'a EngineInner, table: &'a Table) -> CompactionPlanner<'a> {
-        let EngineInner { options, clock, trusted_clock, manifest, disk_space, .. } = shared;
-        CompactionPlanner { table, options, clock: &**clock, trusted_clock, manifest, disk_space }
+        let EngineInner { options, clock, purge_clock, manifest, disk_space, .. } = shared;
+        CompactionPlanner { table, options, clock: &**clock, purge_clock, manifest, disk_space }
     }
 
     /// Plans the most urgent compaction that is not already running.
@@ -101,7 +101,7 @@ impl<'a> CompactionPlanner<'a> {
         let inputs = available.iter().filter(|file| plan.inputs.contains(&file.id()));
         let inputs: Vec<Arc<SsTable>> = inputs.map(|file| (*file).clone()).collect();
         compactions
-            .tombstone_attempts
+            .last_purgeable_ratios
             .retain(|id, _| view.sstables().iter().any(|t| t.id() == *id));
         Some(PlannedCompaction { plan, inputs, space_error })
     }
@@ -145,7 +145,7 @@ impl<'a> CompactionPlanner<'a> {
         };
         if is_enabled && compactions.requested.front().is_some_and(CompactionRequest::has_started) {
             // Do not let flushed SSTables accumulate while a long request is running.
-            let (strategy, now) = (self.strategy(), self.trusted_clock.now().seconds);
+            let (strategy, now) = (self.strategy(), self.purge_clock.now().seconds);
             let candidates: Vec<Candidate> =
                 unclaimed(compactions).into_iter().map(|file| candidate(file)).collect();
             if strategy.pending_compactions(&candidates, now) > PREEMPTION_THRESHOLD
@@ -230,7 +230,7 @@ impl<'a> CompactionPlanner<'a> {
             .iter()
             .map(|file| Candidate { purgeable_ratio: purgeable(file), ..candidate(file) })
             .collect();
-        let (strategy, now) = (self.strategy(), self.trusted_clock.now().seconds);
+        let (strategy, now) = (self.strategy(), self.purge_clock.now().seconds);
         let plan = match is_low_on_space {
             false => strategy.plan(&candidates, now),
             true => strategy.plan_without_reclaim(&candidates, now),
@@ -305,7 +305,7 @@ impl<'a> CompactionPlanner<'a> {
     /// `None` if purging is disabled or suspended.
     fn gc_before(&self) -> Option<i64> {
         let options = self.table.options.load();
-        let time = self.trusted_clock.now();
+        let time = self.purge_clock.now();
         if time.is_suspended || options.compaction.only_purge_repaired {
             return None;
         }
@@ -336,12 +336,12 @@ impl<'a> CompactionPlanner<'a> {
         let options = self.table.options.load();
         let compaction = &options.compaction;
         let written_at = i64::from(file.header().written_at);
-        let age = self.trusted_clock.now().seconds.saturating_sub(written_at);
+        let age = self.purge_clock.now().seconds.saturating_sub(written_at);
         if compaction.tombstone_ratio_max.is_none() || age < compaction.tombstone_interval_seconds {
             return 0.0;
         }
         let ratio = self.purgeable_ratio(file);
-        let previous_ratio = compactions.tombstone_attempts.get(&file.id());
+        let previous_ratio = compactions.last_purgeable_ratios.get(&file.id());
         if previous_ratio
             .is_some_and(|previous_ratio| ratio < previous_ratio + TOMBSTONE_RETRY_DELTA)
         {

@@ -57,7 +57,7 @@ impl CompactionRequest {
     pub(crate) fn new(scope: CompactionScope) -> CompactionRequest {
         CompactionRequest {
             scope,
-            reason: Reason::Request,
+            reason: Reason::Manual,
             remaining: None,
             split_outputs: BTreeSet::new(),
         }
@@ -83,7 +83,7 @@ impl CompactionRequest {
     /// Returns whether a strategy created the request, in which case partial completion is
     /// acceptable.
     pub(crate) fn is_automatic(&self) -> bool {
-        self.reason != Reason::Request
+        self.reason != Reason::Manual
     }
 
     /// Removes the matching SSTables from the request.
@@ -120,7 +120,7 @@ impl CompactionRequest {
                 // Skip a lone SSTable if splitting already rewrote it, or if the goal is to remove
                 // duplicates across files.
                 ([file], Some(remaining))
-                    if self.split_outputs.contains(&file.id) || self.reason != Reason::Request =>
+                    if self.split_outputs.contains(&file.id) || self.reason != Reason::Manual =>
                 {
                     remaining.remove(&file.id)
                 }
@@ -247,7 +247,7 @@ mod tests {
     fn spanning_sstables_are_split_then_shards_merged_separately() {
         let files =
             [quarters(0, 8), quarters(10, 8), vec![full_ring(20, 4), full_ring(21, 4)]].concat();
-        let expected = [(2, Reason::Split), (3, Reason::Request), (3, Reason::Request)];
+        let expected = [(2, Reason::Split), (3, Reason::Manual), (3, Reason::Manual)];
         let (plans, peak_bytes) = run_request(files, CompactionScope::All);
         assert_eq!((&plans[..3], plans.len(), peak_bytes), (&expected[..], 5, 18));
     }
@@ -255,10 +255,10 @@ mod tests {
     #[test]
     fn split_is_skipped_when_spanning_sstables_dominate() {
         let files = [quarters(0, 1), vec![full_ring(20, 16), full_ring(21, 16)]].concat();
-        assert_eq!(run_request(files, CompactionScope::All), (vec![(6, Reason::Request)], 36));
+        assert_eq!(run_request(files, CompactionScope::All), (vec![(6, Reason::Manual)], 36));
         assert_eq!(
             run_request(vec![full_ring(1, 1)], CompactionScope::All),
-            (vec![(1, Reason::Request)], 1)
+            (vec![(1, Reason::Manual)], 1)
         );
         assert_eq!(run_request(Vec::new(), CompactionScope::All), (Vec::new(), 0));
     }
@@ -277,7 +277,7 @@ mod tests {
         assert_eq!((in_range(0, 5), in_range(-5, 5), in_range(-1, i64::MIN)), (1, 2, 3));
         assert_eq!((in_range(i64::MIN, i64::MAX), in_range(7, 7)), (4, 4));
         let by_id = CompactionScope::Files([SsTableId([0; 16]), SsTableId([10; 16])].into());
-        assert_eq!(run_request(files.clone(), by_id).0, [(2, Reason::Request)]);
+        assert_eq!(run_request(files.clone(), by_id).0, [(2, Reason::Manual)]);
     }
 
     #[test]

@@ -72,7 +72,7 @@ pub enum Reason {
     /// An SSTable has partitions in token ranges marked for cleanup.
     Cleanup,
     /// An operator requested the compaction.
-    Request,
+    Manual,
     /// SSTables are split at shard boundaries so that shards can be merged separately.
     Split,
 }

@@ -155,7 +155,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn with_scaling(scaling: &[i32]) -> UnifiedStrategy {
+    fn with_scaling_parameter(scaling: &[i32]) -> UnifiedStrategy {
         let engine = Options { memtable_bytes_max: 4 << 20, ..Options::new("") };
         let table = UnifiedOptions {
             scaling: scaling.to_vec(),
@@ -171,27 +171,27 @@ mod tests {
     #[test]
     fn level_is_compacted_at_threshold() {
         let files: Vec<_> = (0..4).map(|n| full_ring(n, 1)).collect();
-        assert_eq!(with_scaling(&[2]).plan(&files[..3], 0), None);
-        let plan = with_scaling(&[2]).plan(&files, 0).unwrap();
+        assert_eq!(with_scaling_parameter(&[2]).plan(&files[..3], 0), None);
+        let plan = with_scaling_parameter(&[2]).plan(&files, 0).unwrap();
         assert_eq!((plan.inputs.len(), plan.shards, plan.reason), (4, 1, Reason::Overlap));
-        assert_eq!(with_scaling(&[-2]).plan(&files[..2], 0).unwrap().inputs.len(), 2);
+        assert_eq!(with_scaling_parameter(&[-2]).plan(&files[..2], 0).unwrap().inputs.len(), 2);
     }
 
     #[test]
     fn different_levels_or_ranges_are_not_merged() {
         let levels = [full_ring(0, 1), full_ring(1, 5), full_ring(2, 20), full_ring(3, 90)];
-        assert_eq!(with_scaling(&[2]).plan(&levels, 0), None);
+        assert_eq!(with_scaling_parameter(&[2]).plan(&levels, 0), None);
         let quarter = 1i64 << 62;
         let disjoint: Vec<_> = (-2..2)
             .map(|n| file((n + 9) as u8, 1, n * quarter, n * quarter + (quarter - 1)))
             .collect();
-        assert_eq!(with_scaling(&[2]).plan(&disjoint, 0), None);
+        assert_eq!(with_scaling_parameter(&[2]).plan(&disjoint, 0), None);
     }
 
     #[test]
     fn each_level_has_its_own_scaling_parameter() {
         // T4, L10, N: the level bounds are 4, 40, 80, 160 MiB and so on.
-        let strategy = with_scaling(&[2, -8, 0]);
+        let strategy = with_scaling_parameter(&[2, -8, 0]);
         let level = |mib| strategy.level(&full_ring(0, mib));
         assert_eq!([1, 3, 4, 39, 40, 79, 80, 160].map(level), [0, 0, 1, 1, 2, 2, 3, 4]);
         assert_eq!([0, 1, 2, 3].map(|level| strategy.threshold(level)), [4, 2, 2, 2]);
@@ -212,7 +212,7 @@ mod tests {
         };
         let mut files: Vec<_> = (0..1000).map(narrow_file).collect();
         files.push(full_ring(7, 2));
-        let plan = with_scaling(&[-2]).plan(&files, 0).unwrap();
+        let plan = with_scaling_parameter(&[-2]).plan(&files, 0).unwrap();
         assert!(plan.inputs.len() == 2 && plan.inputs.contains(&SsTableId([7; 16])));
     }
 
@@ -220,9 +220,12 @@ mod tests {
     fn large_output_is_sharded_and_leveled_by_density() {
         let inputs: Vec<_> = (0..4).map(|n| full_ring(n, 16)).collect();
         let refs: Vec<&Candidate> = inputs.iter().collect();
-        assert_eq!(with_scaling(&[2]).shard_count(&refs), 8);
+        assert_eq!(with_scaling_parameter(&[2]).shard_count(&refs), 8);
         let eighth = file(9, 8, i64::MIN, i64::MIN + (1 << 61));
-        assert_eq!(with_scaling(&[2]).level(&eighth), with_scaling(&[2]).level(&full_ring(9, 64)));
+        assert_eq!(
+            with_scaling_parameter(&[2]).level(&eighth),
+            with_scaling_parameter(&[2]).level(&full_ring(9, 64))
+        );
     }
 
     #[test]
@@ -232,7 +235,7 @@ mod tests {
             files.push(file(n, 1, i64::MIN, -1));
             files.push(file(10 + n, 1, 0, i64::MAX));
         }
-        let strategy = with_scaling(&[2]);
+        let strategy = with_scaling_parameter(&[2]);
         let first = strategy.plan(&files, 0).unwrap();
         assert_eq!(first.inputs.len(), 4);
         files.retain(|file| !first.inputs.contains(&file.id));
@@ -245,10 +248,10 @@ mod tests {
     #[test]
     fn overlap_max_limits_inputs() {
         let files: Vec<_> = (0..50).map(|n| full_ring(n, 1)).collect();
-        let plan = with_scaling(&[0]).plan(&files, 0).unwrap();
+        let plan = with_scaling_parameter(&[0]).plan(&files, 0).unwrap();
         let oldest: Vec<SsTableId> = (0..32).map(|n| SsTableId([n; 16])).collect();
         assert_eq!(plan.inputs, oldest);
-        let limited = UnifiedStrategy { overlap_max: 3, ..with_scaling(&[6]) };
+        let limited = UnifiedStrategy { overlap_max: 3, ..with_scaling_parameter(&[6]) };
         assert_eq!(limited.plan(&files, 0).unwrap().inputs.len(), 8);
     }
 
@@ -257,7 +260,7 @@ mod tests {
     #[test]
     fn read_amplification_is_bounded() {
         for scaling in [&[2][..], &[0], &[-2], &[2, -8], &[6, 0]] {
-            let strategy = with_scaling(scaling);
+            let strategy = with_scaling_parameter(scaling);
             let mut files: Vec<Candidate> = Vec::new();
             for n in 0..400u32 {
                 files.push(Candidate { id: id(n), timestamp_max: n.into(), ..full_ring(0, 1) });

@@ -148,8 +148,8 @@ mod tests {
 
     fn clocks(last_trusted_time: i64) -> (Arc<ManualClock>, TrustedClock) {
         let clock = Arc::new(ManualClock::new(START * 1_000_000));
-        let trusted_clock = TrustedClock::new(clock.clone(), last_trusted_time, 1000, 60);
-        (clock, trusted_clock)
+        let purge_clock = TrustedClock::new(clock.clone(), last_trusted_time, 1000, 60);
+        (clock, purge_clock)
     }
 
     fn jump(clock: &ManualClock, seconds: i64) {
@@ -158,41 +158,41 @@ mod tests {
 
     #[test]
     fn stable_clock_is_trusted() {
-        let (clock, trusted_clock) = clocks(START - 10);
+        let (clock, purge_clock) = clocks(START - 10);
         clock.advance(Duration::from_secs(5 * HOUR));
         jump(&clock, 30);
         let now = START + 5 * 3600 + 30;
-        assert_eq!(trusted_clock.now(), PurgeTime { seconds: now, is_suspended: false });
+        assert_eq!(purge_clock.now(), PurgeTime { seconds: now, is_suspended: false });
     }
 
     #[test]
     fn forward_jump_suspends_purging_until_corrected() {
-        let (clock, trusted_clock) = clocks(0);
+        let (clock, purge_clock) = clocks(0);
         jump(&clock, 1_000_000);
         clock.advance(Duration::from_secs(7));
-        assert_eq!(trusted_clock.now(), PurgeTime { seconds: START + 7, is_suspended: true });
-        assert_eq!(trusted_clock.jumps(), 1);
+        assert_eq!(purge_clock.now(), PurgeTime { seconds: START + 7, is_suspended: true });
+        assert_eq!(purge_clock.jumps(), 1);
         jump(&clock, -1_000_000);
-        assert_eq!(trusted_clock.now(), PurgeTime { seconds: START + 7, is_suspended: false });
+        assert_eq!(purge_clock.now(), PurgeTime { seconds: START + 7, is_suspended: false });
         jump(&clock, -5000);
-        assert!(!trusted_clock.now().is_suspended);
+        assert!(!purge_clock.now().is_suspended);
         jump(&clock, 5000);
-        assert!(!trusted_clock.now().is_suspended);
+        assert!(!purge_clock.now().is_suspended);
         jump(&clock, 5000);
-        assert!(trusted_clock.now().is_suspended);
-        trusted_clock.trust();
-        assert!(!trusted_clock.now().is_suspended);
+        assert!(purge_clock.now().is_suspended);
+        purge_clock.trust();
+        assert!(!purge_clock.now().is_suspended);
     }
 
     #[test]
     fn long_gap_across_restart_suspends_purging_for_a_day() {
-        let (clock, trusted_clock) = clocks(START - 5000);
-        assert_eq!(trusted_clock.now(), PurgeTime { seconds: START - 5000, is_suspended: true });
+        let (clock, purge_clock) = clocks(START - 5000);
+        assert_eq!(purge_clock.now(), PurgeTime { seconds: START - 5000, is_suspended: true });
         clock.advance(Duration::from_secs(23 * HOUR));
-        assert!(trusted_clock.now().is_suspended);
+        assert!(purge_clock.now().is_suspended);
         clock.advance(Duration::from_secs(HOUR));
         assert_eq!(
-            trusted_clock.now(),
+            purge_clock.now(),
             PurgeTime { seconds: START + 24 * 3600, is_suspended: false }
         );
     }

@@ -122,7 +122,7 @@ impl Engine {
     /// Returns whether compaction is falling behind writes, that is, whether any table has more
     /// than two pending compactions.
     pub fn has_compaction_backlog(&self) -> bool {
-        let now = self.inner.trusted_clock.now().seconds;
+        let now = self.inner.purge_clock.now().seconds;
         self.inner.tables.load().values().any(|table| {
             let is_enabled = table.options.load().compaction.enabled;
             if !is_enabled || self.inner.compactions.is_postponed(table.id) {

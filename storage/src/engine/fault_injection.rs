@@ -21,7 +21,7 @@ mod disabled {
         }
 
         #[inline]
-        pub(crate) fn purges_too_early(&self) -> bool {
+        pub(crate) fn skips_overlap_check(&self) -> bool {
             false
         }
     }
@@ -62,7 +62,7 @@ mod enabled {
         }
 
         /// Returns whether to purge tombstones without checking for shadowed data.
-        pub(crate) fn purges_too_early(&self) -> bool {
+        pub(crate) fn skips_overlap_check(&self) -> bool {
             self.options.injected_fault == Some(InjectedFault::PurgeTooEarly)
         }
     }

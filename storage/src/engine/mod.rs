@@ -112,7 +112,7 @@ pub(crate) struct EngineInner {
     pub(crate) manifest: Arc<Manifest>,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) memory: Arc<MemtablePool>,
-    pub(crate) trusted_clock: TrustedClock,
+    pub(crate) purge_clock: TrustedClock,
     pub(crate) metrics: Metrics,
     pub(crate) tables: TableRegistry,
     pub(crate) compactions: CompactionScheduler,
@@ -164,7 +164,7 @@ impl EngineInner {
             bloom_fp_chance: options.bloom_fp_chance,
             block_bytes: options.block_bytes.unwrap_or(self.options.block_bytes),
             origin: self.options.host_id,
-            written_at: u32::try_from(self.trusted_clock.now().seconds).unwrap_or(0),
+            written_at: u32::try_from(self.purge_clock.now().seconds).unwrap_or(0),
             ..WriterOptions::new(table.id)
         }
     }
@@ -182,7 +182,7 @@ impl EngineInner {
 
     /// Appends the trusted time and the durable log position to `edits`.
     fn with_clock_and_log_edits(&self, mut edits: Vec<Edit>) -> Vec<Edit> {
-        let time = self.trusted_clock.now();
+        let time = self.purge_clock.now();
         if !time.is_suspended {
             edits.push(Edit::TrustedTime { seconds: time.seconds });
         }
@@ -557,8 +557,8 @@ impl Engine {
     }
 
     /// Accepts the current wall clock time, which resumes tombstone purging after a clock jump.
-    pub fn trust_clock(&self) {
-        self.inner.trusted_clock.trust();
+    pub fn accept_clock_jump(&self) {
+        self.inner.purge_clock.trust();
     }
 
     /// Returns the ids of all open tables in ascending order.
@@ -577,7 +577,7 @@ impl Engine {
             .metrics
             .sstables_corrupt_now
             .set(inner.tables.load().values().map(corrupt_count).sum());
-        inner.metrics.clock_jumps_now.set(inner.trusted_clock.jumps());
+        inner.metrics.clock_jumps_now.set(inner.purge_clock.jumps());
         &inner.metrics
     }
 

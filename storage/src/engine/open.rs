@@ -69,7 +69,7 @@ pub(super) fn open(
         compactions: CompactionScheduler::new(clock.clone()),
         disk_space: DiskSpace::new(manifest.clone(), memory.clone(), options.segment_bytes),
         options,
-        trusted_clock: TrustedClock::new(clock.clone(), state.trusted_time, gap_max, jump_max),
+        purge_clock: TrustedClock::new(clock.clone(), state.trusted_time, gap_max, jump_max),
         clock,
         log,
         manifest,

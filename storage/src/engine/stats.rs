@@ -156,7 +156,7 @@ fn table_stats(inner: &EngineInner, table: &Table) -> TableStats {
         stats.compacting_bytes += progress.bytes_total;
         stats.compacting_bytes_done += progress.bytes_completed();
     }
-    let now = inner.trusted_clock.now().seconds;
+    let now = inner.purge_clock.now().seconds;
     stats.compactions_pending = planner.strategy().pending_compactions(&candidates, now) as u64;
     stats
 }

@@ -130,7 +130,7 @@ pub(crate) struct CompactionState {
     pub(crate) last_expired_check: Option<Duration>,
     /// Outputs of tombstone compactions, with the purgeable ratio they retained because of
     /// overlapping files.
-    pub(crate) tombstone_attempts: BTreeMap<SsTableId, f64>,
+    pub(crate) last_purgeable_ratios: BTreeMap<SsTableId, f64>,
     /// SSTables excluded from compaction until this monotonic time, because merging them would
     /// produce an oversized row.
     pub(crate) excluded_until: BTreeMap<SsTableId, Duration>,

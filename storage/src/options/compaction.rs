@@ -44,7 +44,7 @@ impl Default for CompactionOptions {
 
 impl CompactionOptions {
     /// Returns the default options with one unified scaling parameter for all levels.
-    pub fn with_scaling(scaling: i32) -> CompactionOptions {
+    pub fn with_scaling_parameter(scaling: i32) -> CompactionOptions {
         let unified = UnifiedOptions { scaling: vec![scaling], ..UnifiedOptions::default() };
         let strategy = StrategyOptions::Unified(unified);
         CompactionOptions { strategy, ..CompactionOptions::default() }

@@ -138,7 +138,7 @@ impl Reconciliation {
     }
 
     /// Adds one page for all replicas, which must all need the same page and be known to agree on
-    /// it. Until a differing page is added, this costs the same as a single replica.
+    /// it. The replicas share one stream until their pages diverge.
     pub fn add_page_for_all(&mut self, page: &Slice) -> Result<()> {
         let current = self
             .current
@@ -200,7 +200,7 @@ impl Reconciliation {
             || self.repair_batchers.iter().any(|batcher| batcher.is_incomplete)
     }
 
-    /// Enters the first partition found on any replica.
+    /// Advances to the next partition in read order across all replicas.
     fn next_partition(&mut self, sink: &mut dyn Sink) -> Result<Option<ReconcileStatus>> {
         let mut first: Option<(usize, PartitionKey)> = None;
         let mut stalled = Vec::new();
@@ -473,7 +473,7 @@ impl Reconciliation {
     }
 }
 
-/// Appends the merge of the present versions and returns whether anything remains.
+/// Merges the replicas' versions of a row into the output. Returns `false` if the result is empty.
 fn merge_versions(
     versions: &[Option<RowRef<'_>>],
     covering: Deletion,
@@ -506,8 +506,8 @@ impl ItemKind {
         }
     }
 
-    /// Orders items at the same position. A forward page that stops at a position excludes
-    /// everything there, while a reversed one includes the row.
+    /// Orders items at the same position. A page's end bound is exclusive in forward order;
+    /// in reverse order it includes the row at that position.
     fn rank(self, reversed: bool) -> u8 {
         match (self, reversed) {
             (ItemKind::NeedsPage, false) | (ItemKind::Row, true) => 0,

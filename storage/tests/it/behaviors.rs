@@ -298,7 +298,7 @@ fn purge_requires_grace_period_and_ignores_clock_jump() {
 #[test]
 fn compaction_keeps_up_and_shards_output() {
     let options = Options { sstable_bytes_target: 8 << 10, ..small_options() };
-    let compaction = CompactionOptions::with_scaling(2);
+    let compaction = CompactionOptions::with_scaling_parameter(2);
     let db = open_db(options, TableOptions { compaction, ..TableOptions::default() });
     for round in 0..60u32 {
         for n in 0..60u32 {

@@ -225,7 +225,7 @@ fn db_with_deleted_row() -> (TestDb, PathBuf) {
     db.write(&[&put(4, 1, 100, 10)]).unwrap();
     db.flush().unwrap();
     db.clock.advance(Duration::from_secs(3600));
-    db.engine().trust_clock();
+    db.engine().accept_clock_jump();
     (db, data_sstable)
 }
 
@@ -241,7 +241,7 @@ fn tombstone_overlapping_unreadable_sstable_is_kept() {
         db.close().unwrap();
         corrupt(&db.disk, &data_sstable);
         db.open().unwrap();
-        db.engine().trust_clock();
+        db.engine().accept_clock_jump();
         db.compact().unwrap();
         assert_eq!(tombstones(&db), 1, "{label}");
         db.close().unwrap();
@@ -254,7 +254,7 @@ fn tombstone_overlapping_unreadable_sstable_is_kept() {
         );
         assert_eq!(rows(&db, &partition_read_command(&db, 2)).unwrap(), 1, "{label}");
         // Once the file is restored or quarantined, the tombstone can be purged.
-        db.engine().trust_clock();
+        db.engine().accept_clock_jump();
         db.compact().unwrap();
         assert_eq!(tombstones(&db), 0, "{label}");
         assert_eq!(rows(&db, &partition_read_command(&db, 0)).unwrap(), 0, "{label}");

@@ -47,7 +47,8 @@ pub(crate) type MetricTotals = BTreeMap<&'static str, u64>;
 impl ModelHarness {
     fn new(seed: u64, fault: Option<InjectedFault>) -> ModelHarness {
         let random = SeededRandom::new(seed);
-        let compaction = CompactionOptions::with_scaling([2, 0, -2][random.below(3) as usize]);
+        let compaction =
+            CompactionOptions::with_scaling_parameter([2, 0, -2][random.below(3) as usize]);
         ModelHarness::with_compaction(seed, fault, compaction)
     }
 

@@ -165,7 +165,7 @@ fn clock_jump_does_not_drop_sstables() {
     flush_rows(&db, 1, 60, 0);
     db.clock.set_wall_micros(db.wall_micros() + 400 * 24 * HOUR * 1_000_000);
     assert_eq!((compact_and_count(&db), compaction_counts(&db).1), (1, 0));
-    db.engine().trust_clock();
+    db.engine().accept_clock_jump();
     // With no other changes, expiry is checked once a minute.
     advance(&db, 60);
     assert_eq!((compact_and_count(&db), compaction_counts(&db).1), (0, 1));
@@ -176,7 +176,7 @@ fn only_purge_repaired_keeps_tombstones() {
     let repaired_only = CompactionOptions {
         only_purge_repaired: true,
         tombstone_interval_seconds: 0,
-        ..CompactionOptions::with_scaling(0)
+        ..CompactionOptions::with_scaling_parameter(0)
     };
     let db = open_db(CompactionOptions { expired_check_seconds: 0, ..repaired_only });
     flush_rows(&db, 1, 60, 0);
@@ -188,14 +188,16 @@ fn only_purge_repaired_keeps_tombstones() {
     db.compact().unwrap();
     let stats = db.engine().table_stats(TABLE).unwrap();
     assert!(stats.tombstones >= 20, "{stats:?}");
-    db.engine().alter_table(TABLE, table_options(CompactionOptions::with_scaling(0))).unwrap();
+    db.engine()
+        .alter_table(TABLE, table_options(CompactionOptions::with_scaling_parameter(0)))
+        .unwrap();
     db.compact().unwrap();
     assert_eq!(db.engine().table_stats(TABLE).unwrap().sstables, 0);
 }
 
 #[test]
 fn tombstone_compaction_waits_for_interval() {
-    let db = open_db(CompactionOptions::with_scaling(8));
+    let db = open_db(CompactionOptions::with_scaling_parameter(8));
     delete_rows(&db, 1);
     flush_rows(&db, 2, 0, 0);
     advance(&db, 60);
@@ -210,7 +212,7 @@ fn tombstone_compaction_waits_for_interval() {
 
 #[test]
 fn unpurgeable_tombstones_are_rewritten_only_if_unchecked() {
-    let db = open_db(CompactionOptions::with_scaling(8));
+    let db = open_db(CompactionOptions::with_scaling_parameter(8));
     flush_rows(&db, 1, 0, 0);
     delete_rows(&db, 1);
     db.flush().unwrap();
@@ -219,7 +221,7 @@ fn unpurgeable_tombstones_are_rewritten_only_if_unchecked() {
     assert_eq!(compaction_counts(&db).0, 0);
     let unchecked = CompactionOptions {
         unchecked_tombstone_compaction: true,
-        ..CompactionOptions::with_scaling(8)
+        ..CompactionOptions::with_scaling_parameter(8)
     };
     db.engine().alter_table(TABLE, table_options(unchecked)).unwrap();
     compact_and_count(&db);
@@ -229,12 +231,14 @@ fn unpurgeable_tombstones_are_rewritten_only_if_unchecked() {
 
 #[test]
 fn strategy_change_takes_effect_immediately() {
-    let db = open_db(CompactionOptions::with_scaling(8));
+    let db = open_db(CompactionOptions::with_scaling_parameter(8));
     for row in 0..5 {
         flush_rows(&db, row, 0, 0);
     }
     assert_eq!((compact_and_count(&db), compaction_counts(&db).0), (5, 0));
-    db.engine().alter_table(TABLE, table_options(CompactionOptions::with_scaling(-2))).unwrap();
+    db.engine()
+        .alter_table(TABLE, table_options(CompactionOptions::with_scaling_parameter(-2)))
+        .unwrap();
     compact_and_count(&db);
     assert_eq!(compaction_counts(&db).0, 1);
     flush_rows(&db, 9, 0, 5 * HOUR);
@@ -246,7 +250,7 @@ fn strategy_change_takes_effect_immediately() {
 
 #[test]
 fn compaction_reports_progress() {
-    let db = open_db(CompactionOptions::with_scaling(8));
+    let db = open_db(CompactionOptions::with_scaling_parameter(8));
     for row in 0..5 {
         flush_rows(&db, row, 0, 0);
     }
@@ -281,8 +285,11 @@ fn multiple_outputs_are_installed_atomically() {
     for n in 1.. {
         let options =
             Options { sstable_bytes_target: 1 << 10, sstable_bytes_min: 64, ..small_options() };
-        let mut db =
-            TestDb::new(n, options, &[(TABLE, table_options(CompactionOptions::with_scaling(0)))]);
+        let mut db = TestDb::new(
+            n,
+            options,
+            &[(TABLE, table_options(CompactionOptions::with_scaling_parameter(0)))],
+        );
         db.open().unwrap();
         for row in 0..4 {
             flush_rows(&db, row, if row == 3 { 60 } else { 0 }, 0);

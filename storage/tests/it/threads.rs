@@ -135,7 +135,7 @@ fn open(disk: &FaultyDisk) -> Engine {
         memtable_total_bytes_max: 64 << 10,
         ..small_options()
     };
-    let compaction = CompactionOptions::with_scaling(-2);
+    let compaction = CompactionOptions::with_scaling_parameter(-2);
     let table = TableOptions { compaction, ..TableOptions::default() };
     let tables = [(TABLE, KEYSPACE, table.clone()), (OTHER_TABLE, KEYSPACE, table)];
     let (clock, random) = (Arc::new(RealClock::new()), Arc::new(SeededRandom::new(3)));

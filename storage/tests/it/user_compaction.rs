@@ -233,7 +233,7 @@ fn large_flush_backlog_preempts_next_shard() {
         let _next = db.engine().next_job(JobKind::Compaction).unwrap();
         db.engine().running_compactions()[0].reason
     };
-    assert_eq!(next_reason_after(12), Reason::Request);
+    assert_eq!(next_reason_after(12), Reason::Manual);
     assert_eq!(next_reason_after(60), Reason::Overlap);
 }
 

@@ -49,7 +49,7 @@ impl std::fmt::Debug for CounterLeader {
 enum LeaderError {
     /// Nothing was applied. The sender may choose another leader.
     Failure(Failure),
-    /// An error to relay to the client.
+    /// An error to forward to the client.
     Client(Error),
 }
 

@@ -1,5 +1,5 @@
 //! Cross-data-center writes. A mutation is sent once to one replica in the remote data center,
-//! which forwards it to the others (`Internode::request_relayed`).
+//! which forwards it to the others (`Internode::request_forwarded`).
 //!
 //! Each replica's acknowledgement returns separately and counts as if it had been contacted
 //! directly. If the forwarder fails, rejects or is slow, the others are contacted directly within
@@ -17,7 +17,8 @@ use parking_lot::{Mutex, MutexGuard};
 use super::response_handler::{RemoteResult, WriteResponseHandler, decode_tag, encode_tag};
 use crate::placement::{NodeIndex, Placement};
 use helenus_internode::{
-    Failure, Internode, RELAYS_MAX, RelayTargets, Request, RequestError, ResponseCallback, Verb,
+    FORWARD_TARGETS_MAX, Failure, ForwardingInfo, Internode, Request, RequestError,
+    ResponseCallback, Verb,
 };
 
 /// Replicas that have not responded within this fraction of the remaining timeout are contacted
@@ -39,7 +40,7 @@ pub(super) fn take_remote_groups(
         }
         let accepts_node = |group: &&mut Vec<NodeIndex>| {
             let first = group.first().and_then(|first| data_center(*first));
-            first == data_center(*number) && group.len() <= RELAYS_MAX
+            first == data_center(*number) && group.len() <= FORWARD_TARGETS_MAX
         };
         match groups.iter_mut().find(accepts_node) {
             Some(group) => group.push(*number),
@@ -111,11 +112,11 @@ impl CrossDcSender<'_> {
         let Some((forwarder, node)) = chosen.and_then(|n| Some((n, placement.node(n)?))) else {
             return false;
         };
-        let relayed_replicas = group.iter().filter(|number| **number != forwarder);
-        let to_relay_target = |number: &NodeIndex| {
+        let forwarded_replicas = group.iter().filter(|number| **number != forwarder);
+        let to_forward_target = |number: &NodeIndex| {
             Some((placement.node(*number)?.target, encode_tag(index, *number)?))
         };
-        let nodes: Vec<_> = relayed_replicas.filter_map(to_relay_target).collect();
+        let nodes: Vec<_> = forwarded_replicas.filter_map(to_forward_target).collect();
         let Some(forwarder_tag) =
             encode_tag(index, forwarder).filter(|_| nodes.len() + 1 == group.len())
         else {
@@ -129,10 +130,10 @@ impl CrossDcSender<'_> {
             forwarder,
             deadline: self.deadline,
         });
-        let relay_targets = RelayTargets { callback, nodes, deadline: self.now + forward_timeout };
+        let forwarding = ForwardingInfo { callback, nodes, deadline: self.now + forward_timeout };
         let (request, callback) = (request.clone(), self.handler.clone());
         self.internode
-            .request_relayed(&node.target, request, callback, forwarder_tag, relay_targets)
+            .request_forwarded(&node.target, request, callback, forwarder_tag, forwarding)
             .is_ok()
     }
 }

@@ -262,7 +262,7 @@ impl SocketTask {
                 id: message.id,
                 remaining: message.deadline.saturating_sub(now),
                 trace: message.trace,
-                relays: message.relays,
+                forward_to: message.forward_to,
             };
             message::put_request(self.writer.begin(), &header, &message.payload);
             self.writer.end();

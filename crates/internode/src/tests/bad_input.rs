@@ -32,8 +32,8 @@ fn encode_frame(messages: &[(u64, &[u8])]) -> BytesMut {
     let mut writer = FrameWriter::new(false);
     for (id, payload) in messages {
         let remaining = Duration::from_secs(5);
-        let (verb, id, relays) = (Verb::Mutation as u8, Some(*id), Vec::new());
-        let header = MessageHeader { verb, id, remaining, trace: None, relays };
+        let (verb, id, forward_to) = (Verb::Mutation as u8, Some(*id), Vec::new());
+        let header = MessageHeader { verb, id, remaining, trace: None, forward_to };
         message::put_request(writer.begin(), &header, payload);
         writer.end();
     }
@@ -348,7 +348,7 @@ fn unknown_verb_fails_without_closing_connection() {
         let mut writer = FrameWriter::new(false);
         let remaining = Duration::from_secs(5);
         for (verb, id) in [(200, Some(1)), (201, None), (Verb::Read as u8, Some(2))] {
-            let header = MessageHeader { verb, id, remaining, trace: None, relays: Vec::new() };
+            let header = MessageHeader { verb, id, remaining, trace: None, forward_to: Vec::new() };
             message::put_request(writer.begin(), &header, b"x");
             writer.end();
         }

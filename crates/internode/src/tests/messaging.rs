@@ -305,7 +305,7 @@ fn simulation_is_deterministic() {
 }
 
 #[test]
-fn relayed_request_is_sent_once_and_each_node_responds() {
+fn forwarded_request_is_sent_once_and_each_node_responds() {
     let fixture = Fixture::new(12);
     let env = fixture.clone();
     fixture.run(async move {
@@ -319,24 +319,24 @@ fn relayed_request_is_sent_once_and_each_node_responds() {
         let c =
             fixture.node_with(identity(3), Limits::default(), TestHandler::new(handler_fn)).await;
         let collector = Arc::new(ResponseCollector::default());
-        let send_relayed = |recipients: &[u8], payload: &'static [u8]| {
+        let send_forwarded = |recipients: &[u8], payload: &'static [u8]| {
             let request = Request {
                 verb: Verb::Mutation,
                 payload: Bytes::from_static(payload),
                 deadline: a.internode.deadline(Duration::from_secs(1)),
                 trace: Some([7; 16]),
             };
-            let relayed = RelayTargets {
+            let forwarded = ForwardingInfo {
                 callback: collector.clone(),
                 nodes: recipients.iter().map(|node| (target(*node), u32::from(*node))).collect(),
                 deadline: a.internode.deadline(Duration::from_millis(500)),
             };
             let callback = collector.clone();
-            a.internode.request_relayed(&target(2), request, callback, 2, relayed).unwrap();
+            a.internode.request_forwarded(&target(2), request, callback, 2, forwarded).unwrap();
             a.internode.flush();
         };
         // Node 4 does not exist.
-        send_relayed(&[3, 4], b"row");
+        send_forwarded(&[3, 4], b"row");
         let responses = collector.wait_for(3).await;
         assert_eq!(responses[0], (2, ok(b"row")));
         let code = |index: usize| match &responses[index] {
@@ -348,17 +348,17 @@ fn relayed_request_is_sent_once_and_each_node_responds() {
             (3, Failure::FIRST_VERB_CODE + 1),
             "the recipient's failure is preserved"
         );
-        assert_eq!(code(2), (4, Failure::RELAY_FAILED));
+        assert_eq!(code(2), (4, Failure::FORWARDING_FAILED));
         let received = c.handler.received.lock().clone();
         assert_eq!(
             (received.len(), received[0].0.host_id, received[0].1.trace),
             (1, HostId([2; 16]), Some([7; 16]))
         );
-        assert_eq!((a.metrics.sent[1].get(), b.metrics.relayed.get()), (1, 2));
+        assert_eq!((a.metrics.sent[1].get(), b.metrics.forwarded.get()), (1, 2));
 
-        // The relaying node dies: every request fails, by its deadline at the latest.
+        // The forwarding node dies: every request fails, by its deadline at the latest.
         fixture.network.kill(ip(2));
-        send_relayed(&[3, 4], b"lost");
+        send_forwarded(&[3, 4], b"lost");
         let start = fixture.now();
         let responses = collector.wait_for(3).await;
         let is_failed = |(_, reply): &(u32, Result<Bytes, RequestError>)| reply.is_err();

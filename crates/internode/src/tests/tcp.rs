@@ -121,7 +121,7 @@ fn documented_example_matches_encoding() {
         id,
         remaining: Duration::from_secs(2),
         trace,
-        relays: Vec::new(),
+        forward_to: Vec::new(),
     };
     let trace = Some(0xaaaa_aaaa_aaaa_4aaa_8aaa_aaaa_aaaa_aaaa_u128.to_be_bytes());
     let requests = [

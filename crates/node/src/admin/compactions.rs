@@ -56,7 +56,7 @@ pub struct ActiveCompaction {
 pub(crate) fn compaction_type(reason: Reason) -> &'static str {
     match reason {
         Reason::Tombstones => "tombstone compaction",
-        Reason::Request => "major compaction",
+        Reason::Manual => "major compaction",
         Reason::Cleanup => "cleanup",
         _ => "compaction",
     }

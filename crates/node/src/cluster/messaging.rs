@@ -106,7 +106,10 @@ impl Messaging {
         let connections = self.internode.connections();
         let mut rejections = connections.into_iter().filter_map(|connection| connection.rejection);
         let is_conflict = |rejection: &Rejection| {
-            matches!(rejection.reason, Some(RejectReason::HostIdInUse | RejectReason::ClonedHostId))
+            matches!(
+                rejection.reason,
+                Some(RejectReason::HostIdInUse | RejectReason::DuplicateHostId)
+            )
         };
         rejections.find(is_conflict).map(|rejection| rejection.text)
     }

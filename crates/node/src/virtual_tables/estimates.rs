@@ -11,7 +11,7 @@ use helenus_schema::{Schema, TableSource};
 /// Cassandra's minimum token. As a range end, it means the end of the ring.
 const MIN_TOKEN: i64 = i64::MIN;
 
-/// Splits a range that wraps around the ring in two.
+/// Splits a wraparound range into two non-wrapping ranges.
 fn unwrap_range(range: &TokenRange) -> Vec<(i64, i64)> {
     match (range.start, range.end) {
         (start, end) if start < end || end == MIN_TOKEN => vec![(start, end)],

@@ -104,7 +104,7 @@ impl Assignments {
                 source: Arc::clone(&source),
                 name: column.name.clone(),
                 ty: column.ty.clone(),
-                keep_missing: default == JsonDefault::Unset,
+                default_unset: default == JsonDefault::Unset,
             }));
             self.add(ColumnRef { kind: column.kind, index }, column, term);
         }

@@ -168,7 +168,7 @@ fn json_value(column: &JsonColumn, environment: &Environment<'_>) -> Result<Term
     };
     let entry = values.iter().rev().find(|(name, _)| *name == column.name);
     let Some((_, json)) = entry else {
-        return Ok(if column.keep_missing { TermValue::Unset } else { TermValue::Null });
+        return Ok(if column.default_unset { TermValue::Unset } else { TermValue::Null });
     };
     match from_json(&column.ty, json) {
         Ok(Some(bytes)) => Ok(TermValue::Bytes(Cow::Owned(bytes))),

@@ -59,7 +59,7 @@ pub(crate) struct JsonColumn {
     /// The column type.
     pub(crate) ty: CqlType,
     /// Whether a column missing from the object is left unchanged instead of set to null.
-    pub(crate) keep_missing: bool,
+    pub(crate) default_unset: bool,
 }
 
 /// The object of an `INSERT JSON`.

@@ -8,7 +8,7 @@ use helenus_platform::random::Random;
 use helenus_replica::read_message::ReadKind;
 
 use super::Behavior::{DropWrites, FailReads, Flaky, Hang, HangReads, Healthy, RejectWrites};
-use super::{RANKING_TTL, READ_TIMEOUT, ReadCluster};
+use super::{READ_TIMEOUT, REPLICA_SCORE_TTL, ReadCluster};
 use crate::seeds;
 
 /// Writes a row that no random write can overwrite or delete.
@@ -65,7 +65,7 @@ fn hung_replica_costs_one_speculation_delay() {
         assert_eq!(rows.unwrap(), expected);
         (latency, cluster.take_contacted())
     };
-    cluster.run_for(RANKING_TTL);
+    cluster.run_for(REPLICA_SCORE_TTL);
     let (healthy_latency, contacted) = read();
     assert_eq!(contacted.len(), 2);
 
@@ -79,7 +79,7 @@ fn hung_replica_costs_one_speculation_delay() {
     assert!(!read().1.contains(&hung_replica), "the hung replica must rank last");
 
     cluster.ddl("ALTER TABLE k.t WITH speculative_retry = 'NEVER'");
-    cluster.run_for(RANKING_TTL);
+    cluster.run_for(REPLICA_SCORE_TTL);
     let error = cluster.read(coordinator, &query, Quorum).unwrap_err();
     assert!(describe(&error.kind).starts_with("timeout 1/2"), "{error:?}");
 }
@@ -121,7 +121,7 @@ fn errors_report_response_counts() {
         let cluster = ReadCluster::new(8, replicas, replicas);
         write_marker(&cluster, &[0], 0);
         for (behaviors, coordinator, consistency, expected) in cases {
-            cluster.run_for(RANKING_TTL);
+            cluster.run_for(REPLICA_SCORE_TTL);
             for (replica, behavior) in cluster.replicas.iter().zip(*behaviors) {
                 replica.behavior.set(*behavior);
             }
@@ -146,7 +146,7 @@ fn read_repair_uses_spare_when_replica_disk_is_full() {
             cluster.write([&[0][..], &[1], &[0, 1], &[0, 1, 2]][cluster.random_index(4)]);
         }
         write_marker(&cluster, &[0], 0);
-        cluster.rank_last(0, &[2]);
+        cluster.deprioritize_replicas(0, &[2]);
         cluster.set_behavior(&[1], RejectWrites);
         let query = cluster.full_scan();
         cluster.assert_reads_all_writes(0, &query, Quorum);
@@ -172,7 +172,7 @@ fn read_repair_uses_distinct_spares_for_two_full_disks() {
         let cluster = ReadCluster::new(seed, 5, 5);
         (0..20).for_each(|_| cluster.write(&[0]));
         write_marker(&cluster, &[0], 0);
-        cluster.rank_last(0, &[3, 4]);
+        cluster.deprioritize_replicas(0, &[3, 4]);
         cluster.set_behavior(&[1, 2], RejectWrites);
         let query = cluster.full_scan();
         cluster.assert_reads_all_writes(0, &query, Quorum);

@@ -27,8 +27,8 @@ use helenus_sim::SimCluster;
 use crate::node::{compact, flush, net_stats};
 use workload::{COLUMNS, Query};
 
-/// Long enough for a coordinator to forget latencies, failures and missed writes.
-const RANKING_TTL: Duration = Duration::from_secs(11);
+/// Time after which a coordinator's replica scores expire.
+const REPLICA_SCORE_TTL: Duration = Duration::from_secs(11);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 type ResultRows = Vec<Vec<Option<Vec<u8>>>>;
@@ -167,8 +167,8 @@ impl ReadCluster {
     }
 
     /// Makes `coordinator` prefer all other replicas to `nodes`.
-    fn rank_last(&self, coordinator: usize, nodes: &[usize]) {
-        self.run_for(RANKING_TTL);
+    fn deprioritize_replicas(&self, coordinator: usize, nodes: &[usize]) {
+        self.run_for(REPLICA_SCORE_TTL);
         for node in nodes {
             self.set_behavior(&[*node], Behavior::FailReads);
             let cql = "SELECT p FROM k.t WHERE p = -1";
@@ -178,7 +178,7 @@ impl ReadCluster {
         self.take_contacted();
     }
 
-    /// Returns the time in seconds, which a test passes to statements that must agree on expiry.
+    /// Returns a `now_in_seconds` value, so that statements evaluate TTLs at the same instant.
     fn now_seconds(&self) -> i32 {
         i32::try_from(self.clock.wall_micros() / 1_000_000).unwrap()
     }

@@ -15,7 +15,7 @@ pub enum IoOpKind {
     Read,
     /// Writes bytes, sets a length or preallocates space.
     Write,
-    /// Creates, renames, links, locks or removes a name.
+    /// Creates, renames, links, locks or removes a directory entry.
     Namespace,
     /// Syncs a file.
     Sync,

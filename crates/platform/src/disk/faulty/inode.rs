@@ -179,7 +179,7 @@ impl Inode {
         }
     }
 
-    /// Keeps an independent prefix of each sector's changes.
+    /// Persists a random prefix of each sector's writes, chosen independently per sector.
     fn keep_sectors(&mut self, pending: &[Change], random: &dyn Random) {
         let probability = survival_probability(random);
         let mut frozen_sectors = BTreeSet::new();
