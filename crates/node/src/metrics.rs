@@ -72,7 +72,7 @@ impl MetricsService {
     }
 
     pub(crate) fn stop(&self) {
-        drop(self.endpoint.lock().take());
+        *self.endpoint.lock() = None;
     }
 }
 

@@ -155,26 +155,6 @@ impl Schema {
         self.apply_all(std::slice::from_ref(change), self.epoch + 1)
     }
 
-    /// Returns a snapshot in which the keyspace is created or its options are replaced.
-    pub fn with_keyspace(&self, definition: KeyspaceDefinition) -> Result<Schema> {
-        self.apply(&Change::PutKeyspace(definition))
-    }
-
-    /// Returns a snapshot without the keyspace.
-    pub fn without_keyspace(&self, name: &str) -> Result<Schema> {
-        self.apply(&Change::DropKeyspace { name: name.to_owned() })
-    }
-
-    /// Returns a snapshot in which the table is created or replaced.
-    pub fn with_table(&self, table: Arc<Table>) -> Result<Schema> {
-        self.apply(&Change::PutTable(table))
-    }
-
-    /// Returns a snapshot in which the type is created or replaced.
-    pub fn with_type(&self, udt: Arc<UdtType>) -> Result<Schema> {
-        self.apply(&Change::PutType(udt))
-    }
-
     fn apply_change(&mut self, change: &Change) -> Result<()> {
         match change {
             Change::PutKeyspace(definition) => self.put_keyspace(definition),

@@ -253,11 +253,6 @@ impl Raft {
         self.log.config()
     }
 
-    /// Returns the highest index that the leader knows to be replicated on `peer`.
-    pub fn match_index(&self, peer: &HostId) -> Option<u64> {
-        self.peers.get(peer).map(|peer| peer.match_index)
-    }
-
     fn is_sole_voter(&self) -> bool {
         let voters = &self.config().voters;
         voters.len() == 1 && voters.contains(&self.id)

@@ -97,8 +97,8 @@ impl Read {
         }
     }
 
-    /// Waits until [`Self::try_read`] can make progress.
-    pub(super) async fn readable(&mut self) {
+    /// Waits until [`Self::try_read`] can make progress. Cancel safe.
+    pub async fn readable(&mut self) {
         if let Source::Replicas(read) = &mut self.source {
             read.readable().await;
         }

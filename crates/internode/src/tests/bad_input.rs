@@ -384,6 +384,17 @@ fn incomplete_large_frame_times_out() {
         env.sleep(1000).await;
         let reserved = b.internode.reserved_receive_bytes();
         assert!(reserved > 1 << 20 && reserved < 2 << 20, "{reserved}");
+
+        // Small frames bypass the pool, so stalled large frames cannot block them.
+        let small_frame = encode_frame(&[(1, &vec![5; 100 << 10])]);
+        let mut bytes = encode(&Handshake::Hello(hello(3)));
+        bytes.extend_from_slice(&small_frame[..small_frame.len() - 1]);
+        let mut second_stream = env.network.host(ip(98)).connect(address(2)).await.unwrap();
+        write_all(&mut *second_stream, &bytes).await.unwrap();
+        env.sleep(1000).await;
+        assert_eq!(b.internode.connections().len(), 2);
+        assert_eq!(b.internode.reserved_receive_bytes(), reserved);
+
         env.sleep(31_000).await;
         assert_eq!(b.internode.reserved_receive_bytes(), 0);
         assert!(b.internode.connections().is_empty());

@@ -316,11 +316,6 @@ impl Connection {
         &self.services.limits
     }
 
-    /// Returns whether any deferred requests are in flight.
-    pub fn has_deferred(&self) -> bool {
-        self.deferred_count > 0
-    }
-
     /// Returns whether the output has capacity for deferred responses and events.
     pub fn can_accept_responses(&self) -> bool {
         !self.is_output_full()

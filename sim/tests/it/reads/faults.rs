@@ -21,6 +21,7 @@ fn write_marker(cluster: &ReadCluster, nodes: &[usize], row: u32) {
 #[test]
 fn quorum_read_tolerates_one_faulty_replica() {
     let (mut hung, mut failed) = (0, 0);
+    let (mut speculative_retries, mut retries) = (0, 0);
     for seed in seeds(12) {
         println!("seed {seed}");
         let cluster = ReadCluster::new(seed, if seed % 2 == 0 { 3 } else { 5 }, 3);
@@ -45,10 +46,19 @@ fn quorum_read_tolerates_one_faulty_replica() {
             hung += replica.hung_reads.get();
             failed += replica.failed_reads.get();
         }
+        for node in cluster.nodes().map(|node| cluster.node(node)) {
+            let metrics = &node.services().coordinator.peers().unwrap().reads.metrics;
+            speculative_retries += metrics.speculative_retries.get();
+            retries += metrics.retries.get();
+        }
     }
     // Each hung read required a speculative retry, and each failed one a retry.
     let minimum = 4 * seeds(12).count() as u64;
     assert!(hung > minimum && failed > minimum, "only {hung} reads hung and {failed} failed");
+    assert!(
+        speculative_retries > minimum && retries > minimum,
+        "only {speculative_retries} speculative retries and {retries} retries"
+    );
 }
 
 #[test]

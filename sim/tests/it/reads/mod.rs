@@ -7,6 +7,7 @@
 mod faults;
 mod reconciliation;
 mod replica;
+mod resumption;
 mod scan;
 mod workload;
 
