@@ -1,7 +1,7 @@
 //! Range movements: streams pending ranges and records completion in the metadata log.
 //!
 //! When the ring or a keyspace's replication changes, some nodes become *pending* replicas of some
-//! ranges ([`Placement`]) and receive all new writes. Each first removes any data left from an
+//! ranges (`Placement`) and receive all new writes. Each first removes any data left from an
 //! earlier ownership ([`regained_ranges`](crate::regained_ranges)), then streams existing data from
 //! the current replicas (`streaming.rs`), and finally commits [`Change::StreamingComplete`]. A
 //! leaving node commits the same change after transferring its batchlog. Once all have done so, the
