@@ -110,7 +110,8 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
     }
     let filler = disk.path().join("rest");
     fill_disk(&filler);
-    // The automatic snapshot has no space. TRUNCATE must fail rather than wait forever.
+    // There is no disk space for the automatic snapshot. TRUNCATE must fail rather than wait
+    // forever.
     match client.query("TRUNCATE k.t") {
         Response::Error(error) => {
             let message = &error.message;

@@ -58,8 +58,8 @@ pub struct Identity {
     pub metadata_epoch: u64,
     /// The node's most recent gossip generation. The next one is higher.
     pub gossip_generation: u64,
-    /// The latest generation that peers may have observed. If they know a newer one, this directory
-    /// is a stale copy and the node has since run from another.
+    /// The latest generation that peers may have observed. If peers report a higher generation, the
+    /// node has since been started from another copy of this data directory.
     pub announced_generation: u64,
     /// Whether the last shutdown was clean.
     pub stopped_cleanly: bool,
@@ -146,7 +146,7 @@ impl Identity {
     }
 
     /// Starts a counter generation that no copy of this directory can have used, by advancing it to
-    /// at least the current time in seconds. Every other update increments it by one.
+    /// at least the current time in seconds. Otherwise it is only incremented.
     pub fn renew_counter_generation(&mut self, micros: i64) {
         let seconds = u32::try_from(micros / 1_000_000).unwrap_or(0);
         self.counter_generation = seconds.max(self.counter_generation.saturating_add(1));
@@ -156,7 +156,8 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// Fails on I/O errors and if the file is corrupt or too new. The file is never replaced.
+    /// Fails on I/O errors and if the file is corrupt or too new. An unreadable file is never
+    /// regenerated.
     pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = dir.join(FILE_NAME);
         let io_error = |operation| {

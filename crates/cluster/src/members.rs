@@ -32,8 +32,8 @@ pub enum MemberState {
     Leaving = 3,
     /// Permanently removed. The host id is never reused.
     Left = 4,
-    /// Owns no ranges, and becomes `Left` once the previous replicas of its ranges have observed
-    /// that.
+    /// Removed from the ring. Becomes `Left` once the replicas of its former ranges have observed
+    /// the removal.
     LeftRing = 5,
     /// Has been assigned tokens but has not started joining. It receives no writes, and no request
     /// waits for it.

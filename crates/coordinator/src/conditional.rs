@@ -239,8 +239,8 @@ impl Coordinator {
         let [serial_consistency, commit_consistency] = consistency_levels;
         let placement = self.locator.placement(state, request.keyspace)?;
         let replicas = placement.replicas(request.token.0);
-        let number = match (&*replicas.natural, &*replicas.pending) {
-            ([number], []) => number,
+        let node_index = match (&*replicas.natural, &*replicas.pending) {
+            ([node_index], []) => node_index,
             ([], []) => {
                 return Err(unavailable(serial_consistency, "the partition has no replica"));
             }
@@ -251,7 +251,7 @@ impl Coordinator {
                 ));
             }
         };
-        match placement.node(*number) {
+        match placement.node(*node_index) {
             Some(node) if node.is_self => {
                 Err(Error::overloaded("the partition has just moved to this node; try again"))
             }

@@ -112,8 +112,11 @@ impl Placement {
         if is_quorum && is_changing && is_readable(&next_factors) {
             // An acknowledgement from an outgoing replica does not count toward the new quorum, so
             // require one more for each that is contacted.
-            let outgoing =
-                replicas.outgoing.iter().copied().filter(|number| contacted.contains(number));
+            let outgoing = replicas
+                .outgoing
+                .iter()
+                .copied()
+                .filter(|node_index| contacted.contains(node_index));
             let outgoing: Vec<NodeIndex> = outgoing.collect();
             let next_block_for = self
                 .add_pending_replicas(self.block_for_with(next_factors, consistency), &outgoing);
@@ -129,7 +132,7 @@ impl Placement {
     fn cap_to_replicas(&self, block_for: BlockFor, replicas: &Replicas) -> BlockFor {
         let write_targets = || {
             let targets = replicas.natural.iter().chain(&replicas.pending);
-            targets.filter_map(|number| self.node(*number))
+            targets.filter_map(|node_index| self.node(*node_index))
         };
         match block_for {
             BlockFor::Any(count) => BlockFor::Any(count.min(write_targets().count())),
@@ -162,7 +165,7 @@ impl Placement {
     fn combine(&self, first: BlockFor, second: BlockFor, replicas: &Replicas) -> BlockFor {
         let write_targets = || replicas.natural.iter().chain(&replicas.pending);
         let is_local =
-            |number: &&NodeIndex| self.node(**number).is_some_and(|node| node.is_local_dc);
+            |node_index: &&NodeIndex| self.node(**node_index).is_some_and(|node| node.is_local_dc);
         let (local_count, total_count) =
             (write_targets().filter(is_local).count(), write_targets().count());
         match (first, second) {
@@ -196,7 +199,7 @@ impl Placement {
                     return BlockFor::EachDc(per_dc);
                 }
                 let available = |name: &str| {
-                    let nodes = write_targets().filter_map(|number| self.node(*number));
+                    let nodes = write_targets().filter_map(|node_index| self.node(*node_index));
                     nodes.filter(|node| node.data_center == name).count()
                 };
                 let required_totals =
@@ -210,7 +213,7 @@ impl Placement {
     }
 
     fn add_pending_replicas(&self, block_for: BlockFor, extra_replicas: &[NodeIndex]) -> BlockFor {
-        let pending = extra_replicas.iter().filter_map(|number| self.node(*number));
+        let pending = extra_replicas.iter().filter_map(|node_index| self.node(*node_index));
         match block_for {
             BlockFor::Any(count) => BlockFor::Any(count + extra_replicas.len()),
             BlockFor::LocalDc(count) => {
@@ -234,7 +237,7 @@ impl Placement {
 
     /// Returns how many of `nodes` count toward the requirement.
     pub fn count_toward(&self, block_for: &BlockFor, nodes: &[NodeIndex]) -> usize {
-        let nodes = || nodes.iter().filter_map(|number| self.node(*number));
+        let nodes = || nodes.iter().filter_map(|node_index| self.node(*node_index));
         match block_for {
             BlockFor::Any(_) => nodes().count(),
             BlockFor::LocalDc(_) => nodes().filter(|node| node.is_local_dc).count(),
@@ -252,7 +255,7 @@ impl Placement {
         block_for: &'n BlockFor,
         nodes: &[NodeIndex],
     ) -> Option<(usize, usize, Option<&'n str>)> {
-        let nodes = || nodes.iter().filter_map(|number| self.node(*number));
+        let nodes = || nodes.iter().filter_map(|node_index| self.node(*node_index));
         match block_for {
             BlockFor::Any(count) => {
                 let available = nodes().count();

@@ -60,12 +60,20 @@ impl ReplicaLocator {
     }
 
     /// Returns whether the member is considered up.
-    fn is_up(&self, placement: &Placement, number: NodeIndex) -> bool {
-        placement.node(number).is_some_and(|node| self.is_member_up(&node.host_id))
+    fn is_up(&self, placement: &Placement, node_index: NodeIndex) -> bool {
+        placement.node(node_index).is_some_and(|node| self.is_member_up(&node.host_id))
     }
 
     /// Returns the live subset of `numbers`.
-    pub(crate) fn alive(&self, placement: &Placement, numbers: &[NodeIndex]) -> Vec<NodeIndex> {
-        numbers.iter().copied().filter(|number| self.is_up(placement, *number)).collect()
+    pub(crate) fn alive(
+        &self,
+        placement: &Placement,
+        node_indexes: &[NodeIndex],
+    ) -> Vec<NodeIndex> {
+        node_indexes
+            .iter()
+            .copied()
+            .filter(|node_index| self.is_up(placement, *node_index))
+            .collect()
     }
 }

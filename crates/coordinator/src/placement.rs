@@ -7,7 +7,7 @@
 //! and the new ring.
 //!
 //! A former replica also stays pending while reads may still use the previous ring
-//! ([`OwnershipTransition`](helenus_cluster::transition::OwnershipTransition)).
+//! ([`OwnershipTransition`](helenus_cluster::ownership_transition::OwnershipTransition)).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ pub struct Replicas {
 impl Replicas {
     /// Returns the replicas that must stream the range.
     pub fn streaming_targets(&self) -> impl Iterator<Item = NodeIndex> + '_ {
-        let pending = self.pending.iter().filter(|number| !self.former.contains(number));
+        let pending = self.pending.iter().filter(|node_index| !self.former.contains(node_index));
         pending.chain(&self.catching_up).copied()
     }
 }
@@ -209,12 +209,12 @@ impl Placement {
         let current = ReplicaMap::new(state.ring.clone(), current, None);
         let next = ReplicaMap::new(state.pending_ring.clone(), next, None);
         let to_node_indexes = |ring: &Ring, members: &[MemberIndex]| -> Vec<NodeIndex> {
-            let number = |index: &MemberIndex| {
+            let node_index = |index: &MemberIndex| {
                 let host_id = ring.member(*index)?.host_id;
                 let index = self.nodes.binary_search_by_key(&host_id, |node| node.host_id).ok()?;
                 NodeIndex::try_from(index).ok()
             };
-            members.iter().filter_map(number).collect()
+            members.iter().filter_map(node_index).collect()
         };
         let mut ends: Vec<i64> = state.ring.ranges().map(|range| range.end).collect();
         ends.extend(state.pending_ring.ranges().map(|range| range.end));
@@ -229,17 +229,19 @@ impl Placement {
             let natural = to_node_indexes(&state.ring, current.replicas(*end));
             let future_replicas = to_node_indexes(&state.pending_ring, next.replicas(*end));
             let mut pending = future_replicas.clone();
-            pending.retain(|number| !natural.contains(number));
+            pending.retain(|node_index| !natural.contains(node_index));
             let previous =
                 previous_layout.as_ref().map(|map| to_node_indexes(map.ring(), map.replicas(*end)));
             let previous = previous.unwrap_or_default();
             let mut former = previous.clone();
-            former.retain(|number| !natural.contains(number) && !pending.contains(number));
+            former.retain(|node_index| {
+                !natural.contains(node_index) && !pending.contains(node_index)
+            });
             pending.extend(&former);
             let write_targets = || natural.iter().chain(&pending).copied();
             let (mut added, mut outgoing, mut catching_up) = (Vec::new(), Vec::new(), Vec::new());
             if self.previous_factors.is_some() {
-                added.extend(write_targets().filter(|number| !previous.contains(number)));
+                added.extend(write_targets().filter(|node_index| !previous.contains(node_index)));
             }
             if self.next_factors.is_some() || future_replicas != natural {
                 let next = self.next_factors.as_ref().unwrap_or(&self.factors);
@@ -247,11 +249,12 @@ impl Placement {
                     (self.resolve_nodes(&natural), self.resolve_nodes(&future_replicas));
                 let stale = stale_replicas((&self.factors, &current), (next, &future_nodes));
                 if self.next_factors.is_some() || !stale.is_empty() {
-                    outgoing
-                        .extend(write_targets().filter(|number| !future_replicas.contains(number)));
+                    outgoing.extend(
+                        write_targets().filter(|node_index| !future_replicas.contains(node_index)),
+                    );
                 }
-                let is_stale = |number: &&NodeIndex| {
-                    let node = self.node(**number);
+                let is_stale = |node_index: &&NodeIndex| {
+                    let node = self.node(**node_index);
                     node.is_some_and(|node| stale.iter().any(|other| other.host_id == node.host_id))
                 };
                 catching_up.extend(natural.iter().filter(is_stale));
@@ -287,13 +290,13 @@ impl Placement {
     }
 
     /// Returns the member at the given index.
-    pub fn node(&self, number: NodeIndex) -> Option<&ReplicaNode> {
-        self.nodes.get(usize::from(number))
+    pub fn node(&self, node_index: NodeIndex) -> Option<&ReplicaNode> {
+        self.nodes.get(usize::from(node_index))
     }
 
     /// Returns the members at the given indexes.
-    pub fn resolve_nodes(&self, numbers: &[NodeIndex]) -> Vec<&ReplicaNode> {
-        numbers.iter().filter_map(|number| self.node(*number)).collect()
+    pub fn resolve_nodes(&self, node_indexes: &[NodeIndex]) -> Vec<&ReplicaNode> {
+        node_indexes.iter().filter_map(|node_index| self.node(*node_index)).collect()
     }
 
     /// Returns this node's index, if it is a member.

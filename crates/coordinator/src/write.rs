@@ -250,8 +250,8 @@ impl Coordinator {
         self.write_locked(context, records, write_epoch, options, None)
     }
 
-    /// Like [`Self::write`], but holds `locks` until the local mutations are applied. The caller
-    /// must take `write_epoch` before it reads.
+    /// Like [`Self::write`], but holds `locks` until the local mutations are applied. A
+    /// read-before-write must capture `write_epoch` before its read.
     pub(super) fn write_locked(
         self: &Arc<Self>,
         context: &RequestContext,
@@ -450,12 +450,12 @@ impl Coordinator {
             let WritePlan { placement, replicas, mut alive, block_for } = plan;
             let local_index =
                 placement.local_index().filter(|local_index| alive.contains(local_index));
-            // A counter leader must store its shard for later increments, even if it has since lost
-            // the partition.
+            // A counter leader must store its shard for later increments, even if it is no longer a
+            // replica of the partition.
             if local_index.is_some() || options.write_type == WriteType::Counter {
                 local_records.push(record);
             }
-            alive.retain(|number| Some(*number) != local_index);
+            alive.retain(|node_index| Some(*node_index) != local_index);
             mutations.push(MutationState {
                 payload: mutation_message::encode(&MutationMessage {
                     placement_epoch: state.required_epoch(),
@@ -584,9 +584,9 @@ impl Coordinator {
     fn hint_down_replicas(&self, handler: &WriteResponseHandler, replica_sets: &[Arc<Replicas>]) {
         let mut state = handler.lock();
         for (mutation, replicas) in state.mutations.iter_mut().zip(replica_sets) {
-            for number in replicas.natural.iter().chain(&replicas.pending) {
-                if !mutation.waiting.contains(number) && !mutation.acked.contains(number) {
-                    handler.store_hint(mutation, *number);
+            for node_index in replicas.natural.iter().chain(&replicas.pending) {
+                if !mutation.waiting.contains(node_index) && !mutation.acked.contains(node_index) {
+                    handler.store_hint(mutation, *node_index);
                 }
             }
             mutation.update_status();
@@ -617,28 +617,28 @@ impl Coordinator {
             now: self.clock.monotonic(),
             deadline,
         };
-        for (index, placement, mut numbers, payload) in requests {
+        for (index, placement, mut node_indexes, payload) in requests {
             let request =
                 Request { verb: Verb::Mutation, payload, deadline, trace: context.trace_id() };
             if let Some(trace) = &context.trace {
-                for node in placement.resolve_nodes(&numbers) {
+                for node in placement.resolve_nodes(&node_indexes) {
                     trace
                         .event(format!("Sending MUTATION message to {}", node.target.address.ip()));
                 }
             }
-            for remote_group in cross_dc::take_remote_groups(&placement, &mut numbers) {
+            for remote_group in cross_dc::take_remote_groups(&placement, &mut node_indexes) {
                 if remote_group.len() == 1
                     || !cross_dc.send(index, &placement, &remote_group, &request)
                 {
-                    numbers.extend(remote_group);
+                    node_indexes.extend(remote_group);
                 } else if !options.deferred {
                     internode.flush();
                 }
             }
-            for number in numbers {
-                let Some(node) = placement.node(number) else { continue };
+            for node_index in node_indexes {
+                let Some(node) = placement.node(node_index) else { continue };
                 let request = request.clone();
-                let Some(tag) = encode_tag(index, number) else { continue };
+                let Some(tag) = encode_tag(index, node_index) else { continue };
                 let response_handler: Arc<dyn ResponseCallback> = handler.clone();
                 let result = match options.deferred {
                     true => {

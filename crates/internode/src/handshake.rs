@@ -83,7 +83,7 @@ pub struct Hello {
     pub instance: u64,
     /// The expected host id of the acceptor, if known.
     pub expected_host_id: Option<HostId>,
-    /// The [`Channel`](super::Channel) code.
+    /// The [`Channel`] code.
     pub channel: u8,
     /// Whether the initiator offers LZ4 compression.
     pub lz4: bool,

@@ -83,7 +83,8 @@ pub trait Handler: Send + Sync {
         false
     }
 
-    /// Returns the commit log's permanent failure, if any. It replaces every response still held.
+    /// Returns the commit log's permanent failure, if any. All responses that are waiting for the
+    /// commit log fail with this error.
     fn failure(&self) -> Option<ErrorBody>;
 }
 

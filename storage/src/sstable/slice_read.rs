@@ -118,7 +118,7 @@ impl SliceReader {
             }
             if self.at_start {
                 self.at_start = false;
-                // A marker exactly at the start bound is clipped to its opening side.
+                // A marker exactly at the start bound becomes an open bound marker.
                 if !self.reversed
                     && !self.run.is_row(self.consumed)
                     && let Some(Unfiltered::Marker { position, after, .. }) =

@@ -8,7 +8,7 @@ docs/compatibility.md.
 import re
 from dataclasses import dataclass
 
-# Each list is in the order of its type.
+# Each list is sorted by its type's comparator.
 SCALARS = {
     "int": ["-1", "0", "1", "2", "2147483647"],
     "bigint": ["-9223372036854775808", "0", "7", "4294967296"],
@@ -88,7 +88,7 @@ class Values:
     def chance(self, probability):
         return self.rng.random() < probability
 
-    def some(self, items, low, high):
+    def sample(self, items, low, high):
         return self.rng.sample(items, min(len(items), self.rng.randint(low, high)))
 
     def scalar_type(self):
@@ -120,7 +120,7 @@ class Values:
         if ty.kind == "tuple":
             return "(" + ", ".join(map(component, ty.parts)) + ")"
         if ty.kind == "udt":
-            fields = self.some(list(zip(FIELDS, ty.parts)), 1, 4)
+            fields = self.sample(list(zip(FIELDS, ty.parts)), 1, 4)
             return "{" + ", ".join(f"{name}: {component(part)}" for name, part in fields) + "}"
         elements = [self.literal(ty.parts[0]) for _ in range(self.pick([0, 1, 1, 2, 2, 3]))]
         if ty.kind == "map" or ty.kind == "set" and not ty.multi_cell:
@@ -130,29 +130,29 @@ class Values:
             elements = [f"{key}: {self.literal(ty.parts[1])}" for key in elements]
         return ("[%s]" if ty.kind == "list" else "{%s}") % ", ".join(elements)
 
-    def constant(self, value, special=0.02, specials=("null", "UNSET", "0x")):
-        """Returns `value` or, with probability `special`, a null, unset or empty value."""
+    def constant(self, value, edge_rate=0.02, edge_values=("null", "UNSET", "0x")):
+        """Returns `value` or, with probability `edge_rate`, a null, unset or empty value."""
         if self.prepared and self.chance(0.7):
-            return marker(self.pick(specials) if self.chance(2 * special) else value)
+            return marker(self.pick(edge_values) if self.chance(2 * edge_rate) else value)
         return value
 
-    def term(self, ty, domain=None, special=0.01, unset=True):
-        if self.chance(special / 2):
+    def term(self, ty, domain=None, edge_rate=0.01, unset=True):
+        if self.chance(edge_rate / 2):
             return "null"
-        if self.prepared and ty.kind in ("tuple", "udt") and special and self.chance(0.2):
+        if self.prepared and ty.kind in ("tuple", "udt") and edge_rate and self.chance(0.2):
             # No UNSET in a non-frozen UDT [unset-udt-field].
-            return self.literal(ty, lambda part: self.term(part, special=special, unset=not ty.multi_cell))
+            return self.literal(ty, lambda part: self.term(part, edge_rate=edge_rate, unset=not ty.multi_cell))
         value = self.pick(domain) if domain else self.literal(ty)
-        return self.constant(value, special, ("null", "0x") + ("UNSET",) * unset)
+        return self.constant(value, edge_rate, ("null", "0x") + ("UNSET",) * unset)
 
-    def in_values(self, ty, domain=None, special=0.01):
+    def in_values(self, ty, domain=None, edge_rate=0.01):
         count = self.pick([0, 1, 1, 2, 2, 2, 2, 3, 3, 3])
         if self.prepared and self.chance(0.4):
             values = [self.pick(domain) if domain else self.literal(ty) for _ in range(count)]
-            if self.chance(special):
+            if self.chance(edge_rate):
                 values.append("null")  # No empty value [empty-in-bound-list].
-            return marker(self.pick(["null", "UNSET"]) if self.chance(special) else f"[{', '.join(values)}]")
-        terms = [self.term(ty, domain, special) for _ in range(count)]
+            return marker(self.pick(["null", "UNSET"]) if self.chance(edge_rate) else f"[{', '.join(values)}]")
+        terms = [self.term(ty, domain, edge_rate) for _ in range(count)]
         terms.sort(key=lambda term: term in ("null", marker("null")))  # Nulls come last [null-in-filter].
         return "(" + ", ".join(terms) + ")"
 
@@ -163,9 +163,10 @@ class Table(Values):
     def __init__(self, rng):
         super().__init__(rng)
         self.counter = self.chance(0.08)
-        # Explicit timestamps would always lose against server-assigned ones, so a table uses one kind.
+        # Server timestamps would always supersede explicit ones, so a table never mixes the two.
         self.timestamped = not self.counter and self.chance(0.4)
-        # Conditions ignore the request's clock [cas-clock], so data expires only in tables without any.
+        # LWTs ignore now_in_seconds [cas-clock], so TTL expiry is tested only on tables without
+        # LWTs.
         self.expiring = self.timestamped and self.chance(0.5)
         self.clock = 10
         cell_type = (lambda: Type("counter")) if self.counter else self.cell_type
@@ -176,7 +177,7 @@ class Table(Values):
         self.cells = self.statics + self.regulars
         for column in self.clustering:
             column.descending = self.chance(0.35)
-        self.focus()
+        self.pick_hot_row()
 
     def columns(self, prefix, count, make_type):
         types = [make_type() for _ in range(count)]
@@ -192,13 +193,13 @@ class Table(Values):
             options.append(f"CLUSTERING ORDER BY ({order})")
         yield f"CREATE TABLE t ({', '.join(columns)}, PRIMARY KEY ({key})) WITH {' AND '.join(options)}"
 
-    def focus(self):
-        """Chooses the row that the next statements prefer."""
+    def pick_hot_row(self):
+        """Picks the row that subsequent statements are biased towards."""
         self.row = {c.name: self.pick(c.domain) for c in self.partition + self.clustering}
 
-    def key_term(self, column, special=0.004):
-        stay = column in self.partition or self.chance(0.6)
-        return self.term(column.type, [self.row[column.name]] if stay else column.domain, special)
+    def key_term(self, column, edge_rate=0.004):
+        use_hot_row = column in self.partition or self.chance(0.6)
+        return self.term(column.type, [self.row[column.name]] if use_hot_row else column.domain, edge_rate)
 
     def equalities(self, columns, in_probability):
         if columns and columns[0] in self.clustering and self.chance(0.1):
@@ -207,8 +208,8 @@ class Table(Values):
             count = self.rng.randint(0, 3)
             if self.prepared and self.chance(0.4):
                 return [f"({names(columns)}) IN " + marker(f"[{', '.join(self.row_literal(columns) for _ in range(count))}]")]
-            whole = self.prepared and self.chance(0.3)
-            return [f"({names(columns)}) IN ({', '.join(self.tuple(columns, whole) for _ in range(count))})"]
+            single_marker = self.prepared and self.chance(0.3)
+            return [f"({names(columns)}) IN ({', '.join(self.tuple(columns, single_marker) for _ in range(count))})"]
         return [
             f"{c.name} IN {self.in_values(c.type, c.domain)}" if self.chance(in_probability) else f"{c.name} = {self.key_term(c)}"
             for c in columns
@@ -217,13 +218,13 @@ class Table(Values):
     def row_literal(self, columns):
         return "(" + ", ".join(self.pick(c.domain) for c in columns) + ")"
 
-    def tuple(self, columns, whole=None):
-        if self.prepared and self.chance(0.3) if whole is None else whole:
+    def tuple(self, columns, single_marker=None):
+        if self.prepared and self.chance(0.3) if single_marker is None else single_marker:
             return marker(self.pick(["null", "UNSET"]) if self.chance(0.03) else self.row_literal(columns))
         return "(" + ", ".join(map(self.key_term, columns)) + ")"
 
-    def slice(self, columns, special):
-        operators = self.some([self.pick(INEQUALITIES[:2]), self.pick(INEQUALITIES[2:])], 1, 2)
+    def slice(self, columns, edge_rate):
+        operators = self.sample([self.pick(INEQUALITIES[:2]), self.pick(INEQUALITIES[2:])], 1, 2)
         multi = self.chance(0.35)
         relations = []
         for operator in operators:
@@ -232,14 +233,14 @@ class Table(Values):
             if multi and (group[0].type.parts or self.chance(0.8)):
                 relations.append(f"({names(group)}) {operator} {self.tuple(group)}")
             else:
-                relations.append(f"{group[0].name} {operator} {self.key_term(group[0], special)}")
+                relations.append(f"{group[0].name} {operator} {self.key_term(group[0], edge_rate)}")
         return relations
 
-    def clustering_range(self, in_probability, start=0, special=0):
-        """Only reads pass `special`, the probability of a null bound [null-deletion-bound]."""
+    def clustering_range(self, in_probability, start=0, edge_rate=0):
+        """Only reads pass `edge_rate`, the probability of a null bound [null-deletion-bound]."""
         end = self.rng.randint(start, len(self.clustering))
         rest = self.clustering[end:]
-        return self.equalities(self.clustering[start:end], in_probability) + (self.slice(rest, special) if rest and self.chance(0.6) else [])
+        return self.equalities(self.clustering[start:end], in_probability) + (self.slice(rest, edge_rate) if rest and self.chance(0.6) else [])
 
     def where(self, relations):
         if relations and self.chance(0.015):
@@ -263,9 +264,9 @@ class Writes(Table):
 
     def assignment(self, column, may_read, conditional):
         name, ty = column.name, column.type
-        value = lambda of=ty: self.term(of, special=0.12)
+        value = lambda of=ty: self.term(of, edge_rate=0.12)
         if ty.kind == "counter":
-            return self.pick([f"{name} = {name} + ", f"{name} = {name} - ", f"{name} += "]) + self.term(ty, special=0.04)
+            return self.pick([f"{name} = {name} + ", f"{name} = {name} - ", f"{name} += "]) + self.term(ty, edge_rate=0.04)
         if ty.kind in (*NUMBERS, "text", "ascii") and may_read and self.chance(0.25 if conditional else 0.01):
             return f"{name} = {name} + {self.term(ty)}"
         if not ty.multi_cell or self.chance(0.25):
@@ -279,8 +280,8 @@ class Writes(Table):
         else:
             forms = [f"{name} = {name} + {value()}", f"{name} -= {value(Type('set', ty.parts[:1]))}"]
             if ty.kind == "map":
-                forms.append(f"{name}[{self.term(ty.parts[0], special=0.04)}] = {value(ty.parts[1])}")
-        return ", ".join(self.some(forms, 1, 2))
+                forms.append(f"{name}[{self.term(ty.parts[0], edge_rate=0.04)}] = {value(ty.parts[1])}")
+        return ", ".join(self.sample(forms, 1, 2))
 
     def deletion(self, column, may_read):
         name, ty = column.name, column.type
@@ -291,13 +292,13 @@ class Writes(Table):
         if ty.kind == "list":
             return ", ".join(f"{name}[{self.index()}]" for _ in range(self.pick([1, 1, 2])))
         # No UNSET set element [unset-as-empty].
-        return f"{name}[{self.term(ty.parts[0], special=0.04, unset=ty.kind == 'map')}]"
+        return f"{name}[{self.term(ty.parts[0], edge_rate=0.04, unset=ty.kind == 'map')}]"
 
     def condition(self, column):
         target, ty, domain = column.name, column.type, column.domain
         if ty.kind in COLLECTIONS and self.chance(0.2):
             key = ty.kind == "map" and self.chance(0.5)
-            return f"{target} CONTAINS{' KEY' * key} {self.term(ty.parts[0 if key else -1], special=0.04, unset=False)}"
+            return f"{target} CONTAINS{' KEY' * key} {self.term(ty.parts[0 if key else -1], edge_rate=0.04, unset=False)}"
         if self.chance(0.4):
             if ty.kind == "udt":
                 field = self.rng.randrange(len(FIELDS))
@@ -307,7 +308,7 @@ class Writes(Table):
                 index = self.index() if ty.multi_cell else self.term(INT, ["0", "1"], 0)
                 target, ty, domain = f"{target}[{index}]", ty.parts[0], None
             elif ty.kind == "map" and ty.parts[0] == ty.parts[1]:  # [map-element-condition]
-                target, ty, domain = f"{target}[{self.term(ty.parts[0], special=0.04, unset=False)}]", ty.parts[1], None
+                target, ty, domain = f"{target}[{self.term(ty.parts[0], edge_rate=0.04, unset=False)}]", ty.parts[1], None
         if self.chance(0.2):
             return f"{target} IN {self.in_values(ty, domain, 0.15)}"
         if self.chance(0.25):
@@ -316,7 +317,7 @@ class Writes(Table):
 
     def modification(self, timestamp, conditional, in_transaction):
         static_only = self.statics and self.chance(0.15)
-        columns = self.some(self.statics if static_only else self.cells, 1, 3)
+        columns = self.sample(self.statics if static_only else self.cells, 1, 3)
         # Deleted counters cannot be reused, so counter tables have no deletions.
         kind = "update" if self.counter else self.pick(["insert"] * 3 + ["update"] * 4 + ["delete columns", "delete rows"])
         if kind == "insert":
@@ -327,10 +328,10 @@ class Writes(Table):
             return f"INSERT INTO t ({names(keys + columns)}) VALUES ({', '.join(values)}){suffix}"
         if not static_only and all(c in self.statics for c in columns) and self.chance(0.95):
             columns.append(self.pick(self.regulars))
-        tested = self.some(self.statics if static_only else self.cells, 1, 2) if self.chance(0.8) else []
-        suffix = " IF " + (" AND ".join(map(self.condition, tested)) or "EXISTS") if conditional else ""
+        condition_columns = self.sample(self.statics if static_only else self.cells, 1, 2) if self.chance(0.8) else []
+        suffix = " IF " + (" AND ".join(map(self.condition, condition_columns)) or "EXISTS") if conditional else ""
         # In a transaction, Cassandra reads only the rows that have conditions [cas-unread-row].
-        may_read = not in_transaction or conditional and (static_only or not tested or any(c in self.regulars for c in tested))
+        may_read = not in_transaction or conditional and (static_only or not condition_columns or any(c in self.regulars for c in condition_columns))
         in_probability = 0.005 if in_transaction else 0.1
         relations = self.equalities(self.partition, in_probability)
         if kind == "delete rows":
@@ -356,7 +357,7 @@ class Writes(Table):
             conditional = transaction and (position == 0 or self.chance(0.25))
             timestamp = not conditional and self.chance(0.1) if transaction else self.timestamped and not shared_timestamp
             if self.chance(0.02 if transaction else 0.2):
-                self.focus()
+                self.pick_hot_row()
             statements.append(self.modification(timestamp, conditional, transaction))
         self.rng.shuffle(statements)
         kind = self.pick(["", "UNLOGGED "] * 2 + ["COUNTER "] * (20 if self.counter else self.chance(0.03)))
@@ -387,28 +388,29 @@ class Workload(Writes):
         token = self.term(Type("bigint"), ["0", "-9223372036854775808", "9223372036854775807", "-4000000000000000000"])
         return f"token({names(self.partition)}) {self.pick(operators)} {self.pick([key, token])}"
 
-    def restrictions(self, keyed, distinct):
+    def restrictions(self, has_partition_key, distinct):
         """Returns the relations of a SELECT, and whether they need ALLOW FILTERING."""
-        relations = self.equalities(self.partition, 0.3) if keyed else []
-        if self.chance(0.05 if keyed else 0.4):
-            # Beside a key, one bound cannot form an empty range [empty-token-range].
-            relations += map(self.token_bound, self.some([(">", ">="), ("<", "<=", "<", "<=", "=")], 1, 1 if keyed else 2))
-        filtering, filter_partition_key = False, not keyed and len(relations) < 2
+        relations = self.equalities(self.partition, 0.3) if has_partition_key else []
+        if self.chance(0.05 if has_partition_key else 0.4):
+            # With a partition key restriction, a single token bound keeps the range non-empty
+            # [empty-token-range].
+            relations += map(self.token_bound, self.sample([(">", ">="), ("<", "<=", "<", "<=", "=")], 1, 1 if has_partition_key else 2))
+        filtering, filter_partition_key = False, not has_partition_key and len(relations) < 2
         if self.clustering and self.chance(0.02 if distinct else 0.5):
             start = self.pick([0, 0, 0, 0, 1])
             relations += self.clustering_range(0.25, start, 0.03)
-            filtering = start or not keyed
+            filtering = start or not has_partition_key
         if self.chance(0.3):
             # No filter on a non-frozen static collection [contains-deleted-element].
             candidates = [c for c in self.statics if not c.type.multi_cell] + self.partition * filter_partition_key
             candidates += [] if distinct else self.regulars * 2 + self.clustering[-1:]
-            relations += map(self.filter, self.some(candidates, 1, 2))
+            relations += map(self.filter, self.sample(candidates, 1, 2))
             filtering = True
         return relations, filtering
 
-    def group_by(self, keyed):
+    def group_by(self, has_partition_key):
         columns = self.partition + self.clustering[: self.rng.randint(0, len(self.clustering))]
-        groups = [c.name for c in columns[self.rng.randrange(len(columns)) if keyed and self.chance(0.3) else 0 :]]
+        groups = [c.name for c in columns[self.rng.randrange(len(columns)) if has_partition_key and self.chance(0.3) else 0 :]]
         kind, last = columns[-1].type.kind, groups[-1]
         if kind in ("timestamp", "timeuuid", "date", "time") and self.chance(0.6):
             width = self.constant("1h" if kind == "time" else self.pick(["1d", "30d"]), 0)
@@ -418,19 +420,19 @@ class Workload(Writes):
         return " GROUP BY " + ", ".join(groups)
 
     def select(self):
-        keyed, distinct = self.chance(0.6), self.chance(0.1) and not self.expiring
-        relations, filtering = self.restrictions(keyed, distinct)
+        has_partition_key, distinct = self.chance(0.6), self.chance(0.1) and not self.expiring
+        relations, filtering = self.restrictions(has_partition_key, distinct)
         columns = self.partition + self.clustering + self.cells
-        selected = names(self.some(columns, 1, 4) + self.regulars * self.expiring)  # [expired-row-marker]
+        selected = names(self.sample(columns, 1, 4) + self.regulars * self.expiring)  # [expired-row-marker]
         grouped = self.chance(0.05 if distinct else 0.25)
         if distinct:
-            selection = "DISTINCT " + names(self.partition[self.chance(0.05) :] + self.some(self.statics, 0, 2))
+            selection = "DISTINCT " + names(self.partition[self.chance(0.05) :] + self.sample(self.statics, 0, 2))
         elif self.chance(0.8 if grouped else 0.1):
             selection = f"{selected}, count(*), count({self.pick(columns).name})"
         else:
             selection = "*" if self.chance(0.5) else selected
-        statement = f"SELECT {selection} FROM t{self.where(relations)}" + (self.group_by(keyed) if grouped else "")
-        if self.clustering and self.chance(0.3 if keyed else 0.01):
+        statement = f"SELECT {selection} FROM t{self.where(relations)}" + (self.group_by(has_partition_key) if grouped else "")
+        if self.clustering and self.chance(0.3 if has_partition_key else 0.01):
             reverse = self.chance(0.7)
             ordered = self.clustering[self.chance(0.1) : self.rng.randint(1, 3)] or self.clustering
             directions = [f"{c.name} {'DESC' if c.descending ^ reverse ^ self.chance(0.03) else 'ASC'}" for c in ordered]
@@ -449,7 +451,7 @@ def generate(rng):
     for _ in range(200):
         table.prepared = table.chance(0.5)
         if table.chance(0.3):
-            table.focus()
+            table.pick_hot_row()
         if table.chance(0.45):
             yield table.select()
             continue

@@ -14,9 +14,9 @@
 //!
 //! # The log index is the epoch
 //!
-//! A proposal names the index that it was planned against. It is accepted only if it becomes the
-//! next entry and all earlier entries are committed. At most one proposal is therefore in flight,
-//! and every entry was planned against exactly the preceding state.
+//! A proposal carries its expected last log index (compare-and-append). It is accepted only if it
+//! becomes the next entry and all earlier entries are committed. At most one proposal is therefore
+//! in flight, and every entry was planned against exactly the preceding state.
 
 mod config;
 mod election;

@@ -226,7 +226,7 @@ impl Coordinator {
                 let common: Vec<NodeIndex> = previous_nodes
                     .iter()
                     .copied()
-                    .filter(|number| nodes.contains(number))
+                    .filter(|node_index| nodes.contains(node_index))
                     .collect();
                 if placement.is_satisfied(block_for, &common) {
                     (*previous_end, *previous_nodes) = (end, common);
@@ -306,8 +306,8 @@ fn affinity_key(partitions: &Partitions) -> u64 {
 }
 
 /// Hashes an affinity key and a node number with the SplitMix64 finalizer.
-fn mix(affinity: u64, number: NodeIndex) -> u64 {
-    let mut hash = affinity ^ (u64::from(number) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+fn mix(affinity: u64, node_index: NodeIndex) -> u64 {
+    let mut hash = affinity ^ (u64::from(node_index) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     hash ^ (hash >> 31)
@@ -326,20 +326,20 @@ fn order_candidates(
     rank: &dyn Fn(&ReplicaNode) -> ReplicaRank,
 ) -> ReplicaCandidates {
     if matches!(block_for, BlockFor::LocalDc(_)) {
-        nodes.retain(|number| placement.node(*number).is_some_and(|node| node.is_local_dc));
+        nodes.retain(|node_index| placement.node(*node_index).is_some_and(|node| node.is_local_dc));
     }
-    let sort_key = |number: &NodeIndex| {
-        let node = placement.node(*number)?;
+    let sort_key = |node_index: &NodeIndex| {
+        let node = placement.node(*node_index)?;
         let (is_stale, latency) = rank(node);
-        Some((!node.is_local_dc, is_stale, latency, !node.is_self, mix(affinity, *number)))
+        Some((!node.is_local_dc, is_stale, latency, !node.is_self, mix(affinity, *node_index)))
     };
     nodes.sort_by_cached_key(sort_key);
     if let BlockFor::EachDc(counts) = block_for {
         // Keep exactly as many as each data center needs. As in Cassandra there are no spares at
         // this level, because one from another data center would not count.
         let mut remaining = counts.clone();
-        let mut is_spare = |number: &NodeIndex| {
-            let name = placement.node(*number).map(|node| node.data_center.as_str());
+        let mut is_spare = |node_index: &NodeIndex| {
+            let name = placement.node(*node_index).map(|node| node.data_center.as_str());
             match name.and_then(|name| remaining.get_mut(name)) {
                 Some(count) if *count > 0 => {
                     *count -= 1;
@@ -348,10 +348,10 @@ fn order_candidates(
                 _ => true,
             }
         };
-        nodes.retain(|number| !is_spare(number));
+        nodes.retain(|node_index| !is_spare(node_index));
     }
-    let contact = |number: &NodeIndex| {
-        let node = placement.node(*number)?;
+    let contact = |node_index: &NodeIndex| {
+        let node = placement.node(*node_index)?;
         let (host_id, target, is_self) = (node.host_id, node.target, node.is_self);
         Some(ReadReplica { host_id, target, is_self })
     };
@@ -367,10 +367,10 @@ fn is_speculation_disabled(text: &str) -> bool {
 /// Parses a normalized `speculative_retry` value: `99p`, `50ms`, a keyword, `MIN(99p,50ms)` or
 /// `MAX(50ms,99p)`.
 pub(super) fn parse_speculation(text: &str) -> SpeculativeRetryPolicy {
-    let number = |text: &str, suffix| text.strip_suffix(suffix)?.trim().parse::<f64>().ok();
+    let node_index = |text: &str, suffix| text.strip_suffix(suffix)?.trim().parse::<f64>().ok();
     let lower = text.to_ascii_lowercase();
-    let percent = |text: &str| number(text, "percentile").or_else(|| number(text, "p"));
-    let delay = |text: &str| Duration::try_from_secs_f64(number(text, "ms")? / 1000.0).ok();
+    let percent = |text: &str| node_index(text, "percentile").or_else(|| node_index(text, "p"));
+    let delay = |text: &str| Duration::try_from_secs_f64(node_index(text, "ms")? / 1000.0).ok();
     let parse_pair = |function: &str| {
         let inner = lower.strip_prefix(function)?.trim().strip_prefix('(')?.strip_suffix(')')?;
         let (left, right) = inner.split_once(',')?;

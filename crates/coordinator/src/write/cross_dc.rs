@@ -30,21 +30,22 @@ const SLOW_FORWARDER_PENALTY: Duration = Duration::from_secs(10);
 /// Removes the remote replicas from `numbers` and groups them by data center.
 pub(super) fn take_remote_groups(
     placement: &Placement,
-    numbers: &mut Vec<NodeIndex>,
+    node_indexes: &mut Vec<NodeIndex>,
 ) -> Vec<Vec<NodeIndex>> {
     let mut groups: Vec<Vec<NodeIndex>> = Vec::new();
-    let data_center = |number: NodeIndex| placement.node(number).map(|node| &node.data_center);
-    numbers.retain(|number| {
-        if placement.node(*number).is_none_or(|node| node.is_local_dc) {
+    let data_center =
+        |node_index: NodeIndex| placement.node(node_index).map(|node| &node.data_center);
+    node_indexes.retain(|node_index| {
+        if placement.node(*node_index).is_none_or(|node| node.is_local_dc) {
             return true;
         }
         let accepts_node = |group: &&mut Vec<NodeIndex>| {
             let first = group.first().and_then(|first| data_center(*first));
-            first == data_center(*number) && group.len() <= FORWARD_TARGETS_MAX
+            first == data_center(*node_index) && group.len() <= FORWARD_TARGETS_MAX
         };
         match groups.iter_mut().find(accepts_node) {
-            Some(group) => group.push(*number),
-            None => groups.push(vec![*number]),
+            Some(group) => group.push(*node_index),
+            None => groups.push(vec![*node_index]),
         }
         false
     });
@@ -74,14 +75,20 @@ impl SlowForwarders {
     ) -> Option<NodeIndex> {
         let mut slow_forwarders = self.lock();
         slow_forwarders.retain(|_, until| *until > now);
-        let is_slow = |number: &&NodeIndex| {
-            placement.node(**number).is_some_and(|node| slow_forwarders.contains_key(&node.host_id))
+        let is_slow = |node_index: &&NodeIndex| {
+            placement
+                .node(**node_index)
+                .is_some_and(|node| slow_forwarders.contains_key(&node.host_id))
         };
-        let healthy_count = group.iter().filter(|number| !is_slow(number)).count();
+        let healthy_count = group.iter().filter(|node_index| !is_slow(node_index)).count();
         let pick = |count: usize| usize::try_from(random.below(count as u64)).unwrap_or_default();
         match healthy_count {
             0 => group.get(pick(group.len().max(1))).copied(),
-            _ => group.iter().filter(|number| !is_slow(number)).nth(pick(healthy_count)).copied(),
+            _ => group
+                .iter()
+                .filter(|node_index| !is_slow(node_index))
+                .nth(pick(healthy_count))
+                .copied(),
         }
     }
 }
@@ -112,9 +119,9 @@ impl CrossDcSender<'_> {
         let Some((forwarder, node)) = chosen.and_then(|n| Some((n, placement.node(n)?))) else {
             return false;
         };
-        let forwarded_replicas = group.iter().filter(|number| **number != forwarder);
-        let to_forward_target = |number: &NodeIndex| {
-            Some((placement.node(*number)?.target, encode_tag(index, *number)?))
+        let forwarded_replicas = group.iter().filter(|node_index| **node_index != forwarder);
+        let to_forward_target = |node_index: &NodeIndex| {
+            Some((placement.node(*node_index)?.target, encode_tag(index, *node_index)?))
         };
         let nodes: Vec<_> = forwarded_replicas.filter_map(to_forward_target).collect();
         let Some(forwarder_tag) =
@@ -150,11 +157,11 @@ struct ForwardedWriteHandler {
 impl ForwardedWriteHandler {
     /// Contacts a replica that did not respond through the forwarder.
     fn send_directly(&self, tag: u32, is_slow: bool) {
-        let (index, number) = decode_tag(tag);
+        let (index, node_index) = decode_tag(tag);
         let (target, payload) = {
             let state = self.handler.lock();
             let Some(mutation) = state.mutations.get(index) else { return };
-            let Some(node) = mutation.placement.node(number) else { return };
+            let Some(node) = mutation.placement.node(node_index) else { return };
             if is_slow
                 && mutation.waiting.contains(&self.forwarder)
                 && let Some(forwarder) = mutation.placement.node(self.forwarder)

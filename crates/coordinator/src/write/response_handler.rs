@@ -162,8 +162,8 @@ impl WriteResponseHandler {
         Error::new(ErrorKind::WriteFailure { counts, failures, write_type }, message)
     }
 
-    pub(super) fn store_hint(&self, mutation: &mut MutationState, number: NodeIndex) {
-        let Some(node) = mutation.placement.node(number) else { return };
+    pub(super) fn store_hint(&self, mutation: &mut MutationState, node_index: NodeIndex) {
+        let Some(node) = mutation.placement.node(node_index) else { return };
         let Ok(message) = mutation_message::decode(&mutation.payload) else { return };
         self.reads.latencies.mark_stale(&node.host_id, self.reads.clock.monotonic());
         let hint = NewHint {
@@ -181,25 +181,26 @@ impl WriteResponseHandler {
     fn record_response(
         &self,
         mutation: &mut MutationState,
-        number: NodeIndex,
+        node_index: NodeIndex,
         response: RemoteResult,
     ) {
-        mutation.waiting.retain(|waiting| *waiting != number);
+        mutation.waiting.retain(|waiting| *waiting != node_index);
         match response {
-            Ok(_) => mutation.acked.push(number),
+            Ok(_) => mutation.acked.push(node_index),
             Err(error) => {
                 let mut is_truncated = false;
                 if let RequestError::Failed(failure) = &error {
                     is_truncated = failure.code == failure::TRUNCATED;
                     mutation.is_truncated |= is_truncated;
                     mutation.is_plan_stale |= is_truncated || failure.code == failure::STALE_RING;
-                    let address = mutation.placement.node(number).map(|node| node.target.address);
+                    let address =
+                        mutation.placement.node(node_index).map(|node| node.target.address);
                     mutation
                         .failures
                         .extend(address.map(|address| (address, failure::reason(failure.code))));
                 }
                 if !is_truncated && !failure::is_permanent(&error) {
-                    self.store_hint(mutation, number);
+                    self.store_hint(mutation, node_index);
                 }
             }
         }
@@ -209,10 +210,10 @@ impl WriteResponseHandler {
 
 impl ResponseCallback for WriteResponseHandler {
     fn respond(&self, tag: u32, response: RemoteResult) {
-        let (index, number) = decode_tag(tag);
+        let (index, node_index) = decode_tag(tag);
         let mut state = self.lock();
         let Some(mutation) = state.mutations.get_mut(index) else { return };
-        self.record_response(mutation, number, response);
+        self.record_response(mutation, node_index, response);
         let is_decided = self.outcome(&state.mutations).is_some();
         let waker = state.waker.take_if(|_| is_decided);
         drop(state);
@@ -229,9 +230,9 @@ pub(super) fn to_i32(count: usize) -> i32 {
 
 /// Packs a mutation index and a node number into a tag. Both fit in 16 bits: a request has at most
 /// 65,535 statements, and a cluster has fewer members.
-pub(super) fn encode_tag(mutation_index: usize, number: NodeIndex) -> Option<u32> {
+pub(super) fn encode_tag(mutation_index: usize, node_index: NodeIndex) -> Option<u32> {
     let mutation_index = u16::try_from(mutation_index).ok()?;
-    Some(u32::from(mutation_index) << 16 | u32::from(number))
+    Some(u32::from(mutation_index) << 16 | u32::from(node_index))
 }
 
 pub(super) fn decode_tag(tag: u32) -> (usize, NodeIndex) {

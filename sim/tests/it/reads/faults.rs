@@ -12,7 +12,7 @@ use super::{READ_TIMEOUT, REPLICA_SCORE_TTL, ReadCluster};
 use crate::seeds;
 
 /// Writes a row that no random write can overwrite or delete.
-fn write_marker(cluster: &ReadCluster, nodes: &[usize], row: u32) {
+fn write_sentinel_row(cluster: &ReadCluster, nodes: &[usize], row: u32) {
     let cql = format!("INSERT INTO TABLE (p, a, b) VALUES (100, {row}, 0)");
     cluster.write_statement(nodes, &cql);
 }
@@ -129,7 +129,7 @@ fn errors_report_response_counts() {
     ];
     for (replicas, cases) in [3, 2, 1].into_iter().zip(cases) {
         let cluster = ReadCluster::new(8, replicas, replicas);
-        write_marker(&cluster, &[0], 0);
+        write_sentinel_row(&cluster, &[0], 0);
         for (behaviors, coordinator, consistency, expected) in cases {
             cluster.run_for(REPLICA_SCORE_TTL);
             for (replica, behavior) in cluster.replicas.iter().zip(*behaviors) {
@@ -146,7 +146,8 @@ fn errors_report_response_counts() {
     }
 }
 
-/// A rejected read repair goes to the spare, which keeps later quorum reads monotonic.
+/// A rejected read repair is retried on the uncontacted replica, which keeps later quorum reads
+/// monotonic.
 #[test]
 fn read_repair_uses_spare_when_replica_disk_is_full() {
     for seed in seeds(4) {
@@ -155,7 +156,7 @@ fn read_repair_uses_spare_when_replica_disk_is_full() {
             // Node 2 has no write that the others lack.
             cluster.write([&[0][..], &[1], &[0, 1], &[0, 1, 2]][cluster.random_index(4)]);
         }
-        write_marker(&cluster, &[0], 0);
+        write_sentinel_row(&cluster, &[0], 0);
         cluster.deprioritize_replicas(0, &[2]);
         cluster.set_behavior(&[1], RejectWrites);
         let query = cluster.full_scan();
@@ -168,7 +169,7 @@ fn read_repair_uses_spare_when_replica_disk_is_full() {
         cluster.assert_reads_all_writes(2, &query, Quorum);
 
         // Without a spare, the read fails rather than return data that a later read could miss.
-        write_marker(&cluster, &[0], 1);
+        write_sentinel_row(&cluster, &[0], 1);
         cluster.set_behavior(&[1], RejectWrites);
         let error = cluster.read(0, &query, All).unwrap_err();
         assert!(matches!(error.kind, ErrorKind::ReadTimeout { .. }), "seed {seed}: {error:?}");
@@ -181,7 +182,7 @@ fn read_repair_uses_distinct_spares_for_two_full_disks() {
     for seed in seeds(2) {
         let cluster = ReadCluster::new(seed, 5, 5);
         (0..20).for_each(|_| cluster.write(&[0]));
-        write_marker(&cluster, &[0], 0);
+        write_sentinel_row(&cluster, &[0], 0);
         cluster.deprioritize_replicas(0, &[3, 4]);
         cluster.set_behavior(&[1, 2], RejectWrites);
         let query = cluster.full_scan();
