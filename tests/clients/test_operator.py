@@ -244,7 +244,7 @@ def test_ready_requires_a_serving_member(nodes):
     for member in nodes.members:
         member.wait()
     message = last.command("ready")
-    assert message.startswith("ready: a member of cluster shop that serves clients"), message
+    assert message.startswith("ready: a member of cluster shop, serving clients"), message
     assert get(last.address, port, "/ready") == (200, message)
     last.command("drain")
     assert "not ready: the node is drained" in command_error(last, "ready")

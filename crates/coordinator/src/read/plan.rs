@@ -305,7 +305,7 @@ fn affinity_key(partitions: &Partitions) -> u64 {
     token as u64
 }
 
-/// Hashes an affinity key and a node number with the SplitMix64 finalizer.
+/// Hashes an affinity key and a node index with the SplitMix64 finalizer.
 fn mix(affinity: u64, node_index: NodeIndex) -> u64 {
     let mut hash = affinity ^ (u64::from(node_index) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -228,7 +228,7 @@ pub(super) fn to_i32(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
-/// Packs a mutation index and a node number into a tag. Both fit in 16 bits: a request has at most
+/// Packs a mutation index and a node index into a tag. Both fit in 16 bits: a request has at most
 /// 65,535 statements, and a cluster has fewer members.
 pub(super) fn encode_tag(mutation_index: usize, node_index: NodeIndex) -> Option<u32> {
     let mutation_index = u16::try_from(mutation_index).ok()?;
