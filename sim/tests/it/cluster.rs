@@ -65,8 +65,8 @@ fn same_seed_gives_same_run() {
         ..options_for(0)
     });
     assert!(
-        report.history.iter().any(|line| line.contains("the operator task never ran")),
-        "no operator"
+        report.history.iter().any(|line| line.contains("operator ->")),
+        "the operator task never ran"
     );
 }
 
