@@ -20,7 +20,7 @@
 //! mutation.table(table).row(&position::row(b"noon"), &row.finish()?);
 //! let _position = engine.write(&[&mutation.finish()?])?;
 //!
-//! let command = ReadCommand::new(table, Partitions::One(key), 1);
+//! let command = ReadCommand::new(table, Partitions::Single(key), 1);
 //! let mut rows = 0;
 //! let mut count = |_: &[u8], _: RowRef<'_>| { rows += 1; Flow::Continue };
 //! let _done = engine.read_blocking(&command, &mut Cursor::new(&command), &mut count)?;

@@ -7,7 +7,7 @@
 //! use cql_lite::wire::Consistency;
 //! use helenus_sim::SimCluster;
 //!
-//! let cluster = SimCluster::new(1, 3).started();
+//! let cluster = SimCluster::new(1, 3).start_all();
 //! cluster.create_keyspace("k", 3);
 //! cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
 //! cluster.kill(2);

@@ -394,6 +394,7 @@ fn incomplete_large_frame_times_out() {
         env.sleep(1000).await;
         assert_eq!(b.internode.connections().len(), 2);
         assert_eq!(b.internode.reserved_receive_bytes(), reserved);
+        drop(second_stream);
 
         env.sleep(31_000).await;
         assert_eq!(b.internode.reserved_receive_bytes(), 0);
