@@ -39,6 +39,7 @@ const COMMAND_GROUPS: &[(&str, &[&str])] = &[
             "verify",
             "scrub",
             "quarantine",
+            "rebuild_index",
         ],
     ),
     ("Backups", &["backup", "restore"]),

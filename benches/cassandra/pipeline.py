@@ -15,6 +15,7 @@ import time
 from prepared import BenchmarkError, run
 
 HEADER = struct.Struct(">BBhBi")
+INT = struct.Struct(">i")
 ERROR, STARTUP, PREPARE, EXECUTE = 0x00, 0x01, 0x09, 0x0A
 VALUES, SKIP_METADATA, SERIAL_CONSISTENCY = 0x01, 0x02, 0x10
 # Any other error fails the run.
@@ -29,9 +30,24 @@ def value(blob):
     return len(blob).to_bytes(4, "big") + blob
 
 
+def int_value(number, size=4):
+    return value(number.to_bytes(size, "big"))
+
+
 def is_applied(result):
     """An applied statement returns the single column `[applied]`, which is true."""
     return result[8:12] == b"\0\0\0\x01" and result[-1] == 1
+
+
+def first_column(result):
+    """Returns the first column, an int, of a Rows result without metadata, paging or nulls."""
+    columns, rows = struct.unpack_from(">ii", result, 8)
+    offset, numbers = 16, []
+    for _ in range(rows):
+        numbers.append(INT.unpack_from(result, offset + 4)[0])
+        for _ in range(columns):
+            offset += 4 + INT.unpack_from(result, offset)[0]
+    return numbers
 
 
 class Connection:

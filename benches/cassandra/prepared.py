@@ -1,4 +1,4 @@
-"""Three-node clusters for `bootstrap`, `repair` and `lwt`. The first two cache their data."""
+"""Clusters and results for all benchmarks but `run`. `bootstrap` and `repair` cache their data."""
 
 import argparse
 import concurrent.futures
@@ -7,6 +7,7 @@ import datetime
 import importlib.machinery
 import importlib.util
 import json
+import math
 import os
 import re
 import shutil
@@ -134,6 +135,19 @@ class PreparedCluster:
         return result.stdout
 
 
+class EmptyCluster:
+    """Mixed into a `PreparedCluster` that starts without cached data."""
+
+    nodes = NODES
+
+    def prepare(self, load):
+        progress(f"{self.title}: starting")
+        self.start([self.address(node) for node in range(self.nodes)], self.output, self.data)
+        progress(f"{self.title}: process ids {','.join(map(str, self.pids))}")
+        with self.running():
+            load(self)
+
+
 class Cassandra(PreparedCluster, run.Cassandra):
     system = "cassandra"
     sstable_pattern = "data/bench/*/*.db"
@@ -217,23 +231,53 @@ class Helenus(PreparedCluster, run.Helenus):
 class Results:
     """Measurements by system and label. They are saved after every round."""
 
+    topology = "all nodes, RF 3"
+
     def __init__(self, options, caption):
         cores = len(os.sched_getaffinity(0))
         self.output, self.rounds, self.values = options.output, options.rounds, {}
+        self.measured_once = set()
         self.caption = (
-            f"{time.strftime('%Y-%m-%d')}, {cores} cores shared by all nodes, RF 3. "
+            f"{time.strftime('%Y-%m-%d')}, {cores} cores shared by {self.topology}. "
             f"Median (range) of {options.rounds} rounds.\n{caption}"
         )
 
-    def add(self, cluster, measurements):
+    def add(self, cluster, measurements, once=False):
+        if once:
+            self.measured_once.update(measurements)
         for label, value in measurements.items():
             progress(f"  {label}: {run.format_number(value)}")
             self.values.setdefault(label, {}).setdefault(cluster.title, []).append(value)
         (self.output / "results.json").write_text(json.dumps(self.values, indent=2))
         (self.output / "table.md").write_text(self.table(), encoding="utf-8")
 
+    def median(self, system, label):
+        """Returns `None` until the measurement is complete."""
+        values = self.values.get(label, {}).get(system, [])
+        expected = 1 if label in self.measured_once else self.rounds
+        return statistics.median(values) if len(values) == expected else None
+
+    def targets(self):
+        """Yields a name, a dividend, a divisor, "at most" or "at least", and a bound per target."""
+        return []
+
+    def target_table(self):
+        rows = [["Helenus, from the medians", "Result", "Target", "Status"]]
+        for name, dividend, divisor, relation, bound in self.targets():
+            if dividend is None or divisor is None:
+                continue
+            ratio = dividend / divisor if divisor else math.nan
+            is_reached = ratio <= bound if relation == "at most" else ratio >= bound
+            status = "met" if is_reached else "missed"
+            if not divisor or (is_reached and self.rounds < run.ROUNDS):
+                status = "unproven"
+            rows.append([name, run.format_number(ratio), f"{relation} {bound:.3g}", status])
+        return f"\n{markdown_table(rows)}" if rows[1:] else ""
+
     def table(self):
-        def cell(values):
+        def cell(label, values):
+            if values and label in self.measured_once:
+                return run.format_number(values[0])
             if len(values) < self.rounds:
                 return "incomplete" if values else ""
             picks = (statistics.median, min, max)
@@ -242,8 +286,8 @@ class Results:
         titles = sorted({title for row in self.values.values() for title in row})
         rows = [["Measurement", *titles]]
         for label, row in self.values.items():
-            rows.append([label, *(cell(row.get(title, [])) for title in titles)])
-        return f"{self.caption}\n\n{markdown_table(rows)}"
+            rows.append([label, *(cell(label, row.get(title, [])) for title in titles)])
+        return f"{self.caption}\n\n{markdown_table(rows)}{self.target_table()}"
 
 
 def markdown_table(rows):

@@ -14,8 +14,8 @@ use helenus_sim::cluster::{
     Fault, InjectedBug, Options, Progress, Report, Workload, run_plan, shrink,
 };
 
-const USAGE: &str = "usage: helenus-sim SEED [--seeds N] [--self-healing|--paxos] [--nodes N] \
-                     [--schema] [--topology] [--replication] [--disks] [--multi-dc] \
+const USAGE: &str = "usage: helenus-sim SEED [--seeds N] [--self-healing|--paxos|--indexes] \
+                     [--nodes N] [--schema] [--topology] [--replication] [--disks] [--multi-dc] \
                      [--inject hints] [--shrink] [--quiet]";
 
 fn main() -> ExitCode {
@@ -76,6 +76,7 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
             "--seeds" => seeds = arguments.next()?.parse().ok()?,
             "--self-healing" => options = Options::self_healing(seed),
             "--paxos" => options = Options::paxos(seed),
+            "--indexes" => options = Options::indexes(seed),
             "--nodes" => options.nodes = arguments.next()?.parse().ok()?,
             "--disks" => options.disk_faults = true,
             "--multi-dc" => options.multi_dc = true,

@@ -185,7 +185,7 @@ pub(crate) enum AdminCommand {
         #[command(flatten)]
         args: CompactArgs,
     },
-    /// Show active and pending compactions
+    /// Show active and pending compactions, and index builds
     #[command(after_help = "Examples:\n  helenus compactionstats")]
     Compactionstats {
         #[command(flatten)]
@@ -277,6 +277,25 @@ pub(crate) enum AdminCommand {
         /// Has no effect: unreadable blocks are always skipped
         #[arg(short, long)]
         skip_corrupted: bool,
+    },
+    /// Rebuild the secondary indexes of a table on this node
+    #[command(
+        name = "rebuild_index",
+        after_help = "Rarely needed: missing and corrupt index files are rebuilt automatically. The \
+        indexes of a table share their files, so all of them are rebuilt. Queries remain complete \
+        meanwhile, but are slower.\n\nExamples:\n  helenus rebuild_index shop orders\n  helenus \
+        rebuild_index shop orders orders_status_idx"
+    )]
+    RebuildIndex {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Keyspace name
+        keyspace: String,
+        /// Table name
+        table: String,
+        /// Index names, which must exist
+        #[arg(value_name = "INDEX", value_delimiter = ',')]
+        indexes: Vec<String>,
     },
     /// Stop serving requests and flush all tables, for example before an upgrade
     #[command(

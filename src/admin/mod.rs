@@ -118,6 +118,9 @@ pub(super) fn run(command: AdminCommand) -> Result<(), String> {
         Cli::Scrub { node, tables, .. } => {
             node.execute_and_print(Command::Scrub(tables.into()), render::scrub)
         }
+        Cli::RebuildIndex { node, keyspace, table, indexes } => {
+            node.execute(Command::RebuildIndex { keyspace, table, indexes })
+        }
         Cli::Drain(node) => node.execute(Command::Drain),
         Cli::Decommission { node, force } => node.execute(Command::Decommission { force }),
         Cli::Removenode { node, target, force } => operations::removenode(&node, target, force),

@@ -9,7 +9,7 @@ use cql_lite::types::names::maybe_quote;
 use super::builtins::{FUNCTIONS, TYPES};
 use super::copy::options::OPTION_NAMES;
 use super::help;
-use super::schema::{Column, Schema};
+use super::schema::{Column, Keyspace, Schema};
 use super::script::split;
 use helenus_schema::TableOptions;
 
@@ -99,6 +99,10 @@ const DESCRIBE_TARGETS: [&str; 16] = [
     "TYPE",
     "TYPES",
 ];
+const OPERATORS: [&str; 10] =
+    ["=", "IN (", "<", ">", "<=", ">=", "CONTAINS", "CONTAINS KEY", "LIKE", "BETWEEN"];
+const SAI_OPTIONS: [&str; 4] =
+    ["'ascii'", "'case_sensitive'", "'normalize'", "'similarity_function'"];
 const SCHEMA_OBJECTS: [&str; 10] = [
     "AGGREGATE",
     "FUNCTION",
@@ -153,7 +157,8 @@ pub(super) fn complete(
         statements.rest.or(open_command.copied()).map_or(cursor, |piece| piece.offset);
     let typed_text = before_cursor.get(statement_start..).unwrap_or_default();
     let word_start = last_word_start(typed_text);
-    if in_string(typed_text) {
+    let starts_literal = typed_text.get(word_start..).is_some_and(|word| word.starts_with('\''));
+    if in_string(typed_text) && !starts_literal {
         return Completion { start: cursor, candidates: Vec::new() };
     }
     let (preceding, partial_text) =
@@ -179,13 +184,14 @@ pub(super) fn complete(
     Completion { start: statement_start + word_start, candidates }
 }
 
-/// Returns the start offset of the last word in `text`.
+/// Returns the start offset of the last word in `text`, including its opening quote.
 fn last_word_start(text: &str) -> usize {
     let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
     let start = text.char_indices().rev().take_while(|(_, c)| is_word_char(*c)).last();
     let start = start.map_or(text.len(), |(index, _)| index);
-    let quotes = text.get(..start).unwrap_or_default().matches('"').count();
-    if quotes % 2 == 1 { start.saturating_sub(1) } else { start }
+    let before = text.get(..start).unwrap_or_default();
+    let is_opened_by = |quote| before.ends_with(quote) && before.matches(quote).count() % 2 == 1;
+    start - usize::from(is_opened_by('"') || is_opened_by('\''))
 }
 
 fn in_string(text: &str) -> bool {
@@ -262,6 +268,8 @@ impl CompletionContext<'_> {
             (Some("SOURCE" | "LOGIN" | "HISTORY" | "CLEAR" | "EXIT" | "QUIT"), _) => Vec::new(),
             (Some("DESCRIBE" | "DESC"), last) => self.describe_candidates(last),
             (Some("COPY"), last) => self.copy_candidates(last),
+            (Some("DROP"), "INDEX" | "EXISTS") if self.names_index() => self.indexes(),
+            (Some("CREATE"), last) if self.has_word("INDEX") => self.create_index_candidates(last),
             (Some("CREATE" | "ALTER" | "DROP"), last) => self.ddl_candidates(last, word(2)),
             (_, last) => self.statement_candidates(last, word(2)),
         }
@@ -269,6 +277,9 @@ impl CompletionContext<'_> {
 
     fn members(&self, keyspace: &str) -> Vec<Candidate> {
         let Some(keyspace) = self.schema.keyspaces.get(keyspace) else { return Vec::new() };
+        if self.names_index() {
+            return names(&keyspace.indexes, "index");
+        }
         let mut members = names(keyspace.tables.keys(), "table");
         members.extend(names(keyspace.types.keys(), "type"));
         members
@@ -280,15 +291,27 @@ impl CompletionContext<'_> {
 
     /// Returns the tables of the current keyspace, followed by all keyspace names.
     fn tables(&self) -> Vec<Candidate> {
+        self.qualifiable(|keyspace| names(keyspace.tables.keys(), "table"))
+    }
+
+    fn indexes(&self) -> Vec<Candidate> {
+        self.qualifiable(|keyspace| names(&keyspace.indexes, "index"))
+    }
+
+    /// Returns whether the statement is `DROP INDEX` or `DESCRIBE INDEX`.
+    fn names_index(&self) -> bool {
+        !self.has_word("CREATE") && self.words.get(1).is_some_and(|word| word.upper == "INDEX")
+    }
+
+    fn qualifiable(&self, members: impl Fn(&Keyspace) -> Vec<Candidate>) -> Vec<Candidate> {
         let current = self.keyspace.and_then(|name| self.schema.keyspaces.get(name));
-        let mut tables =
-            current.map_or_else(Vec::new, |current| names(current.tables.keys(), "table"));
+        let mut candidates = current.map_or_else(Vec::new, members);
         let keyspace_names = self.schema.keyspaces.keys();
-        tables.extend(keyspace_names.map(|name| Candidate {
+        candidates.extend(keyspace_names.map(|name| Candidate {
             text: format!("{}.", maybe_quote(name)),
             description: "keyspace".to_owned(),
         }));
-        tables
+        candidates
     }
 
     fn types(&self) -> Vec<Candidate> {
@@ -343,7 +366,8 @@ impl CompletionContext<'_> {
                 candidates
             }
             "KEYSPACE" | "ONLY" => self.keyspaces(),
-            "TABLE" | "INDEX" | "VIEW" => self.tables(),
+            "TABLE" | "VIEW" => self.tables(),
+            "INDEX" => self.indexes(),
             "TYPE" => self.types(),
             _ => Vec::new(),
         }
@@ -362,6 +386,26 @@ impl CompletionContext<'_> {
         }
     }
 
+    fn create_index_candidates(&self, last: &str) -> Vec<Candidate> {
+        match last {
+            "INDEX" => keywords(["IF NOT EXISTS", "ON"]),
+            "ON" => self.tables(),
+            "(" => {
+                let mut candidates = self.column_names();
+                candidates.extend(keywords(["ENTRIES(", "FULL(", "KEYS(", "VALUES("]));
+                candidates
+            }
+            "USING" => with_description(["'sai'", "'legacy_local_table'"], "value"),
+            "WITH" => keywords(["OPTIONS = {"]),
+            "{" | "," => with_description(SAI_OPTIONS, "option"),
+            _ if self.has_word("OPTIONS") => Vec::new(),
+            _ if self.has_word("USING") => keywords(["WITH OPTIONS = {"]),
+            ")" => keywords(["USING"]),
+            _ if self.has_word("ON") => Vec::new(),
+            _ => keywords(["ON"]),
+        }
+    }
+
     fn ddl_candidates(&self, last: &str, previous: Option<&str>) -> Vec<Candidate> {
         let second = self.words.get(1).map(|word| word.upper.as_str());
         match (last, second) {
@@ -370,13 +414,14 @@ impl CompletionContext<'_> {
                     if last == "CREATE" { ["CUSTOM INDEX", "OR REPLACE"] } else { ["", ""] };
                 keywords(SCHEMA_OBJECTS.into_iter().chain(custom).filter(|word| !word.is_empty()))
             }
+            ("CUSTOM", _) => keywords(["INDEX"]),
             ("MATERIALIZED", _) => keywords(["VIEW"]),
             ("KEYSPACE", _) if !self.has_word("CREATE") => self.keyspaces(),
             ("TABLE" | "VIEW" | "ON", _) if !self.has_word("CREATE") || last == "ON" => {
                 self.tables()
             }
             ("TYPE", _) if !self.has_word("CREATE") => self.types(),
-            ("KEYSPACE" | "TABLE" | "TYPE" | "INDEX", _) if self.has_word("CREATE") => {
+            ("KEYSPACE" | "TABLE" | "TYPE", _) if self.has_word("CREATE") => {
                 keywords(["IF NOT EXISTS"])
             }
             ("WITH" | "AND", Some("KEYSPACE")) => {
@@ -393,7 +438,6 @@ impl CompletionContext<'_> {
                 with_description(["= {'mode': 'repair'}", "= {'mode': 'timeout'}"], "value")
             }
             ("(", Some("TABLE")) if previous == Some("KEY") => Vec::new(),
-            ("(" | ",", Some("INDEX")) => self.column_names(),
             (",", Some("TABLE")) => keywords(["PRIMARY KEY"]),
             ("<", _) => self.types(),
             _ if self.in_parentheses() && self.words.last().is_some_and(|word| word.is_name) => {
@@ -416,7 +460,6 @@ impl CompletionContext<'_> {
                 keywords(["ADD", "ALTER", "DROP", "RENAME", "WITH", "AND"])
             }
             Some("TYPE") if is_alter => keywords(["ADD", "RENAME", "TO", "AND"]),
-            Some("INDEX") => keywords(["ON", "USING", "WITH OPTIONS"]),
             Some("ROLE" | "USER") => keywords(["WITH PASSWORD", "LOGIN", "SUPERUSER", "AND"]),
             Some("MATERIALIZED") => keywords(["AS SELECT", "PRIMARY KEY", "FROM", "WHERE", "WITH"]),
             _ => keywords(["WITH", "AND", "IF EXISTS", "PRIMARY KEY", "STATIC"]),
@@ -456,22 +499,11 @@ impl CompletionContext<'_> {
             }
             ("LIST", "LIST") => keywords(["ALL PERMISSIONS", "ROLES", "USERS"]),
             (_, "USING") => keywords(["TIMESTAMP", "TTL"]),
-            _ if self.is_column(last) && self.has_word("WHERE") => {
-                let follows_by = previous == Some("BY");
-                let directions = ["ASC", "DESC"];
-                let operators = [
-                    "=",
-                    "IN (",
-                    "<",
-                    ">",
-                    "<=",
-                    ">=",
-                    "CONTAINS",
-                    "CONTAINS KEY",
-                    "LIKE",
-                    "BETWEEN",
-                ];
-                if follows_by { keywords(directions) } else { keywords(operators) }
+            _ if self.is_column(last) && previous == Some("BY") && self.has_word("ORDER") => {
+                keywords(["ANN OF", "ASC", "DESC", "LIMIT"])
+            }
+            _ if self.is_column(last) && previous != Some("BY") && self.has_word("WHERE") => {
+                keywords(OPERATORS)
             }
             _ => self.clause_keywords(first),
         }
@@ -522,7 +554,7 @@ impl CompletionContext<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::schema::{ColumnKind, Keyspace};
+    use super::super::schema::ColumnKind;
     use super::*;
 
     fn schema() -> Schema {
@@ -540,6 +572,7 @@ mod tests {
         let mut keyspace = Keyspace::default();
         keyspace.tables.insert("users".to_owned(), columns);
         keyspace.types.insert("address".to_owned(), vec!["street".to_owned()]);
+        keyspace.indexes.push("by_name".to_owned());
         let mut schema = Schema::default();
         schema.keyspaces.insert("app".to_owned(), keyspace);
         schema.keyspaces.insert("system".to_owned(), Keyspace::default());
@@ -576,6 +609,19 @@ mod tests {
         assert_eq!(candidates_at("DESC TABLE us|"), ["users"]);
         assert_eq!(candidates_at("CREATE TABLE x (a addr|"), ["address"]);
         assert_eq!(candidates_at("SELECT * FROM users WHERE id = 1 ORD|"), ["ORDER BY"]);
+    }
+
+    #[test]
+    fn completes_index_statements() {
+        assert_eq!(candidates_at("CREATE INDEX i ON us|"), ["users"]);
+        assert_eq!(candidates_at("CREATE CUSTOM INDEX ON app.users (KEYS(na|"), ["name"]);
+        assert_eq!(candidates_at("CREATE INDEX ON users (name) |"), ["USING"]);
+        assert_eq!(candidates_at("CREATE INDEX ON users (name) USING 's|"), ["'sai'"]);
+        let options = "CREATE INDEX ON users (name) USING 'sai' WITH OPTIONS = {'n|";
+        assert_eq!(candidates_at(options), ["'normalize'"]);
+        assert_eq!(candidates_at("SELECT * FROM users ORDER BY name AN|"), ["ANN OF"]);
+        assert_eq!(candidates_at("DROP INDEX IF EXISTS b|"), ["by_name"]);
+        assert_eq!(candidates_at("DESC INDEX app.|"), ["by_name"]);
     }
 
     #[test]

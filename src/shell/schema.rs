@@ -34,13 +34,15 @@ pub(super) struct Column {
     pub(super) ty: String,
 }
 
-/// The tables and types of a keyspace.
+/// The tables, types and indexes of a keyspace.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Keyspace {
     /// Tables and views with their columns: primary key first, then the rest by name.
     pub(super) tables: BTreeMap<String, Vec<Column>>,
     /// User-defined types, with the names of their fields.
     pub(super) types: BTreeMap<String, Vec<String>>,
+    /// The names of the secondary indexes.
+    pub(super) indexes: Vec<String>,
 }
 
 /// The schema of all keyspaces.
@@ -77,6 +79,12 @@ impl Schema {
                 let fields = fields.iter().filter_map(value_as_text).collect();
                 let keyspace = schema.keyspaces.entry(keyspace.clone()).or_default();
                 keyspace.types.insert(name.clone(), fields);
+            }
+        }
+        let select = "SELECT keyspace_name, index_name FROM system_schema.indexes";
+        for row in query_text_rows(session, select, 2)? {
+            if let Ok([keyspace, name]) = <[String; 2]>::try_from(row) {
+                schema.keyspaces.entry(keyspace).or_default().indexes.push(name);
             }
         }
         for keyspace in schema.keyspaces.values_mut() {

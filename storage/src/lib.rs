@@ -36,6 +36,7 @@
 pub mod compaction;
 pub mod engine;
 pub mod error;
+pub mod index;
 pub mod log;
 pub mod manifest;
 pub mod memtable;
@@ -47,8 +48,8 @@ pub mod replica;
 pub mod sstable;
 
 pub use engine::{
-    AbortedCompactions, CorruptSsTable, Digest, Engine, Ingest, IngestOutcome, Job, JobKind,
-    JobStep, Quarantine, QuarantineReport, ReadTracker, RunningCompaction, SalvageMode,
+    AbortedCompactions, CorruptSsTable, Digest, Engine, IndexStatus, Ingest, IngestOutcome, Job,
+    JobKind, JobStep, Quarantine, QuarantineReport, ReadTracker, RunningCompaction, SalvageMode,
     ScanOptions, Snapshot, SnapshotFile, SpanDigester, SpanScanner, SpanSink, SsTableExport,
     TableLatencies, TableStats, WriteOutcome,
 };
@@ -56,6 +57,6 @@ pub use error::{Error, ErrorKind, ErrorLocation, Result};
 pub use model::{Span, SpanBound};
 pub use options::{CompactionOptions, Compression, Durability, Options, TableOptions};
 pub use read::{
-    BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadExplanation, ReadStatus, Sink,
-    SourceDecision,
+    BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadExplanation, ReadStatus,
+    RowSelection, Sink, SourceDecision,
 };

@@ -19,6 +19,7 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 
 use crate::error::Result;
+use crate::index::MemtableIndexes;
 use crate::model::row::TimestampRange;
 use crate::model::{
     LogPosition, PartitionBound, PartitionKey, PartitionKeyRef, Slice, TableId, TableUpdateRef,
@@ -58,9 +59,10 @@ pub struct Memtable {
     /// Number of high token bits that select the shard.
     shard_bits: u32,
     // Internally synchronized.
-    /// Heap bytes of all shards. A single counter, since every write reads it.
+    /// Heap bytes of all shards and indexes. A single counter, since every write reads it.
     bytes: AtomicUsize,
     shards: Box<[Shard]>,
+    indexes: MemtableIndexes,
 }
 
 #[derive(Debug)]
@@ -89,7 +91,8 @@ impl Memtable {
         let shard_count = shard_count.clamp(1, SHARDS_MAX).next_power_of_two();
         let shard_bits = shard_count.ilog2();
         let shards = (0..shard_count).map(|number| Shard::new(number as u64, shard_bits)).collect();
-        Memtable { table, created_at, shard_bits, bytes: AtomicUsize::new(0), shards }
+        let (bytes, indexes) = Default::default();
+        Memtable { table, created_at, shard_bits, bytes, shards, indexes }
     }
 
     /// Returns the table id.
@@ -125,10 +128,20 @@ impl Memtable {
         if !summary.is_empty() {
             let change = self.shard(key.token).apply(key, update, summary, position)?;
             // Wrapping arithmetic handles a partition that shrank.
-            self.bytes
-                .fetch_add(change.bytes_after.wrapping_sub(change.bytes_before), Ordering::Relaxed);
+            let growth = change.bytes_after.wrapping_sub(change.bytes_before);
+            let index_bytes = self.indexes.add(key, update)?;
+            self.bytes.fetch_add(growth.wrapping_add(index_bytes), Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    pub(crate) fn indexes(&self) -> &MemtableIndexes {
+        &self.indexes
+    }
+
+    /// Accounts for memory that an index allocated outside a write.
+    pub(crate) fn add_index_bytes(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Returns a snapshot of a partition.

@@ -74,6 +74,20 @@ metrics! {
     skipped_by_position,
     /// SSTables skipped because a partition tombstone shadows all their data.
     skipped_by_timestamp,
+    /// Reads that searched an index.
+    index_searches,
+    /// SSTables that an index search scanned, because their index was not built yet.
+    index_sstables_scanned,
+    /// Vector searches.
+    vector_searches,
+    /// Vector searches that scored every matching row instead of using the graph.
+    vector_searches_exhaustive,
+    /// Index files written.
+    index_files_built,
+    /// Index files discarded because they could not be read.
+    index_files_corrupt,
+    /// Background index builds that failed and will be retried.
+    index_build_failures,
     /// Memtables flushed.
     flushes,
     /// Bytes of SSTables written by flushes.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use helenus_platform::fork_join::{ForkJoin, SequentialExecutor};
 
+use crate::index::IndexOptions;
 pub use crate::log::Durability;
 use crate::model::{DroppedColumns, TableId};
 pub use compaction::{
@@ -40,6 +41,8 @@ pub struct Options {
     pub block_cache_bytes: usize,
     /// Target uncompressed size of an SSTable data block.
     pub block_bytes: usize,
+    /// Memory that an index build fills before it writes a segment.
+    pub index_segment_bytes: usize,
     /// Default target size of compaction output files.
     pub sstable_bytes_target: u64,
     /// Default minimum size of compaction output files until the data is dense enough to fill all
@@ -83,6 +86,7 @@ impl Options {
             memtable_shards: 16,
             block_cache_bytes: 64 << 20,
             block_bytes: 16 << 10,
+            index_segment_bytes: 48 << 20,
             sstable_bytes_target: 1 << 30,
             sstable_bytes_min: 100 << 20,
             merged_row_bytes_max: 256 << 20,
@@ -131,6 +135,8 @@ pub struct TableOptions {
     pub compaction: CompactionOptions,
     /// Dropped columns, whose cells are ignored by reads and purged by compaction.
     pub dropped_columns: DroppedColumns,
+    /// The table's indexes. Of several with the same id, the first is used.
+    pub indexes: Vec<IndexOptions>,
 }
 
 impl TableOptions {
@@ -151,6 +157,7 @@ impl Default for TableOptions {
             block_bytes: None,
             compaction: CompactionOptions::default(),
             dropped_columns: DroppedColumns::NONE,
+            indexes: Vec::new(),
         }
     }
 }

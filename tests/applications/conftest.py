@@ -1,6 +1,8 @@
 """Fixtures: each application gets its own cluster and build directory."""
 
 import shutil
+import subprocess
+import time
 
 import pytest
 from cluster import Nodes
@@ -16,6 +18,42 @@ def nodes(tmp_path_factory):
         yield nodes
     finally:
         nodes.close()
+
+
+@pytest.fixture(scope="module")
+def create_keyspace(nodes):
+    """A function that creates a keyspace at RF 3."""
+
+    def create(name):
+        session = nodes.session()
+        with session.cluster:
+            session.execute(
+                f"CREATE KEYSPACE {name} WITH replication = "
+                "{'class': 'NetworkTopologyStrategy', 'datacenter1': 3}"
+            )
+
+    return create
+
+
+@pytest.fixture(scope="module")
+def start_server(nodes):
+    """A function that starts a server, waits for `is_ready()`, and kills it after the module."""
+    servers = []
+
+    def start(command, is_ready, **options):
+        log = nodes.directory / f"server{len(servers)}.log"
+        with log.open("w") as file:
+            servers.append(subprocess.Popen(command, stdout=file, stderr=file, **options))
+        print(f"the server's log is {log}")
+        deadline = time.monotonic() + 300
+        while not is_ready():
+            assert servers[-1].poll() is None and time.monotonic() < deadline, log.read_text()
+            time.sleep(0.5)
+
+    yield start
+    for server in servers:
+        server.kill()
+        server.wait()
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Lightweight transactions through the cqlengine object mapper, on three nodes at RF 3."""
+"""Lightweight transactions and indexes through the cqlengine object mapper, at RF 3."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -17,6 +17,13 @@ class Account(Model):
     balance = columns.Integer()
 
 
+class Customer(Model):
+    __keyspace__ = "bank"
+    name = columns.Text(primary_key=True)
+    city = columns.Text(index=True)
+    products = columns.Set(columns.Text, index=True)
+
+
 @pytest.fixture(scope="module", autouse=True)
 def cluster(tmp_path_factory):
     nodes = Nodes(tmp_path_factory.mktemp("cqlengine"))
@@ -29,6 +36,7 @@ def cluster(tmp_path_factory):
             patch.setenv("CQLENG_ALLOW_SCHEMA_MANAGEMENT", "1")
             management.create_keyspace_network_topology("bank", {"datacenter1": 3})
             management.sync_table(Account)
+            management.sync_table(Customer)
         yield
         connection.unregister_connection("default")
     finally:
@@ -96,3 +104,26 @@ def test_exactly_one_concurrent_creation_is_applied():
             applied, observed = zip(*pool.map(create, [number] * 6, range(6)))
             assert sum(applied) == 1
             assert set(observed) == {balances("dee")[number]}
+
+
+def test_indexed_columns_are_searchable():
+    def names(**conditions):
+        return sorted(customer.name for customer in Customer.objects(**conditions))
+
+    ann = Customer.create(name="ann", city="Oslo", products={"loan", "card"})
+    bob = Customer.create(name="bob", city="Oslo", products={"card"})
+    Customer.create(name="cy", city="Rome", products={"loan"})
+    assert names(city="Oslo") == ["ann", "bob"]
+    assert names(products__contains="loan") == ["ann", "cy"]
+    ann.update(city="Rome", products={"card"})
+    bob.delete()
+    assert names(city="Oslo") == []
+    assert names(products__contains="loan") == ["cy"]
+    assert Customer.objects(city="Rome").count() == 2
+
+
+def test_sync_table_recognizes_existing_indexes(monkeypatch):
+    monkeypatch.setenv("CQLENG_ALLOW_SCHEMA_MANAGEMENT", "1")
+    management.sync_table(Customer)
+    table = connection.get_cluster().metadata.keyspaces["bank"].tables["customer"]
+    assert sorted(table.indexes) == ["customer_city_idx", "customer_products_idx"]

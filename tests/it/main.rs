@@ -17,6 +17,7 @@ mod corruption;
 mod data_directory;
 mod full_disk;
 mod guardrails;
+mod indexes;
 mod limits;
 mod process;
 mod recovery;

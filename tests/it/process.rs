@@ -56,7 +56,7 @@ fn command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Command {
     command
 }
 
-fn free_address() -> SocketAddr {
+pub(crate) fn free_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 

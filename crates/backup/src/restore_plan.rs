@@ -9,7 +9,8 @@ use helenus_cluster::ring::{STRATEGY_PACKAGE, Strategy};
 use helenus_cluster::state::ClusterState;
 use helenus_platform::random::Random;
 use helenus_schema::{
-    Change, Column, Keyspace, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Schema, Table,
+    Change, Column, Index, Keyspace, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Schema,
+    Table,
 };
 use helenus_storage::model::{KeyspaceId, TableId};
 use serde::{Deserialize, Serialize};
@@ -265,7 +266,9 @@ impl Planner<'_> {
                 for column in [partition_key, clustering, statics, regulars].into_iter().flatten() {
                     column.ty = self.resolve_type(&column.ty, keyspace)?;
                 }
+                self.rename_conflicting_indexes(&mut table, keyspace);
                 let table = Arc::new(table);
+                keyspace.tables.insert(name.to_owned(), table.clone());
                 self.plan.changes.push(Change::PutTable(table.clone()));
                 table
             }
@@ -281,6 +284,22 @@ impl Planner<'_> {
         self.plan.sources.push(source.clone());
         self.plan.targets.push(target);
         Ok(())
+    }
+
+    /// Gives a suffix to each index of a new table whose name is taken in `keyspace`.
+    fn rename_conflicting_indexes(&mut self, table: &mut Table, keyspace: &Keyspace) {
+        let (conflicting, kept) = std::mem::take(&mut table.indexes)
+            .into_iter()
+            .partition(|index| keyspace.index(&index.name).is_some());
+        table.indexes = kept;
+        for index in conflicting {
+            let name = keyspace.available_index_name(table, &index.name);
+            self.plan.warnings.push(format!(
+                "table {}.{}: renamed index {} to {name}, because the name is taken",
+                table.keyspace, table.name, index.name
+            ));
+            table.insert_index(Index { name, ..index });
+        }
     }
 }
 

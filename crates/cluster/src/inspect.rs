@@ -168,4 +168,7 @@ fn describe_table(table: &Table, emit: &mut dyn FnMut(&str)) {
         let (id, kind) = (column.id.0, column.kind.name());
         emit(&format!("      {id:>4} {} {} {kind}", column.name, column.ty));
     }
+    for index in &table.indexes {
+        emit(&format!("      {}", index.create_statement(table)));
+    }
 }

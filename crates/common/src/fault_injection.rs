@@ -38,6 +38,8 @@ pub enum InjectedFault {
     IgnoreInProgressProposal,
     /// New replicas form Paxos quorums without the previous ones and without a Paxos repair.
     SkipPaxosRepairOnRangeMovement,
+    /// `SELECT` returns the candidate rows of a filtered read without filtering them again.
+    SkipPostFilter,
 }
 
 thread_local! {

@@ -1,5 +1,5 @@
-//! Storage maintenance: commit log sync, flush, compaction, verification and timestamp ceiling
-//! renewal.
+//! Storage maintenance: commit log sync, flush, compaction, index builds, verification and
+//! timestamp ceiling renewal.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -44,6 +44,10 @@ pub enum MaintenanceError {
     CompactionFailed,
     #[error("the compaction was stopped")]
     CompactionStopped,
+    #[error("an index build failed and will be retried; see the node's log")]
+    IndexBuildFailed,
+    #[error("a corrupt SSTable cannot be indexed; `helenus tablestats` names it")]
+    IndexBuildBlocked,
     #[error(transparent)]
     EngineFailed(Arc<helenus_storage::Error>),
     #[error(transparent)]
@@ -58,8 +62,7 @@ pub(crate) struct StorageMaintenance {
     /// Number of compaction threads.
     pub(crate) compactors: usize,
     pub(crate) boost: CompactionPriorityBoost,
-    /// Notified when a flush, compaction or verification worker finishes a job or finds none to
-    /// run.
+    /// Notified when a worker other than the commit log's finishes a job or finds none to run.
     progress: Signal,
     /// Keeps the data directory locked while any worker runs.
     store: Arc<LocalStore>,
@@ -95,6 +98,7 @@ impl StorageMaintenance {
         for _ in 0..self.compactors {
             self.tasks.spawn_background("helenus-compact", worker(JobKind::Compaction));
         }
+        self.tasks.spawn_background("helenus-index", worker(JobKind::IndexBuild));
         self.tasks.spawn_background("helenus-verify", worker(JobKind::Verification));
         if config.durability == DurabilityMode::Periodic {
             // A periodic sync can be slow, so a second log task allocates the next segment meanwhile
@@ -177,6 +181,28 @@ impl StorageMaintenance {
         self.wait_until(JobKind::Verification, || Ok(!self.engine().is_verifying(table))).await
     }
 
+    /// Discards the index files of `table` and waits until `is_built`, which is polled at least
+    /// once a second. Blocks on disk I/O.
+    pub(crate) async fn rebuild_indexes(
+        &self,
+        table: TableId,
+        is_built: impl Fn() -> bool,
+    ) -> Result<()> {
+        let engine = self.engine();
+        let failures_before = engine.metrics().index_build_failures.get();
+        ignore_dropped_table(engine.rebuild_indexes(table))?;
+        self.wait_until(JobKind::IndexBuild, || match is_built() {
+            false if engine.corrupt_sstables().iter().any(|file| file.table == table) => {
+                Err(MaintenanceError::IndexBuildBlocked)
+            }
+            false if engine.metrics().index_build_failures.get() > failures_before => {
+                Err(MaintenanceError::IndexBuildFailed)
+            }
+            is_built => Ok(is_built),
+        })
+        .await
+    }
+
     /// Waits until jobs of `kind` have made `is_done` true.
     async fn wait_until(&self, kind: JobKind, is_done: impl Fn() -> Result<bool>) -> Result<()> {
         let work_signal = self.engine().work_signal(kind);
@@ -254,7 +280,8 @@ impl StorageMaintenance {
             if (has_job && kind != JobKind::LogSync) || self.tasks.is_stopping() {
                 continue;
             }
-            let timeout = (kind == JobKind::Compaction).then_some(COMPACTION_CHECK_INTERVAL);
+            let is_polled = matches!(kind, JobKind::Compaction | JobKind::IndexBuild);
+            let timeout = is_polled.then_some(COMPACTION_CHECK_INTERVAL);
             match timeout {
                 Some(timeout) => _ = runtime.timeout(timeout, signal.changed_since(epoch)).await,
                 None => signal.changed_since(epoch).await,
@@ -323,6 +350,10 @@ impl StorageMaintenance {
         let metrics = self.engine().metrics();
         match kind {
             JobKind::LogSync | JobKind::Verification => {}
+            JobKind::IndexBuild => tracing::info!(
+                files_built = metrics.index_files_built.get(),
+                "updated the index file of an SSTable"
+            ),
             JobKind::Flush => tracing::debug!(
                 flushes = metrics.flushes.get(),
                 total_bytes = metrics.flush_bytes.get(),

@@ -143,11 +143,11 @@ impl LocalStore {
         }))
     }
 
-    /// Returns the total SSTable size in bytes.
+    /// Returns the total size of SSTables and index files in bytes.
     pub(crate) fn load_bytes(&self) -> u64 {
         let engine = &self.engine;
         let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
-        stats.map(|stats| stats.sstable_bytes).sum()
+        stats.map(|stats| stats.disk_bytes()).sum()
     }
 
     /// Switches to a new counter id, because some local counter shards are or will be lost. Blocks
@@ -251,6 +251,9 @@ fn open_engine(
     set_repair_times(&engine, None, &metadata.state(), &identity.host_id).map_err(engine_error)?;
     for corruption in engine.log_corruption() {
         tracing::error!(%corruption, "commit_log.skip_corrupt: acknowledged writes may be lost");
+    }
+    for error in engine.discarded_index_files() {
+        tracing::warn!(%error, "rebuilding an index file that cannot be opened");
     }
     for corruption in engine.corrupt_sstables() {
         tracing::error!(

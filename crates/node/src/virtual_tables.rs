@@ -6,6 +6,7 @@
 mod clients;
 mod estimates;
 mod gossip;
+mod indexes;
 mod peers;
 mod stats;
 mod traces;
@@ -15,8 +16,6 @@ use std::sync::Arc;
 use helenus_platform::clock::Clock;
 use helenus_storage::Engine;
 use helenus_storage::model::PartitionKey;
-
-pub(super) use stats::task_id;
 
 use super::cluster::Addresses;
 use super::handler::{RunningRequests, StatementCache};
@@ -72,6 +71,7 @@ impl VirtualTableProvider for NodeVirtualTables {
             ("system", "local") => vec![self.local_row(schema)],
             ("system", "peers") => self.peers(schema),
             ("system", "peers_v2") => self.peers_v2(schema),
+            ("system", "IndexInfo") => self.index_info(schema),
             ("system", "size_estimates") => self.size_estimates(schema, &[None], key_filter),
             ("system", "table_estimates") => {
                 // With several data centers, Cassandra's local primary ranges are wider than these.
@@ -86,6 +86,8 @@ impl VirtualTableProvider for NodeVirtualTables {
             ("system_views", "thread_pools") => self.thread_pools(),
             ("system_views", "sstable_tasks") => self.sstable_tasks(schema),
             ("system_views", "tasks") => self.task_registry.list().iter().map(task_row).collect(),
+            ("system_views", "indexes") => self.indexes(schema),
+            ("system_views", "sai_column_indexes") => self.sai_column_indexes(schema),
             ("system_views", "disk_usage") => self.disk_usage(schema),
             ("system_views", "max_partition_size") => self.max_partition_size(schema),
             ("system_views", "local_read_latency") => {

@@ -11,7 +11,7 @@ use cql_lite::wire::{ColumnSpec, EncodedColumns, ResponseWriter};
 
 use helenus_common::error::{Error, Result};
 use helenus_schema::print::create_type;
-use helenus_schema::{Keyspace, KeyspaceKind, Schema, Table};
+use helenus_schema::{Index, Keyspace, KeyspaceKind, Schema, Table};
 
 use super::services::Services;
 
@@ -80,6 +80,11 @@ fn table_element(table: &Table, statement: Option<String>) -> Element {
     Element { keyspace, kind: "table", name, statement }
 }
 
+fn index_element(table: &Table, index: &Index) -> Element {
+    let (keyspace, name) = (maybe_quote(&table.keyspace), maybe_quote(&index.name));
+    Element { keyspace, kind: "index", name, statement: Some(index.create_statement(table)) }
+}
+
 fn type_element(udt: &UdtType, with_statement: bool) -> Element {
     let (keyspace, name) = (maybe_quote(&udt.keyspace), maybe_quote_type(&udt.name));
     let statement = with_statement.then(|| create_type(udt));
@@ -111,12 +116,21 @@ fn types_in_dependency_order(keyspace: &Keyspace) -> Vec<&Arc<UdtType>> {
     ordered
 }
 
-/// Appends a keyspace and all of its types and tables.
+/// Appends a table and its indexes.
+fn describe_table(table: &Table, with_internals: bool, out: &mut Vec<Element>) {
+    out.push(table_element(table, Some(table.create_statement(with_internals))));
+    let mut indexes: Vec<&Index> = table.indexes.iter().collect();
+    // Cassandra's order ignores case.
+    indexes.sort_by_cached_key(|index| index.name.to_ascii_lowercase());
+    out.extend(indexes.into_iter().map(|index| index_element(table, index)));
+}
+
+/// Appends a keyspace and all of its types, tables and indexes.
 fn describe_keyspace(keyspace: &Keyspace, with_internals: bool, out: &mut Vec<Element>) {
     out.push(keyspace_element(keyspace, true));
     out.extend(types_in_dependency_order(keyspace).into_iter().map(|udt| type_element(udt, true)));
     for table in keyspace.tables.values() {
-        out.push(table_element(table, Some(table.create_statement(with_internals))));
+        describe_table(table, with_internals, out);
     }
 }
 
@@ -214,7 +228,14 @@ fn describe_elements(
             let table = keyspace.tables.get(name.name.as_str()).ok_or_else(|| {
                 not_found("Table", name, &format!("keyspace '{}'", keyspace.name))
             })?;
-            out.push(table_element(table, Some(table.create_statement(with_internals))));
+            describe_table(table, with_internals, &mut out);
+        }
+        DescribeTarget::Index(name) => {
+            let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
+            let (table, index) = keyspace.index(name.name.as_str()).ok_or_else(|| {
+                not_found("Table for existing index", name, &format!("'{}'", keyspace.name))
+            })?;
+            out.push(index_element(table, index));
         }
         DescribeTarget::Type(name) => {
             let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
@@ -244,14 +265,6 @@ fn unsupported_target_error(
     target: &DescribeTarget,
 ) -> Result<Error> {
     let (kind, name) = match target {
-        DescribeTarget::Index(name) => {
-            let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
-            return Ok(Error::invalid(format!(
-                "Table for existing index '{}' not found in '{}'",
-                name.name.as_str(),
-                keyspace.name
-            )));
-        }
         DescribeTarget::View(name) => ("Materialized view", name),
         DescribeTarget::Function(name) => ("User defined function", name),
         DescribeTarget::Aggregate(name) => ("User defined aggregate", name),
@@ -261,7 +274,7 @@ fn unsupported_target_error(
     Ok(not_found(kind, name, &format!("'{}'", keyspace.name)))
 }
 
-/// Handles `DESCRIBE name`, where the name may be a keyspace or a table.
+/// Handles `DESCRIBE name`, where the name may be a keyspace, a table or an index.
 fn describe_by_name(
     schema: &Schema,
     current_keyspace: Option<&str>,
@@ -281,10 +294,14 @@ fn describe_by_name(
         }
     };
     let keyspace = find_keyspace(schema, keyspace)?;
-    let table = keyspace.tables.get(object_name).ok_or_else(|| {
+    if let Some(table) = keyspace.tables.get(object_name) {
+        describe_table(table, with_internals, out);
+        return Ok(());
+    }
+    let (table, index) = keyspace.index(object_name).ok_or_else(|| {
         Error::invalid(format!("'{object_name}' not found in keyspace '{}'", keyspace.name))
     })?;
-    out.push(table_element(table, Some(table.create_statement(with_internals))));
+    out.push(index_element(table, index));
     Ok(())
 }
 

@@ -36,8 +36,7 @@ pub fn execute(
             if guardrails.checks_reads {
                 check_select(&guardrails.limits, plan, options.consistency, writer)?;
             }
-            let select =
-                SelectExecution::new(request, plan, &bindings, prepared.fingerprint, writer)?;
+            let select = SelectExecution::new(request, plan, &bindings, writer)?;
             let is_stale = request.metadata_id.is_some_and(|id| id != prepared.metadata_id);
             let new_metadata_id = is_stale.then_some(prepared.metadata_id.as_slice());
             let columns = prepared.encoded_columns(writer.version());

@@ -68,8 +68,6 @@ pub struct Prepared {
     pub(crate) plan: Plan,
     /// The schema version that the statement was planned against.
     schema_version: u64,
-    /// A hash of the query text that binds paging states to this query.
-    pub(crate) fingerprint: u64,
     encoded_columns_by_version: [OnceLock<EncodedColumns>; 3],
 }
 
@@ -249,8 +247,6 @@ pub fn prepare(
         }
     };
     let id = statement_id(keyspace, text);
-    let [a, b, c, d, e, f, g, h, ..] = statement_id(None, text);
-    let fingerprint = [a, b, c, d, e, f, g, h].iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
     Ok(Prepared {
         id,
         keyspace: keyspace.map(str::to_owned),
@@ -262,7 +258,6 @@ pub fn prepare(
         columns,
         plan,
         schema_version: schema.epoch,
-        fingerprint,
         encoded_columns_by_version: [const { OnceLock::new() }; 3],
     })
 }

@@ -105,7 +105,7 @@ impl ReadRequest {
             DIGEST => ReadKind::Digest,
             _ => return Err(reader.error("read kind").into()),
         };
-        let mut command = ReplicaCommand::decode(reader.rest())?;
+        let mut command = ReplicaCommand::decode(reader.rest(), helenus_schema::decode_filter)?;
         command.bytes_max = command.bytes_max.min(PAGE_BYTES_MAX);
         Ok(ReadRequest { placement_epoch, is_initial, kind, command })
     }

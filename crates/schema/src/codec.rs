@@ -10,9 +10,13 @@
 //!   6 drop type      text keyspace, text name
 //!   7 truncate       varint table id
 //! map:       varint count, then per entry: text name, text value
-//! table:     varint id, 16 bytes uuid, text keyspace, text name, u8 flags (1 counter, 2 virtual),
+//! table:     varint id, 16 bytes uuid, text keyspace, text name,
+//!            u8 flags (1 counter, 2 virtual, 4 indexed),
 //!            varint next column id, varint count + columns, options,
-//!            varint count of dropped columns, then per column: column, zigzag dropped at (µs)
+//!            varint count of dropped columns, then per column: column, zigzag dropped at (µs),
+//!            if flag 4 is set: varint count + indexes
+//! index:     text name, varint column id, u8 target (0 simple, 1 full, 2 values, 3 keys,
+//!            4 entries), u8 class (0 legacy, 1 SAI, 2 SASI), map options
 //! column:    varint id, text name, type, u8 kind, varint position, u8 descending
 //! options:   text additional_write_policy, u8 allow_auto_snapshot, u64 LE bits of
 //!            bloom_filter_fp_chance, u8 caching keys, varint rows cached (0 none, 1 all, n + 1),
@@ -35,6 +39,7 @@ use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
 
 use super::change::{Change, KeyspaceDefinition};
 use super::column::{Column, ColumnKind};
+use super::index::{Index, IndexClass, IndexTarget};
 use super::keyspace::{KeyspaceKind, KeyspaceOptions};
 use super::options::{Caching, ReadRepair, RowsCached, TableOptions, TombstoneGc};
 use super::table::{DroppedColumn, Table, TableSource};
@@ -59,6 +64,7 @@ const TRUNCATE: u8 = 7;
 
 const FLAG_COUNTER: u8 = 1;
 const FLAG_VIRTUAL: u8 = 2;
+const FLAG_INDEXED: u8 = 4;
 
 /// Maximum size of an encoded change. A table with thousands of columns stays well below it.
 const CHANGE_BYTES_MAX: usize = 16 << 20;
@@ -210,7 +216,8 @@ fn put_table(out: &mut Vec<u8>, table: &Table) {
     put_text(out, &table.keyspace);
     put_text(out, &table.name);
     let virtual_flag = if table.source == TableSource::Virtual { FLAG_VIRTUAL } else { 0 };
-    out.put_u8(if table.counter { FLAG_COUNTER } else { 0 } | virtual_flag);
+    let indexed_flag = if table.indexes.is_empty() { 0 } else { FLAG_INDEXED };
+    out.put_u8(if table.counter { FLAG_COUNTER } else { 0 } | virtual_flag | indexed_flag);
     out.put_varint(u64::from(table.next_column_id));
     out.put_varint(table.columns().count() as u64);
     table.columns().for_each(|column| put_column(out, column));
@@ -219,6 +226,10 @@ fn put_table(out: &mut Vec<u8>, table: &Table) {
     for dropped in table.dropped.values() {
         put_column(out, &dropped.column);
         out.put_zigzag(dropped.dropped_at);
+    }
+    if !table.indexes.is_empty() {
+        out.put_varint(table.indexes.len() as u64);
+        table.indexes.iter().for_each(|index| put_index(out, index));
     }
 }
 
@@ -229,7 +240,7 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
     let (keyspace, name) = (read_text(reader)?, read_text(reader)?);
     let error = reader.error("table flags");
     let flags = reader.u8()?;
-    if flags & !(FLAG_COUNTER | FLAG_VIRTUAL) != 0 {
+    if flags & !(FLAG_COUNTER | FLAG_VIRTUAL | FLAG_INDEXED) != 0 {
         return Err(error);
     }
     let next_column_id = self::read_id(reader)?;
@@ -255,13 +266,50 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
         statics: Vec::new(),
         regulars: Vec::new(),
         options,
+        indexes: Vec::new(),
         dropped,
         next_column_id,
         counter: flags & FLAG_COUNTER != 0,
         source,
     };
     columns.into_iter().for_each(|column| table.insert_column(column));
+    if flags & FLAG_INDEXED != 0 {
+        for _ in 0..read_count(reader)? {
+            table.insert_index(read_index(reader, &table)?);
+        }
+    }
     Ok(table)
+}
+
+fn put_index(out: &mut Vec<u8>, index: &Index) {
+    put_text(out, &index.name);
+    out.put_varint(u64::from(index.column.0));
+    out.put_u8(index.target as u8);
+    out.put_u8(index.class as u8);
+    put_map(out, &index.options);
+}
+
+fn read_index(reader: &mut Reader<'_>, table: &Table) -> DecodeResult<Index> {
+    let name = read_text(reader)?;
+    let error = reader.error("id of an existing column");
+    let column = table.column_by_id(ColumnId(read_id(reader)?)).ok_or(error)?.id;
+    let error = reader.error("index target");
+    let target = match reader.u8()? {
+        0 => IndexTarget::Simple,
+        1 => IndexTarget::Full,
+        2 => IndexTarget::Values,
+        3 => IndexTarget::Keys,
+        4 => IndexTarget::Entries,
+        _ => return Err(error),
+    };
+    let error = reader.error("index class");
+    let class = match reader.u8()? {
+        0 => IndexClass::Legacy,
+        1 => IndexClass::Sai,
+        2 => IndexClass::Sasi,
+        _ => return Err(error),
+    };
+    Ok(Index { name, column, target, class, options: read_map(reader)? })
 }
 
 fn put_column(out: &mut Vec<u8>, column: &Column) {

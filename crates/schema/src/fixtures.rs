@@ -40,6 +40,7 @@ pub fn sample_table() -> Table {
         regulars: Vec::new(),
         options: TableOptions::default(),
         dropped: BTreeMap::new(),
+        indexes: Vec::new(),
         next_column_id: 9,
         counter: false,
         source: TableSource::Stored,

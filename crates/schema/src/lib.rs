@@ -10,6 +10,7 @@ mod column;
 mod error;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
+mod index;
 mod keyspace;
 mod options;
 pub mod print;
@@ -33,6 +34,10 @@ pub use change::{Change, KeyspaceDefinition};
 pub use codec::VERSION as CHANGE_VERSION;
 pub use column::{Column, ColumnKind};
 pub use error::SchemaError;
+pub use index::{
+    BoundFilter, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget, LikeKind,
+    PATTERN_TOKENS_MAX, Predicate, decode_filter,
+};
 pub use keyspace::{Keyspace, KeyspaceKind, KeyspaceOptions};
 pub use options::{Caching, MAX_TTL_SECONDS, ReadRepair, RowsCached, TableOptions, TombstoneGc};
 pub use properties::{Properties, Property};

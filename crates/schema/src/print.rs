@@ -14,11 +14,12 @@ use super::{
 const LOCATOR_PACKAGE: &str = "org.apache.cassandra.locator.";
 
 /// Quotes `text` as a string literal.
-fn string_literal(text: &str) -> String {
+pub(crate) fn string_literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-fn map_literal(map: &BTreeMap<String, String>) -> String {
+/// Formats `map` as a CQL map literal.
+pub fn map_literal(map: &BTreeMap<String, String>) -> String {
     let entries: Vec<String> = map
         .iter()
         .map(|(name, value)| format!("{}: {}", string_literal(name), string_literal(value)))

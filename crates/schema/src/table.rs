@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
 
 use super::column::{Column, ColumnKind};
+use super::index::Index;
 use super::options::TableOptions;
 
 /// The source of a table's rows.
@@ -47,6 +48,8 @@ pub struct Table {
     pub regulars: Vec<Column>,
     /// The table options.
     pub options: TableOptions,
+    /// Secondary indexes, sorted by name.
+    pub indexes: Vec<Index>,
     /// Dropped columns by name, including those that were added again.
     pub dropped: BTreeMap<String, DroppedColumn>,
     /// The id to assign to the next new column.
@@ -122,7 +125,9 @@ impl Table {
         });
         let dropped_columns = DroppedColumns::new(drops);
         let name = Some(format!("{}.{}", self.keyspace, self.name).into());
-        helenus_storage::TableOptions { name, dropped_columns, ..self.options.engine_options() }
+        let indexes = self.indexes.iter().filter_map(|index| index.engine_options(self)).collect();
+        let options = self.options.engine_options();
+        helenus_storage::TableOptions { name, dropped_columns, indexes, ..options }
     }
 
     fn columns_of_kind_mut(&mut self, kind: ColumnKind) -> &mut Vec<Column> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_platform::codec::Reader;
-use helenus_storage::model::{KeyspaceId, TableId};
+use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
 
 use super::fixtures::{sample_table, sample_type};
 use super::*;
@@ -42,10 +42,34 @@ fn changes_round_trip() {
     assert!(reader.is_empty());
 }
 
+/// Returns a table with an index on the column with the given id.
+fn indexed_table(column: u32) -> Change {
+    let mut table = sample_table();
+    table.insert_index(Index {
+        name: "i".to_owned(),
+        column: ColumnId(column),
+        target: IndexTarget::Entries,
+        class: IndexClass::Sai,
+        options: BTreeMap::from([("class_name".to_owned(), "sai".to_owned())]),
+    });
+    Change::PutTable(Arc::new(table))
+}
+
+#[test]
+fn index_decodes_only_if_its_column_exists() {
+    let round_trip = |change: Change| {
+        let mut bytes = Vec::new();
+        change.encode(&mut bytes);
+        Change::decode(&mut Reader::new(&bytes)).ok()
+    };
+    assert_eq!(round_trip(indexed_table(5)), Some(indexed_table(5)));
+    assert_eq!(round_trip(indexed_table(7)), None, "column 7 is dropped");
+}
+
 #[test]
 fn corrupt_changes_do_not_panic() {
     let mut bytes = Vec::new();
-    sample_changes()[2].encode(&mut bytes);
+    indexed_table(5).encode(&mut bytes);
     for length in 0..bytes.len() {
         assert!(Change::decode(&mut Reader::new(&bytes[..length])).is_err(), "{length}");
     }

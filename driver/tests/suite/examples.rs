@@ -1,8 +1,11 @@
-//! Runs the `embedded_to_cluster` example on both backends.
+//! Runs the examples on both backends.
 
 #[expect(dead_code, reason = "the test replaces the example's `main`")]
 #[path = "../../examples/embedded_to_cluster.rs"]
 mod embedded_to_cluster;
+#[expect(dead_code, reason = "the test replaces the example's `main`")]
+#[path = "../../examples/vector_search.rs"]
+mod vector_search;
 
 use helenus_driver::{Result, Session};
 
@@ -10,10 +13,21 @@ use crate::both;
 
 both! {
     leaderboard_lists_the_best_scores
+    vector_search_finds_the_closest_dishes
 }
 
 async fn leaderboard_lists_the_best_scores(session: Session) -> Result<()> {
     let best = embedded_to_cluster::leaderboard(&session).await?;
     assert_eq!(best, [("grace".to_owned(), 990), ("ada".to_owned(), 870)]);
+    Ok(())
+}
+
+async fn vector_search_finds_the_closest_dishes(session: Session) -> Result<()> {
+    vector_search::load(&session).await?;
+    let taste = [0.0, 1.0, 1.0];
+    let dishes = vector_search::most_similar(&session, &taste).await?;
+    let names: Vec<&str> = dishes.iter().map(|(name, _)| name.as_str()).collect();
+    assert_eq!(names, ["tom yum", "vindaloo"]);
+    assert_eq!(vector_search::best_of_course(&session, "dessert", &taste).await?, "lemon sorbet");
     Ok(())
 }

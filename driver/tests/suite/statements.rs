@@ -109,7 +109,8 @@ fn in_flight_request_keeps_its_result_metadata() {
     crate::run_with_session(crate::embedded(), |session| async move {
         session.query("CREATE TABLE t (k int PRIMARY KEY, v int)", ()).await?;
         let insert = session.prepare("INSERT INTO t (k, v) VALUES (?, 7)").await?;
-        for k in 0..5_000 {
+        // A full page would be followed by another request.
+        for k in 0..4_999 {
             session.execute(&insert, (k,)).await?;
         }
         let select = session.prepare("SELECT * FROM t").await?;
@@ -119,7 +120,7 @@ fn in_flight_request_keeps_its_result_metadata() {
         let (first_page, _) = session.execute_page(&select.clone().page_size(1), (), None).await?;
         assert_eq!(first_page.columns().len(), 3);
         let rows = paused_request.await?;
-        assert_eq!(rows.len(), 5_000);
+        assert_eq!(rows.len(), 4_999);
         assert!(rows.iter::<(i32, i32)>()?.all(|row| row.unwrap().1 == 7));
         Ok(())
     });

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use cql_lite::wire::Consistency;
 use helenus_cluster::state::ClusterState;
 
+use super::indexed_table::IndexedTable;
 use super::oracle::Guarantee;
 use super::workload::{Inspector, TABLES};
 use super::{
@@ -98,8 +99,13 @@ impl Simulation {
             Workload::Deletions => format!(" WITH gc_grace_seconds = {}", GC_GRACE.as_secs()),
             _ => String::new(),
         };
-        let tables =
-            TABLES.map(|(name, columns)| format!("CREATE TABLE sim.{name} ({columns}){options}"));
+        let mut tables = TABLES
+            .map(|(name, columns)| format!("CREATE TABLE sim.{name} ({columns}){options}"))
+            .to_vec();
+        if self.options.workload == Workload::Indexes {
+            let create = |client| IndexedTable::new("sim", client).create(&self.cluster.random);
+            tables.extend((0..self.options.clients).flat_map(create));
+        }
         self.block_on("creating the tables", async move {
             let mut inspector = Inspector::connect(context, 0).await?;
             let statements = std::iter::once(&keyspace).chain(&tables).map(String::as_str);
@@ -153,6 +159,9 @@ impl Simulation {
                 return Ok(());
             }
             self.check_convergence()?;
+        }
+        if self.options.workload == Workload::Indexes {
+            self.check_index_usage()?;
         }
         self.await_empty_queues()?;
         self.await_metadata_agreement()?;

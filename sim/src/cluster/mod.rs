@@ -14,6 +14,7 @@ mod consistency;
 mod faults;
 mod hints;
 mod incidents;
+pub mod indexed_table;
 mod linearizability;
 mod members;
 mod operator;
@@ -71,7 +72,7 @@ const RANGE_MOVEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval between metadata comparisons and queue checks.
 const METADATA_CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval between compaction requests, with [`Workload::Deletions`].
+/// Interval between compaction requests, with [`Workload::Deletions`] and [`Workload::Indexes`].
 const COMPACTION_INTERVAL: Duration = Duration::from_millis(700);
 /// The `gc_grace_seconds` of [`Workload::Deletions`].
 pub const GC_GRACE: Duration = Duration::from_secs(10);
@@ -135,11 +136,13 @@ pub enum Workload {
     /// Like `Mixed` at a lower rate, with rows that are deleted and never touched again. Tombstones
     /// can be purged after [`GC_GRACE`], and compactions are frequent.
     Deletions,
+    /// Writes, index changes, and indexed and `ALLOW FILTERING` queries on one table per client.
+    Indexes,
 }
 
 impl Workload {
     fn writes_shared_rows(self) -> bool {
-        !matches!(self, Workload::Schema | Workload::Transactions)
+        !matches!(self, Workload::Schema | Workload::Transactions | Workload::Indexes)
     }
 }
 
@@ -230,6 +233,25 @@ impl Options {
         }
     }
 
+    /// Returns a run of filtered queries. Four consecutive seeds cover all topologies.
+    #[must_use]
+    pub fn indexes(seed: u64) -> Self {
+        let options = Self {
+            nodes: [3, 3, 4, 5][SeededRandom::new(seed ^ 0x1d8).below(4) as usize],
+            clients: 3,
+            fault_set: FaultSet::ShortDelays,
+            workload: Workload::Indexes,
+            topology_changes: true,
+            ..Self::new(seed)
+        };
+        match seed % 4 {
+            0 => options,
+            1 => Self { replication_factor: 1, ..options },
+            2 => Self { replication_changes: true, ..options },
+            _ => Self { topology_changes: false, incidents: 2, ..options },
+        }
+    }
+
     /// Generates the fault plan for the seed.
     #[must_use]
     pub fn plan(&self) -> Vec<Fault> {
@@ -248,7 +270,7 @@ impl Options {
         if self.disk_faults {
             plan.extend(faults::disk_faults(self.seed ^ 0xd1_5c5, self.nodes, self.duration));
         }
-        if self.workload == Workload::Transactions {
+        if matches!(self.workload, Workload::Transactions | Workload::Indexes) {
             plan.extend(faults::interruptions(self.seed ^ 0x1e44, self.nodes, self.duration));
         }
         plan.extend(incidents::plan(self.seed ^ 0x1c1d, self.incidents, self.duration));
@@ -278,6 +300,10 @@ impl Options {
             config.max_hint_window = GC_GRACE - Duration::from_secs(2);
             config.replace_delay = Duration::from_secs(2);
         }
+        if self.workload == Workload::Indexes && !self.repair_scheduler {
+            // A replica that was down stays stale until it is read.
+            config.max_hint_window = Duration::ZERO;
+        }
     }
 
     fn latency(&self) -> Latency {
@@ -301,7 +327,7 @@ pub struct Report {
     /// Successful requests in the fault phase. A random plan can legitimately prevent all of them.
     pub progress_during_faults: Progress,
     /// `None` if hint convergence was not checked: the run failed earlier, or its workload is
-    /// [`Workload::Schema`], [`Workload::Transactions`] or [`Workload::Deletions`].
+    /// neither [`Workload::Mixed`] nor [`Workload::UniqueKeys`].
     pub hint_coverage: Option<HintCoverage>,
     /// How often notable events occurred, such as `nodes destroyed` or `replace completed`.
     pub events: BTreeMap<String, u64>,
@@ -514,7 +540,7 @@ impl Simulation {
                 self.check_queues()?;
                 self.check_replicas_after_change()?;
             }
-            if self.options.workload == Workload::Deletions
+            if matches!(self.options.workload, Workload::Deletions | Workload::Indexes)
                 && self.next_compaction.get() <= self.now()
             {
                 self.next_compaction.set(self.now() + COMPACTION_INTERVAL);

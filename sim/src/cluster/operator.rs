@@ -563,9 +563,10 @@ pub(super) fn is_in_flight(outcome: Option<&CommandOutcome>) -> bool {
     outcome.is_some_and(|outcome| outcome.get().is_none())
 }
 
-/// Returns the ids of the tables that all clients share.
+/// Returns the ids of the tables that exist throughout a run.
 pub(super) fn shared_tables(node: &Node) -> Vec<TableId> {
     let schema = node.metadata().schema();
-    let names = TABLES.iter().map(|(name, _)| *name).chain(["registers"]);
+    let others = ["registers", "indexed0", "indexed1", "indexed2"];
+    let names = TABLES.iter().map(|(name, _)| *name).chain(others);
     names.filter_map(|name| Some(schema.table("sim", name)?.id)).collect()
 }

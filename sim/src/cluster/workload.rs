@@ -1,6 +1,7 @@
 //! The cluster workload: all clients write the same keys through any node.
 
 mod cold_rows;
+mod indexes;
 mod schema;
 mod transactions;
 mod unique_keys;
@@ -23,6 +24,7 @@ pub(super) use transactions::Transactions;
 use super::Workload;
 use super::consistency::ConsistencyModel;
 use super::hints::AcknowledgedWrite;
+use super::indexed_table::IndexedTable;
 use super::oracle::{Guarantee, Oracle, Value, Write};
 use super::private_table::PrivateTable;
 use crate::harness::client::{Client, QueryError, QueryParams};
@@ -50,6 +52,7 @@ const OP_SCHEMA: u64 = 54;
 const OP_TRANSACTION: u64 = 100;
 const OP_UNIQUE_KEYS: u64 = 101;
 const OP_COLD_ROWS: u64 = 102;
+const OP_INDEXES: u64 = 103;
 /// Start of the range for single-row reads.
 const OP_READ: u64 = 57;
 /// Maximum skew between client clocks, in microseconds.
@@ -170,6 +173,8 @@ pub(crate) struct ClientTask {
     connection: Option<(usize, Client)>,
     /// Expected state of the table that only this client uses.
     private_table: Option<PrivateTable>,
+    /// Expected state of this client's table in [`Workload::Indexes`].
+    indexed_table: IndexedTable,
     /// The partitions of `sim.cold` that this client inserted and may still delete.
     cold_partitions: Vec<u64>,
     write_count: u64,
@@ -191,6 +196,7 @@ impl ClientTask {
             host,
             connection,
             private_table,
+            indexed_table: IndexedTable::new("sim", number),
             cold_partitions: Vec::new(),
             write_count: 0,
             skew_micros,
@@ -207,6 +213,7 @@ impl ClientTask {
                 Workload::Schema => (OP_SCHEMA, 600_000),
                 Workload::Transactions => (OP_TRANSACTION, 100_000),
                 Workload::UniqueKeys => (OP_UNIQUE_KEYS, 60_000),
+                Workload::Indexes => (OP_INDEXES, 40_000),
             };
             let think_time = Duration::from_micros(self.random.below(think_time_max));
             self.context.runtime.sleep(think_time).await;
@@ -223,11 +230,15 @@ impl ClientTask {
                 OP_TRANSACTION => self.run_transaction().await,
                 OP_UNIQUE_KEYS => self.use_unique_keys().await,
                 OP_COLD_ROWS => self.write_cold_rows().await,
+                OP_INDEXES => self.use_indexed_table().await,
                 _ => self.scan().await,
             }
         }
         self.verify_private_table().await;
         self.read_all_partitions().await;
+        if self.context.workload == Workload::Indexes {
+            self.verify_indexed_table().await;
+        }
         self.context.active_clients.fetch_sub(1, Ordering::SeqCst);
     }
 
@@ -260,7 +271,7 @@ impl ClientTask {
         }
         let node = match self.context.workload {
             Workload::UniqueKeys => self.number % self.context.initial_nodes as u64,
-            Workload::Deletions => {
+            Workload::Deletions | Workload::Indexes => {
                 let members = self.context.members();
                 members[self.random.below(members.len() as u64) as usize] as u64
             }

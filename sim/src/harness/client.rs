@@ -62,12 +62,14 @@ pub(crate) struct QueryParams<'a> {
     pub(crate) consistency: Consistency,
     pub(crate) serial_consistency: Option<Consistency>,
     pub(crate) timestamp: Option<i64>,
+    pub(crate) now_in_seconds: Option<i32>,
     pub(crate) page: Option<(i32, Option<&'a [u8]>)>,
 }
 
 impl QueryParams<'_> {
     pub(crate) fn new(consistency: Consistency) -> Self {
-        QueryParams { consistency, serial_consistency: None, timestamp: None, page: None }
+        let (serial_consistency, timestamp, now_in_seconds) = (None, None, None);
+        QueryParams { consistency, serial_consistency, timestamp, now_in_seconds, page: None }
     }
 }
 
@@ -107,6 +109,7 @@ impl Client {
             consistency: params.consistency,
             serial_consistency: params.serial_consistency,
             timestamp: params.timestamp,
+            now_in_seconds: params.now_in_seconds,
             page_size: params.page.map(|(rows, _)| rows),
             paging_state: params.page.and_then(|(_, state)| state),
             ..QueryOptions::default()

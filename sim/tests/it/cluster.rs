@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use helenus_common::fault_injection::InjectedFault;
 use helenus_sim::cluster::{Fault, Options, Progress, Report, Workload, run, run_plan};
 
 use crate::{env_number, seeds};
@@ -131,6 +132,25 @@ fn transactions_are_linearizable() {
     {
         assert!(events.contains_key(event), "no {event} on any seed");
     }
+}
+
+fn short_index_run(seed: u64) -> Options {
+    let options = Options::indexes(seed);
+    Options { duration: SHORT_DURATION, incidents: options.incidents.min(1), ..options }
+}
+
+#[test]
+fn filtered_queries_match_the_model() {
+    let events = run_seeds(4, |options| short_index_run(options.seed));
+    println!("{events:#?}");
+    assert!(events["index files built"] > 0, "no SSTable was indexed on any seed");
+}
+
+#[test]
+fn skipped_post_filter_is_detected() {
+    let options = Options { topology_changes: false, ..short_index_run(0) };
+    let violations = InjectedFault::SkipPostFilter.scope(|| run_plan(&options, &[])).violations;
+    assert!(violations.iter().any(|message| message.contains("wrong result")), "{violations:?}");
 }
 
 #[test]

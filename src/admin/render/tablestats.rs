@@ -95,6 +95,7 @@ fn write_table(
     line("Table", &name)?;
     line("SSTable count", &stats.sstable_count)?;
     line("Space used (live)", &sizes.number(stats.space_used_live))?;
+    line("Space used by indexes", &sizes.number(stats.space_used_by_indexes))?;
     line("Space used by snapshots (total)", &sizes.number(stats.space_used_by_snapshots_total))?;
     line("Number of partitions (estimate)", &stats.number_of_partitions_estimate)?;
     line("Number of rows (estimate)", &stats.number_of_rows_estimate)?;

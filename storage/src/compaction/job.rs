@@ -10,7 +10,9 @@ use super::progress::CompactionProgress;
 use super::purge::{PurgePolicy, min_overlap_timestamp};
 use super::rewrite::Rewriter;
 use super::strategy::{Plan, Reason};
-use crate::engine::{CompactionState, EngineInner, JobStep, PurgeTime, Table, sstable_added_edits};
+use crate::engine::{
+    CompactionState, EngineInner, JobStep, PurgeTime, Table, UnindexedOutput, sstable_added_edits,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::{Edit, IntervalSet};
 use crate::model::{LogPosition, PartitionKey, SsTableId};
@@ -34,6 +36,8 @@ pub(crate) struct CompactionJob {
     space_error: Option<Error>,
     /// Created by the first step.
     rewriter: Option<Box<Rewriter>>,
+    /// Set once the rewrite is complete.
+    output: Option<UnindexedOutput>,
     /// Value of [`Table::cleanup_count`] when the rewrite started.
     cleanup_count: u64,
     /// Bytes already charged to the rate limiter.
@@ -65,6 +69,7 @@ impl CompactionJob {
             progress,
             space_error,
             rewriter,
+            output: None,
             cleanup_count,
             charged_bytes,
         })
@@ -103,6 +108,9 @@ impl CompactionJob {
         }
         if let Some(error) = self.space_error.take() {
             return Err(error);
+        }
+        if self.output.is_some() {
+            return self.index_output(shared, budget);
         }
         if let Some(resume_at) =
             shared.compactions.rate_limiter.wait_until(shared.clock.monotonic())
@@ -150,8 +158,15 @@ impl CompactionJob {
         if !is_finished {
             return Ok(JobStep::Again);
         }
-        let files = rewriter.output.finish()?;
-        let rows_purged = rewriter.rows_purged;
+        self.output = Some(UnindexedOutput::new(shared, rewriter.output.finish()?));
+        self.index_output(shared, budget)
+    }
+
+    /// Indexes the output, and then commits it.
+    fn index_output(&mut self, shared: &Arc<EngineInner>, budget: &mut Budget) -> Result<JobStep> {
+        let files = self.output.as_mut().and_then(|output| output.step(&self.table, budget));
+        let Some(files) = files else { return Ok(JobStep::Again) };
+        let rows_purged = self.rewriter.as_ref().map_or(0, |rewriter| rewriter.rows_purged);
         self.finish(shared, files)?;
         shared.metrics.rows_purged.add(rows_purged);
         Ok(JobStep::Done)

@@ -22,8 +22,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Wakes, postpones and throttles the compactions of all tables.
 pub(crate) struct CompactionScheduler {
     clock: Arc<dyn Clock>,
-    /// Notified when a compaction may be available.
-    pub(super) signal: Signal,
+    /// Notified when a compaction or an index build may be available.
+    pub(super) signal: Arc<Signal>,
     pub(crate) rate_limiter: RateLimiter,
     /// No other lock is acquired while this one is held.
     state: Mutex<State>,
@@ -38,7 +38,7 @@ struct State {
 
 impl CompactionScheduler {
     pub(super) fn new(clock: Arc<dyn Clock>) -> CompactionScheduler {
-        let (signal, rate_limiter) = (Signal::new(), RateLimiter::default());
+        let (signal, rate_limiter) = (Arc::new(Signal::new()), RateLimiter::default());
         CompactionScheduler { clock, signal, rate_limiter, state: Mutex::default() }
     }
 

@@ -1,5 +1,5 @@
-//! Memtable flush: switch the memtable, wait for its writers, write SSTables, commit them to the
-//! manifest and recycle the log.
+//! Memtable flush: switch the memtable, wait for its writers, write and index SSTables, commit
+//! them to the manifest and recycle the log.
 //!
 //! A crash before the manifest commit leaves orphan files, and the log still has all the data.
 //! After the commit the log interval is covered, and replay skips it.
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::flush_scheduler::FlushClaim;
 use super::memory::MemtableHandle;
-use super::{EngineInner, JobStep, Table};
+use super::{EngineInner, JobStep, Table, UnindexedOutput};
 use crate::compaction::{PurgePolicy, Rewriter, ShardedWriter};
 use crate::error::Result;
 use crate::manifest::Edit;
@@ -39,6 +39,7 @@ enum FlushStage {
     AwaitWriters(FlushTarget),
     /// Includes the value of [`Table::cleanup_count`] when writing started.
     Write(FlushTarget, Box<Rewriter>, u64),
+    Index(FlushTarget, Box<UnindexedOutput>, u64),
 }
 
 /// The memtable being flushed and the log intervals that its SSTables cover.
@@ -121,7 +122,14 @@ impl FlushJob {
                 if !rewriter.step(&blocks, &|_| PurgePolicy::NEVER_PURGE, budget)? {
                     return Ok(JobStep::Again);
                 }
-                let files = rewriter.output.finish()?;
+                let output = Box::new(UnindexedOutput::new(inner, rewriter.output.finish()?));
+                self.stage = FlushStage::Index(target.clone(), output, *cleanup_count);
+                self.advance(inner, budget)
+            }
+            FlushStage::Index(target, output, cleanup_count) => {
+                let Some(files) = output.step(&self.claim.table, budget) else {
+                    return Ok(JobStep::Again);
+                };
                 if commit_flush(inner, &self.claim.table, target, files, *cleanup_count)? {
                     return Ok(JobStep::Done);
                 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::EngineInner;
 use super::flush::FlushJob;
+use super::indexes::IndexBuildJob;
 use super::verify::VerifyJob;
 use crate::compaction::CompactionJob;
 use crate::error::Result;
@@ -20,14 +21,21 @@ pub enum JobKind {
     Flush,
     /// Merges SSTables. Poll at least once a minute, since data becomes purgeable as time passes.
     Compaction,
+    /// Builds missing index files. Poll at least once a minute, to retry failed builds.
+    IndexBuild,
     /// Verifies SSTable checksums on request.
     Verification,
 }
 
 impl JobKind {
     /// All job kinds.
-    pub const ALL: [JobKind; 4] =
-        [JobKind::LogSync, JobKind::Flush, JobKind::Compaction, JobKind::Verification];
+    pub const ALL: [JobKind; 5] = [
+        JobKind::LogSync,
+        JobKind::Flush,
+        JobKind::Compaction,
+        JobKind::IndexBuild,
+        JobKind::Verification,
+    ];
 }
 
 /// The outcome of one job step.
@@ -53,6 +61,7 @@ pub(super) enum JobState {
     LogSync,
     Flush(Box<FlushJob>),
     Compaction(Box<CompactionJob>),
+    IndexBuild(Box<IndexBuildJob>),
     Verification(Box<VerifyJob>),
 }
 
@@ -75,6 +84,7 @@ impl Job {
             }),
             JobState::Flush(job) => job.step(&self.inner, budget),
             JobState::Compaction(job) => job.step(&self.inner, budget),
+            JobState::IndexBuild(job) => job.step(&self.inner, budget),
             JobState::Verification(job) => job.step(),
         }
     }

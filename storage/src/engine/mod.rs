@@ -31,6 +31,7 @@ mod export;
 mod fault_injection;
 mod flush;
 mod flush_scheduler;
+mod indexes;
 mod ingest;
 mod job;
 mod lifecycle;
@@ -62,6 +63,7 @@ pub use compactions::{AbortedCompactions, RunningCompaction};
 pub use corruption::CorruptSsTable;
 pub use digest::{Digest, SpanDigester};
 pub use export::SsTableExport;
+pub use indexes::IndexStatus;
 pub use ingest::{Ingest, IngestOutcome};
 pub use job::{Job, JobKind, JobStep};
 pub use operations::ReadTracker;
@@ -91,6 +93,8 @@ pub(crate) use corruption::UnreadableSsTable;
 use flush::FlushJob;
 pub(crate) use flush::sstable_added_edits;
 use flush_scheduler::FlushScheduler;
+use indexes::IndexBuildJob;
+pub(crate) use indexes::UnindexedOutput;
 use job::JobState;
 use lifecycle::Lifecycle;
 pub(crate) use memory::MemtablePool;
@@ -133,6 +137,7 @@ pub(crate) struct EngineInner {
     verify_signal: Signal,
     /// Set once log replay has finished.
     log_corruption: OnceLock<Vec<Error>>,
+    discarded_index_files: Vec<Error>,
 }
 
 impl EngineInner {
@@ -221,6 +226,7 @@ impl EngineInner {
     /// Deletes SSTables that neither the engine nor the manifest references.
     pub(crate) fn remove_files(&self, files: &[Arc<SsTable>]) -> Result<()> {
         for file in files {
+            self.remove_index_file(file);
             self.cache.evict_table(file.handle());
             let disk = &self.manifest.directory().disk;
             let result = disk.remove(file.path());
@@ -482,6 +488,9 @@ impl Engine {
                 let job = CompactionJob::plan(inner, table, state)?;
                 Some(JobState::Compaction(Box::new(job)))
             }),
+            JobKind::IndexBuild => {
+                IndexBuildJob::claim_next(inner).map(|job| JobState::IndexBuild(Box::new(job)))
+            }
             JobKind::Verification => VerifyJob::claim_next(&inner.tables)
                 .map(|job| JobState::Verification(Box::new(job))),
         };
@@ -493,7 +502,7 @@ impl Engine {
         match kind {
             JobKind::LogSync => self.inner.log.work_signal(),
             JobKind::Flush => &self.inner.flushes.signal,
-            JobKind::Compaction => &self.inner.compactions.signal,
+            JobKind::Compaction | JobKind::IndexBuild => &self.inner.compactions.signal,
             JobKind::Verification => &self.inner.verify_signal,
         }
     }

@@ -23,6 +23,7 @@ use helenus_platform::signal::Signal;
 use super::compaction_scheduler::CompactionScheduler;
 use super::corruption::UnreadableSsTable;
 use super::flush_scheduler::FlushScheduler;
+use super::indexes::open_index_files;
 use super::lifecycle::Lifecycle;
 use super::memory::MemtablePool;
 use super::registry::{TableRegistry, Tables};
@@ -52,13 +53,19 @@ pub(super) fn open(
     let metrics = Metrics::default();
     let cache = BlockCache::new(options.block_cache_bytes as u64);
     let memory = MemtablePool::new(&options);
-    let mut tables = Tables::new();
+    let compactions = CompactionScheduler::new(clock.clone());
+    let (mut tables, mut discarded_index_files) = (Tables::new(), Vec::new());
     for (id, keyspace, table_options) in listed_tables {
         let (files, unreadable) = open_files(&manifest, *id, &cache)
             .map_err(|error| error.in_table(table_options.display_name(*id)))?;
         let active = memory.new_memtable(*id, LogPosition::START);
         let (table_options, state) = (table_options.clone(), manifest.state());
         let table = Table::new(*id, *keyspace, table_options, active, files, unreadable, &state);
+        let dir = manifest.directory().table_dir(*id);
+        let discarded =
+            open_index_files(disk.as_ref(), &dir, &table.view.load(), &cache, &compactions.signal)?;
+        metrics.index_files_corrupt.add(discarded.len() as u64);
+        discarded_index_files.extend(discarded.into_iter().map(|e| e.in_table(table.name())));
         tables.insert(*id, table);
     }
     let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
@@ -67,7 +74,7 @@ pub(super) fn open(
     let (gap_max, jump_max) = (options.clock_gap_max_seconds, options.clock_jump_max_seconds);
     let inner = Arc::new(EngineInner {
         flushes: FlushScheduler::new(&options, clock.clone()),
-        compactions: CompactionScheduler::new(clock.clone()),
+        compactions,
         disk_space: DiskSpace::new(manifest.clone(), memory.clone(), options.segment_bytes),
         options,
         purge_clock: TrustedClock::new(clock.clone(), state.trusted_time, gap_max, jump_max),
@@ -82,6 +89,7 @@ pub(super) fn open(
         lifecycle: Lifecycle::default(),
         verify_signal: Signal::new(),
         log_corruption: OnceLock::new(),
+        discarded_index_files,
     });
     let corruption = replay(&inner, log_replay, &state)?;
     // Cannot fail: the engine is not shared yet.

@@ -270,7 +270,10 @@ impl Quarantine {
         drop(change_guard);
         inner.compactions.schedule(&table);
         inner.metrics.sstables_quarantined.add(1);
-        self.file.iter().for_each(|file| inner.cache.evict_table(file.handle()));
+        if let Some(file) = &self.file {
+            inner.remove_index_file(file);
+            inner.cache.evict_table(file.handle());
+        }
         let directory = inner.manifest.directory();
         if directory.exists(&old_path)? {
             let result = directory.disk.remove(&old_path);

@@ -18,6 +18,8 @@ pub struct TableStats {
     pub corrupt_sstables: u64,
     /// Total SSTable size on disk.
     pub sstable_bytes: u64,
+    /// Total size of the secondary index files.
+    pub index_file_bytes: u64,
     /// Partitions, summed over all SSTables.
     pub partitions: u64,
     /// Rows, summed over all SSTables.
@@ -46,6 +48,13 @@ pub struct TableStats {
     pub scans: u64,
     /// Writes since the engine was opened.
     pub writes: u64,
+}
+
+impl TableStats {
+    /// Returns the total size of the SSTables and their index files.
+    pub fn disk_bytes(&self) -> u64 {
+        self.sstable_bytes + self.index_file_bytes
+    }
 }
 
 impl Engine {
@@ -139,6 +148,7 @@ fn table_stats(inner: &EngineInner, table: &Table) -> TableStats {
     let mut droppable_bytes = 0.0;
     for sstable in view.sstables() {
         stats.sstable_bytes += sstable.file_bytes();
+        stats.index_file_bytes += sstable.index_file().map_or(0, |file| file.sstable.file_bytes());
         stats.partitions += sstable.stats().partitions;
         stats.rows += sstable.stats().rows;
         let largest = sstable.stats().largest_partition_bytes;

@@ -11,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::JobStep;
 use super::compactions::AbortedCompactions;
 use super::corruption::{CorruptSsTable, CorruptionTracker, UnreadableSsTable};
+use super::indexes::IndexBuildState;
 use super::ingest::OpenIngests;
 use super::memory::MemtableHandle;
 use super::operations::OperationStats;
@@ -19,10 +20,12 @@ use super::snapshot::PendingTableSnapshot;
 use super::verify::VerificationState;
 use crate::compaction::{CompactionProgress, CompactionRequest};
 use crate::error::{Error, Result};
+use crate::index::{IndexId, IndexOptions};
 use crate::manifest::ManifestState;
 use crate::memtable::Memtable;
 use crate::model::{DroppedColumns, KeyspaceId, LogPosition, SsTableId, TableId, Token};
 use crate::options::TableOptions;
+use crate::read::Partitions;
 use crate::sstable::SsTable;
 
 /// An immutable snapshot of a table's memtables and SSTables. Readers hold it as long as they need;
@@ -41,6 +44,8 @@ pub(crate) struct TableView {
     pub(crate) incomplete: Arc<[(Token, Token)]>,
     /// Copied from the table options, so that a read loads only one snapshot.
     pub(crate) dropped_columns: DroppedColumns,
+    /// Likewise. Sorted by id, without duplicates.
+    pub(crate) indexes: Arc<[IndexOptions]>,
 }
 
 impl TableView {
@@ -53,6 +58,23 @@ impl TableView {
     /// All SSTables.
     pub(crate) fn sstables(&self) -> &[Arc<SsTable>] {
         &self.sstables
+    }
+
+    /// Returns the SSTables that may contain any of `partitions`.
+    pub(crate) fn sstables_for<'a>(
+        &'a self,
+        partitions: &'a Partitions,
+    ) -> impl Iterator<Item = &'a Arc<SsTable>> {
+        self.sstables.iter().filter(move |sstable| match (partitions, &sstable.stats().keys) {
+            (Partitions::Range { start, end }, Some((first, last))) => {
+                start.is_before(last.as_ref()) && !end.is_before(first.as_ref())
+            }
+            _ => partitions.keys().iter().any(|key| sstable.may_contain(key)),
+        })
+    }
+
+    pub(crate) fn index(&self, id: IndexId) -> Option<&IndexOptions> {
+        self.indexes.iter().find(|index| index.id == id)
     }
 
     /// Returns whether the SSTable belongs to the table, even if it is unreadable.
@@ -133,6 +155,7 @@ pub(crate) struct CompactionState {
     /// Unfinished compaction requests. The first is in progress.
     pub(crate) requested: VecDeque<CompactionRequest>,
     pub(crate) verification: VerificationState,
+    pub(crate) index_build: IndexBuildState,
     /// Monotonic time of the last check for fully expired SSTables.
     pub(crate) last_expired_check: Option<Duration>,
     /// Outputs of tombstone compactions, with the purgeable ratio they retained because of
@@ -159,9 +182,16 @@ impl Table {
         let (sstables, unreadable) = (sstables.into(), unreadable.into());
         let dropped_columns = options.dropped_columns.clone();
         let incomplete = stored.map(|table| table.incomplete[..].into()).unwrap_or_default();
-        let flushing = Vec::new();
-        let view =
-            TableView { active, flushing, sstables, unreadable, incomplete, dropped_columns };
+        let (flushing, indexes) = (Vec::new(), sorted_indexes(&options));
+        let view = TableView {
+            active,
+            flushing,
+            sstables,
+            unreadable,
+            incomplete,
+            dropped_columns,
+            indexes,
+        };
         Arc::new(Table {
             id,
             keyspace,
@@ -231,9 +261,10 @@ impl Table {
 
     pub(crate) fn set_options(&self, options: TableOptions) {
         let _change_guard = self.lock_view();
-        let dropped_columns = options.dropped_columns.clone();
-        self.view
-            .store(Arc::new(TableView { dropped_columns, ..TableView::clone(&self.view.load()) }));
+        let (dropped_columns, indexes) =
+            (options.dropped_columns.clone(), sorted_indexes(&options));
+        let view = TableView::clone(&self.view.load());
+        self.view.store(Arc::new(TableView { dropped_columns, indexes, ..view }));
         self.options.store(Arc::new(options));
     }
 
@@ -302,10 +333,18 @@ impl Table {
             unreadable,
             incomplete: Arc::default(),
             dropped_columns: view.dropped_columns.clone(),
+            indexes: view.indexes.clone(),
         }));
         self.corruption.remove_where(|_| true);
         view
     }
+}
+
+fn sorted_indexes(options: &TableOptions) -> Arc<[IndexOptions]> {
+    let mut indexes = options.indexes.clone();
+    indexes.sort_by_key(|index| index.id);
+    indexes.dedup();
+    indexes.into()
 }
 
 fn replace_sstables(

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use crate::error::Result;
+use crate::index::IndexFile;
 use crate::sstable::{Block, BlockAccess, BlockCache, BlockRef, CacheAccess, ReadStop, SsTable};
 
 /// Blocks that must be fetched before a read can resume.
 #[derive(Default)]
 pub struct BlockList {
-    blocks: Vec<(Arc<SsTable>, BlockRef)>,
+    /// Each block with its file, and with the index file if it is one.
+    blocks: Vec<(Arc<SsTable>, BlockRef, Option<Arc<IndexFile>>)>,
 }
 
 impl BlockList {
@@ -23,13 +25,17 @@ impl BlockList {
     }
 
     pub(crate) fn push(&mut self, table: &Arc<SsTable>, block: BlockRef) {
-        self.blocks.push((table.clone(), block));
+        self.blocks.push((table.clone(), block, None));
+    }
+
+    pub(crate) fn push_index_block(&mut self, file: &Arc<IndexFile>, block: BlockRef) {
+        self.blocks.push((file.sstable.clone(), block, Some(file.clone())));
     }
 }
 
 impl std::fmt::Debug for BlockList {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let blocks = self.blocks.iter().map(|(table, block)| (table.id(), block));
+        let blocks = self.blocks.iter().map(|(table, block, _)| (table.id(), block));
         f.debug_list().entries(blocks).finish()
     }
 }
@@ -44,8 +50,15 @@ pub(crate) struct PinnedBlocks {
 impl PinnedBlocks {
     /// Reads and pins the listed blocks. Blocks on disk I/O.
     pub(crate) fn fetch(&mut self, list: BlockList, cache: &BlockCache) -> Result<()> {
-        for (table, block) in list.blocks {
-            let data = table.read_block(block)?;
+        for (table, block, index_file) in list.blocks {
+            let data = match (table.read_block(block), index_file) {
+                // The read continues without the index.
+                (Err(error), Some(file)) => {
+                    file.fail(error);
+                    continue;
+                }
+                (result, _) => result?,
+            };
             cache.insert(block, data.clone());
             self.blocks.push((block, data));
         }

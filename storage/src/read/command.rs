@@ -3,6 +3,7 @@
 pub use helenus_platform::budget::Budget;
 
 use super::blocks::BlockList;
+use super::filter::RowSelection;
 use crate::error::{Error, Result};
 use crate::model::{
     ColumnSet, PartitionBound, PartitionKey, PositionRange, RowRef, Slice, TableId, Token,
@@ -30,6 +31,8 @@ pub struct ReadCommand {
     pub distinct: bool,
     /// The read fails with `ReadStatus::TombstoneLimit` after scanning more tombstones than this.
     pub tombstones_max: u64,
+    /// Narrows the rows within the partitions and slices.
+    pub selection: RowSelection,
 }
 
 impl ReadCommand {
@@ -45,6 +48,7 @@ impl ReadCommand {
             rows_per_partition_max: u32::MAX,
             distinct: false,
             tombstones_max: u64::MAX,
+            selection: RowSelection::All,
         }
     }
 
@@ -92,6 +96,16 @@ impl Partitions {
             }
         };
         (first.unwrap_or(Token(i64::MAX)), last.unwrap_or(Token(i64::MAX)))
+    }
+
+    /// Returns whether `key` is one of the selected partitions.
+    pub fn contains(&self, key: &PartitionKey) -> bool {
+        match self {
+            Partitions::Range { start, end } => {
+                start.is_before(key.as_ref()) && !end.is_before(key.as_ref())
+            }
+            _ => self.keys().contains(key),
+        }
     }
 
     /// Returns the explicitly listed keys. Empty for a range.

@@ -106,8 +106,8 @@ impl Consumer for LiveRows<'_> {
         Ok(next_partition_if(state.partition_rows >= command.rows_per_partition_max, flow))
     }
 
-    fn marker(&mut self, _: &PartitionHeader, _: &[u8], _: Deletion) -> Flow {
-        self.state.tombstones += 1;
+    fn marker(&mut self, _: &PartitionHeader, _: &[u8], _: Deletion, weight: u64) -> Flow {
+        self.state.tombstones += weight;
         Flow::Continue
     }
 

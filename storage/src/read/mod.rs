@@ -3,6 +3,7 @@
 //! ```text
 //! memtables, SSTables      source      one input, by partition and position
 //!         |                selection   the inputs that a command needs
+//!         |                candidates  the rows that an index proposes; `nearest` ranks them
 //!         v                partitions  the inputs that contain the next partition
 //!  UnfilteredIterator      merge       their rows and markers as one sequence
 //!         |
@@ -13,10 +14,13 @@
 //! Reads never block. They suspend when the work budget is exhausted or a block is not cached.
 
 mod blocks;
+mod candidates;
 mod command;
 mod cursor;
+mod filter;
 mod live;
 mod merge;
+mod nearest;
 mod partitions;
 mod selection;
 mod source;
@@ -25,6 +29,9 @@ mod unfiltered;
 pub use blocks::BlockList;
 pub use command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, ReadStatus, Sink};
 pub use cursor::Cursor;
+pub use filter::{
+    FilterDecoder, IndexLookup, NearestNeighbors, RowFilter, RowKey, RowList, RowSelection,
+};
 pub use selection::{ReadExplanation, SourceDecision};
 
 pub(crate) use live::{LiveRowState, LiveRows};

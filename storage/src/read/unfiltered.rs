@@ -14,13 +14,17 @@ use arc_swap::{ArcSwap, Guard};
 use smallvec::SmallVec;
 
 use super::blocks::{BlockList, PinnedAccess, PinnedBlocks};
+use super::candidates::Candidates;
 use super::command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, ReadStatus};
+use super::filter::RowSelection;
 use super::merge::{MergeStep, RowMerger};
+use super::nearest::NearestSearch;
 use super::partitions::{PartitionScanner, ScanStatus};
 use super::selection::sources_for_key;
 use super::source::{SeekStatus, Source, SourceAccess, SourceItem};
-use crate::engine::TableView;
+use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::Result;
+use crate::index::{IndexAccess, Suspend};
 use crate::metrics::Metrics;
 use crate::model::{
     Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange, RowRef,
@@ -40,11 +44,13 @@ pub(crate) trait Consumer {
     fn row(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow>;
 
     /// Receives a marker. `open_deletion` is the range deletion that follows it in read order.
+    /// `weight` is its share of the tombstone limit.
     fn marker(
         &mut self,
         header: &PartitionHeader,
         position: &[u8],
         open_deletion: Deletion,
+        weight: u64,
     ) -> Flow;
 
     /// Ends the partition.
@@ -80,10 +86,18 @@ pub(crate) struct ReadContext<'a> {
 /// A resumable, budgeted iterator over the data that a [`ReadCommand`] selects.
 #[derive(Default)]
 pub(crate) struct UnfilteredIterator {
-    progress: ScanProgress,
+    state: ScanState,
     pinned: PinnedBlocks,
+}
+
+/// The position of an iterator. A vector search nests one inside another.
+#[derive(Default)]
+pub(super) struct ScanState {
+    progress: ScanProgress,
     /// Present while the iterator is suspended.
     scan: Option<Box<Scan>>,
+    /// Present if the scan visits only candidates.
+    candidates: Option<Box<Candidates>>,
 }
 
 /// The state that outlives a [`Scan`], and from which the next one starts.
@@ -110,7 +124,9 @@ struct Scan {
 }
 
 enum ScanStage {
-    /// Selecting the sources of the key at `key_index`.
+    /// Running the vector search that determines the candidates.
+    Ranking(Box<NearestSearch>),
+    /// Selecting the sources of the key at `key_index`, or of the next candidate in a range.
     Selecting,
     /// Positioning the sources on the next partition.
     Seeking,
@@ -124,6 +140,8 @@ struct SliceCursor {
     /// Index of the current slice, in read order.
     index: usize,
     is_in_slice: bool,
+    /// With candidates, the progress up to the end of the last one.
+    visited: Option<PartitionProgress>,
     /// The open range deletion.
     open_deletion: Deletion,
 }
@@ -133,39 +151,40 @@ impl UnfilteredIterator {
     pub(crate) fn resume(key: PartitionKey, consumed: PartitionProgress) -> UnfilteredIterator {
         let progress =
             ScanProgress { key: Some(key), consumed: Some(consumed), ..ScanProgress::default() };
-        UnfilteredIterator { progress, ..UnfilteredIterator::default() }
+        let state = ScanState { progress, ..ScanState::default() };
+        UnfilteredIterator { state, ..UnfilteredIterator::default() }
     }
 
     /// Sets the part of the current partition that the next run skips. Without this, a run that
     /// ended inside a partition is followed by one that rereads the partition from its start.
     pub(crate) fn skip(&mut self, consumed: PartitionProgress) {
         debug_assert!(!self.is_suspended());
-        self.progress.consumed = Some(consumed);
+        self.state.progress.consumed = Some(consumed);
     }
 
     /// Returns whether the last run yielded or needs blocks.
     pub(crate) fn is_suspended(&self) -> bool {
-        self.scan.is_some()
+        self.state.scan.is_some()
     }
 
     /// Returns the current or most recent partition.
     pub(crate) fn partition(&self) -> Option<&PartitionKey> {
-        self.progress.key.as_ref()
+        self.state.progress.key.as_ref()
     }
 
     /// Returns the part of the most recent partition that a new run would skip.
     pub(crate) fn consumed(&self) -> Option<&PartitionProgress> {
-        self.progress.consumed.as_ref()
+        self.state.progress.consumed.as_ref()
     }
 
     /// Returns the newest log position of any memtable partition visited.
     pub(crate) fn newest_log_position(&self) -> LogPosition {
-        self.progress.newest_log_position
+        self.state.progress.newest_log_position
     }
 
     /// Returns the number of SSTables accessed.
     pub(crate) fn sstable_count(&self) -> usize {
-        self.progress.sstable_count
+        self.state.progress.sstable_count
     }
 
     /// Reads and pins the blocks that the iterator is waiting for. Blocks on disk I/O.
@@ -178,7 +197,7 @@ impl UnfilteredIterator {
     /// The current snapshot is borrowed, since all cores contend on its reference count.
     #[inline]
     pub(crate) fn view(&self, current: &ArcSwap<TableView>) -> Guard<Arc<TableView>> {
-        match &self.scan {
+        match &self.state.scan {
             Some(scan) => Guard::from_inner(scan.view.clone()),
             None => current.load(),
         }
@@ -196,30 +215,59 @@ impl UnfilteredIterator {
     ) -> Result<ReadStatus> {
         let blocks = PinnedAccess::new(&self.pinned, context.cache);
         let mut missing = BlockList::default();
+        let (mut has_advanced, tombstones) = (false, consumer.tombstones());
+        let sources = &mut SourceAccess { blocks: &blocks, missing: &mut missing };
+        let access = &mut IndexAccess { sources, budget, has_advanced: &mut has_advanced };
+        let outcome = self.state.run(view, command, consumer, context.metrics, access);
+        context.metrics.read_tombstones.add(consumer.tombstones() - tombstones);
+        // A step may need several blocks at once, so they stay pinned until it succeeds.
+        if has_advanced || !matches!(outcome, Ok(ReadStatus::NeedsBlocks(_))) {
+            self.pinned.clear();
+        }
+        outcome
+    }
+}
+
+impl ScanState {
+    /// Creates the state of a scan that visits only `candidates`, if given.
+    pub(super) fn with_candidates(candidates: Option<Candidates>) -> ScanState {
+        ScanState { candidates: candidates.map(Box::new), ..ScanState::default() }
+    }
+
+    pub(super) fn newest_log_position(&self) -> LogPosition {
+        self.progress.newest_log_position
+    }
+
+    #[inline]
+    pub(super) fn run(
+        &mut self,
+        view: &Arc<TableView>,
+        command: &ReadCommand,
+        consumer: &mut impl Consumer,
+        metrics: &Metrics,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<ReadStatus> {
+        let IndexAccess { sources, budget, has_advanced } = access;
         let mut driver = ScanDriver {
             command,
             consumer,
             budget,
-            metrics: context.metrics,
-            access: SourceAccess { blocks: &blocks, missing: &mut missing },
+            metrics,
+            access: SourceAccess { blocks: sources.blocks, missing: sources.missing },
             progress: &mut self.progress,
+            candidates: &mut self.candidates,
             has_advanced: false,
         };
-        let tombstones = driver.consumer.tombstones();
         let outcome = match &mut self.scan {
             Some(scan) => driver.scan(scan),
             None => driver.start(view, &mut self.scan),
         };
-        context.metrics.read_tombstones.add(driver.consumer.tombstones() - tombstones);
-        // A step may need several blocks at once, so they stay pinned until it succeeds.
-        if driver.has_advanced || !matches!(outcome, Ok(ReadStatus::NeedsBlocks(_))) {
-            self.pinned.clear();
-        }
+        **has_advanced |= driver.has_advanced;
         if let Some(scan) = &self.scan {
             self.progress.observe_log_position(scan.partitions.newest_log_position);
             self.progress.sstable_count = scan.partitions.sstable_count();
             if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
-                self.scan = None;
+                (self.scan, self.candidates) = (None, None);
             }
         }
         outcome
@@ -285,6 +333,7 @@ struct ScanDriver<'a, C> {
     metrics: &'a Metrics,
     access: SourceAccess<'a>,
     progress: &'a mut ScanProgress,
+    candidates: &'a mut Option<Box<Candidates>>,
     /// Whether this run completed a step, and so no longer needs the pinned blocks.
     has_advanced: bool,
 }
@@ -299,6 +348,13 @@ impl<C: Consumer> ScanDriver<'_, C> {
         let command = self.command;
         view.check_complete(&command.partitions)?;
         let key_index = self.progress.first_key_index(command.partitions.keys());
+        if (self.candidates.is_some() || !matches!(command.selection, RowSelection::All))
+            && let Some(stage) = self.start_selection(view)?
+        {
+            let scan = scan_slot.insert(Scan::new(view, stage));
+            scan.key_index = key_index;
+            return self.scan(scan);
+        }
         let scan = match &command.partitions {
             Partitions::Single(key) if key_index == 0 => {
                 let mut sources = SmallVec::<[Source; 1]>::new();
@@ -329,6 +385,66 @@ impl<C: Consumer> ScanDriver<'_, C> {
         self.scan(scan)
     }
 
+    /// Determines the candidates of the command's selection. Returns the first stage of visiting
+    /// them, or `None` if the read must scan.
+    fn start_selection(&mut self, view: &TableView) -> Result<Option<ScanStage>> {
+        let (command, metrics) = (self.command, self.metrics);
+        let mut stage = ScanStage::Selecting;
+        match &command.selection {
+            RowSelection::All => {}
+            RowSelection::Listed(list) => {
+                *self.candidates = Some(Box::new(Candidates::Listed(list.clone())));
+            }
+            RowSelection::Filter(filter) => match filter.nearest() {
+                Some(query) => {
+                    let search = NearestSearch::new(view, command, filter, query, metrics)?;
+                    stage = ScanStage::Ranking(Box::new(search));
+                }
+                None => {
+                    let candidates = Candidates::for_filter(view, command, &**filter, metrics);
+                    let Some(candidates) = candidates else { return Ok(None) };
+                    *self.candidates = Some(Box::new(candidates));
+                }
+            },
+        }
+        // An unreadable SSTable proposes no candidates.
+        let is_unreadable = |file: &&Arc<UnreadableSsTable>| match &command.partitions {
+            Partitions::Range { start, end } => file.overlaps(start, end),
+            partitions => partitions.keys().iter().any(|key| file.may_contain(key.token)),
+        };
+        view.unreadable.iter().find(is_unreadable).map_or(Ok(Some(stage)), |file| Err(file.error()))
+    }
+
+    /// Returns the next partition to open, or `None` at the end of the read.
+    fn next_key(&mut self, key_index: &mut usize) -> Result<Option<PartitionKey>, Suspend> {
+        let partitions = &self.command.partitions;
+        let Some(candidates) = self.candidates else {
+            return Ok(partitions.keys().get(*key_index).cloned());
+        };
+        let (budget, has_advanced) = (&mut *self.budget, &mut self.has_advanced);
+        let access = &mut IndexAccess { sources: &mut self.access, budget, has_advanced };
+        if let Partitions::Range { start, end } = partitions {
+            return candidates.next_partition(&self.progress.first_bound(start), end, access);
+        }
+        while let Some(key) = partitions.keys().get(*key_index) {
+            let (start, end) =
+                (PartitionBound::AtKey(key.clone()), PartitionBound::AfterKey(key.clone()));
+            if let Some(key) = candidates.next_partition(&start, &end, access)? {
+                return Ok(Some(key));
+            }
+            *key_index += 1;
+        }
+        Ok(None)
+    }
+
+    fn suspend(&mut self, reason: Suspend) -> Result<ReadStatus> {
+        match reason {
+            Suspend::NeedsBlocks => Ok(self.needs_blocks()),
+            Suspend::Yield => Ok(ReadStatus::Yield),
+            Suspend::Failed(error) => Err(error),
+        }
+    }
+
     /// Reads a partition that only `source` may contain, creating a scan only to suspend.
     #[inline]
     fn point_read(
@@ -341,7 +457,10 @@ impl<C: Consumer> ScanDriver<'_, C> {
         self.progress.sstable_count = usize::from(source.sstable().is_some());
         let (stage, status) = match source.seek(key, &mut self.access)? {
             SeekStatus::Absent => return Ok(ReadStatus::Done),
-            SeekStatus::NeedsBlocks => (ScanStage::Seeking, self.needs_blocks()),
+            SeekStatus::NeedsBlocks => {
+                self.progress.enter_partition(key);
+                (ScanStage::Seeking, self.needs_blocks())
+            }
             SeekStatus::Found => {
                 self.budget.spend_row(0);
                 self.progress.enter_partition(key);
@@ -361,9 +480,23 @@ impl<C: Consumer> ScanDriver<'_, C> {
         let command = self.command;
         loop {
             match &mut scan.stage {
+                ScanStage::Ranking(search) => {
+                    let (budget, has_advanced) = (&mut *self.budget, &mut self.has_advanced);
+                    let access =
+                        &mut IndexAccess { sources: &mut self.access, budget, has_advanced };
+                    match search.run(&scan.view, self.metrics, access) {
+                        Ok(rows) => *self.candidates = Some(Box::new(rows)),
+                        Err(reason) => return self.suspend(reason),
+                    }
+                    self.progress.observe_log_position(search.newest_log_position);
+                    scan.stage = ScanStage::Selecting;
+                    continue;
+                }
                 ScanStage::Selecting => {
-                    let Some(key) = command.partitions.keys().get(scan.key_index) else {
-                        return Ok(ReadStatus::Done);
+                    let key = &match self.next_key(&mut scan.key_index) {
+                        Ok(Some(key)) => key,
+                        Ok(None) => return Ok(ReadStatus::Done),
+                        Err(reason) => return self.suspend(reason),
                     };
                     let sources = &mut scan.partitions.sources;
                     sources.clear();
@@ -383,7 +516,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
                     }
                     ScanStatus::End => {
                         self.progress.consumed = Some(PartitionProgress::Complete);
-                        if matches!(command.partitions, Partitions::Range { .. }) {
+                        if self.is_range_scan() {
                             return Ok(ReadStatus::Done);
                         }
                     }
@@ -406,8 +539,8 @@ impl<C: Consumer> ScanDriver<'_, C> {
             scan.key_index += 1;
             scan.stage = match command.partitions {
                 Partitions::Single(_) => return Ok(ReadStatus::Done),
-                Partitions::Many(_) => ScanStage::Selecting,
-                Partitions::Range { .. } => ScanStage::Seeking,
+                _ if self.is_range_scan() => ScanStage::Seeking,
+                _ => ScanStage::Selecting,
             };
             if self.budget.is_exhausted() {
                 return Ok(ReadStatus::Yield);
@@ -415,13 +548,18 @@ impl<C: Consumer> ScanDriver<'_, C> {
         }
     }
 
+    /// Returns whether the sources are iterated, rather than searched for each key.
+    fn is_range_scan(&self) -> bool {
+        matches!(self.command.partitions, Partitions::Range { .. }) && self.candidates.is_none()
+    }
+
     fn seek(&mut self, scan: &mut Scan) -> Result<ScanStatus> {
         self.budget.spend_row(0);
         match &self.command.partitions {
-            Partitions::Range { end, .. } => {
+            Partitions::Range { end, .. } if self.is_range_scan() => {
                 scan.partitions.open_next(&scan.start, end, &mut self.access)
             }
-            partitions => match partitions.keys().get(scan.key_index) {
+            _ => match &self.progress.key {
                 Some(key) => scan.partitions.open_partition(key, &mut self.access, self.metrics),
                 None => Ok(ScanStatus::End),
             },
@@ -470,15 +608,26 @@ impl<C: Consumer> ScanDriver<'_, C> {
                 return Ok(Some(ReadStatus::TombstoneLimit));
             }
         }
-        while flow == Flow::Continue && (slices.is_in_slice || self.begin_slice(rows, slices)) {
+        let has_candidates = self.candidates.is_some();
+        while flow == Flow::Continue {
+            if !slices.is_in_slice {
+                match self.begin_slice(&header.key, rows, slices) {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(reason) => return self.suspend(reason).map(Some),
+                }
+            }
             let (item, is_last) = match rows.next(&mut self.access)? {
                 SourceItem::Item(item) => (item, false),
-                SourceItem::Last(item) => (item, slices.index + 1 == self.command.slices.len()),
+                SourceItem::Last(item) => {
+                    (item, !has_candidates && slices.index + 1 == self.command.slices.len())
+                }
                 SourceItem::NeedsBlocks => return Ok(Some(self.needs_blocks())),
                 SourceItem::End => {
                     // Otherwise a run of empty slices would keep all their blocks pinned.
                     self.has_advanced = true;
-                    (slices.index, slices.is_in_slice) = (slices.index + 1, false);
+                    slices.index += usize::from(!has_candidates);
+                    slices.is_in_slice = false;
                     continue;
                 }
             };
@@ -493,7 +642,9 @@ impl<C: Consumer> ScanDriver<'_, C> {
                 UnfilteredRef::Marker { position, before, after } => {
                     self.budget.spend_row(0);
                     slices.open_deletion = if self.command.reversed { before } else { after };
-                    self.consumer.marker(header, position, slices.open_deletion)
+                    // One range tombstone yields a pair of markers for every candidate it covers.
+                    let weight = u64::from(!has_candidates);
+                    self.consumer.marker(header, position, slices.open_deletion, weight)
                 }
             };
             match flow {
@@ -514,25 +665,42 @@ impl<C: Consumer> ScanDriver<'_, C> {
         })
     }
 
-    /// Starts the next slice that has an unread part. Returns `false` if there is none.
+    /// Starts the unread part of the next slice, or its next candidate. Returns `false` if there is
+    /// none.
     #[inline]
-    fn begin_slice(&self, rows: &mut impl PartitionRows, cursor: &mut SliceCursor) -> bool {
+    fn begin_slice(
+        &mut self,
+        key: &PartitionKey,
+        rows: &mut impl PartitionRows,
+        cursor: &mut SliceCursor,
+    ) -> Result<bool, Suspend> {
         let ReadCommand { slices, reversed, .. } = self.command;
         while cursor.index < slices.len() {
             let slice_index =
                 if *reversed { slices.len() - 1 - cursor.index } else { cursor.index };
-            let consumed = self.progress.consumed.as_ref();
-            let unread =
+            let consumed = cursor.visited.as_ref().or(self.progress.consumed.as_ref());
+            let mut unread =
                 consumed.map(|consumed| consumed.remaining_slice(&slices[slice_index], *reversed));
-            let range = unread.as_ref().unwrap_or(&slices[slice_index]);
+            let mut range = unread.as_ref().unwrap_or(&slices[slice_index]);
+            if let Some(candidates) = self.candidates.as_mut().filter(|_| !range.is_empty()) {
+                let (budget, has_advanced) = (&mut *self.budget, &mut self.has_advanced);
+                let access = &mut IndexAccess { sources: &mut self.access, budget, has_advanced };
+                let Some(next) = candidates.next_slice(key, range, *reversed, access)? else {
+                    cursor.index += 1;
+                    continue;
+                };
+                let visited = if *reversed { &next.start } else { &next.end };
+                cursor.visited = Some(PartitionProgress::UpTo(visited.clone()));
+                range = unread.insert(next);
+            }
             if !range.is_empty() {
                 rows.start_slice(range, *reversed);
                 (cursor.is_in_slice, cursor.open_deletion) = (true, Deletion::NONE);
-                return true;
+                return Ok(true);
             }
             cursor.index += 1;
         }
-        false
+        Ok(false)
     }
 
     #[inline]

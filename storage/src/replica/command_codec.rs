@@ -3,17 +3,21 @@
 //! ```text
 //! u8      version: 1
 //! varint  table id
-//! u8      flags: 01 REVERSED  02 DISTINCT  08 SOME_COLUMNS  10 FROM
-//!         (others: 0)
+//! u8      flags: 01 REVERSED  02 DISTINCT  08 SOME_COLUMNS  10 FROM  20 FILTER
+//!         40 LISTED (others: 0)
 //! zigzag  now
 //! varint  rows_per_partition_max; varint tombstones_max; varint rows_max; varint bytes_max
 //! u8      partitions: 1 ONE, a key; 2 MANY, varint count, keys;
 //!         3 RANGE, a bound, a bound
 //! varint  count, slices: each varint length, bytes of its start, and of its end
 //! if SOME_COLUMNS: varint count, varint column ids, strictly ascending
-//! if FROM: a key, varint rows, u8 progress: 0 BEFORE_ROWS; 1 UP_TO, varint length, position;
-//!         2 COMPLETE
+//! if FILTER: varint length, bytes: the application's filter
+//! if LISTED: varint count, ascending partitions: each a key, varint count, ascending positions;
+//!         u8 1 and the paging position at which the list ends, or u8 0
+//! if FROM: a paging position
 //!
+//! paging position: a key, varint rows, u8 progress: 0 BEFORE_ROWS; 1 UP_TO, varint length,
+//!         position; 2 COMPLETE
 //! key:    i64 token, big-endian; varint length, bytes
 //! bound:  u8: 0 MIN; 1 BEFORE, i64 token, big-endian; 2 AT_KEY, key; 3 AFTER_KEY, key;
 //!         4 AFTER, i64 token, big-endian; 5 MAX
@@ -21,6 +25,8 @@
 //!
 //! Trailing bytes are rejected. Counts are at most [`COMMAND_ITEMS_MAX`].
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use std::sync::Arc;
 
 use helenus_platform::codec::{Put, Reader};
 
@@ -30,7 +36,9 @@ use crate::model::{
     ColumnId, ColumnSet, MAX_KEY_BYTES, PartitionBound, PartitionKey, PositionRange, Slice,
     TableId, Token,
 };
-use crate::read::{PartitionProgress, Partitions, ReadCommand};
+use crate::read::{
+    FilterDecoder, PartitionProgress, Partitions, ReadCommand, RowKey, RowList, RowSelection,
+};
 
 /// The current command format version.
 pub const COMMAND_VERSION: u8 = 1;
@@ -42,6 +50,8 @@ const REVERSED: u8 = 0x01;
 const DISTINCT: u8 = 0x02;
 const SOME_COLUMNS: u8 = 0x08;
 const FROM: u8 = 0x10;
+const FILTER: u8 = 0x20;
+const LISTED: u8 = 0x40;
 
 const ONE: u8 = 1;
 const MANY: u8 = 2;
@@ -73,7 +83,9 @@ impl ReplicaCommand {
             flag(read.reversed, REVERSED)
                 | flag(read.distinct, DISTINCT)
                 | flag(columns.is_some(), SOME_COLUMNS)
-                | flag(self.resume_from.is_some(), FROM),
+                | flag(self.resume_from.is_some(), FROM)
+                | flag(matches!(read.selection, RowSelection::Filter(_)), FILTER)
+                | flag(matches!(read.selection, RowSelection::Listed(_)), LISTED),
         );
         out.put_zigzag(read.now);
         out.put_varint(u64::from(read.rows_per_partition_max));
@@ -90,6 +102,7 @@ impl ReplicaCommand {
             out.put_varint(columns.len() as u64);
             columns.iter().for_each(|column| out.put_varint(u64::from(column.0)));
         }
+        put_selection(out, &read.selection);
         if let Some(paging_position) = &self.resume_from {
             put_paging_position(out, paging_position);
         }
@@ -100,16 +113,39 @@ impl ReplicaCommand {
     /// # Errors
     ///
     /// Fails if the command has a newer version or is malformed.
-    pub fn decode(bytes: &[u8]) -> Result<ReplicaCommand> {
+    pub fn decode(bytes: &[u8], decode_filter: FilterDecoder) -> Result<ReplicaCommand> {
         // Copy once, and let keys and positions share the block.
         let block = Slice::copy(bytes);
         let mut decoder = Decoder { block: &block, reader: Reader::new(&block) };
-        let command = decoder.command()?;
+        let command = decoder.command(decode_filter)?;
         command.read.validate()?;
         if !decoder.reader.is_empty() {
             return Err(decoder.reader.error("trailing bytes in replica command").into());
         }
         Ok(command)
+    }
+}
+
+fn put_selection(out: &mut impl Put, selection: &RowSelection) {
+    match selection {
+        RowSelection::All => {}
+        RowSelection::Filter(filter) => {
+            let mut bytes = Vec::new();
+            filter.encode(&mut bytes);
+            out.put_bytes_varint(&bytes);
+        }
+        RowSelection::Listed(list) => {
+            // Each key is written once, so that the list is no larger than the pages it came from.
+            let partitions = || list.rows.chunk_by(|a, b| a.partition == b.partition);
+            out.put_varint(partitions().count() as u64);
+            for rows in partitions() {
+                rows.iter().take(1).for_each(|row| put_key(out, &row.partition));
+                out.put_varint(rows.len() as u64);
+                rows.iter().for_each(|row| out.put_bytes_varint(&row.position));
+            }
+            out.put_u8(u8::from(list.end.is_some()));
+            list.end.iter().for_each(|end| put_paging_position(out, end));
+        }
     }
 }
 
@@ -174,7 +210,7 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    fn command(&mut self) -> Result<ReplicaCommand> {
+    fn command(&mut self, decode_filter: FilterDecoder) -> Result<ReplicaCommand> {
         let version = self.reader.u8()?;
         if version != COMMAND_VERSION {
             return Err(Error::new(
@@ -184,7 +220,7 @@ impl Decoder<'_> {
         }
         let table = TableId(self.u32("invalid table id")?);
         let flags = self.reader.u8()?;
-        if flags & !(REVERSED | DISTINCT | SOME_COLUMNS | FROM) != 0 {
+        if flags & !(REVERSED | DISTINCT | SOME_COLUMNS | FROM | FILTER | LISTED) != 0 {
             return Err(self.reader.error("unknown replica command flags").into());
         }
         let now = self.reader.zigzag()?;
@@ -192,7 +228,7 @@ impl Decoder<'_> {
         let tombstones_max = self.reader.varint()?;
         let rows_max = self.reader.varint()?;
         let bytes_max = usize::try_from(self.reader.varint()?).unwrap_or(usize::MAX);
-        let read = ReadCommand {
+        let mut read = ReadCommand {
             table,
             partitions: self.partitions()?,
             slices: self.slices()?,
@@ -202,6 +238,13 @@ impl Decoder<'_> {
             rows_per_partition_max,
             distinct: flags & DISTINCT != 0,
             tombstones_max,
+            selection: RowSelection::All,
+        };
+        read.selection = match flags & (FILTER | LISTED) {
+            0 => RowSelection::All,
+            FILTER => RowSelection::Filter(decode_filter(self.reader.bytes_varint(usize::MAX)?)?),
+            LISTED => RowSelection::Listed(Arc::new(self.row_list(&read.partitions)?)),
+            _ => return Err(self.reader.error("conflicting row selections").into()),
         };
         let resume_from =
             if flags & FROM != 0 { Some(self.paging_position(&read.partitions)?) } else { None };
@@ -223,6 +266,26 @@ impl Decoder<'_> {
             RANGE => Partitions::Range { start: self.bound()?, end: self.bound()? },
             _ => return Err(self.reader.error("unknown partition selection kind").into()),
         })
+    }
+
+    fn row_list(&mut self, partitions: &Partitions) -> Result<RowList> {
+        let mut rows: Vec<RowKey> = Vec::new();
+        for _ in 0..self.count(10, "invalid partition count")? {
+            let partition = self.key()?;
+            for _ in 0..self.count(1, "invalid row count")? {
+                let row = RowKey { partition: partition.clone(), position: self.position()? };
+                if rows.last().is_some_and(|last| *last >= row) || rows.len() == COMMAND_ITEMS_MAX {
+                    return Err(self.reader.error("too many or unordered listed rows").into());
+                }
+                rows.push(row);
+            }
+        }
+        let end = match self.reader.u8()? {
+            0 => None,
+            1 => Some(self.paging_position(partitions)?),
+            _ => return Err(self.reader.error("unknown end of a row list").into()),
+        };
+        Ok(RowList { rows, end })
     }
 
     fn slices(&mut self) -> Result<Vec<PositionRange>> {
@@ -250,13 +313,7 @@ impl Decoder<'_> {
     /// Decodes a paging position, which must lie within `partitions`.
     fn paging_position(&mut self, partitions: &Partitions) -> Result<PagingPosition> {
         let key = self.key()?;
-        let is_inside = match partitions {
-            Partitions::Range { start, end } => {
-                start.is_before(key.as_ref()) && !end.is_before(key.as_ref())
-            }
-            partitions => partitions.keys().contains(&key),
-        };
-        if !is_inside {
+        if !partitions.contains(&key) {
             return Err(self
                 .reader
                 .error("paging position is outside the selected partitions")

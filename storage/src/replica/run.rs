@@ -7,10 +7,13 @@ use super::page::digest;
 use super::writer::PageWriter;
 use crate::engine::{ReadTracker, TableView};
 use crate::error::{Error, Result};
-use crate::model::{Deletion, LogPosition, PartitionHeader, Slice};
+use crate::index::IndexedRow;
+use crate::model::{
+    Deletion, DroppedColumns, LogPosition, PartitionHeader, RowRef, Slice, live_row_ref,
+};
 use crate::read::{
     Budget, Consumer, Flow, PartitionProgress, Partitions, ReadCommand, ReadContext, ReadStatus,
-    UnfilteredIterator, UnfilteredRow,
+    RowFilter, RowSelection, UnfilteredIterator, UnfilteredRow,
 };
 
 /// A replica read in progress and, once it finishes, its page.
@@ -40,6 +43,8 @@ struct PageProgress {
     /// Whether the partition has a live static row and no live row so far.
     is_static_only: bool,
     stopped_at: Option<PagingPosition>,
+    /// Holds the live part of a row while it is filtered.
+    scratch: Vec<u8>,
 }
 
 impl ReplicaRead {
@@ -127,9 +132,28 @@ impl ReplicaRead {
         };
         let partition_progress = PartitionProgress::Complete;
         let rows_before = progress.live_rows;
-        let mut consumer = PageConsumer { command, writer, progress, partition_progress };
-        let outcome = iterator.run(&view, &command.read, &mut consumer, budget, context);
-        context.metrics.read_rows.add(consumer.progress.live_rows - rows_before);
+        let (filter, list_end) = match &command.read.selection {
+            RowSelection::All => (None, None),
+            RowSelection::Filter(filter) => (Some(&**filter), None),
+            RowSelection::Listed(list) => (None, list.end.as_ref()),
+        };
+        let mut consumer = PageConsumer {
+            command,
+            filter,
+            omits_tombstones: filter.is_some_and(RowFilter::has_row_predicates),
+            list_end,
+            dropped_columns: &view.dropped_columns,
+            writer,
+            progress,
+            partition_progress,
+        };
+        let mut outcome = iterator.run(&view, &command.read, &mut consumer, budget, context);
+        context.metrics.read_rows.add(progress.live_rows - rows_before);
+        if let (Ok(ReadStatus::Done), Some(end)) = (&outcome, list_end) {
+            // This replica lacks the last listed partition.
+            writer.end_partition_for_stop(&end.key, &end.progress);
+            (progress.stopped_at, outcome) = (Some(end.clone()), Ok(ReadStatus::Stopped));
+        }
         match &outcome {
             Ok(ReadStatus::NeedsBlocks(_) | ReadStatus::Yield) => {}
             Ok(ReadStatus::Done) => *page = PageState::Finished(writer.finish(true)),
@@ -143,6 +167,12 @@ impl ReplicaRead {
 /// A [`Consumer`] that writes a page and ends it at the command's limits.
 struct PageConsumer<'a> {
     command: &'a ReplicaCommand,
+    filter: Option<&'a dyn RowFilter>,
+    /// Whether the page holds only matching rows and the headers of their partitions.
+    omits_tombstones: bool,
+    /// The position at which a page of listed rows stops.
+    list_end: Option<&'a PagingPosition>,
+    dropped_columns: &'a DroppedColumns,
     writer: &'a mut PageWriter,
     progress: &'a mut PageProgress,
     /// The part of the current partition that has been read, reported when the partition ends.
@@ -154,14 +184,45 @@ impl PageConsumer<'_> {
         self.partition_progress = partition_progress;
         Flow::NextPartition
     }
+
+    /// Tests the live part of a row, or of the static row if `position` is empty. Counts the
+    /// tombstones of a row that does not match.
+    fn matches(
+        &mut self,
+        filter: &dyn RowFilter,
+        header: &PartitionHeader,
+        (position, row, covering): (&[u8], Option<RowRef<'_>>, Deletion),
+    ) -> Result<bool> {
+        let (ReadCommand { now, columns, .. }, progress) =
+            (&self.command.read, &mut *self.progress);
+        let (dropped, scratch) = (self.dropped_columns, &mut progress.scratch);
+        let live = row.map(|row| live_row_ref(row, covering, *now, columns, dropped, scratch));
+        let (stats, row) = live.transpose()?.unwrap_or_default();
+        let live = IndexedRow { key: &header.key.key, position, row };
+        let is_match = match position.is_empty() {
+            true => filter.matches_partition(live)?,
+            false => row.is_some() && filter.matches_row(live)?,
+        };
+        progress.tombstones += if is_match { 0 } else { u64::from(stats.tombstones) };
+        Ok(is_match)
+    }
 }
 
 impl Consumer for PageConsumer<'_> {
     fn partition(&mut self, header: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
-        let (progress, read) = (&mut *self.progress, &self.command.read);
         if !is_resumed {
-            progress.partition_rows = 0;
+            self.progress.partition_rows = 0;
         }
+        if let Some(filter) = self.filter {
+            let static_row = header.static_row.as_deref().map(RowRef::parse).transpose()?;
+            let is_match = self.matches(filter, header, (&[], static_row, header.deletion))?;
+            if !is_match || self.omits_tombstones {
+                self.progress.tombstones += u64::from(!header.deletion.is_none());
+                self.progress.is_static_only = false;
+                return Ok(if is_match { Flow::Continue } else { Flow::NextPartition });
+            }
+        }
+        let (progress, read) = (&mut *self.progress, &self.command.read);
         let stats = self.writer.begin_partition(header, self.command)?;
         progress.tombstones += u64::from(!header.deletion.is_none()) + u64::from(stats.tombstones);
         progress.is_static_only = stats.exists && !is_resumed;
@@ -173,8 +234,16 @@ impl Consumer for PageConsumer<'_> {
     }
 
     fn row(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow> {
+        if let Some(filter) = self.filter.filter(|_| self.omits_tombstones) {
+            if !self.matches(filter, header, (row.position, Some(row.row), row.covering))? {
+                return Ok(Flow::Continue);
+            }
+            if !self.writer.is_partition_started() {
+                self.writer.begin_partition(header, self.command)?;
+            }
+        }
         let (progress, read) = (&mut *self.progress, &self.command.read);
-        let stats = self.writer.write_row(&header.key, row.position, row.row, self.command)?;
+        let stats = self.writer.write_row(&header.key, row, self.command)?;
         progress.tombstones += u64::from(stats.tombstones);
         if stats.exists {
             progress.partition_rows = progress.partition_rows.saturating_add(1);
@@ -196,9 +265,12 @@ impl Consumer for PageConsumer<'_> {
         header: &PartitionHeader,
         position: &[u8],
         open_deletion: Deletion,
+        weight: u64,
     ) -> Flow {
-        self.progress.tombstones += 1;
-        if self.writer.write_marker(&header.key, position, open_deletion, self.command) {
+        self.progress.tombstones += weight;
+        if !self.omits_tombstones
+            && self.writer.write_marker(&header.key, position, open_deletion, self.command)
+        {
             return self.end_partition_at(PartitionProgress::UpTo(Slice::copy(position)));
         }
         Flow::Continue
@@ -206,13 +278,21 @@ impl Consumer for PageConsumer<'_> {
 
     /// Ends the partition, and the page if it is full.
     fn end_partition(&mut self, header: &PartitionHeader) -> Flow {
-        let progress = std::mem::replace(&mut self.partition_progress, PartitionProgress::Complete);
+        let mut progress =
+            std::mem::replace(&mut self.partition_progress, PartitionProgress::Complete);
+        let list_end = self.list_end.filter(|end| end.key == header.key);
         let is_written = self.writer.is_partition_started();
+        if let Some(end) = list_end {
+            if progress == PartitionProgress::Complete {
+                progress = end.progress.clone();
+            }
+            self.writer.end_partition_for_stop(&header.key, &progress);
+        }
         self.writer.end_partition(&progress);
         self.writer.live_rows += u64::from(self.progress.is_static_only);
         let is_last = matches!(self.command.read.partitions, Partitions::Single(_))
             && progress == PartitionProgress::Complete;
-        if !is_written || is_last || !self.writer.is_full(self.command) {
+        if list_end.is_none() && (!is_written || is_last || !self.writer.is_full(self.command)) {
             return Flow::Continue;
         }
         let (key, rows) = (header.key.clone(), self.progress.partition_rows);

@@ -13,7 +13,7 @@ use crate::model::{
     CanonicalRowStats, Deletion, DroppedColumns, PartitionHeader, PartitionKey, RowRef,
     canonical_row,
 };
-use crate::read::PartitionProgress;
+use crate::read::{PartitionProgress, UnfilteredRow};
 
 /// Builds a page item by item.
 pub(super) struct PageWriter {
@@ -25,8 +25,6 @@ pub(super) struct PageWriter {
     is_partition_started: bool,
     /// The partition deletion in the sources, even if it is purgeable.
     partition_deletion: Deletion,
-    /// The open range deletion in the sources, unless shadowed by the partition deletion.
-    open_deletion: Deletion,
     /// The open range deletion as written to the page.
     written_deletion: Deletion,
     /// Rows and markers written for this partition.
@@ -52,7 +50,6 @@ impl PageWriter {
             dropped_columns: dropped_columns.clone(),
             is_partition_started: false,
             partition_deletion: Deletion::NONE,
-            open_deletion: Deletion::NONE,
             written_deletion: Deletion::NONE,
             item_count: 0,
             live_rows: 0,
@@ -82,7 +79,6 @@ impl PageWriter {
         self.is_partition_started = false;
         self.item_count = 0;
         self.partition_deletion = header.deletion;
-        self.open_deletion = Deletion::NONE;
         self.written_deletion = Deletion::NONE;
         let mut stats = CanonicalRowStats::default();
         let mut row = std::mem::take(&mut self.scratch);
@@ -103,17 +99,15 @@ impl PageWriter {
         Ok(stats)
     }
 
-    /// Writes the canonical form of the row at `position`, unless it is empty.
+    /// Writes the canonical form of a row, unless it is empty.
     pub(super) fn write_row(
         &mut self,
         key: &PartitionKey,
-        position: &[u8],
-        row: RowRef<'_>,
+        UnfilteredRow { position, row, covering, .. }: UnfilteredRow<'_>,
         command: &ReplicaCommand,
     ) -> Result<CanonicalRowStats> {
         let mut canonical_bytes = std::mem::take(&mut self.scratch);
         canonical_bytes.clear();
-        let covering = self.partition_deletion.newer(self.open_deletion);
         let stats = self.canonicalize_row(row, covering, command, &mut canonical_bytes)?;
         if stats.is_non_empty {
             self.start_item(key);
@@ -141,7 +135,6 @@ impl PageWriter {
         if is_change && self.item_count > 0 && self.is_full(command) {
             return true;
         }
-        self.open_deletion = open_deletion;
         if is_change {
             self.written_deletion = retained;
             self.start_item(key);
@@ -167,6 +160,16 @@ impl PageWriter {
                 self.out.put_bytes_varint(bound);
             }
         }
+    }
+
+    /// Ends the partition `key`, even if it is empty, so that the page can stop there.
+    pub(super) fn end_partition_for_stop(
+        &mut self,
+        key: &PartitionKey,
+        progress: &PartitionProgress,
+    ) {
+        self.start_item(key);
+        self.end_partition(progress);
     }
 
     /// Terminates and returns the page.

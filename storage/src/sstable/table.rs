@@ -1,11 +1,13 @@
 //! An open SSTable: its in-memory metadata and block reads.
 
+use std::cell::RefCell;
 use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use arc_swap::ArcSwapOption;
 use helenus_platform::checksum::crc32_salted;
 use helenus_platform::codec::CodecError;
 use helenus_platform::disk::{Disk, File};
@@ -23,6 +25,7 @@ use super::format::sizes::PartitionSizes;
 use super::format::stats::SsTableStats;
 use super::format::top_index::TopIndex;
 use crate::error::{Error, ErrorKind, Result};
+use crate::index::IndexFile;
 use crate::model::{PartitionKey, SsTableId};
 
 /// Section names, in file order.
@@ -33,7 +36,7 @@ pub(super) const STATS: &str = "stats";
 /// The only optional section.
 pub(super) const SIZES: &str = "sizes";
 
-/// An open SSTable. Immutable; shared by all its readers.
+/// An open SSTable, shared by all its readers. Only its index file can change.
 pub struct SsTable {
     path: PathBuf,
     file: Arc<dyn File>,
@@ -47,6 +50,7 @@ pub struct SsTable {
     sizes: PartitionSizes,
     filter: Filter,
     index: TopIndex,
+    index_file: ArcSwapOption<IndexFile>,
 }
 
 impl fmt::Debug for SsTable {
@@ -161,6 +165,13 @@ impl SectionReader<'_> {
     }
 }
 
+const READ_BUFFER_BYTES: usize = 64 << 10;
+
+thread_local! {
+    /// Receives stored blocks. Unlike a new allocation, it is initialized and in the CPU's cache.
+    static READ_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
 impl SsTable {
     /// Opens an SSTable and validates its metadata. Blocks are validated when they are read.
     pub fn open(disk: &dyn Disk, path: &Path, cache: &BlockCache) -> Result<Arc<SsTable>> {
@@ -220,7 +231,18 @@ impl SsTable {
             sizes,
             filter,
             index,
+            index_file: ArcSwapOption::empty(),
         }))
+    }
+
+    /// Returns the file that holds the SSTable's secondary indexes, if it has one.
+    pub(crate) fn index_file(&self) -> Option<Arc<IndexFile>> {
+        self.index_file.load_full()
+    }
+
+    /// Attaches or detaches an index file, and returns the previous one.
+    pub(crate) fn replace_index_file(&self, file: Option<IndexFile>) -> Option<Arc<IndexFile>> {
+        self.index_file.swap(file.map(Arc::new))
     }
 
     /// Returns the SSTable's unique id.
@@ -314,10 +336,20 @@ impl SsTable {
 
     /// Reads a block, or returns `None` if that would block.
     pub fn try_read_block(&self, block: BlockRef) -> Result<Option<Arc<Block>>> {
-        let mut stored = vec![0; self.checked_length(block)?];
-        match self.file.try_read_at(block.offset, &mut stored) {
+        let length = self.checked_length(block)?;
+        READ_BUFFER.with_borrow_mut(|buffer| {
+            buffer.resize(READ_BUFFER_BYTES, 0);
+            match buffer.get_mut(..length) {
+                Some(stored) => self.try_read_into(block, stored),
+                None => self.try_read_into(block, &mut vec![0; length]),
+            }
+        })
+    }
+
+    fn try_read_into(&self, block: BlockRef, stored: &mut [u8]) -> Result<Option<Arc<Block>>> {
+        match self.file.try_read_at(block.offset, stored) {
             Ok(Some(bytes_read)) if bytes_read == stored.len() => {
-                self.decode_block(&stored, block).map(Some)
+                self.decode_block(stored, block).map(Some)
             }
             // A short read means that the block is only partly in the page cache.
             Ok(_) => Ok(None),

@@ -162,7 +162,7 @@ fn page_example_matches_decoder() {
 
 #[test]
 fn command_example_matches_codec() {
-    let command = ReplicaCommand::decode(&parse_hex_dump(READ_DOC)).unwrap();
+    let command = ReplicaCommand::decode(&parse_hex_dump(READ_DOC), crate::filter::decode).unwrap();
     let token = Token(-4_069_959_284_402_364_209);
     let key = PartitionKeyRef { token, key: b"k1" }.to_key();
     let mut read = ReadCommand::new(TableId(12), Partitions::Single(key.clone()), NOW);

@@ -23,6 +23,7 @@ use helenus_storage::{
 
 use crate::collect::{Paging, read};
 use crate::encode::{encode, expected, read_command};
+use crate::filter::{self, TestFilter};
 use crate::harness::{TestDb, small_options};
 use crate::model::Model;
 use crate::ops::{COUNTERS, Keys, Op, ReadOp, WIDE, WriteOp, generate};
@@ -39,6 +40,8 @@ pub(crate) struct ModelHarness {
     /// Whether to compare all data after every compaction.
     checks_compactions: bool,
     totals: MetricTotals,
+    /// Chooses filters and index changes. `None` if the test does not use indexes.
+    index_random: Option<SeededRandom>,
 }
 
 /// Engine metrics, summed across restarts.
@@ -49,7 +52,8 @@ impl ModelHarness {
         let random = SeededRandom::new(seed);
         let compaction =
             CompactionOptions::with_scaling_parameter([2, 0, -2][random.below(3) as usize]);
-        ModelHarness::with_compaction(seed, fault, compaction)
+        let index_random = (seed % 2 == 1).then(|| SeededRandom::new(seed));
+        ModelHarness { index_random, ..ModelHarness::with_compaction(seed, fault, compaction) }
     }
 
     pub(crate) fn with_compaction(
@@ -68,6 +72,7 @@ impl ModelHarness {
             sstable_bytes_target: if coin_flip() { 2 << 10 } else { 64 << 10 },
             clock_jump_max_seconds: 150,
             expiry_margin_seconds: CLOCK_LAG_MAX_SECONDS,
+            index_segment_bytes: [200, 1 << 20][(seed / 2 % 2) as usize],
             injected_fault: fault,
             ..small_options()
         };
@@ -87,7 +92,15 @@ impl ModelHarness {
         let models = tables.iter().map(|(table, _)| (*table, Model::default())).collect();
         let max_wall_micros = db.wall_micros();
         let (jobs, totals) = (BTreeMap::new(), MetricTotals::new());
-        ModelHarness { db, models, jobs, max_wall_micros, checks_compactions: false, totals }
+        ModelHarness {
+            db,
+            models,
+            jobs,
+            max_wall_micros,
+            checks_compactions: false,
+            totals,
+            index_random: None,
+        }
     }
 
     /// Adds the engine's metrics to the totals. Call before dropping the engine.
@@ -122,6 +135,7 @@ impl ModelHarness {
         if matches!(op, Op::Reopen | Op::Crash | Op::PowerLoss { .. }) {
             self.accumulate_metrics();
         }
+        self.change_indexes();
         match op {
             Op::Write(writes) => self.write(writes),
             Op::Read(read) => self.compare(read),
@@ -169,6 +183,19 @@ impl ModelHarness {
         self.max_wall_micros = self.max_wall_micros.max(self.db.wall_micros());
     }
 
+    /// Occasionally replaces the set of indexes, and advances their builds.
+    fn change_indexes(&mut self) {
+        let Some(random) = &self.index_random else { return };
+        let build_steps = if random.next_bool(0.1) { random.below(20) } else { 0 };
+        if random.next_bool(0.01) {
+            let (table, _, options) = &mut self.db.tables[0];
+            options.indexes = filter::indexes();
+            options.indexes.retain(|_| random.next_bool(0.8));
+            self.db.engine.as_ref().unwrap().alter_table(*table, options.clone()).unwrap();
+        }
+        self.run_job_steps(JobKind::IndexBuild, build_steps as u32);
+    }
+
     fn run_job_steps(&mut self, kind: JobKind, run_job_steps: u32) {
         for _ in 0..run_job_steps {
             if !self.jobs.contains_key(&kind) {
@@ -214,6 +241,13 @@ impl ModelHarness {
         };
         let actual = read(self.db.engine(), &command, paging).unwrap();
         assert_eq!(actual, expected, "{command:#?}");
+        if let Some(random) = self.index_random.as_ref().filter(|_| op.table == WIDE) {
+            let (op, filter) = (filter::without_limits(op), TestFilter::random(random));
+            let command = filter.restrict(read_command(&op, model, self.db.now()));
+            let actual = read(self.db.engine(), &command, paging).unwrap();
+            let expected = crate::encode::expected(&op, model, self.db.now());
+            assert_eq!(filter.apply(actual), filter.apply(expected), "{command:#?}");
+        }
     }
 
     /// Compares full scans in both directions.
@@ -291,7 +325,10 @@ fn check(seed: u64, count: usize) -> MetricTotals {
 }
 
 /// Metrics that must be nonzero after a default run, to show that these paths were covered.
-const REQUIRED_METRICS: [&str; 15] = [
+const REQUIRED_METRICS: [&str; 18] = [
+    "index_searches",
+    "index_sstables_scanned",
+    "index_files_built",
     "reads_fast",
     "flushes",
     "compactions",

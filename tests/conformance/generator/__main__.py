@@ -7,7 +7,7 @@ import random
 import sys
 
 # The module for a seed is the entry at the seed's index, modulo the length.
-MODULES = ["dml", "expressions", "dml", "schemas", "dml", "expressions"]
+MODULES = ["dml", "expressions", "dml", "schemas", "dml", "expressions", "index"]
 
 parser = argparse.ArgumentParser(prog="tests/conformance/run differential", description=__doc__)
 parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="seed of the first case (default: random)")

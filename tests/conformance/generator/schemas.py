@@ -116,6 +116,35 @@ REPLICATION = {
     "SimpleStrategy": {"replication_factor": ["1", "'3'", "0", "-1", "'x'"]},
     "NetworkTopologyStrategy": {"replication_factor": ["1", "2", "0"], "datacenter1": ["1", "3", "0", "'x'"]},
 }
+INDEXED_TYPES = """text text text ascii int blob uuid duration point frozen<point> list<text> set<blob>
+    map<text,int> map<int,text> frozen<list<int>> tuple<int,text> vector<float,2> vector<float,1>
+    vector<int,2>""".split()
+SASI = "org.apache.cassandra.index.sasi."
+SAI_OPTIONS = {
+    "ascii": BOOLEANS,
+    "case_sensitive": BOOLEANS,
+    "construction_beam_width": ["100"],
+    "normalize": BOOLEANS,
+    "optimize_for": ["'recall'", "'x'"],
+    "similarity_function": ["'euclidean'", "'DOT_PRODUCT'", "'x'"],
+}
+# Excluded: unsupported-feature, internal-error.
+SASI_OPTIONS = {
+    "analyzed": BOOLEANS,
+    "analyzer_class": [f"'{SASI}analyzer.{name}Analyzer'" for name in ["NonTokenizing", "Delimiter", "NoOp", "X"]],
+    "case_sensitive": BOOLEANS,
+    "delimiter": ["'-'"],
+    "is_literal": BOOLEANS,
+    "max_compaction_flush_memory_in_mb": ["16", "'x'"],
+    "mode": ["'PREFIX'", "'contains'", "'SPARSE'", "'x'"],
+    "normalize_lowercase": BOOLEANS,
+}
+INDEX_CLASSES = {
+    "legacy_local_table": {},
+    "sai": SAI_OPTIONS,
+    "StorageAttachedIndex": SAI_OPTIONS,
+    f"{SASI}SASIIndex": SASI_OPTIONS,
+}
 # Excluded: default-compaction.
 FIXED_COMPACTION = "compaction = {'class': 'SizeTieredCompactionStrategy'}"
 
@@ -225,6 +254,34 @@ def scratch_readd(rng):
     for new in [rng.choice(SHAPES), "{}", shape, shape]:
         yield f"ALTER TABLE r ADD IF NOT EXISTS {name} {new.format(rng.choice(scalars))}{maybe(rng, ' static', 0.1)}"
     yield schema_query("dropped_columns", name="r")
+
+
+def create_index(rng, columns):
+    name = maybe(rng, rng.choice(["i ", "j ", "x_a_idx ", '"a-b" ']))
+    targets = ", ".join(
+        f"{rng.choice(['KEYS', 'VALUES', 'ENTRIES', 'FULL'])}({column})" if rng.random() < 0.2 else column
+        for column in rng.sample(columns, rng.choices([0, 1, 2], [1, 40, 1])[0])
+    )
+    index_class, options = rng.choice(list(INDEX_CLASSES.items()))
+    using = maybe(rng, f" USING '{index_class}'", 0.9)
+    using += maybe(rng, f" WITH OPTIONS = {option_map(rng, options)}", 0.6 if options else 0.05)
+    return f"CREATE {maybe(rng, 'CUSTOM ', 0.15)}INDEX {maybe(rng, 'IF NOT EXISTS ')}{name}ON x ({targets}){using}"
+
+
+def scratch_indexes(rng):
+    """Creates and drops indexes whose names, targets and options may be invalid."""
+    a, b, s = (rng.choice(INDEXED_TYPES) for _ in range(3))
+    columns, key = ["a", "a", '"B"', '"B"', "s", "c", "k"], rng.choice(["k, l", "(k, l)"])
+    yield f'CREATE TABLE x (k int, l int, c text, a {a}, "B" {b}, s {s} static, PRIMARY KEY ({key}, c)) WITH {FIXED_COMPACTION}'
+    for _ in range(4):
+        yield create_index(rng, columns)
+    name = rng.choice(["i", "x_a_idx", "x_a_idx_1", '"x_B_idx"', "x_c_idx"])
+    yield f"DESCRIBE {maybe(rng, 'INDEX ', 0.5)}{name}"
+    yield f"DROP INDEX {maybe(rng, 'IF EXISTS ', 0.7)}{name}"
+    yield f"ALTER TABLE x {rng.choice(['DROP a USING TIMESTAMP 5000', 'RENAME c TO d'])}"
+    yield schema_query("indexes")
+    yield "DESCRIBE TABLE x"
+    yield "DROP TABLE x"
 
 
 def scratch_type(rng):
@@ -361,7 +418,7 @@ def statements(rng):
         for _ in range(20):
             yield table.write() if rng.random() < 0.6 else table.read()
         yield from table.alter()
-        yield from rng.choice([scratch_table, scratch_table, scratch_options, scratch_readd, scratch_type])(rng)
+        yield from rng.choice([scratch_table, scratch_table, scratch_options, scratch_readd, scratch_type, scratch_indexes])(rng)
     yield schema_query("columns")
     yield "DESCRIBE TABLE t"
     yield from keyspace_changes(rng)

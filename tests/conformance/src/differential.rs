@@ -1,13 +1,14 @@
 //! Differential testing: runs the same statements on Cassandra and on Helenus.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use regex_lite::Regex;
 use serde::{Deserialize, Deserializer};
 
-use crate::Result;
 use crate::case::{Case, Outcome};
 use crate::session::{OVERSIZED_PAGE, Session};
+use crate::{RETRY_TIMEOUT, Result};
 
 /// Later differences in a case are usually consequences of the first ones.
 const MAX_REPORTS_PER_CASE: usize = 3;
@@ -109,6 +110,12 @@ pub fn compare(
         step.compare_header = true;
         let (request, is_read) = (step.request(), step.cql.starts_with("SELECT"));
         let mut expected = cassandra.execute(&step)?;
+        // Cassandra rejects queries until their index is built.
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        while step.retry && expected.error_class().is_some() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(100));
+            expected = cassandra.execute(&step)?;
+        }
         // Only Helenus must respect the page size (`group-by-paging`).
         expected.0.retain(|line| !line.starts_with(OVERSIZED_PAGE));
         stats.statements += 1;

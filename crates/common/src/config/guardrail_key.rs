@@ -134,6 +134,15 @@ thresholds! {
     count items_per_collection "items_per_collection_warn_threshold"
         "items_per_collection_fail_threshold" "Above"
         "Number of elements that one statement writes to a collection.";
+    size sai_string_term_size "sai_string_term_size_warn_threshold"
+        "sai_string_term_size_fail_threshold" "Above"
+        "Size of a text value written to an SAI index.";
+    size sai_frozen_term_size "sai_frozen_term_size_warn_threshold"
+        "sai_frozen_term_size_fail_threshold" "Above"
+        "Size of a frozen value written to an SAI index.";
+    size sai_vector_term_size "sai_vector_term_size_warn_threshold"
+        "sai_vector_term_size_fail_threshold" "Above"
+        "Size of a vector written to an SAI index.";
     time maximum_timestamp "maximum_timestamp_warn_threshold" "maximum_timestamp_fail_threshold"
         "Above" "Offset of USING TIMESTAMP into the future.";
     time minimum_timestamp "minimum_timestamp_warn_threshold" "minimum_timestamp_fail_threshold"

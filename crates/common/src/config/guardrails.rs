@@ -68,6 +68,9 @@ pub struct Guardrails {
     pub column_value_size: Threshold,
     pub collection_size: Threshold,
     pub items_per_collection: Threshold,
+    pub sai_string_term_size: Threshold,
+    pub sai_frozen_term_size: Threshold,
+    pub sai_vector_term_size: Threshold,
     /// Microseconds after the request time.
     pub maximum_timestamp: Threshold,
     /// Microseconds before the request time.
@@ -116,6 +119,9 @@ impl Default for Guardrails {
             column_value_size: Threshold::OFF,
             collection_size: Threshold::OFF,
             items_per_collection: Threshold::OFF,
+            sai_string_term_size: Threshold::OFF,
+            sai_frozen_term_size: Threshold::OFF,
+            sai_vector_term_size: Threshold::OFF,
             maximum_timestamp: Threshold::OFF,
             minimum_timestamp: Threshold::OFF,
             keyspaces: Threshold::OFF,
@@ -154,6 +160,9 @@ impl Guardrails {
         self.column_value_size.is_enabled()
             || self.collection_size.is_enabled()
             || self.items_per_collection.is_enabled()
+            || self.sai_string_term_size.is_enabled()
+            || self.sai_frozen_term_size.is_enabled()
+            || self.sai_vector_term_size.is_enabled()
     }
 
     /// Returns whether a SELECT must be checked before execution.

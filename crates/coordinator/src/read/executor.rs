@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use helenus_storage::model::{ColumnSet, RowRef, Slice};
 use helenus_storage::replica::{
-    PageRequest, PagingPosition, ReconcileStatus, Reconciliation, ReplicaCommand, ReplicaRead,
+    FilteringProtection, PageRequest, PagingPosition, ReconcileStatus, Reconciliation,
+    ReplicaCommand, ReplicaRead,
 };
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
@@ -38,6 +39,8 @@ pub(super) struct ReadExecutor {
     spares: VecDeque<usize>,
     /// Set once replicas diverge. Digests are no longer requested.
     has_diverged: bool,
+    /// Present if replicas filter rows and their responses are reconciled.
+    protection: Option<FilteringProtection>,
     /// Pages to request next.
     needed_pages: Option<Vec<PageRequest>>,
     round: Option<Round>,
@@ -83,6 +86,7 @@ impl ReadExecutor {
             block_for,
             mutation_bytes_max,
         );
+        let protection = FilteringProtection::new(&command, block_for);
         let base = ReplicaCommand {
             rows_max: context.rows_hint,
             bytes_max,
@@ -95,6 +99,7 @@ impl ReadExecutor {
             base_command: base,
             reconciliation: merge,
             has_diverged: false,
+            protection,
             needed_pages: None,
             round: None,
             local_read: None,
@@ -316,7 +321,7 @@ impl ReadExecutor {
 
     fn begin_round(
         &mut self,
-        needed_pages: Vec<PageRequest>,
+        mut needed_pages: Vec<PageRequest>,
         context: &mut ReadContext,
     ) -> Result<(), ReadError> {
         let block_for = self.contacts.block_for;
@@ -334,6 +339,9 @@ impl ReadExecutor {
         if !uses_digests && block_for > 1 {
             self.has_diverged = true;
             self.reconciliation.set_purge_horizon(purge_horizon(&self.base_command.read, context));
+        }
+        if let Some(protection) = self.protection.as_mut().filter(|_| !uses_digests) {
+            needed_pages = protection.plan_round(needed_pages, block_for);
         }
         let inputs: Vec<usize> =
             needed_pages.iter().map(|page_request| page_request.replica).collect();
@@ -382,6 +390,9 @@ impl ReadExecutor {
             return;
         };
         let mut command = page_request.command(&self.base_command);
+        if let Some(protection) = &self.protection {
+            command.read.selection = protection.selection(page_request);
+        }
         let (tag, sent_at) = (context.next_tag(), context.now());
         // A local read triggers speculation only once it needs disk I/O.
         let speculate_at =
@@ -605,7 +616,23 @@ impl ReadExecutor {
                         *input = *contact;
                     }
                 }
-                for (page_request, (_, page)) in self.end_round(context).iter().zip(pages) {
+                let requested_pages = self.end_round(context);
+                let responses = pages.iter().map(|(_, page)| page.clone());
+                if let Some(protection) = &mut self.protection
+                    && let Some(needed_pages) = protection.finish_round(
+                        &self.base_command.read,
+                        &requested_pages,
+                        responses,
+                    )?
+                {
+                    context.request.trace_event(|| {
+                        "Requesting the rows that match on any replica from all of them".to_owned()
+                    });
+                    context.tombstones = context.tombstones.saturating_sub(self.round_tombstones);
+                    self.begin_round(needed_pages, context)?;
+                    return Ok(true);
+                }
+                for (page_request, (_, page)) in requested_pages.iter().zip(pages) {
                     self.charge_merge_cost(&page, 1);
                     self.reconciliation.add_page(page_request.replica, page)?;
                 }

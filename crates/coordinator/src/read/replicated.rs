@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use helenus_storage::model::{LogPosition, PartitionKey, RowRef, Slice};
 use helenus_storage::replica::PagingPosition;
-use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
+use helenus_storage::{Budget, Flow, ReadStatus, Sink};
 
 use super::concurrency::ConcurrencyFactor;
 use super::context::ReadContext;
@@ -219,7 +219,7 @@ impl ReplicatedRead {
     fn next_executor(&mut self, bytes_max: usize) -> Option<ReadExecutor> {
         let from = &self.resume_position;
         let is_resume_subread = |subread: &Subread| {
-            from.as_ref().is_none_or(|from| contains_position(from, &subread.command))
+            from.as_ref().is_none_or(|from| subread.command.partitions.contains(&from.key))
         };
         let subread = self.remaining_subreads.find(is_resume_subread)?;
         Some(ReadExecutor::new(subread, self.resume_position.take(), bytes_max, &self.context))
@@ -269,17 +269,6 @@ impl ReplicatedRead {
     /// Returns the last partition emitted.
     pub fn partition(&self) -> Option<&PartitionKey> {
         self.last_partition.as_ref()
-    }
-}
-
-/// Returns whether `command` covers the paging position `from`.
-fn contains_position(from: &PagingPosition, command: &ReadCommand) -> bool {
-    match &command.partitions {
-        Partitions::Single(key) => *key == from.key,
-        Partitions::Many(keys) => keys.contains(&from.key),
-        Partitions::Range { start, end } => {
-            start.is_before(from.key.as_ref()) && !end.is_before(from.key.as_ref())
-        }
     }
 }
 

@@ -15,7 +15,8 @@ use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, RowRef, Slice};
 use helenus_storage::replica::{PagingPosition, ReplicaCommand};
 use helenus_storage::{
-    BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadStatus, ReadTracker, Sink,
+    BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadStatus, ReadTracker,
+    RowSelection, Sink,
 };
 
 use super::local::trace_local_sources;
@@ -249,12 +250,16 @@ impl Coordinator {
         self: &Arc<Self>,
         context: &RequestContext,
         keyspace: KeyspaceId,
-        command: ReadCommand,
+        mut command: ReadCommand,
         params: ReadParams<'_>,
     ) -> Result<Read> {
         #[cfg(feature = "fault-injection")]
         if InjectedFault::RejectReads.is_active() {
             return Err(Error::new(ErrorKind::Bootstrapping, "injected fault"));
+        }
+        if params.consistency.is_serial() && matches!(command.partitions, Partitions::Single(_)) {
+            // The pages of a Paxos round are reconciled as they are, so they must be unfiltered.
+            command.selection = RowSelection::All;
         }
         if params.consistency.is_serial()
             && let Some(rounds) = self.start_serial_read(context, keyspace, &command, params)

@@ -1,14 +1,16 @@
-//! Admin commands that inspect compactions.
+//! Admin commands that inspect compactions and index builds.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::text::print_uuid;
 use helenus_storage::compaction::Reason;
 use helenus_storage::{Engine, RunningCompaction};
 use serde::{Deserialize, Serialize};
 
-use crate::virtual_tables::task_id;
-use helenus_schema::Schema;
+use super::indexes::pending_build;
+use helenus_schema::{Schema, Table};
 
 /// Compaction statistics (`nodetool compactionstats`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -27,16 +29,17 @@ pub struct CompactionStats {
     pub compactions_stopped: u64,
     /// SSTable bytes read by compactions.
     pub bytes_compacted: u64,
-    /// Compactions in progress.
+    /// Compactions and index builds in progress.
     pub active: Vec<ActiveCompaction>,
 }
 
-/// A compaction in progress.
+/// A compaction or index build in progress.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ActiveCompaction {
     /// The task id, as in `system_views.sstable_tasks`.
     pub id: String,
-    /// `compaction`, `major compaction`, `tombstone compaction` or `cleanup`.
+    /// `compaction`, `major compaction`, `tombstone compaction`, `cleanup` or
+    /// `secondary index build`.
     pub compaction_type: String,
     /// The keyspace.
     pub keyspace: String,
@@ -53,7 +56,7 @@ pub struct ActiveCompaction {
 }
 
 /// Returns Cassandra's compaction type name for `reason`.
-pub(crate) fn compaction_type(reason: Reason) -> &'static str {
+fn compaction_type(reason: Reason) -> &'static str {
     match reason {
         Reason::Tombstones => "tombstone compaction",
         Reason::Manual => "major compaction",
@@ -62,16 +65,14 @@ pub(crate) fn compaction_type(reason: Reason) -> &'static str {
     }
 }
 
-pub(super) fn stats(engine: &Engine, schema: &Schema, compactors: usize) -> CompactionStats {
-    let metrics = engine.metrics();
-    let pending = schema.tables().values().filter_map(|table| {
-        let pending = engine.table_stats(table.id)?.compactions_pending;
-        (pending > 0).then(|| (format!("{}.{}", table.keyspace, table.name), pending))
-    });
-    let to_active_compaction = |compaction: RunningCompaction| {
+/// Returns the running compactions and the unfinished index builds, each with its binary task id,
+/// which is stable while it runs.
+pub(crate) fn sstable_tasks(engine: &Engine, schema: &Schema) -> Vec<([u8; 16], ActiveCompaction)> {
+    let compaction = |compaction: RunningCompaction| {
         let table = schema.tables().get(&compaction.table)?;
-        Some(ActiveCompaction {
-            id: print_uuid(&task_id(&compaction)),
+        let id = timeuuid_at(compaction.started_at.saturating_mul(10), compaction.id.to_be_bytes());
+        let task = ActiveCompaction {
+            id: print_uuid(&id),
             compaction_type: compaction_type(compaction.reason).to_owned(),
             keyspace: table.keyspace.clone(),
             table: table.name.clone(),
@@ -79,8 +80,35 @@ pub(super) fn stats(engine: &Engine, schema: &Schema, compactors: usize) -> Comp
             completed: compaction.bytes_done,
             total: compaction.bytes,
             remaining_seconds: compaction.remaining.map(|remaining| remaining.as_secs_f64()),
-        })
+        };
+        Some((id, task))
     };
+    let index_build = |table: &Arc<Table>| {
+        let status = pending_build(engine, table)?;
+        // A build has no start time: it spans many jobs, and restarts.
+        let id = timeuuid_at(0, u64::from(table.id.0).to_be_bytes());
+        let task = ActiveCompaction {
+            id: print_uuid(&id),
+            compaction_type: "secondary index build".to_owned(),
+            keyspace: table.keyspace.clone(),
+            table: table.name.clone(),
+            sstables: status.sstables as u64,
+            completed: status.data_bytes_indexed,
+            total: status.data_bytes,
+            remaining_seconds: None,
+        };
+        Some((id, task))
+    };
+    let compactions = engine.running_compactions().into_iter().filter_map(compaction);
+    compactions.chain(schema.tables().values().filter_map(index_build)).collect()
+}
+
+pub(super) fn stats(engine: &Engine, schema: &Schema, compactors: usize) -> CompactionStats {
+    let metrics = engine.metrics();
+    let pending = schema.tables().values().filter_map(|table| {
+        let pending = engine.table_stats(table.id)?.compactions_pending;
+        (pending > 0).then(|| (format!("{}.{}", table.keyspace, table.name), pending))
+    });
     CompactionStats {
         concurrent_compactors: compactors as u64,
         compaction_throughput: Some(engine.compaction_rate()).filter(|rate| *rate > 0),
@@ -89,6 +117,6 @@ pub(super) fn stats(engine: &Engine, schema: &Schema, compactors: usize) -> Comp
         compactions_failed: metrics.compaction_failures.get(),
         compactions_stopped: metrics.compactions_stopped.get(),
         bytes_compacted: metrics.compaction_bytes_read.get(),
-        active: engine.running_compactions().into_iter().filter_map(to_active_compaction).collect(),
+        active: sstable_tasks(engine, schema).into_iter().map(|(_, task)| task).collect(),
     }
 }

@@ -29,6 +29,12 @@ pub(crate) enum AdminError {
     UnknownKeyspace(String),
     #[error("Unknown keyspace/cf pair ({keyspace}.{table})")]
     UnknownTable { keyspace: String, table: String },
+    #[error("table {table} has no index named {index}")]
+    UnknownIndex { table: String, index: String },
+    #[error("table {0} has no indexes")]
+    NoIndexes(String),
+    #[error("the index build continues in the background; see `helenus compactionstats`")]
+    IndexBuildDetached,
     #[error("{0}")]
     InvalidPartitionKey(String),
     #[error("hinted handoff is unavailable: internode messaging is disabled on this node")]

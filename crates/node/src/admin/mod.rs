@@ -6,6 +6,7 @@ mod endpoints;
 mod error;
 mod handoff;
 mod histograms;
+mod indexes;
 mod members;
 mod operations;
 pub mod protocol;
@@ -33,12 +34,13 @@ use helenus_platform::stop::StopFlag;
 
 use super::{Node, Platform};
 pub(super) use backups::NodeBackupHost;
-pub(super) use compactions::compaction_type;
+pub(super) use compactions::sstable_tasks;
 pub use compactions::{ActiveCompaction, CompactionStats};
 pub use endpoints::Endpoint;
 pub use handoff::PendingHints;
 pub use helenus_topology::{RepairAge, RepairSummary};
 pub use histograms::TableHistograms;
+pub(super) use indexes::index_status;
 pub use members::{
     ClusterDescription, DescribedMember, GossipInfo, GossipState, MetadataRecovery, NodeStatus,
     RingToken,

@@ -155,6 +155,15 @@ pub enum Command {
     /// Rewrites the corrupt SSTables of each table without their unreadable blocks, as a task.
     /// Returns a [`ScrubReport`](super::ScrubReport).
     Scrub(TableSelection),
+    /// Rebuilds all indexes of a table, as a task.
+    RebuildIndex {
+        /// The keyspace.
+        keyspace: String,
+        /// The table.
+        table: String,
+        /// Indexes that the table must have.
+        indexes: Vec<String>,
+    },
     /// Stops accepting requests and flushes all memtables.
     Drain,
     /// Decommissions this node, as a task.
@@ -284,6 +293,7 @@ impl Command {
             | Command::SetStreamThroughput { .. }
             | Command::Verify(_)
             | Command::Scrub(_)
+            | Command::RebuildIndex { .. }
             | Command::Drain
             | Command::Decommission { .. }
             | Command::RemoveNode { .. }

@@ -18,7 +18,9 @@ use serde_json::{Value, json};
 
 use super::error::{AdminError, Result};
 use super::protocol::{Command, TableSelection};
-use super::{PoolStats, compactions, endpoints, handoff, histograms, members, stats, traffic};
+use super::{
+    PoolStats, compactions, endpoints, handoff, histograms, indexes, members, stats, traffic,
+};
 use crate::cluster::{ClockSkews, Membership};
 use crate::maintenance::{MaintenanceError, StorageMaintenance};
 use crate::readiness::Readiness;
@@ -234,6 +236,15 @@ impl AdminService {
                 let (service, tables) = (self.clone(), resolve_selection(&schema, &scope)?);
                 self.spawn_task("scrub", scope.to_string(), |task| async move {
                     to_json(service.scrub(&tables, &task).await?)
+                })
+            }
+            Command::RebuildIndex { keyspace, table, indexes } => {
+                let (service, table) = (self.clone(), resolve_table(&schema, &keyspace, &table)?);
+                indexes::check_names(&table, &indexes)?;
+                let description = format!("{keyspace}.{}", table.name);
+                self.spawn_task("rebuild_index", description, |task| async move {
+                    service.rebuild_indexes(&table, &task).await?;
+                    Ok(Value::Null)
                 })
             }
             Command::Drain => {

@@ -32,7 +32,7 @@ pub struct NodeInfo {
     /// Whether gossip is running.
     pub gossip_active: bool,
     pub native_transport_active: bool,
-    /// Total SSTable size in bytes.
+    /// Total size of SSTables and index files in bytes.
     pub load: u64,
     /// The gossip generation.
     pub generation_no: u64,
@@ -89,6 +89,9 @@ pub struct TableStatsReport {
     pub table: String,
     pub sstable_count: u64,
     pub space_used_live: u64,
+    /// The part of `space_used_live` that secondary index files occupy.
+    #[serde(default)]
+    pub space_used_by_indexes: u64,
     pub space_used_by_snapshots_total: u64,
     pub number_of_partitions_estimate: u64,
     pub number_of_rows_estimate: u64,
@@ -212,7 +215,8 @@ pub(super) fn table_stats(
             keyspace: table.keyspace.clone(),
             table: table.name.clone(),
             sstable_count: stats.sstables,
-            space_used_live: stats.sstable_bytes,
+            space_used_live: stats.disk_bytes(),
+            space_used_by_indexes: stats.index_file_bytes,
             space_used_by_snapshots_total: table_snapshots.map(|snapshot| snapshot.true_size).sum(),
             number_of_partitions_estimate: stats.partitions,
             number_of_rows_estimate: stats.rows,
@@ -232,7 +236,8 @@ pub(super) fn table_stats(
             local_write_latency_ms: mean_ms(&latencies.write),
             compacted_partition_minimum_bytes: sizes.min(),
             compacted_partition_maximum_bytes: stats.largest_partition_bytes,
-            compacted_partition_mean_bytes: sizes.mean() as u64,
+            compacted_partition_mean_bytes: (sizes.mean() as u64)
+                .min(stats.largest_partition_bytes),
             corrupt_sstables: {
                 let is_in_table = |file: &&CorruptSsTable| {
                     file.keyspace == table.keyspace && file.table == table.name

@@ -4,13 +4,12 @@
 
 use std::time::Duration;
 
-use cql_lite::types::functions::time::timeuuid_at;
 use helenus_platform::histogram::DecayedSnapshot;
 use helenus_platform::pool::PoolStats;
-use helenus_storage::{RunningCompaction, TableStats};
+use helenus_storage::TableStats;
 
 use super::{NodeVirtualTables, saturating_i64};
-use crate::admin::compaction_type;
+use crate::admin::{ActiveCompaction, sstable_tasks};
 use crate::handler::RunningRequest;
 use helenus_schema::system::values::{Cell, bigint, double, int, text, uuid};
 use helenus_schema::{Schema, Table, TableSource};
@@ -39,7 +38,7 @@ impl NodeVirtualTables {
     }
 
     pub(super) fn disk_usage(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        self.rows_per_table(schema, |_, stats| Some(vec![mebibytes(stats.sstable_bytes)]))
+        self.rows_per_table(schema, |_, stats| Some(vec![mebibytes(stats.disk_bytes())]))
     }
 
     pub(super) fn max_partition_size(&self, schema: &Schema) -> Vec<Vec<Cell>> {
@@ -101,20 +100,18 @@ impl NodeVirtualTables {
         self.running.snapshot().into_iter().enumerate().map(row).collect()
     }
 
-    /// Returns the running compactions.
+    /// Returns the running compactions and index builds.
     pub(super) fn sstable_tasks(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        let row = |compaction: RunningCompaction| {
-            let table = schema.tables().get(&compaction.table)?;
-            let sstables = int(i32::try_from(compaction.sstables).unwrap_or(i32::MAX));
-            let [kind, unit] = [compaction_type(compaction.reason), "bytes"].map(text);
-            let ratio = double(compaction.bytes_done as f64 / compaction.bytes.max(1) as f64);
-            let [total, progress] = [compaction.bytes, compaction.bytes_done]
-                .map(|bytes| bigint(saturating_i64(bytes)));
-            let (id, names) =
-                (uuid(task_id(&compaction)), [&table.keyspace, &table.name].map(text));
-            Some([&names[..], &[id, ratio, kind, progress, sstables, None, total, unit]].concat())
+        let row = |(id, task): ([u8; 16], ActiveCompaction)| {
+            let sstables = int(i32::try_from(task.sstables).unwrap_or(i32::MAX));
+            let [keyspace, table, kind, unit] =
+                [&*task.keyspace, &task.table, &task.compaction_type, "bytes"].map(text);
+            let ratio = double(task.completed as f64 / task.total.max(1) as f64);
+            let [total, progress] =
+                [task.total, task.completed].map(|bytes| bigint(saturating_i64(bytes)));
+            vec![keyspace, table, uuid(id), ratio, kind, progress, sstables, None, total, unit]
         };
-        self.engine.running_compactions().into_iter().filter_map(row).collect()
+        sstable_tasks(&self.engine, schema).into_iter().map(row).collect()
     }
 
     pub(super) fn caches(&self) -> Vec<Vec<Cell>> {
@@ -151,11 +148,6 @@ impl NodeVirtualTables {
         };
         self.workers.stats().map(row).into()
     }
-}
-
-/// Returns the task id of a compaction, which is stable while it runs.
-pub(crate) fn task_id(compaction: &RunningCompaction) -> [u8; 16] {
-    timeuuid_at(compaction.started_at.saturating_mul(10), compaction.id.to_be_bytes())
 }
 
 /// Converts to milliseconds with three decimals, like Cassandra.

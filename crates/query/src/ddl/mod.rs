@@ -5,6 +5,8 @@
 //! again against the newer schema (decision D6).
 
 mod dropped_type;
+mod index;
+mod index_options;
 mod keyspace;
 mod replication;
 mod table_alter;
@@ -102,6 +104,8 @@ pub fn plan(schema: &Schema, context: &DdlContext<'_>, statement: &Statement) ->
         Statement::CreateType(create) => user_type::create(schema, context, create),
         Statement::AlterType(alter) => user_type::alter(schema, context, alter),
         Statement::DropType(drop) => user_type::drop(schema, context, drop),
+        Statement::CreateIndex(create) => index::create(schema, context, create),
+        Statement::DropIndex(drop) => index::drop(schema, context, drop),
         other => unsupported::plan(schema, context, other),
     }
 }

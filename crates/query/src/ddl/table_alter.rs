@@ -14,6 +14,7 @@ use helenus_common::error::{Error, Result};
 use helenus_schema::{Change, Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
 
 use super::dropped_type::{can_readd, without_user_types};
+use super::index::check_not_indexed;
 use super::table_create::{check_mask, check_non_frozen_udt};
 use super::{DdlContext, DdlPlan, check_modifiable, properties, resolve_keyspace, unsupported};
 
@@ -96,7 +97,7 @@ fn changes_columns(alteration: &TableAlteration) -> bool {
 }
 
 /// Formats `keyspace.table` as in Cassandra's messages.
-fn full_name(table: &Table) -> String {
+pub(super) fn full_name(table: &Table) -> String {
     format!("{}.{}", maybe_quote(&table.keyspace), maybe_quote(&table.name))
 }
 
@@ -222,6 +223,7 @@ fn drop_column(
             existing_column.ty
         )));
     }
+    check_not_indexed(table, existing_column, "Cannot drop")?;
     if let Some(mut column) = table.remove_column(name) {
         column.ty = without_user_types(&column.ty);
         // Lowering the timestamp would restore cells on replicas that have not compacted yet.
@@ -261,6 +263,7 @@ fn rename_column(
             full_name(table)
         )));
     }
+    check_not_indexed(table, column, "Can't rename")?;
     let keys = table.partition_key.iter_mut().chain(&mut table.clustering);
     for column in keys.filter(|column| column.name == old_name) {
         column.name = new_name.to_owned();

@@ -76,6 +76,7 @@ pub(super) fn create(
         regulars: Vec::new(),
         options,
         dropped: BTreeMap::new(),
+        indexes: Vec::new(),
         next_column_id: FIRST_COLUMN_ID,
         counter: is_counter_table,
         source: TableSource::Stored,

@@ -31,10 +31,6 @@ pub(super) fn plan(
         Statement::DropAggregate(drop) => {
             plan_for_missing_object(drop.if_exists, "DROP AGGREGATE", &drop.name)
         }
-        Statement::CreateIndex(_) => Err(Error::unsupported("CREATE INDEX")),
-        Statement::DropIndex(drop) => {
-            plan_for_missing_object(drop.if_exists, "DROP INDEX", &drop.name)
-        }
         Statement::CreateTrigger(_) => Err(Error::unsupported("CREATE TRIGGER")),
         Statement::DropTrigger(drop) => {
             plan_for_missing_object(drop.if_exists, "DROP TRIGGER", &drop.table)

@@ -1,4 +1,4 @@
-//! Guardrails on written values: value size, collection size and element count.
+//! Guardrails on written values: value size, collection size, element count and index term size.
 //!
 //! Only the statement's own values are checked, not data that is already stored.
 
@@ -15,6 +15,9 @@ use super::{Guardrail, Guardrails};
 const COLUMN_VALUE_SIZE: Guardrail = Guardrail::new("column_value_size");
 const COLLECTION_SIZE: Guardrail = Guardrail::new("collection_size");
 const ITEMS: Guardrail = Guardrail::new("items_per_collection");
+const STRING_TERM_SIZE: Guardrail = Guardrail::new("sai_string_term_size");
+const FROZEN_TERM_SIZE: Guardrail = Guardrail::new("sai_frozen_term_size");
+const VECTOR_TERM_SIZE: Guardrail = Guardrail::new("sai_vector_term_size");
 
 /// Maximum warnings per request. A large batch could otherwise produce one per statement.
 const WARNINGS_MAX: usize = 64;
@@ -53,8 +56,26 @@ impl<'a> ValueGuard<'a> {
     pub(crate) fn check_element(&self, column: &Column, value: &[u8]) -> Result<()> {
         match self.limits {
             None => Ok(()),
-            Some(limits) => self.check_size(limits.column_value_size, column, value.len()),
+            Some(limits) => {
+                self.check_size(COLUMN_VALUE_SIZE, limits.column_value_size, column, value.len())
+            }
         }
+    }
+
+    /// Returns whether any value guardrail is enabled.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.limits.is_some()
+    }
+
+    /// Checks the size of a value of type `ty` that an SAI index on `column` stores.
+    pub(crate) fn check_term(&self, column: &Column, ty: &CqlType, bytes: usize) -> Result<()> {
+        let Some(limits) = self.limits else { return Ok(()) };
+        let (guardrail, threshold) = match ty {
+            CqlType::Vector(..) => (VECTOR_TERM_SIZE, limits.sai_vector_term_size),
+            _ if ty.children().is_empty() => (STRING_TERM_SIZE, limits.sai_string_term_size),
+            _ => (FROZEN_TERM_SIZE, limits.sai_frozen_term_size),
+        };
+        self.check_size(guardrail, threshold, column, bytes)
     }
 
     #[cold]
@@ -64,10 +85,15 @@ impl<'a> ValueGuard<'a> {
             if ty.is_multi_cell() { self.check_element(column, element) } else { Ok(()) }
         })?
         else {
-            return self.check_size(limits.column_value_size, column, value.len());
+            return self.check_size(
+                COLUMN_VALUE_SIZE,
+                limits.column_value_size,
+                column,
+                value.len(),
+            );
         };
         if !ty.is_multi_cell() {
-            self.check_size(limits.column_value_size, column, value.len())?;
+            self.check_size(COLUMN_VALUE_SIZE, limits.column_value_size, column, value.len())?;
         }
         if matches!(ty.unfrozen(), CqlType::Udt(_)) {
             return Ok(());
@@ -91,8 +117,14 @@ impl<'a> ValueGuard<'a> {
         Ok(())
     }
 
-    fn check_size(&self, threshold: Threshold, column: &Column, bytes: usize) -> Result<()> {
-        self.warn(COLUMN_VALUE_SIZE.check_max(threshold, bytes as u64, |violation| {
+    fn check_size(
+        &self,
+        guardrail: Guardrail,
+        threshold: Threshold,
+        column: &Column,
+        bytes: usize,
+    ) -> Result<()> {
+        self.warn(guardrail.check_max(threshold, bytes as u64, |violation| {
             format!(
                 "Value of column '{}' has size {bytes}, this exceeds the {} threshold of {}.",
                 column.name,

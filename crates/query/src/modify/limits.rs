@@ -3,11 +3,14 @@
 
 use cql_lite::types::partition_key;
 use cql_lite::types::text::{cast_text, hex};
-use helenus_storage::model::RowBuilder;
+use helenus_storage::index::IndexedRow;
 use helenus_storage::model::mutation::MAX_MUTATION_BYTES;
+use helenus_storage::model::{RowBuilder, RowRef};
 
+use crate::guardrails::value::ValueGuard;
+use crate::restriction::{LEGACY_VALUE_BYTES_MAX, check_vector};
 use helenus_common::error::{Error, Result};
-use helenus_schema::Table;
+use helenus_schema::{ColumnKind, Index, IndexClass, IndexTarget, Table};
 
 /// Maximum length of a partition key quoted in an error, in bytes of text.
 const QUOTED_KEY_BYTES_MAX: usize = 256;
@@ -69,4 +72,62 @@ pub(super) fn check_clustering_size(lengths: impl Iterator<Item = usize> + Clone
     Err(Error::invalid(format!(
         "Key length of {total} is longer than maximum of {CLUSTERING_BYTES_MAX}"
     )))
+}
+
+/// Rejects a row with a value that an index does not accept. `position` is empty for a static row.
+#[inline]
+pub(super) fn check_indexed_values(
+    table: &Table,
+    key: &[u8],
+    position: &[u8],
+    row: &[u8],
+    guard: &ValueGuard<'_>,
+) -> Result<()> {
+    for index in &table.indexes {
+        let needs_check = match index.class {
+            IndexClass::Legacy => key.len() + position.len() + row.len() >= LEGACY_VALUE_BYTES_MAX,
+            IndexClass::Sai => guard.is_enabled() || index.similarity(table).is_some(),
+            IndexClass::Sasi => false,
+        };
+        if needs_check {
+            let row = IndexedRow { key, position, row: Some(RowRef::parse(row)?) };
+            check_index(table, index, row, guard)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_index(
+    table: &Table,
+    index: &Index,
+    row: IndexedRow<'_>,
+    guard: &ValueGuard<'_>,
+) -> Result<()> {
+    let Some((column, reader)) = table.column_by_id(index.column).zip(index.reader(table)) else {
+        return Ok(());
+    };
+    if column.kind == ColumnKind::Clustering && row.position.is_empty() {
+        return Ok(());
+    }
+    let check = |cell_path: &[u8], value: &[u8]| {
+        let key_bytes = if index.target == IndexTarget::Entries { cell_path.len() } else { 0 };
+        let bytes = key_bytes + value.len();
+        if index.class == IndexClass::Sai {
+            guard.check_term(column, reader.value_type(), bytes)?;
+        } else if bytes >= LEGACY_VALUE_BYTES_MAX {
+            return Err(Error::invalid(format!(
+                "Cannot index value of size {bytes} for index {} on {}.{}({}) (maximum allowed \
+                 size={LEGACY_VALUE_BYTES_MAX})",
+                index.name, table.keyspace, table.name, column.name
+            )));
+        }
+        let similarity = index.similarity(table).filter(|_| !value.is_empty());
+        similarity.map_or(Ok(()), |similarity| check_vector(value, similarity))
+    };
+    let mut result = Ok(());
+    reader.any_value(row, |cell_path, value| {
+        result = check(cell_path, value);
+        result.is_err()
+    })?;
+    result
 }

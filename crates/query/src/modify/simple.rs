@@ -17,7 +17,9 @@ use crate::restriction::{KeyComponentRestriction, null_value_error, unset_value_
 use crate::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
 
-use super::limits::{CLUSTERING_BYTES_MAX, check_clustering_size, check_mutation_size};
+use super::limits::{
+    CLUSTERING_BYTES_MAX, check_clustering_size, check_indexed_values, check_mutation_size,
+};
 use super::operation::Action;
 use super::plan::{ModifyKind, ModifyPlan, Target};
 use super::write::WriteContext;
@@ -79,6 +81,7 @@ impl ModifyPlan {
         let token = Token(murmur3::token(&key));
         let row = row.finish()?;
         check_mutation_size(&self.table, &key, row.len(), context.bytes_max)?;
+        check_indexed_values(&self.table, &key, &position, &row, context.guard)?;
         let partition = PartitionKeyRef { token, key: &key };
         let mutation =
             MutationBuilder::single_row(keyspace, partition, self.table.id, &position, &row)?;

@@ -21,7 +21,7 @@ use helenus_schema::{MAX_TTL_SECONDS, Table};
 use super::batch::check_size;
 use super::cells::apply;
 use super::counters::CounterDeltas;
-use super::limits::{check_clustering_size, check_mutation_size};
+use super::limits::{check_clustering_size, check_indexed_values, check_mutation_size};
 use super::plan::{ModifyKind, ModifyPlan, Target};
 use super::read::{ReadSet, RowScope};
 
@@ -314,6 +314,7 @@ impl ModifyPlan {
                 let row = row.finish()?;
                 bytes += row.len();
                 check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
+                check_indexed_values(&self.table, &key.key, &[], &row, context.guard)?;
                 table.static_row(&row)?;
             }
         }
@@ -361,6 +362,7 @@ impl ModifyPlan {
                     let row = row.finish()?;
                     bytes += position.len() + row.len();
                     check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
+                    check_indexed_values(&self.table, &key.key, &position, &row, context.guard)?;
                     table.row(&position, &row);
                 }
             }

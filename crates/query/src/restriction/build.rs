@@ -9,16 +9,20 @@ use cql_lite::ast;
 
 use crate::term::TermCompiler;
 use helenus_common::error::{Error, Result};
-use helenus_schema::{ColumnKind, Table};
+use helenus_schema::{ColumnKind, IndexOperator, IndexTarget, Table};
 
 use super::filter::{Filter, FilterPredicate};
+use super::index::{RestrictedColumn, are_served};
 use super::merge::{
     ColumnRestriction, add_clustering_restriction, multi_column_restriction,
     single_column_restriction,
 };
-use super::relation::{ColumnPredicate, Relation, TupleTerm, compile};
-use super::slices::{ClusteringRestriction, ClusteringRestrictionKind};
-use super::{ColumnRef, KeyComponentRestriction, PartitionRestriction, Restrictions, TokenBounds};
+use super::relation::{ColumnPredicate, Relation, TupleTerm, compile, unindexed_like_error};
+use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
+use super::{
+    AnnOrdering, ColumnRef, IndexUsage, KeyComponentRestriction, PartitionRestriction,
+    Restrictions, TokenBounds,
+};
 
 /// Cassandra's error message for a query that requires filtering.
 pub(crate) const ALLOW_FILTERING: &str = "Cannot execute this query as it might involve data \
@@ -55,8 +59,10 @@ pub(crate) struct RestrictionsBuilder<'t> {
     partition: Vec<ColumnRestriction>,
     token: ColumnRestriction,
     clustering: Vec<ClusteringRestriction>,
-    clustering_contains: Vec<ColumnRestriction>,
+    /// `CONTAINS` and `LIKE` relations, which never select slices.
+    clustering_filters: Vec<ColumnRestriction>,
     non_key_columns: Vec<(ColumnRef, ColumnRestriction)>,
+    nearest: Option<AnnOrdering>,
 }
 
 impl<'t> RestrictionsBuilder<'t> {
@@ -69,8 +75,9 @@ impl<'t> RestrictionsBuilder<'t> {
             partition: vec![ColumnRestriction::default(); table.partition_key.len()],
             token: ColumnRestriction::default(),
             clustering: Vec::new(),
-            clustering_contains: vec![ColumnRestriction::default(); table.clustering.len()],
+            clustering_filters: vec![ColumnRestriction::default(); table.clustering.len()],
             non_key_columns: Vec::new(),
+            nearest: None,
         }
     }
 
@@ -80,6 +87,19 @@ impl<'t> RestrictionsBuilder<'t> {
         compiler: &mut TermCompiler<'_>,
         relation: &ast::Relation,
     ) -> Result<()> {
+        match relation {
+            _ if self.kind == StatementKind::Select => {}
+            ast::Relation::CustomIndex { .. } => {
+                return Err(Error::invalid(
+                    "Custom index expressions cannot be used in WHERE clauses for UPDATE or DELETE \
+                     statements",
+                ));
+            }
+            ast::Relation::Predicate { predicate: ast::Predicate::Like(_), .. } => {
+                return Err(unindexed_like_error(relation));
+            }
+            ast::Relation::Predicate { .. } => {}
+        }
         for relation in compile(compiler, self.table, relation)? {
             match relation {
                 Relation::Single { column, predicate } => self.add_single(column, predicate)?,
@@ -92,15 +112,18 @@ impl<'t> RestrictionsBuilder<'t> {
         Ok(())
     }
 
+    /// Compiles and adds the `ANN OF` ordering among `orderings`, if there is one.
+    pub(crate) fn add_orderings(
+        &mut self,
+        compiler: &mut TermCompiler<'_>,
+        orderings: &[ast::Ordering],
+    ) -> Result<()> {
+        self.nearest = AnnOrdering::compile(compiler, self.table, orderings)?;
+        Ok(())
+    }
+
     fn column_name(&self, column: ColumnRef) -> String {
-        let table = self.table;
-        let list = match column.kind {
-            ColumnKind::PartitionKey => &table.partition_key,
-            ColumnKind::Clustering => &table.clustering,
-            ColumnKind::Static => &table.statics,
-            ColumnKind::Regular => &table.regulars,
-        };
-        list.get(column.index).map_or_else(String::new, |column| column.name.clone())
+        column.definition(self.table).map_or_else(String::new, |column| column.name.clone())
     }
 
     fn add_single(&mut self, column: ColumnRef, predicate: ColumnPredicate) -> Result<()> {
@@ -114,7 +137,7 @@ impl<'t> RestrictionsBuilder<'t> {
             ColumnKind::Clustering => {
                 match single_column_restriction(column.index, predicate.clone(), is_read) {
                     Some(part) => self.add_clustering(part),
-                    None => match self.clustering_contains.get_mut(column.index) {
+                    None => match self.clustering_filters.get_mut(column.index) {
                         Some(restriction) => restriction.add(&name, predicate),
                         None => Ok(()),
                     },
@@ -154,7 +177,10 @@ impl<'t> RestrictionsBuilder<'t> {
     /// Without filtering, no column after a slice restriction may be restricted.
     fn check_clustering_order(&self, new_restriction: &ClusteringRestriction) -> Result<()> {
         let Some(last) = self.clustering.last() else { return Ok(()) };
-        if self.allow_filtering {
+        let mut columns = self.restricted_clustering_columns(new_restriction);
+        let has_index = self.kind == StatementKind::Select
+            && columns.any(|column| column.has_supporting_index(self.table));
+        if self.allow_filtering || has_index {
             return Ok(());
         }
         let name =
@@ -178,7 +204,95 @@ impl<'t> RestrictionsBuilder<'t> {
         Ok(())
     }
 
-    /// Validates and returns the restrictions.
+    fn restricted_clustering_columns(
+        &self,
+        part: &ClusteringRestriction,
+    ) -> impl Iterator<Item = RestrictedColumn<'t>> {
+        let columns = self.table.clustering.get(part.first_column..part.end()).unwrap_or_default();
+        let operators = Vec::from_iter(part.operator());
+        columns.iter().map(move |column| RestrictedColumn { column, operators: operators.clone() })
+    }
+
+    fn restricted_columns<'r>(
+        &self,
+        restrictions: impl Iterator<Item = (ColumnRef, &'r ColumnRestriction)>,
+    ) -> Vec<RestrictedColumn<'t>> {
+        let restricted = restrictions.filter(|(_, restriction)| !restriction.is_empty());
+        let columns = restricted.filter_map(|(column, restriction)| {
+            let predicates = restriction.clone().into_predicates();
+            let operators = predicates.filter_map(|predicate| predicate.operator()).collect();
+            Some(RestrictedColumn { column: column.definition(self.table)?, operators })
+        });
+        columns.collect()
+    }
+
+    /// Determines the role of indexes, and rejects restrictions that cannot be combined with them.
+    fn index_usage(&self) -> Result<IndexUsage> {
+        let table = self.table;
+        if table.indexes.is_empty() || self.kind != StatementKind::Select {
+            return Ok(IndexUsage::None);
+        }
+        let key_columns = |kind, restrictions: &[ColumnRestriction]| {
+            let columns = (0..).map(|index| ColumnRef { kind, index });
+            self.restricted_columns(columns.zip(restrictions))
+        };
+        let partition = key_columns(ColumnKind::PartitionKey, &self.partition);
+        let is_range_read = (self.partition.iter())
+            .any(|part| part.is_empty() || part.is_slice() || part.has_contains());
+        let filters_partitions = is_range_read && !partition.is_empty();
+        let mut clustering = key_columns(ColumnKind::Clustering, &self.clustering_filters);
+        let filters_clustering =
+            !clustering.is_empty() || usable_prefix_len(&self.clustering) < self.clustering.len();
+        clustering.extend(
+            self.clustering.iter().flat_map(|part| self.restricted_clustering_columns(part)),
+        );
+        let mut non_key =
+            self.restricted_columns(self.non_key_columns.iter().map(|(c, part)| (*c, part)));
+        if non_key.iter().any(|part| part.column.ty.is_vector() && part.is_indexed(table)) {
+            return Err(Error::invalid("Vector indexes only support ANN queries"));
+        }
+        if let Some(column) = self.nearest.as_ref().and_then(|ann| ann.column.definition(table)) {
+            let are_indexed =
+                |columns: &[RestrictedColumn<'_>]| columns.iter().all(|c| c.is_indexed(table));
+            let selects_slices = !is_range_read && !filters_clustering;
+            if filters_partitions
+                || !are_indexed(&non_key)
+                || !(selects_slices || are_indexed(&clustering))
+            {
+                return Err(Error::invalid(
+                    "ANN ordering by vector requires all restricted column(s) to be indexed",
+                ));
+            }
+            non_key.push(RestrictedColumn { column, operators: vec![IndexOperator::Nearest] });
+        }
+        let has_index = |columns: &[RestrictedColumn<'_>]| {
+            columns.iter().any(|column| column.has_supporting_index(table))
+        };
+        let needs_index = is_range_read || filters_clustering || !non_key.is_empty();
+        if !needs_index || !(has_index(&partition) || has_index(&clustering) || has_index(&non_key))
+        {
+            return Ok(IndexUsage::None);
+        }
+        let has_token_bounds = is_range_read && !self.token.is_empty();
+        if !has_token_bounds && self.partition.iter().any(|part| part.in_values.is_some()) {
+            return Err(Error::invalid(
+                "Select on indexed columns and with IN clause for the PRIMARY KEY are not \
+                 supported",
+            ));
+        }
+        // Cassandra exempts an unindexed clustering prefix if only the token is restricted.
+        let is_token_range = has_token_bounds && !filters_partitions;
+        let mut filtered: Vec<&RestrictedColumn<'_>> = non_key.iter().collect();
+        if filters_partitions {
+            filtered.extend(&partition);
+        }
+        if filters_clustering || (is_range_read && (!is_token_range || has_index(&clustering))) {
+            filtered.extend(&clustering);
+        }
+        Ok(if are_served(table, &filtered) { IndexUsage::Complete } else { IndexUsage::Partial })
+    }
+
+    /// Validates and returns the restrictions. The caller checks [`IndexUsage::Partial`].
     ///
     /// `only_static` means that the statement touches only static columns. `implicit_filtering`
     /// means that the table permits filtering without `ALLOW FILTERING`.
@@ -188,11 +302,14 @@ impl<'t> RestrictionsBuilder<'t> {
         implicit_filtering: bool,
     ) -> Result<Restrictions> {
         let restricts_clustering = !self.clustering.is_empty()
-            || self.clustering_contains.iter().any(|restriction| !restriction.is_empty());
-        let restricts_regular =
-            self.non_key_columns.iter().any(|(column, _)| column.kind == ColumnKind::Regular);
+            || self.clustering_filters.iter().any(|restriction| !restriction.is_empty());
+        let restricts_regular = (self.non_key_columns.iter().map(|(column, _)| column))
+            .chain(self.nearest.iter().map(|ordering| &ordering.column))
+            .any(|column| column.kind == ColumnKind::Regular);
+        let index_usage = self.index_usage()?;
         let mut filters = Vec::new();
-        let may_filter = self.allow_filtering || implicit_filtering;
+        let may_filter =
+            self.allow_filtering || implicit_filtering || index_usage != IndexUsage::None;
         let mut key_token_bounds = self.finish_token()?;
         let mut partition = self.finish_partition(may_filter, &mut filters)?;
         if !partition.selects_keys()
@@ -207,12 +324,23 @@ impl<'t> RestrictionsBuilder<'t> {
         if !partition.selects_keys() && !clustering.is_empty() && !may_filter {
             return Err(Error::invalid(ALLOW_FILTERING));
         }
+        if index_usage != IndexUsage::None && !partition.selects_keys() {
+            // Slices narrow each partition, but only an index finds the partitions to read.
+            for part in &clustering {
+                let mut redundant = Vec::new();
+                if push_clustering_filters(self.table, part.clone(), &mut redundant).is_ok() {
+                    filters.extend(redundant.into_iter().filter(|f| f.index_name().is_some()));
+                }
+            }
+        }
         self.finish_non_key_columns(may_filter, &mut filters)?;
         Ok(Restrictions {
             partition,
             key_token_bounds,
             clustering,
             filters,
+            nearest: self.nearest,
+            index_usage,
             restricts_clustering,
             restricts_regular,
         })
@@ -313,14 +441,14 @@ impl<'t> RestrictionsBuilder<'t> {
                 )));
             }
         }
-        if self.clustering_contains.iter().any(|restriction| !restriction.is_empty()) {
+        if self.clustering_filters.iter().any(|restriction| !restriction.is_empty()) {
             if !may_filter {
                 return Err(Error::invalid(
                     "Clustering columns can only be restricted with CONTAINS with a secondary \
                      index or filtering",
                 ));
             }
-            for (index, restriction) in self.clustering_contains.drain(..).enumerate() {
+            for (index, restriction) in self.clustering_filters.drain(..).enumerate() {
                 let column = ColumnRef { kind: ColumnKind::Clustering, index };
                 push_filters(self.table, column, restriction, filters);
             }
@@ -417,24 +545,8 @@ fn push_filters(
     restriction: ColumnRestriction,
     filters: &mut Vec<Filter>,
 ) {
-    let mut push = |predicate: FilterPredicate| filters.push(Filter::new(table, column, predicate));
-    if let Some(term) = restriction.equal {
-        push(FilterPredicate::Equal(term));
-    }
-    if let Some(values) = restriction.in_values {
-        push(FilterPredicate::In(values));
-    }
-    if let Some((term, inclusive)) = restriction.lower {
-        push(FilterPredicate::GreaterThan(term, inclusive));
-    }
-    if let Some((term, inclusive)) = restriction.upper {
-        push(FilterPredicate::LessThan(term, inclusive));
-    }
-    restriction.contains.into_iter().for_each(|term| push(FilterPredicate::Contains(term)));
-    restriction.contains_keys.into_iter().for_each(|term| push(FilterPredicate::ContainsKey(term)));
-    for (key, value) in restriction.entries {
-        push(FilterPredicate::Entry(key, value));
-    }
+    let predicates = restriction.into_predicates();
+    filters.extend(predicates.filter_map(|predicate| Filter::new(table, column, predicate)));
 }
 
 /// Converts a clustering restriction outside the usable prefix into row filters.
@@ -445,31 +557,28 @@ fn push_clustering_filters(
 ) -> Result<()> {
     let column = |index: usize| ColumnRef { kind: ColumnKind::Clustering, index };
     let mut push = |index: usize, predicate: FilterPredicate| {
-        filters.push(Filter::new(table, column(index), predicate));
+        filters.extend(Filter::new(table, column(index), predicate));
     };
     let (first, end) = (part.first_column, part.end());
-    let single_term = |term: TupleTerm| match term {
-        TupleTerm::Components(mut terms) if terms.len() == 1 => terms.pop(),
-        _ => None,
+    let single_term = |TupleBound { term, inclusive, .. }| {
+        let term = match term {
+            TupleTerm::Components(mut terms) if terms.len() == 1 => terms.pop(),
+            _ => None,
+        };
+        term.map(|term| (term, inclusive)).ok_or_else(|| {
+            Error::invalid("Multi-column slice restrictions cannot be used for filtering.")
+        })
     };
-    let multi_column_slice_error =
-        || Error::invalid("Multi-column slice restrictions cannot be used for filtering.");
     match part.kind {
         ClusteringRestrictionKind::Equal { term: TupleTerm::Components(terms), .. } => {
             for (offset, term) in terms.into_iter().enumerate() {
-                push(first + offset, FilterPredicate::Equal(term));
+                push(first + offset, FilterPredicate::Equal(IndexTarget::Simple, term));
             }
         }
         ClusteringRestrictionKind::InSingle(values) => push(first, FilterPredicate::In(values)),
         ClusteringRestrictionKind::Slice { lower, upper } => {
-            if let Some(bound) = lower {
-                let term = single_term(bound.term).ok_or_else(multi_column_slice_error)?;
-                push(first, FilterPredicate::GreaterThan(term, bound.inclusive));
-            }
-            if let Some(bound) = upper {
-                let term = single_term(bound.term).ok_or_else(multi_column_slice_error)?;
-                push(first, FilterPredicate::LessThan(term, bound.inclusive));
-            }
+            let (lower, upper) = (lower.map(single_term), upper.map(single_term));
+            push(first, FilterPredicate::Range(lower.transpose()?, upper.transpose()?));
         }
         ClusteringRestrictionKind::InTuples { .. } | ClusteringRestrictionKind::InMarker { .. }
             if end > first + 1 =>

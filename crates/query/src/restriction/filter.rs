@@ -1,186 +1,208 @@
-//! Row filters, which are applied to every row that a query reads.
+//! Compiled row filters, which bind to the predicates that replicas and the query layer evaluate.
 
-use std::cmp::Ordering;
+use std::ops::Bound;
 use std::sync::Arc;
 
-use cql_lite::types::order::compare;
-use cql_lite::types::{CqlType, serialization};
+use cql_lite::types::CqlType;
+use cql_lite::types::key::path;
+use helenus_storage::index::IndexId;
 
 use crate::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
-use helenus_schema::{Column, ColumnKind, Table};
+use helenus_schema::{
+    Column, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget, LikeKind,
+    PATTERN_TOKENS_MAX, Predicate, Table,
+};
 
 use super::slices::{ClusteringRestriction, matching_tuples};
 use super::{ColumnRef, InTerms};
+
+/// Maximum size of a value that a legacy index stores or looks up.
+pub(crate) const LEGACY_VALUE_BYTES_MAX: usize = 65_535;
 
 /// A compiled filter whose values are not yet bound.
 #[derive(Debug, Clone)]
 pub(crate) struct Filter {
     /// The filtered column.
     pub(crate) column: ColumnRef,
-    name: String,
-    ty: CqlType,
+    definition: Column,
+    /// The reader to use if no index supports the predicate.
+    reader: Arc<ColumnReader>,
+    /// In order of preference.
+    indexes: Vec<SupportingIndex>,
     predicate: FilterPredicate,
+}
+
+#[derive(Debug, Clone)]
+struct SupportingIndex {
+    definition: Index,
+    id: IndexId,
+    reader: Arc<ColumnReader>,
 }
 
 /// A filter's predicate on its column.
 #[derive(Debug, Clone)]
 pub(crate) enum FilterPredicate {
-    /// `= term`
-    Equal(Term),
+    /// `= term`, `CONTAINS term` or `CONTAINS KEY term`, depending on the target.
+    Equal(IndexTarget, Term),
     /// `IN …`
     In(InTerms),
-    /// `> term`, or `>= term` if the flag is set.
-    GreaterThan(Term, bool),
-    /// `< term`, or `<= term` if the flag is set.
-    LessThan(Term, bool),
-    /// `CONTAINS term`
-    Contains(Term),
-    /// `CONTAINS KEY term`
-    ContainsKey(Term),
+    /// A lower and an upper bound, each with whether it is inclusive.
+    Range(Option<(Term, bool)>, Option<(Term, bool)>),
     /// `column[key] = value`
     Entry(Term, Term),
+    /// `LIKE term`
+    Like(Term),
     /// One column of a multi-column `=` or `IN`, with all columns of that restriction.
     Component(Arc<(ClusteringRestriction, Vec<Column>)>),
 }
 
+impl FilterPredicate {
+    /// Returns the operator that an index must support. No index supports `IN`.
+    pub(super) fn operator(&self) -> Option<IndexOperator> {
+        match self {
+            FilterPredicate::Equal(target, _) => Some(IndexOperator::Equal(*target)),
+            FilterPredicate::In(_) => None,
+            FilterPredicate::Range(..) => Some(IndexOperator::Range),
+            FilterPredicate::Entry(..) => Some(IndexOperator::Equal(IndexTarget::Entries)),
+            FilterPredicate::Like(_) => Some(IndexOperator::Like(None)),
+            FilterPredicate::Component(restriction) => restriction.0.operator(),
+        }
+    }
+}
+
 impl Filter {
-    pub(super) fn new(table: &Table, column: ColumnRef, predicate: FilterPredicate) -> Filter {
-        let list = match column.kind {
-            ColumnKind::PartitionKey => &table.partition_key,
-            ColumnKind::Clustering => &table.clustering,
-            ColumnKind::Static => &table.statics,
-            ColumnKind::Regular => &table.regulars,
+    /// Returns `None` if `table` has no such column.
+    pub(super) fn new(
+        table: &Table,
+        column: ColumnRef,
+        predicate: FilterPredicate,
+    ) -> Option<Filter> {
+        let (definition, operator) = (column.definition(table)?.clone(), predicate.operator());
+        let target = match operator {
+            Some(IndexOperator::Equal(target)) => target,
+            _ => IndexTarget::Simple,
         };
-        let (name, ty) = match list.get(column.index) {
-            Some(column) => (column.name.clone(), column.ty.clone()),
-            None => (String::new(), CqlType::Empty),
-        };
-        Filter { column, name, ty, predicate }
+        let reader = Arc::new(ColumnReader::new(table, &definition, target));
+        let mut indexes: Vec<SupportingIndex> = (table.indexes.iter())
+            .filter(|index| operator.is_some_and(|operator| index.supports(&definition, operator)))
+            .filter_map(|index| {
+                let (id, reader) = (index.engine_options(table)?.id, index.reader(table)?.into());
+                Some(SupportingIndex { definition: index.clone(), id, reader })
+            })
+            .collect();
+        // Cassandra prefers other classes to SAI, which matters if their analyzers differ.
+        indexes.sort_by_key(|index| index.definition.class == IndexClass::Sai);
+        Some(Filter { column, definition, reader, indexes, predicate })
     }
 
     pub(super) fn is_equality(&self) -> bool {
-        match &self.predicate {
-            FilterPredicate::Equal(_) => true,
-            FilterPredicate::Component(restriction) => restriction.0.is_equal(),
-            _ => false,
-        }
+        self.predicate.operator() == Some(IndexOperator::Equal(IndexTarget::Simple))
+    }
+
+    /// Returns the name of the index that serves this filter, if any.
+    pub(crate) fn index_name(&self) -> Option<&str> {
+        self.indexes.first().map(|index| index.definition.name.as_str())
     }
 
     /// Evaluates the filter's terms with the request's bound values.
-    pub(crate) fn bind(&self, environment: &Environment<'_>) -> Result<RowFilter> {
-        let evaluate = |term: &Term| -> Result<Vec<u8>> {
-            match term.evaluate(environment)? {
-                TermValue::Bytes(bytes) => Ok(bytes.into_owned()),
-                TermValue::Null => {
-                    Err(Error::invalid(format!("Unsupported null value for column {}", self.name)))
-                }
-                TermValue::Unset => {
-                    Err(Error::invalid(format!("Unsupported unset value for column {}", self.name)))
-                }
-            }
+    pub(crate) fn bind(&self, environment: &Environment<'_>) -> Result<Vec<Predicate>> {
+        let name = &self.definition.name;
+        let evaluate = |term: &Term| evaluate_operand(term, name, environment);
+        let bound = |bound: &Option<(Term, bool)>| match bound {
+            None => Ok(Bound::Unbounded),
+            Some((term, true)) => evaluate(term).map(Bound::Included),
+            Some((term, false)) => evaluate(term).map(Bound::Excluded),
         };
-        let predicate = match &self.predicate {
-            FilterPredicate::Equal(term) => BoundPredicate::Equal(evaluate(term)?),
+        let mut index = self.indexes.first();
+        let condition = match &self.predicate {
+            FilterPredicate::Equal(_, term) => {
+                let operand = evaluate(term)?;
+                if operand.len() > LEGACY_VALUE_BYTES_MAX
+                    && index.is_some_and(|index| index.definition.class == IndexClass::Legacy)
+                {
+                    return Err(Error::invalid(
+                        "Index expression values may not be larger than 64K",
+                    ));
+                }
+                Condition::In(vec![operand])
+            }
             FilterPredicate::In(values) => {
-                let values = values.evaluate(environment, &self.name)?;
-                BoundPredicate::In(values.into_iter().flatten().collect())
+                Condition::In(values.evaluate(environment, name)?.into_iter().flatten().collect())
             }
             FilterPredicate::Component(restriction) => {
                 let (part, columns) = &**restriction;
                 let tuples = matching_tuples(part, columns, environment)?.into_iter();
                 let offset = self.column.index - part.first_column;
-                BoundPredicate::In(
-                    tuples.filter_map(|tuple| tuple.into_iter().nth(offset)).collect(),
-                )
+                Condition::In(tuples.filter_map(|tuple| tuple.into_iter().nth(offset)).collect())
             }
-            FilterPredicate::GreaterThan(term, inclusive) => {
-                BoundPredicate::GreaterThan(evaluate(term)?, *inclusive)
+            FilterPredicate::Range(lower, upper) => Condition::Range(bound(lower)?, bound(upper)?),
+            FilterPredicate::Entry(key, value) => {
+                let CqlType::Map(key_type, _) = &self.definition.ty else {
+                    return Err(Error::invalid(format!("Column {name} cannot be used as a map")));
+                };
+                Condition::Entry(path::element(key_type, &evaluate(key)?)?, evaluate(value)?)
             }
-            FilterPredicate::LessThan(term, inclusive) => {
-                BoundPredicate::LessThan(evaluate(term)?, *inclusive)
-            }
-            FilterPredicate::Contains(term) => BoundPredicate::Contains(evaluate(term)?),
-            FilterPredicate::ContainsKey(term) => BoundPredicate::ContainsKey(evaluate(term)?),
-            FilterPredicate::Entry(key, entry) => {
-                BoundPredicate::Entry(evaluate(key)?, evaluate(entry)?)
+            FilterPredicate::Like(term) => {
+                let pattern = evaluate(term)?;
+                let (kind, text) = parse_pattern(&pattern)?;
+                let operator = IndexOperator::Like(Some(kind));
+                let mut indexes = self.indexes.iter();
+                index = indexes.find(|index| index.definition.supports(&self.definition, operator));
+                if index.is_none() {
+                    return Err(unsupported_pattern_error(name, kind, text));
+                }
+                Condition::Like(kind, text.to_vec())
             }
         };
-        Ok(RowFilter { column: self.column, ty: self.ty.unfrozen().clone(), predicate })
-    }
-}
-
-/// A filter with bound values.
-#[derive(Debug, Clone)]
-pub(crate) struct RowFilter {
-    /// The filtered column.
-    pub(crate) column: ColumnRef,
-    ty: CqlType,
-    predicate: BoundPredicate,
-}
-
-#[derive(Debug, Clone)]
-enum BoundPredicate {
-    Equal(Vec<u8>),
-    In(Vec<Vec<u8>>),
-    GreaterThan(Vec<u8>, bool),
-    LessThan(Vec<u8>, bool),
-    Contains(Vec<u8>),
-    ContainsKey(Vec<u8>),
-    Entry(Vec<u8>, Vec<u8>),
-}
-
-impl RowFilter {
-    /// Returns whether `value` satisfies the filter. Null never does.
-    pub(crate) fn matches(&self, value: Option<&[u8]>) -> Result<bool> {
-        let Some(value) = value else { return Ok(false) };
-        let compare_to = |operand: &[u8]| compare(&self.ty, value, operand);
-        Ok(match &self.predicate {
-            BoundPredicate::Equal(operand) => compare_to(operand).is_eq(),
-            BoundPredicate::In(operands) => {
-                operands.iter().any(|operand| compare_to(operand).is_eq())
-            }
-            BoundPredicate::GreaterThan(operand, inclusive) => match compare_to(operand) {
-                Ordering::Greater => true,
-                Ordering::Equal => *inclusive,
-                Ordering::Less => false,
-            },
-            BoundPredicate::LessThan(operand, inclusive) => match compare_to(operand) {
-                Ordering::Less => true,
-                Ordering::Equal => *inclusive,
-                Ordering::Greater => false,
-            },
-            BoundPredicate::Contains(element) => self.contains(value, element)?,
-            BoundPredicate::ContainsKey(key) => self.map_value(value, key)?.is_some(),
-            BoundPredicate::Entry(key, expected) => match (&self.ty, self.map_value(value, key)?) {
-                (CqlType::Map(_, ty), Some(matched)) => compare(ty, matched, expected).is_eq(),
-                _ => false,
-            },
-        })
-    }
-
-    fn contains(&self, value: &[u8], expected: &[u8]) -> Result<bool> {
-        match &self.ty {
-            CqlType::Map(_, ty) => {
-                let entries = serialization::map_entries(value)?;
-                Ok(entries.iter().any(|(_, value)| compare(ty, value, expected).is_eq()))
-            }
-            CqlType::List(ty) | CqlType::Set(ty) => {
-                for element in serialization::list_elements(value)? {
-                    if compare(ty, element?, expected).is_eq() {
-                        return Ok(true);
-                    }
-                }
-                Ok(false)
-            }
-            _ => Ok(false),
+        let reader = index.map_or(&self.reader, |index| &index.reader);
+        let predicates = Predicate::analyze(reader, index.map(|index| index.id), condition);
+        if predicates.len() > PATTERN_TOKENS_MAX {
+            return Err(Error::invalid(format!(
+                "The LIKE pattern for {name} has more than {PATTERN_TOKENS_MAX} tokens"
+            )));
         }
+        Ok(predicates)
     }
+}
 
-    fn map_value<'v>(&self, value: &'v [u8], expected: &[u8]) -> Result<Option<&'v [u8]>> {
-        let CqlType::Map(ty, _) = &self.ty else { return Ok(None) };
-        let entries = serialization::map_entries(value)?.into_iter();
-        let mut matched = entries.filter(|(key, _)| compare(ty, key, expected).is_eq());
-        Ok(matched.next().map(|(_, value)| value))
+/// Evaluates an operand of a filter on `column`, rejecting null and unset values.
+pub(super) fn evaluate_operand(
+    term: &Term,
+    column: &str,
+    environment: &Environment<'_>,
+) -> Result<Vec<u8>> {
+    let value = match term.evaluate(environment)? {
+        TermValue::Bytes(bytes) => return Ok(bytes.into_owned()),
+        TermValue::Null => "null",
+        TermValue::Unset => "unset",
+    };
+    Err(Error::invalid(format!("Unsupported {value} value for column {column}")))
+}
+
+/// Splits a `LIKE` pattern into its kind and text. `%` is a wildcard only at either end.
+fn parse_pattern(pattern: &[u8]) -> Result<(LikeKind, &[u8])> {
+    let (kind, text) = match pattern {
+        [b'%', text @ .., b'%'] => (LikeKind::Contains, text),
+        [b'%', text @ ..] => (LikeKind::Suffix, text),
+        [text @ .., b'%'] => (LikeKind::Prefix, text),
+        text => (LikeKind::Matches, text),
+    };
+    if text.is_empty() {
+        return Err(Error::invalid("LIKE value can't be empty."));
     }
+    Ok((kind, text))
+}
+
+fn unsupported_pattern_error(column: &str, kind: LikeKind, text: &[u8]) -> Error {
+    let form = match kind {
+        LikeKind::Matches => "<term>",
+        LikeKind::Prefix => "<term>%",
+        LikeKind::Suffix => "%<term>",
+        LikeKind::Contains => "%<term>%",
+    };
+    Error::invalid(format!(
+        "{column} LIKE '{form}' {} is only supported on properly indexed columns",
+        String::from_utf8_lossy(text)
+    ))
 }

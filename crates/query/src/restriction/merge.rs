@@ -2,8 +2,10 @@
 
 use crate::term::Term;
 use helenus_common::error::{Error, Result};
+use helenus_schema::IndexTarget;
 
 use super::InTerms;
+use super::filter::FilterPredicate;
 use super::relation::{ColumnPredicate, TuplePredicate, TupleTerm};
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
 
@@ -17,12 +19,17 @@ pub(super) struct ColumnRestriction {
     pub(super) contains: Vec<Term>,
     pub(super) contains_keys: Vec<Term>,
     pub(super) entries: Vec<(Term, Term)>,
+    pub(super) like: Option<Term>,
 }
 
 impl ColumnRestriction {
     /// Whether no relation was added.
     pub(super) fn is_empty(&self) -> bool {
-        self.equal.is_none() && self.in_values.is_none() && !self.is_slice() && !self.has_contains()
+        self.equal.is_none()
+            && self.in_values.is_none()
+            && self.like.is_none()
+            && !self.is_slice()
+            && !self.has_contains()
     }
 
     /// Returns whether there is a lower or upper bound.
@@ -33,6 +40,19 @@ impl ColumnRestriction {
     /// Whether there is a `CONTAINS`, `CONTAINS KEY` or map entry relation.
     pub(super) fn has_contains(&self) -> bool {
         !self.contains.is_empty() || !self.contains_keys.is_empty() || !self.entries.is_empty()
+    }
+
+    /// Converts the relations to filter predicates, merging the two bounds of a slice.
+    pub(super) fn into_predicates(self) -> impl Iterator<Item = FilterPredicate> {
+        let equal = |target| move |term| FilterPredicate::Equal(target, term);
+        let range = self.is_slice().then_some(FilterPredicate::Range(self.lower, self.upper));
+        (self.equal.into_iter().map(equal(IndexTarget::Simple)))
+            .chain(self.in_values.map(FilterPredicate::In))
+            .chain(range)
+            .chain(self.like.map(FilterPredicate::Like))
+            .chain(self.contains.into_iter().map(equal(IndexTarget::Values)))
+            .chain(self.contains_keys.into_iter().map(equal(IndexTarget::Keys)))
+            .chain(self.entries.into_iter().map(|(key, value)| FilterPredicate::Entry(key, value)))
     }
 
     /// Adds a relation on the column called `name`.
@@ -54,6 +74,7 @@ impl ColumnRestriction {
             ColumnPredicate::Contains(term) => self.contains.push(term),
             ColumnPredicate::ContainsKey(term) => self.contains_keys.push(term),
             ColumnPredicate::Entry(key, value) => self.entries.push((key, value)),
+            ColumnPredicate::Like(term) => self.like = Some(term),
         }
         Ok(())
     }
@@ -67,6 +88,9 @@ impl ColumnRestriction {
         }
         if self.in_values.is_some() {
             return Err(multiple_relations_error(name, "a IN"));
+        }
+        if self.like.is_some() {
+            return Err(multiple_relations_error(name, "a LIKE"));
         }
         if self.is_slice() {
             return match predicate {
@@ -124,7 +148,8 @@ pub(super) fn single_column_restriction(
         }
         ColumnPredicate::Contains(_)
         | ColumnPredicate::ContainsKey(_)
-        | ColumnPredicate::Entry(..) => return None,
+        | ColumnPredicate::Entry(..)
+        | ColumnPredicate::Like(_) => return None,
     };
     Some(ClusteringRestriction { first_column: first, kind })
 }

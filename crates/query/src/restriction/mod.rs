@@ -2,12 +2,15 @@
 //!
 //! `relation` compiles one relation and `merge` combines the relations on a column. `build`
 //! validates them for the statement and determines what requires `ALLOW FILTERING`. At execution
-//! time, `keys` and `slices` compute partitions and clustering positions, and `filter` tests rows.
+//! time, `keys` and `slices` compute partitions and clustering positions, and `filter` binds the row
+//! predicates. `index` holds the rules for indexed columns, and `nearest` handles `ANN OF`.
 
 mod build;
 mod filter;
+mod index;
 mod keys;
 mod merge;
+mod nearest;
 mod relation;
 mod slices;
 
@@ -17,12 +20,13 @@ use cql_lite::types::validate::validate;
 
 use super::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
-use helenus_schema::ColumnKind;
+use helenus_schema::{Column, ColumnKind, Table};
 
-pub(crate) use build::{RestrictionsBuilder, StatementKind};
-pub(crate) use filter::{Filter, RowFilter};
+pub(crate) use build::{ALLOW_FILTERING, RestrictionsBuilder, StatementKind};
+pub(crate) use filter::{Filter, LEGACY_VALUE_BYTES_MAX};
 pub use keys::decorate_key;
 pub(crate) use keys::{partition_keys, retain_within, token_range};
+pub(crate) use nearest::{AnnOrdering, check_vector, vector_components};
 pub(crate) use relation::find_column;
 pub(crate) use slices::{ClusteringRestriction, row_keys, slices};
 
@@ -33,6 +37,19 @@ pub(crate) struct ColumnRef {
     pub(crate) kind: ColumnKind,
     /// The index among the table's columns of that kind.
     pub(crate) index: usize,
+}
+
+impl ColumnRef {
+    /// Returns the column's definition in `table`.
+    pub(crate) fn definition(self, table: &Table) -> Option<&Column> {
+        let columns = match self.kind {
+            ColumnKind::PartitionKey => &table.partition_key,
+            ColumnKind::Clustering => &table.clustering,
+            ColumnKind::Static => &table.statics,
+            ColumnKind::Regular => &table.regulars,
+        };
+        columns.get(self.index)
+    }
 }
 
 /// The right-hand side of an `IN`.
@@ -181,6 +198,17 @@ impl PartitionRestriction {
     }
 }
 
+/// The role of indexes in a query, by Cassandra's rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IndexUsage {
+    /// No index is used.
+    None,
+    /// Indexes serve some restrictions, and the others require `ALLOW FILTERING`.
+    Partial,
+    /// Indexes serve every restriction that does not select partitions or slices.
+    Complete,
+}
+
 /// The validated restrictions of a `WHERE` clause.
 #[derive(Debug, Clone)]
 pub(crate) struct Restrictions {
@@ -192,6 +220,10 @@ pub(crate) struct Restrictions {
     pub(crate) clustering: Vec<ClusteringRestriction>,
     /// Additional predicates that each row must satisfy.
     pub(crate) filters: Vec<Filter>,
+    /// The `ANN OF` ordering, which also excludes rows without a vector.
+    pub(crate) nearest: Option<AnnOrdering>,
+    /// Whether, and how completely, indexes serve the restrictions.
+    pub(crate) index_usage: IndexUsage,
     /// Whether any relation names a clustering column.
     pub(crate) restricts_clustering: bool,
     /// Whether any relation names a regular column.

@@ -6,8 +6,9 @@ use cql_lite::types::names::maybe_quote;
 
 use crate::term::{Receiver, Term, TermCompiler};
 use helenus_common::error::{Error, Result};
-use helenus_schema::{Column, Table};
+use helenus_schema::{Column, IndexOperator, Table};
 
+use super::index::custom_expression_error;
 use super::{ColumnRef, InTerms};
 
 /// A predicate on a single value.
@@ -27,6 +28,8 @@ pub(crate) enum ColumnPredicate {
     ContainsKey(Term),
     /// `column[key] = value`
     Entry(Term, Term),
+    /// `LIKE term`
+    Like(Term),
 }
 
 /// A compiled relation.
@@ -103,10 +106,11 @@ pub(crate) fn compile(
     table: &Table,
     relation: &ast::Relation,
 ) -> Result<Vec<Relation>> {
-    let ast::Relation::Predicate { target, predicate } = relation else {
-        return Err(Error::invalid(
-            "Custom index expression cannot be used because no index exists",
-        ));
+    let (target, predicate) = match relation {
+        ast::Relation::Predicate { target, predicate } => (target, predicate),
+        ast::Relation::CustomIndex { index, .. } => {
+            return Err(custom_expression_error(table, index));
+        }
     };
     if matches!(predicate, Predicate::IsNotNull) {
         return Err(Error::invalid(format!("Unsupported restriction: {relation}")));
@@ -130,6 +134,12 @@ pub(crate) fn compile(
 
 fn unsupported_relation_error(operator: &str, relation: &ast::Relation) -> Error {
     Error::invalid(format!("Unsupported \"{operator}\" relation: {relation}"))
+}
+
+pub(super) fn unindexed_like_error(relation: &ast::Relation) -> Error {
+    Error::invalid(format!(
+        "LIKE restriction is only supported on properly indexed columns. {relation} is not valid."
+    ))
 }
 
 /// Returns the operator as it appears in Cassandra's messages.
@@ -219,8 +229,13 @@ fn compile_single_column(
                 compiler.compile(term, &element_receiver(column, true))?,
             )]
         }
-        Predicate::Like(_) => {
-            return Err(Error::unsupported("LIKE, which requires a secondary index,"));
+        Predicate::Like(term) => {
+            let term = compiler.compile(term, &receiver)?;
+            if !table.indexes.iter().any(|index| index.supports(column, IndexOperator::Like(None)))
+            {
+                return Err(unindexed_like_error(relation));
+            }
+            vec![ColumnPredicate::Like(term)]
         }
         other => scalar_predicates(compiler, &receiver, other, relation)?,
     };

@@ -16,7 +16,7 @@ use helenus_storage::model::{PositionRange, Slice};
 
 use crate::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
-use helenus_schema::Column;
+use helenus_schema::{Column, IndexOperator, IndexTarget};
 
 use super::relation::TupleTerm;
 use super::{
@@ -145,6 +145,12 @@ impl ClusteringRestriction {
     /// Returns whether this is an equality restriction.
     pub(crate) fn is_equal(&self) -> bool {
         matches!(self.kind, ClusteringRestrictionKind::Equal { .. })
+    }
+
+    /// Returns the operator that an index on one of the columns must support.
+    pub(super) fn operator(&self) -> Option<IndexOperator> {
+        let equal = self.is_equal().then_some(IndexOperator::Equal(IndexTarget::Simple));
+        equal.or(self.is_slice().then_some(IndexOperator::Range))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Executes one page of a planned `SELECT`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -7,7 +8,8 @@ use cql_lite::types::functions::aggregates::Accumulator;
 use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_platform::codec::Reader;
 use helenus_storage::model::{ColumnSet, LogPosition, PartitionBound, PositionRange, Slice, Token};
-use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
+use helenus_storage::read::NearestNeighbors;
+use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection};
 
 use crate::bindings::Bindings;
 use crate::deferred::{DeferredOutput, Execution, RemainingWork};
@@ -15,7 +17,7 @@ use crate::guardrails::read::{result_size_warning, result_too_large, tombstone_w
 use crate::guardrails::statement::{check_combinations, check_page_size, check_partitions};
 use crate::request::Request;
 use crate::restriction::{
-    PartitionRestriction, decorate_key, partition_keys, retain_within, slices, token_range,
+    Filter, PartitionRestriction, decorate_key, partition_keys, retain_within, slices, token_range,
 };
 use crate::row::PooledRow;
 use crate::services::Services;
@@ -26,7 +28,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_finished};
-use helenus_schema::TableSource;
+use helenus_schema::{BoundFilter, TableSource};
 
 use super::SelectPlan;
 use super::evaluate::BoundTerms;
@@ -38,6 +40,8 @@ use super::sort::Sorter;
 /// Aggregates are computed in one request, but their tombstones are counted per internal page. This
 /// is the size of that page unless the client sets one.
 const AGGREGATE_PAGE_ROWS: u64 = 10_000;
+/// Maximum `LIMIT` of an `ANN OF` query, as in Cassandra.
+const TOP_K_MAX: u64 = 1000;
 
 enum RowSource {
     Stored(Read),
@@ -50,10 +54,6 @@ pub(crate) struct SelectExecution {
     plan: Arc<SelectPlan>,
     source: RowSource,
     progress: SelectProgress,
-    /// The query's fingerprint, for paging states.
-    fingerprint: u64,
-    /// The `LIMIT` of a sorted query, which is applied after all rows are read.
-    sort_limit: u64,
     consistency: Consistency,
     /// The value of `rows_read` when the tombstone count was last reset.
     tombstone_page_start: u64,
@@ -71,22 +71,29 @@ impl SelectExecution {
         request: &Request<'_>,
         plan: &Arc<SelectPlan>,
         bindings: &Bindings<'_>,
-        fingerprint: u64,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<SelectExecution> {
         let Request { services, context, options, .. } = *request;
         let environment = request.environment(bindings);
         let mut limits = evaluate_limits(plan, services, request, &environment)?;
+        let is_top_k = plan.restrictions.nearest.is_some();
+        let consistency = match is_top_k {
+            true => check_top_k(plan, request, &limits, writer)?,
+            false => options.consistency,
+        };
+        // The `LIMIT` of a sorted query applies after all rows are read.
         let sort_limit = limits.rows;
         if plan.sort.is_some() {
             limits.rows = u64::MAX;
         }
-        let state = match options.paging_state {
-            Some(bytes) => Some(PagingState::decode(bytes, plan.table.id, fingerprint)?),
+        // A sorted result is a single page, so a paging state can only come from another query.
+        let state = match options.paging_state.filter(|_| plan.sort.is_none()) {
+            Some(bytes) => Some(PagingState::decode(bytes, plan.table.id)?),
             None => None,
         };
         let guardrails = &services.guardrails.limits;
-        let page_size = options.page_size.filter(|size| *size > 0).map(i32::unsigned_abs);
+        let page_size =
+            options.page_size.filter(|size| *size > 0 && !is_top_k).map(i32::unsigned_abs);
         let is_paged =
             plan.aggregates.is_some() || page_size.is_some_and(|size| sort_limit > u64::from(size));
         if plan.table.source == TableSource::Stored
@@ -97,8 +104,9 @@ impl SelectExecution {
             warning.into_iter().for_each(|warning| writer.warn(warning));
         }
         let page_size = page_size.map_or(AGGREGATE_PAGE_ROWS, u64::from);
-        let (consistency, now_seconds) = (options.consistency, request.now_seconds());
-        let command = read_command(plan, now_seconds, guardrails.tombstone.fail(), &environment)?;
+        let now_seconds = request.now_seconds();
+        let mut command =
+            read_command(plan, now_seconds, guardrails.tombstone.fail(), &environment)?;
         check_in_guardrails(plan, guardrails, &command, writer)?;
         // Cassandra accepts a paged query, because its pager reads one partition at a time.
         if consistency.is_serial()
@@ -109,9 +117,16 @@ impl SelectExecution {
                 "SERIAL/LOCAL_SERIAL consistency may only be requested for one partition at a time",
             ));
         }
-        let mut progress = new_progress(plan, limits, &environment)?;
+        let mut progress = new_progress(plan, limits, sort_limit, &environment)?;
+        if let (Some(filter), TableSource::Stored) = (&progress.filter, plan.table.source) {
+            command.selection = RowSelection::Filter(filter.clone());
+            #[cfg(feature = "fault-injection")]
+            if helenus_common::fault_injection::InjectedFault::SkipPostFilter.is_active() {
+                progress.filter = None;
+            }
+        }
         if let Some(state) = state {
-            resume(&mut progress, state);
+            resume(&mut progress, &mut command.partitions, state);
         }
         context.trace_event(|| describe_read(plan, &command));
         let source = match plan.table.source {
@@ -127,8 +142,6 @@ impl SelectExecution {
             plan: Arc::clone(plan),
             source,
             progress,
-            fingerprint,
-            sort_limit,
             consistency,
             tombstone_page_start: 0,
             page_size,
@@ -291,10 +304,9 @@ impl SelectExecution {
                 }
             }
         }
-        if let Some(sort) = &self.plan.sort {
+        if self.plan.sort.is_some() {
             let sorter = std::mem::take(&mut self.progress.sorter);
-            let limit = usize::try_from(self.sort_limit).unwrap_or(usize::MAX);
-            for cells in sorter.finish(sort, self.plan.reversed).into_iter().take(limit) {
+            for cells in sorter.finish(&self.plan) {
                 write_cells(&self.plan, writer, &cells)?;
                 if self.progress.limits.are_exceeded(writer) {
                     return Err(self.result_too_large_error(services));
@@ -317,16 +329,17 @@ impl SelectExecution {
 
     fn paging_state(&self) -> Option<Vec<u8>> {
         let progress = &self.progress;
-        if !progress.has_more || progress.limit_reached {
+        let row_limit = progress.limits.rows;
+        // As in Cassandra, a full page has a paging state even if no row follows.
+        let is_full = progress.is_page_full || progress.rows_emitted >= progress.limits.page_rows;
+        if !is_full || progress.rows_emitted >= row_limit {
             return None;
         }
         let (key, position) = progress.last_emitted.as_ref()?;
-        let row_limit = progress.limits.rows;
         let remaining_limit =
             (row_limit != u64::MAX).then(|| row_limit.saturating_sub(progress.rows_emitted));
         let state = PagingState {
             table: self.plan.table.id,
-            fingerprint: self.fingerprint,
             key: key.key.to_vec(),
             position: position.as_ref().map(|position| position.to_vec()),
             remaining_limit,
@@ -375,12 +388,21 @@ impl<O: DeferredOutput> ReadTask<O> for SelectTask {
 }
 
 /// Positions `progress` at the end of the previous page.
-fn resume(progress: &mut SelectProgress, state: PagingState) {
+fn resume(progress: &mut SelectProgress, partitions: &mut Partitions, state: PagingState) {
     progress.limits.rows = progress.limits.rows.min(state.remaining_limit.unwrap_or(u64::MAX));
+    // The state may come from another query, but a read must resume within its own partitions.
+    let key = decorate_key(&state.key);
+    match partitions {
+        _ if partitions.contains(&key) => {}
+        Partitions::Range { start, .. } if !start.is_before(key.as_ref()) => return,
+        _ => {
+            *partitions = Partitions::Many(Vec::new());
+            return;
+        }
+    }
     progress.partition_rows = u64::from(state.rows_returned);
     progress.last_partition_rows = u64::from(state.rows_returned);
-    progress.last_emitted =
-        Some((decorate_key(&state.key), state.position.as_deref().map(Slice::copy)));
+    progress.last_emitted = Some((key, state.position.as_deref().map(Slice::copy)));
 }
 
 /// Returns the read parameters for a page that has not emitted any rows yet.
@@ -399,13 +421,7 @@ fn read_params<'a>(
             position: position.as_ref(),
             rows_returned: u32::try_from(progress.last_partition_rows).unwrap_or(u32::MAX),
         }),
-        // One extra row reveals whether another page exists. It is not needed once `LIMIT` is
-        // reached.
-        rows_hint: if by_page {
-            page_size
-        } else {
-            limits.page_rows.saturating_add(1).min(limits.rows)
-        },
+        rows_hint: if by_page { page_size } else { limits.page_rows.min(limits.rows) },
         yield_per_page: by_page,
         deferred: true,
     }
@@ -432,9 +448,16 @@ fn open_virtual_table(
 /// Returns the trace event for the start of a read.
 fn describe_read(plan: &SelectPlan, command: &ReadCommand) -> String {
     let name = format!("{}.{}", plan.table.keyspace, plan.table.name);
+    let restrictions = &plan.restrictions;
+    let indexes: BTreeSet<&str> = (restrictions.filters.iter().filter_map(Filter::index_name))
+        .chain(restrictions.nearest.iter().map(|ordering| ordering.index_name.as_str()))
+        .collect();
     match &command.partitions {
         _ if plan.table.source == TableSource::Virtual => {
             format!("Computing {name} from live state")
+        }
+        _ if !indexes.is_empty() => {
+            format!("Executing read on {name} using index {}", Vec::from_iter(indexes).join(", "))
         }
         Partitions::Single(_) => format!("Executing single-partition query on {name}"),
         Partitions::Many(keys) => format!("Executing query of {} partitions on {name}", keys.len()),
@@ -483,7 +506,7 @@ fn evaluate_limits(
         _ => u64::MAX,
     };
     if plan.sort.is_some() {
-        if page_size != u64::MAX && page_size < rows {
+        if page_size < rows && plan.restrictions.nearest.is_none() {
             return Err(Error::invalid(
                 "Cannot page queries with both ORDER BY and a IN restriction on the partition \
                  key; you must either remove the ORDER BY or the IN and sort client side, or \
@@ -506,20 +529,91 @@ fn evaluate_limits(
     })
 }
 
+/// Validates an `ANN OF` query and returns the consistency level at which it reads.
+fn check_top_k(
+    plan: &SelectPlan,
+    request: &Request<'_>,
+    limits: &SelectLimits,
+    writer: &mut ResponseWriter<'_>,
+) -> Result<Consistency> {
+    let (requested, limit) = (request.options.consistency, limits.rows);
+    if plan.aggregates.is_some() {
+        return Err(Error::invalid("Top-K queries can not be run with aggregation"));
+    }
+    if requested.is_serial() {
+        return Err(Error::invalid(format!(
+            "Top-K queries can only be run with consistency level ONE/LOCAL_ONE. Consistency level \
+             {requested} was used."
+        )));
+    }
+    if limit == u64::MAX {
+        return Err(Error::invalid(
+            "Top-K queries must have a limit specified and the limit must be less than the query \
+             page size",
+        ));
+    }
+    if limits.per_partition != u64::MAX {
+        return Err(Error::invalid("Top-K queries do not support per-partition limits"));
+    }
+    if limit > TOP_K_MAX {
+        return Err(Error::invalid(format!(
+            "Use of ANN OF in an ORDER BY clause requires a LIMIT that is not greater than \
+             {TOP_K_MAX}. LIMIT was {limit}"
+        )));
+    }
+    let consistency = match requested {
+        // The coordinator rejects `ANY`.
+        Consistency::Any => Consistency::Any,
+        Consistency::LocalOne | Consistency::LocalQuorum => Consistency::LocalOne,
+        _ => Consistency::One,
+    };
+    if consistency != requested {
+        writer.warn(format!(
+            "Top-K queries can only be run with consistency level ONE / LOCAL_ONE / NODE_LOCAL. \
+             Consistency level {requested} was requested. Downgrading the consistency level to \
+             {consistency}."
+        ));
+    }
+    if let Some(size) = request.options.page_size.filter(|size| (1..limit as i32).contains(size)) {
+        writer.warn(format!(
+            "Top-K queries do not support paging and the page size is set to {size}, which is less \
+             than LIMIT {limit}. The page size has been set to {limit} to match the LIMIT."
+        ));
+    }
+    Ok(consistency)
+}
+
 fn new_progress(
     plan: &SelectPlan,
     limits: SelectLimits,
+    sort_limit: u64,
     environment: &Environment<'_>,
 ) -> Result<SelectProgress> {
-    let filters = plan.restrictions.filters.iter().map(|filter| filter.bind(environment));
+    let (mut filter, mut query_vector) = (None, Vec::new());
+    let (filters, ordering) = (&plan.restrictions.filters, &plan.restrictions.nearest);
+    if !filters.is_empty() || ordering.is_some() {
+        let mut predicates = Vec::new();
+        for filter in filters {
+            predicates.append(&mut filter.bind(environment)?);
+        }
+        let mut nearest = None;
+        if let Some(ordering) = ordering {
+            query_vector = ordering.bind(environment)?;
+            let (vector, limit) = (query_vector.clone(), sort_limit as usize);
+            nearest = ordering.index.map(|index| NearestNeighbors { index, vector, limit });
+        }
+        filter = Some(Arc::new(BoundFilter::new(predicates, nearest)));
+    }
     Ok(SelectProgress {
         current: PooledRow::take(),
-        filters: filters.collect::<Result<_>>()?,
+        filter,
+        partition_matches: true,
+        query_vector,
         terms: BoundTerms::new(&plan.selectors, environment)?,
         group_terms: BoundTerms::new(plan.group_key(), environment)?,
         limits,
         accumulators: plan.new_accumulators(),
-        sorter: Sorter::default(),
+        sorter: Sorter::new(sort_limit),
         rows_emitted: 0,
         rows_read: 0,
         partition_rows: 0,
@@ -529,8 +623,7 @@ fn new_progress(
         last_partition_rows: 0,
         first_of_group: None,
         group_key: None,
-        has_more: false,
-        limit_reached: false,
+        is_page_full: false,
         is_too_large: false,
         failure: None,
     })
@@ -635,6 +728,7 @@ fn read_command(
         rows_per_partition_max: u32::try_from(per_partition).unwrap_or(u32::MAX),
         distinct: plan.distinct,
         tombstones_max,
+        selection: RowSelection::All,
     })
 }
 

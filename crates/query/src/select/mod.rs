@@ -60,7 +60,8 @@ pub(crate) struct SelectPlan {
     per_partition_limit: Option<Term>,
     /// Whether rows are read in reverse clustering order.
     reversed: bool,
-    /// The columns by which rows from several partitions are sorted.
+    /// The columns by which rows from several partitions are sorted. With `ANN OF`, the sort key is
+    /// the similarity of the vector column.
     sort: Option<Vec<SortColumn>>,
 }
 

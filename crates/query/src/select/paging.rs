@@ -3,9 +3,8 @@
 //! It round-trips through the client, so it has a stable format and is not trusted.
 //!
 //! ```text
-//! u8      version: 1
+//! u8      version: 2
 //! varint  table id
-//! u64 LE  fingerprint of the query: the first eight bytes of the MD5 of its text
 //! u8      flags: 01 a position follows, 02 a remaining limit follows
 //! varint  length, bytes: the partition key of the last row
 //! if 01:  varint length, bytes: the position of the last row; else its partition is finished
@@ -14,7 +13,8 @@
 //! u32 LE  CRC-32 of all preceding bytes, salted with "page"
 //! ```
 //!
-//! The state refers to no node or file, so any node can resume from it.
+//! The state refers to no node or file, so any node can resume from it. As in Cassandra, another
+//! query of the same table can too: Temporal lists its Nexus endpoints that way.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::checksum::crc32_salted;
@@ -23,7 +23,7 @@ use helenus_storage::model::{MAX_KEY_BYTES, TableId};
 
 use helenus_common::error::{Error, Result};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const SALT: u32 = 0x7061_6765;
 const HAS_POSITION: u8 = 1;
 const HAS_LIMIT: u8 = 2;
@@ -36,8 +36,6 @@ const POSITION_BYTES_MAX: usize = 16 << 20;
 pub(crate) struct PagingState {
     /// The queried table.
     pub(crate) table: TableId,
-    /// The fingerprint of the query.
-    pub(crate) fingerprint: u64,
     /// The partition key of the last row.
     pub(crate) key: Vec<u8>,
     /// The clustering position of the last row, or `None` if its partition is finished.
@@ -54,7 +52,6 @@ impl PagingState {
         let mut out = Vec::with_capacity(48 + self.key.len());
         out.put_u8(VERSION);
         out.put_varint(u64::from(self.table.0));
-        out.put_u64_le(self.fingerprint);
         let position_flag = if self.position.is_some() { HAS_POSITION } else { 0 };
         let limit_flag = if self.remaining_limit.is_some() { HAS_LIMIT } else { 0 };
         out.put_u8(position_flag | limit_flag);
@@ -71,17 +68,17 @@ impl PagingState {
         out
     }
 
-    /// Decodes a client's paging state and checks that it belongs to this query.
-    pub(crate) fn decode(bytes: &[u8], table: TableId, fingerprint: u64) -> Result<PagingState> {
+    /// Decodes a client's paging state and checks that it belongs to `table`.
+    pub(crate) fn decode(bytes: &[u8], table: TableId) -> Result<PagingState> {
         let invalid = || Error::protocol("Invalid value for the paging state");
         let Some((body, checksum)) = bytes.split_last_chunk::<4>() else { return Err(invalid()) };
         if Reader::new(checksum).u32_le() != Ok(crc32_salted(SALT, body)) {
             return Err(invalid());
         }
         let state = Self::read(body).map_err(|_| invalid())?;
-        if state.table != table || state.fingerprint != fingerprint {
+        if state.table != table {
             return Err(Error::protocol(
-                "Invalid value for the paging state: it belongs to another query",
+                "Invalid value for the paging state: it belongs to another table",
             ));
         }
         Ok(state)
@@ -94,7 +91,6 @@ impl PagingState {
             return Err(reader.error("a known version"));
         }
         let table = u32::try_from(reader.varint()?).map_err(|_| reader.error("a table id"))?;
-        let fingerprint = reader.u64_le()?;
         let flags = reader.u8()?;
         let key = reader.bytes_varint(MAX_KEY_BYTES)?.to_vec();
         let position = match flags & HAS_POSITION {
@@ -110,7 +106,7 @@ impl PagingState {
             return Err(reader.error("the end of a paging state"));
         }
         let table = TableId(table);
-        Ok(PagingState { table, fingerprint, key, position, remaining_limit, rows_returned })
+        Ok(PagingState { table, key, position, remaining_limit, rows_returned })
     }
 }
 
@@ -121,7 +117,6 @@ mod tests {
     fn sample() -> PagingState {
         PagingState {
             table: TableId(1030),
-            fingerprint: 0x0123_4567_89ab_cdef,
             key: b"key".to_vec(),
             position: Some(vec![0x30, 1, 2, 0x80]),
             remaining_limit: Some(300),
@@ -130,19 +125,15 @@ mod tests {
     }
 
     #[test]
-    fn round_trips_only_for_its_own_query() {
+    fn round_trips_only_for_its_own_table() {
         let state = sample();
         let bytes = state.encode();
-        assert_eq!(PagingState::decode(&bytes, state.table, state.fingerprint).unwrap(), state);
-        assert!(PagingState::decode(&bytes, TableId(1), state.fingerprint).is_err());
-        assert!(PagingState::decode(&bytes, state.table, 5).is_err());
+        assert_eq!(PagingState::decode(&bytes, state.table).unwrap(), state);
+        assert!(PagingState::decode(&bytes, TableId(1)).is_err());
         let empty = PagingState { position: Some(Vec::new()), ..sample() }.encode();
-        assert!(PagingState::decode(&empty, state.table, state.fingerprint).is_err());
+        assert!(PagingState::decode(&empty, state.table).is_err());
         let minimal = PagingState { position: None, remaining_limit: None, ..sample() };
-        assert_eq!(
-            PagingState::decode(&minimal.encode(), minimal.table, minimal.fingerprint).unwrap(),
-            minimal
-        );
+        assert_eq!(PagingState::decode(&minimal.encode(), minimal.table).unwrap(), minimal);
     }
 
     #[test]
@@ -153,9 +144,9 @@ mod tests {
             for bit in 0..8 {
                 let mut corrupted = bytes.clone();
                 corrupted[offset] ^= 1 << bit;
-                assert!(PagingState::decode(&corrupted, state.table, state.fingerprint).is_err());
+                assert!(PagingState::decode(&corrupted, state.table).is_err());
             }
-            assert!(PagingState::decode(&bytes[..offset], state.table, state.fingerprint).is_err());
+            assert!(PagingState::decode(&bytes[..offset], state.table).is_err());
         }
     }
 }

@@ -7,7 +7,8 @@ use cql_lite::types::CqlType;
 use cql_lite::wire::ColumnSpec;
 
 use crate::restriction::{
-    ColumnRef, Restrictions, RestrictionsBuilder, StatementKind, find_column,
+    ALLOW_FILTERING, ColumnRef, IndexUsage, Restrictions, RestrictionsBuilder, StatementKind,
+    find_column,
 };
 use crate::row::RowProjection;
 use crate::term::{Receiver, Term, TermCompiler};
@@ -34,6 +35,7 @@ pub(crate) fn prepare(
     for relation in &statement.relations {
         builder.add(compiler, relation)?;
     }
+    builder.add_orderings(compiler, &statement.order_by)?;
     let implicit_filtering = compiler
         .schema
         .keyspace(&table.keyspace)
@@ -47,6 +49,9 @@ pub(crate) fn prepare(
     let aggregates = (aggregate_count > 0 || group_by.is_some()).then_some(Aggregates { group_by });
     check_limits(statement, aggregates.as_ref())?;
     let (reversed, sort) = compile_ordering(table, statement, &restrictions)?;
+    if restrictions.index_usage == IndexUsage::Partial && !statement.allow_filtering {
+        return Err(Error::invalid(ALLOW_FILTERING));
+    }
     let limit = limit_term(compiler, statement.limit.as_ref(), "[limit]")?;
     let per_partition_limit =
         limit_term(compiler, statement.per_partition_limit.as_ref(), "[per_partition_limit]")?;
@@ -169,15 +174,7 @@ fn check_distinct(
     }
     let mut needed_columns = NeededColumns::default();
     outputs.iter().for_each(|output| needed_columns.add_selector(output));
-    let name = |column: &ColumnRef| {
-        let list = match column.kind {
-            ColumnKind::Clustering => &table.clustering,
-            ColumnKind::Static => &table.statics,
-            ColumnKind::Regular => &table.regulars,
-            ColumnKind::PartitionKey => &table.partition_key,
-        };
-        list.get(column.index).map_or_else(String::new, |column| column.name.clone())
-    };
+    let name = |column: &ColumnRef| column.definition(table).map_or("", |column| &column.name);
     let is_disallowed =
         |column: &&ColumnRef| matches!(column.kind, ColumnKind::Clustering | ColumnKind::Regular);
     if let Some(column) = needed_columns.columns.iter().find(is_disallowed) {
@@ -221,8 +218,14 @@ fn compile_ordering(
     if statement.order_by.is_empty() {
         return Ok((false, None));
     }
-    if statement.order_by.iter().any(|ordering| ordering.ann_of.is_some()) {
-        return Err(Error::unsupported("ANN ordering, which requires a vector index,"));
+    if let Some(ordering) = &restrictions.nearest {
+        let score = SortColumn { column: ordering.column, ty: CqlType::Float, descending: true };
+        return Ok((false, Some(vec![score])));
+    }
+    if restrictions.index_usage != IndexUsage::None {
+        return Err(Error::invalid(
+            "ORDER BY with 2ndary indexes is not supported, except for ANN queries.",
+        ));
     }
     if !restrictions.partition.selects_keys() {
         return Err(Error::invalid(

@@ -1,17 +1,21 @@
 //! Consumes the rows of a read: filters, counts and groups them, and writes them to the response.
 
+use std::sync::Arc;
+
 use cql_lite::wire::{RESPONSE_BYTES_MAX, ResponseWriter};
 use helenus_platform::random::Random;
+use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
+use helenus_storage::read::RowFilter;
 use helenus_storage::{Flow, Sink};
 
 use cql_lite::types::functions::aggregates::Accumulator;
 use cql_lite::types::order::equal;
 
-use crate::restriction::RowFilter;
+use crate::restriction::vector_components;
 use crate::row::{CurrentRow, PooledRow};
 use helenus_common::error::Result;
-use helenus_schema::ColumnKind;
+use helenus_schema::{BoundFilter, ColumnKind};
 
 use super::SelectPlan;
 use super::evaluate::{BoundTerms, Evaluator};
@@ -45,7 +49,12 @@ impl SelectLimits {
 /// The state of an executing `SELECT` that persists while its read waits or yields.
 pub(super) struct SelectProgress {
     pub(super) current: PooledRow,
-    pub(super) filters: Vec<RowFilter>,
+    /// The post-filter. A read may return rows that do not match.
+    pub(super) filter: Option<Arc<BoundFilter>>,
+    /// Whether the current partition satisfies the filter.
+    pub(super) partition_matches: bool,
+    /// The operand of `ANN OF`; otherwise empty.
+    pub(super) query_vector: Vec<f32>,
     pub(super) terms: BoundTerms,
     pub(super) group_terms: BoundTerms,
     pub(super) limits: SelectLimits,
@@ -67,10 +76,8 @@ pub(super) struct SelectProgress {
     pub(super) first_of_group: Option<Box<(CurrentRow, Vec<u8>)>>,
     /// The key of the current group, if there is one.
     pub(super) group_key: Option<Vec<Option<Vec<u8>>>>,
-    /// Whether another row exists beyond this page.
-    pub(super) has_more: bool,
-    /// Whether `LIMIT` has been reached.
-    pub(super) limit_reached: bool,
+    /// Whether a row was left for the next page.
+    pub(super) is_page_full: bool,
     /// Rows read, including those that were not emitted.
     pub(super) rows_read: u64,
     /// Whether the response exceeds its size limit.
@@ -130,6 +137,13 @@ impl RowSink<'_, '_> {
         progress.key = Some(key.clone());
         progress.rows_read += u64::from(static_row.is_some());
         progress.partition_has_rows = is_resumed;
+        if let Some(filter) = &progress.filter {
+            let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
+            progress.partition_matches = filter.matches_partition(partition)?;
+            if !progress.partition_matches {
+                return Ok(Flow::NextPartition);
+            }
+        }
         if !self.plan.distinct {
             return Ok(Flow::Continue);
         }
@@ -140,6 +154,11 @@ impl RowSink<'_, '_> {
     fn process_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
         self.progress.partition_has_rows = true;
         self.progress.rows_read += 1;
+        if let (Some(filter), Some(key)) = (&self.progress.filter, &self.progress.key)
+            && !filter.matches_row(IndexedRow { key: &key.key, position, row: Some(row) })?
+        {
+            return Ok(Flow::Continue);
+        }
         self.progress.current.load_row(&self.plan.projection, position, row)?;
         self.try_emit(Some(position), row.bytes())
     }
@@ -154,20 +173,9 @@ impl RowSink<'_, '_> {
         Ok(Flow::Continue)
     }
 
-    fn matches_filters(&self, row: &[u8]) -> Result<bool> {
-        let progress = &*self.progress;
-        for filter in &progress.filters {
-            let value = progress.current.value(&self.plan.projection, row, filter.column);
-            if !filter.matches(value)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Emits a live row if it matches the filters and no limit has been reached.
+    /// Emits a live row of a matching partition if no limit has been reached.
     fn try_emit(&mut self, position: Option<&[u8]>, row: &[u8]) -> Result<Flow> {
-        if !self.matches_filters(row)? {
+        if !self.progress.partition_matches {
             return Ok(Flow::Continue);
         }
         if self.plan.aggregates.is_some() {
@@ -191,7 +199,6 @@ impl RowSink<'_, '_> {
     fn check_limits(&mut self) -> Option<Flow> {
         let progress = &mut *self.progress;
         if progress.rows_emitted >= progress.limits.rows {
-            progress.limit_reached = true;
             return Some(Flow::Stop);
         }
         if progress.partition_rows >= progress.limits.per_partition {
@@ -202,7 +209,7 @@ impl RowSink<'_, '_> {
         if progress.rows_emitted >= progress.limits.page_rows
             || (is_paged && progress.rows_emitted > 0 && page_is_full())
         {
-            progress.has_more = true;
+            progress.is_page_full = true;
             return Some(Flow::Stop);
         }
         if self.writer.body_bytes() as u64 > progress.limits.response_bytes {
@@ -232,10 +239,9 @@ impl RowSink<'_, '_> {
     }
 
     /// Ends the read or the partition as soon as its limit is reached.
-    fn flow_after_emit(&mut self) -> Flow {
-        let progress = &mut *self.progress;
-        if progress.rows_emitted >= progress.limits.rows {
-            progress.limit_reached = true;
+    fn flow_after_emit(&self) -> Flow {
+        let progress = &*self.progress;
+        if progress.rows_emitted >= progress.limits.rows.min(progress.limits.page_rows) {
             return Flow::Stop;
         }
         if progress.partition_rows >= progress.limits.per_partition {
@@ -357,11 +363,24 @@ impl RowSink<'_, '_> {
             self.writer.end_row();
             return Ok(true);
         }
+        let current = &self.progress.current;
+        let keys = match &self.plan.restrictions.nearest {
+            None => sort_keys(self.plan, current, row),
+            Some(ordering) => {
+                let query = &self.progress.query_vector;
+                let vector = current.value(&self.plan.projection, row, ordering.column);
+                let vector: Vec<f32> = vector_components(vector.unwrap_or_default()).collect();
+                // A row without a vector is not part of the result.
+                if vector.len() != query.len() {
+                    return Ok(true);
+                }
+                Some(vec![Some(ordering.similarity.score(query, &vector).to_be_bytes().to_vec())])
+            }
+        };
         let Some(cells) = evaluate_outputs(self.plan, &self.evaluator(row, &[]))? else {
             self.progress.is_too_large = true;
             return Ok(false);
         };
-        let keys = sort_keys(self.plan, &self.progress.current, row);
         self.write_or_buffer(keys, cells)?;
         Ok(true)
     }
@@ -369,7 +388,7 @@ impl RowSink<'_, '_> {
     /// Writes a row, or buffers it if the result is sorted.
     fn write_or_buffer(&mut self, keys: Option<RowValues>, cells: RowValues) -> Result<()> {
         match keys {
-            Some(keys) => self.progress.sorter.push(keys, cells),
+            Some(keys) => self.progress.sorter.push(self.plan, keys, cells),
             None => write_cells(self.plan, self.writer, &cells),
         }
     }

@@ -1,4 +1,4 @@
-//! Sorts rows across partitions, for `ORDER BY` with an `IN` on the partition key.
+//! Sorts rows across partitions, for `ORDER BY` with an `IN` on the partition key or `ANN OF`.
 
 use std::cmp::Ordering;
 
@@ -7,6 +7,8 @@ use cql_lite::types::order::compare_nullable;
 
 use crate::restriction::ColumnRef;
 use helenus_common::error::{Error, Result};
+
+use super::SelectPlan;
 
 /// Maximum bytes that a statement may sort in memory.
 const SORT_BUFFER_BYTES_MAX: usize = 64 << 20;
@@ -29,46 +31,66 @@ struct SortedRow {
     cells: Vec<Option<Vec<u8>>>,
 }
 
+impl SortedRow {
+    fn bytes(&self) -> usize {
+        let values = self.keys.iter().chain(&self.cells).flatten();
+        values.map(|value| value.len() + 32).sum::<usize>() + 64
+    }
+}
+
 /// Buffers rows for sorting.
 #[derive(Debug, Default)]
 pub(super) struct Sorter {
+    /// The number of rows to return.
+    limit: usize,
     rows: Vec<SortedRow>,
     bytes: usize,
 }
 
 impl Sorter {
+    /// Creates a sorter that returns the first `limit` rows.
+    pub(super) fn new(limit: u64) -> Sorter {
+        Sorter { limit: usize::try_from(limit).unwrap_or(usize::MAX), ..Sorter::default() }
+    }
+
     /// Returns the memory held by the buffered rows.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds a row.
+    /// Adds a row, and periodically discards the rows beyond the limit.
     pub(super) fn push(
         &mut self,
+        plan: &SelectPlan,
         keys: Vec<Option<Vec<u8>>>,
         cells: Vec<Option<Vec<u8>>>,
     ) -> Result<()> {
-        let size = |values: &[Option<Vec<u8>>]| -> usize {
-            values.iter().flatten().map(|value| value.len() + 32).sum()
-        };
-        self.bytes += size(&keys) + size(&cells) + 64;
+        let row = SortedRow { keys, cells };
+        self.bytes += row.bytes();
+        self.rows.push(row);
+        if self.rows.len() > self.limit.saturating_add(self.limit / 2) {
+            self.sort_and_truncate(plan);
+            self.bytes = self.rows.iter().map(SortedRow::bytes).sum();
+        }
         if self.bytes > SORT_BUFFER_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "ORDER BY across partitions would sort more than {SORT_BUFFER_BYTES_MAX} \
                  bytes; select fewer partitions or sort client side"
             )));
         }
-        self.rows.push(SortedRow { keys, cells });
         Ok(())
     }
 
-    /// Returns the rows' cells in order. A partition with only static columns has null keys, which
-    /// come first unless the query reverses the clustering order.
-    pub(super) fn finish(
-        mut self,
-        columns: &[SortColumn],
-        reversed: bool,
-    ) -> Vec<Vec<Option<Vec<u8>>>> {
+    /// Returns the cells of the rows within the limit, in order.
+    pub(super) fn finish(mut self, plan: &SelectPlan) -> Vec<Vec<Option<Vec<u8>>>> {
+        self.sort_and_truncate(plan);
+        self.rows.into_iter().map(|row| row.cells).collect()
+    }
+
+    /// A partition with only static columns has null keys, which come first unless the query
+    /// reverses the clustering order. Ties keep their read order.
+    fn sort_and_truncate(&mut self, plan: &SelectPlan) {
+        let (columns, reversed) = (plan.sort.as_deref().unwrap_or_default(), plan.reversed);
         self.rows.sort_by(|a, b| {
             let pairs = columns.iter().zip(a.keys.iter().zip(&b.keys));
             let mut orders = pairs.map(|(column, (a, b))| {
@@ -78,6 +100,6 @@ impl Sorter {
             });
             orders.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
         });
-        self.rows.into_iter().map(|row| row.cells).collect()
+        self.rows.truncate(self.limit);
     }
 }

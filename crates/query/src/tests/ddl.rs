@@ -33,6 +33,36 @@ fn describe_with_internals_replays_dropped_columns() {
     assert_eq!(describe_with_internals(&node), script);
 }
 
+#[test]
+fn schema_script_recreates_indexes() {
+    let node = TestNode::with_keyspace();
+    for statement in [
+        "CREATE TABLE t (k int PRIMARY KEY, \"V\" text, m map<int, int>)",
+        "ALTER TABLE t DROP \"V\"",
+        "ALTER TABLE t ADD \"V\" text",
+        "CREATE INDEX ON t (\"V\") USING 'sai' WITH OPTIONS = {'ascii': true}",
+        "CREATE INDEX ON t (KEYS(m))",
+    ] {
+        node.run(statement).unwrap();
+    }
+    let script = crate::schema_script(&node.services.metadata.schema());
+    assert_eq!(script.matches(" INDEX ").count(), 2, "{script}");
+    node.run("DROP KEYSPACE ks").unwrap();
+    for statement in script.trim_end().split_terminator(';') {
+        node.run(statement).unwrap();
+    }
+    assert_eq!(crate::schema_script(&node.services.metadata.schema()), script);
+}
+
+#[test]
+fn index_name_length_is_limited() {
+    let node = TestNode::with_keyspace();
+    node.run("CREATE TABLE t (k int PRIMARY KEY, v int)").unwrap();
+    let create = |length| node.run(&format!("CREATE INDEX {} ON t (v)", "i".repeat(length)));
+    assert!(create(255).is_err());
+    create(254).unwrap();
+}
+
 /// The clock is frozen here, so write timestamps run ahead of it.
 #[test]
 fn drop_covers_writes_with_timestamps_ahead_of_the_clock() {
@@ -89,10 +119,8 @@ fn missing_features_are_reported_as_unsupported() {
         "DROP AGGREGATE a",
         "CREATE TRIGGER g ON t USING 'Audit'",
         "DROP TRIGGER g ON t",
-        "CREATE INDEX ON t (v)",
-        "DROP INDEX i",
-        "SELECT * FROM t WHERE v LIKE 'a%'",
-        "SELECT * FROM t ORDER BY e ANN OF [1.0] LIMIT 1",
+        "CREATE INDEX ON t (v) USING 'org.apache.cassandra.index.sasi.SASIIndex' WITH OPTIONS = \
+         {'analyzer_class': 'org.apache.cassandra.index.sasi.analyzer.StandardAnalyzer'}",
         "CREATE ROLE r",
         "GRANT SELECT ON t TO r",
         "LIST USERS",

@@ -6,9 +6,17 @@ use super::harness::TestNode;
 
 /// Fetches every page of a query and returns the rows and the page sizes.
 fn fetch_pages(node: &TestNode, cql: &str, size: i32) -> (Vec<String>, Vec<usize>) {
+    fetch_pages_after(node, cql, size, None)
+}
+
+fn fetch_pages_after(
+    node: &TestNode,
+    cql: &str,
+    size: i32,
+    mut state: Option<Vec<u8>>,
+) -> (Vec<String>, Vec<usize>) {
     let prepared = node.prepare(cql).unwrap();
     let (mut rows, mut sizes) = (Vec::new(), Vec::new());
-    let mut state: Option<Vec<u8>> = None;
     loop {
         let options = QueryOptions {
             page_size: Some(size),
@@ -65,6 +73,31 @@ fn concatenated_pages_equal_unpaged_result() {
     }
 }
 
+#[test]
+fn full_page_has_paging_state_until_limit() {
+    let node = node_with_long_rows(4);
+    let sizes = |cql| fetch_pages(&node, cql, 2).1;
+    assert_eq!(sizes("SELECT c FROM t WHERE k = 1"), [2, 2, 0]);
+    assert_eq!(sizes("SELECT c FROM t WHERE c > 1 ALLOW FILTERING"), [2, 2, 0]);
+    assert_eq!(sizes("SELECT k, count(*) FROM t GROUP BY k"), [2, 0]);
+    assert_eq!(sizes("SELECT k, count(*) FROM t GROUP BY k LIMIT 2"), [2]);
+    assert_eq!(sizes("SELECT c FROM t LIMIT 4"), [2, 2]);
+}
+
+#[test]
+fn paging_state_resumes_another_query_within_its_restrictions() {
+    let node = node_with_long_rows(4);
+    let first = node.prepare("SELECT * FROM t WHERE k = 1").unwrap();
+    let options = QueryOptions { page_size: Some(2), ..QueryOptions::default() };
+    let response = node.execute(&first, &options).unwrap();
+    let state = &response.rows().unwrap().metadata.paging_state;
+    let resume = |cql| fetch_pages_after(&node, cql, 10, state.clone()).0;
+    assert_eq!(resume("SELECT c FROM t WHERE k = 1 AND c >= 0"), ["2", "3"]);
+    assert_eq!(resume("SELECT c FROM t WHERE k = 1 AND c >= 3"), ["3"]);
+    assert_eq!(resume("SELECT c FROM t WHERE k = 1 ORDER BY c DESC"), ["0"]);
+    assert!(resume("SELECT c FROM t WHERE k = 1 AND c < 1").is_empty());
+}
+
 /// Creates a table with two partitions, each with `rows` rows of 100,000 bytes.
 fn node_with_long_rows(rows: usize) -> TestNode {
     let node = TestNode::with_keyspace();
@@ -89,7 +122,7 @@ fn page_ends_at_byte_limit() {
         let (rows, sizes) = fetch_pages(&node, query, 10_000);
         assert_eq!(sizes, [11, 11, 8], "{query}");
         let (all_rows, sizes) = fetch_pages(&node, query, 3);
-        assert_eq!(sizes, [3; 10], "{query}");
+        assert_eq!(sizes, [3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 0], "{query}");
         assert_eq!(rows, all_rows, "{query}");
     }
     let (rows, sizes) = fetch_pages(&node, "SELECT c FROM t", 10_000);

@@ -163,6 +163,13 @@ const TABLES: &[&str] = &[
      x1_version int, x2 text, x2_version int, x3 text, x3_version int, x4 text, x4_version \
      int, x5 text, x5_version int, x6 text, x6_version int, x7 text, x7_version int, x8 text, \
      x8_version int, x9 text, x9_version int, x_11_padding text, x_11_padding_version int",
+    "system_views.sai_column_indexes (keyspace_name text) (index_name text) analyzer text, \
+     column_name text, is_building boolean, is_queryable boolean, is_string boolean, \
+     table_name text",
+    "system_views.indexes (keyspace_name text) (index_name text) column_name text, \
+     completion_ratio double, indexed_sstable_count bigint, is_building boolean, \
+     is_queryable boolean, per_table_disk_size bigint, per_table_memory_size bigint, \
+     sstable_count bigint, table_name text",
 ];
 
 /// A parsed table definition.

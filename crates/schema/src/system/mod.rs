@@ -89,6 +89,7 @@ fn build_table(id: TableId, definition: &definitions::TableDefinition) -> Table 
         statics: Vec::new(),
         regulars,
         options: TableOptions { gc_grace_seconds: 0, ..TableOptions::default() },
+        indexes: Vec::new(),
         dropped: BTreeMap::new(),
         next_column_id,
         counter: false,

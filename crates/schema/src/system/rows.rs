@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::super::{Column, Keyspace, KeyspaceKind, Schema, Table, TableOptions};
+use super::super::{Column, IndexClass, Keyspace, KeyspaceKind, Schema, Table, TableOptions};
 use super::values::{Cell, bigint, boolean, double, int, map, text, texts, uuid};
 
 /// The keyspace names to return rows for, or `None` for all.
@@ -33,6 +33,7 @@ pub fn rows(
         ("system_schema", "dropped_columns") => {
             Some(dropped_column_rows(regular_keyspaces(schema)))
         }
+        ("system_schema", "indexes") => Some(index_rows(regular_keyspaces(schema))),
         ("system_schema", "types") => Some(type_rows(regular_keyspaces(schema))),
         ("system_schema", _) => Some(Vec::new()),
         ("system_virtual_schema", "keyspaces") => {
@@ -137,6 +138,22 @@ fn column_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cel
         ]
     };
     tables(keyspaces).flat_map(|table| table.columns().map(move |c| row(table, c))).collect()
+}
+
+fn index_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
+    tables(keyspaces)
+        .flat_map(|table| {
+            table.indexes.iter().map(|index| {
+                vec![
+                    text(&table.keyspace),
+                    text(&table.name),
+                    text(&index.name),
+                    text(if index.class == IndexClass::Legacy { "COMPOSITES" } else { "CUSTOM" }),
+                    text_map(&index.schema_options(table)),
+                ]
+            })
+        })
+        .collect()
 }
 
 fn dropped_column_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {

@@ -268,6 +268,22 @@ fn existing_tables_must_be_compatible_and_empty() {
 }
 
 #[test]
+fn restore_recreates_indexes_under_available_names() {
+    let cluster = start(25, 2, &shared_disk());
+    populate(&cluster, 2);
+    cluster.ddl("CREATE INDEX i ON k.t (v)");
+    cluster.ddl("CREATE INDEX i_1 ON k.t (v) USING 'sai'");
+    backup(&cluster).unwrap();
+    for (keyspace, expected) in [("other", ["i", "i_1"]), ("k", ["i_1_1", "i_2"])] {
+        restore(&cluster, renamed("k.t", &format!("{keyspace}.u"))).unwrap();
+        let schema = cluster.node(1).metadata().schema();
+        let indexes = &schema.table(keyspace, "u").unwrap().indexes;
+        assert_eq!(indexes.iter().map(|index| &index.name).collect::<Vec<_>>(), expected);
+        assert_eq!(count(&cluster, &format!("{keyspace}.u WHERE v = 7")), 1);
+    }
+}
+
+#[test]
 fn unknown_data_center_needs_a_replication_factor() {
     let shared = shared_disk();
     let source = start_with(7, 1, &shared, |_, config| config.data_center = "old".into());

@@ -5,6 +5,8 @@
 //! storage crate's model test covers that local read path.
 
 mod faults;
+mod filtering;
+mod nearest;
 mod reconciliation;
 mod replica;
 mod resumption;

@@ -6,6 +6,8 @@
 
 use std::cmp::Ordering;
 use std::ops::Range;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use helenus_platform::codec::{CodecError, Reader};
 
@@ -17,12 +19,15 @@ use super::data_builder::{
 use super::murmur3::murmur3_token;
 use crate::model::{Deletion, MAX_KEY_BYTES, Slice, Token};
 
+/// A partition that really has this token merely decodes it on every access.
+const UNKNOWN_TOKEN: i64 = 0;
+
 /// A data block in memory.
 #[derive(Debug)]
 pub(crate) struct DataBlock {
     content: Slice,
-    /// One per partition.
-    tokens: Box<[Token]>,
+    /// One per partition, or `UNKNOWN_TOKEN` until first used: a lookup needs only a few of them.
+    tokens: Box<[AtomicI64]>,
     entries_end: usize,
     partition_starts_offset: usize,
     runs_offset: usize,
@@ -135,28 +140,25 @@ impl DataBlock {
         if partitions == 0 {
             return Err(error("data block has no partitions"));
         }
-        let mut block = DataBlock {
+        Ok(DataBlock {
             content,
-            tokens: Box::default(),
+            // The allocation is bounded: each partition has a start offset of at least two bytes.
+            tokens: (0..partitions).map(|_| AtomicI64::new(UNKNOWN_TOKEN)).collect(),
             entries_end,
             partition_starts_offset,
             runs_offset,
             partition_count: partitions,
             run_count: runs,
             flags,
-        };
-        block.tokens = block.read_tokens()?;
-        Ok(block)
+        })
     }
 
-    fn read_tokens(&self) -> Result<Box<[Token]>, CodecError> {
-        let mut stored = Reader::new(self.bytes(self.entries_end..self.partition_starts_offset));
-        let token = |partition| match self.flags & DERIVED {
-            0 => read_token(&mut stored),
-            _ => Ok(murmur3_token(self.key_at(self.partition_start(partition)?)?)),
-        };
-        // The allocation is bounded: each partition has a start offset of at least two bytes.
-        (0..self.partition_count).map(token).collect()
+    fn read_token(&self, partition: usize) -> Result<Token, CodecError> {
+        if self.flags & DERIVED != 0 {
+            return Ok(murmur3_token(self.key_at(self.partition_start(partition)?)?));
+        }
+        let start = self.entries_end + partition * TOKEN_BYTES;
+        self.read_entries(start, self.partition_starts_offset, read_token)
     }
 
     /// Returns the block's content.
@@ -186,8 +188,15 @@ impl DataBlock {
     }
 
     /// Returns the token of a partition.
+    #[inline]
     pub(crate) fn token(&self, partition: usize) -> Result<Token, CodecError> {
-        self.tokens.get(partition).copied().ok_or(self.error("partition index out of range"))
+        let slot = self.tokens.get(partition).ok_or(self.error("partition index out of range"))?;
+        match slot.load(Relaxed) {
+            UNKNOWN_TOKEN => {
+                self.read_token(partition).inspect(|token| slot.store(token.0, Relaxed))
+            }
+            token => Ok(Token(token)),
+        }
     }
 
     fn error(&self, message: &'static str) -> CodecError {
@@ -252,9 +261,17 @@ impl DataBlock {
         token: Token,
         key: &[u8],
     ) -> Result<(usize, bool), CodecError> {
-        let mut partition = self.tokens.partition_point(|candidate| *candidate < token);
+        let (mut partition, mut end) = (0, self.partition_count);
+        while partition < end {
+            let middle = partition.midpoint(end);
+            if self.token(middle)? < token {
+                partition = middle + 1;
+            } else {
+                end = middle;
+            }
+        }
         // Token collisions are rare, so a linear scan suffices.
-        while self.tokens.get(partition) == Some(&token) {
+        while partition < self.partition_count && self.token(partition)? == token {
             match self.key_at(self.partition_start(partition)?)?.cmp(key) {
                 Ordering::Less => partition += 1,
                 order => return Ok((partition, order.is_eq())),

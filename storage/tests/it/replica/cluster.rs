@@ -7,8 +7,8 @@ use std::time::Duration;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{Slice, TableId};
 use helenus_storage::replica::{
-    PagingPosition, PartitionProgress, ReadRepair, ReconcileStatus, Reconciliation, ReplicaCommand,
-    ReplicaRead, digest,
+    FilteringProtection, PagingPosition, PartitionProgress, ReadRepair, ReconcileStatus,
+    Reconciliation, ReplicaCommand, ReplicaRead, digest,
 };
 use helenus_storage::{Budget, Options, ReadCommand, ReadStatus, TableOptions};
 
@@ -39,13 +39,18 @@ pub(crate) struct Coverage {
     pub(crate) needed_blocks: u64,
     pub(crate) yields: u64,
     pub(crate) read_repairs: u64,
+    /// Rounds of filtered pages that determined the rows to reconcile.
+    pub(crate) protected_rounds: u64,
 }
 
 impl TestCluster {
     pub(crate) fn new(seed: u64, count: usize, gc_grace_seconds: i64) -> TestCluster {
         let random = SeededRandom::new(seed);
-        let tables = [WIDE, COUNTERS]
-            .map(|table| (table, TableOptions { gc_grace_seconds, ..TableOptions::default() }));
+        let tables = [WIDE, COUNTERS].map(|table| {
+            let mut indexes = crate::filter::indexes();
+            indexes.retain(|_| table == WIDE && random.next_bool(0.5));
+            (table, TableOptions { gc_grace_seconds, indexes, ..TableOptions::default() })
+        });
         let replica = |n| {
             let options = Options {
                 host_id: [n as u8 + 1; 16],
@@ -161,18 +166,35 @@ impl TestCluster {
         collector: &mut Collector,
     ) -> ReconcileStatus {
         let mut rounds = 0;
+        let replica_count = self.replicas.len();
+        let mut protection = FilteringProtection::new(&base_command.read, replica_count);
         loop {
-            let requests = match reconciliation.run(collector).unwrap() {
+            let mut requests = match reconciliation.run(collector).unwrap() {
                 ReconcileStatus::NeedsPages(requests) => requests,
                 outcome => return outcome,
             };
             assert!(!requests.is_empty());
             self.coverage.short_reads += u64::from(rounds > 0);
             rounds += 1;
-            for request in requests {
+            let pages = loop {
+                if let Some(protection) = &mut protection {
+                    requests = protection.plan_round(requests, replica_count);
+                }
+                let mut pages: Vec<Slice> = Vec::new();
+                for request in &requests {
+                    let mut command = request.command(base_command);
+                    protection.iter().for_each(|p| command.read.selection = p.selection(request));
+                    pages.push(self.page(request.replica, &command).into_page().unwrap().into());
+                }
+                let finish = |protection: &mut FilteringProtection| {
+                    protection.finish_round(&base_command.read, &requests, pages.clone()).unwrap()
+                };
+                let Some(needed_pages) = protection.as_mut().and_then(finish) else { break pages };
+                self.coverage.protected_rounds += 1;
+                requests = needed_pages;
+            };
+            for (request, page) in requests.iter().zip(pages) {
                 self.coverage.partition_short_reads += u64::from(request.only_partition.is_some());
-                let page =
-                    self.page(request.replica, &request.command(base_command)).into_page().unwrap();
                 reconciliation.add_page(request.replica, page).unwrap();
             }
         }

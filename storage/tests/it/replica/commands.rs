@@ -1,12 +1,16 @@
 //! Replica command encoding: commands round-trip, and malformed input is rejected safely.
 
+use std::sync::Arc;
+
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{ColumnSet, PartitionKey, Slice};
+use helenus_storage::read::{RowKey, RowList};
 use helenus_storage::replica::{PagingPosition, PartitionProgress, ReplicaCommand};
-use helenus_storage::{ErrorKind, Partitions, ReadCommand};
+use helenus_storage::{ErrorKind, Partitions, ReadCommand, RowSelection};
 
 use super::cluster::TestCluster;
 use crate::encode::read_command;
+use crate::harness::key;
 use crate::ops;
 
 fn encoded(command: &ReplicaCommand) -> Vec<u8> {
@@ -44,7 +48,24 @@ fn random_command(cluster: &TestCluster) -> ReplicaCommand {
         command.resume_from =
             Some(PagingPosition { key, progress, partition_rows: random.below(1 << 32) as u32 });
     }
+    if random.next_bool(0.3) {
+        let row = |n: u8| RowKey { partition: key(n / 3), position: Slice::copy(&[n]) };
+        let mut rows: Vec<RowKey> = (0..12).filter(|_| random.next_bool(0.5)).map(row).collect();
+        rows.sort();
+        let end = command.resume_from.clone();
+        command.read.selection = RowSelection::Listed(Arc::new(RowList { rows, end }));
+    }
     command
+}
+
+#[test]
+fn row_list_does_not_repeat_partition_keys() {
+    let partition = PartitionKey { key: Slice::copy(&[7; 4096]), ..key(0) };
+    let row = |n: u8| RowKey { partition: partition.clone(), position: Slice::copy(&[n]) };
+    let list = RowList { rows: (0..100).map(row).collect(), end: None };
+    let mut read = ReadCommand::new(ops::WIDE, Partitions::Single(partition), 0);
+    read.selection = RowSelection::Listed(Arc::new(list));
+    assert!(encoded(&ReplicaCommand::new(read)).len() < 3 * 4096);
 }
 
 #[test]
@@ -60,22 +81,24 @@ fn commands_round_trip_and_invalid_input_is_rejected() {
         let command = random_command(&cluster);
         with_position += u64::from(command.resume_from.is_some());
         let bytes = encoded(&command);
-        let decoded = ReplicaCommand::decode(&bytes).unwrap();
+        let decoded = ReplicaCommand::decode(&bytes, crate::filter::decode).unwrap();
         assert_eq!(format!("{decoded:?}"), format!("{command:?}"));
         let offset = random.below(bytes.len() as u64) as usize;
         assert!(
-            ReplicaCommand::decode(&bytes[..offset]).is_err(),
+            ReplicaCommand::decode(&bytes[..offset], crate::filter::decode).is_err(),
             "truncated at {offset}: {command:?}"
         );
         let mut extended = bytes.clone();
         extended.push(0);
-        assert!(ReplicaCommand::decode(&extended).is_err());
+        assert!(ReplicaCommand::decode(&extended, crate::filter::decode).is_err());
         let mut flipped = bytes.clone();
         flipped[offset] ^= 1 << random.below(8);
         // Any accepted input must round-trip, apart from non-minimal varints.
-        match ReplicaCommand::decode(&flipped) {
+        match ReplicaCommand::decode(&flipped, crate::filter::decode) {
             Ok(decoded_mutant) => {
-                let reencoded = ReplicaCommand::decode(&encoded(&decoded_mutant)).unwrap();
+                let reencoded =
+                    ReplicaCommand::decode(&encoded(&decoded_mutant), crate::filter::decode)
+                        .unwrap();
                 assert_eq!(format!("{reencoded:?}"), format!("{decoded_mutant:?}"));
             }
             Err(_) => rejected += 1,
@@ -83,7 +106,7 @@ fn commands_round_trip_and_invalid_input_is_rejected() {
         let mut newer_version = bytes;
         newer_version[0] = 2;
         assert_eq!(
-            ReplicaCommand::decode(&newer_version).unwrap_err().kind(),
+            ReplicaCommand::decode(&newer_version, crate::filter::decode).unwrap_err().kind(),
             ErrorKind::NewerFormat
         );
     }
@@ -111,7 +134,7 @@ fn counts_are_validated_before_allocation() {
             let mut malformed = valid[..count_offset].to_vec();
             malformed.extend_from_slice(huge_count);
             malformed.resize(malformed.len() + 1 + random.below(64) as usize, 0);
-            assert!(ReplicaCommand::decode(&malformed).is_err());
+            assert!(ReplicaCommand::decode(&malformed, crate::filter::decode).is_err());
         }
     }
 }

@@ -12,6 +12,7 @@ use helenus_storage::{Partitions, ReadCommand};
 
 use super::cluster::{Coverage, TestCluster};
 use crate::encode::{expected, read_command};
+use crate::filter::{TestFilter, without_limits};
 use crate::ops::{self, COUNTERS, ReadOp, WIDE};
 
 /// Longer than any run, so that no tombstone is purged before every replica has it.
@@ -34,6 +35,20 @@ fn compare(cluster: &mut TestCluster, op: &ReadOp, seed: u64) {
         let (repaired, read_repairs) = cluster.read(&command, op.page_size);
         assert_eq!(repaired, expected, "seed {seed}, repaired: {command:#?}");
         assert_eq!(read_repairs, [], "seed {seed}: {command:#?}");
+    }
+}
+
+/// Compares a read that the replicas filter with the filtered model.
+fn compare_filtered(cluster: &mut TestCluster, op: &ReadOp, seed: u64) {
+    let (op, filter) =
+        (ReadOp { table: WIDE, ..without_limits(op) }, TestFilter::random(&cluster.random));
+    let (now, model) = (cluster.now(), &cluster.models[&WIDE]);
+    let (read, expected) = (read_command(&op, model, now), expected(&op, model, now));
+    let command = cluster.with_random_limits(filter.restrict(read));
+    let (actual, read_repairs) = cluster.read(&command, op.page_size);
+    assert_eq!(filter.apply(actual), filter.apply(expected), "seed {seed}: {command:#?}");
+    if cluster.random.next_bool(0.3) {
+        cluster.apply(&read_repairs);
     }
 }
 
@@ -69,7 +84,8 @@ fn run(seed: u64, count: u64) -> Coverage {
                     }
                 }
             }
-            55..=89 => compare(&mut cluster, &ops::read(&random, keys), seed),
+            55..=69 => compare_filtered(&mut cluster, &ops::read(&random, keys), seed),
+            70..=89 => compare(&mut cluster, &ops::read(&random, keys), seed),
             90..=92 => cluster.advance(random.below(40)),
             93 => read_repair_all(&mut cluster, seed),
             _ => cluster
@@ -93,9 +109,15 @@ fn reconciled_reads_match_union_of_replicas() {
         total.needed_blocks += coverage.needed_blocks;
         total.yields += coverage.yields;
         total.read_repairs += coverage.read_repairs;
+        total.protected_rounds += coverage.protected_rounds;
     }
     let Coverage { short_reads, partition_short_reads, stopped_pages, .. } = total;
     let counts = [short_reads, partition_short_reads, stopped_pages, total.stopped_at_markers];
-    let counts = counts.iter().chain([&total.needed_blocks, &total.yields, &total.read_repairs]);
+    let counts = counts.iter().chain([
+        &total.needed_blocks,
+        &total.yields,
+        &total.read_repairs,
+        &total.protected_rounds,
+    ]);
     assert!(counts.copied().all(|count| count > 0), "some code paths were not covered: {total:?}");
 }

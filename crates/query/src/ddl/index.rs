@@ -1,0 +1,267 @@
+//! CREATE INDEX and DROP INDEX. Checks run in Cassandra's order, so that the same error wins.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use cql_lite::ast::{self, CreateIndex, Drop, IndexTargetKind};
+use cql_lite::types::CqlType;
+use cql_lite::types::names::maybe_quote;
+use cql_lite::wire::SchemaChangeKind;
+
+use helenus_common::error::{Error, Result};
+use helenus_schema::{
+    Change, Column, ColumnKind, Index, IndexClass, IndexTarget, KeyspaceKind, Schema, Table,
+};
+
+use super::index_options::{check_sai, check_sasi};
+use super::table_alter::full_name;
+use super::{
+    DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name, properties,
+    resolve_keyspace,
+};
+
+const LEGACY_CLASS: &str = "legacy_local_table";
+const SAI_CLASS: &str = "org.apache.cassandra.index.sai.StorageAttachedIndex";
+const SAI_ALIASES: [&str; 2] = ["sai", "StorageAttachedIndex"];
+const SASI_CLASS: &str = "org.apache.cassandra.index.sasi.SASIIndex";
+
+const SASI_WARNING: &str =
+    "SASI indexes are experimental and are not recommended for production use.";
+
+/// Cassandra fails above this length, because `.<name>` is a directory name.
+const NAME_CHARS_MAX: usize = 254;
+
+pub(super) fn create(
+    schema: &Schema,
+    context: &DdlContext<'_>,
+    statement: &CreateIndex,
+) -> Result<DdlPlan> {
+    let keyspace = resolve_keyspace(&statement.table, context.keyspace)?;
+    check_modifiable(schema, keyspace)?;
+    let options = options(statement)?;
+    let class = index_class(options.get(Index::CLASS_OPTION));
+    let mut warnings = Vec::new();
+    if matches!(class, Ok(IndexClass::Sasi)) {
+        warnings.push(SASI_WARNING.to_owned());
+    }
+    let already_exists = |message: String| match statement.if_not_exists {
+        true => Ok(DdlPlan { warnings: warnings.clone(), ..DdlPlan::no_op() }),
+        false => Err(Error::invalid(message)),
+    };
+    let keyspace = existing_keyspace(schema, keyspace)?;
+    let table_name = statement.table.name.as_str();
+    let Some(table) = keyspace.tables.get(table_name) else {
+        return Err(Error::invalid(format!("Table '{table_name}' doesn't exist")));
+    };
+    let name = statement.name.as_ref().map(|name| name.as_str());
+    if let Some(name) = name.filter(|name| keyspace.index(name).is_some()) {
+        return already_exists(format!("Index '{name}' already exists"));
+    }
+    if table.counter {
+        return Err(Error::invalid("Secondary indexes on counter tables aren't supported"));
+    }
+    let (column, target) = single_target(table, statement, &class)?;
+    let name = name.map_or_else(
+        || keyspace.available_index_name(table, &default_name(table, column)),
+        str::to_owned,
+    );
+    let is_equivalent = |other: &&Index| {
+        (other.column, other.target, &other.options) == (column.id, target, &options)
+    };
+    if let Some(Index { name: other, .. }) = table.indexes.iter().find(is_equivalent) {
+        return already_exists(format!("Index {name} is a duplicate of existing index {other}"));
+    }
+    if !is_valid_name(&name, NAME_CHARS_MAX) {
+        return Err(Error::config(format!("Illegal index name {name}")));
+    }
+    let index = Index { name, column: column.id, target, class: class?, options };
+    match index.class {
+        IndexClass::Legacy => {}
+        IndexClass::Sai => check_sai(table, column, &index, &mut warnings)?,
+        IndexClass::Sasi => check_sasi(column, &index)?,
+    }
+    let mut table = Table::clone(table);
+    table.insert_index(index);
+    Ok(DdlPlan { warnings, ..update_table(table) })
+}
+
+pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
+    let keyspace_name = resolve_keyspace(&statement.name, context.keyspace)?;
+    let name = statement.name.name.as_str();
+    let keyspace = schema.keyspace(keyspace_name);
+    if keyspace.is_some_and(|keyspace| keyspace.kind != KeyspaceKind::User) {
+        return Err(Error::invalid(format!(
+            "System keyspace '{keyspace_name}' is not user-modifiable"
+        )));
+    }
+    check_modifiable(schema, keyspace_name)?;
+    let Some((table, _)) = keyspace.and_then(|keyspace| keyspace.index(name)) else {
+        if statement.if_exists {
+            return Ok(DdlPlan::no_op());
+        }
+        // The unbalanced quote is Cassandra's.
+        return Err(Error::invalid(format!("Index '{keyspace_name}.{name}' doesn't exist'")));
+    };
+    let mut table = table.clone();
+    table.indexes.retain(|index| index.name != name);
+    Ok(update_table(table))
+}
+
+fn update_table(table: Table) -> DdlPlan {
+    let table = Arc::new(table);
+    let change = Change::PutTable(table.clone());
+    DdlPlan::table(change, SchemaChangeKind::Updated, &table.keyspace, &table.name)
+}
+
+/// Returns [`Index::options`], which is empty unless the index is a custom one.
+fn options(statement: &CreateIndex) -> Result<BTreeMap<String, String>> {
+    let properties = properties(&statement.properties)?;
+    properties.check_names(&["options"])?;
+    let class = statement.class.as_deref().unwrap_or(LEGACY_CLASS);
+    if !statement.custom && class.eq_ignore_ascii_case(LEGACY_CLASS) {
+        if !properties.is_empty() {
+            return Err(Error::invalid("Cannot specify options for a non-CUSTOM index"));
+        }
+        return Ok(BTreeMap::new());
+    }
+    let mut options = properties.map("options")?.cloned().unwrap_or_default();
+    for reserved in [Index::CLASS_OPTION, Index::TARGET_OPTION] {
+        if options.contains_key(reserved) {
+            return Err(Error::invalid(format!("Cannot specify {reserved} as a CUSTOM option")));
+        }
+    }
+    options.insert(Index::CLASS_OPTION.to_owned(), class.to_owned());
+    Ok(options)
+}
+
+fn index_class(class_name: Option<&String>) -> Result<IndexClass> {
+    match class_name.map(String::as_str) {
+        None => Ok(IndexClass::Legacy),
+        Some(SASI_CLASS) => Ok(IndexClass::Sasi),
+        Some(SAI_CLASS) => Ok(IndexClass::Sai),
+        Some(name) if SAI_ALIASES.iter().any(|alias| alias.eq_ignore_ascii_case(name)) => {
+            Ok(IndexClass::Sai)
+        }
+        Some(name) => Err(Error::config(format!("Unable to find custom indexer class '{name}'"))),
+    }
+}
+
+fn default_name(table: &Table, column: &Column) -> String {
+    let mut name = format!("{}_{}_idx", table.name, column.name);
+    name.retain(|c| c.is_ascii_alphanumeric() || c == '_');
+    name
+}
+
+/// Resolves the statement's target. The grammar allows any number, but no class supports that.
+fn single_target<'t>(
+    table: &'t Table,
+    statement: &CreateIndex,
+    class: &Result<IndexClass>,
+) -> Result<(&'t Column, IndexTarget)> {
+    let targets = statement.targets.iter().map(|target| resolve_target(table, target));
+    let targets = targets.collect::<Result<Vec<_>>>()?;
+    if let [(column, target)] = targets[..] {
+        check_target(table, column, target)?;
+        return Ok((column, target));
+    }
+    let is_custom = !matches!(class, Ok(IndexClass::Legacy));
+    let mut seen = BTreeSet::new();
+    if is_custom && let Some((column, _)) = targets.iter().find(|(c, _)| !seen.insert(c.id)) {
+        let name = &column.name;
+        return Err(Error::invalid(format!("Duplicate column '{name}' in index target list")));
+    }
+    if is_custom {
+        targets.iter().try_for_each(|(column, target)| check_target(table, column, *target))?;
+    }
+    let list: Vec<String> = targets.iter().map(|(column, target)| target.format(column)).collect();
+    let list = list.join(", ");
+    Err(match (class.clone()?, targets.is_empty()) {
+        (IndexClass::Legacy, true) => {
+            Error::invalid("Only CUSTOM indexes can be created without specifying a target column")
+        }
+        (IndexClass::Legacy, false) => {
+            Error::invalid("Only CUSTOM indexes support multiple columns")
+        }
+        (IndexClass::Sai, true) => Error::invalid("Failed to retrieve target column for: "),
+        (IndexClass::Sai, false) => Error::invalid(format!(
+            "A storage-attached index cannot be created over multiple columns: {list}"
+        )),
+        (IndexClass::Sasi, _) => {
+            Error::config(format!("failed to retrieve target column for: {list}"))
+        }
+    })
+}
+
+fn resolve_target<'t>(
+    table: &'t Table,
+    target: &ast::IndexTarget,
+) -> Result<(&'t Column, IndexTarget)> {
+    let name = target.column.as_str();
+    let column = table.column(name).ok_or_else(|| {
+        let (name, table) = (maybe_quote(name), full_name(table));
+        Error::invalid(format!("Undefined column name {name} in table {table}"))
+    })?;
+    let target = match target.kind {
+        IndexTargetKind::Simple if column.ty.is_collection() && !column.descending => {
+            IndexTarget::Values
+        }
+        IndexTargetKind::Simple => IndexTarget::Simple,
+        IndexTargetKind::Values => IndexTarget::Values,
+        IndexTargetKind::Keys => IndexTarget::Keys,
+        IndexTargetKind::Entries => IndexTarget::Entries,
+        IndexTargetKind::Full => IndexTarget::Full,
+    };
+    Ok((column, target))
+}
+
+fn check_target(table: &Table, column: &Column, target: IndexTarget) -> Result<()> {
+    let (name, ty, function) = (&column.name, &column.ty, target.function());
+    let is_frozen_collection = ty.is_collection() && !ty.is_multi_cell();
+    let message = if ty.contains_duration() && !ty.is_vector() {
+        let subject = match ty.unfrozen() {
+            CqlType::Duration => "duration columns",
+            CqlType::Tuple(_) => "tuples containing durations",
+            CqlType::Udt(_) => "UDTs containing durations",
+            _ => "collections containing durations",
+        };
+        format!("Secondary indexes are not supported on {subject}")
+    } else if column.kind == ColumnKind::PartitionKey && table.partition_key.len() == 1 {
+        format!("Cannot create secondary index on the only partition key column {name}")
+    } else if is_frozen_collection && target != IndexTarget::Full {
+        format!(
+            "Cannot create {function}() index on frozen column {name}. Frozen collections are \
+             immutable and must be fully indexed by using the 'full({})' modifier",
+            maybe_quote(name)
+        )
+    } else if !is_frozen_collection && target == IndexTarget::Full {
+        "full() indexes can only be created on frozen collections".to_owned()
+    } else if !ty.is_collection() && target != IndexTarget::Simple {
+        format!(
+            "Cannot create {function}() index on {name}. Non-collection columns only support \
+             simple indexes"
+        )
+    } else if matches!(target, IndexTarget::Keys | IndexTarget::Entries)
+        && !matches!(ty, CqlType::Map(..))
+    {
+        format!("Cannot create index on {function} of column {name} with non-map type")
+    } else if ty.is_udt() && ty.is_multi_cell() {
+        format!("Cannot create index on non-frozen UDT column {name}")
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid(message))
+}
+
+/// Rejects dropping or renaming an indexed column. `action` starts the error message.
+pub(super) fn check_not_indexed(table: &Table, column: &Column, action: &str) -> Result<()> {
+    let indexes = table.indexes.iter().filter(|index| index.column == column.id);
+    let names: Vec<&str> = indexes.map(|index| index.name.as_str()).collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "{action} column {} because it has dependent secondary indexes ({})",
+        column.name,
+        names.join(", ")
+    )))
+}

@@ -1,0 +1,217 @@
+//! Validates the column types and options of SAI and SASI definitions.
+
+use cql_lite::types::CqlType;
+use cql_lite::wire::class_name;
+
+use helenus_common::error::{Error, Result};
+use helenus_schema::print::map_literal;
+use helenus_schema::{Column, ColumnKind, Index, IndexClass, IndexTarget, Table};
+
+const TEXT_OPTIONS: [&str; 3] = ["ascii", "case_sensitive", "normalize"];
+const VECTOR_OPTIONS: [&str; 4] =
+    ["maximum_node_connections", "construction_beam_width", "similarity_function", "optimize_for"];
+
+const ANALYZER_PACKAGE: &str = "org.apache.cassandra.index.sasi.analyzer.";
+
+const VECTOR_WARNING: &str = "SAI ANN indexes on vector columns are experimental and are not \
+    recommended for production use.\nThey don't yet support SELECT queries with:\n \
+    * Consistency level higher than ONE/LOCAL_ONE.\n * Paging.\n * No LIMIT clauses.\n \
+    * PER PARTITION LIMIT clauses.\n * GROUP BY clauses.\n * Aggregation functions.\n \
+    * Filters on columns without a SAI index.";
+
+fn option<'a>(index: &'a Index, name: &str) -> Option<&'a str> {
+    index.options.get(name).map(String::as_str)
+}
+
+fn is_text(ty: &CqlType) -> bool {
+    matches!(ty, CqlType::Text | CqlType::Ascii)
+}
+
+/// Validates a SAI definition that is not yet in `table`.
+pub(super) fn check_sai(
+    table: &Table,
+    column: &Column,
+    index: &Index,
+    warnings: &mut Vec<String>,
+) -> Result<()> {
+    let names = index.options.keys().map(String::as_str);
+    let unknown: Vec<&str> = names
+        .filter(|name| !TEXT_OPTIONS.contains(name) && !VECTOR_OPTIONS.contains(name))
+        .filter(|name| *name != Index::CLASS_OPTION)
+        .collect();
+    if !unknown.is_empty() {
+        return Err(Error::config(format!(
+            "Properties specified [{}] are not understood by StorageAttachedIndex",
+            unknown.join(", ")
+        )));
+    }
+    let identity = (IndexClass::Sai, index.column, index.target);
+    if table.indexes.iter().any(|other| (other.class, other.column, other.target) == identity) {
+        return Err(Error::invalid(format!(
+            "Cannot create more than one storage-attached index on the same column: {}",
+            column.name
+        )));
+    }
+    let components: Vec<&CqlType> = match (&column.ty, index.target) {
+        (CqlType::Map(key, value), IndexTarget::Entries) => vec![key, value],
+        (CqlType::Map(key, _), IndexTarget::Keys) => vec![key],
+        (CqlType::List(value) | CqlType::Set(value) | CqlType::Map(_, value), _) => vec![value],
+        (ty, _) => vec![ty],
+    };
+    let term_type = match components[..] {
+        [ty] => ty.clone(),
+        _ => composite_type(&components),
+    };
+    check_text_options(column, index, &term_type)?;
+    check_vector_options(index, &term_type)?;
+    let is_unsupported = |ty: &&&CqlType| matches!(ty, CqlType::Blob | CqlType::Custom(_));
+    if let Some(ty) = components.iter().find(is_unsupported) {
+        return Err(Error::invalid(format!("Unsupported type: {ty}")));
+    }
+    if let CqlType::Vector(element, dimension) = term_type.unfrozen() {
+        if **element != CqlType::Float {
+            return Err(Error::invalid(
+                "SAI ANN indexes are only allowed on vector columns with float elements",
+            ));
+        }
+        let similarity = option(index, "similarity_function");
+        if *dimension == 1 && similarity.is_none_or(|name| name.eq_ignore_ascii_case("cosine")) {
+            return Err(Error::invalid(
+                "Cosine similarity is not supported for single-dimension vectors",
+            ));
+        }
+        warnings.push(VECTOR_WARNING.to_owned());
+    }
+    Ok(())
+}
+
+/// Returns the type that Cassandra's messages name for map entries.
+fn composite_type(components: &[&CqlType]) -> CqlType {
+    let classes: Vec<String> = components.iter().map(|ty| class_name::print(ty)).collect();
+    CqlType::Custom(format!("org.apache.cassandra.db.marshal.CompositeType({})", classes.join(",")))
+}
+
+fn check_text_options(column: &Column, index: &Index, term_type: &CqlType) -> Result<()> {
+    let mut options = index.options.clone();
+    options.retain(|name, _| TEXT_OPTIONS.contains(&name.as_str()));
+    if options.is_empty() {
+        return Ok(());
+    }
+    if column.kind.is_key() {
+        return Err(Error::invalid(format!(
+            "Analysis options are not supported on primary key columns, but found {}",
+            map_literal(&options)
+        )));
+    }
+    if !is_text(term_type) {
+        return Err(Error::invalid(format!("CQL type {term_type} cannot be analyzed.")));
+    }
+    for (name, value) in &options {
+        if value.is_empty() {
+            return Err(Error::invalid(format!("Empty value for boolean option '{name}'")));
+        }
+        if !value.eq_ignore_ascii_case("true") && !value.eq_ignore_ascii_case("false") {
+            return Err(Error::invalid(format!(
+                "Illegal value for boolean option '{name}': {value}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn check_vector_options(index: &Index, term_type: &CqlType) -> Result<()> {
+    if !term_type.is_vector() && VECTOR_OPTIONS.iter().any(|name| option(index, name).is_some()) {
+        return Err(Error::invalid(format!("CQL type {term_type} cannot have vector options")));
+    }
+    // The graph parameters are fixed, as in Cassandra's default configuration.
+    for (name, subject) in [
+        ("maximum_node_connections", "Maximum node connections"),
+        ("construction_beam_width", "Construction beam width"),
+    ] {
+        if option(index, name).is_some() {
+            return Err(Error::invalid(format!(
+                "{subject} cannot be set without enabling SAI_VECTOR_ALLOW_CUSTOM_PARAMETERS"
+            )));
+        }
+    }
+    let unrecognized = |name: &str, valid: &[&str]| {
+        option(index, name).map(str::to_ascii_uppercase).filter(|value| !valid.contains(&&**value))
+    };
+    let reject = |subject: String, valid: &[&str]| {
+        Err(Error::invalid(format!(
+            "{subject} was not recognized for index null. Valid values are: {}",
+            valid.join(", ")
+        )))
+    };
+    let (functions, goals) = (["EUCLIDEAN", "DOT_PRODUCT", "COSINE"], ["LATENCY", "RECALL"]);
+    if let Some(value) = unrecognized("similarity_function", &functions) {
+        return reject(format!("Similarity function {value}"), &functions);
+    }
+    if let Some(value) = unrecognized("optimize_for", &goals) {
+        return reject(format!("optimize_for '{value}'"), &goals);
+    }
+    Ok(())
+}
+
+/// Validates a SASI definition. As in Cassandra, unknown options are ignored, and any boolean other
+/// than `true` is false.
+pub(super) fn check_sasi(column: &Column, index: &Index) -> Result<()> {
+    if column.ty.is_multi_cell() {
+        return Err(Error::config("complex columns are not yet supported by SASI"));
+    }
+    if column.kind == ColumnKind::PartitionKey {
+        return Err(Error::config("partition key columns are not yet supported by SASI"));
+    }
+    // SASI does not recognize the reversed type of a descending column as text.
+    let is_text = is_text(&column.ty) && !column.descending;
+    let flag = |name| option(index, name).map(|value| value.eq_ignore_ascii_case("true"));
+    let analyzer = option(index, "analyzer_class");
+    if let Some(class) = analyzer {
+        match class.strip_prefix(ANALYZER_PACKAGE).unwrap_or_default() {
+            "NoOpAnalyzer" => {}
+            "StandardAnalyzer" => return Err(Error::unsupported("SASI's StandardAnalyzer")),
+            name @ ("NonTokenizingAnalyzer" | "DelimiterAnalyzer") if !is_text => {
+                return Err(Error::config(format!("{name} does not support type {}", column.ty)));
+            }
+            "NonTokenizingAnalyzer" => {
+                let (lower, upper) = (flag("normalize_lowercase"), flag("normalize_uppercase"));
+                if flag("case_sensitive").is_some() && lower.or(upper).is_some() {
+                    return Err(Error::config(
+                        "case_sensitive option cannot be specified together with either \
+                         normalize_lowercase or normalize_uppercase",
+                    ));
+                }
+                if (lower, upper) == (Some(true), Some(true)) {
+                    return Err(Error::config(
+                        "normalize_lowercase and normalize_uppercase cannot both be true",
+                    ));
+                }
+            }
+            "DelimiterAnalyzer" => {
+                if option(index, "delimiter").is_some_and(|text| text.encode_utf16().count() != 1) {
+                    return Err(Error::config("delimiter must be a single character"));
+                }
+            }
+            _ => return Err(Error::config(format!("Unable to find analyzer class '{class}'"))),
+        }
+    }
+    let mode = option(index, "mode").unwrap_or("PREFIX");
+    if !["PREFIX", "CONTAINS", "SPARSE"].iter().any(|known| known.eq_ignore_ascii_case(mode)) {
+        return Err(Error::config(format!("Incorrect index mode: {mode}")));
+    }
+    let memory = option(index, "max_compaction_flush_memory_in_mb");
+    if let Some(value) = memory.filter(|value| value.parse::<i64>().is_err()) {
+        return Err(Error::config(format!(
+            "Failed to validate custom indexer options: max_compaction_flush_memory_in_mb={value}"
+        )));
+    }
+    if mode.eq_ignore_ascii_case("SPARSE") {
+        if flag("is_literal").unwrap_or(is_text) {
+            return Err(Error::config("SPARSE mode is only supported on non-literal columns."));
+        }
+        if analyzer.is_some() || flag("analyzed") == Some(true) {
+            return Err(Error::config("SPARSE mode doesn't support analyzers."));
+        }
+    }
+    Ok(())
+}

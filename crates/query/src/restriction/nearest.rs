@@ -1,0 +1,103 @@
+//! `ORDER BY … ANN OF`: the ordering of rows by their similarity to a vector.
+
+use cql_lite::ast::{self, Direction};
+use cql_lite::types::CqlType;
+use helenus_storage::index::{IndexId, Similarity};
+
+use crate::term::{Environment, Receiver, Term, TermCompiler};
+use helenus_common::error::{Error, Result};
+use helenus_schema::Table;
+
+use super::filter::evaluate_operand;
+use super::{ColumnRef, find_column};
+
+/// Maximum magnitude of a vector component, so that sums of products stay finite.
+const COMPONENT_MAX: f32 = 1e17;
+
+/// A compiled `ANN OF` ordering.
+#[derive(Debug, Clone)]
+pub(crate) struct AnnOrdering {
+    /// The vector column.
+    pub(crate) column: ColumnRef,
+    column_name: String,
+    /// The name of the vector index.
+    pub(crate) index_name: String,
+    /// The storage engine's index, if it has one for this kind of column.
+    pub(crate) index: Option<IndexId>,
+    /// The index's similarity function.
+    pub(crate) similarity: Similarity,
+    vector: Term,
+}
+
+impl AnnOrdering {
+    /// Compiles the `ANN OF` ordering among `orderings`, if there is one.
+    pub(super) fn compile(
+        compiler: &mut TermCompiler<'_>,
+        table: &Table,
+        orderings: &[ast::Ordering],
+    ) -> Result<Option<AnnOrdering>> {
+        let mut by_vector =
+            orderings.iter().filter_map(|ordering| Some((ordering, ordering.ann_of.as_ref()?)));
+        let Some((ordering, vector)) = by_vector.next() else { return Ok(None) };
+        let (column, definition) = find_column(table, ordering.column.as_str())?;
+        let column_name = definition.name.clone();
+        let vector =
+            compiler.compile(vector, &Receiver::new(&column_name, definition.ty.clone()))?;
+        if by_vector.next().is_some() {
+            return Err(Error::invalid("Cannot specify more than one ANN ordering"));
+        }
+        if orderings.len() > 1 {
+            return Err(Error::invalid("ANN ordering does not support any other ordering"));
+        }
+        if ordering.direction == Direction::Descending {
+            return Err(Error::invalid("Descending ANN ordering is not supported"));
+        }
+        if !matches!(definition.ty.unfrozen(), CqlType::Vector(ty, _) if **ty == CqlType::Float) {
+            return Err(Error::invalid("ANN ordering is only supported on float vector indexes"));
+        }
+        let (index, similarity) = (table.indexes.iter())
+            .filter(|index| index.column == definition.id)
+            .find_map(|index| Some((index, index.similarity(table)?)))
+            .ok_or_else(|| {
+                Error::invalid("ANN ordering by vector requires the column to be indexed")
+            })?;
+        Ok(Some(AnnOrdering {
+            column,
+            column_name,
+            index_name: index.name.clone(),
+            index: index.engine_options(table).map(|options| options.id),
+            similarity,
+            vector,
+        }))
+    }
+
+    /// Evaluates and validates the query vector.
+    pub(crate) fn bind(&self, environment: &Environment<'_>) -> Result<Vec<f32>> {
+        let vector = evaluate_operand(&self.vector, &self.column_name, environment)?;
+        if vector.is_empty() {
+            return Err(Error::invalid("Invalid empty vector value"));
+        }
+        check_vector(&vector, self.similarity)?;
+        Ok(vector_components(&vector).collect())
+    }
+}
+
+/// Decodes a wire-encoded float vector.
+pub(crate) fn vector_components(vector: &[u8]) -> impl Iterator<Item = f32> {
+    vector.as_chunks().0.iter().map(|bytes| f32::from_be_bytes(*bytes))
+}
+
+/// Rejects a vector whose similarity to others is undefined.
+pub(crate) fn check_vector(vector: &[u8], similarity: Similarity) -> Result<()> {
+    let is_invalid = |(_, value): &(usize, f32)| value.is_nan() || value.abs() > COMPONENT_MAX;
+    if let Some((index, value)) = vector_components(vector).enumerate().find(is_invalid) {
+        let problem = if value.is_finite() { "Out-of-bounds" } else { "non-finite" };
+        return Err(Error::invalid(format!("{problem} value at vector[{index}]={value:?}")));
+    }
+    if similarity == Similarity::Cosine && vector_components(vector).all(|value| value == 0.0) {
+        return Err(Error::invalid(
+            "Zero vectors cannot be indexed or queried with cosine similarity",
+        ));
+    }
+    Ok(())
+}

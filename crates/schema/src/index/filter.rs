@@ -1,0 +1,413 @@
+//! Row filters with bound values, evaluated by replicas and again by the query layer.
+//!
+//! The encoding is self-describing, so a replica can decode it under any schema version:
+//!
+//! ```text
+//! varint   number of predicates, each:
+//!            column reader, see `ColumnReader::encode`
+//!            u8 1 and u64 LE index id, or u8 0
+//!            u8 tag and the operands of the condition, in the order of `Condition`
+//! u8       1 if a vector search follows, else 0:
+//!            u64 LE index id, varint limit, varint dimension, u32 LE bits of each component
+//! ```
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use cql_lite::types::CqlType;
+use cql_lite::types::order::{compare, equal};
+use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_storage::Result;
+use helenus_storage::index::{IndexId, IndexedRow};
+use helenus_storage::read::{IndexLookup, NearestNeighbors, RowFilter};
+
+use super::analyzer::Analyzer;
+use super::terms::{ColumnLocation, ColumnReader};
+use super::{Index, IndexClass, IndexTarget};
+use crate::Column;
+use crate::type_codec::read_count;
+
+/// Maximum tokens in a `LIKE` pattern. [`Predicate::analyze`] stops after one more.
+pub const PATTERN_TOKENS_MAX: usize = 256;
+
+/// The position of the wildcards in a `LIKE` pattern.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LikeKind {
+    /// `'text'`
+    Matches = 0,
+    /// `'text%'`
+    Prefix = 1,
+    /// `'%text'`
+    Suffix = 2,
+    /// `'%text%'`
+    Contains = 3,
+}
+
+/// A class of conditions that an index may support.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IndexOperator {
+    /// `=` on the given part of the column, which for elements is `CONTAINS` or `CONTAINS KEY`.
+    Equal(IndexTarget),
+    /// `<`, `<=`, `>` or `>=`.
+    Range,
+    /// `LIKE`, whose pattern may not be bound yet.
+    Like(Option<LikeKind>),
+    /// `ANN OF`.
+    Nearest,
+}
+
+impl Index {
+    /// Returns whether Cassandra's implementation of this index serves `operator` on `column`.
+    pub fn supports(&self, column: &Column, operator: IndexOperator) -> bool {
+        if column.id != self.column {
+            return false;
+        }
+        let ty = column.ty.unfrozen();
+        let is_text = matches!(ty, CqlType::Ascii | CqlType::Text);
+        let is_literal = self.flag("is_literal").unwrap_or(is_text);
+        let is_tokenizing = || Analyzer::of(self).is_tokenizing();
+        let has_mode =
+            |name| self.options.get("mode").is_some_and(|mode| mode.eq_ignore_ascii_case(name));
+        match (self.class, operator) {
+            (IndexClass::Sai, _) if ty.is_vector() => operator == IndexOperator::Nearest,
+            (_, IndexOperator::Equal(IndexTarget::Simple | IndexTarget::Full)) => {
+                matches!(self.target, IndexTarget::Simple | IndexTarget::Full) && !is_tokenizing()
+            }
+            (_, IndexOperator::Equal(target)) => self.target == target,
+            (IndexClass::Sai, IndexOperator::Range) => {
+                // Cassandra's exclusion of uuid misses descending clustering columns.
+                let is_excluded = *ty == CqlType::Uuid && !column.descending;
+                !is_text && !is_excluded && *ty != CqlType::Boolean && ty.children().is_empty()
+            }
+            (IndexClass::Sasi, IndexOperator::Range) => !is_literal && !has_mode("contains"),
+            (IndexClass::Sasi, IndexOperator::Like(kind)) => {
+                let supports_kind = match kind {
+                    None => true,
+                    Some(_) if has_mode("sparse") => false,
+                    Some(LikeKind::Matches) => true,
+                    Some(LikeKind::Prefix) => !(has_mode("contains") && is_tokenizing()),
+                    Some(LikeKind::Suffix | LikeKind::Contains) => has_mode("contains"),
+                };
+                is_literal && (is_text || *ty == CqlType::Blob) && supports_kind
+            }
+            _ => false,
+        }
+    }
+}
+
+/// A test on one wire-encoded value.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Condition {
+    /// Equals one of these values.
+    In(Vec<Vec<u8>>),
+    /// Lies between a lower and an upper bound.
+    Range(Bound<Vec<u8>>, Bound<Vec<u8>>),
+    /// Is the map entry with this cell path and value.
+    Entry(Vec<u8>, Vec<u8>),
+    /// Matches this pattern, which is given without its wildcards.
+    Like(LikeKind, Vec<u8>),
+}
+
+impl Condition {
+    fn matches(&self, ty: &CqlType, cell_path: &[u8], value: &[u8]) -> bool {
+        match self {
+            Condition::In(operands) => operands.iter().any(|operand| equal(ty, value, operand)),
+            Condition::Range(lower, upper) => {
+                let satisfies = |bound: &Bound<Vec<u8>>, side: std::cmp::Ordering| match bound {
+                    Bound::Included(bound) => compare(ty, value, bound) != side.reverse(),
+                    Bound::Excluded(bound) => compare(ty, value, bound) == side,
+                    Bound::Unbounded => true,
+                };
+                satisfies(lower, std::cmp::Ordering::Greater)
+                    && satisfies(upper, std::cmp::Ordering::Less)
+            }
+            Condition::Entry(path, operand) => cell_path == path && equal(ty, value, operand),
+            Condition::Like(kind, pattern) => match kind {
+                LikeKind::Matches => value == pattern,
+                LikeKind::Prefix => value.starts_with(pattern),
+                LikeKind::Suffix => value.ends_with(pattern),
+                LikeKind::Contains => memchr::memmem::find(value, pattern).is_some(),
+            },
+        }
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Condition::In(operands) => {
+                out.put_u8(0);
+                out.put_varint(operands.len() as u64);
+                operands.iter().for_each(|operand| out.put_bytes_varint(operand));
+            }
+            Condition::Range(lower, upper) => {
+                out.put_u8(1);
+                for bound in [lower, upper] {
+                    let (tag, value): (_, &[u8]) = match bound {
+                        Bound::Unbounded => (0, &[]),
+                        Bound::Included(value) => (1, value),
+                        Bound::Excluded(value) => (2, value),
+                    };
+                    out.put_u8(tag);
+                    out.put_bytes_varint(value);
+                }
+            }
+            Condition::Entry(path, value) => {
+                out.put_u8(2);
+                out.put_bytes_varint(path);
+                out.put_bytes_varint(value);
+            }
+            Condition::Like(kind, pattern) => {
+                out.put_u8(3);
+                out.put_u8(*kind as u8);
+                out.put_bytes_varint(pattern);
+            }
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Condition, CodecError> {
+        let value = |reader: &mut Reader<'_>| reader.bytes_varint(usize::MAX).map(<[u8]>::to_vec);
+        let list = |reader: &mut Reader<'_>| {
+            (0..read_count(reader)?).map(|_| value(reader)).collect::<Result<_, CodecError>>()
+        };
+        let bound = |reader: &mut Reader<'_>| match (reader.u8()?, value(reader)?) {
+            (0, _) => Ok(Bound::Unbounded),
+            (1, value) => Ok(Bound::Included(value)),
+            (2, value) => Ok(Bound::Excluded(value)),
+            _ => Err(reader.error("a bound")),
+        };
+        Ok(match reader.u8()? {
+            0 => Condition::In(list(reader)?),
+            1 => Condition::Range(bound(reader)?, bound(reader)?),
+            2 => Condition::Entry(value(reader)?, value(reader)?),
+            3 => {
+                let kinds =
+                    [LikeKind::Matches, LikeKind::Prefix, LikeKind::Suffix, LikeKind::Contains];
+                let kind = kinds.get(usize::from(reader.u8()?)).ok_or(reader.error("a pattern"))?;
+                Condition::Like(*kind, value(reader)?)
+            }
+            _ => return Err(reader.error("a condition")),
+        })
+    }
+}
+
+/// Requires that one of a column's values satisfies a condition. Null never does.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Predicate {
+    reader: Arc<ColumnReader>,
+    index: Option<IndexId>,
+    /// The condition, with analyzed operands.
+    condition: Condition,
+}
+
+impl Predicate {
+    /// Returns the predicates that together express `condition`: one for each token of an analyzed
+    /// operand. If `index` is given, `reader` must be that index's [`Index::reader`].
+    pub fn analyze(
+        reader: &Arc<ColumnReader>,
+        index: Option<IndexId>,
+        condition: Condition,
+    ) -> Vec<Predicate> {
+        let predicate = |condition| Predicate { reader: Arc::clone(reader), index, condition };
+        let terms = |operand: &[u8]| {
+            let mut terms = Vec::new();
+            reader.analyzer.any_term(operand, |term| {
+                terms.push(term.to_vec());
+                terms.len() > PATTERN_TOKENS_MAX
+            });
+            terms
+        };
+        match condition {
+            _ if reader.analyzer.is_identity() => vec![predicate(condition)],
+            Condition::In(operands) => {
+                vec![predicate(Condition::In(operands.iter().flat_map(|o| terms(o)).collect()))]
+            }
+            Condition::Like(kind, pattern) => match terms(&pattern) {
+                tokens if tokens.is_empty() => vec![predicate(Condition::In(Vec::new()))],
+                tokens => tokens.into_iter().map(|t| predicate(Condition::Like(kind, t))).collect(),
+            },
+            _ => vec![predicate(condition)],
+        }
+    }
+
+    fn matches(&self, row: IndexedRow<'_>) -> Result<bool> {
+        let (reader, ty) = (&self.reader, self.reader.value_type());
+        reader.any_value(row, |cell_path, value| {
+            reader.analyzer.any_term(value, |term| self.condition.matches(ty, cell_path, term))
+        })
+    }
+
+    /// Returns a lookup that finds at least the matching rows.
+    fn lookup(&self) -> Option<IndexLookup> {
+        let index = self.index?;
+        let term = |cell_path: &[u8], value: &[u8]| {
+            let mut term = Vec::new();
+            self.reader.put_term(cell_path, value, &mut term).ok().map(|()| term)
+        };
+        let bound_term = |bound: &Bound<Vec<u8>>| match bound {
+            Bound::Included(value) | Bound::Excluded(value) => term(&[], value),
+            Bound::Unbounded => None,
+        };
+        let range = |first, last| IndexLookup { index, first, last, infix: Vec::new() };
+        let point = |term: Vec<u8>| range(term.clone(), Some(term));
+        Some(match &self.condition {
+            Condition::In(operands) if operands.len() != 1 => return None,
+            Condition::In(operands) => point(term(&[], operands.first()?)?),
+            Condition::Entry(path, value) => point(term(path, value)?),
+            Condition::Range(lower, upper) => {
+                range(bound_term(lower).unwrap_or_default(), bound_term(upper))
+            }
+            Condition::Like(LikeKind::Matches, text) => point(text.clone()),
+            Condition::Like(LikeKind::Prefix, text) => range(text.clone(), prefix_successor(text)),
+            Condition::Like(_, text) => {
+                IndexLookup { infix: text.clone(), ..range(Vec::new(), None) }
+            }
+        })
+    }
+
+    fn is_on_cell(&self) -> bool {
+        matches!(self.reader.location, ColumnLocation::Static(_) | ColumnLocation::Regular(_))
+    }
+
+    /// Ranks predicates by expected selectivity and cost; higher is better.
+    fn rank(&self) -> (bool, bool, bool) {
+        let is_equality = match &self.condition {
+            Condition::In(operands) => operands.len() == 1,
+            Condition::Entry(..) | Condition::Like(LikeKind::Matches, _) => true,
+            Condition::Range(..) | Condition::Like(..) => false,
+        };
+        (self.index.is_some(), is_equality, !self.reader.is_partition_level())
+    }
+}
+
+/// Returns the smallest term above all that start with `prefix`, if there is one.
+fn prefix_successor(prefix: &[u8]) -> Option<Vec<u8>> {
+    let end = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
+    let mut successor = prefix.get(..=end)?.to_vec();
+    *successor.last_mut()? += 1;
+    Some(successor)
+}
+
+/// A conjunction of predicates, with an optional vector search among the matching rows.
+#[derive(Debug, Clone, PartialEq)]
+pub struct BoundFilter {
+    predicates: Vec<Predicate>,
+    lookups: Vec<IndexLookup>,
+    nearest: Option<NearestNeighbors>,
+}
+
+impl BoundFilter {
+    /// Creates a filter with a lookup for each predicate that names an index.
+    pub fn new(predicates: Vec<Predicate>, nearest: Option<NearestNeighbors>) -> BoundFilter {
+        let lookups = predicates.iter().filter_map(Predicate::lookup).collect();
+        BoundFilter { predicates, lookups, nearest }
+    }
+
+    fn matches(&self, row: IndexedRow<'_>, partition_level: bool) -> Result<bool> {
+        for predicate in &self.predicates {
+            if predicate.reader.is_partition_level() == partition_level
+                && !predicate.matches(row)?
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<BoundFilter, CodecError> {
+        let index = |reader: &mut Reader<'_>| match reader.u8()? {
+            0 => Ok(None),
+            _ => reader.u64_le().map(|id| Some(IndexId(id))),
+        };
+        let predicates = (0..read_count(reader)?).map(|_| {
+            Ok(Predicate {
+                reader: Arc::new(ColumnReader::decode(reader)?),
+                index: index(reader)?,
+                condition: Condition::decode(reader)?,
+            })
+        });
+        let predicates = predicates.collect::<Result<_, CodecError>>()?;
+        let mut nearest = None;
+        if let Some(index) = index(reader)? {
+            let limit = u16::try_from(reader.varint()?).map_err(|_| reader.error("a limit"))?;
+            let vector = (0..read_count(reader)?).map(|_| reader.u32_le().map(f32::from_bits));
+            let vector = vector.collect::<Result<_, CodecError>>()?;
+            nearest = Some(NearestNeighbors { index, vector, limit: limit.into() });
+        }
+        if !reader.is_empty() {
+            return Err(reader.error("the end of a row filter"));
+        }
+        Ok(BoundFilter::new(predicates, nearest))
+    }
+}
+
+impl RowFilter for BoundFilter {
+    fn matches_partition(&self, partition: IndexedRow<'_>) -> Result<bool> {
+        self.matches(partition, true)
+    }
+
+    fn matches_row(&self, row: IndexedRow<'_>) -> Result<bool> {
+        self.matches(row, false)
+    }
+
+    fn has_row_predicates(&self) -> bool {
+        self.predicates.iter().any(|predicate| !predicate.reader.is_partition_level())
+    }
+
+    fn lookups(&self) -> &[IndexLookup] {
+        &self.lookups
+    }
+
+    fn nearest(&self) -> Option<&NearestNeighbors> {
+        self.nearest.as_ref()
+    }
+
+    fn relax(&self) -> Option<Arc<dyn RowFilter>> {
+        // A reconciled counter merges shards, so no single replica need have its value.
+        let candidates = self.predicates.iter().filter(|predicate| {
+            predicate.is_on_cell() && !predicate.reader.value_type().is_counter()
+        });
+        let best = candidates.rev().max_by_key(|predicate| predicate.rank());
+        let is_kept = |predicate: &&Predicate| match (&predicate.reader.location, best) {
+            (ColumnLocation::PartitionKey { .. }, _) => true,
+            // The replica that has the static cell may lack the row.
+            (ColumnLocation::Clustering(_), _) => {
+                !best.is_some_and(|best| best.reader.is_partition_level())
+            }
+            (_, Some(best)) if best.reader.ty.is_multi_cell() => std::ptr::eq(best, *predicate),
+            (location, best) => best.is_some_and(|best| best.reader.location == *location),
+        };
+        if self.predicates.iter().all(|predicate| is_kept(&predicate)) {
+            return None;
+        }
+        let kept = self.predicates.iter().filter(is_kept).cloned().collect();
+        Some(Arc::new(BoundFilter::new(kept, self.nearest.clone())))
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let put_index = |out: &mut Vec<u8>, index: Option<IndexId>| {
+            out.put_u8(u8::from(index.is_some()));
+            index.into_iter().for_each(|index| out.put_u64_le(index.0));
+        };
+        out.put_varint(self.predicates.len() as u64);
+        for predicate in &self.predicates {
+            predicate.reader.encode(out);
+            put_index(out, predicate.index);
+            predicate.condition.encode(out);
+        }
+        put_index(out, self.nearest.as_ref().map(|nearest| nearest.index));
+        if let Some(nearest) = &self.nearest {
+            out.put_varint(nearest.limit as u64);
+            out.put_varint(nearest.vector.len() as u64);
+            nearest.vector.iter().for_each(|component| out.put_u32_le(component.to_bits()));
+        }
+    }
+}
+
+/// Decodes the output of [`BoundFilter`]'s [`RowFilter::encode`].
+///
+/// # Errors
+///
+/// Fails if `bytes` is malformed.
+pub fn decode_filter(bytes: &[u8]) -> Result<Arc<dyn RowFilter>> {
+    Ok(Arc::new(BoundFilter::decode(&mut Reader::new(bytes))?))
+}

@@ -1,0 +1,158 @@
+//! Tests of term extraction and row filters.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use cql_lite::types::CqlType;
+use cql_lite::types::key::{clustering, path};
+use helenus_storage::index::{IndexId, IndexedRow};
+use helenus_storage::model::{Cell, ColumnId, RowBuilder, RowRef};
+use helenus_storage::read::{NearestNeighbors, RowFilter};
+
+use super::*;
+use crate::{Column, ColumnKind, Table};
+
+fn table() -> Table {
+    let mut table = crate::fixtures::sample_table();
+    let columns = [
+        ("text", CqlType::Text, ColumnKind::Regular),
+        ("number", CqlType::Int, ColumnKind::Regular),
+        ("set", CqlType::Set(Box::new(CqlType::Int)), ColumnKind::Regular),
+        ("counter", CqlType::Counter, ColumnKind::Regular),
+        ("shared", CqlType::Int, ColumnKind::Static),
+    ];
+    for (name, ty, kind) in columns {
+        let (id, name) = (table.allocate_column_id(), name.to_owned());
+        table.insert_column(Column { id, name, ty, kind, position: 0, descending: false });
+    }
+    table
+}
+
+fn id(name: &str) -> ColumnId {
+    table().column(name).unwrap().id
+}
+
+fn index(name: &str, options: &[(&str, &str)]) -> Index {
+    Index {
+        name: "i".to_owned(),
+        column: id(name),
+        target: if name == "set" { IndexTarget::Values } else { IndexTarget::Simple },
+        class: IndexClass::Sai,
+        options: options.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect(),
+    }
+}
+
+fn predicate(name: &str, is_indexed: bool, condition: Condition) -> Predicate {
+    let reader = Arc::new(index(name, &[]).reader(&table()).unwrap());
+    Predicate::analyze(&reader, is_indexed.then_some(IndexId(id(name).0.into())), condition)
+        .remove(0)
+}
+
+fn equal(name: &str, is_indexed: bool, value: i32) -> Predicate {
+    predicate(name, is_indexed, Condition::In(vec![value.to_be_bytes().to_vec()]))
+}
+
+fn above(name: &str, is_indexed: bool, value: i32) -> Predicate {
+    let lower = Bound::Excluded(value.to_be_bytes().to_vec());
+    predicate(name, is_indexed, Condition::Range(lower, Bound::Unbounded))
+}
+
+fn encode(filter: &dyn RowFilter) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    filter.encode(&mut bytes);
+    bytes
+}
+
+fn terms(index: &Index, position: &[u8], cells: &[Cell<'_>]) -> Vec<Vec<u8>> {
+    let mut row = RowBuilder::new();
+    for cell in cells {
+        row.cell(*cell);
+    }
+    let (row, mut terms) = (row.finish().unwrap(), Vec::new());
+    let row = IndexedRow { key: &[0; 4], position, row: Some(RowRef::parse(&row).unwrap()) };
+    let extractor = index.engine_options(&table()).unwrap().extractor;
+    extractor.terms(row, &mut |term| terms.push(term.to_vec())).unwrap();
+    terms
+}
+
+#[test]
+fn descending_decimal_terms_ascend_and_ignore_scale() {
+    let table = table();
+    let columns: Vec<_> = (table.clustering.iter())
+        .map(|column| clustering::KeyColumn { ty: &column.ty, descending: column.descending })
+        .collect();
+    let term = |scale: u8, unscaled: u8| {
+        let position = clustering::row(&columns, &[Some(&[]), Some(&[0, 0, 0, scale, unscaled])]);
+        terms(&index("c2", &[]), &position.unwrap(), &[Cell::live(id("text"), 1, b"")])
+    };
+    assert_eq!(term(0, 1), term(2, 100));
+    assert!(term(0, 0xff) < term(1, 5) && term(1, 5) < term(0, 1));
+}
+
+#[test]
+fn set_terms_equal_lookup_terms_and_skip_tombstones() {
+    let [one, two] = [1i32, 2].map(|n| path::element(&CqlType::Int, &n.to_be_bytes()).unwrap());
+    let cells = [
+        Cell { path: Some(&one), ..Cell::live(id("set"), 1, &[]) },
+        Cell { path: Some(&two), ..Cell::tombstone(id("set"), 1, 1) },
+    ];
+    let filter = BoundFilter::new(vec![equal("set", true, 1)], None);
+    assert_eq!(terms(&index("set", &[]), &[], &cells), [filter.lookups()[0].first.clone()]);
+}
+
+#[test]
+fn analyzer_changes_terms_and_index_id() {
+    let (plain, folding) = (index("text", &[]), [("case_sensitive", "FALSE"), ("ascii", "true")]);
+    let folding = index("text", &folding);
+    let cells = [Cell::live(id("text"), 1, "Øre Д".as_bytes())];
+    assert_eq!(terms(&plain, &[], &cells), ["Øre Д".as_bytes()]);
+    assert_eq!(terms(&folding, &[], &cells), ["ore д".as_bytes()]);
+    let index_id = |index: &Index| index.engine_options(&table()).unwrap().id;
+    assert_ne!(index_id(&plain), index_id(&folding));
+    assert_eq!(index_id(&plain), index_id(&Index { class: IndexClass::Legacy, ..plain.clone() }));
+}
+
+#[test]
+fn relaxed_filter_tests_one_cell() {
+    let check = |predicates: &[Predicate], kept: &[usize]| {
+        let kept = kept.iter().map(|index| predicates[*index].clone()).collect();
+        let relaxed = BoundFilter::new(predicates.to_vec(), None).relax().unwrap();
+        assert_eq!(encode(&*relaxed), encode(&BoundFilter::new(kept, None)));
+    };
+    let (key, clustering) = (equal("k", false, 1), equal("c2", false, 1));
+    check(&[key.clone(), equal("set", false, 1), above("number", true, 1)], &[0, 2]);
+    check(&[above("number", true, 1), equal("set", true, 1), equal("set", true, 2)], &[1]);
+    check(&[clustering.clone(), equal("shared", false, 1), equal("number", false, 1)], &[0, 2]);
+    check(&[key.clone(), clustering.clone(), equal("shared", true, 1)], &[0, 2]);
+    check(&[clustering.clone(), equal("counter", false, 1)], &[0]);
+    assert!(
+        BoundFilter::new(vec![key, clustering, above("number", true, 1)], None).relax().is_none()
+    );
+}
+
+#[test]
+fn filter_round_trips_and_corruption_does_not_panic() {
+    let predicates = vec![
+        equal("k", true, 0),
+        above("c2", true, 2),
+        equal("set", true, 3),
+        predicate("text", true, Condition::Like(LikeKind::Prefix, vec![b'a', 0xff])),
+        predicate("z", false, Condition::Entry(vec![1], vec![2])),
+    ];
+    let nearest = NearestNeighbors { index: IndexId(7), vector: vec![1.0, -2.0], limit: 1000 };
+    let filter = BoundFilter::new(predicates, Some(nearest));
+    assert_eq!(filter.lookups().last().unwrap().last.as_deref(), Some(&b"b"[..]));
+    let bytes = encode(&filter);
+    assert_eq!(format!("{:?}", decode_filter(&bytes).unwrap()), format!("{filter:?}"));
+    let row = IndexedRow { key: &[0; 4], position: &[0x20, 0xdf, 0x80], row: None };
+    for offset in 0..bytes.len() {
+        assert!(decode_filter(&bytes[..offset]).is_err());
+        for byte in 0..=u8::MAX {
+            let mut corrupt = bytes.clone();
+            corrupt[offset] = byte;
+            if let Ok(filter) = decode_filter(&corrupt) {
+                let _ = (filter.matches_partition(row), filter.matches_row(row), filter.relax());
+            }
+        }
+    }
+}

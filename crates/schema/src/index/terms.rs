@@ -1,0 +1,372 @@
+//! Reads the values of a column from stored rows and converts them to index terms.
+//!
+//! Terms are byte-comparable in the ascending order of the value's type:
+//!
+//! ```text
+//! ascii, text, blob   the bytes, after analysis
+//! map entry           the cell path, then the key component of the value
+//! vector in SAI       the wire encoding
+//! other               the key component (`cql_lite::types::key`)
+//! ```
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::thread::LocalKey;
+
+use cql_lite::types::key::clustering::{ClusteringReader, KeyColumn};
+use cql_lite::types::key::{encode_component, path};
+use cql_lite::types::{CqlType, partition_key, serialization};
+use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_storage::index::{
+    IndexId, IndexKind, IndexOptions, IndexedRow, Similarity, TermExtractor,
+};
+use helenus_storage::model::{CellKind, ColumnId, Entry, counter};
+use helenus_storage::{Error, Result};
+use md5::{Digest, Md5};
+
+use super::analyzer::Analyzer;
+use super::{Index, IndexClass, IndexTarget};
+use crate::type_codec::{put_type, read_count, read_type};
+use crate::{Column, ColumnKind, Table};
+
+/// Part of every [`IndexId`]. Increment it when a value's terms change, which includes a new
+/// version of `deunicode`, so that existing index files are rebuilt.
+const TERM_FORMAT: u8 = 1;
+/// Larger scratch buffers are not reused.
+const POOLED_BYTES_MAX: usize = 16 << 10;
+
+thread_local! {
+    static VALUE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static TERM_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+fn with_buffer<T>(
+    pool: &'static LocalKey<Cell<Vec<u8>>>,
+    run: impl FnOnce(&mut Vec<u8>) -> T,
+) -> T {
+    let mut buffer = pool.take();
+    buffer.clear();
+    let result = run(&mut buffer);
+    if buffer.capacity() <= POOLED_BYTES_MAX {
+        pool.set(buffer);
+    }
+    result
+}
+
+fn malformed(error: impl std::fmt::Display) -> Error {
+    Error::invalid(format!("malformed value in an indexed or filtered column: {error}"))
+}
+
+/// Where a column's value is stored.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum ColumnLocation {
+    PartitionKey {
+        index: usize,
+        count: usize,
+    },
+    /// The types and descending flags of the clustering columns up to and including this one.
+    Clustering(Vec<(CqlType, bool)>),
+    Static(ColumnId),
+    Regular(ColumnId),
+}
+
+/// Reads one part of a column from stored rows, without access to the schema.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ColumnReader {
+    pub(super) location: ColumnLocation,
+    pub(super) ty: CqlType,
+    /// Never [`IndexTarget::Full`], which reads the same as [`IndexTarget::Simple`].
+    pub(super) target: IndexTarget,
+    pub(super) analyzer: Analyzer,
+}
+
+/// The targets of a reader. Each one's index is its encoded tag.
+const TARGETS: [IndexTarget; 4] =
+    [IndexTarget::Simple, IndexTarget::Values, IndexTarget::Keys, IndexTarget::Entries];
+
+impl ColumnReader {
+    /// Creates a reader for the `target` of `column`, without text analysis.
+    pub fn new(table: &Table, column: &Column, target: IndexTarget) -> ColumnReader {
+        let location = match column.kind {
+            ColumnKind::PartitionKey => ColumnLocation::PartitionKey {
+                index: column.position,
+                count: table.partition_key.len(),
+            },
+            ColumnKind::Clustering => {
+                let prefix = table.clustering.iter().take(column.position + 1);
+                ColumnLocation::Clustering(prefix.map(|c| (c.ty.clone(), c.descending)).collect())
+            }
+            ColumnKind::Static => ColumnLocation::Static(column.id),
+            ColumnKind::Regular => ColumnLocation::Regular(column.id),
+        };
+        let target = if target == IndexTarget::Full { IndexTarget::Simple } else { target };
+        ColumnReader { location, ty: column.ty.clone(), target, analyzer: Analyzer::default() }
+    }
+
+    /// Returns the type of the values that are read. For map entries, that of the map's values.
+    pub fn value_type(&self) -> &CqlType {
+        match (self.target, self.ty.unfrozen()) {
+            (IndexTarget::Simple, ty) => ty,
+            (IndexTarget::Keys, CqlType::Map(ty, _))
+            | (_, CqlType::Map(_, ty) | CqlType::List(ty) | CqlType::Set(ty)) => ty.unfrozen(),
+            (_, ty) => ty,
+        }
+    }
+
+    /// Returns whether the values come from the partition key or the static row.
+    pub fn is_partition_level(&self) -> bool {
+        matches!(self.location, ColumnLocation::PartitionKey { .. } | ColumnLocation::Static(_))
+    }
+
+    /// Returns whether `visit` accepts a value of `row`, stopping at the first that it does.
+    ///
+    /// `visit` receives the cell path, which is empty unless the column has several cells, and the
+    /// wire-encoded value. Tombstones are skipped; expired cells are not.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a key or value is malformed.
+    pub fn any_value(
+        &self,
+        row: IndexedRow<'_>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<bool> {
+        let id = match &self.location {
+            ColumnLocation::PartitionKey { index, count } => {
+                let components = partition_key::split(row.key, *count).map_err(malformed)?;
+                let Some(value) = components.get(*index) else { return Ok(false) };
+                return self.any_part(value, &mut visit);
+            }
+            ColumnLocation::Clustering(columns) => {
+                return with_buffer(&VALUE_BUFFER, |value| {
+                    let mut key = ClusteringReader::new(row.position, None).map_err(malformed)?;
+                    let mut is_present = false;
+                    for (ty, descending) in columns {
+                        value.clear();
+                        let column = KeyColumn { ty, descending: *descending };
+                        is_present = key.next(column, value).map_err(malformed)?;
+                    }
+                    Ok(is_present && self.any_part(value, &mut visit)?)
+                });
+            }
+            ColumnLocation::Static(id) | ColumnLocation::Regular(id) => *id,
+        };
+        let Some(row) = row.row else { return Ok(false) };
+        for entry in row.entries() {
+            let cell = match entry? {
+                entry if entry.column() > id => break,
+                Entry::Cell(cell) if cell.column == id && !cell.is_tombstone() => cell,
+                _ => continue,
+            };
+            let Some(cell_path) = cell.path else {
+                if cell.kind == CellKind::Counter {
+                    return Ok(visit(&[], &counter::total(cell.value)?.to_be_bytes()));
+                }
+                return self.any_part(cell.value, &mut visit);
+            };
+            let is_accepted = match (self.target, &self.ty) {
+                (IndexTarget::Keys, _) | (_, CqlType::Set(_)) => {
+                    with_buffer(&VALUE_BUFFER, |element| {
+                        path::decode_element(self.value_type(), cell_path, None, element)
+                            .map(|()| visit(cell_path, element))
+                            .map_err(malformed)
+                    })?
+                }
+                _ => visit(cell_path, cell.value),
+            };
+            if is_accepted {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Visits a single-cell value, or the targeted elements of a frozen collection.
+    fn any_part(&self, value: &[u8], visit: &mut impl FnMut(&[u8], &[u8]) -> bool) -> Result<bool> {
+        let (elements, first, step) = match (self.target, self.ty.unfrozen()) {
+            (IndexTarget::Simple, _) => return Ok(visit(&[], value)),
+            (IndexTarget::Keys, _) => (serialization::map_elements(value), 0, 2),
+            (_, CqlType::Map(..)) => (serialization::map_elements(value), 1, 2),
+            _ => (serialization::list_elements(value), 0, 1),
+        };
+        for element in elements.map_err(malformed)?.skip(first).step_by(step) {
+            if visit(&[], element.map_err(malformed)?) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether analyzed values are used as terms without further encoding.
+    pub(super) fn has_raw_terms(&self) -> bool {
+        self.target != IndexTarget::Entries
+            && matches!(self.value_type(), CqlType::Ascii | CqlType::Text | CqlType::Blob)
+    }
+
+    /// Appends the term of an analyzed value.
+    pub(super) fn put_term(&self, cell_path: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
+        if self.has_raw_terms() {
+            out.put_bytes(value);
+            return Ok(());
+        }
+        if self.target == IndexTarget::Entries {
+            out.put_bytes(cell_path);
+        }
+        encode_component(self.value_type(), Some(value), false, out).map_err(malformed)
+    }
+
+    /// Appends the location (a [`ColumnKind`] and its fields), type, target and analyzer.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match &self.location {
+            ColumnLocation::PartitionKey { index, count } => {
+                out.put_u8(ColumnKind::PartitionKey as u8);
+                out.put_varint(*index as u64);
+                out.put_varint(*count as u64);
+            }
+            ColumnLocation::Clustering(columns) => {
+                out.put_u8(ColumnKind::Clustering as u8);
+                out.put_varint(columns.len() as u64);
+                for (ty, descending) in columns {
+                    put_type(out, ty);
+                    out.put_u8(u8::from(*descending));
+                }
+            }
+            ColumnLocation::Static(id) => {
+                out.put_u8(ColumnKind::Static as u8);
+                out.put_varint(u64::from(id.0));
+            }
+            ColumnLocation::Regular(id) => {
+                out.put_u8(ColumnKind::Regular as u8);
+                out.put_varint(u64::from(id.0));
+            }
+        }
+        put_type(out, &self.ty);
+        out.put_u8(TARGETS.iter().position(|target| *target == self.target).unwrap_or(0) as u8);
+        self.analyzer.encode(out);
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<ColumnReader, CodecError> {
+        let number = |reader: &mut Reader<'_>| {
+            u32::try_from(reader.varint()?).map_err(|_| reader.error("a column number"))
+        };
+        let location = match reader.u8()? {
+            0 => ColumnLocation::PartitionKey {
+                index: number(reader)? as usize,
+                count: number(reader)? as usize,
+            },
+            1 => {
+                let columns =
+                    (0..read_count(reader)?).map(|_| Ok((read_type(reader)?, reader.u8()? != 0)));
+                ColumnLocation::Clustering(columns.collect::<Result<_, CodecError>>()?)
+            }
+            2 => ColumnLocation::Static(ColumnId(number(reader)?)),
+            3 => ColumnLocation::Regular(ColumnId(number(reader)?)),
+            _ => return Err(reader.error("a column kind")),
+        };
+        let ty = read_type(reader)?;
+        let target = *TARGETS.get(usize::from(reader.u8()?)).ok_or(reader.error("a target"))?;
+        Ok(ColumnReader { location, ty, target, analyzer: Analyzer::decode(reader)? })
+    }
+}
+
+impl TermExtractor for ColumnReader {
+    fn terms(&self, row: IndexedRow<'_>, emit: &mut dyn FnMut(&[u8])) -> Result<()> {
+        if self.has_raw_terms() {
+            let mut emit = |term: &[u8]| {
+                emit(term);
+                false
+            };
+            return self
+                .any_value(row, |_, value| self.analyzer.any_term(value, &mut emit))
+                .map(drop);
+        }
+        with_buffer(&TERM_BUFFER, |term| {
+            let mut result = Ok(());
+            self.any_value(row, |cell_path, value| {
+                term.clear();
+                result = self.put_term(cell_path, value, term).map(|()| emit(term));
+                result.is_err()
+            })?;
+            result
+        })
+    }
+}
+
+/// Extracts the float vectors of a column.
+#[derive(Debug)]
+struct VectorExtractor {
+    reader: ColumnReader,
+    dimension: usize,
+}
+
+impl TermExtractor for VectorExtractor {
+    fn terms(&self, row: IndexedRow<'_>, emit: &mut dyn FnMut(&[u8])) -> Result<()> {
+        let visit = |_: &[u8], vector: &[u8]| {
+            if vector.len() == self.dimension * size_of::<f32>() {
+                emit(vector);
+            }
+            true
+        };
+        self.reader.any_value(row, visit).map(drop)
+    }
+}
+
+impl Index {
+    /// Returns a boolean option. As in Java, anything but `true` is false.
+    pub(super) fn flag(&self, name: &str) -> Option<bool> {
+        self.options.get(name).map(|value| value.eq_ignore_ascii_case("true"))
+    }
+
+    /// Returns the reader of the indexed values, or `None` if `table` lacks the column.
+    pub fn reader(&self, table: &Table) -> Option<ColumnReader> {
+        let mut reader = ColumnReader::new(table, table.column_by_id(self.column)?, self.target);
+        if reader.has_raw_terms() && *reader.value_type() != CqlType::Blob {
+            reader.analyzer = Analyzer::of(self);
+        }
+        Some(reader)
+    }
+
+    /// Returns the similarity function if this is a vector index.
+    pub fn similarity(&self, table: &Table) -> Option<Similarity> {
+        if self.class != IndexClass::Sai || !table.column_by_id(self.column)?.ty.is_vector() {
+            return None;
+        }
+        Some(match self.options.get("similarity_function") {
+            Some(name) if name.eq_ignore_ascii_case("dot_product") => Similarity::DotProduct,
+            Some(name) if name.eq_ignore_ascii_case("euclidean") => Similarity::Euclidean,
+            _ => Similarity::Cosine,
+        })
+    }
+
+    /// Returns the storage engine's definition of this index.
+    ///
+    /// Returns `None` for a vector index on a static or key column, whose queries scan the table.
+    pub fn engine_options(&self, table: &Table) -> Option<IndexOptions> {
+        let reader = self.reader(table)?;
+        let mut identity = vec![TERM_FORMAT];
+        reader.encode(&mut identity);
+        if !reader.analyzer.is_identity() && !reader.analyzer.is_tokenizing() {
+            for (major, minor, _) in [char::UNICODE_VERSION, unicode_normalization::UNICODE_VERSION]
+            {
+                identity.extend([major, minor]);
+            }
+        }
+        let (kind, extractor): (_, Arc<dyn TermExtractor>) =
+            match (self.similarity(table), &reader.location, reader.ty.unfrozen()) {
+                (Some(similarity), ColumnLocation::Regular(_), &CqlType::Vector(_, dimension)) => {
+                    identity.push(match similarity {
+                        Similarity::Cosine => 0,
+                        Similarity::DotProduct => 1,
+                        Similarity::Euclidean => 2,
+                    });
+                    let extractor = VectorExtractor { reader, dimension };
+                    (IndexKind::Vectors { dimension, similarity }, Arc::new(extractor))
+                }
+                (Some(_), ..) => return None,
+                _ if reader.is_partition_level() => (IndexKind::Partitions, Arc::new(reader)),
+                _ => (IndexKind::Rows, Arc::new(reader)),
+            };
+        let id = IndexId(u64::from_be_bytes(*Md5::digest(identity).first_chunk()?));
+        Some(IndexOptions { id, kind, extractor })
+    }
+}

@@ -1,0 +1,303 @@
+//! The lifecycle of index files.
+//!
+//! A flush or compaction indexes its output before committing it. Any other SSTable whose index
+//! file is missing, outdated or corrupt is picked up by a background job, which thereby covers new
+//! indexes, streamed and restored files, and builds that a crash interrupted. An index file belongs
+//! to the table for as long as the manifest lists its SSTable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_platform::disk::Disk;
+use helenus_platform::signal::Signal;
+
+use super::{Engine, EngineInner, JobStep, Table, TableView};
+use crate::error::{Error, ErrorKind, Result};
+use crate::index::{DIRECTORY_NAME, IndexBuilder, IndexFile, IndexId, IndexOptions};
+use crate::model::{SsTableId, TableId};
+use crate::read::Budget;
+use crate::sstable::{BlockCache, SsTable, file_name};
+
+/// Delay before a table's failed build is retried.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+/// The state of one index on this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IndexStatus {
+    /// The number of SSTables in the table.
+    pub sstables: usize,
+    /// The number of SSTables that have the index. Queries scan the others.
+    pub sstables_indexed: usize,
+    /// The size of all SSTables.
+    pub data_bytes: u64,
+    /// The size of the indexed SSTables, plus the estimated progress of a running build.
+    pub data_bytes_indexed: u64,
+    /// The size of the index files, which all indexes of the table share.
+    pub file_bytes: u64,
+    /// The memory that the index files hold outside the block cache.
+    pub heap_bytes: u64,
+}
+
+impl IndexStatus {
+    /// Returns whether every SSTable has the index.
+    pub fn is_built(&self) -> bool {
+        self.sstables_indexed == self.sstables
+    }
+}
+
+/// The background builds of one table.
+#[derive(Default)]
+pub(crate) struct IndexBuildState {
+    /// The SSTable that a job has claimed, and the bytes of it that are indexed.
+    running: Option<(SsTableId, u64)>,
+    /// Monotonic time before which no build starts.
+    retry_at: Option<Duration>,
+}
+
+/// Attaches the index files of a table that is being opened, and deletes all other files in its
+/// index directory. A file that cannot be opened is deleted too, and rebuilt. Returns the reasons.
+pub(super) fn open_index_files(
+    disk: &dyn Disk,
+    table_dir: &std::path::Path,
+    view: &TableView,
+    cache: &BlockCache,
+    rebuild_signal: &Arc<Signal>,
+) -> Result<Vec<Error>> {
+    let (dir, mut discarded) = (table_dir.join(DIRECTORY_NAME), Vec::new());
+    let io_error = |error| Error::io("opening the index directory", &dir, error);
+    if !disk.exists(&dir).map_err(io_error)? {
+        return Ok(discarded);
+    }
+    for entry in disk.list(&dir).map_err(io_error)? {
+        let path = dir.join(&entry.name);
+        let base = view.sstables().iter().find(|base| file_name(base.id()) == entry.name);
+        let attach = |base: &Arc<SsTable>| {
+            let file = SsTable::open(disk, &path, cache)?;
+            if file.id() != base.id() {
+                return Err(Error::corrupt("index file of another SSTable").at_file(&path, None));
+            }
+            let file = IndexFile::open(file, &view.indexes, rebuild_signal.clone())?;
+            base.replace_index_file(Some(file));
+            Ok(())
+        };
+        match base.map(attach) {
+            Some(Ok(())) => continue,
+            // The file contains a dropped index, which is not a fault.
+            Some(Err(error)) if error.kind() == ErrorKind::Invalid => {}
+            Some(Err(error)) => discarded.push(error),
+            None => {}
+        }
+        if !entry.is_dir {
+            disk.remove(&path).map_err(io_error)?;
+        }
+    }
+    Ok(discarded)
+}
+
+impl EngineInner {
+    /// Deletes the index file of an SSTable. Running searches keep reading it.
+    pub(crate) fn remove_index_file(&self, base: &SsTable) {
+        if let Some(file) = base.index_file() {
+            self.cache.evict_table(file.sstable.handle());
+            // A leftover file is removed when the engine is next opened.
+            let _ = self.manifest.directory().disk.remove(file.sstable.path());
+        }
+    }
+
+    fn start_index_build(&self, table: &Table, base: Arc<SsTable>) -> Result<IndexBuilder> {
+        let (disk, indexes) = (&self.manifest.directory().disk, table.view.load().indexes.clone());
+        IndexBuilder::new(disk, base, indexes, self.options.index_segment_bytes)
+    }
+
+    /// Advances a build, and attaches its file once it is complete.
+    fn step_index_build(&self, builder: &mut IndexBuilder, budget: &mut Budget) -> Result<bool> {
+        let Some(file) = builder.step(&self.cache, &self.compactions.signal, budget)? else {
+            return Ok(false);
+        };
+        self.metrics.index_files_built.add(1);
+        if let Some(replaced) = builder.base().replace_index_file(Some(file)) {
+            self.cache.evict_table(replaced.sstable.handle());
+        }
+        Ok(true)
+    }
+}
+
+/// The finished SSTables of a flush or compaction, while they are being indexed. Dropping it
+/// deletes them.
+pub(crate) struct UnindexedOutput {
+    inner: Arc<EngineInner>,
+    files: Vec<Arc<SsTable>>,
+    /// The number of files whose build has started.
+    started: usize,
+    builder: Option<IndexBuilder>,
+}
+
+impl UnindexedOutput {
+    pub(crate) fn new(inner: &Arc<EngineInner>, files: Vec<Arc<SsTable>>) -> UnindexedOutput {
+        UnindexedOutput { inner: inner.clone(), files, started: 0, builder: None }
+    }
+
+    /// Indexes until `budget` is spent, and returns the SSTables when all are done.
+    ///
+    /// A failed build must not hold up the data. The background job repeats and reports it.
+    pub(crate) fn step(&mut self, table: &Table, budget: &mut Budget) -> Option<Vec<Arc<SsTable>>> {
+        loop {
+            if let Some(builder) = &mut self.builder
+                && matches!(self.inner.step_index_build(builder, budget), Ok(false))
+            {
+                return None;
+            }
+            self.builder = None;
+            let has_indexes = !table.view.load().indexes.is_empty();
+            let Some(base) = self.files.get(self.started).filter(|_| has_indexes) else {
+                return Some(std::mem::take(&mut self.files));
+            };
+            self.started += 1;
+            self.builder = self.inner.start_index_build(table, base.clone()).ok();
+        }
+    }
+}
+
+impl Drop for UnindexedOutput {
+    fn drop(&mut self) {
+        // Leftover files are orphans, which are removed when the engine is next opened.
+        let _ = self.inner.remove_files(&self.files);
+    }
+}
+
+/// Brings the index file of one live SSTable up to date.
+pub(super) struct IndexBuildJob {
+    table: Arc<Table>,
+    base: Arc<SsTable>,
+    builder: Option<IndexBuilder>,
+}
+
+fn is_up_to_date(base: &SsTable, indexes: &[IndexOptions]) -> bool {
+    let Some(file) = base.index_file() else { return indexes.is_empty() };
+    file.failure().is_none() && file.ids.iter().eq(indexes.iter().map(|index| &index.id))
+}
+
+impl IndexBuildJob {
+    /// Claims the smallest SSTable with an outdated index file, in the first table that has one.
+    pub(super) fn claim_next(inner: &EngineInner) -> Option<IndexBuildJob> {
+        inner.tables.load().values().find_map(|table| {
+            let view = table.view.load();
+            let is_due = |base: &&Arc<SsTable>| {
+                !is_up_to_date(base, &view.indexes) && !table.corruption.contains(base.id())
+            };
+            let base =
+                view.sstables().iter().filter(is_due).min_by_key(|base| base.file_bytes())?;
+            let state = &mut table.compactions().index_build;
+            if state.running.is_some() || state.retry_at > Some(inner.clock.monotonic()) {
+                return None;
+            }
+            state.running = Some((base.id(), 0));
+            Some(IndexBuildJob { table: table.clone(), base: base.clone(), builder: None })
+        })
+    }
+
+    pub(super) fn step(&mut self, inner: &EngineInner, budget: &mut Budget) -> Result<JobStep> {
+        if let Some(file) = self.base.index_file()
+            && let Some(cause) = file.failure()
+        {
+            inner.remove_index_file(&self.base);
+            self.base.replace_index_file(None);
+            inner.metrics.index_files_corrupt.add(1);
+            let path = file.sstable.path().display();
+            let error = Error::corrupt(format!("rebuilding the corrupt index file {path}"));
+            let error = error.caused_by(cause.to_string());
+            return Err(error.in_table(self.table.name()));
+        }
+        let result = self.advance(inner, budget);
+        if result.is_err() {
+            inner.metrics.index_build_failures.add(1);
+            self.table.compactions().index_build.retry_at =
+                Some(inner.clock.monotonic() + RETRY_AFTER);
+        }
+        self.table.finish_step(result)
+    }
+
+    fn advance(&mut self, inner: &EngineInner, budget: &mut Budget) -> Result<JobStep> {
+        let is_live = || self.table.view.load().contains(self.base.id());
+        if !is_live() || self.table.view.load().indexes.is_empty() {
+            inner.remove_index_file(&self.base);
+            if is_live() {
+                self.base.replace_index_file(None);
+            }
+            return Ok(JobStep::Done);
+        }
+        let builder = match &mut self.builder {
+            Some(builder) => builder,
+            slot => slot.insert(inner.start_index_build(&self.table, self.base.clone())?),
+        };
+        if !inner.step_index_build(builder, budget)? {
+            let progress = (self.base.id(), builder.bytes_done());
+            self.table.compactions().index_build.running = Some(progress);
+            return Ok(JobStep::Again);
+        }
+        // The SSTable leaves the view before its files are removed. If it is still there, the
+        // removal will see the new file.
+        if !is_live() {
+            inner.remove_index_file(&self.base);
+        }
+        Ok(JobStep::Done)
+    }
+}
+
+impl Drop for IndexBuildJob {
+    fn drop(&mut self) {
+        self.builder = None;
+        self.table.compactions().index_build.running = None;
+    }
+}
+
+impl Engine {
+    /// Returns an error for each index file that could not be opened at startup. These files have
+    /// been deleted, and background jobs rebuild them.
+    pub fn discarded_index_files(&self) -> &[Error] {
+        &self.inner.discarded_index_files
+    }
+
+    /// Returns the state of an index.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the table does not exist.
+    pub fn index_status(&self, table: TableId, index: IndexId) -> Result<IndexStatus> {
+        let table = self.inner.tables.get(table)?;
+        let (view, running) = (table.view.load(), table.compactions().index_build.running);
+        let mut status = IndexStatus::default();
+        for base in view.sstables() {
+            status.sstables += 1;
+            status.data_bytes += base.file_bytes();
+            if let Some(file) = base.index_file().filter(|file| file.ordinal(index).is_some()) {
+                status.sstables_indexed += 1;
+                status.data_bytes_indexed += base.file_bytes();
+                status.file_bytes += file.sstable.file_bytes();
+                status.heap_bytes += file.heap_bytes() as u64;
+            } else if let Some((_, bytes)) = running.filter(|(id, _)| *id == base.id()) {
+                status.data_bytes_indexed += bytes;
+            }
+        }
+        Ok(status)
+    }
+
+    /// Discards the index files of a table, so that background jobs build them again. Blocks on
+    /// disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the table does not exist or the engine is closed.
+    pub fn rebuild_indexes(&self, table: TableId) -> Result<()> {
+        let _close_guard = self.inner.lifecycle.block_close();
+        self.inner.lifecycle.check_not_closed()?;
+        let table = self.inner.tables.get(table)?;
+        for base in table.view.load().sstables() {
+            self.inner.remove_index_file(base);
+            base.replace_index_file(None);
+        }
+        table.compactions().index_build.retry_at = None;
+        self.inner.compactions.signal.notify_all();
+        Ok(())
+    }
+}

@@ -1,0 +1,325 @@
+//! Writes the index file of an SSTable, one segment at a time.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use helenus_platform::codec::Put;
+use helenus_platform::disk::Disk;
+use helenus_platform::signal::Signal;
+
+use super::file::{
+    BLOCK_KEYS, CATALOG, DIRECTORY_NAME, IndexFile, VERSION, key_block_position, partition_key,
+    put_key, put_postings, term_position,
+};
+use super::options::{IndexKind, IndexOptions};
+use super::vector::{VectorGraph, decode_vector};
+use crate::error::{Error, Result};
+use crate::model::{
+    Cell, ColumnId, Deletion, PartitionBound, PartitionHeader, PartitionKey, PositionRange,
+    RowBuilder, RowRef, Slice, Token, Unfiltered, UnfilteredRef,
+};
+use crate::read::{Budget, RowKey};
+use crate::sstable::{
+    BlockCache, BlockingAccess, SsTable, SsTableCursor, SsTableWriter, WriterOptions,
+};
+
+/// Lookups read isolated terms and keys, so blocks are smaller than those of a table.
+const BLOCK_BYTES: usize = 4 << 10;
+const GRAPH_CHUNK_BYTES: usize = 1 << 20;
+/// Work units charged for inserting a vector into a graph.
+const GRAPH_INSERT_UNITS: u64 = 256;
+
+/// Builds the index file of one SSTable. Dropping it deletes an unfinished file.
+pub(crate) struct IndexBuilder {
+    base: Arc<SsTable>,
+    cursor: SsTableCursor,
+    /// The partition whose rows are being read.
+    partition: Option<PartitionKey>,
+    last_token: Option<Token>,
+    indexes: Arc<[IndexOptions]>,
+    segment_bytes_max: usize,
+    /// `None` once the file is finished.
+    writer: Option<SsTableWriter>,
+    segment: SegmentBuilder,
+    /// The encoded block start keys of each finished segment.
+    catalog: Vec<Vec<u8>>,
+}
+
+struct SegmentBuilder {
+    key_count: u32,
+    key_block: KeyEncoder,
+    block_starts: KeyEncoder,
+    /// The entries of each index, by ordinal.
+    entries: Vec<Entries>,
+}
+
+#[derive(Default)]
+struct KeyEncoder {
+    bytes: Vec<u8>,
+    last_token: i64,
+}
+
+enum Entries {
+    /// All terms concatenated, and the start offset, end offset and row id of each.
+    Terms(Vec<u8>, Vec<(u32, u32, u32)>),
+    /// The graph, its dimension, and the row id of each node.
+    Vectors(Box<VectorGraph>, usize, Vec<u32>),
+}
+
+impl KeyEncoder {
+    fn push(&mut self, key: &RowKey) {
+        put_key(&mut self.bytes, Token(self.last_token), key);
+        self.last_token = key.partition.token.0;
+    }
+}
+
+impl Entries {
+    /// Adds a term, and returns whether it was valid.
+    fn add(&mut self, term: &[u8], row_id: u32, budget: &mut Budget) -> bool {
+        match self {
+            Entries::Terms(bytes, entries) => {
+                entries.push((bytes.len() as u32, (bytes.len() + term.len()) as u32, row_id));
+                bytes.extend_from_slice(term);
+            }
+            Entries::Vectors(graph, dimension, row_ids) => {
+                let mut vector = Vec::new();
+                if row_ids.last() == Some(&row_id) || !decode_vector(term, *dimension, &mut vector)
+                {
+                    return false;
+                }
+                graph.insert(&vector);
+                row_ids.push(row_id);
+                budget.spend(GRAPH_INSERT_UNITS);
+            }
+        }
+        true
+    }
+
+    fn heap_bytes(&self) -> usize {
+        match self {
+            Entries::Terms(bytes, entries) => bytes.len() + size_of_val(entries.as_slice()),
+            Entries::Vectors(graph, ..) => graph.heap_bytes(),
+        }
+    }
+
+    fn write(self, ordinal: usize, writer: &mut SsTableWriter) -> Result<()> {
+        let mut value = Vec::new();
+        match self {
+            Entries::Terms(bytes, mut entries) => {
+                let term =
+                    |(start, end, _): &(u32, u32, u32)| &bytes[*start as usize..*end as usize];
+                entries.sort_unstable_by(|a, b| (term(a), a.2).cmp(&(term(b), b.2)));
+                entries.dedup_by(|a, b| a.2 == b.2 && term(a) == term(b));
+                for postings in entries.chunk_by(|a, b| term(a) == term(b)) {
+                    value.clear();
+                    put_postings(&mut value, postings.iter().map(|entry| entry.2));
+                    write_value(writer, &term_position(ordinal, term(&postings[0])), &value)?;
+                }
+            }
+            Entries::Vectors(_, _, row_ids) if row_ids.is_empty() => {}
+            Entries::Vectors(graph, _, row_ids) => {
+                put_postings(&mut value, row_ids.into_iter());
+                write_value(writer, &term_position(ordinal, &[]), &value)?;
+                value.clear();
+                graph.encode(&mut value);
+                for (number, chunk) in (0_u32..).zip(value.chunks(GRAPH_CHUNK_BYTES)) {
+                    write_value(writer, &term_position(ordinal, &number.to_be_bytes()), chunk)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SegmentBuilder {
+    fn new(indexes: &[IndexOptions]) -> SegmentBuilder {
+        let entries = indexes.iter().map(|index| match index.kind {
+            IndexKind::Partitions | IndexKind::Rows => Entries::Terms(Vec::new(), Vec::new()),
+            IndexKind::Vectors { dimension, similarity } => {
+                let graph = Box::new(VectorGraph::new(dimension, similarity));
+                Entries::Vectors(graph, dimension, Vec::new())
+            }
+        });
+        let (key_block, block_starts) = Default::default();
+        SegmentBuilder { key_count: 0, key_block, block_starts, entries: entries.collect() }
+    }
+
+    fn write_key_block(&mut self, writer: &mut SsTableWriter) -> Result<()> {
+        let position = key_block_position((self.key_count - 1) / BLOCK_KEYS);
+        write_value(writer, &position, &std::mem::take(&mut self.key_block).bytes)
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.block_starts.bytes.len() + self.entries.iter().map(Entries::heap_bytes).sum::<usize>()
+    }
+}
+
+impl IndexBuilder {
+    /// Starts the file for `indexes`, which must be sorted by id. A segment ends when it holds
+    /// `segment_bytes_max` bytes of memory.
+    pub(crate) fn new(
+        disk: &Arc<dyn Disk>,
+        base: Arc<SsTable>,
+        indexes: Arc<[IndexOptions]>,
+        segment_bytes_max: usize,
+    ) -> Result<IndexBuilder> {
+        let dir = base.path().with_file_name(DIRECTORY_NAME);
+        create_directory(disk.as_ref(), &dir)?;
+        let options = WriterOptions {
+            block_bytes: BLOCK_BYTES,
+            bloom_fp_chance: 1.0,
+            // Blocks of keys hardly compress, and each match reads one.
+            compress_ratio_min: 1.5,
+            ..WriterOptions::new(base.header().table)
+        };
+        Ok(IndexBuilder {
+            writer: Some(SsTableWriter::create(disk, &dir, base.id(), options)?),
+            cursor: base.cursor(),
+            base,
+            partition: None,
+            last_token: None,
+            segment: SegmentBuilder::new(&indexes),
+            indexes,
+            segment_bytes_max,
+            catalog: Vec::new(),
+        })
+    }
+
+    /// Returns the SSTable being indexed.
+    pub(crate) fn base(&self) -> &Arc<SsTable> {
+        &self.base
+    }
+
+    /// Estimates the bytes of the SSTable that have been indexed.
+    pub(crate) fn bytes_done(&self) -> u64 {
+        let (Some(token), Some((first, last))) = (self.last_token, &self.base.stats().keys) else {
+            return 0;
+        };
+        let distance = |to: Token| to.0.abs_diff(first.token.0) as f64;
+        (self.base.file_bytes() as f64 * distance(token) / distance(last.token).max(1.0)) as u64
+    }
+
+    /// Indexes rows until `budget` is spent. Returns the file once it is complete, replacing any
+    /// previous one on disk. Blocks on disk I/O.
+    pub(crate) fn step(
+        &mut self,
+        cache: &BlockCache,
+        rebuild_signal: &Arc<Signal>,
+        budget: &mut Budget,
+    ) -> Result<Option<IndexFile>> {
+        let blocks = BlockingAccess::new(Some(cache));
+        while !budget.is_exhausted() {
+            if let Some(partition) = self.partition.clone() {
+                match self.cursor.next(&blocks).map_err(|stop| stop.into_error(&self.base))? {
+                    Some(Unfiltered::Row { position, row }) => {
+                        self.add(RowKey { partition, position }, Some(&row), budget)?;
+                    }
+                    Some(Unfiltered::Marker { .. }) => budget.spend_row(0),
+                    None => self.partition = None,
+                }
+                continue;
+            }
+            let header = match self.last_token {
+                None => self.cursor.next_partition(&blocks, &PartitionBound::Min),
+                Some(_) => self.cursor.advance_partition(&blocks),
+            };
+            let Some(header) = header.map_err(|stop| stop.into_error(&self.base))? else {
+                let file = self.finish(cache)?;
+                return IndexFile::open(file, &self.indexes, rebuild_signal.clone()).map(Some);
+            };
+            self.cursor.slice(&PositionRange::full(), false);
+            self.last_token = Some(header.key.token);
+            self.partition = Some(header.key.clone());
+            self.add(RowKey::for_partition(header.key), header.static_row.as_ref(), budget)?;
+        }
+        Ok(None)
+    }
+
+    fn add(&mut self, key: RowKey, row: Option<&Slice>, budget: &mut Budget) -> Result<()> {
+        budget.spend_row(row.map_or(0, |row| row.len()));
+        let (segment, Some(writer)) = (&mut self.segment, &mut self.writer) else { return Ok(()) };
+        let row = key.indexed_row(row.map(|row| RowRef::parse(row)).transpose()?);
+        let (row_id, mut has_terms) = (segment.key_count, false);
+        for (index, entries) in self.indexes.iter().zip(&mut segment.entries) {
+            index.for_each_term(row, |term| has_terms |= entries.add(term, row_id, budget));
+        }
+        if !has_terms {
+            return Ok(());
+        }
+        if row_id == 0 {
+            start_partition(writer, self.catalog.len() as i64)?;
+        }
+        if row_id.is_multiple_of(BLOCK_KEYS) {
+            segment.block_starts.push(&key);
+        }
+        segment.key_block.push(&key);
+        segment.key_count += 1;
+        if segment.key_count.is_multiple_of(BLOCK_KEYS) {
+            segment.write_key_block(writer)?;
+        }
+        if segment.heap_bytes() >= self.segment_bytes_max {
+            self.finish_segment()?;
+        }
+        Ok(())
+    }
+
+    fn finish_segment(&mut self) -> Result<()> {
+        let mut segment = std::mem::replace(&mut self.segment, SegmentBuilder::new(&self.indexes));
+        let Some(writer) = self.writer.as_mut().filter(|_| segment.key_count > 0) else {
+            return Ok(());
+        };
+        if !segment.key_block.bytes.is_empty() {
+            segment.write_key_block(writer)?;
+        }
+        for (ordinal, entries) in segment.entries.into_iter().enumerate() {
+            entries.write(ordinal, writer)?;
+        }
+        self.catalog.push(segment.block_starts.bytes);
+        writer.end_partition()
+    }
+
+    fn finish(&mut self, cache: &BlockCache) -> Result<Arc<SsTable>> {
+        self.finish_segment()?;
+        let finished = || Error::invalid("index build resumed after it ended");
+        let writer = self.writer.as_mut().ok_or_else(finished)?;
+        let mut header = vec![VERSION];
+        self.indexes.iter().for_each(|index| header.put_u64_be(index.id.0));
+        start_partition(writer, CATALOG)?;
+        for (number, value) in (0_u32..).zip([&header].into_iter().chain(&self.catalog)) {
+            write_value(writer, &key_block_position(number), value)?;
+        }
+        writer.end_partition()?;
+        self.writer.take().ok_or_else(finished)?.finish(cache)
+    }
+}
+
+impl Drop for IndexBuilder {
+    fn drop(&mut self) {
+        // A leftover file is removed when the engine is next opened.
+        let _ = self.writer.take().map(SsTableWriter::abandon);
+    }
+}
+
+/// Creates the index directory, unless the table's directory has been removed.
+fn create_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
+    let create = || {
+        let table_dir = dir.parent().unwrap_or(dir);
+        if !disk.exists(dir)? && disk.exists(table_dir)? {
+            disk.create_dir_all(dir)?;
+            disk.sync_dir(table_dir)?;
+        }
+        Ok(())
+    };
+    create().map_err(|error| Error::io("creating the index directory", dir, error))
+}
+
+fn start_partition(writer: &mut SsTableWriter, token: i64) -> Result<()> {
+    let key = partition_key(token);
+    writer.start_partition(&PartitionHeader { key, deletion: Deletion::NONE, static_row: None })
+}
+
+fn write_value(writer: &mut SsTableWriter, position: &[u8], value: &[u8]) -> Result<()> {
+    let mut row = RowBuilder::new();
+    row.cell(Cell::live(ColumnId(0), 0, value));
+    writer.push_ref(UnfilteredRef::Row { position, row: &row.finish()? })
+}

@@ -1,0 +1,351 @@
+//! The index file of an SSTable. docs/format/index.md specifies the layout.
+//!
+//! An index file is itself an SSTable, with the id of the one that it indexes, in the table's
+//! `index` directory. It therefore has the same checksums, compression, block cache and
+//! non-blocking reads, and its rows serve as the term dictionary.
+//!
+//! The file is divided into *segments* of consecutive keys, which are built one at a time. Each
+//! numbers its keys from zero and maps terms to sets of these *row ids*.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use std::sync::{Arc, OnceLock};
+
+use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::signal::Signal;
+use roaring::RoaringBitmap;
+
+use super::options::{IndexId, IndexKind, IndexOptions};
+use super::search::{IndexAccess, Suspend};
+use super::vector::VectorGraph;
+use crate::error::{Error, Result};
+use crate::model::{
+    Entry, MAX_KEY_BYTES, PartitionKey, PositionRange, RowRef, Slice, Token, Unfiltered,
+};
+use crate::read::RowKey;
+use crate::sstable::{BlockAccess, BlockingAccess, ReadStop, SsTable, SsTableCursor};
+
+/// The subdirectory of a table's directory that holds its index files.
+pub(crate) const DIRECTORY_NAME: &str = "index";
+
+pub(super) const VERSION: u8 = 1;
+/// Keys per key block. The first key of each block is held in memory.
+pub(super) const BLOCK_KEYS: u32 = 128;
+/// Longer posting lists are bitmaps.
+const INLINE_POSTINGS_MAX: usize = 16;
+
+/// The partition that lists the indexes and segments. Segment `n` has token `n`.
+pub(super) const CATALOG: i64 = i64::MAX;
+
+/// The position prefix of key blocks. The index with ordinal `n` has the prefix `n + 1`.
+const KEYS: u16 = 0;
+
+pub(super) fn partition_key(token: i64) -> PartitionKey {
+    PartitionKey { token: Token(token), key: Slice::copy(&[0]) }
+}
+
+pub(super) fn key_block_position(block: u32) -> Vec<u8> {
+    [&KEYS.to_be_bytes()[..], &block.to_be_bytes()].concat()
+}
+
+/// Returns the position of a term, or of a numbered chunk of a vector graph.
+pub(super) fn term_position(ordinal: usize, term: &[u8]) -> Vec<u8> {
+    [&(ordinal as u16 + 1).to_be_bytes(), term].concat()
+}
+
+pub(super) fn term_of(position: &[u8]) -> &[u8] {
+    position.get(size_of::<u16>()..).unwrap_or_default()
+}
+
+/// Appends a key whose token is relative to `previous`.
+pub(super) fn put_key(out: &mut Vec<u8>, previous: Token, key: &RowKey) {
+    out.put_varint(key.partition.token.0.wrapping_sub(previous.0) as u64);
+    out.put_bytes_varint(&key.partition.key);
+    out.put_bytes_varint(&key.position);
+}
+
+/// Reads the token, partition key and position that [`put_key`] wrote.
+#[inline]
+fn read_key<'a>(
+    reader: &mut Reader<'a>,
+    previous: Token,
+) -> Result<(Token, &'a [u8], &'a [u8]), CodecError> {
+    let token = Token(previous.0.wrapping_add(reader.varint()? as i64));
+    Ok((token, reader.bytes_varint(MAX_KEY_BYTES)?, reader.bytes_varint(usize::MAX)?))
+}
+
+/// Appends a set of ascending row ids.
+pub(super) fn put_postings(out: &mut Vec<u8>, ids: impl ExactSizeIterator<Item = u32>) {
+    if ids.len() <= INLINE_POSTINGS_MAX {
+        out.put_u8(ids.len() as u8);
+        ids.fold(0, |previous, id| {
+            out.put_varint(u64::from(id - previous));
+            id
+        });
+    } else {
+        out.put_u8(0);
+        let mut bitmap: RoaringBitmap = ids.collect();
+        bitmap.optimize();
+        // Writing to a vector cannot fail.
+        let _ = bitmap.serialize_into(out);
+    }
+}
+
+/// Adds the row ids that [`put_postings`] wrote to `ids`.
+pub(super) fn read_postings(bytes: &[u8], ids: &mut RoaringBitmap) -> Result<()> {
+    let mut reader = Reader::new(bytes);
+    match reader.u8()? {
+        0 => {
+            let bitmap = RoaringBitmap::deserialize_from(reader.rest());
+            *ids |= bitmap.map_err(|_| reader.error("bitmap"))?;
+        }
+        count => {
+            let mut id = 0_u32;
+            for _ in 0..count {
+                id = id.wrapping_add(reader.varint()? as u32);
+                ids.insert(id);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// An open index file.
+pub(crate) struct IndexFile {
+    pub(crate) sstable: Arc<SsTable>,
+    /// The indexes in the file, in ascending order. An index's *ordinal* is its offset here.
+    pub(crate) ids: Vec<IndexId>,
+    pub(super) segments: Vec<Segment>,
+    /// The first error in reading the file. It is then ignored until it has been rebuilt.
+    failure: OnceLock<Error>,
+    /// Wakes the worker that rebuilds the file.
+    rebuild_signal: Arc<Signal>,
+}
+
+/// The in-memory part of a segment.
+pub(super) struct Segment {
+    /// The first key of each key block. Not empty.
+    pub(super) block_starts: Vec<RowKey>,
+    pub(super) graphs: Vec<SegmentGraph>,
+}
+
+/// The vectors of one index in one segment.
+pub(super) struct SegmentGraph {
+    pub(super) index: IndexId,
+    pub(super) graph: VectorGraph,
+    /// The row id of each node, ascending.
+    pub(super) row_ids: Vec<u32>,
+}
+
+impl Segment {
+    /// Returns whether all keys in the block of `row_id` are known to precede `key`.
+    pub(super) fn is_block_before(&self, row_id: u32, key: &RowKey) -> bool {
+        self.block_starts.get((row_id / BLOCK_KEYS) as usize + 1).is_some_and(|next| next <= key)
+    }
+
+    /// Returns the first row id of the block that may contain `key`.
+    pub(super) fn lower_bound(&self, key: &RowKey) -> u32 {
+        let block = self.block_starts.partition_point(|start| start <= key);
+        block.saturating_sub(1) as u32 * BLOCK_KEYS
+    }
+}
+
+impl IndexFile {
+    /// Loads the catalog and the vector graphs. Blocks on disk I/O.
+    ///
+    /// Fails if the file contains an index other than `indexes`, since it cannot be decoded.
+    pub(crate) fn open(
+        sstable: Arc<SsTable>,
+        indexes: &[IndexOptions],
+        rebuild_signal: Arc<Signal>,
+    ) -> Result<IndexFile> {
+        let mut catalog = read_values(&sstable, CATALOG, &PositionRange::full())?.into_iter();
+        let header = catalog.next().unwrap_or_default();
+        let mut reader = Reader::new(&header);
+        if reader.u8()? != VERSION {
+            return Err(reader.error("index file of a known version").into());
+        }
+        let mut ids = Vec::new();
+        while !reader.is_empty() {
+            ids.push(IndexId(reader.u64_be()?));
+        }
+        if !ids.iter().all(|id| indexes.iter().any(|index| index.id == *id)) {
+            return Err(Error::invalid("index file contains a dropped index"));
+        }
+        let mut segments = Vec::new();
+        for (number, starts) in (0..).zip(catalog) {
+            // Copy the keys, which would otherwise keep a whole block in memory.
+            let block_starts = KeyBlock::new(Slice::copy(&starts)).all_keys()?;
+            let mut graphs = Vec::new();
+            for index in indexes {
+                if let Ok(ordinal) = ids.binary_search(&index.id) {
+                    graphs.extend(read_graph(&sstable, number, ordinal, index)?);
+                }
+            }
+            segments.push(Segment { block_starts, graphs });
+        }
+        Ok(IndexFile { sstable, ids, segments, failure: OnceLock::new(), rebuild_signal })
+    }
+
+    /// Returns the ordinal of an index, unless the file lacks it or has failed.
+    pub(crate) fn ordinal(&self, index: IndexId) -> Option<usize> {
+        self.ids.binary_search(&index).ok().filter(|_| self.failure().is_none())
+    }
+
+    pub(crate) fn failure(&self) -> Option<&Error> {
+        self.failure.get()
+    }
+
+    /// Takes the file out of service and requests a rebuild.
+    pub(crate) fn fail(&self, error: Error) {
+        if self.failure.set(error).is_ok() {
+            self.rebuild_signal.notify_all();
+        }
+    }
+
+    /// Returns the memory held by the catalog and the vector graphs, in bytes.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let key_bytes = |key: &RowKey| key.heap_bytes();
+        let graph_bytes = |graph: &SegmentGraph| graph.graph.heap_bytes() + 4 * graph.row_ids.len();
+        let segment_bytes = |segment: &Segment| {
+            let keys = segment.block_starts.iter().map(key_bytes);
+            keys.chain(segment.graphs.iter().map(graph_bytes)).sum::<usize>()
+        };
+        self.sstable.heap_bytes() + self.segments.iter().map(segment_bytes).sum::<usize>()
+    }
+}
+
+fn read_graph(
+    sstable: &Arc<SsTable>,
+    segment: i64,
+    ordinal: usize,
+    index: &IndexOptions,
+) -> Result<Option<SegmentGraph>> {
+    let IndexKind::Vectors { dimension, similarity } = index.kind else { return Ok(None) };
+    let (start, end) = (term_position(ordinal, &[]), term_position(ordinal + 1, &[]));
+    let chunks = read_values(sstable, segment, &PositionRange::new(start.into(), end.into()))?;
+    let Some((postings, chunks)) = chunks.split_first() else { return Ok(None) };
+    let mut row_ids = RoaringBitmap::new();
+    read_postings(postings, &mut row_ids)?;
+    let graph = VectorGraph::decode(&chunks.concat(), dimension, similarity)?;
+    if graph.len() as u64 != row_ids.len() {
+        return Err(Error::corrupt("vector graph does not match its row ids"));
+    }
+    Ok(Some(SegmentGraph { index: index.id, graph, row_ids: row_ids.into_iter().collect() }))
+}
+
+/// Reads the values in a range of one partition. Blocks on disk I/O.
+fn read_values(sstable: &Arc<SsTable>, token: i64, range: &PositionRange) -> Result<Vec<Slice>> {
+    let (mut cursor, blocks) = (sstable.cursor(), BlockingAccess::new(None));
+    let mut read = || {
+        seek(&mut cursor, &blocks, token, range)?;
+        let mut values = Vec::new();
+        while let Some((_, value)) = next_value(&mut cursor, &blocks)? {
+            values.push(value);
+        }
+        Ok(values)
+    };
+    read().map_err(|stop: ReadStop| stop.into_error(sstable))
+}
+
+/// Positions `cursor` at the start of a range of one partition.
+pub(super) fn seek(
+    cursor: &mut SsTableCursor,
+    blocks: &dyn BlockAccess,
+    token: i64,
+    range: &PositionRange,
+) -> Result<(), ReadStop> {
+    if cursor.seek_without_filter(blocks, &partition_key(token))?.is_none() {
+        return Err(Error::corrupt("index file lacks a segment or its catalog").into());
+    }
+    cursor.slice(range, false);
+    Ok(())
+}
+
+/// Returns the position and value of the cursor's next row.
+pub(super) fn next_value(
+    cursor: &mut SsTableCursor,
+    blocks: &dyn BlockAccess,
+) -> Result<Option<(Slice, Slice)>, ReadStop> {
+    let Some(Unfiltered::Row { position, row }) = cursor.next(blocks)? else { return Ok(None) };
+    match RowRef::parse(&row)?.entries().next().transpose()? {
+        Some(Entry::Cell(cell)) => Ok(Some((position, row.slice_ref(cell.value)))),
+        _ => Err(Error::corrupt("index file has a row without a value").into()),
+    }
+}
+
+/// Sequential access to delta-encoded keys.
+struct KeyBlock {
+    bytes: Slice,
+    /// The number of the next key, its offset, and the token of the key before it.
+    next: (u32, usize, Token),
+}
+
+impl KeyBlock {
+    const START: (u32, usize, Token) = (0, 0, Token(0));
+
+    fn new(bytes: Slice) -> KeyBlock {
+        KeyBlock { bytes, next: KeyBlock::START }
+    }
+
+    fn key(&mut self, number: u32) -> Result<RowKey> {
+        let (mut current, offset, mut previous) =
+            if number >= self.next.0 { self.next } else { KeyBlock::START };
+        let mut reader = Reader::new(&self.bytes);
+        reader.skip(offset)?;
+        loop {
+            let (token, key, position) = read_key(&mut reader, previous)?;
+            (current, previous) = (current + 1, token);
+            if current > number {
+                self.next = (current, reader.position(), token);
+                let partition = PartitionKey { token, key: self.bytes.slice_ref(key) };
+                return Ok(RowKey { partition, position: self.bytes.slice_ref(position) });
+            }
+        }
+    }
+
+    fn all_keys(mut self) -> Result<Vec<RowKey>> {
+        let mut keys = vec![self.key(0)?];
+        while self.next.1 < self.bytes.len() {
+            keys.push(self.key(self.next.0)?);
+        }
+        Ok(keys)
+    }
+}
+
+/// Resolves row ids to keys, retaining the last key block.
+pub(super) struct KeyReader {
+    pub(super) file: Arc<IndexFile>,
+    cursor: SsTableCursor,
+    /// The segment, block number and contents of the last block read.
+    block: Option<(usize, u32, KeyBlock)>,
+}
+
+impl KeyReader {
+    pub(super) fn new(file: Arc<IndexFile>) -> KeyReader {
+        KeyReader { cursor: file.sstable.cursor(), file, block: None }
+    }
+
+    pub(super) fn key(
+        &mut self,
+        segment: usize,
+        row_id: u32,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<RowKey, Suspend> {
+        let number = row_id / BLOCK_KEYS;
+        let block = match &mut self.block {
+            Some((s, n, block)) if (*s, *n) == (segment, number) => block,
+            slot => {
+                let (start, end) = (key_block_position(number), key_block_position(number + 1));
+                let range = PositionRange::new(start.into(), end.into());
+                let value = access.read_index(&self.file, |blocks| {
+                    seek(&mut self.cursor, blocks, segment as i64, &range)?;
+                    next_value(&mut self.cursor, blocks)
+                })?;
+                access.budget.spend(4);
+                let bytes = value.map(|(_, bytes)| bytes).unwrap_or_default();
+                &mut slot.insert((segment, number, KeyBlock::new(bytes))).2
+            }
+        };
+        access.read_index(&self.file, |_| Ok(block.key(row_id % BLOCK_KEYS)?))
+    }
+}

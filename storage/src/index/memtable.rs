@@ -1,0 +1,199 @@
+//! Memtable indexes.
+//!
+//! A memtable's index is created by the first query that needs it, so writes pay nothing for an
+//! index that is not being queried, and neither replay nor `CREATE INDEX` needs a special path.
+//! From then on each write adds its terms before it returns, while queries *backfill* the rows that
+//! were written earlier. Entries are never removed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+
+use super::options::{IndexKind, IndexOptions, IndexedRow};
+use super::search::{IndexAccess, Suspend};
+use super::vector::{VectorSet, decode_vector};
+use crate::error::Result;
+use crate::memtable::Memtable;
+use crate::model::{
+    PartitionBound, PartitionKey, PartitionKeyRef, PositionRange, RowRef, Slice, TableUpdateRef,
+    Token, Unfiltered, memory,
+};
+use crate::read::RowKey;
+
+/// Number of token ranges with a term set of their own. A range lookup sorts one at a time.
+pub(super) const SHARDS: usize = 16;
+/// Heap bytes of an entry in a B-tree whose nodes are two thirds full.
+const ENTRY_BYTES: usize = size_of::<TermEntry>() * 3 / 2;
+
+/// A term and a row that has it.
+pub(super) type TermEntry = (Slice, RowKey);
+
+/// The indexes of one memtable.
+#[derive(Default)]
+pub(crate) struct MemtableIndexes {
+    /// Lets writes skip the lock while the list is empty.
+    is_used: AtomicBool,
+    indexes: RwLock<Vec<Arc<MemtableIndex>>>,
+}
+
+pub(super) struct MemtableIndex {
+    options: IndexOptions,
+    /// The first key that has not been backfilled, or `None` once all have been.
+    backfill_from: Mutex<Option<RowKey>>,
+    pub(super) shards: [Mutex<BTreeSet<TermEntry>>; SHARDS],
+    /// For a vector index, the vectors and the key of each.
+    pub(super) vectors: Option<RwLock<(VectorSet, Vec<RowKey>)>>,
+}
+
+impl std::fmt::Debug for MemtableIndexes {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("MemtableIndexes").finish_non_exhaustive()
+    }
+}
+
+impl MemtableIndexes {
+    /// Indexes an update and returns the heap bytes added.
+    ///
+    /// The update must already be in the memtable. If an index is created too late to be seen here,
+    /// its backfill then sees the update.
+    #[inline]
+    pub(crate) fn add(
+        &self,
+        key: PartitionKeyRef<'_>,
+        update: &TableUpdateRef<'_>,
+    ) -> Result<usize> {
+        if !self.is_used.load(Ordering::Acquire) {
+            return Ok(0);
+        }
+        let static_row = update.static_row().map(RowRef::parse).transpose()?;
+        let mut bytes = 0;
+        for index in self.indexes.read().iter() {
+            bytes += index.add(key, &[], static_row);
+            for row in update.rows() {
+                let (position, row) = row?;
+                bytes += index.add(key, position, Some(row));
+            }
+        }
+        Ok(bytes)
+    }
+
+    fn get_or_create(&self, options: &IndexOptions) -> Arc<MemtableIndex> {
+        let find = |indexes: &[Arc<MemtableIndex>]| {
+            indexes.iter().find(|index| index.options.id == options.id).cloned()
+        };
+        if let Some(index) = find(&self.indexes.read()) {
+            return index;
+        }
+        let mut indexes = self.indexes.write();
+        find(&indexes).unwrap_or_else(|| {
+            let index = Arc::new(MemtableIndex::new(options.clone()));
+            indexes.push(index.clone());
+            self.is_used.store(true, Ordering::Release);
+            index
+        })
+    }
+}
+
+/// Returns the shard that holds a token. Shards are in token order.
+pub(super) fn shard_of(token: Token) -> usize {
+    ((token.0 as u64 ^ (1 << 63)) >> (u64::BITS - SHARDS.ilog2())) as usize
+}
+
+impl MemtableIndex {
+    fn new(options: IndexOptions) -> MemtableIndex {
+        let vectors = match options.kind {
+            IndexKind::Partitions | IndexKind::Rows => None,
+            IndexKind::Vectors { dimension, similarity } => {
+                Some(RwLock::new((VectorSet::new(dimension, similarity), Vec::new())))
+            }
+        };
+        let backfill_from = Mutex::new(Some(RowKey::min()));
+        MemtableIndex { options, backfill_from, shards: Default::default(), vectors }
+    }
+
+    /// Returns the index of a memtable once it covers all earlier writes.
+    pub(super) fn open(
+        memtable: &Memtable,
+        options: &IndexOptions,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<Arc<MemtableIndex>, Suspend> {
+        let index = memtable.indexes().get_or_create(options);
+        loop {
+            // Locked per step, so that concurrent queries share the work and never wait long.
+            let mut from = index.backfill_from.lock();
+            let Some(key) = from.as_ref() else { return Ok(index.clone()) };
+            *from = index.backfill(memtable, key, access)?;
+            drop(from);
+            access.advance()?;
+        }
+    }
+
+    /// Indexes some rows of the first partition at or after `from`, and returns the next key.
+    fn backfill(
+        &self,
+        memtable: &Memtable,
+        from: &RowKey,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<Option<RowKey>> {
+        const STEP_ROWS: usize = 64;
+        let bound = PartitionBound::AtKey(from.partition.clone());
+        let Some((key, partition)) = memtable.next_partition(&bound) else { return Ok(None) };
+        let mut range = PositionRange::full();
+        if key == from.partition && !from.position.is_empty() {
+            range.start = from.position.clone();
+        } else {
+            let static_row = partition.header()?.static_row;
+            let static_row = static_row.as_deref().map(RowRef::parse).transpose()?;
+            memtable.add_index_bytes(self.add(key.as_ref(), &[], static_row));
+        }
+        let mut rows = 0;
+        for item in partition.iter(&range, false) {
+            let Unfiltered::Row { position, row } = item? else { continue };
+            if rows == STEP_ROWS {
+                return Ok(Some(RowKey { partition: key, position }));
+            }
+            rows += 1;
+            access.budget.spend_row(row.len());
+            memtable.add_index_bytes(self.add(key.as_ref(), &position, Some(RowRef::parse(&row)?)));
+        }
+        Ok(Some(RowKey::after_partition(&key)))
+    }
+
+    /// Indexes a row, or a partition if `position` is empty. Returns the heap bytes added.
+    fn add(&self, key: PartitionKeyRef<'_>, position: &[u8], row: Option<RowRef<'_>>) -> usize {
+        let mut bytes = 0;
+        self.options.for_each_term(IndexedRow { key: key.key, position, row }, |term| {
+            if let (Some(vectors), IndexKind::Vectors { dimension, .. }) =
+                (&self.vectors, self.options.kind)
+            {
+                let mut vector = Vec::new();
+                if decode_vector(term, dimension, &mut vector) {
+                    let (_, key) = new_entry(&[], key, position);
+                    let (set, keys) = &mut *vectors.write();
+                    let bytes_before = set.heap_bytes();
+                    set.push(&vector);
+                    bytes += set.heap_bytes() - bytes_before + key.heap_bytes();
+                    keys.push(key);
+                }
+                return;
+            }
+            let entry = new_entry(term, key, position);
+            let entry_bytes = ENTRY_BYTES + memory::arc_size(entry.0.block_len());
+            if self.shards[shard_of(key.token)].lock().insert(entry) {
+                bytes += entry_bytes;
+            }
+        });
+        bytes
+    }
+}
+
+/// Copies a term and its key into one allocation.
+fn new_entry(term: &[u8], key: PartitionKeyRef<'_>, position: &[u8]) -> TermEntry {
+    let block = Slice::from([term, key.key, position].concat());
+    let key_end = term.len() + key.key.len();
+    let partition = PartitionKey { token: key.token, key: block.subslice(term.len()..key_end) };
+    let position = block.subslice(key_end..block.len());
+    (block.into_subslice(0..term.len()), RowKey { partition, position })
+}

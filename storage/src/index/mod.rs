@@ -1,0 +1,35 @@
+//! Storage-attached indexes.
+//!
+//! ```text
+//! memtable   the index of a memtable, built on first use
+//! file       the index file of an SSTable; `builder` writes it
+//! postings   the rows of one memtable or SSTable that match a lookup, in key order
+//! search     the intersection of several lookups across all sources
+//! neighbors  approximate nearest neighbors across all sources, using `vector`
+//! ```
+//!
+//! An index only proposes candidates. Each source indexes its own version of a row, so a candidate
+//! may have been overwritten or deleted in another, and the reader must filter the merged row. A
+//! source without a usable index proposes all of its rows: results are complete while an index is
+//! being built, and if its file is lost.
+
+mod builder;
+mod file;
+mod memtable;
+mod neighbors;
+mod options;
+mod postings;
+mod search;
+mod vector;
+
+pub use options::{
+    IndexId, IndexKind, IndexOptions, IndexedRow, Similarity, TERM_BYTES_MAX, TermExtractor,
+};
+
+pub(crate) use builder::IndexBuilder;
+pub(crate) use file::{DIRECTORY_NAME, IndexFile};
+pub(crate) use memtable::MemtableIndexes;
+pub(crate) use neighbors::{NeighborSearch, rank_candidates};
+pub(crate) use postings::RowLocation;
+pub(crate) use search::{IndexAccess, IndexSearch, Suspend};
+pub(crate) use vector::decode_vector;

@@ -1,0 +1,357 @@
+//! Flat vector storage with scalar quantization.
+//!
+//! A set starts with `f32` components. When it reaches [`SAMPLE_VECTORS`], it switches to one byte
+//! per component and one scale per vector, unless the dimension is low or quantization reorders the
+//! neighbors within that sample. The median of the sample is subtracted first, so that a common
+//! offset does not consume the eight bits.
+//!
+//! Cosine vectors are normalized and compared by Euclidean distance, which is invariant under that
+//! subtraction. The inner product is not, so its reference vector is zero.
+//!
+//! ```text
+//! set       = count:u32le (0:u8 exact | 1:u8 quantized)
+//! exact     = component:f32be * dimension * count
+//! quantized = reference:f32be * dimension, scale:f32be * count, code:i8 * dimension * count
+//! ```
+
+use std::collections::BinaryHeap;
+
+use helenus_platform::codec::{CodecError, Put, Reader};
+
+use super::{Similarity, is_finite};
+
+const EXACT_DIMENSION_MAX: usize = 32;
+const SAMPLE_VECTORS: usize = 256;
+/// Quantization must preserve 90% of the nearest neighbors of this many sample vectors.
+const SAMPLE_PROBES: u32 = 16;
+const SAMPLE_NEIGHBORS: usize = 10;
+const CODE_MAX: f32 = 127.0;
+const CACHE_LINE_BYTES: usize = 64;
+
+/// A node and its distance from a target, ordered by distance and then by node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Neighbor(i64);
+
+impl Neighbor {
+    fn new(distance: f32, node: u32) -> Neighbor {
+        Neighbor(i64::from(flip_negative(distance.to_bits() as i32)) << 32 | i64::from(node))
+    }
+
+    pub(super) fn distance(self) -> f32 {
+        f32::from_bits(flip_negative((self.0 >> 32) as i32) as u32)
+    }
+
+    pub(super) fn node(self) -> u32 {
+        self.0 as u32
+    }
+}
+
+/// Converts between the bits of a float and an integer with the same order.
+fn flip_negative(bits: i32) -> i32 {
+    if bits < 0 { bits ^ i32::MAX } else { bits }
+}
+
+/// A vector in the representation of one [`VectorSet`], valid until the next `push`.
+#[derive(Debug, Default)]
+pub(super) struct Target {
+    components: Vec<f32>,
+    /// Widened once, rather than in every comparison.
+    codes: Vec<i16>,
+    factors: Factors,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Factors {
+    /// The value of one code unit; NaN if the vector has no defined score.
+    scale: f32,
+    /// The sum of the squared codes.
+    squares: i32,
+}
+
+impl Factors {
+    fn new(scale: f32, codes: &[i8]) -> Factors {
+        let squares = codes.iter().map(|code| i32::from(*code).pow(2)).fold(0, i32::wrapping_add);
+        Factors { scale, squares }
+    }
+}
+
+/// Vectors of one dimension, identified by sequential node ids.
+#[derive(Debug)]
+pub(crate) struct VectorSet {
+    dimension: usize,
+    similarity: Similarity,
+    len: usize,
+    /// Empty once the set is quantized. The remaining fields are empty until then.
+    components: Vec<f32>,
+    reference: Vec<f32>,
+    codes: Vec<i8>,
+    factors: Vec<Factors>,
+}
+
+impl VectorSet {
+    /// Creates an empty set.
+    pub(crate) fn new(dimension: usize, similarity: Similarity) -> VectorSet {
+        VectorSet {
+            dimension,
+            similarity,
+            len: 0,
+            components: Vec::new(),
+            reference: Vec::new(),
+            codes: Vec::new(),
+            factors: Vec::new(),
+        }
+    }
+
+    /// Returns the number of vectors.
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns the allocated memory.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        (self.components.capacity() + self.reference.capacity()) * size_of::<f32>()
+            + self.codes.capacity()
+            + self.factors.capacity() * size_of::<Factors>()
+    }
+
+    /// Appends `vector` and returns its node id.
+    ///
+    /// A vector with the wrong dimension or a non-finite component scores [`f32::NEG_INFINITY`].
+    pub(crate) fn push(&mut self, vector: &[f32]) -> u32 {
+        self.push_normalized(&self.normalize(vector));
+        if self.len == SAMPLE_VECTORS && self.dimension > EXACT_DIMENSION_MAX {
+            self.try_quantize();
+        }
+        self.len as u32 - 1
+    }
+
+    /// Returns the `count` best of `nodes` with their approximate scores, best first.
+    ///
+    /// Scores are on the scale of [`Similarity::score`]. Unknown node ids are skipped.
+    pub(crate) fn scan(
+        &self,
+        query: &[f32],
+        count: usize,
+        nodes: impl Iterator<Item = u32>,
+    ) -> Vec<(f32, u32)> {
+        let nearest = self.nearest(&self.query_target(query), count, nodes);
+        nearest.into_iter().map(|neighbor| (self.score(neighbor), neighbor.node())).collect()
+    }
+
+    fn nearest(
+        &self,
+        target: &Target,
+        count: usize,
+        nodes: impl Iterator<Item = u32>,
+    ) -> Vec<Neighbor> {
+        let mut nearest = BinaryHeap::with_capacity(count.min(self.len));
+        for node in nodes.filter(|node| (*node as usize) < self.len) {
+            let neighbor = self.measure(target, node);
+            if nearest.len() < count {
+                nearest.push(neighbor);
+            } else if let Some(mut farthest) = nearest.peek_mut()
+                && neighbor < *farthest
+            {
+                *farthest = neighbor;
+            }
+        }
+        nearest.into_sorted_vec()
+    }
+
+    pub(super) fn is_quantized(&self) -> bool {
+        !self.reference.is_empty()
+    }
+
+    fn row<'a, T>(&self, values: &'a [T], node: u32) -> &'a [T] {
+        &values[node as usize * self.dimension..][..self.dimension]
+    }
+
+    /// Returns `vector`, at unit length for the cosine, or all NaN if it has no defined score.
+    fn normalize(&self, vector: &[f32]) -> Vec<f32> {
+        if vector.len() != self.dimension || !is_finite(vector) {
+            return vec![f32::NAN; self.dimension];
+        }
+        if self.similarity != Similarity::Cosine {
+            return vector.to_vec();
+        }
+        let inverse = vector.iter().map(|x| f64::from(*x).powi(2)).sum::<f64>().sqrt().recip();
+        vector.iter().map(|x| (f64::from(*x) * inverse) as f32).collect()
+    }
+
+    fn push_normalized(&mut self, vector: &[f32]) {
+        if self.is_quantized() {
+            let (codes, factors) = self.quantize(vector);
+            self.codes.extend(codes);
+            self.factors.push(factors);
+        } else {
+            self.components.extend(vector);
+        }
+        self.len += 1;
+    }
+
+    fn quantize(&self, vector: &[f32]) -> (Vec<i8>, Factors) {
+        let residuals = || vector.iter().zip(&self.reference).map(|(x, reference)| x - reference);
+        // The bits of non-negative floats sort like their values, with NaN last.
+        let largest = f32::from_bits(residuals().map(|x| x.abs().to_bits()).fold(0, u32::max));
+        let scale = if largest.is_finite() { largest / CODE_MAX } else { f32::NAN };
+        // `f32::round` is a library call on baseline x86-64.
+        let codes: Vec<i8> = residuals().map(|x| (x / scale + 0.5f32.copysign(x)) as i8).collect();
+        let factors = Factors::new(scale, &codes);
+        (codes, factors)
+    }
+
+    fn try_quantize(&mut self) {
+        let nodes = 0..self.len as u32;
+        let median = |index: usize| {
+            let column = self.components.iter().skip(index).step_by(self.dimension);
+            let mut column: Vec<f32> = column.copied().filter(|x| x.is_finite()).collect();
+            if column.is_empty() || self.similarity == Similarity::DotProduct {
+                return 0.0;
+            }
+            let middle = column.len() / 2;
+            *column.select_nth_unstable_by(middle, f32::total_cmp).1
+        };
+        let mut quantized = VectorSet::new(self.dimension, self.similarity);
+        quantized.reference = (0..self.dimension).map(median).collect();
+        nodes.clone().for_each(|node| quantized.push_normalized(self.row(&self.components, node)));
+
+        let mut preserved = 0;
+        for probe in 0..SAMPLE_PROBES {
+            let [exact, approximate] = [&*self, &quantized]
+                .map(|set| set.nearest(&set.node_target(probe), SAMPLE_NEIGHBORS, nodes.clone()));
+            let Some(farthest) = exact.last() else { return };
+            let target = self.node_target(probe);
+            let distances = approximate.iter().map(|n| self.measure(&target, n.node()).distance());
+            preserved += distances.filter(|distance| *distance <= farthest.distance()).count();
+        }
+        if preserved * 10 >= SAMPLE_PROBES as usize * SAMPLE_NEIGHBORS * 9 {
+            *self = quantized;
+        }
+    }
+
+    pub(super) fn query_target(&self, query: &[f32]) -> Target {
+        let components = self.normalize(query);
+        if !self.is_quantized() {
+            return Target { components, ..Target::default() };
+        }
+        let (codes, factors) = self.quantize(&components);
+        Target { codes: codes.into_iter().map(i16::from).collect(), factors, ..Target::default() }
+    }
+
+    pub(super) fn node_target(&self, node: u32) -> Target {
+        if !self.is_quantized() {
+            let components = self.row(&self.components, node).to_vec();
+            return Target { components, ..Target::default() };
+        }
+        let codes = self.row(&self.codes, node).iter().copied().map(i16::from).collect();
+        Target { codes, factors: self.factors[node as usize], ..Target::default() }
+    }
+
+    /// Measures the squared distance or the negated inner product; infinite if undefined.
+    pub(super) fn measure(&self, target: &Target, node: u32) -> Neighbor {
+        let metric = match self.similarity {
+            Similarity::DotProduct => Similarity::DotProduct,
+            Similarity::Cosine | Similarity::Euclidean => Similarity::Euclidean,
+        };
+        if !self.is_quantized() {
+            let score = metric.score(&target.components, self.row(&self.components, node));
+            return Neighbor::new(-score, node);
+        }
+        let (a, b) = (target.factors, self.factors[node as usize]);
+        // The terms nearly cancel for close vectors, so they need double precision.
+        let (a_scale, b_scale) = (f64::from(a.scale), f64::from(b.scale));
+        let dot = a_scale * b_scale * f64::from(dot(&target.codes, self.row(&self.codes, node)));
+        let distance = if metric == Similarity::DotProduct {
+            -dot
+        } else {
+            a_scale * a_scale * f64::from(a.squares) + b_scale * b_scale * f64::from(b.squares)
+                - 2.0 * dot
+        };
+        Neighbor::new(if distance.is_nan() { f32::INFINITY } else { distance as f32 }, node)
+    }
+
+    /// Converts a distance to the scale of [`Similarity::score`].
+    pub(super) fn score(&self, neighbor: Neighbor) -> f32 {
+        match self.similarity {
+            Similarity::Cosine => 1.0 - neighbor.distance() / 2.0,
+            Similarity::DotProduct | Similarity::Euclidean => -neighbor.distance(),
+        }
+    }
+
+    /// Loads the codes of `nodes` in one pass, so that their cache misses overlap.
+    pub(super) fn prefetch(&self, nodes: &[u32]) {
+        if self.is_quantized() {
+            let mut sum = 0;
+            for node in nodes {
+                let lines = self.row(&self.codes, *node).iter().step_by(CACHE_LINE_BYTES);
+                sum ^= lines.fold(self.factors[*node as usize].squares as i8, |a, b| a ^ b);
+            }
+            std::hint::black_box(sum);
+        }
+    }
+
+    pub(super) fn has_score(&self, node: u32) -> bool {
+        match self.factors.get(node as usize) {
+            Some(factors) => !factors.scale.is_nan(),
+            None => is_finite(self.row(&self.components, node)),
+        }
+    }
+
+    pub(super) fn are_equal(&self, a: u32, b: u32) -> bool {
+        if !self.is_quantized() {
+            return self.row(&self.components, a) == self.row(&self.components, b);
+        }
+        self.factors[a as usize] == self.factors[b as usize]
+            && self.row(&self.codes, a) == self.row(&self.codes, b)
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u32_le(self.len as u32);
+        out.put_u8(self.is_quantized().into());
+        let scales = self.factors.iter().map(|factors| &factors.scale);
+        self.components
+            .iter()
+            .chain(&self.reference)
+            .chain(scales)
+            .for_each(|x| out.put_f32_be(*x));
+        out.extend(self.codes.iter().map(|code| *code as u8));
+    }
+
+    pub(super) fn decode(
+        reader: &mut Reader<'_>,
+        dimension: usize,
+        similarity: Similarity,
+    ) -> Result<VectorSet, CodecError> {
+        let mut set = VectorSet::new(dimension, similarity);
+        set.len = reader.u32_le()? as usize;
+        let components = set.len.saturating_mul(dimension);
+        match reader.u8()? {
+            0 => set.components = read_floats(reader, components)?,
+            1 if dimension > EXACT_DIMENSION_MAX => {
+                set.reference = read_floats(reader, dimension)?;
+                let scales = read_floats(reader, set.len)?;
+                set.codes = reader.bytes(components)?.iter().map(|code| *code as i8).collect();
+                let rows = scales.into_iter().zip(set.codes.chunks_exact(dimension));
+                set.factors = rows.map(|(scale, codes)| Factors::new(scale, codes)).collect();
+            }
+            _ => return Err(reader.error("vector representation")),
+        }
+        Ok(set)
+    }
+}
+
+fn read_floats(reader: &mut Reader<'_>, count: usize) -> Result<Vec<f32>, CodecError> {
+    let (floats, _) = reader.bytes(count.saturating_mul(size_of::<f32>()))?.as_chunks();
+    Ok(floats.iter().map(|float| f32::from_be_bytes(*float)).collect())
+}
+
+/// Blocks of 32 compile to full-width `pmaddwd` on SSE2, twice as fast as a plain loop.
+#[inline(never)]
+fn dot(a: &[i16], b: &[i8]) -> i32 {
+    let sum = |a: &[i16], b: &[i8]| {
+        a.iter().zip(b).map(|(a, b)| i32::from(*a) * i32::from(*b)).fold(0, i32::wrapping_add)
+    };
+    let ((a_blocks, a_tail), (b_blocks, b_tail)) = (a.as_chunks::<32>(), b.as_chunks::<32>());
+    let blocks = a_blocks.iter().zip(b_blocks).map(|(a, b)| sum(a, b));
+    blocks.fold(sum(a_tail, b_tail), i32::wrapping_add)
+}

@@ -1,0 +1,84 @@
+//! The partitions and rows that a read visits instead of scanning.
+
+use std::sync::Arc;
+
+use super::command::ReadCommand;
+use super::filter::{RowFilter, RowKey, RowList};
+use crate::engine::TableView;
+use crate::index::{IndexAccess, IndexSearch, Suspend};
+use crate::metrics::Metrics;
+use crate::model::{PartitionBound, PartitionKey, PositionRange, Slice};
+
+/// A superset of the rows that a read selects.
+pub(super) enum Candidates {
+    Index(IndexSearch),
+    Listed(Arc<RowList>),
+}
+
+impl Candidates {
+    /// Returns the candidates of a filter's lookups, or `None` if the read must scan.
+    pub(super) fn for_filter(
+        view: &TableView,
+        command: &ReadCommand,
+        filter: &dyn RowFilter,
+        metrics: &Metrics,
+    ) -> Option<Candidates> {
+        IndexSearch::new(view, command, filter.lookups(), metrics).map(Candidates::Index)
+    }
+
+    /// Lists `rows`, which may be in any order.
+    pub(super) fn listed(mut rows: Vec<RowKey>) -> Candidates {
+        rows.sort_unstable();
+        rows.dedup();
+        Candidates::Listed(Arc::new(RowList { rows, end: None }))
+    }
+
+    /// Returns the first partition between two bounds that may have candidates.
+    pub(super) fn next_partition(
+        &mut self,
+        start: &PartitionBound,
+        end: &PartitionBound,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<Option<PartitionKey>, Suspend> {
+        let Some(target) = RowKey::after_bound(start) else { return Ok(None) };
+        Ok(match self {
+            Candidates::Index(search) => {
+                search.seek(&target, end, access)?.map(|key| key.partition)
+            }
+            Candidates::Listed(list) => {
+                let next = list.rows.get(list.rows.partition_point(|key| *key < target));
+                next.map(|key| key.partition.clone()).filter(|key| !end.is_before(key.as_ref()))
+            }
+        })
+    }
+
+    /// Returns the first part of `range`, in read order, that holds candidates. `partition` must
+    /// come from [`Candidates::next_partition`].
+    pub(super) fn next_slice(
+        &mut self,
+        partition: &PartitionKey,
+        range: &PositionRange,
+        reversed: bool,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<Option<PositionRange>, Suspend> {
+        let at =
+            |position: &Slice| RowKey { partition: partition.clone(), position: position.clone() };
+        let row = match self {
+            Candidates::Index(search) if search.selects_rows() => {
+                let end = PartitionBound::AfterKey(partition.clone());
+                search.seek(&at(&range.start), &end, access)?
+            }
+            Candidates::Listed(list) if !list.has_whole_partition(partition) => {
+                let bound = at(if reversed { &range.end } else { &range.start });
+                let next = list.rows.partition_point(|key| *key < bound);
+                next.checked_sub(usize::from(reversed)).and_then(|at| list.rows.get(at)).cloned()
+            }
+            _ => return Ok(Some(range.clone())),
+        };
+        let row = row.filter(|row| row.partition == *partition && range.contains(&row.position));
+        Ok(row.map(|RowKey { position, .. }| {
+            let end = [&position, &[0][..]].concat().into();
+            PositionRange { start: position, end }
+        }))
+    }
+}

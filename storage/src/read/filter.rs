@@ -1,0 +1,156 @@
+//! Row selection: the filters and index lookups of a read.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use crate::error::Result;
+use crate::index::{IndexId, IndexedRow};
+use crate::model::{PartitionBound, PartitionKey, RowRef, Slice, Token};
+use crate::replica::PagingPosition;
+
+/// The rows that a read selects among its partitions and slices.
+#[derive(Clone, Debug, Default)]
+pub enum RowSelection {
+    /// Every row.
+    #[default]
+    All,
+    /// At least the rows that match a filter. The caller must filter the result again.
+    Filter(Arc<dyn RowFilter>),
+    /// Exactly these rows, including their tombstones.
+    Listed(Arc<RowList>),
+}
+
+/// A conjunction of predicates, supplied by the application.
+///
+/// The rows passed to it contain only the live cells of the read's selected columns.
+pub trait RowFilter: Debug + Send + Sync {
+    /// Tests the predicates on the partition key and the static row.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a key or value is malformed.
+    fn matches_partition(&self, partition: IndexedRow<'_>) -> Result<bool>;
+
+    /// Tests the predicates on the clustering key and regular cells.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a key or value is malformed.
+    fn matches_row(&self, row: IndexedRow<'_>) -> Result<bool>;
+
+    /// Returns whether [`RowFilter::matches_row`] tests anything.
+    fn has_row_predicates(&self) -> bool;
+
+    /// Returns index lookups that every matching row satisfies. Lookups in an index that the table
+    /// does not have are ignored.
+    fn lookups(&self) -> &[IndexLookup];
+
+    /// Returns the vector search that limits the matching rows, if any.
+    fn nearest(&self) -> Option<&NearestNeighbors>;
+
+    /// Returns the filter for replicas whose responses are reconciled, or `None` if it is this one.
+    ///
+    /// If the reconciled row matches this filter, the relaxed filter must match on at least one
+    /// replica, although each cell may come from a different one (CASSANDRA-19018). It therefore
+    /// tests at most one cell. If that cell is static, it has no row predicates.
+    fn relax(&self) -> Option<Arc<dyn RowFilter>>;
+
+    /// Appends the encoding that a [`FilterDecoder`] reads.
+    fn encode(&self, out: &mut Vec<u8>);
+}
+
+/// Decodes the untrusted output of [`RowFilter::encode`].
+pub type FilterDecoder = fn(&[u8]) -> Result<Arc<dyn RowFilter>>;
+
+/// Selects the rows that have a term in a range.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IndexLookup {
+    /// The index to search.
+    pub index: IndexId,
+    /// The inclusive lower bound; empty for none.
+    pub first: Vec<u8>,
+    /// The inclusive upper bound, if any.
+    pub last: Option<Vec<u8>>,
+    /// Bytes that the term must contain; empty for no restriction.
+    pub infix: Vec<u8>,
+}
+
+/// Selects the rows whose vectors are most similar to a query vector.
+#[derive(Clone, Debug, PartialEq)]
+pub struct NearestNeighbors {
+    /// The vector index to search.
+    pub index: IndexId,
+    /// The query vector.
+    pub vector: Vec<f32>,
+    /// The number of rows to select. They are returned in key order.
+    pub limit: usize,
+}
+
+/// The primary key of a row, ordered like a forward scan.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RowKey {
+    /// The partition.
+    pub partition: PartitionKey,
+    /// The clustering position. If empty, the key stands for the whole partition.
+    pub position: Slice,
+}
+
+/// An explicit list of rows.
+#[derive(Clone, Debug, Default)]
+pub struct RowList {
+    /// The rows, in ascending order.
+    pub rows: Vec<RowKey>,
+    /// The position up to which the list is complete, or `None` for the end of the read. A
+    /// replica's last page stops there.
+    pub end: Option<PagingPosition>,
+}
+
+impl RowKey {
+    /// Returns the key that precedes all others.
+    pub(crate) fn min() -> RowKey {
+        RowKey::for_partition(PartitionKey { token: Token(i64::MIN), key: Slice::default() })
+    }
+
+    /// Returns the key of a whole partition, which precedes those of its rows.
+    pub(crate) fn for_partition(partition: PartitionKey) -> RowKey {
+        RowKey { partition, position: Slice::default() }
+    }
+
+    /// Returns the smallest key after all rows of `partition`.
+    pub(crate) fn after_partition(partition: &PartitionKey) -> RowKey {
+        let key = [&partition.key, &[0][..]].concat().into();
+        RowKey::for_partition(PartitionKey { token: partition.token, key })
+    }
+
+    /// Returns the smallest key after `bound`, if there is one.
+    pub(crate) fn after_bound(bound: &PartitionBound) -> Option<RowKey> {
+        Some(match bound {
+            PartitionBound::AtKey(key) => RowKey::for_partition(key.clone()),
+            PartitionBound::AfterKey(key) => RowKey::after_partition(key),
+            _ => {
+                let (token, key) = (bound.first_token()?, Slice::default());
+                RowKey::for_partition(PartitionKey { token, key })
+            }
+        })
+    }
+
+    /// Copies the key, so that it no longer keeps the block that it was read from in memory.
+    pub(crate) fn detach(&self) -> RowKey {
+        let (partition, position) = (self.partition.as_ref().to_key(), Slice::copy(&self.position));
+        RowKey { partition, position }
+    }
+
+    pub(crate) fn indexed_row<'a>(&'a self, row: Option<RowRef<'a>>) -> IndexedRow<'a> {
+        IndexedRow { key: &self.partition.key, position: &self.position, row }
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        size_of::<RowKey>() + self.partition.key.len() + self.position.len()
+    }
+}
+
+impl RowList {
+    pub(crate) fn has_whole_partition(&self, partition: &PartitionKey) -> bool {
+        self.rows.binary_search(&RowKey::for_partition(partition.clone())).is_ok()
+    }
+}

@@ -1,0 +1,224 @@
+//! Index behavior at sizes that the model test does not reach: many key blocks and segments,
+//! bitmaps, corrupt files and vector search.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use helenus_platform::disk::Disk;
+use helenus_platform::random::{Random, SeededRandom};
+use helenus_storage::index::{IndexKind, IndexOptions, Similarity};
+use helenus_storage::model::{
+    Cell, ColumnId, Deletion, MutationBuilder, PartitionBound, PartitionKey, PositionRange,
+    RowBuilder, Slice, Token, position,
+};
+use helenus_storage::read::{IndexLookup, NearestNeighbors};
+use helenus_storage::{ErrorKind, JobKind, Options, Partitions, ReadCommand, TableOptions};
+
+use crate::collect::{Paging, ResultPartition, read};
+use crate::filter::{Target, TestFilter};
+use crate::harness::{KEYSPACE, TestDb, small_options};
+use crate::ops::WIDE;
+
+const ROWS: u32 = 3000;
+const ROWS_PER_PARTITION: u32 = 3;
+const NUMBER: Target = Target::Column(3);
+const GROUP: Target = Target::Column(4);
+const VECTOR: Target = Target::Column(6);
+const SLOW_PAGING: Paging = Paging { page_size: 7, budget_units: 20, fresh_cursors: true };
+
+fn open(indexes: Vec<IndexOptions>) -> TestDb {
+    let options = Options {
+        segment_bytes: 1 << 20,
+        log_bytes_max: 8 << 20,
+        memtable_bytes_max: 8 << 20,
+        memtable_total_bytes_max: 32 << 20,
+        index_segment_bytes: 32 << 10,
+        block_cache_bytes: 0,
+        ..small_options()
+    };
+    let mut db = TestDb::new(1, options, &[(WIDE, TableOptions { indexes, ..Default::default() })]);
+    db.disk.set_cache_miss_probability(0.5);
+    db.open().unwrap();
+    db
+}
+
+/// Sets one column of a row, or deletes the row.
+fn write(db: &TestDb, row: u32, timestamp: i64, cell: Option<(Target, &[u8])>) {
+    let partition = row / ROWS_PER_PARTITION;
+    let token = Token(i64::from(partition).wrapping_mul(0x2545_f491_4f6c_dd1d));
+    let key = PartitionKey { token, key: Slice::copy(&partition.to_be_bytes()) };
+    let mut builder = RowBuilder::new();
+    match cell {
+        Some((target, value)) => {
+            builder.cell(Cell::live(ColumnId(target.id().0 as u32), timestamp, value))
+        }
+        None => builder.deletion(Deletion::new(timestamp, db.now())),
+    };
+    let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
+    let clustering = [0x30, (row % ROWS_PER_PARTITION) as u8, 0];
+    mutation.table(WIDE).row(&position::row(&clustering), &builder.finish().unwrap());
+    db.write(&[&mutation.finish().unwrap()]).unwrap();
+}
+
+/// Writes each column of every row to a different SSTable.
+fn load(db: &TestDb) {
+    (0..ROWS).for_each(|row| write(db, row, 1, Some((NUMBER, &row.to_be_bytes()))));
+    db.flush().unwrap();
+    (0..ROWS).for_each(|row| write(db, row, 1, Some((GROUP, &(row % 10).to_be_bytes()))));
+    db.flush().unwrap();
+}
+
+fn between(filter: TestFilter, target: Target, first: u32, last: u32) -> TestFilter {
+    let (first, last) = (first.to_be_bytes().to_vec(), Some(last.to_be_bytes().to_vec()));
+    filter.and(target, IndexLookup { index: target.id(), first, last, infix: Vec::new() })
+}
+
+fn query(db: &TestDb, filter: &TestFilter) -> Vec<ResultPartition> {
+    let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+    let command = filter.restrict(ReadCommand::new(WIDE, all, db.now()));
+    read(db.engine(), &command, SLOW_PAGING).unwrap()
+}
+
+fn row_numbers(partitions: Vec<ResultPartition>) -> Vec<u32> {
+    let mut rows = Vec::new();
+    for ResultPartition { key, rows: partition_rows, .. } in partitions {
+        let first = u32::from_be_bytes(key.key[..].try_into().unwrap()) * ROWS_PER_PARTITION;
+        rows.extend(partition_rows.iter().map(|(position, _)| first + u32::from(position[1])));
+    }
+    rows.sort_unstable();
+    rows
+}
+
+/// Returns a filter on both columns, and the rows that match it.
+fn intersection() -> (TestFilter, Vec<u32>) {
+    let filter = between(between(TestFilter::default(), NUMBER, 500, 1499), GROUP, 7, 7);
+    (filter, (507..1500).step_by(10).collect())
+}
+
+fn index_files(db: &TestDb) -> Vec<(PathBuf, u64)> {
+    db.files().into_iter().filter(|(path, _)| path.parent().unwrap().ends_with("index")).collect()
+}
+
+#[test]
+fn search_reads_only_rows_in_the_intersection() {
+    let db = open(vec![NUMBER.index(), GROUP.index()]);
+    load(&db);
+    let (filter, expected) = intersection();
+    assert_eq!(row_numbers(query(&db, &filter)), expected);
+    db.compact().unwrap();
+    let found = row_numbers(query(&db, &filter));
+    // The first row of a segment may be proposed although it does not match.
+    assert!(found.len() < expected.len() + 10, "{found:?}");
+    assert_eq!(row_numbers(filter.apply(query(&db, &filter))), expected);
+    let sstables = db.engine().index_status(WIDE, NUMBER.id()).unwrap().sstables;
+    assert_eq!(index_files(&db).len(), sstables);
+    assert_eq!(db.engine().metrics().index_sstables_scanned.get(), 0);
+}
+
+#[test]
+fn range_tombstone_is_not_counted_per_candidate() {
+    let db = open(vec![NUMBER.index()]);
+    (0..ROWS_PER_PARTITION).for_each(|row| write(&db, row, 1, Some((NUMBER, &[0; 4]))));
+    let key = PartitionKey { token: Token(0), key: Slice::copy(&[0; 4]) };
+    let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
+    mutation.table(WIDE).range_tombstone(&PositionRange::full(), Deletion::new(2, db.now()));
+    db.write(&[&mutation.finish().unwrap()]).unwrap();
+    let command =
+        ReadCommand { tombstones_max: 2, ..ReadCommand::new(WIDE, Partitions::Single(key), 0) };
+    let command = between(TestFilter::default(), NUMBER, 0, 0).restrict(command);
+    assert_eq!(read(db.engine(), &command, Paging::NONE).unwrap(), []);
+}
+
+#[test]
+fn new_index_is_built_in_the_background_and_dropped_index_is_deleted() {
+    let mut db = open(Vec::new());
+    load(&db);
+    let (filter, expected) = intersection();
+    db.tables[0].2.indexes = vec![NUMBER.index(), GROUP.index()];
+    db.engine().alter_table(WIDE, db.tables[0].2.clone()).unwrap();
+    let mut job = db.engine().next_job(JobKind::IndexBuild).unwrap();
+    job.step(&mut helenus_storage::Budget::new(500)).unwrap();
+    let status = db.engine().index_status(WIDE, NUMBER.id()).unwrap();
+    assert!(!status.is_built() && status.data_bytes_indexed > 0, "{status:?}");
+    assert_eq!(row_numbers(filter.apply(query(&db, &filter))), expected);
+
+    db.disk.crash_process();
+    drop(job);
+    db.drop_engine();
+    db.open().unwrap();
+    assert_eq!(index_files(&db), []);
+    db.run_jobs(JobKind::IndexBuild).unwrap();
+    db.crash_and_reopen();
+    assert!(db.engine().index_status(WIDE, NUMBER.id()).unwrap().is_built());
+    assert_eq!(row_numbers(filter.apply(query(&db, &filter))), expected);
+
+    db.engine().alter_table(WIDE, TableOptions::default()).unwrap();
+    db.run_jobs(JobKind::IndexBuild).unwrap();
+    assert_eq!(index_files(&db), []);
+}
+
+#[test]
+fn corrupt_index_file_is_bypassed_and_rebuilt() {
+    let db = open(vec![NUMBER.index(), GROUP.index()]);
+    load(&db);
+    for (path, len) in index_files(&db) {
+        let zeros = vec![0; len as usize / 2];
+        db.disk.open_write(&path).unwrap().write_all_at(len / 4, &zeros).unwrap();
+    }
+    let (filter, expected) = intersection();
+    assert_eq!(row_numbers(filter.apply(query(&db, &filter))), expected);
+    assert_eq!(db.engine().corrupt_sstables(), []);
+    while let Err(error) = db.run_jobs(JobKind::IndexBuild) {
+        assert_eq!(error.kind(), ErrorKind::Corrupt);
+    }
+    assert_eq!(db.engine().metrics().index_files_corrupt.get(), 2);
+    assert_eq!(row_numbers(query(&db, &filter)), expected);
+}
+
+#[test]
+fn vector_search_returns_nearest_live_matching_rows() {
+    const LIMIT: usize = 5;
+    let similarity = Similarity::Euclidean;
+    let kind = IndexKind::Vectors { dimension: 3, similarity };
+    let mut db = open(vec![IndexOptions { kind, ..VECTOR.index() }, NUMBER.index(), GROUP.index()]);
+    load(&db);
+    let random = SeededRandom::new(1);
+    let random_vector = || [(); 3].map(|()| random.below(10_000) as f32 / 10_000.0);
+    let mut model: BTreeMap<u32, [f32; 3]> = BTreeMap::new();
+    for (timestamp, step) in [(2, 2), (3, 6), (4, 10)] {
+        db.flush().unwrap();
+        for row in (0..ROWS).step_by(step) {
+            let vector = random_vector();
+            write(&db, row, timestamp, Some((VECTOR, vector.map(f32::to_be_bytes).as_flattened())));
+            model.insert(row, vector);
+        }
+    }
+    for row in (0..ROWS).step_by(14) {
+        write(&db, row, 5, None);
+        model.remove(&row);
+    }
+    for round in 0..30 {
+        match round {
+            10 => db.crash_and_reopen(),
+            20 => db.flush().and_then(|()| db.compact()).unwrap(),
+            _ => {}
+        }
+        // No filter, one that is applied to the neighbors, and one whose rows are all scored.
+        let last = [ROWS, ROWS / 3, 100][round % 3];
+        let mut filter = TestFilter::default();
+        if last < ROWS {
+            filter = between(filter, NUMBER, 0, last);
+        }
+        let vector = random_vector().to_vec();
+        let mut expected: Vec<u32> = model.range(..=last).map(|(row, _)| *row).collect();
+        let score = |row: &u32| similarity.score(&vector, &model[row]);
+        expected.sort_by(|a, b| score(b).total_cmp(&score(a)));
+        expected.truncate(LIMIT);
+        expected.sort_unstable();
+        filter.nearest = Some(NearestNeighbors { index: VECTOR.id(), vector, limit: LIMIT });
+        assert_eq!(row_numbers(query(&db, &filter)), expected, "round {round}");
+    }
+    let metrics = db.engine().metrics();
+    assert!(metrics.vector_searches_exhaustive.get() * 2 < metrics.vector_searches.get());
+}
