@@ -286,7 +286,7 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Gives a suffix to each index of a new table whose name is taken in `keyspace`.
+    /// Renames the indexes of a new table that conflict with an index in `keyspace`.
     fn rename_conflicting_indexes(&mut self, table: &mut Table, keyspace: &Keyspace) {
         let (conflicting, kept) = std::mem::take(&mut table.indexes)
             .into_iter()

@@ -67,8 +67,8 @@ impl FilteringProtection {
         }
     }
 
-    /// Examines the responses to `requests`. Returns the pages to plan next if the responses only
-    /// served to list rows, and `None` if they are to be reconciled.
+    /// Completes a round. After a round of filtered pages, records their rows and returns the
+    /// postponed page requests. Otherwise returns `None`, and the caller reconciles the pages.
     ///
     /// # Errors
     ///

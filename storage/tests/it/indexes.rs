@@ -131,6 +131,24 @@ fn range_tombstone_is_not_counted_per_candidate() {
 }
 
 #[test]
+fn range_within_a_partition_uses_the_index_only_if_partitions_are_large() {
+    for (value_bytes, searches) in [(4, 0), (400 << 10, 1)] {
+        let db = open(vec![NUMBER.index()]);
+        for row in 0..ROWS_PER_PARTITION {
+            write(&db, row, 1, Some((NUMBER, &row.to_be_bytes())));
+            write(&db, row, 1, Some((GROUP, &vec![0; value_bytes])));
+        }
+        db.flush().unwrap();
+        let key = PartitionKey { token: Token(0), key: Slice::copy(&[0; 4]) };
+        let filter = between(TestFilter::default(), NUMBER, 1, 2);
+        let command = filter.restrict(ReadCommand::new(WIDE, Partitions::Single(key), 0));
+        let found = read(db.engine(), &command, Paging::NONE).unwrap();
+        assert_eq!(row_numbers(filter.apply(found)), [1, 2]);
+        assert_eq!(db.engine().metrics().index_searches.get(), searches);
+    }
+}
+
+#[test]
 fn new_index_is_built_in_the_background_and_dropped_index_is_deleted() {
     let mut db = open(Vec::new());
     load(&db);

@@ -391,7 +391,11 @@ impl<O: DeferredOutput> ReadTask<O> for SelectTask {
 fn resume(progress: &mut SelectProgress, partitions: &mut Partitions, state: PagingState) {
     progress.limits.rows = progress.limits.rows.min(state.remaining_limit.unwrap_or(u64::MAX));
     // The state may come from another query, but a read must resume within its own partitions.
-    let key = decorate_key(&state.key);
+    let key = match partitions {
+        // As in Cassandra, a single-partition query uses only the clustering position.
+        Partitions::Single(key) => key.clone(),
+        _ => decorate_key(&state.key),
+    };
     match partitions {
         _ if partitions.contains(&key) => {}
         Partitions::Range { start, .. } if !start.is_before(key.as_ref()) => return,

@@ -96,6 +96,8 @@ fn paging_state_resumes_another_query_within_its_restrictions() {
     assert_eq!(resume("SELECT c FROM t WHERE k = 1 AND c >= 3"), ["3"]);
     assert_eq!(resume("SELECT c FROM t WHERE k = 1 ORDER BY c DESC"), ["0"]);
     assert!(resume("SELECT c FROM t WHERE k = 1 AND c < 1").is_empty());
+    assert_eq!(resume("SELECT c FROM t WHERE k = 0"), ["2", "3"]);
+    assert!(resume("SELECT c FROM t WHERE k IN (0, 2)").is_empty());
 }
 
 /// Creates a table with two partitions, each with `rows` rows of 100,000 bytes.
