@@ -38,7 +38,7 @@ const MIB: f64 = 1024.0 * 1024.0;
 const INSERT: &str = "INSERT INTO load.t (k, v) VALUES (?, ?)";
 const SELECT: &str = "SELECT v FROM load.t WHERE k = ?";
 const VALUE_BYTES: usize = 200;
-/// The default of `limits.bytes_in_flight`.
+/// The upper bound of the default `limits.bytes_in_flight`.
 const IN_FLIGHT_MIB: f64 = 512.0;
 /// Allowance for caches filled by a scan and for residual memtable memory.
 const SCAN_MIB: f64 = 288.0;

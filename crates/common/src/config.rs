@@ -260,8 +260,7 @@ impl Config {
             return Err(format!("{flush} exceeds {total}"));
         }
         let reserved = self.connections_max.saturating_mul(CONNECTION_BYTES);
-        let frame = self.frame_bytes_max.saturating_add(FRAME_MARGIN_BYTES);
-        let required = reserved.saturating_add(frame.max(self.connection_bytes_in_flight_max));
+        let required = reserved.saturating_add(self.connection_pool_bytes_min());
         if self.bytes_in_flight_max < required {
             let [in_flight, connections, frame, connection] = [
                 "limits.bytes_in_flight",
@@ -279,6 +278,13 @@ impl Config {
         seed::validate(self)?;
         security::validate(self)?;
         guardrail_key::validate(&self.guardrails)
+    }
+
+    /// Returns the shared memory that client connections need for one frame or one connection's
+    /// responses.
+    fn connection_pool_bytes_min(&self) -> usize {
+        let frame = self.frame_bytes_max.saturating_add(FRAME_MARGIN_BYTES);
+        frame.max(self.connection_bytes_in_flight_max)
     }
 
     /// Applies a `--set key=value` option.

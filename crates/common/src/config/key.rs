@@ -419,17 +419,7 @@ const NODE_KEYS: &[Key] = &[
         },
         show: |config| if config.internode_compression { "all" } else { "none" }.to_owned(),
     },
-    size!(
-        "cluster.send_queue",
-        send_queue_bytes,
-        // Each connection gets one eighth, which must fit a maximum-size message (16 MiB + 64 KiB)
-        // queued behind smaller ones.
-        136 * MIB,
-        TIB,
-        "Memory for queued outbound internode messages; each connection may use one \
-         eighth. When it is exhausted, requests fail immediately: writes are hinted and \
-         reads use another replica."
-    ),
+    memory::SEND_QUEUE,
     time!(
         "cluster.max_hint_window",
         max_hint_window,
@@ -619,19 +609,7 @@ const NODE_KEYS: &[Key] = &[
         "Maximum number of client connections per IP address. Excess connections are \
          closed. 0 means only limits.max_concurrent_connections applies."
     ),
-    size!(
-        "limits.bytes_in_flight",
-        bytes_in_flight_max,
-        MIB,
-        TIB,
-        "Total memory for client connections: partially read requests, and responses that \
-         are being encoded, held for the commit log or not yet read by the client. 16 \
-         KiB are reserved for each of limits.max_concurrent_connections so that light clients keep \
-         making progress; the rest is shared. When it is exhausted, clients wait. They \
-         receive OVERLOADED instead if they set THROW_ON_OVERLOAD in STARTUP or if the \
-         response cannot be buffered. This covers more than Cassandra's \
-         native_transport_max_request_data_in_flight."
-    ),
+    memory::BYTES_IN_FLIGHT,
     size!(
         "limits.bytes_in_flight_per_connection",
         connection_bytes_in_flight_max,
