@@ -237,6 +237,24 @@ impl Handler for RequestHandler {
         }
     }
 
+    fn is_read(&self, client: &Client, request: &cql_lite::wire::Request<'_>) -> bool {
+        match request {
+            cql_lite::wire::Request::Query(query) => {
+                let keyword = query.text.trim_start().get(.."SELECT".len());
+                keyword.is_some_and(|keyword| keyword.eq_ignore_ascii_case("SELECT"))
+            }
+            cql_lite::wire::Request::Execute(execute) => {
+                let statements = &self.shared.state.statements;
+                let key = execute.id.first_chunk();
+                key.and_then(|key| statements.get(key, &client.identity)).is_some_and(|cached| {
+                    let operation_type = cached.prepared.operation_type();
+                    matches!(operation_type, OperationType::Read | OperationType::Range)
+                })
+            }
+            _ => false,
+        }
+    }
+
     fn watermark(&self) -> Position {
         self.engine().acknowledged_position().0
     }

@@ -52,7 +52,13 @@ impl ClientServer {
         network: &dyn Network,
         address: SocketAddr,
     ) -> io::Result<ServerHandle> {
+        let threads = match config.worker_threads {
+            0 => platform.runtime.parallelism(),
+            threads => threads,
+        };
         let limits = Limits {
+            // One running and one queued batch per thread, so that none waits for the connection.
+            offloaded_batches_max: if threads > 1 { 2 * threads } else { 0 },
             connections_max: config.connections_max,
             connections_per_address_max: config.connections_per_address_max,
             frame_bytes_max: config.frame_bytes_max,

@@ -1,12 +1,13 @@
 //! A test handler whose behavior is scripted by the statement text.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use cql_lite::types::CqlType;
 use cql_lite::wire::{
-    Batch, ColumnSpec, EncodedColumns, ErrorBody, Execute, Prepare, Prepared, Query, Response,
-    ResponseWriter, ResultBody,
+    Batch, ColumnSpec, EncodedColumns, ErrorBody, Execute, Prepare, Prepared, Query, Request,
+    Response, ResponseWriter, ResultBody,
 };
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::clock::ManualClock;
@@ -14,19 +15,25 @@ use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
-use super::handler::{ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position};
+use super::handler::{
+    Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position,
+};
 use super::{Clients, EventHub, Limits, ServerMetrics, Services};
-use helenus_telemetry::Registry;
+use helenus_telemetry::{OperationType, Registry};
 
 /// A scripted handler. Supports the statements `void`, `hold N`, `rows N` (one row of N bytes),
 /// `use KS`, `work N`, `panic`, `silent`, `later` (a deferred void response, completed by
 /// [`FakeHandler::complete_deferred`]), `later N` (a deferred row) and `later panic`.
+///
+/// The prefixes `read N` and `write N` make a statement take N microseconds. `read N keyspace`
+/// responds with an error that names the connection's keyspace.
 pub(super) struct FakeHandler {
     pub(super) watermark: AtomicU64,
     pub(super) signal: Signal,
     pub(super) failure: Mutex<Option<ErrorBody>>,
     pub(super) calls: AtomicUsize,
     pub(super) is_backlogged: AtomicBool,
+    clock: OnceLock<Arc<ManualClock>>,
     completion_senders: Mutex<Vec<Sender<()>>>,
 }
 
@@ -38,6 +45,7 @@ impl FakeHandler {
             failure: Mutex::new(None),
             calls: AtomicUsize::new(0),
             is_backlogged: AtomicBool::new(false),
+            clock: OnceLock::new(),
             completion_senders: Mutex::new(Vec::new()),
         })
     }
@@ -49,6 +57,7 @@ impl FakeHandler {
         clock: Arc<ManualClock>,
         registry: &Registry,
     ) -> Services {
+        self.clock.get_or_init(|| clock.clone());
         Services {
             handler: self.clone(),
             authenticator: None,
@@ -88,8 +97,15 @@ impl FakeHandler {
         text: &str,
         out: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
-        self.calls.fetch_add(1, Ordering::SeqCst);
         let (command, argument) = text.split_once(' ').unwrap_or((text, ""));
+        if let "read" | "write" = command {
+            let (micros, statement) = argument.split_once(' ').unwrap();
+            self.clock.get().unwrap().advance(Duration::from_micros(micros.parse().unwrap()));
+            context.operation_type =
+                if command == "read" { OperationType::Read } else { OperationType::Write };
+            return self.run(context, statement, out);
+        }
+        self.calls.fetch_add(1, Ordering::SeqCst);
         let number = argument.parse().unwrap_or(0);
         match command {
             "hold" => {
@@ -98,6 +114,9 @@ impl FakeHandler {
             }
             "rows" => put_row(out, number as usize),
             "use" => out.set_keyspace(argument),
+            "keyspace" => {
+                out.error(&ErrorBody::invalid(context.client.keyspace.as_deref().unwrap_or("")));
+            }
             "work" => {
                 context.budget.spend(number);
                 out.void();
@@ -162,6 +181,10 @@ impl Handler for FakeHandler {
         assert_eq!(batch.statements.iter().count(), batch.statements.len());
         out.void();
         HandlerOutcome::RESPONDED
+    }
+
+    fn is_read(&self, _client: &Client, request: &Request<'_>) -> bool {
+        matches!(request, Request::Query(query) if query.text.starts_with("read "))
     }
 
     fn watermark(&self) -> Position {

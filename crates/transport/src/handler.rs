@@ -1,16 +1,18 @@
 //! The request handler interface between the protocol layer and the node.
 //!
-//! A handler runs on the connection's task and must not block. It either writes its response
-//! directly into the connection's output or returns a future, and the connection continues with the
-//! next request. A response may name a commit log position: the connection holds it until the
-//! watermark reaches that position, with no task or wake-up per request.
+//! A handler runs on the connection's task, or on another one for an offloaded read, and must not
+//! block. It either writes its response directly into the output or returns a future, and the
+//! connection continues with the next request. A response may name a commit log position: the
+//! connection holds it until the watermark reaches that position, with no task or wake-up per
+//! request.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
 use cql_lite::wire::{
-    Batch, DetachedResponse, ErrorBody, Execute, Prepare, ProtocolVersion, Query, ResponseWriter,
+    Batch, DetachedResponse, ErrorBody, Execute, Prepare, ProtocolVersion, Query, Request,
+    ResponseWriter,
 };
 use helenus_common::identity::Identity;
 use helenus_platform::budget::Budget;
@@ -61,6 +63,12 @@ pub trait Handler: Send + Sync {
         batch: &Batch<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome;
+
+    /// Returns whether `request` changes neither data nor connection state, so that it may execute
+    /// concurrently with the connection's later requests.
+    fn is_read(&self, _client: &Client, _request: &Request<'_>) -> bool {
+        false
+    }
 
     /// Returns the commit log position up to which held responses may be sent.
     fn watermark(&self) -> Position;

@@ -30,9 +30,12 @@ pub struct Limits {
     pub turn_work_units: u64,
     /// Maximum deferred requests per connection.
     pub deferred_max: usize,
+    /// Maximum batches of reads that one connection may run on other tasks; 0 disables offloading.
+    pub offloaded_batches_max: usize,
     /// Maximum bytes of responses held for the commit log.
     pub held_bytes_max: usize,
-    /// Maximum bytes of unsent responses. The last response may exceed it.
+    /// Maximum bytes of unsent responses. The last response, and those of batches that are already
+    /// running, may exceed it.
     pub output_bytes_max: usize,
     /// Time allowed to complete STARTUP and login before the connection is closed.
     pub startup_timeout: Duration,
@@ -58,6 +61,7 @@ impl Default for Limits {
             turn_requests_max: 64,
             turn_work_units: 4000,
             deferred_max: 1024,
+            offloaded_batches_max: 0,
             held_bytes_max: 4 << 20,
             output_bytes_max: 1 << 20,
             startup_timeout: Duration::from_secs(10),

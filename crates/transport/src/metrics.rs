@@ -68,6 +68,8 @@ pub struct ServerMetrics {
     pub(super) sent: Arc<Counter>,
     /// Deferred requests in flight.
     pub(super) deferred: Arc<Gauge>,
+    /// Reads handed from their connection's task to another one.
+    pub(super) offloaded: Arc<Counter>,
     /// Requests that panicked.
     pub(super) panics: Arc<Counter>,
     /// Error responses.
@@ -129,6 +131,10 @@ impl ServerMetrics {
             received: counter("helenus_received_bytes_total", "Bytes read from clients."),
             sent: counter("helenus_sent_bytes_total", "Bytes written to clients."),
             deferred: gauge("helenus_requests_deferred", "Deferred requests in flight."),
+            offloaded: counter(
+                "helenus_requests_offloaded_total",
+                "Reads that a saturated connection handed to other threads.",
+            ),
             panics: counter("helenus_request_panics_total", "Requests that panicked."),
             errors: counter("helenus_error_responses_total", "Error responses sent."),
             events: counter("helenus_events_sent_total", "Events sent to clients."),

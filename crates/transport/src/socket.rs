@@ -1,22 +1,26 @@
 //! The per-connection task: moves bytes between the socket and the state machine, and polls
-//! deferred requests. Each poll does all available work and batches its output.
+//! deferred requests and offloaded batches. Each poll does all available work and batches its
+//! output.
 
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use helenus_platform::channel::bounded;
 use helenus_platform::net::Stream;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_platform::signal::WaiterSlot;
 use helenus_platform::stop::StopFlag;
 
-use super::connection::{CompletedRequest, Connection, DeferredRequest, ReadCapacity, TurnOutcome};
+use super::connection::{
+    CompletedRequest, Connection, DeferredRequest, ReadBatch, ReadCapacity, TurnOutcome,
+};
 
 /// Execute and read rounds per poll before yielding.
 const ROUNDS_MAX: usize = 4;
@@ -30,6 +34,8 @@ pub(super) struct ConnectionTask {
     deferred: FuturesUnordered<DeferredRequest>,
     /// Completed requests waiting for output capacity.
     completed: VecDeque<CompletedRequest>,
+    /// Batches running on other tasks. `None` means that the task panicked or was dropped.
+    batches: FuturesUnordered<BoxFuture<'static, Option<ReadBatch>>>,
     /// Triggered when the server stops.
     server_stop: Arc<StopFlag>,
     stop_slot: WaiterSlot,
@@ -74,6 +80,7 @@ impl ConnectionTask {
             runtime,
             deferred: FuturesUnordered::new(),
             completed: VecDeque::new(),
+            batches: FuturesUnordered::new(),
             server_stop,
             stop_slot: WaiterSlot::default(),
             stop_waker: None,
@@ -108,6 +115,7 @@ impl ConnectionTask {
             self.connection.drain();
         }
         self.poll_deferred(context);
+        self.poll_batches(context)?;
         self.connection.forward_events(context.waker());
         Ok(())
     }
@@ -131,6 +139,45 @@ impl ConnectionTask {
         }
         self.deferred.extend(new_requests);
         self.poll_deferred(context);
+    }
+
+    fn poll_batches(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        while !self.batches.is_empty()
+            && let Poll::Ready(Some(batch)) = self.batches.poll_next_unpin(context)
+        {
+            let batch = batch.ok_or_else(|| io::Error::other("an offloaded batch was lost"))?;
+            self.connection.complete_batch(batch);
+        }
+        Ok(())
+    }
+
+    /// Spawns a task for each runnable batch, and returns whether there was any.
+    fn spawn_batches(&mut self) -> bool {
+        let mut has_spawned = false;
+        while let Some(mut batch) = self.connection.next_batch() {
+            let (sender, mut receiver) = bounded(1);
+            let task = async move {
+                if !sender.is_closed() {
+                    batch.run();
+                    // The connection may have closed in the meantime.
+                    drop(sender.try_send(batch));
+                }
+            };
+            self.runtime.spawn("read-batch", Box::pin(task));
+            self.batches.push(Box::pin(async move { receiver.recv().await }));
+            has_spawned = true;
+        }
+        has_spawned
+    }
+
+    /// Reads input that is not needed yet. The end of the stream is left for a later read.
+    fn read_ahead(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if let Some(max) = self.connection.reserve_read_ahead()
+            && let Poll::Ready(read) = self.stream.poll_read(context, self.connection.input(), max)
+        {
+            self.connection.record_received(read?);
+        }
+        Ok(())
     }
 
     /// Writes as much as possible and returns whether the output is empty.
@@ -216,6 +263,14 @@ impl ConnectionTask {
             if self.connection.is_done() {
                 return self.stream.poll_shutdown(context);
             }
+            if turn == TurnOutcome::Yield || self.connection.is_waiting_for_batches() {
+                self.read_ahead(context)?;
+            }
+            // Yield after spawning: tokio reserves the last spawned task for this thread, and lets
+            // another thread take over the connection. The next poll also registers the waker.
+            if self.spawn_batches() {
+                break;
+            }
             match turn {
                 _ if was_output_full && self.connection.can_accept_responses() => {}
                 // The write above may have unblocked the connection.
@@ -225,6 +280,11 @@ impl ConnectionTask {
                 // Woken by the socket, a completed request, the commit log or freed memory.
                 TurnOutcome::Yield | TurnOutcome::Blocked | TurnOutcome::Closing => {
                     self.is_paused = turn == TurnOutcome::Blocked;
+                    if !self.connection.can_accept_responses()
+                        || !self.connection.is_waiting_for_batches()
+                    {
+                        self.connection.reset_load_shedding();
+                    }
                     self.arm_backoff_timer(context);
                     return Poll::Pending;
                 }
@@ -238,7 +298,11 @@ impl ConnectionTask {
                         }
                     };
                     let input = self.connection.input();
-                    let bytes_read = ready!(self.stream.poll_read(context, input, max))?;
+                    let Poll::Ready(bytes_read) = self.stream.poll_read(context, input, max)?
+                    else {
+                        self.connection.reset_load_shedding();
+                        return Poll::Pending;
+                    };
                     if bytes_read == 0 {
                         return Poll::Ready(Ok(()));
                     }

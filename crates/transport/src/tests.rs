@@ -1,5 +1,6 @@
 //! Server tests on a simulated clock and in-memory network, and one over real TCP.
 
+mod offload;
 mod overload;
 
 use std::future::poll_fn;

@@ -134,6 +134,11 @@ impl Input {
         self.bytes_to_skip > 0 || !self.raw.is_empty() || !self.envelopes.is_empty()
     }
 
+    /// Returns the bytes received but not yet consumed.
+    pub(super) fn len(&self) -> usize {
+        self.raw.len() + self.envelopes.len()
+    }
+
     pub(super) fn buffer_bytes(&self) -> usize {
         self.raw.capacity() + self.envelopes.capacity()
     }

@@ -1,7 +1,8 @@
 //! A client connection as an I/O-free state machine.
 //!
 //! Bytes enter through [`Connection::input`], are processed by [`Connection::run_turn`] and leave
-//! through [`Connection::output`]. Requests execute in order. A response is sent:
+//! through [`Connection::output`]. Requests start in order, except for the reads of a saturated
+//! connection (`offload.rs`). A response is sent:
 //! - immediately, after the responses that are already ready,
 //! - when the commit log watermark reaches its position (held in `output.rs`), or
 //! - when its deferred request completes ([`Connection::complete`]).
@@ -13,15 +14,17 @@
 //! that does not read its responses is paused in either case.
 
 mod deferred;
+mod dispatch;
 mod handshake;
 mod input;
 mod login;
+mod offload;
 mod output;
+mod shedding;
 #[cfg(test)]
 mod tests;
 
 use std::net::SocketAddr;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
@@ -37,34 +40,31 @@ use helenus_platform::budget::Budget;
 use helenus_platform::clock::Clock;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::signal::WaiterSlot;
-use helenus_telemetry::{OperationType, RequestTables, TableRecorder};
+use helenus_telemetry::TableRecorder;
 
 pub(super) use deferred::{CompletedRequest, DeferredRequest};
 pub use handshake::CQL_VERSION;
+pub(super) use offload::ReadBatch;
 
 use crate::authenticator::Authenticator;
 use crate::clients::{ClientRegistration, Clients};
 use crate::events::{EventHub, Subscription};
-use crate::handler::{Client, ConnectionContext, Handler, HandlerOutcome, Position};
+use crate::handler::{Client, Handler, Position};
 use crate::limits::Limits;
 use crate::memory::{
     BASE_BYTES, ConnectionReservation, ResponseMemory, SMALL_RESPONSE_BYTES, overloaded_error,
 };
 use crate::metadata_refresh::MetadataRefresh;
 use crate::metrics::{RequestKind, RequestTiming, ServerMetrics};
-use deferred::panic_error;
+use dispatch::{AdmittedRequest, Dispatched, Dispatcher, WrittenResponse};
 use input::{Decoded, Framing, Input};
 use login::{LOGIN_FRAME_BYTES_MAX, Login};
+use offload::Offload;
 use output::Output;
+use shedding::LoadShedder;
 
 /// Fixed budget cost of every request.
 const REQUEST_WORK_UNITS: u64 = 16;
-
-/// Estimated memory that a deferred request retains per frame byte. Bound values are stored as they
-/// are, while literals expand into terms. Small requests are not tracked.
-const RETAINED_PER_BOUND_BYTE: usize = 2;
-const RETAINED_PER_TEXT_BYTE: usize = 8;
-const UNTRACKED_REQUEST_BYTES: usize = 4 << 10;
 
 /// The error code that starts an OVERLOADED body.
 const OVERLOADED_CODE: [u8; 4] = [0, 0, 0x10, 0x01];
@@ -77,6 +77,9 @@ const RETAINED_SCRATCH_BYTES: usize = 128 << 10;
 const REJECTION_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum useful read size.
 const READ_BYTES_MIN: usize = 4 << 10;
+/// The size of one read ahead, and the buffered input at which reading ahead stops.
+const READ_AHEAD_BYTES: usize = 64 << 10;
+const READ_AHEAD_TOTAL_BYTES_MAX: usize = 4 << 20;
 
 /// Services shared by all connections of a server.
 #[derive(Clone)]
@@ -152,7 +155,11 @@ pub struct Connection {
     output: Output,
     /// Buffer for decompressed frame bodies.
     scratch: Vec<u8>,
-    /// Number of deferred requests in flight.
+    /// Buffered input behind the current request.
+    backlog_bytes: usize,
+    offload: Offload,
+    shedder: LoadShedder,
+    /// Number of deferred and offloaded requests in flight.
     deferred_count: usize,
     /// Deferred requests that have not been handed to the socket task yet.
     new_deferred: Vec<DeferredRequest>,
@@ -217,6 +224,9 @@ impl Connection {
             input: Input::new(),
             output: Output::new(),
             scratch: Vec::new(),
+            backlog_bytes: 0,
+            offload: Offload::default(),
+            shedder: LoadShedder::default(),
             deferred_count: 0,
             new_deferred: Vec::new(),
             now: Duration::ZERO,
@@ -265,10 +275,19 @@ impl Connection {
 
     /// Executes buffered requests, up to the limits of one turn.
     pub fn run_turn(&mut self) -> TurnOutcome {
-        let mut budget = Budget::new(self.services.limits.turn_work_units);
         self.now = self.services.clock.monotonic();
         self.reserved_read_bytes = 0;
-        for _ in 0..self.services.limits.turn_requests_max {
+        self.offload.start_turn(self.now);
+        let outcome = self.process_frames();
+        self.seal_batch();
+        outcome
+    }
+
+    fn process_frames(&mut self) -> TurnOutcome {
+        let mut budget = Budget::new(self.services.limits.turn_work_units);
+        let mut inline_requests = 0;
+        while inline_requests < self.services.limits.turn_requests_max {
+            let offloaded_requests = self.offload.total_requests;
             if self.is_closing() {
                 return TurnOutcome::Closing;
             }
@@ -287,6 +306,11 @@ impl Connection {
                 }
                 Decoded::Incomplete(missing_bytes) => return TurnOutcome::NeedInput(missing_bytes),
                 Decoded::Corrupt(error) => self.reject_corrupt(&error.message),
+            }
+            // Offloaded requests are limited by the number of batches instead.
+            if self.offload.total_requests == offloaded_requests {
+                inline_requests += 1;
+                budget.spend(REQUEST_WORK_UNITS);
             }
             if budget.is_exhausted() {
                 break;
@@ -476,7 +500,7 @@ impl Connection {
 impl Connection {
     /// Processes and consumes the frame at the front of the input.
     fn process_frame(&mut self, header: FrameHeader, budget: &mut Budget) {
-        budget.spend(REQUEST_WORK_UNITS);
+        self.backlog_bytes = self.input.len().saturating_sub(header.frame_bytes());
         let buffer = self.input.take();
         if let Err(error) = self.decode_and_execute(&header, buffer.body(&header), budget) {
             self.respond_error(&header, &error);
@@ -594,11 +618,17 @@ impl Connection {
             }
             _ => {
                 self.check_statement(&decoded.request, body.len())?;
-                if self.should_reject() {
+                if self.should_reject(header) {
                     return Err(overloaded_error());
                 }
-                if let Some(kind) = RequestKind::from_opcode(opcode) {
-                    self.dispatch(header.stream, kind, &decoded, body.len(), budget);
+                let Some(kind) = RequestKind::from_opcode(opcode) else { return Ok(()) };
+                self.registration.count_request();
+                let (stream, body_bytes) = (header.stream, body.len());
+                let request = AdmittedRequest { stream, kind, body_bytes, started_at: self.now };
+                if !self.try_offload(request, header, opcode, body, &decoded.request) {
+                    self.execute_inline(request, &decoded, budget);
+                } else if self.has_offloaded_backlog(header.frame_bytes()) {
+                    *budget = Budget::new(0);
                 }
                 Ok(())
             }
@@ -669,106 +699,45 @@ impl Connection {
         }
     }
 
-    /// Reserves the memory that a deferred request retains. The request has already started, so
-    /// this never fails; instead, connections stop reading large requests while memory is low.
-    fn reserve_request(
-        &self,
-        body: &RequestBody<'_>,
-        body_bytes: usize,
-    ) -> Option<ConnectionReservation> {
-        let factor = match body.request {
-            Request::Execute(_) => RETAINED_PER_BOUND_BYTE,
-            _ => RETAINED_PER_TEXT_BYTE,
-        };
-        (body_bytes > UNTRACKED_REQUEST_BYTES).then(|| {
-            let mut reservation = ConnectionReservation::new(&self.services.memory);
-            reservation.force_grow(BASE_BYTES.saturating_add(body_bytes.saturating_mul(factor)));
-            reservation
-        })
-    }
-
-    fn dispatch(
+    fn execute_inline(
         &mut self,
-        stream: i16,
-        kind: RequestKind,
+        request: AdmittedRequest,
         body: &RequestBody<'_>,
-        body_bytes: usize,
         budget: &mut Budget,
     ) {
-        self.registration.count_request();
-        let started_at = self.now;
-        let metrics = &self.services.metrics;
-        let version = self.client.version;
-        let handler = &*self.services.handler;
-        let mut out = ResponseWriter::new(&mut self.output.ready, version, stream);
-        let mut context = ConnectionContext {
-            client: &self.client,
-            stream,
-            tracing: body.tracing,
-            budget,
-            memory: Some(&self.response_memory),
-            operation_type: OperationType::default(),
-            tables: RequestTables::None,
-        };
-        let outcome = catch_unwind(AssertUnwindSafe(|| match &body.request {
-            Request::Query(query) => handler.query(&mut context, query, &mut out),
-            Request::Prepare(prepare) => handler.prepare(&mut context, prepare, &mut out),
-            Request::Execute(execute) => handler.execute(&mut context, execute, &mut out),
-            Request::Batch(batch) => handler.batch(&mut context, batch, &mut out),
-            // Handled before dispatch.
-            Request::Startup(_)
-            | Request::Options
-            | Request::Register(_)
-            | Request::AuthResponse(_) => HandlerOutcome::RESPONDED,
-        }));
-        let timing = RequestTiming {
-            kind,
-            operation_type: context.operation_type,
-            tables: context.tables,
-            started_at,
-        };
-        let hold_until = match outcome {
-            Ok(HandlerOutcome::Responded { hold_until }) => {
-                if out.is_empty() {
-                    out.error(&ErrorBody::server("the handler produced no response"));
-                }
-                hold_until
-            }
-            Ok(HandlerOutcome::Pending(future)) => {
-                out.discard();
-                self.deferred_count += 1;
-                metrics.deferred.add(1);
-                let metrics = metrics.clone();
-                let memory = self.response_memory.clone();
-                let reservation = self.reserve_request(body, body_bytes);
-                let request = DeferredRequest {
-                    client: self.client.address,
-                    version,
-                    stream,
-                    timing,
-                    metrics,
-                    memory,
-                    reservation,
-                    future,
-                };
-                self.new_deferred.push(request);
-                return;
-            }
-            Err(panic) => {
-                out.error(&panic_error(panic.as_ref(), self.client.address, metrics));
-                None
-            }
-        };
-        let finished = out.finish();
+        let start = self.output.ready.len();
+        let (services, client, memory) = (&self.services, &self.client, &self.response_memory);
+        let dispatcher = Dispatcher { services, client, memory };
+        let result = dispatcher.dispatch(request, body, budget, &mut self.output.ready);
         self.now = self.services.clock.monotonic();
-        if !self.try_reserve_response(finished.start) {
-            self.output.discard_frame(finished.start);
-            let mut out = ResponseWriter::new(&mut self.output.ready, version, stream);
-            out.error(&overloaded_error());
-            out.finish();
-            return self.finish_response(finished.start, stream, None, None, timing);
+        let (Dispatched::Responded(WrittenResponse { timing, .. })
+        | Dispatched::Deferred(DeferredRequest { timing, .. })) = &result;
+        let elapsed = self.now.saturating_sub(request.started_at);
+        self.offload.record_inline(timing.operation_type, elapsed);
+        self.accept(start, result);
+    }
+
+    /// Accepts a deferred request, or the response at offset `start` of the ready frames.
+    #[inline]
+    fn accept(&mut self, start: usize, result: Dispatched) {
+        match result {
+            Dispatched::Deferred(request) => {
+                self.deferred_count += 1;
+                self.services.metrics.deferred.add(1);
+                self.new_deferred.push(request);
+            }
+            Dispatched::Responded(WrittenResponse { stream, hold_until, keyspace, timing }) => {
+                if self.try_reserve_response(start) {
+                    return self.finish_response(start, stream, hold_until, keyspace, timing);
+                }
+                self.output.discard_frame(start);
+                let version = self.client.version;
+                let mut out = ResponseWriter::new(&mut self.output.ready, version, stream);
+                out.error(&overloaded_error());
+                out.finish();
+                self.finish_response(start, stream, None, None, timing);
+            }
         }
-        self.finish_response(finished.start, stream, hold_until, finished.keyspace, timing);
     }
 
     /// Sends or holds the response at offset `start` of the ready frames.
@@ -781,6 +750,8 @@ impl Connection {
         timing: RequestTiming,
     ) {
         if let Some(keyspace) = keyspace {
+            // The open batch has a copy of the previous keyspace.
+            self.seal_batch();
             let keyspace: Arc<str> = Arc::from(keyspace);
             self.registration.set_keyspace(&keyspace);
             self.client.keyspace = Some(keyspace);
@@ -866,6 +837,7 @@ impl Connection {
     fn is_blocked(&self) -> bool {
         self.is_output_full()
             || self.login.is_pending()
+            || self.is_waiting_for_batches()
             || (!self.throws_on_overload && (self.is_overloaded() || self.is_backing_off()))
     }
 
@@ -887,8 +859,23 @@ impl Connection {
     }
 
     /// Returns whether to reject a request immediately.
-    fn should_reject(&self) -> bool {
-        self.throws_on_overload && self.is_overloaded()
+    fn should_reject(&mut self, header: &FrameHeader) -> bool {
+        self.throws_on_overload
+            && (self.is_overloaded()
+                || !self.shedder.admit(self.now, header.frame_bytes(), self.backlog_bytes))
+    }
+
+    /// Returns how much to read although complete frames are buffered; see `shedding.rs`.
+    pub(crate) fn reserve_read_ahead(&mut self) -> Option<usize> {
+        let is_wanted = self.input.len()
+            < self.shedder.read_ahead_bytes().min(READ_AHEAD_TOTAL_BYTES_MAX)
+            && !self.services.memory.is_low();
+        (is_wanted && self.try_reserve_read(READ_AHEAD_BYTES)).then_some(READ_AHEAD_BYTES)
+    }
+
+    /// Records that the connection is waiting for something other than CPU time.
+    pub(crate) fn reset_load_shedding(&mut self) {
+        self.shedder = LoadShedder::default();
     }
 
     /// Reserves memory for the response just written at `start`. Returns `false` if memory is

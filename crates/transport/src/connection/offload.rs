@@ -1,0 +1,272 @@
+//! Offloading: spreads the reads of a saturated connection over the runtime's threads.
+//!
+//! A connection that keeps a core busy packs its buffered reads into batches. Each [`ReadBatch`]
+//! runs as a task and then returns to the connection, which holds or sends its responses. A backlog
+//! too small to fill a batch runs inline, since a handover costs as much as several requests. With
+//! all its batches in flight, the connection waits, ready to replace one as soon as it returns.
+//!
+//! Only reads are offloaded. They start after the requests that precede them, but may be overtaken
+//! by later ones. An offloaded request counts as deferred, so the same limits and draining apply.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, BytesMut};
+use cql_lite::wire::{FrameHeader, Opcode, Request, decode_request};
+use helenus_platform::budget::Budget;
+use helenus_telemetry::OperationType;
+
+use super::dispatch::{AdmittedRequest, Dispatched, Dispatcher};
+use super::{Connection, ConnectionStage, Services};
+use crate::handler::Client;
+use crate::memory::{BASE_BYTES, ConnectionReservation, ResponseMemory};
+
+/// The interval over which a connection's load is measured.
+const LOAD_WINDOW: Duration = Duration::from_millis(10);
+/// Execution time, as a percentage of elapsed time, from which a connection is saturated. Socket
+/// I/O is not measured and takes most of the remainder.
+const SATURATION_PERCENT: u32 = 75;
+/// The share of the execution time that reads must take for offloading to be worthwhile.
+const READ_SHARE_PERCENT_MIN: u32 = 25;
+/// The estimated execution time of a full batch.
+const BATCH_TIME: Duration = Duration::from_micros(400);
+const BATCH_REQUESTS_MAX: usize = 128;
+/// A batch is full at this size, and a larger request runs inline.
+const BATCH_REQUEST_BYTES_MAX: usize = 32 << 10;
+/// A batch returns to its connection after this time or output, even if requests remain. This
+/// limits the effect of a wrong estimate, and applies backpressure to a client that does not read.
+const RUN_TIME_MAX: Duration = Duration::from_millis(1);
+const RUN_OUTPUT_BYTES_MAX: usize = 256 << 10;
+
+/// Measures a connection's execution time, both inline and offloaded.
+#[derive(Debug, Default)]
+struct LoadMeter {
+    window_start: Duration,
+    busy_time: Duration,
+    read_time: Duration,
+    reads: u32,
+    /// The reads that fill a batch, or `None` if the last window was not saturated.
+    batch_requests: Option<usize>,
+}
+
+impl LoadMeter {
+    fn advance(&mut self, now: Duration) {
+        let elapsed = now.saturating_sub(self.window_start);
+        if elapsed < LOAD_WINDOW {
+            return;
+        }
+        let is_saturated = self.busy_time * 100 >= elapsed * SATURATION_PERCENT
+            && self.read_time * 100 >= self.busy_time * READ_SHARE_PERCENT_MIN;
+        let batch_requests = is_saturated.then(|| {
+            let reads = (BATCH_TIME * self.reads).as_nanos().div_ceil(self.read_time.as_nanos());
+            usize::try_from(reads).unwrap_or(usize::MAX).clamp(1, BATCH_REQUESTS_MAX)
+        });
+        *self = LoadMeter { window_start: now, batch_requests, ..LoadMeter::default() };
+    }
+
+    fn record_reads(&mut self, reads: u32, time: Duration) {
+        self.reads = self.reads.saturating_add(reads);
+        self.read_time += time;
+        self.busy_time += time;
+    }
+}
+
+/// A connection's offloading state.
+#[derive(Debug, Default)]
+pub(super) struct Offload {
+    load: LoadMeter,
+    /// The batch being filled. Always `None` between turns.
+    open: Option<ReadBatch>,
+    /// Batches waiting for the socket task to spawn them.
+    runnable: VecDeque<ReadBatch>,
+    /// Runnable and running batches.
+    in_flight: usize,
+    /// Requests offloaded since the connection was opened.
+    pub(super) total_requests: u64,
+}
+
+impl Offload {
+    pub(super) fn start_turn(&mut self, now: Duration) {
+        self.load.advance(now);
+    }
+
+    /// Records the execution time of an inline request.
+    pub(super) fn record_inline(&mut self, operation_type: OperationType, time: Duration) {
+        match operation_type {
+            OperationType::Read | OperationType::Range => self.load.record_reads(1, time),
+            OperationType::Write | OperationType::Other => self.load.busy_time += time,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct QueuedRead {
+    request: AdmittedRequest,
+    flags: u8,
+    opcode: Opcode,
+}
+
+/// Reads of one connection that execute together on another task.
+#[derive(Debug)]
+pub(crate) struct ReadBatch {
+    services: Services,
+    client: Client,
+    response_memory: Arc<ResponseMemory>,
+    /// Covers `bodies` and `output`.
+    reservation: ConnectionReservation,
+    queued: VecDeque<QueuedRead>,
+    /// The uncompressed bodies of `queued`.
+    bodies: BytesMut,
+    /// The results of the last run, each with the length of its frame in `output`.
+    results: Vec<(Dispatched, usize)>,
+    output: BytesMut,
+    run_time: Duration,
+}
+
+impl ReadBatch {
+    /// Executes queued reads without blocking. Pass the batch to [`Connection::complete_batch`].
+    pub(crate) fn run(&mut self) {
+        let (services, client, memory) = (&self.services, &self.client, &self.response_memory);
+        let dispatcher = Dispatcher { services, client, memory };
+        let started_at = services.clock.monotonic();
+        self.run_time = Duration::ZERO;
+        self.results.reserve(self.queued.len());
+        while self.run_time < RUN_TIME_MAX
+            && self.output.len() < RUN_OUTPUT_BYTES_MAX
+            && let Some(QueuedRead { request, flags, opcode }) = self.queued.pop_front()
+        {
+            let body = self.bodies.get(..request.body_bytes).unwrap_or_default();
+            #[expect(clippy::expect_used, reason = "decoding is deterministic")]
+            let body = decode_request(client.version, flags, opcode, body)
+                .expect("the connection has decoded this request");
+            let mut budget = Budget::new(services.limits.turn_work_units);
+            let start = self.output.len();
+            let result = dispatcher.dispatch(request, &body, &mut budget, &mut self.output);
+            self.results.push((result, self.output.len() - start));
+            self.bodies.advance(request.body_bytes);
+            self.run_time = services.clock.monotonic().saturating_sub(started_at);
+        }
+        services.handler.end_turn();
+        self.account_memory();
+    }
+
+    /// Reserves the buffers' memory even beyond the limit: no batch is opened while memory is low.
+    fn account_memory(&mut self) {
+        let bytes = BASE_BYTES + self.bodies.capacity() + self.output.capacity();
+        self.reservation.force_grow(bytes);
+        self.reservation.shrink(bytes);
+    }
+}
+
+impl Connection {
+    /// Adds a request to a batch. Returns `false` if it must run inline.
+    #[inline]
+    pub(super) fn try_offload(
+        &mut self,
+        request: AdmittedRequest,
+        header: &FrameHeader,
+        opcode: Opcode,
+        body: &[u8],
+        decoded: &Request<'_>,
+    ) -> bool {
+        let Some(batch_requests) = self.offload.load.batch_requests else { return false };
+        let has_batch = self.offload.open.is_some()
+            || self.should_open_batch(batch_requests, self.backlog_bytes / header.frame_bytes());
+        if !has_batch
+            || body.len() > BATCH_REQUEST_BYTES_MAX
+            || !self.services.handler.is_read(&self.client, decoded)
+        {
+            return false;
+        }
+        let batch = self.offload.open.get_or_insert_with(|| ReadBatch {
+            services: self.services.clone(),
+            client: self.client.clone(),
+            response_memory: self.response_memory.clone(),
+            reservation: ConnectionReservation::new(&self.services.memory),
+            queued: VecDeque::with_capacity(batch_requests),
+            bodies: BytesMut::new(),
+            results: Vec::new(),
+            output: BytesMut::new(),
+            run_time: Duration::ZERO,
+        });
+        batch.queued.push_back(QueuedRead { request, flags: header.flags, opcode });
+        batch.bodies.extend_from_slice(body);
+        self.offload.total_requests += 1;
+        if batch.queued.len() >= batch_requests || batch.bodies.len() >= BATCH_REQUEST_BYTES_MAX {
+            self.seal_batch();
+        }
+        true
+    }
+
+    fn should_open_batch(&self, batch_requests: usize, buffered_requests: usize) -> bool {
+        let limits = &self.services.limits;
+        // A lone request has nothing to run in parallel with.
+        let has_concurrency = buffered_requests > 0 || self.offload.in_flight > 0;
+        has_concurrency
+            && buffered_requests + 1 >= batch_requests
+            && limits.offloaded_batches_max > 0
+            // Leave headroom, so that offloading alone does not overload the connection.
+            && self.deferred_count + batch_requests <= limits.deferred_max / 2
+            && !self.services.memory.is_low()
+    }
+
+    /// Returns whether the connection has as many batches in flight as it may.
+    pub(crate) fn is_waiting_for_batches(&self) -> bool {
+        self.offload.in_flight >= self.services.limits.offloaded_batches_max.max(1)
+    }
+
+    /// Returns whether the turn should end after offloading a request of `frame_bytes`, because the
+    /// rest of the input would run inline and delay the start of the batches.
+    pub(super) fn has_offloaded_backlog(&self, frame_bytes: usize) -> bool {
+        let buffered_requests = (self.backlog_bytes / frame_bytes).saturating_sub(1);
+        let fills_batch = |requests| self.should_open_batch(requests, buffered_requests);
+        self.offload.open.is_none() && !self.offload.load.batch_requests.is_some_and(fills_batch)
+    }
+
+    /// Makes the open batch runnable.
+    pub(super) fn seal_batch(&mut self) {
+        let Some(mut batch) = self.offload.open.take() else { return };
+        let count = batch.queued.len();
+        self.deferred_count += count;
+        self.services.metrics.deferred.add(count as i64);
+        self.services.metrics.offloaded.add(count as u64);
+        batch.account_memory();
+        self.offload.in_flight += 1;
+        self.offload.runnable.push_back(batch);
+    }
+
+    /// Returns a batch to run, unless the output is full or its responses would be discarded.
+    pub(crate) fn next_batch(&mut self) -> Option<ReadBatch> {
+        if self.stage == ConnectionStage::Closing || self.is_output_full() {
+            return None;
+        }
+        self.offload.runnable.pop_front()
+    }
+
+    /// Accepts the results of a batch that has run, and requeues it if requests remain.
+    pub(crate) fn complete_batch(&mut self, mut batch: ReadBatch) {
+        let count = batch.results.len();
+        self.deferred_count -= count;
+        self.services.metrics.deferred.add(-(count as i64));
+        self.offload.load.record_reads(count as u32, batch.run_time);
+        self.now = self.services.clock.monotonic();
+        let mut output = std::mem::take(&mut batch.output);
+        // Release the output's reservation first, since the connection reserves it again.
+        batch.account_memory();
+        for (result, frame_bytes) in batch.results.drain(..) {
+            let start = self.output.ready.len();
+            if frame_bytes > 0 {
+                self.output.ready.extend_from_slice(output.get(..frame_bytes).unwrap_or_default());
+                output.advance(frame_bytes);
+                self.update_response_estimate(frame_bytes);
+            }
+            self.accept(start, result);
+        }
+        if batch.queued.is_empty() {
+            self.offload.in_flight -= 1;
+        } else {
+            self.offload.runnable.push_back(batch);
+        }
+    }
+}
