@@ -80,9 +80,10 @@ class Connection:
 
 
 class Session(contextlib.AbstractContextManager):
-    def __init__(self, addresses):
+    def __init__(self, addresses, throw_on_overload=False):
         self.connections = [Connection(address) for address in addresses]
-        self.broadcast(STARTUP, b"\0\x01\0\x0bCQL_VERSION\0\x053.0.0")
+        throw = b"\0\x11THROW_ON_OVERLOAD\0\x01%d" % throw_on_overload
+        self.broadcast(STARTUP, b"\0\x02\0\x0bCQL_VERSION\0\x053.0.0" + throw)
 
     def __exit__(self, *_):
         for connection in self.connections:

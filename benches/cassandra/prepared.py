@@ -7,7 +7,6 @@ import datetime
 import importlib.machinery
 import importlib.util
 import json
-import math
 import os
 import re
 import shutil
@@ -16,7 +15,6 @@ import statistics
 import subprocess
 import sys
 import time
-import urllib.request
 from pathlib import Path
 
 # `run` has no .py suffix, so it cannot be imported by name.
@@ -24,11 +22,10 @@ loader = importlib.machinery.SourceFileLoader("run", str(Path(__file__).with_nam
 run = importlib.util.module_from_spec(importlib.util.spec_from_loader("run", loader))
 loader.exec_module(run)
 BenchmarkError, progress, query = run.BenchmarkError, run.progress, run.query
+MIB, markdown_table = run.MIB, run.markdown_table
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "helenus-bench"
 NODES = 3
-METRICS_PORT = 9180
-MIB = 1 << 20
 ALL_REPLICAS_QUERY = "SELECT at FROM bench.time_series WHERE id = -1"
 
 
@@ -198,8 +195,7 @@ class Helenus(PreparedCluster, run.Helenus):
     repair_settings = ["repair.enabled=false"]
 
     def start_node(self, address, directory, log):
-        settings = [f"metrics.address={address}", f"metrics.port={METRICS_PORT}", *self.overrides]
-        return super().start_node(address, directory, log, *settings, *self.repair_settings)
+        return super().start_node(address, directory, log, *self.overrides, *self.repair_settings)
 
     def admin(self, node, *arguments):
         options = ["--json", "--data-dir", self.directory(node)]
@@ -216,12 +212,7 @@ class Helenus(PreparedCluster, run.Helenus):
             self.stop_node(node)
 
     def metrics(self, node):
-        """Returns the node's samples by name and labels."""
-        url = f"http://{self.address(node)}:{METRICS_PORT}/metrics"
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url) as response:
-            lines = response.read().decode().splitlines()
-        samples = (line.rsplit(" ", 1) for line in lines if line.startswith("helenus_"))
-        return {name: float(value) for name, value in samples}
+        return run.read_metrics(self.address(node))
 
     def metric(self, node, prefix):
         """Returns the sum of the samples whose name and labels start with `prefix`."""
@@ -262,17 +253,7 @@ class Results:
         return []
 
     def target_table(self):
-        rows = [["Helenus, from the medians", "Result", "Target", "Status"]]
-        for name, dividend, divisor, relation, bound in self.targets():
-            if dividend is None or divisor is None:
-                continue
-            ratio = dividend / divisor if divisor else math.nan
-            is_reached = ratio <= bound if relation == "at most" else ratio >= bound
-            status = "met" if is_reached else "missed"
-            if not divisor or (is_reached and self.rounds < run.ROUNDS):
-                status = "unproven"
-            rows.append([name, run.format_number(ratio), f"{relation} {bound:.3g}", status])
-        return f"\n{markdown_table(rows)}" if rows[1:] else ""
+        return run.target_table(self.targets(), self.rounds)
 
     def table(self):
         def cell(label, values):
@@ -288,11 +269,6 @@ class Results:
         for label, row in self.values.items():
             rows.append([label, *(cell(label, row.get(title, [])) for title in titles)])
         return f"{self.caption}\n\n{markdown_table(rows)}{self.target_table()}"
-
-
-def markdown_table(rows):
-    rows = [rows[0], ["---"] * len(rows[0]), *rows[1:]]
-    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
 
 def alternate(clusters, rounds):

@@ -1,0 +1,268 @@
+"""Runs a node in a memory cgroup that is much smaller than its data.
+
+The data directory is kept between invocations, and an interrupted `load` resumes. Needs permission
+to create a cgroup. Disk reads are those of the whole device, so the machine must be idle.
+"""
+
+import json
+import os
+import re
+import signal
+import statistics
+import time
+import types
+from pathlib import Path
+
+import prepared
+from prepared import MIB, BenchmarkError, progress, run
+
+DATA = prepared.CACHE / "capacity"
+ROWS_FILE = DATA / "rows"
+ROW_BYTES = 215
+BATCH_ROWS, LOAD_STEP_ROWS = 50, 2_000_000
+WRITES_PER_SECOND_OF_ROUND = 40_000
+# latte reports errors only when it exits, so the soak is a series of runs.
+SOAK_STEP_SECONDS = 60
+DISK_READS, PENDING = "Read, disk reads per request", "Pending compactions"
+MAX_DISK_READS = 1.5
+
+
+class MemoryCgroup:
+    """A cgroup, v1 or v2, whose limit includes the page cache and which does not swap."""
+
+    def __init__(self, limit_bytes):
+        memberships, name = Path("/proc/self/cgroup").read_text(), f"helenus-bench-{os.getpid()}"
+        if v1 := re.search(r"^\d+:memory:(.*)", memberships, re.M):
+            self.path = Path(f"/sys/fs/cgroup/memory{v1[1]}") / name
+            self.usage_file, self.events_file = "memory.usage_in_bytes", "memory.oom_control"
+            self.settings = {"memory.limit_in_bytes": limit_bytes, "memory.swappiness": 0}
+        else:
+            # A v2 cgroup with processes cannot delegate the controller, so this is a sibling.
+            parent = Path(re.search(r"^0::(.*)", memberships, re.M)[1]).parent
+            self.path = Path(f"/sys/fs/cgroup{parent}") / name
+            self.usage_file, self.events_file = "memory.current", "memory.events"
+            self.settings = {"memory.max": limit_bytes, "memory.swap.max": 0}
+
+    def create(self):
+        self.path.mkdir()
+        for name, value in self.settings.items():
+            if "swap" not in name or (self.path / name).exists():
+                (self.path / name).write_text(str(value))
+
+    def usage_mib(self):
+        return int((self.path / self.usage_file).read_text()) / MIB
+
+    def oom_kills(self):
+        events = (self.path / self.events_file).read_text()
+        return int(re.search(r"^oom_kill (\d+)", events, re.M)[1])
+
+
+class LimitedNode(prepared.Helenus):
+    # Only the warnings about the loader's batches differ from the default configuration.
+    overrides = [each for each in prepared.Helenus.overrides if each.startswith("guardrails.")]
+    repair_settings, raises_timeouts = [], False
+
+    def __init__(self, options):
+        super().__init__("helenus", "Helenus", options.binary, *options.set)
+        self.configure(options, 210, int(ROWS_FILE.read_text()) if ROWS_FILE.exists() else 0)
+        self.data, self.cgroup = DATA, MemoryCgroup(options.memory_mib * MIB)
+        self.runner = prepared.latte_runner(options, self.rows)
+        self.runner.consistency = "ONE"
+
+    def spawn(self, command, log):
+        # The node sizes its caches from the limit, so it joins the cgroup before it starts.
+        join = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', self.cgroup.path / "cgroup.procs"]
+        return super().spawn(join + command, log)
+
+    def prepare(self, _load):
+        progress(f"{self.rows:,} rows are in {DATA}; delete it to start again or to free the space")
+        self.cgroup.create()
+        if not ROWS_FILE.exists():
+            self.start([self.address(0)], self.output, DATA)
+            self.send_signal(signal.SIGCONT)
+            ROWS_FILE.write_text("0")
+            return
+        # Pages that an earlier process has cached would not count toward the limit.
+        os.sync()
+        for path in filter(Path.is_file, DATA.rglob("*")):
+            with path.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        self.addresses = [self.address(0)]
+        self.pids = [self.launch(0)]
+        self.wait_for_replicas()
+
+    def discard(self):
+        """Keeps the data. All acknowledged writes are durable, so the node can be killed."""
+        self.kill()
+        if self.cgroup.path.exists():
+            progress(f"OOM kills: {self.cgroup.oom_kills()}")
+            self.cgroup.path.rmdir()
+
+    def latte(self, function, duration, first_cycle, **options):
+        self.runner.options.rows = self.rows
+        return self.runner.run_latte(self, function, duration, first_cycle, **options)
+
+    def timed(self, function, seconds):
+        """Every run uses different keys."""
+        return self.latte(function, f"{seconds}s", time.time_ns() // 10**6 % 10**8 * 10**9)
+
+    def settle(self):
+        deadline = time.monotonic() + run.STEP_TIMEOUT_SECONDS
+        while self.state()[PENDING]:
+            if time.monotonic() > deadline:
+                raise BenchmarkError("compactions are still pending: run the command again")
+            time.sleep(1)
+        self.wait_until_idle()
+
+    def state(self):
+        self.process_stats()
+        return {
+            PENDING: self.admin(0, "info")["pending_compactions"],
+            "SSTables": len([*self.directory(0).glob(self.sstable_pattern)]),
+            "SSTables, GB": self.sstable_bytes(0) / 1e9,
+            "Data directory, GB": self.file_bytes(0, "**/*") / 1e9,
+            "RSS, MiB": prepared.memory_mib(self.pids[0], "VmRSS"),
+            "cgroup usage, MiB": self.cgroup.usage_mib(),
+            "OOM kills": self.cgroup.oom_kills(),
+            # Not all error responses: latte's driver provokes one whenever it connects.
+            "Overloaded errors": self.metric(0, "helenus_overloaded_total"),
+            "Timeouts and failures": self.metric(0, "helenus_request_failures_total"),
+        }
+
+    def read_counters(self):
+        device, metrics = DATA.stat().st_dev, self.metrics(0)
+        path = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+        operations, _merged, sectors, *_ = map(int, path.read_text().split())
+        return {
+            DISK_READS: operations,
+            "Read, KiB from disk per request": sectors / 2,
+            "Read, blocks fetched per request": metrics["helenus_engine_blocks_fetched_total"],
+        }
+
+    def measure_reads(self, seconds):
+        """Includes the disk reads of any compaction that is running."""
+        before, cpu_before = self.read_counters(), self.cpu_seconds()
+        result = self.timed("read", seconds)
+        after, requests = self.read_counters(), result["requests"]
+        return {
+            **self.cost("Read", result, cpu_before),
+            **{label: (after[label] - before[label]) / requests for label in after},
+        }
+
+    def measure_writes(self, title, action):
+        cpu_before, result = self.cpu_seconds(), action()
+        self.settle()
+        return self.cost(title, result, cpu_before)
+
+    def cost(self, title, result, cpu_before):
+        return {
+            f"{title}, µs CPU": (self.cpu_seconds() - cpu_before) / result["requests"] * 1e6,
+            f"{title}, requests/s": result["rate"],
+        }
+
+
+def create_clusters(options):
+    return [LimitedNode(options)]
+
+
+class Results(prepared.Results):
+    topology = "one node and latte"
+
+    def __init__(self, options, caption):
+        limit = f"The memory limit is {options.memory_mib:,} MiB, including the page cache."
+        super().__init__(options, " ".join([f"{limit}\n{caption}", *options.set]))
+        self.soak_targets, self.soak_table = [], ""
+
+    def add_to(self, column, measurements, once=False):
+        self.add(types.SimpleNamespace(title=column), measurements, once)
+
+    def targets(self):
+        for column in self.values.get(DISK_READS, {}):
+            median = self.median(column, DISK_READS)
+            yield f"Disk reads per point read, {column}", median, 1, "at most", MAX_DISK_READS
+        yield from self.soak_targets
+
+    def target_table(self):
+        return self.soak_table + super().target_table()
+
+
+def load(options, clusters):
+    """Loads the key-value table in stages, and measures the cost per request at each size."""
+    (node,) = clusters
+    results = Results(options, (
+        f"{options.seconds} s per round. Writes overwrite existing rows, and their CPU is counted "
+        "until compactions finish."
+    ))
+    for gigabytes in sorted(options.gigabytes):
+        column = f"{gigabytes:g} GB"
+        rows = int(gigabytes * 1e9 / ROW_BYTES / BATCH_ROWS) * BATCH_ROWS
+        if rows < node.rows:
+            progress(f"skipping {column}: {node.rows:,} rows are already loaded")
+            continue
+        while node.rows < rows:
+            step = min(LOAD_STEP_ROWS, rows - node.rows)
+            batches, first_batch = step // BATCH_ROWS, node.rows // BATCH_ROWS
+            result = node.latte("write_batch", batches, first_batch, in_flight=16)
+            node.rows += step
+            ROWS_FILE.write_text(str(node.rows))
+            progress(f"{node.rows:,} of {rows:,} rows, {result['rate'] * BATCH_ROWS:,.0f} rows/s")
+        progress(f"{column}: waiting for compactions")
+        node.settle()
+        node.timed("read", options.seconds)
+        writes = min(rows, options.seconds * WRITES_PER_SECOND_OF_ROUND)
+        for index in range(options.rounds):
+            progress(f"{column}: round {index + 1}/{options.rounds}")
+            first = min(index * writes, rows - writes)
+            results.add_to(column, node.measure_reads(options.seconds))
+            for title, action in (
+                ("Write", lambda: node.latte("write", writes, first)),
+                ("50/50 mix", lambda: node.timed("mix", options.seconds)),
+            ):
+                results.add_to(column, node.measure_writes(title, action))
+        results.add_to(column, {"Million rows": rows / 1e6, **node.state()}, once=True)
+    return results
+
+
+def soak(options, clusters):
+    """Runs the unthrottled 50/50 mix on the loaded data, then immediately measures reads."""
+    (node,), samples, rates = clusters, [], []
+    if not node.rows:
+        raise BenchmarkError("there is no data: run `capacity load` first")
+    if options.soak_seconds < 4 * options.sample_seconds:
+        raise BenchmarkError("--soak-seconds must be at least four times --sample-seconds")
+    results = Results(options, (
+        f"{node.rows:,} rows. {options.soak_seconds} s of the unthrottled 50/50 mix, sampled every "
+        f"{options.sample_seconds} s, then {options.seconds} s per round of reads."
+    ))
+    start = time.monotonic()
+
+    def sample():
+        samples.append(node.state())
+        progress("; ".join(f"{key}: {run.format_number(n)}" for key, n in samples[-1].items()))
+        with (options.output / "samples.jsonl").open("a") as file:
+            print(json.dumps({"seconds": time.monotonic() - start, **samples[-1]}), file=file)
+
+    with run.repeating(options.sample_seconds, sample):
+        for elapsed in range(0, options.soak_seconds, SOAK_STEP_SECONDS):
+            seconds = min(SOAK_STEP_SECONDS, options.soak_seconds - elapsed)
+            rates.append(node.timed("mix", seconds)["rate"])
+            progress(f"50/50 mix: {rates[-1]:,.0f} requests/s")
+
+    thirds = [samples[len(samples) * n // 3:len(samples) * (n + 1) // 3] for n in range(3)]
+    peaks = {key: [max(each[key] for each in third) for third in thirds] for key in samples[0]}
+    rows = [["Peak during the mix", "First third", "Second third", "Last third"]]
+    rows += [[key, *map(run.format_number, values)] for key, values in peaks.items()]
+    median, low, high = (run.format_number(pick(rates)) for pick in (statistics.median, min, max))
+    results.soak_table = (
+        f"\nThe mix ran at {median} ({low}–{high}) requests/s, by minute.\n\n"
+        f"{run.markdown_table(rows)}"
+    )
+    # A backlog that grows steadily from zero triples between the first and the last third.
+    results.soak_targets = [
+        ("Peak pending compactions, last third ÷ first (taken as at least 2)",
+         peaks[PENDING][2], max(2, peaks[PENDING][0]), "at most", 2),
+        ("OOM kills", node.cgroup.oom_kills(), 1, "at most", 0),
+    ]
+    for _ in range(options.rounds):
+        results.add_to("after the mix", node.measure_reads(options.seconds))
+    return results
