@@ -56,6 +56,7 @@ impl ClientServer {
             0 => platform.runtime.parallelism(),
             threads => threads,
         };
+        let defaults = Limits::default();
         let limits = Limits {
             // One running and one queued batch per thread, so that none waits for the connection.
             offloaded_batches_max: if threads > 1 { 2 * threads } else { 0 },
@@ -69,7 +70,10 @@ impl ClientServer {
             deferred_max: config.connection_requests_max,
             startup_timeout: config.startup_timeout,
             stall_timeout: config.stall_timeout,
-            ..Limits::default()
+            // Drivers wait at least this long, even if the replica timeouts are shorter.
+            read_timeout: config.timeouts.read.max(defaults.write_timeout),
+            write_timeout: config.timeouts.write.max(defaults.write_timeout),
+            ..defaults
         };
         let memory = limits.memory_pool();
         let gauge_memory = memory.clone();

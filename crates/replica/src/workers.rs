@@ -14,8 +14,9 @@ use crate::error::ReplicaError;
 use crate::local::LocalReplica;
 
 /// Pool queue length at which page reads that need a worker are rejected. Each queued read may hold
-/// a page.
-const POOL_BACKLOG_MAX: usize = 256;
+/// a page. This must be well above the length at which connections pause, so that new requests
+/// wait before those that other replicas have already worked on are rejected.
+const POOL_BACKLOG_MAX: usize = 1024;
 /// Work units that a request may run on a worker before it is requeued.
 const ROUND_UNITS: u64 = 100_000;
 /// Work units between CPU yields: about 100 partitions of a scan, or 0.1 ms.

@@ -17,7 +17,8 @@ pub struct Limits {
     pub statement_bytes_max: usize,
     /// Total memory for all connections: their base allowances plus the shared pool.
     pub bytes_in_flight_max: usize,
-    /// Maximum bytes of one connection's responses, both buffered and expected.
+    /// Maximum bytes of one connection's responses, both buffered and expected. The input that it
+    /// reads ahead has a separate limit of the same size.
     pub connection_bytes_in_flight_max: usize,
     /// Initial estimate of the size of a connection's deferred responses.
     pub expected_response_bytes: usize,
@@ -28,7 +29,7 @@ pub struct Limits {
     /// Work units per turn; see [`Budget`](helenus_platform::budget::Budget). A unit takes 50 ns
     /// within a partition, and up to 200 ns in a scan of many small partitions.
     pub turn_work_units: u64,
-    /// Maximum deferred requests per connection.
+    /// Maximum deferred requests per connection. Fewer are started while their latency is high.
     pub deferred_max: usize,
     /// Maximum batches of reads that one connection may run on other tasks; 0 disables offloading.
     pub offloaded_batches_max: usize,
@@ -37,6 +38,10 @@ pub struct Limits {
     /// Maximum bytes of unsent responses. The last response, and those of batches that are already
     /// running, may exceed it.
     pub output_bytes_max: usize,
+    /// The time within which clients expect the response to a read. Bounds its queue delay.
+    pub read_timeout: Duration,
+    /// Like `read_timeout`, for all other statements.
+    pub write_timeout: Duration,
     /// Time allowed to complete STARTUP and login before the connection is closed.
     pub startup_timeout: Duration,
     /// While memory is low, a connection with unread responses or a partial frame is closed after
@@ -44,6 +49,12 @@ pub struct Limits {
     pub stall_timeout: Duration,
     /// Maximum wait for in-flight responses at shutdown.
     pub drain_timeout: Duration,
+}
+
+impl Limits {
+    pub(crate) fn shortest_timeout(&self) -> Duration {
+        self.read_timeout.min(self.write_timeout)
+    }
 }
 
 impl Default for Limits {
@@ -64,6 +75,8 @@ impl Default for Limits {
             offloaded_batches_max: 0,
             held_bytes_max: 4 << 20,
             output_bytes_max: 1 << 20,
+            read_timeout: Duration::from_secs(5),
+            write_timeout: Duration::from_secs(2),
             startup_timeout: Duration::from_secs(10),
             stall_timeout: Duration::from_secs(30),
             drain_timeout: Duration::from_secs(5),

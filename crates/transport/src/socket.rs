@@ -170,16 +170,6 @@ impl ConnectionTask {
         has_spawned
     }
 
-    /// Reads input that is not needed yet. The end of the stream is left for a later read.
-    fn read_ahead(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        if let Some(max) = self.connection.reserve_read_ahead()
-            && let Poll::Ready(read) = self.stream.poll_read(context, self.connection.input(), max)
-        {
-            self.connection.record_received(read?);
-        }
-        Ok(())
-    }
-
     /// Writes as much as possible and returns whether the output is empty.
     fn write(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         loop {
@@ -263,9 +253,7 @@ impl ConnectionTask {
             if self.connection.is_done() {
                 return self.stream.poll_shutdown(context);
             }
-            if turn == TurnOutcome::Yield || self.connection.is_waiting_for_batches() {
-                self.read_ahead(context)?;
-            }
+            self.connection.read_ahead(|chunk, max| self.stream.poll_read(context, chunk, max))?;
             // Yield after spawning: tokio reserves the last spawned task for this thread, and lets
             // another thread take over the connection. The next poll also registers the waker.
             if self.spawn_batches() {
@@ -280,14 +268,10 @@ impl ConnectionTask {
                 // Woken by the socket, a completed request, the commit log or freed memory.
                 TurnOutcome::Yield | TurnOutcome::Blocked | TurnOutcome::Closing => {
                     self.is_paused = turn == TurnOutcome::Blocked;
-                    if !self.connection.can_accept_responses()
-                        || !self.connection.is_waiting_for_batches()
-                    {
-                        self.connection.reset_load_shedding();
-                    }
                     self.arm_backoff_timer(context);
                     return Poll::Pending;
                 }
+                TurnOutcome::NeedInput(_) if self.connection.refill_from_backlog() => {}
                 TurnOutcome::NeedInput(missing_bytes) => {
                     let max = match self.connection.reserve_read(missing_bytes, context.waker()) {
                         ReadCapacity::Bytes(max) => max,
@@ -300,7 +284,7 @@ impl ConnectionTask {
                     let input = self.connection.input();
                     let Poll::Ready(bytes_read) = self.stream.poll_read(context, input, max)?
                     else {
-                        self.connection.reset_load_shedding();
+                        self.connection.record_drained();
                         return Poll::Pending;
                     };
                     if bytes_read == 0 {

@@ -2,6 +2,7 @@
 
 mod offload;
 mod overload;
+mod shedding;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;

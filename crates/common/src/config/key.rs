@@ -625,16 +625,15 @@ const NODE_KEYS: &[Key] = &[
         1,
         1 << 20,
         "Maximum number of deferred requests (waiting for the disk, a worker or a lock) \
-         across all connections. Above this, each connection is limited to one or \
-         receives OVERLOADED."
+         across all connections. Above this, each connection is limited to one."
     ),
     number!(
         "limits.requests_per_connection",
         connection_requests_max,
         1,
         32_768,
-        "Maximum number of deferred requests per connection. At the limit, the node stops \
-         reading from the connection until one completes, or responds with OVERLOADED."
+        "Maximum number of deferred requests per connection. At the limit, the connection \
+         pauses until one completes."
     ),
     time!(
         "limits.startup_timeout",

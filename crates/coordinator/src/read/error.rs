@@ -31,6 +31,8 @@ pub enum ReadError {
         /// The error of a replica whose data is corrupt or incomplete.
         cause: Option<String>,
     },
+    /// Too many replicas rejected the read because they are overloaded.
+    Overloaded,
     /// The ring changed and replanning failed.
     ReplanFailed(Error),
     /// The local replica failed.
@@ -70,6 +72,7 @@ impl ReadError {
                 let counts = ResponseCounts { consistency, received, block_for };
                 Error::new(ErrorKind::ReadFailure { counts, failures, data_present }, message)
             }
+            ReadError::Overloaded => Error::overloaded("too many replicas are overloaded"),
             ReadError::ReplanFailed(error) => error,
             ReadError::Local(error) => error.into(),
             ReadError::Engine(error) => error.into(),

@@ -47,6 +47,8 @@ pub(super) struct ReadExecutor {
     /// The local read, unless it is on a worker pool.
     local_read: Option<LocalRead>,
     failures: Vec<ReplicaFailure>,
+    /// The number of `failures` that were caused by overload.
+    overloads: usize,
     local_error: Option<ReplicaError>,
     /// Whether replicas have confirmed ownership by responding. Later pages skip the check.
     is_ownership_confirmed: bool,
@@ -104,6 +106,7 @@ impl ReadExecutor {
             round: None,
             local_read: None,
             failures: Vec::new(),
+            overloads: 0,
             local_error: None,
             is_ownership_confirmed: false,
             is_plan_stale: false,
@@ -492,6 +495,7 @@ impl ReadExecutor {
                 if let RequestError::Failed(failure) = error {
                     self.is_plan_stale |= requires_replan(&failure);
                     self.failures.push((contact.target.address, reason(failure.code)));
+                    self.overloads += usize::from(failure.code == OVERLOADED);
                     if matches!(failure.code, ENGINE | INCOMPLETE) {
                         self.storage_failure = Some(failure.text.to_string());
                     }
@@ -666,6 +670,7 @@ impl ReadExecutor {
             _ if self.failures.is_empty() => {
                 ReadError::Timeout { received, block_for, data_present }
             }
+            _ if self.failures.len() == self.overloads => ReadError::Overloaded,
             _ => {
                 let failures = std::mem::take(&mut self.failures);
                 let cause = self.storage_failure.clone();

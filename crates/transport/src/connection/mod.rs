@@ -9,10 +9,12 @@
 //!
 //! A connection stops accepting input while it has too many deferred requests, held responses or
 //! unsent bytes, so its memory is bounded regardless of the client's behavior. Total memory across
-//! connections is bounded too (`memory.rs`). Beyond a limit, a client that set `THROW_ON_OVERLOAD`
-//! in STARTUP receives OVERLOADED errors; for other clients the connection stops reading. A client
-//! that does not read its responses is paused in either case.
+//! connections is bounded too (`memory.rs`). At a memory limit, a client that set
+//! `THROW_ON_OVERLOAD` in STARTUP receives OVERLOADED errors; otherwise the connection pauses. A
+//! client that does not read its responses is paused in either case. Any client receives OVERLOADED
+//! for requests that keep queueing for most of their timeout (`shedding.rs`).
 
+mod backlog;
 mod deferred;
 mod dispatch;
 mod handshake;
@@ -56,12 +58,13 @@ use crate::memory::{
 };
 use crate::metadata_refresh::MetadataRefresh;
 use crate::metrics::{RequestKind, RequestTiming, ServerMetrics};
+use backlog::Backlog;
 use dispatch::{AdmittedRequest, Dispatched, Dispatcher, WrittenResponse};
 use input::{Decoded, Framing, Input};
 use login::{LOGIN_FRAME_BYTES_MAX, Login};
 use offload::Offload;
 use output::Output;
-use shedding::LoadShedder;
+use shedding::{ConcurrencyLimit, LoadShedder};
 
 /// Fixed budget cost of every request.
 const REQUEST_WORK_UNITS: u64 = 16;
@@ -77,9 +80,6 @@ const RETAINED_SCRATCH_BYTES: usize = 128 << 10;
 const REJECTION_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum useful read size.
 const READ_BYTES_MIN: usize = 4 << 10;
-/// The size of one read ahead, and the buffered input at which reading ahead stops.
-const READ_AHEAD_BYTES: usize = 64 << 10;
-const READ_AHEAD_TOTAL_BYTES_MAX: usize = 4 << 20;
 
 /// Services shared by all connections of a server.
 #[derive(Clone)]
@@ -156,9 +156,11 @@ pub struct Connection {
     /// Buffer for decompressed frame bodies.
     scratch: Vec<u8>,
     /// Buffered input behind the current request.
-    backlog_bytes: usize,
+    pipelined_bytes: usize,
     offload: Offload,
+    backlog: Backlog,
     shedder: LoadShedder,
+    concurrency: ConcurrencyLimit,
     /// Number of deferred and offloaded requests in flight.
     deferred_count: usize,
     /// Deferred requests that have not been handed to the socket task yet.
@@ -180,7 +182,7 @@ pub struct Connection {
     expected_response_bytes: usize,
     /// Unread bytes of a frame whose memory is already reserved.
     reserved_read_bytes: usize,
-    /// Whether the client prefers OVERLOADED errors to backpressure.
+    /// Whether the client prefers OVERLOADED errors to backpressure at memory limits.
     throws_on_overload: bool,
     /// Whether a limit has paused request processing.
     is_paused: bool,
@@ -210,6 +212,7 @@ impl Connection {
             has_unsent_output: false,
             memory_slot: WaiterSlot::default(),
             transferred_bytes: 0,
+            concurrency: ConcurrencyLimit::new(&services.limits, services.clock.monotonic()),
             services,
             client: Client {
                 address,
@@ -224,8 +227,9 @@ impl Connection {
             input: Input::new(),
             output: Output::new(),
             scratch: Vec::new(),
-            backlog_bytes: 0,
+            pipelined_bytes: 0,
             offload: Offload::default(),
+            backlog: Backlog::default(),
             shedder: LoadShedder::default(),
             deferred_count: 0,
             new_deferred: Vec::new(),
@@ -277,6 +281,7 @@ impl Connection {
     pub fn run_turn(&mut self) -> TurnOutcome {
         self.now = self.services.clock.monotonic();
         self.reserved_read_bytes = 0;
+        self.backlog.resume(self.now);
         self.offload.start_turn(self.now);
         let outcome = self.process_frames();
         self.seal_batch();
@@ -366,6 +371,8 @@ impl Connection {
         self.deferred_count = self.deferred_count.saturating_sub(1);
         self.services.metrics.deferred.add(-1);
         self.now = self.services.clock.monotonic();
+        let latency = self.now.saturating_sub(timing.started_at);
+        self.concurrency.record(&self.services.limits, self.now, latency);
         self.update_response_estimate(response.frame.len());
         let start = self.output.ready.len();
         self.output.put(response.frame);
@@ -457,8 +464,13 @@ impl Connection {
         self.output.wire()
     }
 
-    /// Records that `bytes` were received from the client.
+    /// Records that `bytes` were appended to [`Connection::input`].
     pub fn record_received(&mut self, bytes: usize) {
+        self.backlog.record_read(self.now);
+        self.count_received(bytes);
+    }
+
+    fn count_received(&mut self, bytes: usize) {
         self.transferred_bytes += bytes as u64;
         self.services.metrics.received.add(bytes as u64);
     }
@@ -500,7 +512,7 @@ impl Connection {
 impl Connection {
     /// Processes and consumes the frame at the front of the input.
     fn process_frame(&mut self, header: FrameHeader, budget: &mut Budget) {
-        self.backlog_bytes = self.input.len().saturating_sub(header.frame_bytes());
+        self.pipelined_bytes = self.input.len().saturating_sub(header.frame_bytes());
         let buffer = self.input.take();
         if let Err(error) = self.decode_and_execute(&header, buffer.body(&header), budget) {
             self.respond_error(&header, &error);
@@ -618,7 +630,7 @@ impl Connection {
             }
             _ => {
                 self.check_statement(&decoded.request, body.len())?;
-                if self.should_reject(header) {
+                if self.should_reject(&decoded.request) {
                     return Err(overloaded_error());
                 }
                 let Some(kind) = RequestKind::from_opcode(opcode) else { return Ok(()) };
@@ -800,33 +812,40 @@ impl Connection {
 // Memory accounting and backpressure.
 impl Connection {
     fn buffer_bytes(&self) -> usize {
-        self.input.buffer_bytes() + self.output.buffer_bytes() + self.scratch.capacity()
+        self.input.buffer_bytes()
+            + self.backlog.buffer_bytes()
+            + self.output.buffer_bytes()
+            + self.scratch.capacity()
     }
 
     fn is_output_full(&self) -> bool {
         self.output.unsent_bytes() >= self.services.limits.output_bytes_max
     }
 
-    /// Returns whether another request would exceed a connection or node limit.
+    /// Returns whether another request must wait for a deferred one to complete.
+    fn is_at_concurrency_limit(&self) -> bool {
+        let Services { limits, metrics, handler, .. } = &self.services;
+        self.deferred_count > 0
+            && (self.deferred_count >= self.concurrency.get().min(limits.deferred_max)
+                || usize::try_from(metrics.deferred.get())
+                    .is_ok_and(|count| count >= limits.node_deferred_max)
+                || handler.is_backlogged())
+    }
+
+    /// Returns whether another request would exceed a connection's or the node's memory limit.
     ///
     /// Only true while responses are in flight or unsent, so a connection with neither can always
     /// make progress.
-    fn is_overloaded(&self) -> bool {
+    fn is_at_memory_limit(&self) -> bool {
         let limits = &self.services.limits;
         let held_bytes = self.output.held_bytes();
         let response_bytes = held_bytes + self.output.unsent_bytes();
-        if self.deferred_count > 0 {
-            let node_deferred_count = self.services.metrics.deferred.get();
-            let expected_bytes = self.deferred_count.saturating_mul(self.expected_response_bytes);
-            if self.deferred_count >= limits.deferred_max
-                || usize::try_from(node_deferred_count)
-                    .is_ok_and(|count| count >= limits.node_deferred_max)
-                || response_bytes.saturating_add(expected_bytes)
-                    >= limits.connection_bytes_in_flight_max
-                || self.services.handler.is_backlogged()
-            {
-                return true;
-            }
+        let expected_bytes = self.deferred_count.saturating_mul(self.expected_response_bytes);
+        if self.deferred_count > 0
+            && response_bytes.saturating_add(expected_bytes)
+                >= limits.connection_bytes_in_flight_max
+        {
+            return true;
         }
         let uses_shared_memory =
             self.deferred_count > 0 || self.has_unsent_output || response_bytes > BASE_BYTES / 2;
@@ -838,7 +857,8 @@ impl Connection {
         self.is_output_full()
             || self.login.is_pending()
             || self.is_waiting_for_batches()
-            || (!self.throws_on_overload && (self.is_overloaded() || self.is_backing_off()))
+            || self.is_at_concurrency_limit()
+            || (!self.throws_on_overload && (self.is_at_memory_limit() || self.is_backing_off()))
     }
 
     /// Starts a backoff if a response was rejected for lack of memory.
@@ -859,23 +879,11 @@ impl Connection {
     }
 
     /// Returns whether to reject a request immediately.
-    fn should_reject(&mut self, header: &FrameHeader) -> bool {
-        self.throws_on_overload
-            && (self.is_overloaded()
-                || !self.shedder.admit(self.now, header.frame_bytes(), self.backlog_bytes))
-    }
-
-    /// Returns how much to read although complete frames are buffered; see `shedding.rs`.
-    pub(crate) fn reserve_read_ahead(&mut self) -> Option<usize> {
-        let is_wanted = self.input.len()
-            < self.shedder.read_ahead_bytes().min(READ_AHEAD_TOTAL_BYTES_MAX)
-            && !self.services.memory.is_low();
-        (is_wanted && self.try_reserve_read(READ_AHEAD_BYTES)).then_some(READ_AHEAD_BYTES)
-    }
-
-    /// Records that the connection is waiting for something other than CPU time.
-    pub(crate) fn reset_load_shedding(&mut self) {
-        self.shedder = LoadShedder::default();
+    fn should_reject(&mut self, request: &Request<'_>) -> bool {
+        let (services, client, now) = (&self.services, &self.client, self.now);
+        let is_read = || services.handler.is_read(client, request);
+        !self.shedder.admit(&services.limits, now, self.backlog.delay(now), is_read)
+            || (self.throws_on_overload && self.is_at_memory_limit())
     }
 
     /// Reserves memory for the response just written at `start`. Returns `false` if memory is
@@ -956,6 +964,9 @@ impl Connection {
     /// Releases excess reservation and updates the paused gauge before the task sleeps.
     pub(crate) fn prepare_to_park(&mut self, is_paused: bool) {
         self.reservation.shrink(self.buffer_bytes() + self.reserved_read_bytes);
+        if self.is_output_full() {
+            self.backlog.suspend(self.now);
+        }
         if is_paused != self.is_paused {
             self.is_paused = is_paused;
             self.services.metrics.paused.add(if is_paused { 1 } else { -1 });

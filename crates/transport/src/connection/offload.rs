@@ -172,7 +172,7 @@ impl Connection {
     ) -> bool {
         let Some(batch_requests) = self.offload.load.batch_requests else { return false };
         let has_batch = self.offload.open.is_some()
-            || self.should_open_batch(batch_requests, self.backlog_bytes / header.frame_bytes());
+            || self.should_open_batch(batch_requests, self.pipelined_bytes / header.frame_bytes());
         if !has_batch
             || body.len() > BATCH_REQUEST_BYTES_MAX
             || !self.services.handler.is_read(&self.client, decoded)
@@ -219,7 +219,7 @@ impl Connection {
     /// Returns whether the turn should end after offloading a request of `frame_bytes`, because the
     /// rest of the input would run inline and delay the start of the batches.
     pub(super) fn has_offloaded_backlog(&self, frame_bytes: usize) -> bool {
-        let buffered_requests = (self.backlog_bytes / frame_bytes).saturating_sub(1);
+        let buffered_requests = (self.pipelined_bytes / frame_bytes).saturating_sub(1);
         let fills_batch = |requests| self.should_open_batch(requests, buffered_requests);
         self.offload.open.is_none() && !self.offload.load.batch_requests.is_some_and(fills_batch)
     }

@@ -1,40 +1,137 @@
-//! Load shedding for clients that set `THROW_ON_OVERLOAD`.
+//! Overload control: keeps queueing delay below the request timeouts.
 //!
-//! Inline requests exceed no concurrency limit: their queue is the socket buffer, where they can
-//! wait past the client's timeout. A connection that has not drained its socket for
-//! [`QUEUE_DELAY_MAX`] therefore reads ahead to measure that queue, and rejects the oldest requests
-//! while it holds more than the connection executed in that time.
+//! A request queues in two places. After it starts, it competes with other deferred requests, and
+//! [`ConcurrencyLimit`] keeps that wait short by pausing the connection. Before it starts, it waits
+//! in the connection's backlog (`backlog.rs`), where [`LoadShedder`] can still reject it without
+//! side effects. Both react only to a standing queue, as CoDel does, so bursts and stalls pass.
 
 use std::time::Duration;
 
-/// Well below the request timeouts of drivers, which start at two seconds.
-const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
+use crate::limits::Limits;
 
-/// Limits a connection's buffered input to what it can execute in [`QUEUE_DELAY_MAX`].
+/// The queue delay allowed while shedding.
+const SHEDDING_DELAY_MAX: Duration = Duration::from_millis(250);
+/// Enough to keep a core busy.
+const CONCURRENCY_MIN: usize = 16;
+
+/// Rejects requests once a connection's queue delay persistently approaches their timeout.
+///
+/// Until then, backpressure alone applies, and a closed-loop client merely slows down.
 #[derive(Debug, Default)]
 pub(super) struct LoadShedder {
-    window_start: Option<Duration>,
-    admitted_bytes: usize,
-    /// The bytes admitted in the last window, if the socket was not drained since it began.
-    backlog_bytes_max: Option<usize>,
+    /// The time since which every request has been late by the shorter timeout.
+    late_since: Option<Duration>,
+    /// Set while shedding. Only a timely request ends it: a paused connection rejects nothing,
+    /// although its backlog grows.
+    last_rejection: Option<Duration>,
 }
 
 impl LoadShedder {
-    /// Returns whether to execute a request that has `backlog_bytes` of input behind it.
-    pub(super) fn admit(&mut self, now: Duration, bytes: usize, backlog_bytes: usize) -> bool {
-        if now.saturating_sub(*self.window_start.get_or_insert(now)) >= QUEUE_DELAY_MAX {
-            self.backlog_bytes_max = Some(std::mem::take(&mut self.admitted_bytes));
-            self.window_start = Some(now);
+    /// Returns whether to execute a request that has been queued for `delay`.
+    #[inline]
+    pub(super) fn admit(
+        &mut self,
+        limits: &Limits,
+        now: Duration,
+        delay: Duration,
+        is_read: impl FnOnce() -> bool,
+    ) -> bool {
+        let interval = || limits.shortest_timeout() / 2;
+        if delay <= SHEDDING_DELAY_MAX {
+            self.late_since = None;
+            self.last_rejection.take_if(|at| now >= *at + interval());
+            return true;
         }
-        let is_admitted = self.backlog_bytes_max.is_none_or(|max| backlog_bytes <= max);
-        if is_admitted {
-            self.admitted_bytes += bytes;
+        if self.last_rejection.is_none() {
+            // The last quarter of the timeout is for execution; see `ConcurrencyLimit`.
+            let is_late = |timeout: Duration| delay > timeout - timeout / 4;
+            if !is_late(limits.shortest_timeout()) {
+                self.late_since = None;
+                return true;
+            }
+            let late_for = now.saturating_sub(*self.late_since.get_or_insert(now));
+            if late_for < interval()
+                || !is_late(if is_read() { limits.read_timeout } else { limits.write_timeout })
+            {
+                return true;
+            }
         }
-        is_admitted
+        self.last_rejection = Some(now);
+        false
+    }
+}
+
+/// A limit on a connection's deferred requests that follows their latency.
+///
+/// The limit halves after each window in which even the fastest request took a quarter of the
+/// timeout, and doubles after any other.
+#[derive(Debug)]
+pub(super) struct ConcurrencyLimit {
+    limit: usize,
+    window_start: Duration,
+    latency_min: Duration,
+}
+
+impl ConcurrencyLimit {
+    pub(super) fn new(limits: &Limits, now: Duration) -> Self {
+        let limit = limits.deferred_max.max(CONCURRENCY_MIN);
+        ConcurrencyLimit { limit, window_start: now, latency_min: Duration::MAX }
     }
 
-    /// Returns how much input to buffer in order to detect an excessive backlog.
-    pub(super) fn read_ahead_bytes(&self) -> usize {
-        self.backlog_bytes_max.unwrap_or(0).saturating_mul(2)
+    pub(super) fn get(&self) -> usize {
+        self.limit
+    }
+
+    /// Records the latency of a completed request.
+    pub(super) fn record(&mut self, limits: &Limits, now: Duration, latency: Duration) {
+        self.latency_min = self.latency_min.min(latency);
+        let target = limits.shortest_timeout() / 4;
+        if now.saturating_sub(self.window_start) >= target {
+            let limit = if self.latency_min > target { self.limit / 2 } else { self.limit * 2 };
+            self.limit = limit.min(limits.deferred_max).max(CONCURRENCY_MIN);
+            (self.window_start, self.latency_min) = (now, Duration::MAX);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn millis(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn shedding_starts_late_keeps_the_delay_short_and_ends() {
+        let (limits, mut shedder) = (Limits::default(), LoadShedder::default());
+        let mut admit =
+            |now, delay, is_read| shedder.admit(&limits, millis(now), millis(delay), || is_read);
+        assert!(admit(0, 1_500, false) && admit(5_000, 1_500, false), "within the timeout");
+        assert!(admit(9_000, 4_000, false) && admit(9_900, 4_900, false), "a stall");
+        assert!(admit(9_950, 10, false));
+        assert!(admit(12_000, 1_600, false));
+        assert!(admit(13_000, 3_000, true), "reads have a longer timeout");
+        assert!(!admit(13_000, 3_000, false));
+        assert!(admit(13_100, 250, false) && !admit(13_900, 300, true));
+        assert!(!admit(16_000, 1_000, false), "the connection was paused");
+        assert!(admit(17_000, 10, false) && admit(18_000, 1_000, false), "shedding has ended");
+    }
+
+    #[test]
+    fn concurrency_limit_follows_the_minimum_latency() {
+        let limits = Limits::default();
+        let mut concurrency = ConcurrencyLimit::new(&limits, Duration::ZERO);
+        let mut now = Duration::ZERO;
+        let mut run_window = |latencies: [u64; 2]| {
+            for latency in latencies {
+                now += millis(250);
+                concurrency.record(&limits, now, millis(latency));
+            }
+            concurrency.limit
+        };
+        assert_eq!(run_window([400, 2_000]), 1024);
+        assert_eq!([[600; 2]; 7].map(&mut run_window), [512, 256, 128, 64, 32, 16, 16]);
+        assert_eq!([[400; 2]; 7].map(&mut run_window), [32, 64, 128, 256, 512, 1024, 1024]);
     }
 }

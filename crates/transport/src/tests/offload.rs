@@ -1,4 +1,4 @@
-//! Saturated connections: offloading of reads, and load shedding.
+//! Saturated connections: offloading of reads.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn limits() -> Limits {
 
 impl TestClient {
     /// Sends the statements in one write, with their indexes as stream ids.
-    async fn pipeline(&mut self, statements: &[&str]) {
+    pub(super) async fn pipeline(&mut self, statements: &[&str]) {
         for (stream, text) in (0..).zip(statements) {
             let query = Query { text, options: QueryOptions::default() };
             self.0.queue_with_id(stream, &Request::Query(query), false);
@@ -17,7 +17,7 @@ impl TestClient {
     }
 
     /// Returns `count` responses, ordered by stream id.
-    async fn receive_all(&mut self, count: usize) -> Vec<Response> {
+    pub(super) async fn receive_all(&mut self, count: usize) -> Vec<Response> {
         let mut responses = std::collections::BTreeMap::new();
         for _ in 0..count {
             let (stream, response) = self.receive().await.unwrap().unwrap();
@@ -26,7 +26,7 @@ impl TestClient {
         responses.into_values().collect()
     }
 
-    async fn run_rounds(&mut self, rounds: usize, statements: &[&str]) {
+    pub(super) async fn run_rounds(&mut self, rounds: usize, statements: &[&str]) {
         for _ in 0..rounds {
             self.pipeline(statements).await;
             assert!(self.receive_all(statements.len()).await.iter().all(|r| *r == VOID));
@@ -152,33 +152,5 @@ fn batches_pause_for_a_slow_client_and_end_with_the_connection() {
             fixture.runtime.sleep(Duration::from_secs(3)).await;
             assert_eq!((fixture.services.memory.reserved(), metrics.deferred.get()), (0, 0));
         });
-    }
-}
-
-#[test]
-fn only_a_standing_backlog_is_shed_and_only_on_request() {
-    let rejected = |statement: &'static str, throws: bool, requests: usize| {
-        let scenario = move |fixture: Arc<Fixture>| async move {
-            let server = fixture.start().await;
-            let stream = fixture.network.connect(server.address()).await.unwrap();
-            let codec = ClientCodec::new(ProtocolVersion::V4, false);
-            let mut options = codec.startup_options();
-            options.push(("THROW_ON_OVERLOAD", if throws { "1" } else { "0" }));
-            let mut client = TestClient(Connection::new(stream, codec));
-            client.send(0, &Request::Startup(options)).await;
-            assert_eq!(client.receive().await.unwrap(), Some((0, Response::Ready)));
-            client.pipeline(&vec![statement; requests]).await;
-            client.receive_all(requests).await;
-            let rejected = fixture.services.metrics.overloaded.get();
-            client.run_rounds(20, &[statement; 100]).await;
-            rejected
-        };
-        simulate(6, limits(), scenario).0
-    };
-    for statement in ["write 2000 void", "read 2000 void"] {
-        assert_eq!(rejected(statement, false, 1_500), 0);
-        assert_eq!(rejected(statement, true, 400), 0);
-        let shed = rejected(statement, true, 1_500);
-        assert!((700..=1_050).contains(&shed), "{statement}: {shed}");
     }
 }

@@ -201,15 +201,29 @@ fn node_deferred_limit_allows_one_request_per_connection() {
     harness.run();
     assert_eq!(harness.deferred.len(), 2);
 
+    // `THROW_ON_OVERLOAD` applies only to memory limits.
     let mut harness = open(ProtocolVersion::V4, true, limits);
     harness.connection.services.metrics.deferred.add(10);
+    harness.query(1, "later");
+    harness.query(2, "void");
+    assert_eq!(harness.run(), TurnOutcome::Blocked);
+    harness.handler.complete_deferred(0);
+    harness.poll_deferred();
+    harness.run();
+    assert_eq!(harness.receive(), [(1, VOID), (2, VOID)]);
+}
+
+#[test]
+fn throw_on_overload_rejects_only_statements_at_a_memory_limit() {
+    let limits = Limits { expected_response_bytes: 512 * KIB, ..tight_limits() };
+    let mut harness = open(ProtocolVersion::V4, true, limits);
     harness.query(1, "later");
     harness.query(2, "void");
     harness.send(3, &Request::Options);
     harness.run();
     let responses = harness.receive();
     assert_overloaded(&responses[0].1);
-    assert_eq!((responses[0].0, responses[1].0), (2, 3), "only statements are rejected");
+    assert_eq!((responses[0].0, responses[1].0), (2, 3));
     harness.handler.complete_deferred(0);
     harness.poll_deferred();
     assert_eq!(harness.receive(), [(1, VOID)]);

@@ -1,0 +1,146 @@
+//! The input backlog: measures how long requests wait before they start.
+//!
+//! Socket buffers can hold seconds of work and do not reveal its age. A connection that falls
+//! behind therefore reads ahead into timestamped chunks. One that keeps up never does.
+
+use std::collections::VecDeque;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::BytesMut;
+
+use super::Connection;
+
+/// A connection reads ahead when it has not drained its socket for this long.
+const READ_AHEAD_INTERVAL: Duration = Duration::from_millis(50);
+const CHUNK_BYTES: usize = 64 << 10;
+const CHUNKS_PER_TURN_MAX: usize = 16;
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Arrival {
+    read_at: Duration,
+    /// An upper bound on the time spent in socket buffers.
+    socket_delay_max: Duration,
+}
+
+/// Input that was read ahead, and the arrival time of the input being decoded.
+///
+/// Stored times exclude the periods in which the client did not read its responses, since that
+/// delay is not caused by load.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    chunks: VecDeque<(BytesMut, Arrival)>,
+    buffer_bytes: usize,
+    /// The arrival of the last bytes passed to the decoder, which complete all its frames.
+    current: Arrival,
+    /// When the socket was last empty, or `None` while the connection waits for input.
+    drained_at: Option<Duration>,
+    suspended_at: Option<Duration>,
+    suspended_for: Duration,
+}
+
+impl Backlog {
+    pub(super) fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes
+    }
+
+    /// Stops the clock until [`Backlog::resume`].
+    pub(super) fn suspend(&mut self, now: Duration) {
+        self.suspended_at.get_or_insert(now);
+    }
+
+    pub(super) fn resume(&mut self, now: Duration) {
+        if let Some(suspended_at) = self.suspended_at.take() {
+            self.suspended_for += now.saturating_sub(suspended_at);
+        }
+    }
+
+    fn time(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.suspended_for)
+    }
+
+    fn arrival(&mut self, now: Duration) -> Arrival {
+        let read_at = self.time(now);
+        let socket_delay_max = read_at.saturating_sub(*self.drained_at.get_or_insert(read_at));
+        Arrival { read_at, socket_delay_max }
+    }
+
+    /// Records a read from the socket directly into the decoder.
+    pub(super) fn record_read(&mut self, now: Duration) {
+        self.current = self.arrival(now);
+    }
+
+    /// Estimates the queue delay of the request being decoded.
+    ///
+    /// While the backlog is full, the time in socket buffers is unknown. They hold about as much
+    /// as the backlog, so that time is taken to be at most the time spent here.
+    #[inline]
+    pub(super) fn delay(&self, now: Duration) -> Duration {
+        let age = self.time(now).saturating_sub(self.current.read_at);
+        age + age.min(self.current.socket_delay_max)
+    }
+
+    fn is_behind(&self, now: Duration) -> bool {
+        self.drained_at.is_some_and(|at| self.time(now) >= at + READ_AHEAD_INTERVAL)
+    }
+
+    fn push(&mut self, now: Duration, chunk: BytesMut) {
+        let chunk = if chunk.len() < CHUNK_BYTES / 2 { BytesMut::from(&chunk[..]) } else { chunk };
+        let arrival = self.arrival(now);
+        self.buffer_bytes += chunk.capacity();
+        self.chunks.push_back((chunk, arrival));
+    }
+}
+
+impl Connection {
+    /// Reads ahead if the connection is behind. `read` appends at most the given number of bytes.
+    /// The end of the stream is left for a later read.
+    pub(crate) fn read_ahead<E>(
+        &mut self,
+        mut read: impl FnMut(&mut BytesMut, usize) -> Poll<Result<usize, E>>,
+    ) -> Result<(), E> {
+        for _ in 0..CHUNKS_PER_TURN_MAX {
+            if !self.backlog.is_behind(self.now) || !self.try_reserve_chunk() {
+                break;
+            }
+            let (mut chunk, mut is_drained) = (BytesMut::with_capacity(CHUNK_BYTES), false);
+            while !is_drained && chunk.len() < CHUNK_BYTES {
+                let max = CHUNK_BYTES - chunk.len();
+                is_drained = matches!(read(&mut chunk, max)?, Poll::Pending | Poll::Ready(0));
+            }
+            if !chunk.is_empty() {
+                self.count_received(chunk.len());
+                self.backlog.push(self.now, chunk);
+            }
+            if is_drained {
+                self.backlog.drained_at = Some(self.backlog.time(self.now));
+            }
+        }
+        Ok(())
+    }
+
+    /// Backlogs leave half of the pool for responses and large frames.
+    fn try_reserve_chunk(&mut self) -> bool {
+        let (limits, memory) = (&self.services.limits, &self.services.memory);
+        self.is_ready()
+            && !self.is_output_full()
+            && self.backlog.buffer_bytes < limits.connection_bytes_in_flight_max
+            && memory.reserved() < memory.limit() / 2
+            && self.reservation.try_grow(self.buffer_bytes() + CHUNK_BYTES)
+    }
+
+    /// Passes the oldest chunk to the decoder. Returns `false` if the socket must be read instead.
+    pub(crate) fn refill_from_backlog(&mut self) -> bool {
+        let Some((chunk, arrival)) = self.backlog.chunks.pop_front() else { return false };
+        self.backlog.buffer_bytes -= chunk.capacity();
+        self.backlog.current = arrival;
+        self.input.raw().extend_from_slice(&chunk);
+        self.account_memory();
+        true
+    }
+
+    /// Records that the socket is empty and no complete request is buffered.
+    pub(crate) fn record_drained(&mut self) {
+        self.backlog.drained_at = None;
+    }
+}

@@ -1,0 +1,104 @@
+//! Queue delay: standing backlogs are shed, and clients that are merely slowed down are not.
+
+use super::*;
+
+async fn connect(fixture: &Fixture, server: &Server, throws_on_overload: bool) -> TestClient {
+    let stream = fixture.network.connect(server.address()).await.unwrap();
+    let codec = ClientCodec::new(ProtocolVersion::V4, false);
+    let mut options = codec.startup_options();
+    options.push(("THROW_ON_OVERLOAD", if throws_on_overload { "1" } else { "0" }));
+    let mut client = TestClient(Connection::new(stream, codec));
+    client.send(0, &Request::Startup(options)).await;
+    assert_eq!(client.receive().await.unwrap(), Some((0, Response::Ready)));
+    client
+}
+
+/// Sends `rounds` bursts of `requests`, and returns how many were rejected.
+fn rejected(statement: &'static str, throws: bool, rounds: usize, requests: usize) -> usize {
+    let scenario = move |fixture: Arc<Fixture>| async move {
+        let server = fixture.start().await;
+        let mut client = connect(&fixture, &server, throws).await;
+        let mut succeeded = 0;
+        for _ in 0..rounds {
+            client.pipeline(&vec![statement; requests]).await;
+            succeeded += client.receive_all(requests).await.iter().filter(|r| **r == VOID).count();
+        }
+        let rejected = fixture.services.metrics.overloaded.get() as usize;
+        assert_eq!(succeeded + rejected, rounds * requests);
+        let executed = fixture.handler.calls.load(Ordering::SeqCst);
+        assert_eq!(executed, succeeded, "rejected requests are not executed");
+        client.run_rounds(20, &[statement; 100]).await;
+        fixture.runtime.sleep(Duration::from_secs(3)).await;
+        assert_eq!(fixture.services.memory.reserved(), 0);
+        rejected
+    };
+    simulate(1, Limits { offloaded_batches_max: 4, ..Limits::default() }, scenario).0
+}
+
+#[test]
+fn requests_within_their_timeout_are_not_shed() {
+    for throws in [false, true] {
+        assert_eq!(rejected("write 1000 void", throws, 4, 2_000), 0);
+        assert_eq!(rejected("read 2000 void", throws, 4, 1_800), 0);
+    }
+}
+
+/// Each backlog is 8 s of work and exceeds the 64 KiB that the simulated socket buffers.
+#[test]
+fn standing_backlog_is_shed_for_all_clients() {
+    for throws in [false, true] {
+        let writes = rejected("write 2000 void", throws, 1, 4_000);
+        assert!((2_600..=2_900).contains(&writes), "{writes}");
+        let reads = rejected("read 2000 void", throws, 1, 4_000);
+        assert!((2_000..=2_300).contains(&reads), "{reads}");
+    }
+}
+
+#[test]
+fn backlog_behind_a_stall_is_bounded_and_not_shed() {
+    let limits =
+        Limits { deferred_max: 1, connection_bytes_in_flight_max: 64 << 10, ..Limits::default() };
+    simulate(2, limits, |fixture| async move {
+        let server = fixture.start().await;
+        let mut client = connect(&fixture, &server, false).await;
+        let mut statements = vec!["write 100 void"; 3_000];
+        statements[1_000] = "later";
+        client.pipeline(&statements).await;
+        fixture.runtime.sleep(Duration::from_secs(4)).await;
+        assert!(fixture.services.memory.reserved() <= 256 << 10);
+        fixture.handler.complete_deferred(0);
+        assert!(client.receive_all(3_000).await.iter().all(|response| *response == VOID));
+    });
+}
+
+#[test]
+fn delay_caused_by_a_slow_reader_is_not_shed() {
+    simulate(3, Limits { output_bytes_max: 64 << 10, ..Limits::default() }, |fixture| async move {
+        let server = fixture.start().await;
+        let mut client = connect(&fixture, &server, false).await;
+        client.pipeline(&["rows 50000"; 100]).await;
+        for _ in 0..100 {
+            fixture.runtime.sleep(Duration::from_millis(200)).await;
+            assert!(matches!(client.receive().await.unwrap(), Some((_, Response::Result(_)))));
+        }
+    });
+}
+
+#[test]
+fn slow_deferred_requests_pause_the_connection_without_errors() {
+    simulate(4, Limits { deferred_max: 64, ..Limits::default() }, |fixture| async move {
+        let server = fixture.start().await;
+        let mut client = connect(&fixture, &server, true).await;
+        client.query(0, "later").await;
+        fixture.runtime.sleep(Duration::from_secs(1)).await;
+        fixture.handler.complete_deferred(0);
+        assert_eq!(client.receive().await.unwrap(), Some((0, VOID)));
+        client.pipeline(&["later"; 64]).await;
+        for _ in 0..2 {
+            fixture.runtime.sleep(Duration::from_millis(10)).await;
+            assert_eq!(fixture.handler.deferred_count(), 32);
+            (0..32).for_each(|_| fixture.handler.complete_deferred(0));
+        }
+        assert!(client.receive_all(64).await.iter().all(|response| *response == VOID));
+    });
+}
