@@ -11,6 +11,7 @@ use std::task::Poll;
 
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::RealDisk;
+use helenus_platform::memory_limit::disable_huge_pages;
 use helenus_platform::net::{TokioNetwork, bind_unix};
 use helenus_platform::open_files::raise_open_file_limit;
 use helenus_platform::random::RealRandom;
@@ -31,6 +32,9 @@ use crate::options::memory_bytes;
 pub(super) fn run(config: &Config) -> Result<(), String> {
     init_logging();
     check_open_files(config);
+    if let Err(error) = disable_huge_pages() {
+        tracing::info!(%error, "transparent huge pages stay enabled and may increase tail latency");
+    }
     let memory_bytes = memory_bytes();
     let config = &config.clone().sized_for(memory_bytes);
     tracing::info!(

@@ -72,7 +72,7 @@ metrics! {
     skipped_by_filter,
     /// SSTables skipped because no slice intersects their clustering range.
     skipped_by_position,
-    /// SSTables skipped because a partition tombstone shadows all their data.
+    /// SSTables skipped because a partition tombstone or a newer row shadows their data.
     skipped_by_timestamp,
     /// Reads that searched an index.
     index_searches,

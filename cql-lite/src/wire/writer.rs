@@ -78,6 +78,7 @@ impl<'a> ResponseWriter<'a> {
     }
 
     /// Returns the number of body bytes written.
+    #[inline]
     pub fn body_bytes(&self) -> usize {
         self.out.len() - self.state.start - HEADER_BYTES
     }

@@ -7,6 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use helenus_common::config::{Config, DurabilityMode};
+use helenus_platform::cpu::yield_cpu;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::{TableId, Token};
 use helenus_storage::{Budget, Engine, ErrorKind, JobKind, JobStep};
@@ -307,6 +308,11 @@ impl StorageMaintenance {
             }
             match job.step(&mut Budget::new(STEP_UNITS)) {
                 Ok(JobStep::Again) => {
+                    // A low priority alone lets a woken request thread wait for the rest of this
+                    // thread's time slice, which takes several milliseconds.
+                    if kind == JobKind::Flush || boost_queue.is_some() {
+                        yield_cpu();
+                    }
                     if let Some(boost) = boost_queue {
                         let Some(returned_job) = boost.offer(job) else {
                             signal.notify_all();

@@ -9,6 +9,20 @@ pub fn memory_limit() -> Option<u64> {
     read_limit(|path| std::fs::read_to_string(path).ok())
 }
 
+/// Disables transparent huge pages for this process. Has no effect on systems other than Linux.
+///
+/// Touching a new huge page stalls a request thread while the kernel clears 2 MiB, which can take
+/// several milliseconds in a virtual machine.
+///
+/// # Errors
+///
+/// Fails if the kernel or a seccomp filter rejects `PR_SET_THP_DISABLE`.
+pub fn disable_huge_pages() -> std::io::Result<()> {
+    #[cfg(target_os = "linux")]
+    rustix::thread::disable_transparent_huge_pages(true)?;
+    Ok(())
+}
+
 /// See proc_meminfo(5) and cgroups(7).
 fn read_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let meminfo = read(Path::new("/proc/meminfo"))?;

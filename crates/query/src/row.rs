@@ -348,52 +348,60 @@ impl DecodedCells {
     /// Decodes a row. Cells and slots are both sorted by column id.
     fn decode(&mut self, slots: &[ColumnSlot], row: RowRef<'_>) -> Result<()> {
         let base = row.bytes().as_ptr() as usize;
-        let mut entries = row.entries().peekable();
-        for (index, slot) in slots.iter().enumerate() {
-            let mut collection: Option<CollectionAssembler> = None;
-            while let Some(entry) = entries.peek() {
-                let entry = match entry {
-                    Ok(entry) => *entry,
-                    Err(_) => return entries.next().map_or(Ok(()), |e| Ok(e.map(|_| ())?)),
-                };
-                if entry.column() > slot.id {
-                    break;
-                }
-                entries.next();
-                let Entry::Cell(cell) = entry else { continue };
-                if cell.column != slot.id || cell.is_tombstone() {
-                    continue;
-                }
-                if slot.needs_cell_metadata {
-                    if let (CqlType::Udt(_), Some(path)) = (&slot.ty, cell.path) {
-                        self.pad_metadata(index, usize::from(path::decode_field(path)?));
-                    }
-                    self.record_metadata(index, &cell);
-                }
-                if slot.ty.is_multi_cell() {
-                    let assembler = collection.get_or_insert_with(|| {
-                        CollectionAssembler::begin(&mut self.assembled, &slot.ty)
-                    });
-                    assembler.push(&mut self.assembled, &slot.ty, &cell)?;
-                } else if cell.kind == CellKind::Counter {
-                    let start = self.assembled.len();
-                    self.assembled.put_i64_be(counter::total(cell.value)?);
-                    self.set_location(index, ValueLocation::Assembled(start as u32, 8));
-                } else {
-                    let start = cell.value.as_ptr() as usize - base;
-                    let (start, length) = span(start, cell.value.len());
-                    self.set_location(index, ValueLocation::Row(start, length));
-                }
+        let mut index = 0;
+        // The value being assembled for the slot at `index`.
+        let mut collection: Option<CollectionAssembler> = None;
+        for entry in row.entries() {
+            let Entry::Cell(cell) = entry? else { continue };
+            while let Some(slot) = slots.get(index).filter(|slot| slot.id < cell.column) {
+                self.end_collection(index, slot, &mut collection);
+                index += 1;
             }
-            if let Some(collection) = collection {
-                if let (true, CqlType::Udt(udt)) = (slot.needs_cell_metadata, &slot.ty) {
-                    self.pad_metadata(index, udt.fields.len());
+            let Some(slot) = slots.get(index) else { break };
+            if cell.column != slot.id || cell.is_tombstone() {
+                continue;
+            }
+            if slot.needs_cell_metadata {
+                if let (CqlType::Udt(_), Some(path)) = (&slot.ty, cell.path) {
+                    self.pad_metadata(index, usize::from(path::decode_field(path)?));
                 }
-                let (start, length) = collection.end(&mut self.assembled, &slot.ty);
-                self.set_location(index, ValueLocation::Assembled(start, length));
+                self.record_metadata(index, &cell);
+            }
+            if slot.ty.is_multi_cell() {
+                let assembler = collection.get_or_insert_with(|| {
+                    CollectionAssembler::begin(&mut self.assembled, &slot.ty)
+                });
+                assembler.push(&mut self.assembled, &slot.ty, &cell)?;
+            } else if cell.kind == CellKind::Counter {
+                let start = self.assembled.len();
+                self.assembled.put_i64_be(counter::total(cell.value)?);
+                self.set_location(index, ValueLocation::Assembled(start as u32, 8));
+            } else {
+                let start = cell.value.as_ptr() as usize - base;
+                let (start, length) = span(start, cell.value.len());
+                self.set_location(index, ValueLocation::Row(start, length));
             }
         }
+        if let Some(slot) = slots.get(index) {
+            self.end_collection(index, slot, &mut collection);
+        }
         Ok(())
+    }
+
+    #[inline]
+    fn end_collection(
+        &mut self,
+        index: usize,
+        slot: &ColumnSlot,
+        collection: &mut Option<CollectionAssembler>,
+    ) {
+        if let Some(collection) = collection.take() {
+            if let (true, CqlType::Udt(udt)) = (slot.needs_cell_metadata, &slot.ty) {
+                self.pad_metadata(index, udt.fields.len());
+            }
+            let (start, length) = collection.end(&mut self.assembled, &slot.ty);
+            self.set_location(index, ValueLocation::Assembled(start, length));
+        }
     }
 
     fn set_location(&mut self, slot: usize, location: ValueLocation) {

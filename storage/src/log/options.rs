@@ -14,7 +14,8 @@ pub enum Durability {
     /// size of the previous batch, or after `interval`.
     Group {
         /// Maximum time between the starts of two syncs while writes are waiting, provided that a
-        /// sync takes at most half of it. Capped at [`GROUP_INTERVAL_MAX`].
+        /// sync takes at most half of it. Doubled after a large batch, and capped at
+        /// [`GROUP_INTERVAL_MAX`].
         interval: Duration,
     },
     /// Acknowledges once written to the page cache, and syncs every `sync_every`. Survives a
@@ -31,6 +32,10 @@ pub enum Durability {
 
 /// Maximum delay before a write's sync starts, excluding the wait for the previous sync.
 pub const GROUP_INTERVAL_MAX: Duration = Duration::from_millis(1);
+
+/// With this many concurrent writes, requests already queue for longer than the interval, and fewer
+/// syncs save a tenth of the CPU.
+const LARGE_BATCH_RECORDS: usize = 16;
 
 /// Default group commit interval.
 ///
@@ -60,8 +65,12 @@ impl Durability {
         !matches!(self, Durability::Periodic { .. })
     }
 
-    pub(crate) fn interval(&self) -> Duration {
+    /// Returns the interval that follows a batch of `records`.
+    pub(crate) fn interval_after(&self, records: usize) -> Duration {
         match *self {
+            Durability::Group { interval } if records >= LARGE_BATCH_RECORDS => {
+                interval.saturating_mul(2).min(GROUP_INTERVAL_MAX)
+            }
             Durability::Group { interval } | Durability::Periodic { interval, .. } => {
                 interval.min(GROUP_INTERVAL_MAX)
             }

@@ -48,11 +48,13 @@ pub(crate) struct Segment {
     pub(crate) salt: u32,
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn File>,
+    /// Whether the file was just allocated, as opposed to recycled or recovered.
+    pub(crate) is_new: bool,
 }
 
 impl Segment {
     pub(crate) fn new(header: SegmentHeader, path: PathBuf, file: Arc<dyn File>) -> Self {
-        Segment { salt: header.salt(), header, path, file }
+        Segment { salt: header.salt(), header, path, file, is_new: false }
     }
 
     pub(crate) fn base(&self) -> u64 {
@@ -191,7 +193,7 @@ impl SegmentStore {
             .rename(&spare, &path)
             .and_then(|()| self.disk.sync_dir(&self.dir))
             .map_err(self.io_error("renaming a commit log segment", &path))?;
-        Ok(Arc::new(Segment::new(header, path, file)))
+        Ok(Arc::new(Segment { is_new, ..Segment::new(header, path, file) }))
     }
 
     /// Permanently removes a segment from the log by turning it into a spare or deleting it. With

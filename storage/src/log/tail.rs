@@ -9,8 +9,6 @@ use crate::error::Error;
 use crate::model::TableId;
 
 const GROUP_HEADER_LEN: u64 = GROUP_HEADER_BYTES as u64;
-/// Page cache granularity.
-const PAGE_BYTES: u64 = 4096;
 
 /// Records that will be written together. The headers are filled in by `finish`.
 pub(crate) struct Group {
@@ -60,16 +58,13 @@ impl Group {
         }
     }
 
-    /// Pads the group with zeros to the end of its last page, if it is the first write to that
-    /// page.
-    ///
-    /// A partial write to an uncached page of a recycled segment would make the kernel read the
-    /// page from disk and block the writer.
-    pub(crate) fn pad_to_page(&mut self) {
+    /// Pads the group with zeros to the next multiple of `unit` bytes in the file, if it is the first
+    /// write to that unit.
+    pub(crate) fn pad(&mut self, unit: u64) {
         let end = self.offset() + self.bytes.len() as u64;
-        let page_start = end - end % PAGE_BYTES;
-        if self.offset() <= page_start && page_start < end {
-            let padded_end = (page_start + PAGE_BYTES).min(self.segment.header.capacity);
+        let unit_start = end - end % unit;
+        if self.offset() <= unit_start && unit_start < end {
+            let padded_end = (unit_start + unit).min(self.segment.header.capacity);
             self.bytes.resize((padded_end.max(end) - self.offset()) as usize, 0);
         }
     }

@@ -40,6 +40,15 @@ const SYNC_MARKER_DELAY: Duration = Duration::from_secs(1);
 /// Delay before retrying segment creation on a full disk.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// Writes are padded to whole pages. A partial write to an uncached page of a recycled segment would
+/// make the kernel read the page from disk and block the writer.
+const PAGE_BYTES: u64 = 4 << 10;
+
+/// The padding in a new segment. Syncing the first write to preallocated space also updates the
+/// file's extents, which doubles its cost on ext4. With zeros written ahead, most syncs only
+/// overwrite data.
+const ZERO_AHEAD_BYTES: u64 = 256 << 10;
+
 const RETAINED_BUFFER_BYTES_MAX: usize = 4 << 20;
 
 /// The writer's state. Lock it before the append lock.
@@ -163,7 +172,7 @@ impl CommitLog {
             {
                 return Ok(WorkerAction::Delay(worker.write_deadline));
             }
-            let interval = self.durability.interval();
+            let interval = self.durability.interval_after(worker.in_flight);
             worker.write_deadline = now + interval;
             self.write(worker)?;
             if self.durability.acknowledges_after_sync() {
@@ -256,7 +265,8 @@ impl CommitLog {
         for group in closed_groups.iter_mut().chain(&mut open_group) {
             group.finish(durable);
             let (length, end) = (group.bytes.len(), group.end());
-            group.pad_to_page();
+            let is_zeroed_ahead = group.segment.is_new && self.durability.acknowledges_after_sync();
+            group.pad(if is_zeroed_ahead { ZERO_AHEAD_BYTES } else { PAGE_BYTES });
             let (segment, offset) = (&group.segment, group.offset());
             segment.file.write_all_at(offset, &group.bytes).map_err(|error| {
                 Error::io("writing the commit log", &segment.path, error)

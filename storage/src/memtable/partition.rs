@@ -8,7 +8,7 @@ use crate::memtable::slot::{PackedPartition, StoredPartition};
 use crate::model::tree::TreeIter;
 use crate::model::{
     Deletion, LogPosition, Markers, PartitionHeader, PartitionKey, PartitionKeyRef, PositionRange,
-    Token, Unfiltered,
+    Token, Unfiltered, UnfilteredRef,
 };
 
 /// A snapshot of a memtable partition, unaffected by later writes.
@@ -69,8 +69,12 @@ impl MemPartition {
             StoredPartition::Wide(wide) => {
                 let rows = wide.rows.range(range.start.clone(), range.end.clone(), reversed);
                 let markers = wide.range_tombstones.markers(range, reversed);
-                let iter =
-                    WideIter { reversed, rows: rows.peekable(), markers: markers.peekable() };
+                let iter = WideIter {
+                    reversed,
+                    rows,
+                    is_row_consumed: false,
+                    markers: markers.peekable(),
+                };
                 Inner::Wide(Box::new(iter))
             }
         })
@@ -90,14 +94,34 @@ enum Inner {
 #[derive(Debug)]
 struct WideIter {
     reversed: bool,
-    rows: Peekable<TreeIter<RowEntry>>,
+    rows: TreeIter<RowEntry>,
+    /// Whether the next item of `rows` has been returned. Advancing is deferred, so that the row
+    /// can be borrowed.
+    is_row_consumed: bool,
     markers: Peekable<Markers>,
 }
 
 impl MemIter {
-    /// Returns whether the iterator is known to be exhausted without advancing it.
-    pub(crate) fn is_at_end(&self) -> bool {
-        matches!(self.0, Inner::Packed(None))
+    /// Borrows the next item, with a flag that is set if it is known to be the last. An item that
+    /// cannot be borrowed from the memtable is stored in `slot`.
+    #[inline]
+    pub(crate) fn next_ref<'a>(
+        &'a mut self,
+        slot: &'a mut Option<Unfiltered>,
+    ) -> Result<Option<(UnfilteredRef<'a>, bool)>> {
+        let is_borrowed = match &mut self.0 {
+            Inner::Wide(iter) => iter.borrow_next_row(),
+            Inner::Packed(_) => false,
+        };
+        if !is_borrowed {
+            *slot = self.next().transpose()?;
+        }
+        Ok(match &self.0 {
+            Inner::Wide(iter) if is_borrowed => {
+                iter.rows.peek().and_then(RowEntry::as_single_version).map(|row| (row, false))
+            }
+            inner => slot.as_ref().map(|item| (item.as_ref(), matches!(inner, Inner::Packed(_)))),
+        })
     }
 }
 
@@ -116,20 +140,37 @@ impl Iterator for MemIter {
 }
 
 impl WideIter {
-    fn next(&mut self) -> Option<Result<Unfiltered>> {
-        let marker_first = match (self.rows.peek(), self.markers.peek()) {
-            (_, None) => false,
-            (None, Some(_)) => true,
-            (Some(row), Some(marker)) => {
+    /// Moves past the previous item, and returns whether the next one is a marker.
+    #[inline]
+    fn is_marker_next(&mut self) -> bool {
+        if std::mem::take(&mut self.is_row_consumed) {
+            self.rows.advance();
+        }
+        match (self.markers.peek(), self.rows.peek()) {
+            (None, _) => false,
+            (Some(_), None) => true,
+            (Some(marker), Some(row)) => {
                 let (row, marker) = (row.position(), marker.position().as_bytes());
                 if self.reversed { marker > row } else { marker <= row }
             }
-        };
-        if marker_first {
+        }
+    }
+
+    /// Consumes the next item if it is a row that needs no merging, and leaves it in `rows`.
+    #[inline]
+    fn borrow_next_row(&mut self) -> bool {
+        self.is_row_consumed = !self.is_marker_next()
+            && self.rows.peek().and_then(RowEntry::as_single_version).is_some();
+        self.is_row_consumed
+    }
+
+    fn next(&mut self) -> Option<Result<Unfiltered>> {
+        if self.is_marker_next() {
             return self.markers.next().map(Ok);
         }
-        let entry = self.rows.next()?;
-        let position = entry.position_slice();
-        Some(entry.row().map(|row| Unfiltered::Row { position, row }))
+        let entry = self.rows.peek()?;
+        let item = entry.row().map(|row| Unfiltered::Row { position: entry.position_slice(), row });
+        self.is_row_consumed = true;
+        Some(item)
     }
 }

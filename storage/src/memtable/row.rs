@@ -13,7 +13,7 @@ use helenus_platform::codec::{Put, Reader};
 use crate::error::Result;
 use crate::model::merge::{merge_rows, merge_slices};
 use crate::model::tree::TreeItem;
-use crate::model::{Deletion, RowRef, Slice, memory};
+use crate::model::{Deletion, RowRef, Slice, UnfilteredRef, memory};
 
 /// Versions up to this size are always merged with a write.
 const MERGE_ALWAYS_BYTES: usize = 2048;
@@ -57,12 +57,20 @@ impl RowEntry {
 
     /// Returns the position as a slice that shares the block.
     pub(super) fn position_slice(&self) -> Slice {
-        Slice::from(self.block.clone()).subslice(LENGTH_BYTES..self.row_offset())
+        Slice::from(self.block.clone()).into_subslice(LENGTH_BYTES..self.row_offset())
+    }
+
+    /// Borrows the position and the row, unless versions must be merged.
+    #[inline]
+    pub(super) fn as_single_version(&self) -> Option<UnfilteredRef<'_>> {
+        let row = self.block.get(self.row_offset()..).filter(|_| self.older_versions.is_none())?;
+        Some(UnfilteredRef::Row { position: self.position(), row })
     }
 
     /// Returns the row with all versions merged.
     pub(super) fn row(&self) -> Result<Slice> {
-        let newest = Slice::from(self.block.clone()).subslice(self.row_offset()..self.block.len());
+        let newest =
+            Slice::from(self.block.clone()).into_subslice(self.row_offset()..self.block.len());
         let Some(older) = &self.older_versions else { return Ok(newest) };
         let mut versions = older.to_vec();
         versions.push(newest.clone());

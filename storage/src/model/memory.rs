@@ -2,6 +2,11 @@
 
 use std::sync::Arc;
 
+use prefetch_index::prefetch_index;
+
+const CACHE_LINE_BYTES: usize = 64;
+const PREFETCH_LINES_MAX: usize = 16;
+
 /// Number of blocks to prefetch before using the first.
 pub(crate) const PREFETCH_BATCH: usize = 64;
 
@@ -12,6 +17,15 @@ pub(crate) const PREFETCH_BATCH: usize = 64;
 #[inline]
 pub(crate) fn prefetch<T: ?Sized>(block: &Arc<T>) {
     std::hint::black_box(Arc::strong_count(block));
+}
+
+/// Starts loading `items` into the CPU cache without waiting, so that their misses overlap. Only the
+/// first few cache lines are requested: the hardware prefetcher follows a longer sequential read.
+#[inline]
+pub(crate) fn prefetch_slice<T>(items: &[T]) {
+    let step = (CACHE_LINE_BYTES / size_of::<T>()).max(1);
+    let indexes = (0..items.len() + step - 1).step_by(step).take(PREFETCH_LINES_MAX);
+    indexes.for_each(|index| prefetch_index(items, index.min(items.len().saturating_sub(1))));
 }
 
 /// Returns the heap bytes consumed by an allocation of `bytes`.

@@ -14,6 +14,9 @@
 //! ```
 //!
 //! A whole partition is `[00]..[FF]`; the one row of a table without clustering columns is `[80]`.
+//! All rows of a table have the same number of components, so no row's key is a prefix of another's.
+
+use std::cmp::Ordering;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::Slice;
@@ -51,6 +54,13 @@ fn too_long_error(bytes: usize) -> Error {
          {POSITION_BYTES_MAX} bytes"
     );
     Error::new(ErrorKind::TooLarge, message)
+}
+
+/// Compares two positions. Their first bytes usually differ if one is a partition's bound, which
+/// saves a call to `memcmp`.
+#[inline]
+pub(crate) fn compare(a: &[u8], b: &[u8]) -> Ordering {
+    a.first().cmp(&b.first()).then_with(|| a.cmp(b))
 }
 
 /// A half-open range of clustering positions.
@@ -95,12 +105,12 @@ impl PositionRange {
 
     /// Returns whether the range contains no positions.
     pub fn is_empty(&self) -> bool {
-        self.start >= self.end
+        compare(&self.start, &self.end).is_ge()
     }
 
     /// Returns whether the range contains `position`.
     pub fn contains(&self, position: &[u8]) -> bool {
-        self.start.as_bytes() <= position && position < self.end.as_bytes()
+        compare(&self.start, position).is_le() && compare(position, &self.end).is_lt()
     }
 
     /// Returns the intersection of the two ranges.

@@ -87,6 +87,7 @@ pub enum Entry<'a> {
 
 impl<'a> Entry<'a> {
     /// Returns the entry's column.
+    #[inline]
     pub fn column(&self) -> ColumnId {
         match self {
             Entry::Cell(cell) => cell.column,

@@ -25,7 +25,20 @@ impl Slice {
         Slice::from(Arc::<[u8]>::from(bytes))
     }
 
+    /// Replaces the contents with a copy of `bytes`, reusing the block if it is unshared and large
+    /// enough.
+    pub fn assign(&mut self, bytes: &[u8]) {
+        match Arc::get_mut(&mut self.block).and_then(|block| block.get_mut(..bytes.len())) {
+            Some(target) => {
+                target.copy_from_slice(bytes);
+                (self.start, self.end) = (0, bytes.len() as u32);
+            }
+            None => *self = Slice::copy(bytes),
+        }
+    }
+
     /// Returns the bytes of the slice.
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         self.block.get(self.start as usize..self.end as usize).unwrap_or_default()
     }
@@ -109,6 +122,7 @@ impl From<Vec<u8>> for Slice {
 
 impl Deref for Slice {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         self.as_bytes()
     }
@@ -189,6 +203,18 @@ mod tests {
         }
         // Only the two bindings and `slice` hold references.
         assert_eq!((Arc::strong_count(&first.block), Arc::strong_count(&second.block)), (2, 1));
+    }
+
+    #[test]
+    fn assign_does_not_modify_a_shared_block() {
+        let mut slice = Slice::copy(b"abcd").into_subslice(1..3);
+        slice.assign(b"xyz");
+        assert_eq!((&*slice, slice.block_len()), (&b"xyz"[..], 4));
+        let shared = slice.clone();
+        slice.assign(b"12");
+        assert_eq!((&*slice, &*shared), (&b"12"[..], &b"xyz"[..]));
+        slice.assign(b"longer");
+        assert_eq!(&*slice, b"longer");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::model::Slice;
 use crate::model::memory;
+use crate::model::position::compare;
 
 mod iter;
 #[cfg(test)]
@@ -158,6 +159,7 @@ impl<T: TreeItem> Tree<T> {
                     node = &children[index];
                 }
                 Node::Leaf(items) => {
+                    prefetch_leaf(items);
                     let index = match find(items, key) {
                         Ok(index) if inclusive => index,
                         Ok(index) => index + 1,
@@ -170,6 +172,7 @@ impl<T: TreeItem> Tree<T> {
                     while let Node::Inner { children, .. } = &**node {
                         node = children.first()?;
                     }
+                    prefetch_leaf(node.items());
                     return Some((node, 0));
                 }
             }
@@ -189,6 +192,7 @@ impl<T: TreeItem> Tree<T> {
                     node = &children[index];
                 }
                 Node::Leaf(items) => {
+                    prefetch_leaf(items);
                     let upper = match find(items, key) {
                         Ok(index) if inclusive => index + 1,
                         Ok(index) | Err(index) => index,
@@ -200,6 +204,7 @@ impl<T: TreeItem> Tree<T> {
                     while let Node::Inner { children, .. } = &**node {
                         node = children.last()?;
                     }
+                    prefetch_leaf(node.items());
                     return Some((node, node.items().len().checked_sub(1)?));
                 }
             }
@@ -244,12 +249,17 @@ fn free<T: TreeItem>(node: Arc<Node<T>>) {
     }
 }
 
+/// Overlaps the cache misses of a search in a leaf and of the scan that usually follows.
+fn prefetch_leaf<T: TreeItem>(items: &[T]) {
+    items.iter().for_each(T::prefetch);
+}
+
 fn find<T: TreeItem>(items: &[T], key: &[u8]) -> Result<usize, usize> {
-    items.binary_search_by(|item| item.key().cmp(key))
+    items.binary_search_by(|item| compare(item.key(), key))
 }
 
 fn child_index(separators: &[Slice], key: &[u8]) -> usize {
-    separators.partition_point(|separator| separator.as_bytes() <= key)
+    separators.partition_point(|separator| compare(separator, key).is_le())
 }
 
 /// Whether a node lies on the leftmost or rightmost path of the tree.

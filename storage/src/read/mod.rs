@@ -21,6 +21,7 @@ mod filter;
 mod live;
 mod merge;
 mod nearest;
+mod overwrite;
 mod partitions;
 mod selection;
 mod source;

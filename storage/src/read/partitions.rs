@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::command::ReadCommand;
+use super::overwrite::{Overwrite, overwritable_slice};
 use super::selection::{SourceDecision, select_sstables};
 use super::source::{SeekStatus, Source, SourceAccess};
 use crate::engine::{TableView, UnreadableSsTable};
@@ -46,7 +47,7 @@ pub(crate) enum ScanStatus {
 impl PartitionScanner {
     /// Starts a lookup of one partition in `sources`, which must have been selected for its key.
     pub(crate) fn begin_lookup(&mut self) {
-        // Newest first, so that a partition deletion is found before the data it shadows.
+        // Newest first, so that a deletion or an overwrite is found before the data it shadows.
         self.sources.sort_by_key(|source| {
             std::cmp::Reverse(source.sstable().map_or(i64::MAX, |t| t.stats().max_timestamp))
         });
@@ -73,14 +74,24 @@ impl PartitionScanner {
     pub(crate) fn open_partition(
         &mut self,
         key: &PartitionKey,
+        slices: &[PositionRange],
         access: &mut SourceAccess<'_>,
         metrics: &Metrics,
     ) -> Result<ScanStatus> {
         let mut deletion = self.newest_deletion();
         let mut queue_index = 0;
         while let Some(&index) = self.to_seek.get(queue_index) {
+            let table = self.sources[index].sstable();
+            let mut is_skipped = table.is_some_and(|table| is_fully_shadowed(table, deletion));
+            if !is_skipped && let Some(slice) = table.and_then(|t| overwritable_slice(t, slices)) {
+                // Wait for the newer sources, which may make this disk read unnecessary.
+                if queue_index > 0 || !self.read_overwrites(slice, access)? {
+                    return Ok(ScanStatus::NeedsBlocks);
+                }
+                is_skipped = self.is_overwritten(index);
+            }
             let source = &mut self.sources[index];
-            if source.sstable().is_some_and(|table| is_fully_shadowed(table, deletion)) {
+            if is_skipped {
                 metrics.skipped_by_timestamp.add(1);
                 self.to_seek.remove(queue_index);
                 continue;
@@ -104,6 +115,32 @@ impl PartitionScanner {
             return Ok(ScanStatus::NeedsBlocks);
         }
         self.finish_positioning()
+    }
+
+    /// Determines what each participant overwrites. Returns `false` if blocks are missing.
+    fn read_overwrites(
+        &mut self,
+        slice: &PositionRange,
+        access: &mut SourceAccess<'_>,
+    ) -> Result<bool> {
+        for &index in &self.participants {
+            let source = &mut self.sources[index];
+            if source.overwrite.is_none() {
+                let Some(overwrite) = Overwrite::read(source, slice, access)? else {
+                    return Ok(false);
+                };
+                source.overwrite = Some(overwrite);
+            }
+        }
+        Ok(true)
+    }
+
+    fn is_overwritten(&self, index: usize) -> bool {
+        let mut overwrites =
+            self.participants.iter().filter_map(|&newer| self.sources[newer].overwrite);
+        self.sources[index]
+            .sstable()
+            .is_some_and(|table| overwrites.any(|newer| newer.hides(table)))
     }
 
     /// Returns the number of SSTable sources.

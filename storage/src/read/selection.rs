@@ -114,6 +114,8 @@ pub(super) fn sources_for_key(
     mut add: impl FnMut(Source),
 ) -> Result<()> {
     view.check_token(key.token)?;
+    // The filters' cache misses overlap with each other and with those of the memtables.
+    view.sstables().iter().for_each(|table| table.prefetch_filter(key.token));
     for memtable in view.memtables() {
         if let Some(partition) = memtable.partition(key) {
             add(Source::from_memtable_partition(memtable.clone(), partition)?);

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::blocks::BlockList;
+use super::overwrite::Overwrite;
 use crate::error::Result;
 use crate::memtable::{MemIter, MemPartition, Memtable};
 use crate::model::{
@@ -53,6 +54,8 @@ pub(crate) struct Source {
     pub(crate) head: Option<Unfiltered>,
     /// The open range deletion after the last consumed marker.
     pub(crate) open_deletion: Deletion,
+    /// In a single-row lookup, what this source overwrites, once its row has been read.
+    pub(super) overwrite: Option<Overwrite>,
 }
 
 enum SourceKind {
@@ -119,7 +122,7 @@ impl Source {
     }
 
     fn new(kind: SourceKind) -> Source {
-        Source { kind, partition: None, head: None, open_deletion: Deletion::NONE }
+        Source { kind, partition: None, head: None, open_deletion: Deletion::NONE, overwrite: None }
     }
 
     /// Returns the SSTable, if this source is one.
@@ -235,11 +238,10 @@ impl Source {
     #[inline]
     pub(crate) fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
         let next = match &mut self.kind {
-            SourceKind::Memtable(source) => {
-                self.head = source.rows.as_mut().and_then(MemIter::next).transpose()?;
-                let is_last = source.rows.as_ref().is_some_and(MemIter::is_at_end);
-                self.head.as_ref().map(|head| (head.as_ref(), is_last))
-            }
+            SourceKind::Memtable(source) => match &mut source.rows {
+                Some(rows) => rows.next_ref(&mut self.head)?,
+                None => None,
+            },
             SourceKind::SsTable(cursor) => {
                 let result = cursor.advance(access.blocks);
                 if access.unwrap_or_record_miss(cursor, result)?.is_none() {

@@ -560,7 +560,12 @@ impl<C: Consumer> ScanDriver<'_, C> {
                 scan.partitions.open_next(&scan.start, end, &mut self.access)
             }
             _ => match &self.progress.key {
-                Some(key) => scan.partitions.open_partition(key, &mut self.access, self.metrics),
+                Some(key) => scan.partitions.open_partition(
+                    key,
+                    &self.command.slices,
+                    &mut self.access,
+                    self.metrics,
+                ),
                 None => Ok(ScanStatus::End),
             },
         }

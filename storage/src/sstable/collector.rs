@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::format::columns::ColumnMask;
 use super::format::sizes::PartitionSizes;
 use super::format::sketch::{PartitionHash, RowSketch};
 use super::format::stats::SsTableStats;
@@ -27,6 +28,9 @@ pub(super) struct StatsCollector {
     /// Hash of the current partition's key.
     partition_hash: PartitionHash,
     row_sketch: RowSketch,
+    columns: ColumnMask,
+    /// Whether an entry is not represented in `columns`.
+    has_other_columns: bool,
 }
 
 impl StatsCollector {
@@ -94,6 +98,14 @@ impl StatsCollector {
         self.stats.uncompressed_bytes += bytes as u64;
     }
 
+    /// Returns the columns of the rows, if the SSTable contains nothing else.
+    pub(super) fn columns(&self) -> Option<ColumnMask> {
+        let SsTableStats { static_rows, partition_deletions, markers, row_deletions, .. } =
+            self.stats;
+        let has_only_rows = [static_rows, partition_deletions, markers, row_deletions] == [0; 4];
+        (has_only_rows && !self.has_other_columns).then_some(self.columns)
+    }
+
     /// Returns the collected statistics.
     pub(super) fn finish(mut self) -> (SsTableStats, PartitionSizes) {
         let to_key = |(token, key): (_, Vec<u8>)| PartitionKey { token, key: Slice::from(key) };
@@ -144,6 +156,7 @@ impl StatsCollector {
     fn record_cells(&mut self, row: &[u8]) -> Result<()> {
         let row = RowRef::parse(row)?;
         if let Some(liveness) = row.liveness() {
+            self.columns.add(ColumnMask::LIVENESS);
             self.record_timestamp(liveness.timestamp);
             if liveness.ttl == 0 {
                 self.record_no_expiry();
@@ -157,7 +170,12 @@ impl StatsCollector {
             self.record_deletion(row.deletion());
         }
         for entry in row.entries() {
-            match entry? {
+            let entry = entry?;
+            match ColumnMask::of(&entry) {
+                Some(column) => self.columns.add(column),
+                None => self.has_other_columns = true,
+            }
+            match entry {
                 Entry::ColumnDeletion(_, deletion) => {
                     self.stats.column_deletions += 1;
                     self.record_deletion(deletion);

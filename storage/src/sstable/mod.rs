@@ -34,6 +34,7 @@ pub use block::{Block, BlockRef};
 pub use cache::BlockCache;
 pub use cursor::SsTableCursor;
 pub use estimate::SizeEstimate;
+pub(crate) use format::columns::ColumnMask;
 pub use format::header::Header;
 pub(crate) use format::header::SHARDS_MAX;
 pub use format::histogram::TombstoneHistogram;

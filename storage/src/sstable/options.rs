@@ -8,8 +8,8 @@ use crate::options::{Compression, ZSTD_LEVEL_DEFAULT};
 pub const BLOCK_BYTES: usize = 16 << 10;
 /// Default bloom filter false-positive rate; the same as Cassandra's.
 pub const BLOOM_FP_CHANCE: f64 = 0.01;
-/// Default interval between incremental syncs, which keeps each sync short.
-const SYNC_BYTES: u64 = 4 << 20;
+/// Default interval between incremental syncs. A commit log sync can queue behind one of them.
+const SYNC_BYTES: u64 = 1 << 20;
 
 /// Encoding options and header fields of a new SSTable.
 #[derive(Clone, Debug)]

@@ -6,7 +6,13 @@ use helenus_platform::codec::CodecError;
 use smallvec::SmallVec;
 
 use super::format::data_block::{DataBlock, Entry, EntryBody};
+use super::format::data_builder::RUN_ENTRIES;
+use crate::model::memory::prefetch_slice;
+use crate::model::position::compare;
 use crate::model::{Deletion, PositionRange, Slice, Unfiltered, UnfilteredRef};
+
+/// Holds the positions of a typical run without growing.
+const ARENA_BYTES_MIN: usize = 256;
 
 /// The rows and markers of a run that fall within a position range.
 #[derive(Default)]
@@ -58,6 +64,10 @@ impl Run {
         self.items.clear();
         self.arena.clear();
         self.shared_arena = None;
+        prefetch_slice(block.bytes(entries.clone()));
+        self.arena.reserve(ARENA_BYTES_MIN);
+        self.items.reserve(RUN_ENTRIES);
+        let (start, end) = (range.start.as_bytes(), range.end.as_bytes());
         let mut offset = entries.start;
         let mut edges = RunEdges::default();
         while offset < entries.end {
@@ -80,8 +90,8 @@ impl Run {
                 self.last_position.extend_from_slice(suffix);
             }
             let position = if is_first { suffix } else { &self.last_position };
-            let is_before_range = position < range.start.as_bytes();
-            if !is_before_range && position >= range.end.as_bytes() {
+            let is_before_range = compare(position, start).is_lt();
+            if !is_before_range && compare(position, end).is_ge() {
                 edges.has_entries_after = true;
                 break;
             }

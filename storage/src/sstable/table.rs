@@ -15,6 +15,7 @@ use helenus_platform::disk::{Disk, File};
 use super::block::{Block, BlockRef};
 use super::cache::BlockCache;
 use super::cursor::SsTableCursor;
+use super::format::columns::ColumnMask;
 use super::format::filter::Filter;
 use super::format::footer::{
     DIRECTORY_BYTES_MAX, FOOTER_BYTES, Footer, FooterError, Section, decode_directory,
@@ -26,15 +27,16 @@ use super::format::stats::SsTableStats;
 use super::format::top_index::TopIndex;
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
-use crate::model::{PartitionKey, SsTableId};
+use crate::model::{PartitionKey, SsTableId, Token};
 
 /// Section names, in file order.
 pub(super) const BLOCKS: &str = "blocks";
 pub(super) const FILTER: &str = "filter";
 pub(super) const INDEX: &str = "index";
 pub(super) const STATS: &str = "stats";
-/// The only optional section.
+/// The optional sections.
 pub(super) const SIZES: &str = "sizes";
+pub(super) const COLUMNS: &str = "columns";
 
 /// An open SSTable, shared by all its readers. Only its index file can change.
 pub struct SsTable {
@@ -48,6 +50,7 @@ pub struct SsTable {
     file_bytes: u64,
     stats: SsTableStats,
     sizes: PartitionSizes,
+    columns: Option<ColumnMask>,
     filter: Filter,
     index: TopIndex,
     index_file: ArcSwapOption<IndexFile>,
@@ -185,7 +188,8 @@ impl SsTable {
         }
         let sections = reader.directory(&footer, header_length)?;
         for section in &sections {
-            let is_known = [BLOCKS, FILTER, INDEX, STATS, SIZES].contains(&section.name.as_str());
+            let is_known =
+                [BLOCKS, FILTER, INDEX, STATS, SIZES, COLUMNS].contains(&section.name.as_str());
             if section.required && !is_known {
                 let name = &section.name;
                 let message = format!(
@@ -205,13 +209,17 @@ impl SsTable {
         };
         let (offset, bytes) = read_section(STATS)?;
         let stats = SsTableStats::decode(&bytes).map_err(|e| reader.corrupt(STATS, offset, e))?;
-        let sizes = match sections.iter().any(|section| section.name == SIZES) {
-            true => {
-                let (offset, bytes) = read_section(SIZES)?;
-                PartitionSizes::decode(&bytes).map_err(|e| reader.corrupt(SIZES, offset, e))?
-            }
-            false => PartitionSizes::default(),
+        let read_optional = |name: &str| {
+            let is_present = sections.iter().any(|section| section.name == name);
+            is_present.then(|| read_section(name)).transpose()
         };
+        let sizes = read_optional(SIZES)?.map(|(offset, bytes)| {
+            PartitionSizes::decode(&bytes).map_err(|e| reader.corrupt(SIZES, offset, e))
+        });
+        let columns = read_optional(COLUMNS)?.map(|(offset, bytes)| {
+            ColumnMask::decode(&bytes).map_err(|e| reader.corrupt(COLUMNS, offset, e))
+        });
+        let (sizes, columns) = (sizes.transpose()?.unwrap_or_default(), columns.transpose()?);
         let (offset, bytes) = read_section(FILTER)?;
         let filter = Filter::decode(&bytes).map_err(|e| reader.corrupt(FILTER, offset, e))?;
         let (offset, bytes) = read_section(INDEX)?;
@@ -229,6 +237,7 @@ impl SsTable {
             file_bytes,
             stats,
             sizes,
+            columns,
             filter,
             index,
             index_file: ArcSwapOption::empty(),
@@ -265,6 +274,11 @@ impl SsTable {
         &self.sizes
     }
 
+    /// Returns the columns of the rows, or `None` if the SSTable may contain anything else.
+    pub(crate) fn columns(&self) -> Option<ColumnMask> {
+        self.columns
+    }
+
     /// Returns the file path.
     pub fn path(&self) -> &Path {
         &self.path
@@ -298,6 +312,19 @@ impl SsTable {
             return false;
         };
         first <= key && key <= last && self.filter.may_contain(key.token)
+    }
+
+    /// Starts loading the memory that [`SsTable::may_contain`] reads into the CPU cache.
+    #[inline]
+    pub(crate) fn prefetch_filter(&self, token: Token) {
+        if self
+            .stats
+            .keys
+            .as_ref()
+            .is_some_and(|(first, last)| first.token <= token && token <= last.token)
+        {
+            self.filter.prefetch(token);
+        }
     }
 
     /// Returns an unpositioned cursor.

@@ -25,7 +25,7 @@ use super::format::murmur3::murmur3_token;
 use super::format::top_index::TopIndex;
 use super::options::WriterOptions;
 use super::output::FileWriter;
-use super::table::{BLOCKS, FILTER, INDEX, SIZES, STATS, SsTable, file_name};
+use super::table::{BLOCKS, COLUMNS, FILTER, INDEX, SIZES, STATS, SsTable, file_name};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::position::{check_bound_length, check_row_length};
 use crate::model::{
@@ -389,7 +389,7 @@ impl SsTableWriter {
         let offset = self.output.append(bytes)?;
         let crc = crc32_salted(salt(&self.id, offset), bytes);
         let length = bytes.len() as u64;
-        let required = name != SIZES;
+        let required = ![SIZES, COLUMNS].contains(&name);
         let name = name.to_owned();
         Ok(Section { name, required, has_block_checksums: false, offset, length, crc })
     }
@@ -436,15 +436,18 @@ impl SsTableWriter {
             crc: 0,
         }];
         let filter = std::mem::replace(&mut self.filter, FilterBuilder::new(1.0)).finish();
+        let columns = self.collector.columns();
         let (stats, sizes) = std::mem::take(&mut self.collector).finish();
         let top_index = std::mem::take(&mut self.top_index);
-        for name in [FILTER, INDEX, STATS, SIZES] {
+        for name in [FILTER, INDEX, STATS, SIZES, COLUMNS] {
             let mut bytes = Vec::new();
-            match name {
-                FILTER => filter.encode(&mut bytes),
-                INDEX => top_index.encode(&mut bytes),
-                SIZES => sizes.encode(&mut bytes),
-                _ => stats.encode(&mut bytes),
+            match (name, columns) {
+                (FILTER, _) => filter.encode(&mut bytes),
+                (INDEX, _) => top_index.encode(&mut bytes),
+                (STATS, _) => stats.encode(&mut bytes),
+                (SIZES, _) => sizes.encode(&mut bytes),
+                (_, Some(columns)) => columns.encode(&mut bytes),
+                (_, None) => continue,
             }
             sections.push(self.append_section(name, &bytes)?);
         }

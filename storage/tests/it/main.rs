@@ -28,6 +28,7 @@ mod log_threads;
 mod model;
 mod model_test;
 mod ops;
+mod overwrites;
 mod positions;
 mod repaired_purge;
 mod replay;

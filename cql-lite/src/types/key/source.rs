@@ -41,7 +41,9 @@ impl<'a> KeyReader<'a> {
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let (head, rest) = self.rest.split_first_chunk::<N>().ok_or_else(truncated)?;
         self.rest = rest;
-        Ok(head.map(|byte| byte ^ self.mask))
+        let mut bytes = *head;
+        bytes.iter_mut().for_each(|byte| *byte ^= self.mask);
+        Ok(bytes)
     }
 
     /// Appends the next `count` bytes to `out`.

@@ -236,8 +236,13 @@ impl RowSink<'_, '_> {
             return;
         }
         progress.last_partition_rows = progress.partition_rows;
-        if let Some(key) = &progress.key {
-            progress.last_emitted = Some((key.clone(), position.map(Slice::copy)));
+        let Some(key) = &progress.key else { return };
+        match (&mut progress.last_emitted, position) {
+            (Some((last_key, Some(last_position))), Some(position)) => {
+                last_key.clone_from(key);
+                last_position.assign(position);
+            }
+            (last, _) => *last = Some((key.clone(), position.map(Slice::copy))),
         }
     }
 

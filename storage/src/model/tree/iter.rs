@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{Node, Tree, TreeItem};
 use crate::model::Slice;
+use crate::model::position::compare;
 
 /// Iterates over the items in `start..end`, in either direction.
 ///
@@ -34,7 +35,9 @@ impl<T: TreeItem> Tree<T> {
             Some((leaf, index)) => (Some(leaf.clone()), index),
             None => (None, 0),
         };
-        TreeIter { tree: self.clone(), start, end, reversed, leaf, index }
+        let mut iter = TreeIter { tree: self.clone(), start, end, reversed, leaf, index };
+        iter.stop_at_bound();
+        iter
     }
 }
 
@@ -42,39 +45,51 @@ impl<T: TreeItem> Iterator for TreeIter<T> {
     type Item = T;
 
     fn next(&mut self) -> Option<T> {
-        let items = self.leaf.as_ref()?.items();
-        let item = items.get(self.index)?;
-        let is_out_of_range = match self.reversed {
-            false => item.key() >= self.end.as_bytes(),
-            true => item.key() < self.start.as_bytes(),
-        };
-        if is_out_of_range {
-            self.leaf = None;
-            return None;
-        }
-        let item = item.clone();
+        let item = self.peek()?.clone();
+        self.advance();
+        Some(item)
+    }
+}
+
+impl<T: TreeItem> TreeIter<T> {
+    /// Borrows the next item.
+    #[inline]
+    pub(crate) fn peek(&self) -> Option<&T> {
+        self.leaf.as_ref()?.items().get(self.index)
+    }
+
+    /// Moves past the next item.
+    #[inline]
+    pub(crate) fn advance(&mut self) {
+        let Some(items) = self.leaf.as_deref().map(Node::items) else { return };
         let next_index = match self.reversed {
             false => Some(self.index + 1).filter(|index| *index < items.len()),
             true => self.index.checked_sub(1),
         };
         match next_index {
             Some(index) => self.index = index,
-            None => self.next_leaf(item.key()),
+            None => self.next_leaf(),
         }
-        Some(item)
+        self.stop_at_bound();
     }
-}
 
-impl<T: TreeItem> TreeIter<T> {
-    fn next_leaf(&mut self, last_key: &[u8]) {
-        let entry = match self.reversed {
-            false => self.tree.seek(last_key, false),
-            true => self.tree.seek_back_leaf(last_key, false),
+    #[inline]
+    fn stop_at_bound(&mut self) {
+        let is_out_of_range = |item: &T| match self.reversed {
+            false => compare(item.key(), &self.end).is_ge(),
+            true => compare(item.key(), &self.start).is_lt(),
         };
-        let entry = entry.map(|(leaf, index)| (leaf.clone(), index));
-        self.index = entry.as_ref().map_or(0, |(_, index)| *index);
-        self.leaf = entry.map(|(leaf, _)| leaf);
-        // A scan that finished one leaf will probably read all of the next.
-        self.leaf.iter().flat_map(|leaf| leaf.items()).for_each(T::prefetch);
+        if self.peek().is_some_and(is_out_of_range) {
+            self.leaf = None;
+        }
+    }
+
+    fn next_leaf(&mut self) {
+        let entry = self.peek().and_then(|last| match self.reversed {
+            false => self.tree.seek(last.key(), false),
+            true => self.tree.seek_back_leaf(last.key(), false),
+        });
+        (self.leaf, self.index) =
+            entry.map_or((None, 0), |(leaf, index)| (Some(leaf.clone()), index));
     }
 }

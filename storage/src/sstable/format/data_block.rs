@@ -17,10 +17,15 @@ use super::data_builder::{
     PARTITION_CONTINUED, PARTITION_DELETION, PARTITION_STATIC_ROW, TRAILER_BYTES, WIDE,
 };
 use super::murmur3::murmur3_token;
+use crate::model::memory::prefetch_slice;
 use crate::model::{Deletion, MAX_KEY_BYTES, Slice, Token};
 
 /// A partition that really has this token merely decodes it on every access.
 const UNKNOWN_TOKEN: i64 = 0;
+
+/// A block with at most this many partitions computes all tokens while its keys are still in the CPU
+/// cache. That costs less than the cache misses of one later lookup.
+const EAGER_TOKENS_MAX: usize = 32;
 
 /// A data block in memory.
 #[derive(Debug)]
@@ -140,7 +145,7 @@ impl DataBlock {
         if partitions == 0 {
             return Err(error("data block has no partitions"));
         }
-        Ok(DataBlock {
+        let block = DataBlock {
             content,
             // The allocation is bounded: each partition has a start offset of at least two bytes.
             tokens: (0..partitions).map(|_| AtomicI64::new(UNKNOWN_TOKEN)).collect(),
@@ -150,7 +155,12 @@ impl DataBlock {
             partition_count: partitions,
             run_count: runs,
             flags,
-        })
+        };
+        if partitions <= EAGER_TOKENS_MAX {
+            // A lookup reports a malformed key if it needs the token.
+            (0..partitions).for_each(|partition| _ = block.token(partition));
+        }
+        Ok(block)
     }
 
     fn read_token(&self, partition: usize) -> Result<Token, CodecError> {
@@ -254,6 +264,15 @@ impl DataBlock {
         })
     }
 
+    /// Prefetches what every lookup needs: the tokens, the offset arrays, and the reference count,
+    /// which precedes the content.
+    #[inline]
+    fn prefetch_directory(&self) {
+        prefetch_slice(self.bytes(0..1));
+        prefetch_slice(self.bytes(self.partition_starts_offset..self.content.len()));
+        prefetch_slice(&self.tokens);
+    }
+
     /// Returns the index of the first partition at or after (token, key), and whether it matches
     /// exactly. The index equals the partition count if there is none.
     pub(crate) fn lower_bound(
@@ -261,6 +280,7 @@ impl DataBlock {
         token: Token,
         key: &[u8],
     ) -> Result<(usize, bool), CodecError> {
+        self.prefetch_directory();
         let (mut partition, mut end) = (0, self.partition_count);
         while partition < end {
             let middle = partition.midpoint(end);
@@ -269,6 +289,10 @@ impl DataBlock {
             } else {
                 end = middle;
             }
+        }
+        if partition < self.partition_count {
+            let extent = self.partition_start(partition)?..self.partition_end(partition)?;
+            prefetch_slice(self.bytes(extent));
         }
         // Token collisions are rare, so a linear scan suffices.
         while partition < self.partition_count && self.token(partition)? == token {

@@ -22,6 +22,7 @@
 
 use helenus_platform::codec::{CodecError, Put, Reader};
 use parking_lot::Mutex;
+use prefetch_index::prefetch_index;
 
 use super::composite::{put_token, read_token};
 use crate::model::Token;
@@ -143,11 +144,21 @@ impl Filter {
         if self.segments.is_empty() {
             return true;
         }
-        let segment = self.segments.partition_point(|segment| segment.first_token <= token);
-        match segment.checked_sub(1).and_then(|segment| self.segments.get(segment)) {
-            Some(segment) => segment.may_contain(mix(token)),
-            None => false,
+        self.segment(token).is_some_and(|segment| segment.may_contain(mix(token)))
+    }
+
+    /// Starts loading the token's line into the CPU cache.
+    #[inline]
+    pub(crate) fn prefetch(&self, token: Token) {
+        if let Some(FilterSegment { lines, .. }) = self.segment(token) {
+            prefetch_index(lines, line_index(mix(token), lines.len()));
         }
+    }
+
+    #[inline]
+    fn segment(&self, token: Token) -> Option<&FilterSegment> {
+        let next = self.segments.partition_point(|segment| segment.first_token <= token);
+        self.segments.get(next.checked_sub(1)?)
     }
 
     /// Returns each segment's first token and key count, in token order.

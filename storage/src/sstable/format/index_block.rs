@@ -25,9 +25,12 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::composite::shared_prefix_len;
 use crate::model::Slice;
+use crate::model::memory::prefetch_slice;
 
 /// Restart interval: every 16th separator is stored in full.
 const RUN_ENTRIES: usize = 16;
+/// Entries searched first on either side of the interpolated position.
+const SEARCH_RADIUS: usize = 12;
 const TRAILER_BYTES: usize = 21;
 const WIDE: u8 = 0x01;
 
@@ -122,6 +125,8 @@ pub(crate) struct IndexBlock {
     /// The eight bytes of each separator after the common prefix, as integers for binary search.
     /// Ties require comparing the full separators.
     abbreviations: Box<[u64]>,
+    /// The first and last of `abbreviations`.
+    abbreviation_range: (u64, u64),
     runs_start: usize,
     offsets_start: usize,
     rows_start: usize,
@@ -166,6 +171,7 @@ impl IndexBlock {
             content,
             common_prefix_len: 0,
             abbreviations: Box::default(),
+            abbreviation_range: (0, 0),
             runs_start,
             offsets_start,
             rows_start,
@@ -194,6 +200,8 @@ impl IndexBlock {
                     .push(abbreviate(separator.get(self.common_prefix_len..).unwrap_or_default()));
             }
         }
+        self.abbreviation_range =
+            abbreviations.first().copied().zip(abbreviations.last().copied()).unwrap_or_default();
         self.abbreviations = abbreviations.into();
         Ok(())
     }
@@ -282,7 +290,7 @@ impl IndexBlock {
             Ordering::Equal => {}
         }
         let abbreviated = abbreviate(rest);
-        let end = self.abbreviations.partition_point(|candidate| *candidate <= abbreviated);
+        let end = self.upper_bound(abbreviated);
         let last = end.saturating_sub(1);
         match self.abbreviations.get(last) {
             Some(candidate) if *candidate == abbreviated => {
@@ -291,6 +299,30 @@ impl IndexBlock {
                 self.search_runs(target, start.saturating_sub(1) / RUN_ENTRIES, last / RUN_ENTRIES)
             }
             _ => Ok(last),
+        }
+    }
+
+    /// Returns the number of abbreviations that are at most `target`.
+    ///
+    /// Separators usually start with tokens, which are uniformly distributed. Interpolation then
+    /// lands within a few entries, and costs one cache miss where a binary search costs seven.
+    fn upper_bound(&self, target: u64) -> usize {
+        let (first, last) = self.abbreviation_range;
+        let fraction =
+            target.saturating_sub(first) as f64 / last.saturating_sub(first).max(1) as f64;
+        let guess = ((fraction * self.count as f64) as usize).min(self.count);
+        let window = guess.saturating_sub(SEARCH_RADIUS)..(guess + SEARCH_RADIUS).min(self.count);
+        let candidates = self.abbreviations.get(window.clone()).unwrap_or_default();
+        prefetch_slice(candidates);
+        let width = if self.is_wide { 8 } else { 4 };
+        for array in [self.offsets_start, self.rows_start] {
+            let entries = array + window.start * width..array + window.end * width;
+            prefetch_slice(self.content.get(entries).unwrap_or_default());
+        }
+        let is_before = |candidate: &u64| *candidate <= target;
+        match candidates.partition_point(is_before) {
+            index if 0 < index && index < candidates.len() => window.start + index,
+            _ => self.abbreviations.partition_point(is_before),
         }
     }
 
