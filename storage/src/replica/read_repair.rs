@@ -28,6 +28,9 @@ pub(super) struct PurgeHorizon {
 }
 
 impl PurgeHorizon {
+    /// Omits nothing.
+    pub(super) const NONE: PurgeHorizon = PurgeHorizon { now: i64::MIN, gc_before: i64::MIN };
+
     fn filter(self, deletion: Deletion) -> Deletion {
         if deletion.local_deletion_time < self.gc_before { Deletion::NONE } else { deletion }
     }
@@ -67,12 +70,17 @@ pub(super) struct MutationBatcher {
 }
 
 impl MutationBatcher {
-    pub(super) fn new(keyspace: KeyspaceId, table: TableId, bytes_max: usize) -> MutationBatcher {
+    pub(super) fn new(
+        keyspace: KeyspaceId,
+        table: TableId,
+        bytes_max: usize,
+        horizon: PurgeHorizon,
+    ) -> MutationBatcher {
         MutationBatcher {
             keyspace,
             table,
             bytes_max,
-            horizon: PurgeHorizon { now: i64::MIN, gc_before: i64::MIN },
+            horizon,
             builder: None,
             bytes: 0,
             open_range: None,

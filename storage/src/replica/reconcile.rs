@@ -1,7 +1,10 @@
 //! Reconciliation of several replicas' responses to one read.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
+
+use smallvec::SmallVec;
 
 use super::command::{PagingPosition, ReplicaCommand};
 use super::input::{NeededPage, Peek, ReplicaStream, StreamItem};
@@ -15,6 +18,9 @@ use crate::read::{
     Consumer, Flow, LiveRowState, LiveRows, PartitionProgress, Partitions, ReadCommand, Sink,
     UnfilteredRow,
 };
+
+/// A list with at most one item per replica.
+type PerReplica<T> = SmallVec<[T; 3]>;
 
 /// The outcome of [`Reconciliation::run`].
 #[derive(Clone, Debug, PartialEq)]
@@ -49,6 +55,14 @@ impl PageRequest {
         }
         command
     }
+
+    /// Like [`PageRequest::command`], but borrows `base` if it already describes this page.
+    pub fn borrow_command<'a>(&self, base: &'a ReplicaCommand) -> Cow<'a, ReplicaCommand> {
+        match self.only_partition.is_none() && self.from == base.resume_from {
+            true => Cow::Borrowed(base),
+            false => Cow::Owned(self.command(base)),
+        }
+    }
 }
 
 /// Merges the pages of several replicas and emits the live rows that [`crate::Engine::read`] would
@@ -64,7 +78,11 @@ pub struct Reconciliation {
     /// One stream per replica, or a single shared one while all pages have been identical.
     streams: Vec<ReplicaStream>,
     replica_count: usize,
+    /// One per replica. Empty while the replicas share a stream, since none of them lacks data.
     repair_batchers: Vec<MutationBatcher>,
+    keyspace: KeyspaceId,
+    mutation_bytes_max: usize,
+    purge_horizon: PurgeHorizon,
     current: Option<CurrentPartition>,
     /// The partition at which the read resumes, with the rows already emitted from it.
     resume_from: Option<PagingPosition>,
@@ -87,7 +105,7 @@ enum NextItem {
     Row(Slice),
     Marker(Slice),
     End,
-    NeedsPage(Vec<usize>),
+    NeedsPage(PerReplica<usize>),
 }
 
 impl Reconciliation {
@@ -100,12 +118,13 @@ impl Reconciliation {
         replica_count: usize,
         mutation_bytes_max: usize,
     ) -> Reconciliation {
-        let table = command.table;
-        let new_batcher = |_| MutationBatcher::new(keyspace, table, mutation_bytes_max);
         Reconciliation {
             streams: (0..replica_count.min(1)).map(|_| ReplicaStream::new(from.clone())).collect(),
             replica_count,
-            repair_batchers: (0..replica_count).map(new_batcher).collect(),
+            repair_batchers: Vec::new(),
+            keyspace,
+            mutation_bytes_max,
+            purge_horizon: PurgeHorizon::NONE,
             output_columns: command.columns.clone(),
             command,
             current: None,
@@ -121,9 +140,15 @@ impl Reconciliation {
     /// `run` identify the replica.
     pub fn add_page(&mut self, replica: usize, page: impl Into<Slice>) -> Result<()> {
         let page = page.into();
-        if let [shared] = self.streams.as_slice() {
+        if let [shared] = self.streams.as_slice()
+            && self.replica_count > 1
+        {
             let shared = shared.clone();
             self.streams.resize(self.replica_count, shared);
+            let (table, bytes_max) = (self.command.table, self.mutation_bytes_max);
+            let new_batcher =
+                || MutationBatcher::new(self.keyspace, table, bytes_max, self.purge_horizon);
+            self.repair_batchers.resize_with(self.replica_count, new_batcher);
         }
         let current = self
             .current
@@ -164,6 +189,7 @@ impl Reconciliation {
     /// would postpone purging on those replicas, which would then spread them in turn.
     pub fn set_purge_horizon(&mut self, gc_before: i64) {
         let horizon = PurgeHorizon { now: self.command.now, gc_before };
+        self.purge_horizon = horizon;
         self.repair_batchers.iter_mut().for_each(|batcher| batcher.horizon = horizon);
     }
 
@@ -213,7 +239,7 @@ impl Reconciliation {
     /// Advances to the next partition in read order across all replicas.
     fn next_partition(&mut self, sink: &mut dyn Sink) -> Result<Option<ReconcileStatus>> {
         let mut first: Option<(usize, PartitionKey)> = None;
-        let mut stalled = Vec::new();
+        let mut stalled = PerReplica::new();
         for (replica, stream) in self.streams.iter_mut().enumerate() {
             let peeked = stream.peek_partition(&self.command);
             match peeked.map_err(|error| with_replica_context(replica, error))? {
@@ -230,7 +256,7 @@ impl Reconciliation {
             return Ok(Some(self.page_requests(&stalled, None)));
         }
         let Some((_, key)) = first else { return Ok(Some(ReconcileStatus::Done)) };
-        let headers: Vec<Option<PartitionHeader>> =
+        let headers: PerReplica<Option<PartitionHeader>> =
             self.streams.iter_mut().map(|stream| stream.enter_partition(&key)).collect();
         self.enter_partition(key, &headers, sink)
     }
@@ -277,22 +303,20 @@ impl Reconciliation {
         covering: Deletion,
         headers: &[Option<PartitionHeader>],
     ) -> Result<Option<Slice>> {
-        let mut versions = Vec::with_capacity(headers.len());
+        let mut versions = PerReplica::new();
         for header in headers {
             let row = header.as_ref().and_then(|header| header.static_row.as_ref());
             versions.push(row.map(|row| RowRef::parse(row)).transpose()?);
         }
-        self.merged.clear();
-        if !merge_versions(&versions, covering, &mut self.merged)? {
+        let Some(merged) = merge_versions(&versions, covering, &mut self.merged)? else {
             return Ok(None);
-        }
-        let merged = RowRef::parse(&self.merged)?;
+        };
         let columns = &self.command.columns;
         for (version, batcher) in versions.iter().zip(&mut self.repair_batchers) {
             self.has_unfetched_differences |=
                 batcher.add_static_row(key, merged, *version, columns)?;
         }
-        Ok(Some(Slice::copy(&self.merged)))
+        Ok(Some(Slice::copy(merged.bytes())))
     }
 
     fn step(
@@ -320,7 +344,7 @@ impl Reconciliation {
     fn peek(&mut self) -> Result<NextItem> {
         let reversed = self.command.reversed;
         let mut first: Option<(Option<Slice>, ItemKind)> = None;
-        let mut stalled = Vec::new();
+        let mut stalled = PerReplica::new();
         for (replica, stream) in self.streams.iter_mut().enumerate() {
             let peeked =
                 stream.peek(&self.command).map_err(|error| with_replica_context(replica, error))?;
@@ -413,7 +437,7 @@ impl Reconciliation {
         position: &Slice,
         sink: &mut dyn Sink,
     ) -> Result<Option<ReconcileStatus>> {
-        let mut rows: Vec<Option<Slice>> = Vec::with_capacity(self.streams.len());
+        let mut rows = PerReplica::new();
         for stream in &mut self.streams {
             let has_row = matches!(
                 stream.head(),
@@ -424,18 +448,16 @@ impl Reconciliation {
                 _ => None,
             });
         }
-        let mut versions = Vec::with_capacity(rows.len());
+        let mut versions = PerReplica::new();
         for row in &rows {
             versions.push(row.as_ref().map(|row| RowRef::parse(row)).transpose()?);
         }
         let covering = current.header.deletion.newer(current.open_deletion);
         let mut buffer = std::mem::take(&mut self.merged);
-        buffer.clear();
-        if !merge_versions(&versions, covering, &mut buffer)? {
+        let Some(merged) = merge_versions(&versions, covering, &mut buffer)? else {
             self.merged = buffer;
             return self.apply_flow(Flow::Continue, current, None, sink);
-        }
-        let merged = RowRef::parse(&buffer)?;
+        };
         let columns = &self.command.columns;
         for (version, batcher) in versions.iter().zip(&mut self.repair_batchers) {
             if version.is_none_or(|local| local.bytes() != merged.bytes()) {
@@ -483,20 +505,31 @@ impl Reconciliation {
     }
 }
 
-/// Merges the replicas' versions of a row into the output. Returns `false` if the result is empty.
-fn merge_versions(
-    versions: &[Option<RowRef<'_>>],
+/// Merges the replicas' versions of a row, in `buffer` if necessary. Returns `None` if the result
+/// is empty.
+fn merge_versions<'a>(
+    versions: &[Option<RowRef<'a>>],
     covering: Deletion,
-    out: &mut Vec<u8>,
-) -> Result<bool> {
-    let mut rows: Vec<RowRef<'_>> = Vec::with_capacity(versions.len());
+    buffer: &'a mut Vec<u8>,
+) -> Result<Option<RowRef<'a>>> {
+    let mut rows = PerReplica::<RowRef<'a>>::new();
     for row in versions.iter().flatten() {
         // Identical versions need no merging.
         if rows.iter().all(|existing| existing.bytes() != row.bytes()) {
             rows.push(*row);
         }
     }
-    if rows.is_empty() { Ok(false) } else { merge_rows(&rows, covering, out) }
+    match rows.as_slice() {
+        [] => Ok(None),
+        [row] if covering.is_none() => Ok((!row.is_empty()).then_some(*row)),
+        rows => {
+            buffer.clear();
+            match merge_rows(rows, covering, buffer)? {
+                true => RowRef::parse(buffer).map(Some),
+                false => Ok(None),
+            }
+        }
+    }
 }
 
 /// The kind of item at a position.

@@ -84,10 +84,13 @@ impl PageWriter {
         let mut row = std::mem::take(&mut self.scratch);
         row.clear();
         if let Some(static_row) = &header.static_row {
-            stats = self.canonicalize_row(
+            stats = canonical_row(
                 RowRef::parse(static_row)?,
                 header.deletion,
-                command,
+                command.read.now,
+                self.gc_before,
+                &command.read.columns,
+                &self.dropped_columns,
                 &mut row,
             )?;
         }
@@ -106,16 +109,22 @@ impl PageWriter {
         UnfilteredRow { position, row, covering, .. }: UnfilteredRow<'_>,
         command: &ReplicaCommand,
     ) -> Result<CanonicalRowStats> {
-        let mut canonical_bytes = std::mem::take(&mut self.scratch);
-        canonical_bytes.clear();
-        let stats = self.canonicalize_row(row, covering, command, &mut canonical_bytes)?;
-        if stats.is_non_empty {
-            self.start_item(key);
-            self.out.put_u8(ROW);
-            self.out.put_bytes_varint(position);
-            self.out.put_bytes_varint(&canonical_bytes);
+        let (now, columns, dropped) =
+            (command.read.now, &command.read.columns, &self.dropped_columns);
+        let start = self.out.len();
+        let stats =
+            canonical_row(row, covering, now, self.gc_before, columns, dropped, &mut self.out)?;
+        if !stats.is_non_empty {
+            self.out.truncate(start);
+            return Ok(stats);
         }
-        self.scratch = canonical_bytes;
+        // The prefix depends on the row, so it is appended and then rotated to the front.
+        let row_len = self.out.len() - start;
+        self.start_item(key);
+        self.out.put_u8(ROW);
+        self.out.put_bytes_varint(position);
+        self.out.put_varint(row_len as u64);
+        self.out[start..].rotate_left(row_len);
         Ok(stats)
     }
 
@@ -176,17 +185,6 @@ impl PageWriter {
     pub(super) fn finish(&mut self, is_complete: bool) -> Vec<u8> {
         self.out.put_u8(if is_complete { COMPLETE } else { STOPPED });
         std::mem::take(&mut self.out)
-    }
-
-    fn canonicalize_row(
-        &self,
-        row: RowRef<'_>,
-        covering: Deletion,
-        command: &ReplicaCommand,
-        out: &mut Vec<u8>,
-    ) -> Result<CanonicalRowStats> {
-        let (now, columns) = (command.read.now, &command.read.columns);
-        canonical_row(row, covering, now, self.gc_before, columns, &self.dropped_columns, out)
     }
 
     fn unless_purgeable(&self, deletion: Deletion) -> Deletion {
