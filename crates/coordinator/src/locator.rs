@@ -8,7 +8,7 @@ use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
 use helenus_storage::model::KeyspaceId;
 
-use crate::placement::{NodeIndex, Placement, PlacementProvider};
+use crate::placement::{NodeIndex, NodeIndexes, Placement, PlacementProvider};
 use crate::quorums;
 
 /// Combines replica placement with peer liveness.
@@ -65,11 +65,7 @@ impl ReplicaLocator {
     }
 
     /// Returns the live subset of `numbers`.
-    pub(crate) fn alive(
-        &self,
-        placement: &Placement,
-        node_indexes: &[NodeIndex],
-    ) -> Vec<NodeIndex> {
+    pub(crate) fn alive(&self, placement: &Placement, node_indexes: &[NodeIndex]) -> NodeIndexes {
         node_indexes
             .iter()
             .copied()

@@ -16,6 +16,7 @@ use arc_swap::ArcSwap;
 use helenus_common::HostId;
 use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 
 use super::quorums::stale_replicas;
 use helenus_cluster::members::Member;
@@ -41,6 +42,9 @@ pub struct ReplicaNode {
 
 /// An index into [`Placement::nodes`].
 pub type NodeIndex = u16;
+
+/// The nodes involved in one request, stored inline at common replication factors.
+pub(crate) type NodeIndexes = SmallVec<[NodeIndex; 8]>;
 
 /// The replicas of one token range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -25,9 +25,8 @@ use parking_lot::Mutex;
 
 use super::batchlog::Batchlog;
 use super::error::CoordinatorError;
-use super::hints::Hints;
 use super::locks::PartitionGuard;
-use super::placement::{NodeIndex, Placement, Replicas};
+use super::placement::Replicas;
 use super::requests::{Coordinator, Peers};
 use helenus_cluster::state::ClusterState;
 use helenus_common::context::RequestContext;
@@ -41,8 +40,8 @@ use cross_dc::CrossDcSender;
 pub(super) use cross_dc::SlowForwarders;
 use plan::WritePlan;
 use response_handler::{
-    HandlerState, MutationState, MutationStatus, ReplicationOutcome, WriteResponseHandler,
-    encode_tag,
+    HandlerState, MutationState, MutationStatus, PerMutation, ReplicationOutcome,
+    WriteResponseHandler, encode_tag,
 };
 
 /// Maximum wait for this node to observe a ring change.
@@ -116,7 +115,6 @@ struct InFlightWrite {
     handler: Arc<WriteResponseHandler>,
     /// Commit log position of the local mutations.
     position: Option<LogPosition>,
-    hints: Arc<Hints>,
     coordinator: Arc<Coordinator>,
     options: WriteOptions,
     placement_epoch: u64,
@@ -168,7 +166,7 @@ impl InFlightWrite {
                 ReplicationOutcome::Failed(error) => return Err(error),
                 ReplicationOutcome::Hinted => {
                     // The hint is the only copy, so it must be durable.
-                    self.hints.wait_for_flush().await?;
+                    self.handler.hints.wait_for_flush().await?;
                     return Ok(self.position);
                 }
                 ReplicationOutcome::StalePlan => match self.replan().await? {
@@ -452,9 +450,9 @@ impl Coordinator {
     ) -> Result<WriteStart> {
         let state = self.metadata.state();
         let consistency = options.consistency;
-        let mut mutations = Vec::with_capacity(records.len());
-        let mut replica_sets: Vec<Arc<Replicas>> = Vec::with_capacity(records.len());
-        let mut local_records: Vec<&[u8]> = Vec::new();
+        let mut mutations = PerMutation::with_capacity(records.len());
+        let mut replica_sets = PerMutation::with_capacity(records.len());
+        let mut local_records = PerMutation::<&[u8]>::new();
         for record in records {
             let plan =
                 self.plan_write(&state, record, consistency, options.skips_previous_replicas)?;
@@ -525,11 +523,9 @@ impl Coordinator {
         });
         self.hint_down_replicas(&handler, &replica_sets);
         self.send(peers, &handler, options);
-        let hints = peers.hints.clone();
         let in_flight = InFlightWrite {
             handler,
             position,
-            hints,
             coordinator: self.clone(),
             options,
             placement_epoch: state.epoch,
@@ -613,16 +609,10 @@ impl Coordinator {
         let deadline =
             context.deadline.min(internode.deadline(self.write_timeout(options.write_type)));
         // Copy and unlock: responses may arrive before the last request is sent.
-        let state = handler.lock();
-        let requests: Vec<(usize, Arc<Placement>, Vec<NodeIndex>, Bytes)> = (state
-            .mutations
-            .iter())
-        .enumerate()
-        .map(|(index, mutation)| {
-            (index, mutation.placement.clone(), mutation.waiting.clone(), mutation.payload.clone())
-        })
-        .collect();
-        drop(state);
+        let copy = |mutation: &MutationState| {
+            (mutation.placement.clone(), mutation.waiting.clone(), mutation.payload.clone())
+        };
+        let requests: PerMutation<_> = handler.lock().mutations.iter().map(copy).collect();
         let cross_dc = CrossDcSender {
             internode,
             random: &*self.random,
@@ -631,7 +621,7 @@ impl Coordinator {
             now: self.clock.monotonic(),
             deadline,
         };
-        for (index, placement, mut node_indexes, payload) in requests {
+        for (index, (placement, mut node_indexes, payload)) in requests.into_iter().enumerate() {
             let request =
                 Request { verb: Verb::Mutation, payload, deadline, trace: context.trace_id() };
             if let Some(trace) = &context.trace {

@@ -145,7 +145,7 @@ impl Electorate {
             consistency,
             block_for,
             previous,
-            voters,
+            voters: voters.into_vec(),
             contact_count,
         };
         let voters = &electorate.voters;

@@ -10,7 +10,7 @@ use helenus_common::HostId;
 use helenus_storage::ReadTracker;
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef};
 
-use super::response_queue::{ReplicaResponse, ResponseQueue};
+use super::response_queue::{ReplicaResponse, ResponseQueue, TaggedResponses};
 use super::{Planner, ReadOptions, ReadReplica, ReadServices, SpeculativeRetryPolicy};
 use helenus_common::context::RequestContext;
 use helenus_internode::{Request, RequestError, Verb};
@@ -144,9 +144,11 @@ impl ReadContext {
     }
 
     /// Drains new responses, consuming read repair acknowledgements internally.
-    pub(super) fn take_responses(&mut self) -> Vec<(u32, ReplicaResponse)> {
-        let mut received = std::mem::take(&mut self.send_failures);
-        received.extend(self.responses.take());
+    pub(super) fn take_responses(&mut self) -> TaggedResponses {
+        let mut received = self.responses.take();
+        if self.has_send_failures() {
+            received = self.send_failures.drain(..).chain(received).collect();
+        }
         if self.read_repairs.is_empty() {
             return received;
         }

@@ -1,7 +1,6 @@
 //! Executes one subread of a read: fetches rounds of pages and reconciles them until the subread is
 //! exhausted or the sink stops.
 
-use std::collections::VecDeque;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 use super::context::ReadContext;
 use super::local::{LocalRead, trace_local_sources};
 use super::response_queue::RemoteResult;
-use super::round::{ReplicaPageRequest, RequestState, Round, RoundStatus};
+use super::round::{Indexes, ReplicaPageRequest, RequestState, Round, RoundStatus};
 use super::{ReadError, ReadReplica, ReplicaCandidates, Subread};
 use helenus_internode::{RequestError, Verb};
 use helenus_replica::ReplicaError;
@@ -34,9 +33,9 @@ pub(super) struct ReadExecutor {
     base_command: ReplicaCommand,
     reconciliation: Reconciliation,
     /// Contact index of each merge input.
-    inputs: Vec<usize>,
+    inputs: Indexes,
     /// Contacts that are not inputs and have not failed.
-    spares: VecDeque<usize>,
+    spares: Indexes,
     /// Set once replicas diverge. Digests are no longer requested.
     has_diverged: bool,
     /// Present if replicas filter rows and their responses are reconciled.
@@ -346,7 +345,7 @@ impl ReadExecutor {
         if let Some(protection) = self.protection.as_mut().filter(|_| !uses_digests) {
             needed_pages = protection.plan_round(needed_pages, block_for);
         }
-        let inputs: Vec<usize> =
+        let inputs: Indexes =
             needed_pages.iter().map(|page_request| page_request.replica).collect();
         self.round = Some(Round::new(needed_pages, uses_digests));
         self.round_tombstones = 0;
@@ -392,9 +391,9 @@ impl ReadExecutor {
         else {
             return;
         };
-        let mut command = page_request.command(&self.base_command);
+        let mut command = page_request.borrow_command(&self.base_command);
         if let Some(protection) = &self.protection {
-            command.read.selection = protection.selection(page_request);
+            command.to_mut().read.selection = protection.selection(page_request);
         }
         let (tag, sent_at) = (context.next_tag(), context.now());
         // A local read triggers speculation only once it needs disk I/O.
@@ -410,6 +409,7 @@ impl ReadExecutor {
         });
         if replica.is_self {
             trace_local_sources(&context.request, context.services.replica.engine(), &command.read);
+            let mut command = command.into_owned();
             let limit = &mut command.read.tombstones_max;
             *limit = limit.saturating_sub(context.tombstones);
             let read = ReplicaRead::new(command).with_tracker(std::mem::take(&mut context.tracker));
@@ -435,13 +435,19 @@ impl ReadExecutor {
 
     /// Requests the page for `input` from the next spare. Returns `false` if there is none.
     fn speculative_retry(&mut self, input: usize, context: &mut ReadContext) -> bool {
-        let Some(spare) = self.spares.pop_front() else { return false };
+        if self.spares.is_empty() {
+            return false;
+        }
+        let spare = self.spares.remove(0);
         context.request.trace_event(|| "Retrying the read on another replica".to_owned());
         self.send_request(spare, input, ReadKind::Page, context);
         true
     }
 
     fn speculate_on_slow_replicas(&mut self, context: &mut ReadContext) {
+        if self.round.as_ref().and_then(Round::next_speculation).is_none() {
+            return;
+        }
         let now = context.now();
         loop {
             let Some(round) = &mut self.round else { return };
@@ -607,7 +613,7 @@ impl ReadExecutor {
             RoundStatus::Waiting => return Ok(false),
             RoundStatus::Failed(received) => return Err(self.failure_error(received)),
             RoundStatus::Matched(contacts, page) => {
-                self.assign_inputs(contacts);
+                self.assign_inputs(&contacts);
                 self.is_ownership_confirmed = true;
                 self.charge_merge_cost(&page, block_for);
                 self.end_round(context);
@@ -644,7 +650,7 @@ impl ReadExecutor {
             RoundStatus::Mismatch(contacts) => {
                 context.services.metrics.digest_mismatches.increment();
                 context.request.trace_event(|| "Digest mismatch: requesting full data".to_owned());
-                self.assign_inputs(contacts);
+                self.assign_inputs(&contacts);
                 self.has_diverged = true;
                 // The local page is read again, so do not count its tombstones twice.
                 context.tombstones = context.tombstones.saturating_sub(self.round_tombstones);
@@ -681,16 +687,12 @@ impl ReadExecutor {
 
     /// Makes `contacts` the merge inputs. Existing inputs keep their slots, so each receives its
     /// own read repairs.
-    fn assign_inputs(&mut self, mut contacts: Vec<usize>) {
-        let is_replaced = |contact: &usize, contacts: &[usize]| !contacts.contains(contact);
-        let replaced_slots: Vec<usize> = (0..self.inputs.len())
-            .filter(|index| self.inputs.get(*index).is_some_and(|c| is_replaced(c, &contacts)))
-            .collect();
-        contacts.retain(|contact| !self.inputs.contains(contact));
-        for (index, contact) in replaced_slots.into_iter().zip(contacts) {
-            if let Some(input) = self.inputs.get_mut(index) {
-                *input = contact;
-            }
+    fn assign_inputs(&mut self, contacts: &[usize]) {
+        let substitutes: Indexes =
+            contacts.iter().copied().filter(|contact| !self.inputs.contains(contact)).collect();
+        let replaced = self.inputs.iter_mut().filter(|input| !contacts.contains(input));
+        for (input, substitute) in replaced.zip(substitutes) {
+            *input = substitute;
         }
     }
 
@@ -705,10 +707,10 @@ impl ReadExecutor {
             self.base_command.rows_max = self.base_command.rows_max.saturating_mul(2);
         }
         let Some(round) = self.round.take() else { return Vec::new() };
-        for request in round.requests {
+        for request in &round.requests {
             let has_failed = matches!(request.state, RequestState::Failed);
             if !has_failed && !self.inputs.contains(&request.contact) {
-                self.spares.push_back(request.contact);
+                self.spares.push(request.contact);
             }
         }
         round.needed_pages

@@ -1,14 +1,16 @@
 //! Read planning: splits a read into subreads and selects the replicas for each.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
 use helenus_storage::{Partitions, ReadCommand};
+use smallvec::SmallVec;
 
 use super::{Planner, ReadParams, ReadReplica, ReplicaCandidates, SpeculativeRetryPolicy, Subread};
 use crate::consistency_level::BlockFor;
-use crate::placement::{NodeIndex, PlacedRange, Placement, ReplicaNode};
+use crate::placement::{NodeIndex, NodeIndexes, PlacedRange, Placement, ReplicaNode};
 use crate::requests::Coordinator;
 use helenus_common::error::Result;
 #[cfg(feature = "fault-injection")]
@@ -38,8 +40,10 @@ struct PlanOptions {
 /// Consecutive partitions that are read from the same nodes.
 struct ReplicaGroup {
     partitions: Partitions,
-    nodes: Vec<NodeIndex>,
+    nodes: NodeIndexes,
 }
+
+type ReplicaGroups = SmallVec<[ReplicaGroup; 1]>;
 
 impl Coordinator {
     /// Plans a replicated read to replace a local one.
@@ -133,7 +137,9 @@ impl Coordinator {
                 contacts: order_candidates(placement, &block_for, group.nodes, affinity, &rank),
             }
         };
-        Ok(groups.into_iter().map(to_subread).collect())
+        let mut subreads = Vec::with_capacity(groups.len());
+        subreads.extend(groups.into_iter().map(to_subread));
+        Ok(subreads)
     }
 
     /// Orders the voters of a Paxos round: this node first, then like the replicas of a read.
@@ -187,8 +193,8 @@ impl Coordinator {
         block_for: &BlockFor,
         consistency: Consistency,
         keys: &[PartitionKey],
-    ) -> Result<Vec<ReplicaGroup>> {
-        let mut groups: Vec<ReplicaGroup> = Vec::new();
+    ) -> Result<ReplicaGroups> {
+        let mut groups = ReplicaGroups::new();
         for key in keys {
             let replicas = placement.replicas(key.token.0);
             let mut nodes = self.locator.alive(placement, &replicas.natural);
@@ -198,22 +204,17 @@ impl Coordinator {
             }
             placement.ensure_available(consistency, block_for, &nodes)?;
             nodes.sort_unstable();
-            match groups.last_mut() {
-                Some(ReplicaGroup { partitions: Partitions::Many(keys), nodes: group_nodes })
-                    if *group_nodes == nodes =>
-                {
-                    keys.push(key.clone());
+            match groups.last_mut().filter(|group| group.nodes == nodes) {
+                Some(ReplicaGroup { partitions: Partitions::Many(keys), .. }) => {
+                    keys.push(key.clone())
                 }
-                _ => groups
-                    .push(ReplicaGroup { partitions: Partitions::Many(vec![key.clone()]), nodes }),
-            }
-        }
-        for group in &mut groups {
-            if let Partitions::Many(keys) = &mut group.partitions
-                && keys.len() == 1
-                && let Some(key) = keys.pop()
-            {
-                group.partitions = Partitions::Single(key);
+                Some(ReplicaGroup { partitions, .. }) => {
+                    let keys = partitions.keys().iter().chain([key]).cloned().collect();
+                    *partitions = Partitions::Many(keys);
+                }
+                None => {
+                    groups.push(ReplicaGroup { partitions: Partitions::Single(key.clone()), nodes })
+                }
             }
         }
         Ok(groups)
@@ -228,8 +229,8 @@ impl Coordinator {
         consistency: Consistency,
         merge_ranges: bool,
         (start, end): (&PartitionBound, &PartitionBound),
-    ) -> Result<Vec<ReplicaGroup>> {
-        let mut groups: Vec<ReplicaGroup> = Vec::new();
+    ) -> Result<ReplicaGroups> {
+        let mut groups = ReplicaGroups::new();
         for range in placement.ranges() {
             let Some((start, end)) = intersect(&range, start, end) else { continue };
             let mut nodes = self.locator.alive(placement, &range.replicas.natural);
@@ -244,7 +245,7 @@ impl Coordinator {
                 nodes: previous_nodes,
             }) = groups.last_mut()
             {
-                let common: Vec<NodeIndex> = previous_nodes
+                let common: NodeIndexes = previous_nodes
                     .iter()
                     .copied()
                     .filter(|node_index| nodes.contains(node_index))
@@ -340,7 +341,7 @@ type ReplicaRank = (bool, u32);
 fn order_candidates(
     placement: &Placement,
     block_for: &BlockFor,
-    mut nodes: Vec<NodeIndex>,
+    mut nodes: NodeIndexes,
     affinity: u64,
     rank: &dyn Fn(&ReplicaNode) -> ReplicaRank,
 ) -> ReplicaCandidates {
@@ -352,7 +353,11 @@ fn order_candidates(
         let (is_stale, latency) = rank(node);
         Some((!node.is_local_dc, is_stale, latency, !node.is_self, mix(affinity, *node_index)))
     };
-    nodes.sort_by_cached_key(sort_key);
+    // Ranks change concurrently, so each is read once.
+    let mut ranked: SmallVec<[_; 8]> =
+        nodes.iter().map(|index| (sort_key(index), *index)).collect();
+    ranked.sort_unstable();
+    nodes = ranked.iter().map(|(_, index)| *index).collect();
     if let BlockFor::EachDc(counts) = block_for {
         // Keep exactly as many as each data center needs. As in Cassandra there are no spares at
         // this level, because one from another data center would not count.
@@ -369,7 +374,8 @@ fn order_candidates(
         };
         nodes.retain(|node_index| !is_spare(node_index));
     }
-    let replicas = placement.resolve_nodes(&nodes).into_iter().map(ReadReplica::from).collect();
+    let replicas =
+        nodes.iter().filter_map(|index| placement.node(*index)).map(ReadReplica::from).collect();
     ReplicaCandidates { replicas, block_for: block_for.total() }
 }
 
@@ -382,7 +388,10 @@ fn is_speculation_disabled(text: &str) -> bool {
 /// `MAX(50ms,99p)`.
 pub(super) fn parse_speculation(text: &str) -> SpeculativeRetryPolicy {
     let node_index = |text: &str, suffix| text.strip_suffix(suffix)?.trim().parse::<f64>().ok();
-    let lower = text.to_ascii_lowercase();
+    let lower = match text.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        true => Cow::Owned(text.to_ascii_lowercase()),
+        false => Cow::Borrowed(text),
+    };
     let percent = |text: &str| node_index(text, "percentile").or_else(|| node_index(text, "p"));
     let delay = |text: &str| Duration::try_from_secs_f64(node_index(text, "ms")? / 1000.0).ok();
     let parse_pair = |function: &str| {
@@ -455,7 +464,7 @@ mod tests {
             let contacts = order_candidates(
                 &placement,
                 &placement.block_for(consistency),
-                vec![2, 3, 1, 0],
+                NodeIndexes::from_slice(&[2, 3, 1, 0]),
                 0,
                 &rank,
             );

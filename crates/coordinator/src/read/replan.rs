@@ -20,7 +20,7 @@ use super::{Planner, ReadError, Subread};
 /// Interval for polling whether this node has observed the ring change.
 pub(super) const REPLAN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-type Subreads = Box<dyn Iterator<Item = Subread> + Send>;
+pub(super) type Subreads = std::vec::IntoIter<Subread>;
 
 /// Replans the remainder of a read that replicas rejected as stale.
 pub(super) struct Replanner {
@@ -76,6 +76,6 @@ impl Replanner {
         self.is_split = true;
         context.placement_epoch = epoch;
         context.services.metrics.retries.increment();
-        Ok(Some((Box::new(subreads.into_iter()), from)))
+        Ok(Some((subreads.into_iter(), from)))
     }
 }

@@ -12,7 +12,7 @@ use helenus_storage::{Budget, Flow, ReadStatus, Sink};
 use super::concurrency::ConcurrencyFactor;
 use super::context::ReadContext;
 use super::executor::ReadExecutor;
-use super::replan::{REPLAN_POLL_INTERVAL, Replanner};
+use super::replan::{REPLAN_POLL_INTERVAL, Replanner, Subreads};
 use super::response_queue::{ReplicaResponse, ResponseQueue};
 use super::{ReadError, ReadOptions, ReadServices, Subread};
 use helenus_replica::read_message::PAGE_BYTES_MAX;
@@ -23,7 +23,7 @@ const PREFETCH_BYTES_MAX: usize = 2 << 20;
 /// A read in progress. Dropping it discards outstanding responses.
 pub struct ReplicatedRead {
     context: ReadContext,
-    remaining_subreads: Box<dyn Iterator<Item = Subread> + Send>,
+    remaining_subreads: Subreads,
     /// The active or most recently finished subread.
     active_subread: Option<ReadExecutor>,
     /// Later subreads whose first pages have been requested.
@@ -51,12 +51,12 @@ impl ReplicatedRead {
     /// Creates a read that emits `subreads` sequentially in the given order.
     pub fn new(
         services: Arc<ReadServices>,
-        subreads: impl IntoIterator<Item = Subread, IntoIter: Send + 'static>,
+        subreads: Vec<Subread>,
         options: ReadOptions,
     ) -> ReplicatedRead {
         ReplicatedRead {
             context: ReadContext::new(services, &options),
-            remaining_subreads: Box::new(subreads.into_iter()),
+            remaining_subreads: subreads.into_iter(),
             active_subread: None,
             prefetched: VecDeque::new(),
             concurrency: ConcurrencyFactor::new(options.rows_hint),
@@ -209,9 +209,8 @@ impl ReplicatedRead {
     /// Activates the next subread. Returns `false` if there is none.
     fn activate_next_subread(&mut self) -> bool {
         let next = self.prefetched.pop_front().or_else(|| self.next_executor(PAGE_BYTES_MAX));
-        let Some(mut subread) = next else { return false };
-        subread.activate(&mut self.context);
-        self.active_subread = Some(subread);
+        let Some(subread) = next else { return false };
+        self.active_subread.insert(subread).activate(&mut self.context);
         self.is_subread_done = false;
         true
     }

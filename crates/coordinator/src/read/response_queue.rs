@@ -6,6 +6,7 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use helenus_platform::runtime::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
 
 use super::local::LocalRead;
 use helenus_internode::{RequestError, ResponseCallback};
@@ -21,13 +22,16 @@ pub(super) enum ReplicaResponse {
     Local(Result<LocalRead, helenus_replica::ReplicaError>),
 }
 
+/// Responses with the tags of their requests. A quorum of three replicas usually needs just one.
+pub(super) type TaggedResponses = SmallVec<[(u32, ReplicaResponse); 1]>;
+
 /// Queues the responses to all requests of a read, at most one per request.
 #[derive(Default)]
 pub(super) struct ResponseQueue(Mutex<Inbox>);
 
 #[derive(Default)]
 struct Inbox {
-    responses: Vec<(u32, ReplicaResponse)>,
+    responses: TaggedResponses,
     waker: Option<Waker>,
     /// Set when the read ends. Later responses are dropped.
     is_closed: bool,
@@ -39,7 +43,7 @@ impl ResponseQueue {
     }
 
     /// Drains the queued responses in arrival order.
-    pub(super) fn take(&self) -> Vec<(u32, ReplicaResponse)> {
+    pub(super) fn take(&self) -> TaggedResponses {
         std::mem::take(&mut self.inbox().responses)
     }
 

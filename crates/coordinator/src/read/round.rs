@@ -6,10 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use helenus_storage::model::Slice;
 use helenus_storage::replica::{PageRequest, digest};
+use smallvec::SmallVec;
 
 use helenus_internode::{Failure, RequestError};
 use helenus_replica::failure;
 use helenus_replica::read_message::ReadResponse;
+
+/// Indexes of contacts or of merge inputs.
+pub(super) type Indexes = SmallVec<[usize; 3]>;
 
 /// State of one replica request.
 #[derive(Debug)]
@@ -55,7 +59,7 @@ pub(super) struct Round {
     /// Whether all inputs need the same page, so that one returns data and the others digests.
     pub(super) uses_digests: bool,
     pub(super) needed_pages: Vec<PageRequest>,
-    pub(super) requests: Vec<ReplicaPageRequest>,
+    pub(super) requests: SmallVec<[ReplicaPageRequest; 2]>,
 }
 
 /// Status of a round.
@@ -64,9 +68,9 @@ pub(super) enum RoundStatus {
     /// Required responses are still outstanding.
     Waiting,
     /// Enough replicas agree. Holds those contacts and the page.
-    Matched(Vec<usize>, Slice),
+    Matched(Indexes, Slice),
     /// These replicas disagree.
-    Mismatch(Vec<usize>),
+    Mismatch(Indexes),
     /// All pages arrived. Holds the contact and page for each needed page.
     Pages(Vec<(usize, Slice)>),
     /// The consistency level can no longer be met. Holds the number of responses received.
@@ -75,7 +79,7 @@ pub(super) enum RoundStatus {
 
 impl Round {
     pub(super) fn new(needed_pages: Vec<PageRequest>, uses_digests: bool) -> Round {
-        Round { uses_digests, needed_pages, requests: Vec::new() }
+        Round { uses_digests, needed_pages, requests: SmallVec::new() }
     }
 
     /// Evaluates the round, given that `block_for` responses are required.
@@ -114,17 +118,16 @@ impl Round {
             .iter()
             .filter(has_responded)
             .filter(|request| request.contact != data_replica);
-        let other_responses: Vec<&ReplicaPageRequest> =
-            other_responses.take(block_for - 1).collect();
+        let other_responses = other_responses.take(block_for - 1);
         let expected_digest = digest(page);
-        let matches_page = |request: &&ReplicaPageRequest| match &request.state {
+        let matches_page = |request: &ReplicaPageRequest| match &request.state {
             RequestState::Page(other) => other == page,
             RequestState::Digest(other) => *other == expected_digest,
             RequestState::Pending | RequestState::Failed => false,
         };
-        let all_match = other_responses.iter().all(matches_page);
+        let all_match = other_responses.clone().all(matches_page);
         let contacts = std::iter::once(data_replica)
-            .chain(other_responses.iter().map(|request| request.contact))
+            .chain(other_responses.map(|request| request.contact))
             .collect();
         match all_match {
             true => RoundStatus::Matched(contacts, page.clone()),

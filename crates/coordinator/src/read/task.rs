@@ -115,11 +115,12 @@ impl Coordinator {
                     };
                     let (coordinator, context, mut worker_monitor) =
                         (self.clone(), context.clone(), monitor.take());
-                    let round = pool.run(move || {
+                    // Boxed to keep this future small for reads that only wait for replicas.
+                    let round = Box::pin(pool.run(move || {
                         let result =
                             coordinator.run_round(&context, &mut task, reason, &mut worker_monitor);
                         (task, worker_monitor, result)
-                    });
+                    }));
                     let result;
                     (task, *monitor, result) = round.await.map_err(pool_error)?;
                     status = result?;

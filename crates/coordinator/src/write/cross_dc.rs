@@ -15,7 +15,7 @@ use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::response_handler::{RemoteResult, WriteResponseHandler, decode_tag, encode_tag};
-use crate::placement::{NodeIndex, Placement};
+use crate::placement::{NodeIndex, NodeIndexes, Placement};
 use helenus_internode::{
     FORWARD_TARGETS_MAX, Failure, ForwardingInfo, Internode, Request, RequestError,
     ResponseCallback, Verb,
@@ -30,7 +30,7 @@ const SLOW_FORWARDER_PENALTY: Duration = Duration::from_secs(10);
 /// Removes the remote replicas from `numbers` and groups them by data center.
 pub(super) fn take_remote_groups(
     placement: &Placement,
-    node_indexes: &mut Vec<NodeIndex>,
+    node_indexes: &mut NodeIndexes,
 ) -> Vec<Vec<NodeIndex>> {
     let mut groups: Vec<Vec<NodeIndex>> = Vec::new();
     let data_center =

@@ -7,7 +7,7 @@ use helenus_storage::model::MutationRef;
 
 use super::response_handler::to_i32;
 use crate::consistency_level::BlockFor;
-use crate::placement::{NodeIndex, Placement, Replicas};
+use crate::placement::{NodeIndexes, Placement, Replicas};
 use crate::requests::Coordinator;
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::Result;
@@ -17,7 +17,7 @@ pub(super) struct WritePlan {
     pub(super) placement: Arc<Placement>,
     pub(super) replicas: Arc<Replicas>,
     /// Live natural and pending replicas.
-    pub(super) alive: Vec<NodeIndex>,
+    pub(super) alive: NodeIndexes,
     pub(super) block_for: BlockFor,
 }
 

@@ -7,10 +7,11 @@ use std::task::Waker;
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
 use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
 
 use crate::consistency_level::BlockFor;
 use crate::hints::{Hints, NewHint};
-use crate::placement::{NodeIndex, Placement};
+use crate::placement::{NodeIndex, NodeIndexes, Placement};
 use crate::read::ReadServices;
 use helenus_common::context::RequestContext;
 use helenus_common::error::Error;
@@ -21,13 +22,16 @@ use helenus_replica::mutation_message;
 /// Result of one internode request.
 pub(super) type RemoteResult = std::result::Result<Bytes, RequestError>;
 
+/// A list with one item per mutation. Most requests have a single mutation.
+pub(super) type PerMutation<T> = SmallVec<[T; 1]>;
+
 /// Acknowledgement state of one mutation.
 pub(super) struct MutationState {
     pub(super) placement: Arc<Placement>,
     pub(super) block_for: BlockFor,
-    pub(super) acked: Vec<NodeIndex>,
+    pub(super) acked: NodeIndexes,
     /// Replicas that were contacted and have not responded.
-    pub(super) waiting: Vec<NodeIndex>,
+    pub(super) waiting: NodeIndexes,
     pub(super) failures: Vec<ReplicaFailure>,
     /// Whether a hint was stored for any replica.
     pub(super) hinted: bool,
@@ -66,7 +70,7 @@ impl MutationState {
             self.status = MutationStatus::Satisfied;
             return;
         }
-        let potential_acks = [self.acked.as_slice(), &self.waiting].concat();
+        let potential_acks: NodeIndexes = self.acked.iter().chain(&self.waiting).copied().collect();
         if !self.placement.is_satisfied(&self.block_for, &potential_acks) {
             self.status = MutationStatus::Unsatisfiable;
         }
@@ -86,7 +90,7 @@ pub(super) struct WriteResponseHandler {
 }
 
 pub(super) struct HandlerState {
-    pub(super) mutations: Vec<MutationState>,
+    pub(super) mutations: PerMutation<MutationState>,
     pub(super) waker: Option<Waker>,
 }
 
