@@ -426,7 +426,9 @@ impl RequestHandler {
         });
         let handler = self.clone();
         let future = Box::pin(async move {
-            let response = handler.complete(deferred, &context, pending, audit).await;
+            // `pending` is borrowed, because passing it by value would store it twice in this future.
+            let result = deferred.complete(handler.services(), &context, &mut pending).await;
+            let response = handler.finish_deferred(result, pending, audit);
             if let Some(timer) = &timer {
                 handler.log_if_slow(timer);
             }

@@ -75,7 +75,7 @@ pub(crate) enum RemainingWork {
     Write(ReplicatedWrite, Option<LogPosition>),
     Update(Box<PendingUpdate<Modification>>),
     CounterUpdate(Box<PendingUpdate<CounterUpdate>>),
-    SchemaChange(SchemaChange),
+    SchemaChange(Box<SchemaChange>),
     Role(Box<RoleStatement>),
 }
 

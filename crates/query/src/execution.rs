@@ -79,12 +79,12 @@ pub fn execute(
         })))),
         Plan::Truncate(_) | Plan::Ddl(_) => {
             request.context.trace_event(|| "Planning schema change".to_owned());
-            Ok(Execution::deferred(RemainingWork::SchemaChange(SchemaChange {
+            Ok(Execution::deferred(RemainingWork::SchemaChange(Box::new(SchemaChange {
                 prepared: Arc::clone(prepared),
                 identity: request.identity.clone(),
                 keyspace: request.keyspace.map(str::to_owned),
                 now: services.timestamps.next(),
-            })))
+            }))))
         }
     }
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use cql_lite::wire::{DetachedResponse, ErrorBody};
-use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::read::RequestMonitor;
-use helenus_query::{Deferred, DeferredOutput};
+use helenus_query::DeferredOutput;
+use helenus_storage::model::LogPosition;
 use helenus_transport::{DeferredResponse, ResponseReservation, overloaded_error};
 
 use super::RequestHandler;
@@ -73,15 +73,13 @@ fn out_of_memory() -> Error {
 }
 
 impl RequestHandler {
-    /// Runs a deferred statement to completion.
-    pub(super) async fn complete(
+    /// Builds the response of a deferred statement from its result.
+    pub(super) fn finish_deferred(
         &self,
-        deferred: Deferred,
-        context: &RequestContext,
-        mut pending: PendingResponse,
+        result: Result<Option<LogPosition>>,
+        pending: PendingResponse,
         audit: Option<Box<StatementAudit>>,
     ) -> DeferredResponse {
-        let result = deferred.complete(self.services(), context, &mut pending).await;
         if let Some(audit) = audit {
             audit.finish(result.as_ref().err(), pending.has_changed_metadata);
         }

@@ -11,6 +11,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// Number of independently locked shards. All requests of a connection use the same shard.
 const SHARDS: usize = 32;
+/// Slots that an idle shard keeps, so that a pipelining client does not regrow it on every turn.
+const IDLE_SLOTS_MAX: usize = 256;
 
 /// A deferred request in flight.
 #[derive(Debug, Clone)]
@@ -133,7 +135,7 @@ impl Drop for RequestTicket {
             shard.free_slots.push(self.slot);
         }
         // Release the slab's memory after a burst.
-        if shard.free_slots.len() == shard.slots.len() {
+        if shard.free_slots.len() == shard.slots.len() && shard.slots.len() > IDLE_SLOTS_MAX {
             *shard = Shard::default();
         }
     }

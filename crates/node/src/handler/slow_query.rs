@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::wire::{BoundValue, Values};
+use smallvec::SmallVec;
 
 use super::{RequestHandler, RequestSummary};
 use helenus_common::error::Error;
@@ -19,6 +20,8 @@ const STATEMENT_CHARS_MAX: usize = 1000;
 /// Maximum number of bound values whose size is logged.
 const LOGGED_VALUES_MAX: usize = 32;
 
+type ValueSizes = SmallVec<[i32; 8]>;
+
 /// The details to log if a request turns out to be slow.
 pub(super) struct SlowQueryTimer {
     started_at: Duration,
@@ -27,20 +30,20 @@ pub(super) struct SlowQueryTimer {
     extra_statements: usize,
     /// Sizes of the first [`LOGGED_VALUES_MAX`] bound values. As in the protocol, -1 is null and -2
     /// is unset.
-    value_sizes: Vec<i32>,
+    value_sizes: ValueSizes,
     value_count: usize,
     client: std::net::SocketAddr,
     keyspace: Option<Arc<str>>,
 }
 
 /// Returns the sizes of the bound values. The values themselves are never logged.
-fn value_sizes(values: &Values<'_>) -> Vec<i32> {
+fn value_sizes(values: &Values<'_>) -> ValueSizes {
     let size = |value| match value {
         BoundValue::Null => -1,
         BoundValue::Unset => -2,
         BoundValue::Bytes(bytes) => i32::try_from(bytes.len()).unwrap_or(i32::MAX),
     };
-    let mut sizes = Vec::with_capacity(values.len().min(LOGGED_VALUES_MAX));
+    let mut sizes = ValueSizes::with_capacity(values.len().min(LOGGED_VALUES_MAX));
     sizes.extend(values.iter().take(LOGGED_VALUES_MAX).map(|(_, value)| size(value)));
     sizes
 }
