@@ -253,7 +253,8 @@ impl ConnectionTask {
             if self.connection.is_done() {
                 return self.stream.poll_shutdown(context);
             }
-            self.connection.read_ahead(|chunk, max| self.stream.poll_read(context, chunk, max))?;
+            self.connection
+                .read_ahead(turn, |chunk, max| self.stream.poll_read(context, chunk, max))?;
             // Yield after spawning: tokio reserves the last spawned task for this thread, and lets
             // another thread take over the connection. The next poll also registers the waker.
             if self.spawn_batches() {

@@ -42,7 +42,8 @@ fn serve() -> TestServer {
 /// Returns the address of the shared test server, starting it on first use.
 pub(crate) fn address() -> String {
     static SERVER: OnceLock<TestServer> = OnceLock::new();
-    SERVER.get_or_init(serve).server.address().to_string()
+    // The first caller may be inside a tokio runtime, where `serve` cannot block.
+    SERVER.get_or_init(|| std::thread::spawn(serve).join().unwrap()).server.address().to_string()
 }
 
 /// Returns a cluster session with its own keyspace.

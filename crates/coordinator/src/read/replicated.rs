@@ -93,7 +93,9 @@ impl ReplicatedRead {
         let metrics = &self.context.services.metrics;
         match &status {
             Err(ReadError::Timeout { .. }) => metrics.timeouts.increment(),
-            Err(ReadError::Failure { .. }) => metrics.failures.increment(),
+            Err(ReadError::Failure { .. } | ReadError::Overloaded { .. }) => {
+                metrics.failures.increment()
+            }
             _ => {}
         }
         status

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use super::Connection;
+use super::{Connection, TurnOutcome};
 
 /// A connection reads ahead when it has not drained its socket for this long.
 const READ_AHEAD_INTERVAL: Duration = Duration::from_millis(50);
@@ -97,8 +97,13 @@ impl Connection {
     /// The end of the stream is left for a later read.
     pub(crate) fn read_ahead<E>(
         &mut self,
+        turn: TurnOutcome,
         mut read: impl FnMut(&mut BytesMut, usize) -> Poll<Result<usize, E>>,
     ) -> Result<(), E> {
+        // The rest of a large frame must be reserved at once, or partial frames could deadlock.
+        if matches!(turn, TurnOutcome::NeedInput(missing_bytes) if missing_bytes > CHUNK_BYTES) {
+            return Ok(());
+        }
         for _ in 0..CHUNKS_PER_TURN_MAX {
             if !self.backlog.is_behind(self.now) || !self.try_reserve_chunk() {
                 break;
@@ -119,13 +124,13 @@ impl Connection {
         Ok(())
     }
 
-    /// Backlogs leave half of the pool for responses and large frames.
+    /// Backlogs leave room for the largest frame, and half of the rest for responses.
     fn try_reserve_chunk(&mut self) -> bool {
         let (limits, memory) = (&self.services.limits, &self.services.memory);
         self.is_ready()
             && !self.is_output_full()
             && self.backlog.buffer_bytes < limits.connection_bytes_in_flight_max
-            && memory.reserved() < memory.limit() / 2
+            && memory.reserved() < memory.limit().saturating_sub(limits.frame_bytes_max) / 2
             && self.reservation.try_grow(self.buffer_bytes() + CHUNK_BYTES)
     }
 

@@ -372,7 +372,7 @@ impl Connection {
         self.services.metrics.deferred.add(-1);
         self.now = self.services.clock.monotonic();
         let latency = self.now.saturating_sub(timing.started_at);
-        self.concurrency.record(&self.services.limits, self.now, latency);
+        self.concurrency.record(&self.services.limits, self.now, latency, self.deferred_count + 1);
         self.update_response_estimate(response.frame.len());
         let start = self.output.ready.len();
         self.output.put(response.frame);
@@ -840,8 +840,10 @@ impl Connection {
         let limits = &self.services.limits;
         let held_bytes = self.output.held_bytes();
         let response_bytes = held_bytes + self.output.unsent_bytes();
-        let expected_bytes = self.deferred_count.saturating_mul(self.expected_response_bytes);
-        if self.deferred_count > 0
+        // Batches bound and reserve their own output.
+        let deferred_count = self.deferred_count - self.offload.requests;
+        let expected_bytes = deferred_count.saturating_mul(self.expected_response_bytes);
+        if deferred_count > 0
             && response_bytes.saturating_add(expected_bytes)
                 >= limits.connection_bytes_in_flight_max
         {

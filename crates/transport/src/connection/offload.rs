@@ -82,6 +82,8 @@ pub(super) struct Offload {
     runnable: VecDeque<ReadBatch>,
     /// Runnable and running batches.
     in_flight: usize,
+    /// Requests in those batches, which also count as deferred.
+    pub(super) requests: usize,
     /// Requests offloaded since the connection was opened.
     pub(super) total_requests: u64,
 }
@@ -229,6 +231,7 @@ impl Connection {
         let Some(mut batch) = self.offload.open.take() else { return };
         let count = batch.queued.len();
         self.deferred_count += count;
+        self.offload.requests += count;
         self.services.metrics.deferred.add(count as i64);
         self.services.metrics.offloaded.add(count as u64);
         batch.account_memory();
@@ -248,6 +251,7 @@ impl Connection {
     pub(crate) fn complete_batch(&mut self, mut batch: ReadBatch) {
         let count = batch.results.len();
         self.deferred_count -= count;
+        self.offload.requests -= count;
         self.services.metrics.deferred.add(-(count as i64));
         self.offload.load.record_reads(count as u32, batch.run_time);
         self.now = self.services.clock.monotonic();
@@ -259,7 +263,6 @@ impl Connection {
             if frame_bytes > 0 {
                 self.output.ready.extend_from_slice(output.get(..frame_bytes).unwrap_or_default());
                 output.advance(frame_bytes);
-                self.update_response_estimate(frame_bytes);
             }
             self.accept(start, result);
         }

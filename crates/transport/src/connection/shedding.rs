@@ -43,7 +43,7 @@ impl LoadShedder {
             return true;
         }
         if self.last_rejection.is_none() {
-            // The last quarter of the timeout is for execution; see `ConcurrencyLimit`.
+            // The last quarter of the timeout is for execution.
             let is_late = |timeout: Duration| delay > timeout - timeout / 4;
             if !is_late(limits.shortest_timeout()) {
                 self.late_since = None;
@@ -63,34 +63,50 @@ impl LoadShedder {
 
 /// A limit on a connection's deferred requests that follows their latency.
 ///
-/// The limit halves after each window in which even the fastest request took a quarter of the
-/// timeout, and doubles after any other.
+/// The limit halves after each window in which even the fastest of many concurrent requests took half
+/// of the timeout. It doubles below a quarter, and grows slowly in between, where the latency may be
+/// inherent, as for transactions across data centers.
 #[derive(Debug)]
 pub(super) struct ConcurrencyLimit {
     limit: usize,
     window_start: Duration,
     latency_min: Duration,
+    in_flight_max: usize,
 }
 
 impl ConcurrencyLimit {
     pub(super) fn new(limits: &Limits, now: Duration) -> Self {
         let limit = limits.deferred_max.max(CONCURRENCY_MIN);
-        ConcurrencyLimit { limit, window_start: now, latency_min: Duration::MAX }
+        ConcurrencyLimit { limit, window_start: now, latency_min: Duration::MAX, in_flight_max: 0 }
     }
 
     pub(super) fn get(&self) -> usize {
         self.limit
     }
 
-    /// Records the latency of a completed request.
-    pub(super) fn record(&mut self, limits: &Limits, now: Duration, latency: Duration) {
+    /// Records the latency of a completed request, which was one of `in_flight`.
+    pub(super) fn record(
+        &mut self,
+        limits: &Limits,
+        now: Duration,
+        latency: Duration,
+        in_flight: usize,
+    ) {
         self.latency_min = self.latency_min.min(latency);
-        let target = limits.shortest_timeout() / 4;
-        if now.saturating_sub(self.window_start) >= target {
-            let limit = if self.latency_min > target { self.limit / 2 } else { self.limit * 2 };
-            self.limit = limit.min(limits.deferred_max).max(CONCURRENCY_MIN);
-            (self.window_start, self.latency_min) = (now, Duration::MAX);
+        self.in_flight_max = self.in_flight_max.max(in_flight);
+        let window = limits.shortest_timeout() / 4;
+        if now.saturating_sub(self.window_start) < window {
+            return;
         }
+        let limit = if self.latency_min <= window {
+            self.limit * 2
+        } else if self.latency_min <= 2 * window || self.in_flight_max <= CONCURRENCY_MIN {
+            self.limit + CONCURRENCY_MIN
+        } else {
+            self.limit.min(self.in_flight_max) / 2
+        };
+        self.limit = limit.min(limits.deferred_max).max(CONCURRENCY_MIN);
+        (self.window_start, self.latency_min, self.in_flight_max) = (now, Duration::MAX, 0);
     }
 }
 
@@ -123,15 +139,18 @@ mod tests {
         let limits = Limits::default();
         let mut concurrency = ConcurrencyLimit::new(&limits, Duration::ZERO);
         let mut now = Duration::ZERO;
-        let mut run_window = |latencies: [u64; 2]| {
+        let mut run_window = |latencies: [u64; 2], in_flight| {
             for latency in latencies {
                 now += millis(250);
-                concurrency.record(&limits, now, millis(latency));
+                concurrency.record(&limits, now, millis(latency), in_flight);
             }
             concurrency.limit
         };
-        assert_eq!(run_window([400, 2_000]), 1024);
-        assert_eq!([[600; 2]; 7].map(&mut run_window), [512, 256, 128, 64, 32, 16, 16]);
-        assert_eq!([[400; 2]; 7].map(&mut run_window), [32, 64, 128, 256, 512, 1024, 1024]);
+        assert_eq!(run_window([400, 2_000], 1024), 1024);
+        assert_eq!(run_window([600; 2], 1024), 1024, "the latency may be inherent");
+        assert_eq!(run_window([5_000; 2], 1), 1024, "sequential requests do not queue");
+        assert_eq!([(); 6].map(|()| run_window([1_100; 2], 512)), [256, 128, 64, 32, 16, 16]);
+        assert_eq!([(); 3].map(|()| run_window([600; 2], 512)), [32, 48, 64]);
+        assert_eq!([(); 5].map(|()| run_window([400; 2], 512)), [128, 256, 512, 1024, 1024]);
     }
 }

@@ -89,10 +89,10 @@ fn slow_deferred_requests_pause_the_connection_without_errors() {
     simulate(4, Limits { deferred_max: 64, ..Limits::default() }, |fixture| async move {
         let server = fixture.start().await;
         let mut client = connect(&fixture, &server, true).await;
-        client.query(0, "later").await;
-        fixture.runtime.sleep(Duration::from_secs(1)).await;
-        fixture.handler.complete_deferred(0);
-        assert_eq!(client.receive().await.unwrap(), Some((0, VOID)));
+        client.pipeline(&["later"; 64]).await;
+        fixture.runtime.sleep(Duration::from_millis(1_100)).await;
+        (0..64).for_each(|_| fixture.handler.complete_deferred(0));
+        assert!(client.receive_all(64).await.iter().all(|response| *response == VOID));
         client.pipeline(&["later"; 64]).await;
         for _ in 0..2 {
             fixture.runtime.sleep(Duration::from_millis(10)).await;
