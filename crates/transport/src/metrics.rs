@@ -76,7 +76,7 @@ pub struct ServerMetrics {
     pub(super) errors: Arc<Counter>,
     /// Events sent to clients.
     pub(super) events: Arc<Counter>,
-    /// Time from receipt of a request until its response is ready, by request kind and operation
+    /// Time from admission of a request until its response is ready, by request kind and operation
     /// type.
     latency: [[Arc<LatencyHistogram>; 4]; 4],
     /// Request latency per table.
@@ -112,7 +112,7 @@ impl ServerMetrics {
             OPERATION_LABELS.map(|operation| {
                 registry.histogram(
                     "helenus_request_seconds",
-                    "Time from receipt of a request until its response is ready.",
+                    "Time from admission of a request until its response is ready.",
                     vec![("kind", kind.to_owned()), ("work", operation.to_owned())],
                 )
             })

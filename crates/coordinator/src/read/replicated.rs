@@ -93,9 +93,7 @@ impl ReplicatedRead {
         let metrics = &self.context.services.metrics;
         match &status {
             Err(ReadError::Timeout { .. }) => metrics.timeouts.increment(),
-            Err(ReadError::Failure { .. } | ReadError::Overloaded { .. }) => {
-                metrics.failures.increment()
-            }
+            Err(ReadError::Failure { .. } | ReadError::Overloaded) => metrics.failures.increment(),
             _ => {}
         }
         status

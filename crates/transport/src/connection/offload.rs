@@ -30,7 +30,7 @@ const SATURATION_PERCENT: u32 = 75;
 /// The share of the execution time that reads must take for offloading to be worthwhile.
 const READ_SHARE_PERCENT_MIN: u32 = 25;
 /// The estimated execution time of a full batch.
-const BATCH_TIME: Duration = Duration::from_micros(400);
+const BATCH_TIME: Duration = Duration::from_micros(200);
 const BATCH_REQUESTS_MAX: usize = 128;
 /// A batch is full at this size, and a larger request runs inline.
 const BATCH_REQUEST_BYTES_MAX: usize = 32 << 10;

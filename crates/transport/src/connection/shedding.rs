@@ -50,7 +50,8 @@ impl LoadShedder {
                 return true;
             }
             let late_for = now.saturating_sub(*self.late_since.get_or_insert(now));
-            if late_for < interval()
+            // A burst that completes within the timeout is not late for this long.
+            if late_for < limits.shortest_timeout() / 4
                 || !is_late(if is_read() { limits.read_timeout } else { limits.write_timeout })
             {
                 return true;
@@ -124,7 +125,7 @@ mod tests {
         let mut admit =
             |now, delay, is_read| shedder.admit(&limits, millis(now), millis(delay), || is_read);
         assert!(admit(0, 1_500, false) && admit(5_000, 1_500, false), "within the timeout");
-        assert!(admit(9_000, 4_000, false) && admit(9_900, 4_900, false), "a stall");
+        assert!(admit(9_000, 4_000, false) && admit(9_400, 4_400, false), "a stall");
         assert!(admit(9_950, 10, false));
         assert!(admit(12_000, 1_600, false));
         assert!(admit(13_000, 3_000, true), "reads have a longer timeout");

@@ -41,7 +41,7 @@ async fn saturated_client(
     version: ProtocolVersion,
 ) -> TestClient {
     let mut client = TestClient::connect(&fixture.network, server, version).await;
-    client.run_rounds(250, &["read 100 void"]).await;
+    client.run_rounds(500, &["read 50 void"]).await;
     assert_eq!(fixture.services.metrics.offloaded.get(), 0, "lone requests stay inline");
     client
 }
@@ -91,7 +91,7 @@ fn backlog_beyond_the_batch_limit_waits_instead_of_running_inline() {
     simulate(7, limits(), |fixture| async move {
         let server = fixture.start().await;
         let mut client = saturated_client(&fixture, &server, ProtocolVersion::V4).await;
-        client.run_rounds(1, &["read 100 void"; 128]).await;
+        client.run_rounds(1, &["read 50 void"; 128]).await;
         let offloaded = fixture.services.metrics.offloaded.get();
         assert!(offloaded > 120, "{offloaded}");
     });
@@ -102,7 +102,7 @@ fn offloaded_reads_use_the_keyspace_at_their_position() {
     simulate(3, limits(), |fixture| async move {
         let server = fixture.start().await;
         let mut client = saturated_client(&fixture, &server, ProtocolVersion::V4).await;
-        let read = "read 100 keyspace";
+        let read = "read 50 keyspace";
         client.pipeline(&["use a", read, read, "use b", read, read, read, read, read, read]).await;
         let responses = client.receive_all(10).await;
         assert!(responses[1..3].iter().all(|response| error_message(response) == "a"));
@@ -139,7 +139,7 @@ fn batches_pause_for_a_slow_client_and_end_with_the_connection() {
             let server = fixture.start().await;
             let mut client = saturated_client(&fixture, &server, ProtocolVersion::V4).await;
             let calls = fixture.handler.calls.load(Ordering::SeqCst);
-            client.pipeline(&["read 100 rows 300000"; 16]).await;
+            client.pipeline(&["read 50 rows 300000"; 16]).await;
             fixture.runtime.sleep(Duration::from_millis(100)).await;
             let metrics = &fixture.services.metrics;
             assert_eq!(metrics.offloaded.get(), 16);

@@ -48,7 +48,7 @@ fn requests_within_their_timeout_are_not_shed() {
 fn standing_backlog_is_shed_for_all_clients() {
     for throws in [false, true] {
         let writes = rejected("write 2000 void", throws, 1, 4_000);
-        assert!((2_600..=2_900).contains(&writes), "{writes}");
+        assert!((2_900..=3_100).contains(&writes), "{writes}");
         let reads = rejected("read 2000 void", throws, 1, 4_000);
         assert!((2_000..=2_300).contains(&reads), "{reads}");
     }
