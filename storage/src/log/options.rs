@@ -33,8 +33,8 @@ pub enum Durability {
 /// Maximum delay before a write's sync starts, excluding the wait for the previous sync.
 pub const GROUP_INTERVAL_MAX: Duration = Duration::from_millis(1);
 
-/// With this many concurrent writes, requests already queue for longer than the interval, and fewer
-/// syncs save a tenth of the CPU.
+/// From this batch size, the group interval is doubled: a busy node trades up to one more interval
+/// of latency for fewer syncs.
 const LARGE_BATCH_RECORDS: usize = 16;
 
 /// Default group commit interval.
