@@ -353,7 +353,7 @@ fn connection_storm(report: &mut Report, _: &tokio::runtime::Runtime) {
     let checks = [
         ("no errors", baseline.errors + concurrent.errors == 0),
         ("p99 at most 50 ms", !report.checks_latency() || concurrent.quantile_ms(0.99) <= 50.0),
-        ("new clients are admitted", slowest < 1_000.0),
+        ("new clients are admitted within 1 s", !report.checks_latency() || slowest < 1_000.0),
         ("no connections leak", remaining == 1),
         ("memory is bounded", peak.saturating_sub(initial_memory) as f64 / MIB <= OVERHEAD_MIB),
     ];

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{BufMut, BytesMut};
 use rustix::net::sockopt;
 use tokio::io::{AsyncReadExt, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::{Listener, Network, Stream};
 use crate::cpu::yield_cpu_sparingly;
@@ -24,6 +24,9 @@ use crate::runtime::BoxFuture;
 /// minutes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(180);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// Connections that may wait to be accepted; the kernel caps this at `net.core.somaxconn`. Tokio's
+/// default of 128 overflows when many clients reconnect, and each dropped SYN costs a second.
+const LISTEN_BACKLOG: u32 = 65_535;
 
 /// The operating system's network. Its futures must be polled inside tokio.
 #[derive(Debug, Default, Clone, Copy)]
@@ -32,7 +35,10 @@ pub struct TokioNetwork;
 impl Network for TokioNetwork {
     fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
-            let listener = TcpListener::bind(address).await?;
+            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            socket.set_reuseaddr(true)?;
+            socket.bind(address)?;
+            let listener = socket.listen(LISTEN_BACKLOG)?;
             Ok(Box::new(RealListener(listener)) as Box<dyn Listener>)
         })
     }
