@@ -66,7 +66,7 @@ def report(started, baseline, now):
 with tempfile.TemporaryDirectory(prefix="helenus-full-speed-") as directory:
     settings = {
         "commit_log.sync": "periodic", "memtable.flush_size": "32MiB", "memtable.heap_space": "128MiB",
-        "listen.storage_port": 0, "metrics.port": METRICS,
+        "listen.storage_port": 0, "http.port": METRICS,
     }
     node = subprocess.Popen(
         [BINARY, "serve", "--data-dir", directory, "--cql-port", str(CQL)]

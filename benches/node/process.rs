@@ -88,7 +88,7 @@ fn launch(binary: &Path, dir: &Path, mode: &str, port: u16) -> Child {
     Command::new(binary)
         .args(["serve", "--data-dir"])
         .arg(dir)
-        .args(["--cql-port", &port.to_string(), "--set", "metrics.port=0"])
+        .args(["--cql-port", &port.to_string(), "--set", "http.port=0"])
         .args(["--set", &format!("commit_log.sync={mode}")])
         .stdout(Stdio::null())
         .spawn()

@@ -41,7 +41,7 @@ class Member:
             [
                 BINARY, "serve", "--data-dir", str(self.directory / "data"), "--listen", self.address,
                 "--cql-port", str(nodes.port), "--set", f"listen.storage_port={nodes.internode_port}",
-                "--set", f"cluster.seeds={','.join(seeds)}", "--set", "metrics.port=0",
+                "--set", f"cluster.seeds={','.join(seeds)}", "--set", "http.port=0",
                 *nodes.arguments, *arguments,
             ],
             stdout=subprocess.DEVNULL, stderr=open(self.directory / "node.log", "ab"),

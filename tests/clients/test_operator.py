@@ -161,7 +161,7 @@ def test_down_node_and_its_hints_are_reported(nodes):
     ports = {member.address: free_port() for member in nodes.members}
     for member in nodes.members:
         port = ports[member.address]
-        member.start("--set", f"metrics.port={port}", "--set", f"metrics.address={member.address}")
+        member.start("--set", f"http.port={port}", "--set", f"http.address={member.address}")
     for member in nodes.members:
         member.wait()
     first, _, down_node = nodes.members
@@ -240,7 +240,7 @@ def test_ready_requires_a_serving_member(nodes):
     assert "no node is running" in command_error(last, "ready")
     for member in (first, second):
         member.start()
-    last.start("--set", f"metrics.port={port}", "--set", f"metrics.address={last.address}")
+    last.start("--set", f"http.port={port}", "--set", f"http.address={last.address}")
     for member in nodes.members:
         member.wait()
     message = last.command("ready")
@@ -258,7 +258,7 @@ def test_bootstrap_progress_is_reported(tmp_path):
         *members, joining = nodes.members
         seeds = [member.address for member in members]
         port, address = free_port(), members[0].address
-        members[0].start("--set", f"metrics.port={port}", "--set", f"metrics.address={address}", seeds=seeds)
+        members[0].start("--set", f"http.port={port}", "--set", f"http.address={address}", seeds=seeds)
         for member in members[1:]:
             member.start(seeds=seeds)
         for member in members:
@@ -271,7 +271,7 @@ def test_bootstrap_progress_is_reported(tmp_path):
         # Streaming needs both replicas of a range, so killing one stalls the bootstrap.
         members[2].kill()
         joining_port = free_port()
-        metrics_arguments = ("--set", f"metrics.port={joining_port}", "--set", f"metrics.address={joining.address}")
+        metrics_arguments = ("--set", f"http.port={joining_port}", "--set", f"http.address={joining.address}")
         joining.start(*metrics_arguments, seeds=seeds)
 
         def seen_joining():

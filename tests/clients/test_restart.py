@@ -28,8 +28,8 @@ def test_killed_at_random_moments(tmp_path, durability):
     metrics = free_port()
     node = Node(
         tmp_path, "--set", f"commit_log.sync={durability}", "--set", "memtable.flush_size=64KiB",
-        # The last metrics.port setting wins.
-        "--set", f"metrics.port={metrics}",
+        # The last http.port setting wins.
+        "--set", f"http.port={metrics}",
     )
     cluster = node.cluster()
     session = cluster.connect()

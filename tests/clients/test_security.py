@@ -124,7 +124,7 @@ def test_guide(tmp_path):
     section = guide.split("\n## ")[1].replace("10.0.0.1", "127.0.26.1")
     create, config, serve, use = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     (tmp_path / "helenus").symlink_to(BINARY)
-    env = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path), "HELENUS_METRICS_PORT": "0"}
+    env = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path), "HELENUS_HTTP_PORT": "0"}
     directory = tmp_path / "node1"
 
     def run(script, cwd=directory):

@@ -26,7 +26,7 @@ struct Server {
 impl Server {
     async fn start(dir: &Path) -> Server {
         let metrics = free_address();
-        let node = Node::start(dir, &[&format!("metrics.port={}", metrics.port())]);
+        let node = Node::start(dir, &[&format!("http.port={}", metrics.port())]);
         Server { session: session(&node).await, node, metrics }
     }
 

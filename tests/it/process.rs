@@ -47,7 +47,7 @@ pub(crate) struct Node {
 fn command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_helenus"));
     command.args(["serve", "--data-dir"]).arg(dir.join("data"));
-    command.args(["--cql-port", &address.port().to_string(), "--set", "metrics.port=0"]);
+    command.args(["--cql-port", &address.port().to_string(), "--set", "http.port=0"]);
     command.args(["--listen", &address.ip().to_string(), "--set", "listen.storage_port=0"]);
     for setting in settings {
         command.args(["--set", setting]);

@@ -175,8 +175,8 @@ async fn required_ports_reject_plaintext_and_reloadssl_replaces_the_certificate(
     let cluster = Cluster::new();
     let http = SocketAddr::from((cluster.ip(0), 9103));
     let seeds = format!("cluster.seeds={}", cluster.ip(0));
-    let http_address = format!("metrics.address={}", http.ip());
-    let settings = ["tls.client=required", "tls.http=required", "metrics.port=9103", &http_address];
+    let http_address = format!("http.address={}", http.ip());
+    let settings = ["tls.client=required", "tls.http=required", "http.port=9103", &http_address];
     let node = cluster.start(1, &[&settings[..], &[&seeds]].concat()).remove(0);
     let get_metrics = |ca: &TempDir| {
         let connection = rustls::ClientConnection::new(client_config(&[ca]), http.ip().into());

@@ -61,7 +61,7 @@ func (n *node) start() {
 		"--set", "cluster.seeds="+n.seeds,
 		"--set", "cluster.replace_delay=2s",
 		"--set", "memtable.flush_size=256KiB", // short runs also flush and compact
-		"--set", "metrics.port=0")
+		"--set", "http.port=0")
 	command.Stdout, command.Stderr = log, log
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := command.Start(); err != nil {

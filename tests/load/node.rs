@@ -20,7 +20,7 @@ impl Node {
         let dir = std::env::temp_dir().join(name);
         let mut command = Command::new(binary);
         command.args(["serve", "--data-dir"]).arg(&dir);
-        command.args(["--cql-port", &address.port().to_string(), "--set", "metrics.port=0"]);
+        command.args(["--cql-port", &address.port().to_string(), "--set", "http.port=0"]);
         for setting in settings {
             command.args(["--set", setting]);
         }

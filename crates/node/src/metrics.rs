@@ -46,7 +46,7 @@ impl MetricsService {
         config: &Config,
         runtime: Arc<dyn Runtime>,
     ) -> MetricsService {
-        let address = SocketAddr::new(config.metrics_address, config.metrics_port);
+        let address = SocketAddr::new(config.http_address, config.http_port);
         let pending_metrics = Mutex::new(Some(metrics));
         MetricsService { registry, pending_metrics, address, runtime, endpoint: Mutex::default() }
     }

@@ -30,7 +30,7 @@ fn serve() -> TestServer {
     let config = Config {
         data_dir: "/served".into(),
         segment_bytes: 1 << 20,
-        metrics_port: 0,
+        http_port: 0,
         ..Config::default()
     };
     let node = Node::open(platform, config).unwrap();

@@ -488,13 +488,13 @@ const NODE_KEYS: &[Key] = &[
         "How long TRUNCATE waits to be committed to the metadata log, and then to be \
          applied, including its snapshot, by every live node."
     ),
-    address!("metrics.address", metrics_address, "IP address of the Prometheus endpoint."),
+    address!("http.address", http_address, "IP address of the HTTP server."),
     number!(
-        "metrics.port",
-        metrics_port,
+        "http.port",
+        http_port,
         0,
         65_535,
-        "Port of the Prometheus endpoint (GET /metrics); 0 disables it."
+        "Port of the HTTP server (/metrics, /ready); 0 disables it."
     ),
     Key {
         name: "commit_log.sync",
