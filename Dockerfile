@@ -1,25 +1,29 @@
 # Helenus node image: docker build -t helenus .
+# It can replace the Cassandra image; see docs/deployment.md.
 FROM rust:1-slim-bookworm AS build
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates gcc libc6-dev && rm -rf /var/lib/apt/lists/*
+RUN apt-get update \
+    && apt-get install -y --no-install-recommends bash-static busybox-static ca-certificates gcc libc6-dev \
+    && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
 # Link statically so that the binary runs in a scratch image.
 RUN cargo rustc --release --locked --bin helenus -- -C target-feature=+crt-static
-RUN install -D target/release/helenus /image/usr/local/bin/helenus && mkdir -p /image/var/lib/helenus
-# Root certificates for backups to S3.
-RUN install -D -m 644 /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/ca-certificates.crt
+RUN config/docker/assemble target/release/helenus /image
 
 # tests/containers/run builds its image from this stage.
 FROM scratch
-COPY --from=build /image/usr /usr
-COPY --from=build /image/etc /etc
-COPY --from=build --chown=65532:65532 /image/var/lib /var/lib
-USER 65532:65532
-ENV HELENUS_DATA_DIR=/var/lib/helenus HELENUS_LISTEN_ADDRESS=0.0.0.0
-VOLUME /var/lib/helenus
-# CQL and internode ports.
-EXPOSE 9042 7000
+COPY --from=build /image/ /
+# The data directory is inside both paths at which users of the Cassandra image mount a volume.
+ENV PATH=/usr/local/bin:/usr/bin \
+    HELENUS_DATA_DIR=/var/lib/cassandra/data/helenus \
+    HELENUS_INIT_DIR=/docker-entrypoint-initdb.d \
+    HELENUS_LISTEN_ADDRESS=0.0.0.0 \
+    HELENUS_HTTP_ADDRESS=0.0.0.0
+VOLUME /var/lib/cassandra
+# CQL, internode and HTTP (metrics and console).
+EXPOSE 9042 7000 9180
 # Healthy once the node is a member and serves clients. Bootstrap streaming can take a long time.
-HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 CMD ["/usr/local/bin/helenus", "ready"]
-ENTRYPOINT ["/usr/local/bin/helenus"]
-CMD ["serve"]
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 CMD ["helenus", "ready"]
+# Starts as root to take ownership of the volume, then runs the node as user 999.
+ENTRYPOINT ["docker-entrypoint.sh"]
+CMD ["cassandra", "-f"]

@@ -6,12 +6,16 @@
 )]
 
 mod admin;
+mod aliases;
 mod bench;
 mod cert;
 mod connection;
+mod demo;
+mod init_scripts;
 mod inspect;
 mod manual;
 mod options;
+mod otlp;
 mod serve;
 mod shell;
 
@@ -64,6 +68,9 @@ enum Command {
     Serve(ServeOptions),
     /// Start a CQL shell connected to a node or a local data directory
     Shell(Box<shell::ShellOptions>),
+    /// Start a temporary three-node cluster with sample data and load, and open a shell
+    #[command(after_help = demo::HELP)]
+    Demo(demo::DemoOptions),
     #[command(flatten)]
     Admin(Box<admin::AdminCommand>),
     /// Run a load test against a node and report throughput and latency
@@ -110,7 +117,9 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let arguments = match admin::translate_arguments(std::env::args_os().collect()) {
+    let arguments =
+        aliases::translate(std::env::args_os().collect(), |name| std::env::var(name).ok());
+    let arguments = match admin::translate_arguments(arguments) {
         Ok(arguments) => arguments,
         Err(message) => return usage_error(&message),
     };
@@ -125,10 +134,14 @@ fn main() -> ExitCode {
     };
     let result = match cli.command.unwrap_or(Command::Serve(cli.serve)) {
         Command::Serve(options) => match options.config() {
-            Ok(config) => serve::run(&config),
+            Ok((config, warnings)) => serve::run(&config, &warnings),
             Err(message) => return usage_error(&message),
         },
         Command::Shell(options) => return shell::run(&options),
+        Command::Demo(options) => match demo::run(&options) {
+            Ok(code) => return code,
+            Err(message) => Err(message),
+        },
         Command::Admin(admin_command) => admin::run(*admin_command),
         Command::Bench(options) => bench::run(&options),
         Command::Cert(command) => cert::run(command),
@@ -136,7 +149,8 @@ fn main() -> ExitCode {
         Command::Completions { shell } => manual::completions(Cli::command(), shell),
         Command::Inspect { files, rows, json } => inspect::run(&files, rows, json),
         Command::Config(options) => match options.config() {
-            Ok(config) => {
+            Ok((config, warnings)) => {
+                warnings.iter().for_each(|warning| eprintln!("helenus: {warning}"));
                 print!("{}", config.to_toml());
                 Ok(())
             }

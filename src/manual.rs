@@ -7,7 +7,7 @@ use clap_complete::Shell;
 
 /// The headings of `helenus --help` and the commands under each.
 const COMMAND_GROUPS: &[(&str, &[&str])] = &[
-    ("Server", &["serve", "config", "ready", "tasks", "drain", "version"]),
+    ("Server", &["serve", "demo", "config", "ready", "tasks", "drain", "version"]),
     ("Client tools", &["shell", "bench", "completions", "man", "help"]),
     (
         "Cluster",
@@ -61,9 +61,16 @@ const COMMAND_GROUPS: &[(&str, &[&str])] = &[
         "Diagnostics",
         &[
             "info",
+            "statusbinary",
+            "statusgossip",
             "tablestats",
             "tablehistograms",
             "proxyhistograms",
+            "statementstats",
+            "toppartitions",
+            "trace",
+            "gettraceprobability",
+            "settraceprobability",
             "tpstats",
             "netstats",
             "inspect",

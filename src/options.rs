@@ -35,7 +35,8 @@ pub(super) struct ServeOptions {
 
 impl ServeOptions {
     /// Builds and validates the effective configuration. Sizes that are `auto` stay unresolved.
-    pub(super) fn config(&self) -> Result<Config, String> {
+    /// Also returns warnings about ignored environment variables.
+    pub(super) fn config(&self) -> Result<(Config, Vec<String>), String> {
         let to_message = |error: ConfigError| error.to_string();
         let mut config = Config::for_server();
         if let Some(file) = &self.config {
@@ -43,7 +44,9 @@ impl ServeOptions {
             let text = read_text(file).map_err(|error| format!("{name}: {error}"))?;
             config.set_file(&name, &text).map_err(to_message)?;
         }
-        config.set_environment(std::env::vars()).map_err(to_message)?;
+        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+        let warnings = config.set_environment(variables).map_err(to_message)?;
         for option in &self.set {
             config.set_option(option).map_err(to_message)?;
         }
@@ -59,7 +62,7 @@ impl ServeOptions {
             config.data_dir.clone_from(dir);
         }
         config.clone().sized_for(memory_bytes()).validate()?;
-        Ok(config)
+        Ok((config, warnings))
     }
 }
 

@@ -9,6 +9,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
+use futures_util::future::join;
+use helenus_platform::channel::bounded;
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::RealDisk;
 use helenus_platform::memory_limit::disable_huge_pages;
@@ -19,18 +21,22 @@ use helenus_platform::runtime::{TokioRuntime, shutdown_signal};
 use parking_lot::Mutex;
 
 use helenus_common::config::Config;
+use helenus_console::HttpServer;
 use helenus_node::admin::AdminSocket;
 use helenus_node::{Node, Platform, ShutdownReason};
 
+use crate::init_scripts::InitScripts;
 use crate::options::memory_bytes;
+use crate::otlp::{Collector, OtlpExporter};
 
 /// Runs a node until SIGTERM or SIGINT, then shuts it down gracefully.
 ///
 /// # Errors
 ///
 /// Fails if the node cannot start, stops on a fatal error or cannot shut down cleanly.
-pub(super) fn run(config: &Config) -> Result<(), String> {
+pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), String> {
     init_logging();
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     check_open_files(config);
     if let Err(error) = disable_huge_pages() {
         tracing::info!(%error, "transparent huge pages stay enabled and may increase tail latency");
@@ -65,6 +71,8 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
         runtime: runtime.clone(),
     };
     let network = Arc::new(TokioNetwork);
+    let init_scripts = InitScripts::find(config)?;
+    let collector = Collector::new(&config.otlp_endpoint)?;
     let mut is_start_interrupted = false;
     let result = runtime.block_on(async {
         // Install the signal handlers first: a signal may arrive immediately after the readiness
@@ -75,25 +83,45 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
         let (dir, admin_slot, wait_platform) =
             (config.data_dir.clone(), admin.clone(), platform.clone());
         let on_wait = move |reason: &str| {
-            let start = || AdminSocket::start_waiting(&wait_platform, &dir, reason, bind_unix);
+            let reason = format!("the node is waiting to join its cluster: {reason}");
+            let start = || AdminSocket::start_waiting(&wait_platform, &dir, &reason, bind_unix);
             replace_admin_socket(&admin_slot, &dir, start);
         };
-        let admin_slot = admin.clone();
+        // Health checks such as `nodetool status` must fail until the scripts have completed.
+        let (admin_slot, is_initializing) = (admin.clone(), init_scripts.delay_readiness());
+        let (opened, mut opened_node) = bounded(1);
         let on_open = move |node: &Node| {
-            let start = || AdminSocket::start(node, bind_unix);
-            replace_admin_socket(&admin_slot, &node.config().data_dir, start);
+            open_admin_socket(&admin_slot, node, is_initializing);
+            drop(opened.try_send(node.clone()));
         };
-        let start =
-            Node::start_with_callbacks(platform, network.clone(), config.clone(), on_wait, on_open);
-        let Either::First(node) = race(start, stop.as_mut()).await else {
+        let start_http = async { start_http_server(opened_node.recv().await?).await };
+        let start = async {
+            let (network, config) = (network.clone(), config.clone());
+            let node = Node::start_with_callbacks(platform, network, config, on_wait, on_open);
+            let node = node.await.map_err(|error| error.to_string())?;
+            let result = init_scripts.run(&node).await;
+            Ok::<_, String>((node, result))
+        };
+        let Either::First((node, http)) = race(join(start, start_http), stop.as_mut()).await else {
             tracing::info!("shutdown requested during startup");
             is_start_interrupted = true;
             return Ok(ControlFlow::Break(()));
         };
-        let node = node.map_err(|error| error.to_string())?;
+        let (node, init_result) = node?;
+        if let Err(message) = init_result {
+            drop(admin.lock().take());
+            node.stop_messaging().await;
+            node.close().await.map_err(|error| format!("{message}; shutdown failed: {error}"))?;
+            return Err(message);
+        }
+        if is_initializing {
+            open_admin_socket(&admin, &node, false);
+        }
+        let exporter = collector.map(|collector| OtlpExporter::start(collector, &node));
         let address = SocketAddr::new(config.listen_address, config.cql_port);
         let server = node.serve(network.as_ref(), address).await;
         let server = server.map_err(|e| format!("cannot listen on {address}: {e}"))?;
+        http.as_ref().inspect(|http| http.attach(&server));
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
             address = %server.address(),
@@ -105,16 +133,13 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
             Either::First(reason) => Some(reason),
             Either::Second(()) => None,
         };
-        match &shutdown_reason {
-            None => tracing::info!("shutdown requested"),
-            Some(ShutdownReason::Left) => tracing::info!("decommission complete, shutting down"),
-            Some(ShutdownReason::Fenced(_)) => tracing::error!("the node is fenced, shutting down"),
-            Some(ShutdownReason::Rejoin(_)) => tracing::warn!("restarting to rejoin that cluster"),
-            Some(ShutdownReason::Failed(reason)) => tracing::error!("fatal error, shutting down: {reason}"),
-        }
+        log_shutdown(shutdown_reason.as_ref());
         drop(admin.lock().take());
         server.stop().await;
         node.stop_messaging().await;
+        if let Some(exporter) = exporter {
+            exporter.flush().await;
+        }
         // Flush so that the next start has nothing to replay. On failure the data is still in the
         // commit log. A fenced node leaves its files as they are.
         let is_fenced = matches!(shutdown_reason, Some(ShutdownReason::Fenced(_)));
@@ -135,6 +160,43 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
         runtime.join_workers();
     }
     result
+}
+
+/// Starts the HTTP server, unless it is disabled or its port is taken. The port may belong to
+/// another node on this machine, which must not prevent startup.
+async fn start_http_server(node: Node) -> Option<HttpServer> {
+    let address = SocketAddr::new(node.config().http_address, node.config().http_port);
+    if address.port() == 0 {
+        return None;
+    }
+    let result = HttpServer::start(node, &TokioNetwork, address).await;
+    match &result {
+        Ok(_) => tracing::info!(%address, "serving HTTP"),
+        Err(error) => {
+            tracing::warn!(%address, %error, "failed to start the HTTP server; change http.port")
+        }
+    }
+    result.ok()
+}
+
+fn log_shutdown(reason: Option<&ShutdownReason>) {
+    match reason {
+        None => tracing::info!("shutdown requested"),
+        Some(ShutdownReason::Left) => tracing::info!("decommission complete, shutting down"),
+        Some(ShutdownReason::Fenced(_)) => tracing::error!("the node is fenced, shutting down"),
+        Some(ShutdownReason::Rejoin(_)) => tracing::warn!("restarting to rejoin that cluster"),
+        Some(ShutdownReason::Failed(reason)) => {
+            tracing::error!("fatal error, shutting down: {reason}")
+        }
+    }
+}
+
+fn open_admin_socket(slot: &Mutex<Option<AdminSocket>>, node: &Node, is_initializing: bool) {
+    let (dir, reason) = (&node.config().data_dir, "the init scripts have not completed");
+    replace_admin_socket(slot, dir, || match is_initializing {
+        true => AdminSocket::start_waiting(node.platform(), dir, reason, bind_unix),
+        false => AdminSocket::start(node, bind_unix),
+    });
 }
 
 fn replace_admin_socket(
@@ -190,6 +252,9 @@ fn check_open_files(config: &Config) {
 }
 
 fn announce_ready(address: &str, config: &Config) {
+    // Tools such as Testcontainers wait for these lines of Cassandra's log.
+    tracing::info!("Starting listening for CQL clients on /{address}");
+    tracing::info!("Startup complete");
     let dir = config.data_dir.display();
     let mut out = std::io::stdout().lock();
     // A closed standard output must not prevent the node from serving.

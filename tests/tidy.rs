@@ -102,7 +102,7 @@ const LAYERS: &[&[&str]] = &[
     &["crates/coordinator"],
     &["crates/topology", "crates/query", "crates/backup"],
     &["crates/node"],
-    &["driver"],
+    &["driver", "crates/console"],
     &["sim"],
 ];
 

@@ -19,9 +19,7 @@ use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::MemoryNetwork;
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{BoxFuture, Runtime, SimRuntime};
-use helenus_transport::{
-    Client, ConnectionContext, Handler, HandlerOutcome, OperationType, RequestTables,
-};
+use helenus_transport::{Client, ConnectionContext, Handler, HandlerOutcome};
 
 /// 2026-01-01, in microseconds since the epoch.
 pub(crate) const START_MICROS: i64 = 1_767_225_600_000_000;
@@ -167,15 +165,7 @@ impl Fixture {
         };
         let mut frame = BytesMut::new();
         let mut budget = Budget::new(4_000);
-        let mut context = ConnectionContext {
-            client: &client,
-            stream: 0,
-            tracing: false,
-            budget: &mut budget,
-            memory: None,
-            operation_type: OperationType::default(),
-            tables: RequestTables::None,
-        };
+        let mut context = ConnectionContext::new(&client, &mut budget);
         let mut writer = ResponseWriter::new(&mut frame, VERSION, 0);
         let pending = match call(self.node().request_handler(), &mut context, &mut writer) {
             HandlerOutcome::Responded { .. } => {

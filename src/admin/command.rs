@@ -12,6 +12,7 @@ use super::client::AdminClient;
 use super::nodetool::unsupported;
 use super::operations::OperationAction;
 use super::render::SizeFormat;
+use super::statements::{StatementStatsArgs, TopPartitionsArgs};
 use super::tasks::TaskAction;
 use crate::connection::{ConnectionArgs, Host};
 
@@ -71,6 +72,49 @@ pub(crate) enum AdminCommand {
         #[arg(allow_hyphen_values = true)]
         key: String,
     },
+    /// Show the calls, latency, rows and tombstones of each statement
+    #[command(
+        after_help = "Totals count from the start of the coordinator. Literals are removed.\n\nExamples:\n  \
+        helenus statementstats --cluster\n  helenus statementstats --sort tombstones --top 5"
+    )]
+    Statementstats {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        args: StatementStatsArgs,
+    },
+    /// Show the spans of a trace, or trace the next execution of a statement
+    #[command(after_help = "Examples:\n  helenus trace 5f0c2b1e9a7d3c44\n  \
+        helenus trace 0b7e5a10-e2f1-11f1-8000-00009c41d2aa")]
+    Trace {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// A statement id from `helenus statementstats`, or a tracing session id
+        id: String,
+    },
+    /// Show the most frequently accessed partitions and the largest ones
+    #[command(
+        after_help = "Counts the client requests that the node coordinates. Without a duration, it reports \
+        the last 30 to 60 seconds at once.\n\nExamples:\n  helenus toppartitions --cluster\n  \
+        helenus toppartitions -k 3 shop orders 5000"
+    )]
+    Toppartitions {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        args: TopPartitionsArgs,
+    },
+    /// Show the fraction of requests that are traced
+    #[command(after_help = "Examples:\n  helenus gettraceprobability")]
+    Gettraceprobability(NodeArgs),
+    /// Set the fraction of requests that are traced until the next restart
+    #[command(after_help = "Examples:\n  helenus settraceprobability 0.01")]
+    Settraceprobability {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// From 0 (no request) to 1 (all requests)
+        probability: f64,
+    },
     /// Show the gossip state of every node
     #[command(
         after_help = "Phi is the failure detector's suspicion level; a node is marked down when it \
@@ -101,6 +145,10 @@ pub(crate) enum AdminCommand {
             Examples:\n  helenus proxyhistograms"
     )]
     Proxyhistograms(NodeArgs),
+    /// Show whether the node accepts client connections
+    Statusbinary(NodeArgs),
+    /// Show whether gossip is running
+    Statusgossip(NodeArgs),
     /// Show whether hinted handoff is enabled
     Statushandoff(NodeArgs),
     /// Resume storing hints for unavailable nodes
@@ -133,10 +181,8 @@ pub(crate) enum AdminCommand {
         endpoints: Vec<String>,
     },
     /// Check that the node is a cluster member and serving clients; exit with 1 if not
-    #[command(
-        after_help = "Intended for readiness probes; equivalent to GET /ready on the metrics \
-        port.\n\nExamples:\n  helenus ready"
-    )]
+    #[command(after_help = "Intended for readiness probes; equivalent to GET /ready on the HTTP \
+        port.\n\nExamples:\n  helenus ready")]
     Ready(NodeArgs),
     /// List, follow or cancel long-running operations
     #[command(

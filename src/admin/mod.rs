@@ -7,14 +7,15 @@ mod command;
 mod nodetool;
 mod operations;
 mod render;
+mod statements;
 mod tasks;
 
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 
 use helenus_common::config::Config;
-use helenus_node::admin::TableStatsReport;
 use helenus_node::admin::protocol::{Command, Password, StartedTask, TableSelection};
+use helenus_node::admin::{NodeInfo, TableStatsReport};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -65,6 +66,8 @@ pub(super) fn run(command: AdminCommand) -> Result<(), String> {
         Cli::Proxyhistograms(node) => {
             node.execute_and_print(Command::ProxyHistograms, render::proxyhistograms)
         }
+        Cli::Statusbinary(node) => print_running(&node, |info| info.native_transport_active),
+        Cli::Statusgossip(node) => print_running(&node, |info| info.gossip_active),
         Cli::Statushandoff(node) => {
             node.execute_and_print(Command::StatusHandoff, render::statushandoff)
         }
@@ -138,6 +141,16 @@ pub(super) fn run(command: AdminCommand) -> Result<(), String> {
             let names = if name.len() == 2 { vec![name.join(".")] } else { name };
             node.execute_and_print(Command::TableHistograms { names }, render::tablehistograms)
         }
+        Cli::Statementstats { node, args } => statements::statementstats(&node, &args),
+        Cli::Trace { node, id } => statements::trace(&node, id),
+        Cli::Toppartitions { node, args } => statements::toppartitions(&node, args),
+        Cli::Gettraceprobability(node) => node
+            .execute_and_print(Command::GetTraceProbability, |out, probability: f64| {
+                writeln!(out, "Current trace probability: {probability:?}")
+            }),
+        Cli::Settraceprobability { node, probability } => {
+            node.execute(Command::SetTraceProbability { probability })
+        }
         Cli::Quarantine { node, files } => {
             node.execute_and_print(Command::Quarantine { files }, render::quarantine)
         }
@@ -157,6 +170,12 @@ pub(super) fn run(command: AdminCommand) -> Result<(), String> {
             })
         }
     }
+}
+
+fn print_running(node: &NodeArgs, is_running: fn(&NodeInfo) -> bool) -> Result<(), String> {
+    node.print(is_running(&node.request(Command::Info)?), |out, is_running| {
+        writeln!(out, "{}", if is_running { "running" } else { "not running" })
+    })
 }
 
 fn compact_request(args: CompactArgs) -> Command {

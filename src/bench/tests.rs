@@ -95,7 +95,7 @@ fn run(args: &str, delay: Duration) -> Result<Summary, String> {
         random: Arc::new(SeededRandom::new(1)),
         runtime: Arc::new(runtime.clone()),
     };
-    let config = Config { data_dir: "/d".into(), http_port: 0, ..Config::default() };
+    let config = Config { data_dir: "/d".into(), ..Config::default() };
     let node = Node::open(platform, config).unwrap();
     let network = SlowNetwork { network: MemoryNetwork::new(), runtime: runtime.clone(), delay };
     let task_runtime: Arc<dyn Runtime> = Arc::new(runtime.clone());

@@ -90,7 +90,7 @@ pub(super) fn run_script(
         for statement in &statements.complete {
             let location = line + text.get(..statement.offset).map_or(0, count_newlines);
             outcome = outcome.and(run_statement(session, *statement, Some((name, location))));
-            if outcome.should_exit {
+            if outcome.should_exit || (outcome.code != 0 && session.settings.stop_on_error) {
                 return outcome;
             }
         }

@@ -30,7 +30,7 @@ mod trace;
 mod wait;
 
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ use cql_lite::wire::{Consistency, ProtocolVersion};
 use helenus_client::ConnectOptions;
 use helenus_platform::runtime::TokioRuntime;
 
-use crate::connection::{ConnectionArgs, Host};
+use crate::connection::{ConnectionArgs, DEFAULT_PORT, Endpoint, Host};
 use batch::Outcome;
 use error::ShellError;
 use session::{OutputFormat, Session, Settings};
@@ -53,12 +53,18 @@ const THREADS: usize = 2;
 /// Options for `helenus shell`.
 #[derive(Debug, Args)]
 pub(super) struct ShellOptions {
-    /// Node to connect to
-    #[arg(value_name = "HOST[:PORT]", default_value = "127.0.0.1:9042")]
-    host: Host,
+    /// Node to connect to [default: 127.0.0.1:9042]
+    #[arg(value_name = "HOST[:PORT]")]
+    host: Option<Host>,
     /// Port as a separate argument, as in cqlsh
     #[arg(value_name = "PORT")]
     port: Option<u16>,
+    /// The value of CQLSH_HOST when run as cqlsh
+    #[arg(long, hide = true, default_value = "127.0.0.1")]
+    default_host: Host,
+    /// The value of CQLSH_PORT when run as cqlsh
+    #[arg(long, hide = true)]
+    default_port: Option<u16>,
     /// Open a data directory in-process instead of connecting; created if missing
     #[arg(long, value_name = "DIR", conflicts_with_all = ["host", "ConnectionArgs"])]
     embedded: Option<PathBuf>,
@@ -156,6 +162,7 @@ impl ShellOptions {
             connect_timeout: timeout_from_secs(self.connect_timeout),
             request_timeout: timeout_from_secs(self.request_timeout),
             interactive: self.is_interactive(),
+            stop_on_error: false,
         }
     }
 
@@ -184,6 +191,35 @@ pub(super) fn run(options: &ShellOptions) -> ExitCode {
     }
 }
 
+/// Runs the script in `path` on a server that ignores credentials, and stops at the first error.
+///
+/// # Errors
+///
+/// Fails if a statement fails, after printing its file, line and error to standard error.
+pub(super) fn run_unattended(endpoint: Endpoint, path: &Path) -> Result<(), String> {
+    #[derive(clap::Parser)]
+    struct Unattended {
+        #[command(flatten)]
+        options: ShellOptions,
+    }
+    let arguments = "shell --no-color --request-timeout 120 --connect-timeout 120 -u init -p init";
+    let Unattended { options } = clap::Parser::parse_from(arguments.split(' '));
+    let runtime =
+        TokioRuntime::new(1).map_err(|error| format!("cannot start a thread: {error}"))?;
+    let settings = Settings { stop_on_error: true, interactive: false, ..options.settings() };
+    let run = || {
+        let (runtime, target) = (Arc::new(runtime), Target::remote(endpoint));
+        let mut session = Session::new(runtime, target, options.connect_options()?, settings)?;
+        let outcome = batch::run_file(&mut session, path);
+        session.disconnect();
+        session.sink.stop_capture().map(|()| outcome)
+    };
+    match run().map_err(|error| error.to_string())?.code {
+        0 => Ok(()),
+        _ => Err("see the error above".to_owned()),
+    }
+}
+
 fn start(options: &ShellOptions) -> Result<Outcome, ShellError> {
     let runtime = TokioRuntime::new(THREADS);
     let runtime = runtime.map_err(|e| ShellError::Other(format!("cannot start threads: {e}")))?;
@@ -192,8 +228,10 @@ fn start(options: &ShellOptions) -> Result<Outcome, ShellError> {
     let target = match &options.embedded {
         Some(dir) => Target::embedded(&runtime, dir)?,
         None => {
-            let port = options.port.unwrap_or(options.host.port);
-            let endpoint = options.connection.endpoint(&Host { port, ..options.host.clone() });
+            let host = options.host.as_ref().unwrap_or(&options.default_host);
+            let default_port = options.default_port.filter(|_| host.port == DEFAULT_PORT);
+            let port = options.port.or(default_port).unwrap_or(host.port);
+            let endpoint = options.connection.endpoint(&Host { port, ..host.clone() });
             Target::remote(endpoint.map_err(ShellError::connection)?)
         }
     };

@@ -63,6 +63,8 @@ pub(super) struct Settings {
     pub(super) request_timeout: Duration,
     /// Whether the shell is reading from an interactive prompt.
     pub(super) interactive: bool,
+    /// Whether a script ends at its first failed statement.
+    pub(super) stop_on_error: bool,
 }
 
 /// Opens connections to the session's node.

@@ -39,7 +39,7 @@ impl Target {
             })?),
             runtime: runtime.clone(),
         };
-        let config = Config { data_dir: dir.to_path_buf(), http_port: 0, ..Config::default() };
+        let config = Config { data_dir: dir.to_path_buf(), ..Config::default() };
         let node = Node::open(platform, config);
         let node = node.map_err(|error| ShellError::Other(error.to_string()))?;
         let network = Arc::new(MemoryNetwork::new());

@@ -24,7 +24,7 @@ pub use column_set::ColumnSet;
 pub use deletion::Deletion;
 pub use dropped_columns::{ColumnDrop, DroppedColumns};
 pub use ids::{ColumnId, KeyspaceId, LogPosition, SsTableId, TableId, Token};
-pub use key::{MAX_KEY_BYTES, PartitionBound, PartitionKey, PartitionKeyRef};
+pub use key::{MAX_KEY_BYTES, PartitionBound, PartitionKey, PartitionKeyRef, PartitionLabel};
 pub(crate) use merge::is_permanently_live;
 pub use merge::{
     CanonicalRowStats, LiveRowStats, canonical_row, live_row, live_row_ref, merge_rows, purge_row,

@@ -4,33 +4,25 @@ CLUSTER_FAILURES (default 3) sets the number of injected failures, and CLUSTER_S
 """
 
 import itertools
+import json
 import os
-import pathlib
 import random
-import shutil
 import socket
 import subprocess
+import sys
 import threading
 import time
 
 import pytest
 from cassandra import ConsistencyLevel
 from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile
-from cassandra.policies import (
-    ConstantSpeculativeExecutionPolicy, RoundRobinPolicy, WhiteListRoundRobinPolicy,
-)
+from cassandra.policies import ConstantSpeculativeExecutionPolicy, HostFilterPolicy, RoundRobinPolicy
 from cassandra.query import SimpleStatement
+from engine import COMPOSE, HERE, IMAGE, run, wait_ready
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 ADDRESSES = {f"node{number}": f"172.30.77.1{number}" for number in (1, 2, 3)}
-COMPOSE = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
+PORTS = {"node1": 9042, "node2": 9043, "node3": 9044}
 PROJECT = "helenus-test"
-
-
-def run(*command):
-    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)
-    assert result.returncode == 0, result.stdout + result.stderr
-    return result.stdout
 
 
 def compose(*arguments):
@@ -57,13 +49,13 @@ def wait(*nodes, seconds=40):
 
 
 def session(*nodes, speculative=None):
-    addresses = [ADDRESSES[node] for node in nodes]
-    policy = WhiteListRoundRobinPolicy(addresses) if addresses else RoundRobinPolicy()
+    ports = [PORTS[node] for node in nodes or PORTS]
+    policy = HostFilterPolicy(RoundRobinPolicy(), lambda host: host.endpoint.port in ports)
     profile = ExecutionProfile(load_balancing_policy=policy, request_timeout=5)
     if speculative:
         profile.speculative_execution_policy = ConstantSpeculativeExecutionPolicy(speculative, 5)
     cluster = Cluster(
-        addresses or list(ADDRESSES.values()), protocol_version=5, connect_timeout=5,
+        [("127.0.0.1", port) for port in ports], protocol_version=5, connect_timeout=5,
         execution_profiles={EXEC_PROFILE_DEFAULT: profile},
         idle_heartbeat_interval=2, idle_heartbeat_timeout=2,
     )
@@ -106,6 +98,37 @@ def test_cluster_starts_in_any_order(clean_project, order):
     client.cluster.shutdown()
 
 
+def test_drivers_discover_reachable_addresses(clean_project):
+    """As on Docker Desktop, the client on the host can reach only the published ports."""
+    compose("up", "-d", "--no-build")
+    wait_ready(*map(container, ADDRESSES))
+    group = 54321
+    rule = ["OUTPUT", "-d", "172.30.77.0/24", "-m", "owner", "--gid-owner", str(group), "-j", "DROP"]
+    probe = [sys.executable, HERE / "discover.py"]
+    sidecar = run("docker", "run", "-d", "--network", f"{PROJECT}_helenus", IMAGE, "sleep", "600").strip()
+    run("iptables", "-I", *rule)
+    try:
+        with pytest.raises(AssertionError, match="timed out"):
+            connect = f"import socket; socket.create_connection(('{ADDRESSES['node1']}', 9042), 0.3)"
+            run(sys.executable, "-c", connect, group=group)
+        pid = run("docker", "inspect", "--format", "{{.State.Pid}}", sidecar).strip()
+        pipe = dict(stdout=subprocess.PIPE, text=True)
+        outside = subprocess.Popen([*probe, "127.0.0.1"], group=group, **pipe)
+        inside = subprocess.Popen(["nsenter", "-t", pid, "-n", *probe, ADDRESSES["node1"]], **pipe)
+        expected = {
+            outside: [f"127.0.0.1:{port}" for port in PORTS.values()],
+            inside: [f"{address}:9042" for address in ADDRESSES.values()],
+        }
+        for client, addresses in expected.items():
+            assert json.loads(client.stdout.readline()) == {"coordinators": addresses, "local": addresses[0]}
+        run("docker", "stop", container("node3"))
+        for client, addresses in expected.items():
+            assert client.communicate()[0].split() == ["DOWN", addresses[2]]
+    finally:
+        run("iptables", "-D", *rule)
+        run("docker", "rm", "-f", "-v", sidecar)
+
+
 def test_cluster_forms_by_name():
     """As in an orchestrator, a host name resolves only once its container is running."""
     names, network = ["helenus-by-name-1", "helenus-by-name-2"], "helenus-by-name"
@@ -120,7 +143,7 @@ def test_cluster_forms_by_name():
         for name in names:
             run("docker", "run", "-d", "--name", name, "--network", network,
                 "-e", f"HELENUS_CLUSTER_SEEDS={','.join(names)}",
-                "-e", f"HELENUS_CLUSTER_BROADCAST_ADDRESS={name}", "helenus:test")
+                "-e", f"HELENUS_CLUSTER_BROADCAST_ADDRESS={name}", IMAGE)
         deadline = time.monotonic() + 40
         status = ["docker", "exec", names[0], "/usr/local/bin/helenus", "status"]
         while subprocess.run(status, capture_output=True, text=True).stdout.count("\nUN ") != 2:
@@ -146,7 +169,7 @@ def test_secure_cluster_requires_tls_and_a_password(monkeypatch):
             time.sleep(0.2)
         shell = ["docker", "exec", containers[0], "/usr/local/bin/helenus", "shell",
                  ADDRESSES["node3"], "-e", "SELECT rack FROM system.peers"]
-        tls = ["--ca-file", "/var/lib/helenus/tls/ca.pem"]
+        tls = ["--ca-file", "/var/lib/cassandra/tls/ca.pem"]
         login = ["--username", "cassandra", "--password", "test-password"]
         peers = run(*shell, *tls, *login)
         assert "rack1" in peers and "rack2" in peers

@@ -211,6 +211,44 @@ fn commands_need_mbean_permissions_and_are_audited() {
 }
 
 #[test]
+fn statistics_hot_keys_and_traces_respect_table_permissions_and_masks() {
+    let node = SecuredNode::start(&["viewer", "app"], &["tracing.probability=1"]);
+    node.cql(
+        "CREATE TABLE shop.cards (k text MASKED WITH DEFAULT PRIMARY KEY); \
+         INSERT INTO shop.cards (k) VALUES ('4111-1111'); GRANT DESCRIBE ON ALL MBEANS TO viewer; \
+         GRANT SELECT ON shop.cards TO viewer; GRANT SELECT ON shop.orders TO app; \
+         GRANT SELECT ON system_views.statement_stats TO viewer",
+    );
+    node.shell("app", "SELECT v FROM shop.orders WHERE k = 1").succeeds();
+    let report = node.admin("cassandra", "statementstats --json").succeeds();
+    let report: Value = serde_json::from_str(&report).unwrap();
+    let trace_command = |prefix: &str| {
+        let mut statements = report["statements"].as_array().unwrap().iter();
+        let statement = statements.find(|s| s["statement"].as_str().unwrap().starts_with(prefix));
+        format!("trace {}", statement.unwrap()["trace_id"].as_str().unwrap())
+    };
+    let (card_trace, app_trace) =
+        (trace_command("INSERT INTO shop.cards"), trace_command("SELECT v"));
+
+    let virtual_table = "SELECT * FROM system_views.statement_stats";
+    let commands = ["statementstats --cluster", "toppartitions --cluster", &card_trace];
+    let outputs = commands.into_iter().map(|command| node.admin("viewer", command));
+    for output in outputs.chain([node.shell("viewer", virtual_table)]).map(Output::succeeds) {
+        assert!(output.contains("shop.cards") && !output.contains("orders"), "{output}");
+        assert!(!output.contains("4111-1111"), "{output}");
+    }
+    node.admin("viewer", &app_trace).fails_with("no SELECT permission on the table");
+    assert!(node.admin("app", &app_trace).succeeds().contains("storage.read"));
+    for command in commands {
+        node.admin("app", command).fails_with("no SELECT permission on <all mbeans>");
+    }
+    node.admin("viewer", "settraceprobability 0").fails_with("no EXECUTE permission");
+    node.cql("GRANT UNMASK ON shop.cards TO viewer");
+    assert!(node.admin("viewer", "toppartitions").succeeds().contains("4111-1111"));
+    node.stop();
+}
+
+#[test]
 fn superuser_backs_up_and_restores_remotely() {
     let node = SecuredNode::start(&["operator"], &[]);
     node.cql("GRANT SELECT, EXECUTE ON ALL MBEANS TO operator");

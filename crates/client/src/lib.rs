@@ -129,7 +129,8 @@ impl Connection {
         }
     }
 
-    async fn handshake(&mut self, options: &ConnectOptions) -> Result<()> {
+    /// Starts a connection from [`Connection::new`]: negotiates compression and authenticates.
+    pub async fn handshake(&mut self, options: &ConnectOptions) -> Result<()> {
         if options.compression {
             let supported = match self.call(&Request::Options, false).await?.response {
                 Response::Supported(supported) => supported,

@@ -42,6 +42,10 @@ pub enum WaitReason {
     },
     /// Only the seed at this address may initialize the cluster.
     Initializer(SocketAddr),
+    /// With `cluster.seed_timeout`: another node is to initialize the cluster.
+    NoCluster,
+    /// With `cluster.seed_timeout`: this node initializes the cluster after this time.
+    SeedTimeout(std::time::Duration),
     /// A starting seed belongs to a different cluster than the other seeds.
     ConflictingClusters,
     /// Some seed names are unresolved, and one of them may have the lowest address.
@@ -65,6 +69,14 @@ impl std::fmt::Display for WaitReason {
                 formatter,
                 "no seed belongs to a cluster yet; waiting for {seed}, the seed with the \
                  lowest address, to initialize one"
+            ),
+            WaitReason::NoCluster => formatter.write_str(
+                "no reachable seed belongs to a cluster yet; waiting for a seed to initialize one",
+            ),
+            WaitReason::SeedTimeout(timeout) => write!(
+                formatter,
+                "no reachable seed belongs to a cluster; initializing one unless that changes \
+                 within {timeout:?} (cluster.seed_timeout)"
             ),
             WaitReason::ConflictingClusters => formatter.write_str(
                 "a starting seed belongs to a different cluster than the other seeds: \

@@ -121,6 +121,8 @@ struct Shared {
     fatal_error: OnceLock<String>,
     pending_states: Mutex<BTreeMap<StateKey, Value>>,
     removed: Mutex<BTreeSet<HostId>>,
+    /// The peers whose shadow rounds reached this node before it announced itself.
+    shadow_requesters: Mutex<BTreeSet<SocketAddr>>,
 }
 
 /// Handle to the running gossip service. Dropping it ends the task.
@@ -204,6 +206,7 @@ impl GossipService {
             changed: Signal::new(),
             fatal_error: OnceLock::new(),
             pending_states: Mutex::default(),
+            shadow_requesters: Mutex::default(),
             removed: Mutex::default(),
         });
         let (runtime, internode) = (options.runtime.clone(), options.internode.clone());
@@ -261,6 +264,13 @@ impl GossipService {
         let (reply, mut report) = channel::bounded(1);
         self.inbox.send(Input::ShadowRound { seeds, generation, timeout, reply }).await.ok()?;
         report.recv().await
+    }
+
+    /// Returns whether `peer` has queried this node as one of its seeds, before this node announced
+    /// itself.
+    #[must_use]
+    pub fn is_seed_of(&self, peer: &SocketAddr) -> bool {
+        self.shared.shadow_requesters.lock().contains(peer)
     }
 
     /// Leaves shadow mode and starts gossiping this node's state.
@@ -421,6 +431,9 @@ impl GossipTask {
             Input::Message(from, host, bytes) => {
                 self.senders.insert(from, host);
                 let now = self.now();
+                if !self.is_announced {
+                    self.record_shadow_request(from, &bytes);
+                }
                 if let Err(error) = self.machine.receive_bytes(now, from, &bytes) {
                     tracing::debug!(peer = %from, %error, "malformed gossip message");
                 }
@@ -448,6 +461,16 @@ impl GossipTask {
             }
             Input::Wake => {}
             Input::Stop(reply) => self.stop(&reply),
+        }
+    }
+
+    fn record_shadow_request(&self, from: SocketAddr, bytes: &[u8]) {
+        use helenus_gossip::{Body, Message, SEEDS_MAX};
+        let mut requesters = self.shared.shadow_requesters.lock();
+        if requesters.len() < SEEDS_MAX
+            && let Ok(Message { shadow: true, body: Body::Syn { .. }, .. }) = Message::decode(bytes)
+        {
+            requesters.insert(from);
         }
     }
 

@@ -28,7 +28,7 @@ pub use security::{
     AuditConfig, AuditDataAccess, AuthConfig, Authenticator, InternodeTlsMode, NODE_IDENTITY,
     Secret, TlsConfig, TlsMode,
 };
-pub use seed::Seed;
+pub use seed::{InternalClients, Seed};
 pub use units::{parse_duration, parse_size};
 
 use crate::suggest::edit_distance;
@@ -90,12 +90,16 @@ const FRAME_MARGIN_BYTES: usize = 1 << 20;
 pub struct Config {
     pub cluster_name: String,
     pub data_dir: PathBuf,
+    pub init_dir: Option<PathBuf>,
     pub listen_address: IpAddr,
     pub cql_port: u16,
     pub internode_address: Option<IpAddr>,
     pub internode_port: u16,
     pub seeds: Vec<String>,
+    pub seed_timeout: Duration,
     pub advertise_address: Option<String>,
+    pub broadcast_rpc_address: Option<String>,
+    pub internal_client_networks: Vec<ipnet::IpNet>,
     pub replace_address: Option<String>,
     pub replace_delay: Duration,
     pub stream_throughput: usize,
@@ -113,6 +117,8 @@ pub struct Config {
     pub timeouts: Timeouts,
     pub http_address: IpAddr,
     pub http_port: u16,
+    pub http_console: bool,
+    pub http_allowed_hosts: Vec<String>,
     pub durability: DurabilityMode,
     pub sync_period: Duration,
     pub segment_bytes: u64,
@@ -147,6 +153,8 @@ pub struct Config {
     pub backup_keep: usize,
     pub backup_throughput: u64,
     pub slow_query_threshold: Duration,
+    pub trace_probability: f64,
+    pub otlp_endpoint: String,
     pub auth: AuthConfig,
     pub tls: TlsConfig,
     pub audit: AuditConfig,
@@ -159,12 +167,16 @@ impl Default for Config {
         Self {
             cluster_name: "Helenus".into(),
             data_dir: PathBuf::from("./helenus-data"),
+            init_dir: None,
             listen_address: loopback,
             cql_port: 9042,
             internode_address: None,
             internode_port: 7000,
             seeds: Vec::new(),
+            seed_timeout: Duration::ZERO,
             advertise_address: None,
+            broadcast_rpc_address: None,
+            internal_client_networks: Vec::new(),
             replace_address: None,
             replace_delay: Duration::from_secs(10),
             stream_throughput: 64 << 20,
@@ -182,6 +194,8 @@ impl Default for Config {
             timeouts: Timeouts::default(),
             http_address: loopback,
             http_port: 9180,
+            http_console: true,
+            http_allowed_hosts: Vec::new(),
             durability: DurabilityMode::Group,
             sync_period: Duration::from_secs(1),
             segment_bytes: 32 << 20,
@@ -216,6 +230,8 @@ impl Default for Config {
             backup_keep: 7,
             backup_throughput: 64 << 20,
             slow_query_threshold: Duration::from_millis(500),
+            trace_probability: 0.0,
+            otlp_endpoint: String::new(),
             auth: AuthConfig::default(),
             tls: TlsConfig::default(),
             audit: AuditConfig::default(),
@@ -302,14 +318,17 @@ impl Config {
 
     /// Applies environment variables: `HELENUS_SECTION_NAME` sets `section.name`.
     ///
+    /// Returns a warning for each `HELENUS_` variable that is not a setting. Kubernetes defines
+    /// such variables for every service whose name starts with `helenus`.
+    ///
     /// # Errors
     ///
-    /// See [`Self::set`]. Any other variable that starts with `HELENUS_` is rejected as a
-    /// misspelling.
+    /// Fails on an invalid value, stating the valid range.
     pub fn set_environment(
         &mut self,
         variables: impl Iterator<Item = (String, String)>,
-    ) -> Result<(), ConfigError> {
+    ) -> Result<Vec<String>, ConfigError> {
+        let mut warnings = Vec::new();
         for (variable, value) in variables {
             let Some(suffix) = variable.strip_prefix("HELENUS_") else { continue };
             let variable_suffix = |key: &Key| key.name.replace('.', "_").to_uppercase();
@@ -318,12 +337,19 @@ impl Config {
                 let nearest =
                     keys().map(variable_suffix).min_by_key(|name| edit_distance(name, suffix));
                 let nearest = nearest.unwrap_or_default();
-                let message = format!("unknown key; the closest match is HELENUS_{nearest}");
-                return Err(ConfigError { location, message });
+                warnings.push(format!(
+                    "ignoring unknown {location}; the closest match is HELENUS_{nearest}"
+                ));
+                continue;
             };
+            // A service named `helenus-http` defines HELENUS_HTTP_PORT=tcp://10.0.0.1:9180.
+            if suffix.ends_with("_PORT") && value.starts_with("tcp://") {
+                warnings.push(format!("ignoring {location}, which is a service link"));
+                continue;
+            }
             self.set(key.name, &value).map_err(|message| ConfigError { location, message })?;
         }
-        Ok(())
+        Ok(warnings)
     }
 
     /// Returns every key with its formatted value.
@@ -371,8 +397,11 @@ mod tests {
         config.set_environment(variables.into_iter()).unwrap();
         assert_eq!(config.block_cache_bytes, 77);
         let misspelled = [("HELENUS_CACHE_FILE_CACH_SIZE".to_string(), "77".to_string())];
-        let error = config.set_environment(misspelled.into_iter()).unwrap_err();
-        assert!(error.to_string().contains("HELENUS_CACHE_FILE_CACHE_SIZE"), "{error}");
+        let warnings = config.set_environment(misspelled.into_iter()).unwrap();
+        assert!(warnings[0].ends_with("match is HELENUS_CACHE_FILE_CACHE_SIZE"), "{warnings:?}");
+        let http_port = |value: &str| [("HELENUS_HTTP_PORT".into(), value.into())].into_iter();
+        assert_eq!(config.set_environment(http_port("tcp://10.0.0.1:80")).unwrap().len(), 1);
+        assert!(config.set_environment(http_port("eighty")).is_err());
     }
 
     #[test]

@@ -1,15 +1,14 @@
 //! Per-request state that is passed through every layer and across the network.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_telemetry::Trace;
+use helenus_telemetry::{Span, SpanKind};
 
 /// The deadline, timestamp, origin and trace of one request.
 ///
 /// The coordinator creates it from a client request. Internode messages carry the remaining time
-/// and the trace id, from which a replica creates a context of its own.
+/// and the span context, from which a replica creates a context of its own.
 #[derive(Debug, Clone)]
 pub struct RequestContext {
     /// When the request times out, on this node's monotonic clock.
@@ -21,8 +20,8 @@ pub struct RequestContext {
     pub timestamp_micros: i64,
     /// The client or peer that sent the request, or `None` for background work.
     pub origin: Option<SocketAddr>,
-    /// The trace that records the request's events, if the client enabled tracing.
-    pub trace: Option<Arc<Trace>>,
+    /// The span in which this node serves the request, if it is traced.
+    pub trace: Option<Span>,
 }
 
 impl RequestContext {
@@ -37,7 +36,8 @@ impl RequestContext {
         RequestContext { deadline: self.deadline.min(deadline), ..self.clone() }
     }
 
-    /// Records a trace event. `activity` is evaluated only if the request is traced.
+    /// Records a trace event. `activity` is evaluated only if the request is traced, and must not
+    /// contain literals, bound values or keys.
     #[inline]
     pub fn trace_event(&self, activity: impl FnOnce() -> String) {
         if let Some(trace) = &self.trace {
@@ -45,8 +45,10 @@ impl RequestContext {
         }
     }
 
-    /// Returns the tracing session id to send with internode requests.
-    pub fn trace_id(&self) -> Option<[u8; 16]> {
-        self.trace.as_ref().map(|trace| trace.start.id)
+    /// Starts a span for a step on this node, if the request is traced. It ends when dropped.
+    #[inline]
+    #[must_use]
+    pub fn span(&self, name: &'static str) -> Option<Span> {
+        self.trace.as_ref().map(|parent| parent.child(name, SpanKind::Internal))
     }
 }

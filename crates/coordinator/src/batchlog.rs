@@ -88,7 +88,7 @@ impl Batchlog<'_> {
     ) -> Result<Vec<ReplicaNode>, Error> {
         let deadline = context.deadline.min(self.internode.deadline(self.timeout));
         let request =
-            Request { verb: Verb::BatchStore, payload, deadline, trace: context.trace_id() };
+            Request { verb: Verb::BatchStore, payload, deadline, trace: context.trace.clone() };
         let send = |node: &ReplicaNode| {
             let address = node.target.address.ip();
             context.trace_event(|| format!("Sending BATCH_STORE message to {address}"));

@@ -171,6 +171,6 @@ impl Coordinator {
         timeout: Duration,
     ) -> Request {
         let deadline = context.deadline.min(self.clock.monotonic() + timeout);
-        Request { verb, payload, deadline, trace: context.trace_id() }
+        Request { verb, payload, deadline, trace: context.trace.clone() }
     }
 }

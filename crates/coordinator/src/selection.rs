@@ -34,6 +34,11 @@ impl ReadSelection {
         self.0.iter().map(|((_, key), (keyspace, _))| (*keyspace, key))
     }
 
+    /// Returns the selected partitions with their tables.
+    pub fn table_partitions(&self) -> impl Iterator<Item = (TableId, &PartitionKey)> {
+        self.0.keys().map(|(table, key)| (*table, key))
+    }
+
     /// Returns the first selected partition.
     pub(crate) fn first(&self) -> Option<Partition> {
         let ((table, key), (keyspace, _)) = self.0.first_key_value()?;

@@ -268,11 +268,9 @@ impl Coordinator {
         context: &RequestContext,
         records: &[&[u8]],
         write_epoch: u64,
-        mut options: WriteOptions,
+        options: WriteOptions,
         mut locks: Option<PartitionGuard>,
     ) -> Result<WriteStart> {
-        // A traced response waits for the commit log outside the connection's turn.
-        options.deferred &= context.trace.is_none();
         #[cfg(feature = "fault-injection")]
         if InjectedFault::RejectWrites.is_active() {
             return Err(Error::new(ErrorKind::Bootstrapping, "injected fault"));
@@ -548,6 +546,7 @@ impl Coordinator {
             let bytes: usize = records.iter().map(|record| record.len()).sum();
             format!("Appending to commitlog: {} mutations, {bytes} bytes", records.len())
         });
+        let _span = context.span("storage.write");
         let origin = WriteOrigin::Coordinator { deferred: options.deferred };
         let position =
             self.replica.apply_with_ballot(records, options.paxos_ballot, write_epoch, origin)?;
@@ -623,7 +622,7 @@ impl Coordinator {
         };
         for (index, (placement, mut node_indexes, payload)) in requests.into_iter().enumerate() {
             let request =
-                Request { verb: Verb::Mutation, payload, deadline, trace: context.trace_id() };
+                Request { verb: Verb::Mutation, payload, deadline, trace: context.trace.clone() };
             if let Some(trace) = &context.trace {
                 for node in placement.resolve_nodes(&node_indexes) {
                     trace

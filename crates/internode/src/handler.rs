@@ -13,6 +13,7 @@ use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::codec::Put;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
+use helenus_telemetry::{Span, Tracer};
 
 use super::error::Failure;
 use super::message;
@@ -49,6 +50,11 @@ pub trait MessageHandler: Send + Sync {
 
     /// Returns the commit log's permanent failure, if any. It replaces every response still held.
     fn failure(&self) -> Option<Failure>;
+
+    /// Returns the tracer that continues the traces of peers.
+    fn tracer(&self) -> Option<&Tracer> {
+        None
+    }
 }
 
 /// The node at the other end of a connection. Without TLS, its identity is not authenticated.
@@ -69,7 +75,7 @@ pub struct Peer {
 }
 
 /// A message received from a peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct IncomingMessage {
     /// The message type.
     pub verb: Verb,
@@ -77,8 +83,8 @@ pub struct IncomingMessage {
     pub payload: Bytes,
     /// The time at which the sender stops waiting, on this node's monotonic clock.
     pub deadline: Duration,
-    /// The tracing session id, if the request is traced.
-    pub trace: Option<[u8; 16]>,
+    /// The span of a traced request. It ends when the response is sent.
+    pub trace: Option<Span>,
     /// Whether the sender expects a response.
     pub is_request: bool,
 }

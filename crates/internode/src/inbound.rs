@@ -24,6 +24,7 @@ use helenus_platform::net::Stream;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::WaiterSlot;
 use helenus_platform::stop::StopFlag;
+use helenus_telemetry::Span;
 
 use super::Target;
 use super::error::{Failure, RequestError};
@@ -63,6 +64,7 @@ struct CompletedRequest {
     deadline: Duration,
     payload_bytes: usize,
     response: Response,
+    span: Option<Span>,
 }
 
 pub(super) struct InboundConnection {
@@ -75,7 +77,7 @@ pub(super) struct InboundConnection {
     frame: Option<(MessageReader, Duration)>,
     out: FrameWriter,
     /// Responses waiting for the commit log watermark, tagged with their request ids.
-    held_responses: HeldResponses<u64>,
+    held_responses: HeldResponses<(u64, Option<Span>)>,
     completion_rx: Receiver<CompletedRequest>,
     /// Cloned for each deferred request.
     completion_tx: Sender<CompletedRequest>,
@@ -251,21 +253,24 @@ impl InboundConnection {
             Ok(Verb::Ping) => {
                 let mut wall_time = Vec::with_capacity(8);
                 wall_time.put_i64_be(self.shared.clock.wall_micros());
-                return self.write_response(header.id, Ok(&wall_time), None);
+                return self.write_response(header.id, Ok(&wall_time), None, None);
             }
             Ok(verb) => verb,
             Err(failure) => {
                 for forward in &header.forward_to {
-                    self.write_response(Some(forward.id), Err(&failure), None);
+                    self.write_response(Some(forward.id), Err(&failure), None, None);
                 }
-                return self.write_response(header.id, Err(&failure), None);
+                return self.write_response(header.id, Err(&failure), None, None);
             }
         };
+        let span = header.trace.as_deref().and_then(|parent| {
+            Some(self.handler.tracer()?.continue_trace(parent, format!("replica.{}", verb.name())))
+        });
         if !header.forward_to.is_empty() {
-            self.forward_request(verb, header, &payload, deadline);
+            self.forward_request(verb, header, &payload, deadline, span.as_ref());
         }
         let payload_bytes = payload.len();
-        let (trace, is_request) = (header.trace, header.id.is_some());
+        let (trace, is_request) = (span.clone(), header.id.is_some());
         let message = IncomingMessage { verb, payload, deadline, trace, is_request };
         let peer = &self.registration.state.peer;
         let mut reply = ResponseWriter::new(self.out.begin(), header.id);
@@ -274,7 +279,7 @@ impl InboundConnection {
         match outcome {
             Ok(HandlerOutcome::Responded { hold_until }) if is_request => {
                 let start = reply.finish(self.shared.limits.reassembly_bytes_max);
-                self.finish_response(header.id, start, hold_until);
+                self.finish_response(header.id, start, hold_until, span);
             }
             Ok(HandlerOutcome::Responded { hold_until }) => {
                 reply.discard();
@@ -284,12 +289,12 @@ impl InboundConnection {
             Ok(HandlerOutcome::NoResponse) => reply.discard(),
             Ok(HandlerOutcome::Pending(future)) => {
                 reply.discard();
-                self.spawn_deferred(header.id, deadline, payload_bytes, future);
+                self.spawn_deferred(header.id, deadline, payload_bytes, future, span);
             }
             Err(_) => {
                 reply.fail(&record_panic(&self.shared, peer.address));
                 let start = reply.finish(self.shared.limits.reassembly_bytes_max);
-                self.finish_response(header.id, start, None);
+                self.finish_response(header.id, start, None, span);
             }
         }
     }
@@ -301,11 +306,13 @@ impl InboundConnection {
         header: &MessageHeader,
         payload: &[u8],
         deadline: Duration,
+        span: Option<&Span>,
     ) {
         // Copy the payload so that the slowest recipient does not pin the read buffer.
         let payload = Bytes::copy_from_slice(payload);
         for forward in &header.forward_to {
-            let request = Request { verb, payload: payload.clone(), deadline, trace: header.trace };
+            let request =
+                Request { verb, payload: payload.clone(), deadline, trace: span.cloned() };
             let target = Target { address: forward.address, host_id: Some(forward.host_id) };
             let forwarded = self.shared.request(&target, request);
             let response = Box::pin(async move {
@@ -316,7 +323,7 @@ impl InboundConnection {
                 Response { result, hold_until: None }
             });
             self.shared.metrics.forwarded.increment();
-            self.spawn_deferred(Some(forward.id), deadline, payload.len(), response);
+            self.spawn_deferred(Some(forward.id), deadline, payload.len(), response, None);
         }
     }
 
@@ -327,6 +334,7 @@ impl InboundConnection {
         deadline: Duration,
         payload_bytes: usize,
         future: BoxFuture<'static, Response>,
+        span: Option<Span>,
     ) {
         self.deferred_count += 1;
         self.deferred_bytes += payload_bytes;
@@ -342,7 +350,7 @@ impl InboundConnection {
         let task = async move {
             if let Some(response) = deferred.await {
                 // Sending fails only if the connection has closed, so the response is not needed.
-                let completed = CompletedRequest { id, deadline, payload_bytes, response };
+                let completed = CompletedRequest { id, deadline, payload_bytes, response, span };
                 let _ = completion_tx.send(completed).await;
             }
         };
@@ -350,17 +358,30 @@ impl InboundConnection {
     }
 
     /// Holds, fragments or commits the response that starts at offset `start` of the output.
-    fn finish_response(&mut self, id: Option<u64>, start: usize, hold_until: Option<u64>) {
+    fn finish_response(
+        &mut self,
+        id: Option<u64>,
+        start: usize,
+        hold_until: Option<u64>,
+        span: Option<Span>,
+    ) {
         self.increment_counters(&self.state().sent, &self.shared.metrics.sent, 1);
         let (id, out) = (id.unwrap_or_default(), self.out.begin());
         let held_until = hold_until.filter(|until| *until > self.handler.watermark());
+        match (&span, held_until) {
+            (Some(span), Some(position)) => span.wait_for_commit_log(position),
+            (Some(span), None) => span.end(),
+            (None, _) => {}
+        }
         let needs_fragmenting =
             out.len() - start > RESPONSE_HEADER_BYTES + self.shared.limits.message_bytes_max;
         match held_until {
             _ if needs_fragmenting => {
                 for message in fragment::split(out, start, id) {
                     match held_until {
-                        Some(until) => self.held_responses.push(&message, until, id),
+                        Some(until) => {
+                            self.held_responses.push(&message, until, (id, span.clone()))
+                        }
                         None => {
                             self.out.begin().extend_from_slice(&message);
                             self.out.end();
@@ -369,7 +390,7 @@ impl InboundConnection {
                 }
             }
             Some(until) => {
-                self.held_responses.push(out.get(start..).unwrap_or_default(), until, id);
+                self.held_responses.push(out.get(start..).unwrap_or_default(), until, (id, span));
                 out.truncate(start);
             }
             None => self.out.end(),
@@ -381,6 +402,7 @@ impl InboundConnection {
         id: Option<u64>,
         result: Result<&[u8], &Failure>,
         hold_until: Option<u64>,
+        span: Option<Span>,
     ) {
         if id.is_none() {
             return;
@@ -391,7 +413,7 @@ impl InboundConnection {
             Err(failure) => reply.fail(failure),
         }
         let start = reply.finish(self.shared.limits.reassembly_bytes_max);
-        self.finish_response(id, start, hold_until);
+        self.finish_response(id, start, hold_until, span);
     }
 
     /// Writes the responses of completed deferred requests while there is capacity. Returns whether
@@ -413,7 +435,7 @@ impl InboundConnection {
                 continue;
             }
             let Response { result, hold_until } = completed.response;
-            self.write_response(completed.id, result.as_deref(), hold_until);
+            self.write_response(completed.id, result.as_deref(), hold_until, completed.span);
         }
         false
     }
@@ -436,12 +458,14 @@ impl InboundConnection {
     fn release_up_to_watermark(&mut self) {
         // Read the failure first: positions reached before the log failed are still valid.
         let failure = self.handler.failure();
-        self.held_responses.release(self.handler.watermark(), |message, _| {
+        self.held_responses.release(self.handler.watermark(), |message, (_, span)| {
+            span.iter().for_each(Span::end);
             self.out.begin().extend_from_slice(message);
             self.out.end();
         });
         if let Some(failure) = failure {
-            for id in self.held_responses.discard_all() {
+            for (id, span) in self.held_responses.discard_all() {
+                span.iter().for_each(|span| span.fail(failure.text.to_string()));
                 put_failure(self.out.begin(), id, &failure);
                 self.out.end();
             }

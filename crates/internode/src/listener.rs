@@ -49,7 +49,9 @@ async fn serve(
         Ok(hello) => hello,
         Err(error) => {
             shared.metrics.rejected.increment();
-            if let Some(suppressed) = shared.check_log_rate_limit() {
+            // A liveness probe connects and sends nothing.
+            let is_probe = input.is_empty() && error.kind() == io::ErrorKind::UnexpectedEof;
+            if !is_probe && let Some(suppressed) = shared.check_log_rate_limit() {
                 tracing::warn!(
                     %remote, suppressed, %error,
                     "rejected internode connection: invalid handshake; if the peer is a node, check \

@@ -3,10 +3,12 @@
 //! ```text
 //! u32_be  length of the rest
 //! u8      kind: 1 one-way, 2 request, 3 response, 4 failure, 5 response fragment
-//! 1, 2  | u8 verb | u8 flags: 01 a trace id follows, 02 (kind 2 only) a forward list follows;
+//! 1, 2  | u8 verb | u8 flags: 04 a span follows, 02 (kind 2 only) a forward list follows;
 //!       |   other bits are zero
 //!       | u32_be milliseconds from sending until the deadline
-//!       | u64_be request id (kind 2 only) | 16 bytes trace id (flag 01 only)
+//!       | u64_be request id (kind 2 only)
+//!       | span (flag 04 only): 16 bytes session id | 16 bytes trace id | u64_be span id
+//!       |   | u8 flags: 01 retained, 02 exported
 //!       | forward list (flag 02 only): u8 count, 1 to 16, and for each recipient:
 //!       |   u64_be request id | 16 bytes host id | u8 4 or 6 | IP address | u16_be port
 //!       | payload: the rest
@@ -24,6 +26,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use helenus_gossip::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_telemetry::SpanContext;
 
 use super::error::Failure;
 use super::handshake::{put_address, read_address, read_host_id};
@@ -33,8 +36,10 @@ const REQUEST: u8 = 2;
 const RESPONSE: u8 = 3;
 const FAILURE: u8 = 4;
 const FRAGMENT: u8 = 5;
-const FLAG_TRACE: u8 = 1;
 const FLAG_FORWARD: u8 = 2;
+const FLAG_TRACE: u8 = 4;
+const SPAN_RETAINED: u8 = 1;
+const SPAN_EXPORTED: u8 = 2;
 /// Size of the length prefix.
 const LENGTH_BYTES: usize = 4;
 /// Maximum number of additional recipients of a request.
@@ -51,7 +56,7 @@ pub(super) struct MessageHeader {
     pub(super) id: Option<u64>,
     /// Time until the deadline, encoded in whole milliseconds.
     pub(super) remaining: Duration,
-    pub(super) trace: Option<[u8; 16]>,
+    pub(super) trace: Option<Box<SpanContext>>,
     /// Additional recipients to forward the request to.
     pub(super) forward_to: Vec<ForwardTarget>,
 }
@@ -112,7 +117,11 @@ pub(super) fn put_request(out: &mut BytesMut, header: &MessageHeader, payload: &
         out.put_u64_be(id);
     }
     if let Some(trace) = &header.trace {
-        out.put_bytes(trace);
+        out.put_bytes(&trace.session_id);
+        out.put_bytes(&trace.trace_id);
+        out.put_u64_be(trace.span_id);
+        let retained = if trace.is_retained { SPAN_RETAINED } else { 0 };
+        out.put_u8(retained | if trace.is_exported { SPAN_EXPORTED } else { 0 });
     }
     if has_forward_list {
         put_forward_list(out, &header.forward_to);
@@ -202,6 +211,13 @@ impl MessageReader {
     }
 }
 
+fn read_span_context(reader: &mut Reader<'_>) -> Result<Box<SpanContext>, CodecError> {
+    let (session_id, trace_id) = (reader.u128_be()?.to_be_bytes(), reader.u128_be()?.to_be_bytes());
+    let (span_id, flags) = (reader.u64_be()?, reader.u8()?);
+    let (is_retained, is_exported) = (flags & SPAN_RETAINED != 0, flags & SPAN_EXPORTED != 0);
+    Ok(Box::new(SpanContext { session_id, trace_id, span_id, is_retained, is_exported }))
+}
+
 fn parse(message: Bytes) -> Result<Message, CodecError> {
     let mut reader = Reader::new(&message);
     let kind = reader.u8()?;
@@ -215,12 +231,8 @@ fn parse(message: Bytes) -> Result<Message, CodecError> {
             }
             let remaining = Duration::from_millis(u64::from(reader.u32_be()?));
             let id = if kind == REQUEST { Some(reader.u64_be()?) } else { None };
-            let trace = if flags & FLAG_TRACE != 0 {
-                let bytes = reader.bytes(16)?;
-                bytes.first_chunk().copied()
-            } else {
-                None
-            };
+            let trace =
+                (flags & FLAG_TRACE != 0).then(|| read_span_context(&mut reader)).transpose()?;
             let forward_to = match flags & FLAG_FORWARD {
                 0 => Vec::new(),
                 _ => read_forward_list(&mut reader)?,
@@ -258,7 +270,11 @@ mod tests {
 
     use super::*;
 
-    fn request(id: Option<u64>, trace: Option<[u8; 16]>, micros: u64) -> Message {
+    fn request(id: Option<u64>, session_id: Option<[u8; 16]>, micros: u64) -> Message {
+        let trace = session_id.map(|session_id| {
+            let (trace_id, is_retained, is_exported) = ([9; 16], id.is_some(), id.is_none());
+            Box::new(SpanContext { session_id, trace_id, span_id: 8, is_retained, is_exported })
+        });
         let remaining = Duration::from_micros(micros);
         let header = MessageHeader { verb: 200, id, remaining, trace, forward_to: Vec::new() };
         Message::Request(header, Bytes::from_static(b"payload"))

@@ -34,7 +34,7 @@ pub(super) struct OutgoingMessage {
     pub(super) verb: Verb,
     pub(super) payload: Bytes,
     pub(super) deadline: Duration,
-    pub(super) trace: Option<[u8; 16]>,
+    pub(super) trace: Option<Box<helenus_telemetry::SpanContext>>,
     /// The request id, assigned on enqueue; `None` for one-way messages.
     pub(super) id: Option<u64>,
     /// Additional recipients that the peer forwards the request to. Set on enqueue.

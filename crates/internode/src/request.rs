@@ -7,6 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_telemetry::Span;
 use parking_lot::Mutex;
 
 use super::Target;
@@ -22,8 +23,8 @@ pub struct Request {
     pub payload: Bytes,
     /// The response deadline, on this node's monotonic clock.
     pub deadline: Duration,
-    /// The tracing session id, if the request is traced.
-    pub trace: Option<[u8; 16]>,
+    /// The sender's span, if the request is traced. A child span covers the wait for the response.
+    pub trace: Option<Span>,
 }
 
 /// Receives the responses to requests.
@@ -34,6 +35,19 @@ pub trait ResponseCallback: Send + Sync {
     /// Called exactly once per accepted request, with the request's `tag`. May run on any task and
     /// must not block.
     fn respond(&self, tag: u32, response: Result<Bytes, RequestError>);
+}
+
+/// Ends the span of a traced request when its response arrives.
+pub(super) struct TracedCallback(pub(super) Span, pub(super) Arc<dyn ResponseCallback>);
+
+impl ResponseCallback for TracedCallback {
+    fn respond(&self, tag: u32, response: Result<Bytes, RequestError>) {
+        if let Err(error) = &response {
+            self.0.fail(error.to_string());
+        }
+        self.0.end();
+        self.1.respond(tag, response);
+    }
 }
 
 /// The additional recipients of a forwarded request.

@@ -23,10 +23,10 @@ use super::limits::Limits;
 use super::metrics::InternodeMetrics;
 use super::outbound::{EnqueueError, OutboundConnection, OutgoingMessage, ReplyTo};
 use super::registry::InboundRegistry;
-use super::request::{Request, ResponseFuture, ResponseSlot};
+use super::request::{Request, ResponseFuture, ResponseSlot, TracedCallback};
 use super::verb::{Channel, Verb};
 use super::{Platform, Target};
-use helenus_telemetry::LogRateLimiter;
+use helenus_telemetry::{LogRateLimiter, Span, SpanContext, SpanKind};
 
 /// Size of the connection table at which unused entries are evicted.
 const EVICTION_THRESHOLD: usize = 64;
@@ -146,6 +146,7 @@ impl Shared {
             return Err(RequestError::TooLarge { bytes: payload.len(), max });
         }
         let channel = self.channel_for(verb, payload.len());
+        let trace = trace.map(|parent| start_span(&parent, verb, target, &mut reply_to));
         let (id, forward_to, queued_at) = (None, Vec::new(), Duration::ZERO);
         let mut message =
             OutgoingMessage { verb, payload, deadline, trace, id, forward_to, queued_at };
@@ -217,6 +218,24 @@ impl Shared {
     pub(super) fn task_count(&self) -> usize {
         self.task_count.load(Ordering::SeqCst)
     }
+}
+
+/// Starts the span of a request, which `reply_to` ends, and returns its context.
+#[cold]
+fn start_span(
+    parent: &Span,
+    verb: Verb,
+    target: &Target,
+    reply_to: &mut Option<ReplyTo>,
+) -> Box<SpanContext> {
+    let span = parent.child(format!("internode.{}", verb.name()), SpanKind::Client);
+    span.set("network.peer.address", target.address.ip().to_string());
+    span.set("network.peer.port", u64::from(target.address.port()));
+    let context = Box::new(span.context());
+    if let Some(callback) = reply_to.as_mut().and_then(|reply_to| reply_to.callback.as_mut()) {
+        *callback = Arc::new(TracedCallback(span, callback.clone()));
+    }
+    context
 }
 
 /// Counts a task as running until it completes, panics or is dropped.

@@ -91,11 +91,13 @@ pub enum Verb {
     Paxos = 30,
     /// A step of a Paxos repair.
     PaxosRepair = 31,
+    /// A read-only admin command, on behalf of a cluster-wide one.
+    Admin = 32,
 }
 
 impl Verb {
     /// All verbs.
-    pub const ALL: [Verb; 20] = [
+    pub const ALL: [Verb; 21] = [
         Verb::Ping,
         Verb::Gossip,
         Verb::Join,
@@ -116,6 +118,7 @@ impl Verb {
         Verb::StreamStatus,
         Verb::Paxos,
         Verb::PaxosRepair,
+        Verb::Admin,
     ];
 
     /// Returns the verb with this wire code, if known.
@@ -142,6 +145,7 @@ impl Verb {
             Verb::Paxos => "paxos",
             Verb::PaxosRepair => "paxos_repair",
             Verb::TraceRead => "trace_read",
+            Verb::Admin => "admin",
             Verb::Backup => "backup",
             Verb::HintedMutation => "hint",
             Verb::Repair => "repair",
@@ -169,6 +173,7 @@ impl Verb {
             | Verb::PaxosRepair
             | Verb::Backup
             | Verb::StreamStatus
+            | Verb::Admin
             | Verb::TraceRead => Channel::Normal,
             Verb::HintStore | Verb::HintedMutation | Verb::Repair | Verb::StreamRange => {
                 Channel::Bulk
@@ -193,7 +198,7 @@ mod tests {
         let expected = "Ping=1 Gossip=2 Join=3 Metadata=4 Mutation=10 Read=11 Truncate=12 \
             BatchStore=13 BatchRemove=14 CounterMutation=15 HintStore=16 \
             TraceRead=18 HintedMutation=20 Repair=21 StreamRange=22 \
-            RepairSequence=24 Backup=26 StreamStatus=29 Paxos=30 PaxosRepair=31";
+            RepairSequence=24 Backup=26 StreamStatus=29 Paxos=30 PaxosRepair=31 Admin=32";
         assert_eq!(verbs, expected);
         let channels = Channel::ALL.map(|channel| format!("{channel:?}={}", channel as u8));
         assert_eq!(channels.join(" "), "Urgent=1 Normal=2 Large=3 Bulk=4");

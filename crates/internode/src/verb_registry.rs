@@ -1,9 +1,10 @@
 //! Dispatch of inbound messages to the handlers that services register by verb.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use helenus_platform::signal::Signal;
+use helenus_telemetry::Tracer;
 
 use super::error::Failure;
 use super::handler::{
@@ -12,7 +13,7 @@ use super::handler::{
 use super::verb::Verb;
 
 /// One more than the highest verb code.
-const HANDLER_SLOTS: usize = 32;
+const HANDLER_SLOTS: usize = 48;
 
 type VerbHandler =
     Box<dyn Fn(&Peer, IncomingMessage, &mut ResponseWriter<'_>) -> HandlerOutcome + Send + Sync>;
@@ -39,15 +40,27 @@ pub trait CommitLog: Send + Sync {
 /// starts. A verb without a handler fails with [`Failure::STARTING`] until
 /// [`VerbRegistry::finish_registration`], and with [`Failure::UNKNOWN_VERB`] afterwards. Dispatch
 /// takes no lock.
-#[derive(Default)]
 pub struct VerbRegistry {
     /// Indexed by verb code.
     handlers: [OnceLock<VerbHandler>; HANDLER_SLOTS],
     is_complete: AtomicBool,
+    tracer: OnceLock<Arc<Tracer>>,
     commit_log: OnceLock<Box<dyn CommitLog>>,
     /// Used until the commit log is set. No response is held before then, so no waiter ever
     /// switches from this signal to the log's.
     placeholder_signal: Signal,
+}
+
+impl Default for VerbRegistry {
+    fn default() -> Self {
+        VerbRegistry {
+            handlers: [const { OnceLock::new() }; HANDLER_SLOTS],
+            is_complete: AtomicBool::new(false),
+            tracer: OnceLock::new(),
+            commit_log: OnceLock::new(),
+            placeholder_signal: Signal::default(),
+        }
+    }
 }
 
 impl std::fmt::Debug for VerbRegistry {
@@ -85,6 +98,11 @@ impl VerbRegistry {
     /// Panics if it is already set.
     pub fn set_commit_log(&self, log: impl CommitLog + 'static) {
         assert!(self.commit_log.set(Box::new(log)).is_ok(), "the commit log is already set");
+    }
+
+    /// Sets the tracer, unless it is set. Until then, requests are served without spans.
+    pub fn set_tracer(&self, tracer: Arc<Tracer>) {
+        self.tracer.get_or_init(|| tracer);
     }
 
     /// Declares that every service has registered its verbs.
@@ -140,6 +158,10 @@ impl MessageHandler for VerbRegistry {
 
     fn failure(&self) -> Option<Failure> {
         self.commit_log.get()?.failure()
+    }
+
+    fn tracer(&self) -> Option<&Tracer> {
+        self.tracer.get().map(|tracer| &**tracer)
     }
 }
 

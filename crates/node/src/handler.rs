@@ -2,9 +2,11 @@
 
 mod audited;
 mod deferred;
+mod normalize;
 mod rejections;
 mod running;
 mod slow_query;
+mod statement_stats;
 mod statements;
 mod traced;
 
@@ -30,7 +32,10 @@ use helenus_query::{
 };
 use helenus_replica::Workers;
 use helenus_schema::Schema;
-use helenus_telemetry::{LogRateLimiter, OperationType, RequestTables, Trace, Traces};
+use helenus_telemetry::{
+    LogRateLimiter, OperationType, PartitionSampler, RequestTables, Span, StatementStatsTable,
+    Tracer,
+};
 use helenus_transport::{
     Client, ConnectionContext, Handler, HandlerOutcome, Position, ResponseReservation,
     overloaded_error,
@@ -42,10 +47,12 @@ use crate::serving::ServingStatus;
 use crate::tasks::TaskTracker;
 use audited::{AUDITED_CHANGES_MAX, StatementAudit, UncancellableChange};
 use statements::CachedStatement;
+use traced::ClientRequest;
 
 pub(crate) use deferred::PendingResponse;
 pub(crate) use rejections::RejectionCounts;
 pub(crate) use running::{RunningRequest, RunningRequests};
+pub(crate) use statement_stats::table_names;
 pub(crate) use statements::StatementCache;
 
 /// Worker queue length at which connections apply backpressure. A longer queue only adds latency
@@ -81,7 +88,9 @@ pub(crate) struct RequestState {
     pub(crate) statements: Arc<StatementCache>,
     pub(crate) running: Arc<RunningRequests>,
     pub(crate) rejections: Arc<RejectionCounts>,
-    pub(crate) traces: Arc<Traces>,
+    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) statement_stats: Arc<StatementStatsTable>,
+    pub(crate) partitions: Arc<PartitionSampler>,
 }
 
 impl std::fmt::Debug for RequestHandler {
@@ -102,21 +111,17 @@ impl Handler for RequestHandler {
                 self.shared.admin.start(self.services(), context, &query.options.values, out);
             return started.unwrap_or_else(|error| self.reject(out, error));
         }
-        let trace = context.tracing.then(|| self.trace_query(context, out, query));
+        self.start_trace(context, ClientRequest::Query(query), out);
         let keyspace = query.options.keyspace.or(context.client.keyspace.as_deref());
         let schema = self.metadata().schema();
-        let handled =
-            match self.plan(context.client, &schema, keyspace, query.text, trace.as_deref()) {
-                Ok(prepared) => {
-                    let params =
-                        StatementParams { options: &query.options, keyspace, metadata_id: None };
-                    self.start_statement(context, &Arc::new(prepared), params, trace.as_ref(), out)
-                }
-                Err(error) => self.reject(out, error),
-            };
-        match trace {
-            None => handled,
-            Some(trace) => self.finish_trace(trace, handled, out),
+        let trace = context.observation.span.as_ref();
+        match self.plan(context.client, &schema, keyspace, query.text, trace) {
+            Ok(prepared) => {
+                let params =
+                    StatementParams { options: &query.options, keyspace, metadata_id: None };
+                self.start_statement(context, &Arc::new(prepared), params, out)
+            }
+            Err(error) => self.reject(out, error),
         }
     }
 
@@ -126,22 +131,19 @@ impl Handler for RequestHandler {
         prepare: &Prepare<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
-        let trace = context.tracing.then(|| self.trace_prepare(context, out, prepare));
+        self.start_trace(context, ClientRequest::Prepare(prepare), out);
+        let trace = context.observation.span.as_ref();
         let keyspace = prepare.keyspace.or(context.client.keyspace.as_deref());
         // Preparing needs no permission, but it reveals the schema, so it needs a valid login.
-        let cached = self.check_login(context.client).and_then(|()| {
-            self.prepare_and_cache(context.client, keyspace, prepare.text, trace.as_deref())
-        });
-        let handled = match cached {
+        let cached = self
+            .check_login(context.client)
+            .and_then(|()| self.prepare_and_cache(context.client, keyspace, prepare.text, trace));
+        match cached {
             Ok(cached) => {
                 out.prepared(&cached.prepare_response(context.client));
                 HandlerOutcome::RESPONDED
             }
             Err(error) => self.reject(out, error),
-        };
-        match trace {
-            None => handled,
-            Some(trace) => self.finish_trace(trace, handled, out),
         }
     }
 
@@ -160,7 +162,7 @@ impl Handler for RequestHandler {
                     return HandlerOutcome::RESPONDED;
                 }
             };
-        let trace = context.tracing.then(|| self.trace_execute(context, out, execute, &prepared));
+        self.start_trace(context, ClientRequest::Execute(execute, &prepared), out);
         let keyspace = prepared.keyspace.clone();
         if prepared.has_changeable_columns && execute.result_metadata_id.is_none() {
             // Before v5, the request does not identify the result metadata that the client cached.
@@ -171,11 +173,7 @@ impl Handler for RequestHandler {
             keyspace: keyspace.as_deref(),
             metadata_id: execute.result_metadata_id,
         };
-        let handled = self.start_statement(context, &prepared, params, trace.as_ref(), out);
-        match trace {
-            None => handled,
-            Some(trace) => self.finish_trace(trace, handled, out),
-        }
+        self.start_statement(context, &prepared, params, out)
     }
 
     fn batch(
@@ -210,7 +208,11 @@ impl Handler for RequestHandler {
         context.tables = RequestTables::from_ids(
             statements.iter().filter_map(|(statement, _)| statement.table()),
         );
-        let trace = context.tracing.then(|| self.trace_batch(context, out, batch, &statements));
+        context.observation.statement = self.batch_stats(batch.kind, &statements, &context.tables);
+        self.start_trace(context, ClientRequest::Batch(batch, &statements), out);
+        if let Some((first, _)) = statements.first() {
+            self.trace_statement(context, first, &batch.options);
+        }
         let summary = statements.first().map(|(prepared, values)| RequestSummary {
             prepared,
             rest_of_batch: statements.get(1..).unwrap_or_default(),
@@ -218,7 +220,7 @@ impl Handler for RequestHandler {
             is_long: false,
         });
         let identity = &context.client.identity;
-        let handled = self.run(context, summary, trace.as_ref(), out, |context, budget, out| {
+        self.run(context, summary, out, |context, budget, out| {
             let (services, schema, options) = (self.services(), &*schema, &batch.options);
             let request = Request {
                 services,
@@ -230,11 +232,7 @@ impl Handler for RequestHandler {
                 metadata_id: None,
             };
             helenus_query::execute_batch(&request, batch.kind, &statements, budget, out)
-        });
-        match trace {
-            None => handled,
-            Some(trace) => self.finish_trace(trace, handled, out),
-        }
+        })
     }
 
     fn is_read(&self, client: &Client, request: &cql_lite::wire::Request<'_>) -> bool {
@@ -312,7 +310,6 @@ impl RequestHandler {
         context: &mut ConnectionContext<'_>,
         prepared: &Arc<Prepared>,
         params: StatementParams<'_>,
-        trace: Option<&Arc<Trace>>,
         out: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
         if !self.shared.status.is_serving() {
@@ -321,11 +318,13 @@ impl RequestHandler {
         context.operation_type = prepared.operation_type();
         context.tables = prepared.tables();
         let StatementParams { options, keyspace, metadata_id } = params;
+        context.observation.statement = self.statement_stats(prepared).cloned();
+        self.trace_statement(context, prepared, options);
         let is_long = options.paging_state.is_some() && options.page_size >= Some(LONG_PAGE_ROWS);
         let summary =
             RequestSummary { prepared, rest_of_batch: &[], values: &options.values, is_long };
         let identity = &context.client.identity;
-        self.run(context, Some(summary), trace, out, |context, budget, out| {
+        self.run(context, Some(summary), out, |context, budget, out| {
             let (services, schema) = (self.services(), &*self.metadata().schema());
             let request =
                 Request { services, schema, context, identity, options, keyspace, metadata_id };
@@ -339,7 +338,6 @@ impl RequestHandler {
         &self,
         connection: &mut ConnectionContext<'_>,
         summary: Option<RequestSummary<'_>>,
-        trace: Option<&Arc<Trace>>,
         out: &mut ResponseWriter<'_>,
         execute: F,
     ) -> HandlerOutcome
@@ -348,7 +346,7 @@ impl RequestHandler {
     {
         let context = RequestContext {
             origin: Some(connection.client.address),
-            trace: trace.cloned(),
+            trace: connection.observation.span.clone(),
             ..RequestContext::new(self.services().clock.wall_micros())
         };
         // If the previous request was rejected for lack of memory, any large one will be too. Limit
@@ -381,7 +379,9 @@ impl RequestHandler {
                 self.defer(connection, summary, context, deferred, audit, out)
             }
             Err(error) => {
-                context.trace_event(|| format!("Rejected: {error}"));
+                if let Some(span) = &context.trace {
+                    span.private_event(|| format!("Rejected: {error}"));
+                }
                 if let Some(audit) = audit {
                     audit.finish(Some(&error), false);
                 }
@@ -477,7 +477,7 @@ impl RequestHandler {
         schema: &Schema,
         keyspace: Option<&str>,
         text: &str,
-        trace: Option<&Trace>,
+        trace: Option<&Span>,
     ) -> Result<Prepared> {
         prepare_statement(schema, keyspace, text, trace)
             .map_err(|error| self.check_login(client).err().unwrap_or(error))
@@ -488,7 +488,7 @@ impl RequestHandler {
         client: &Client,
         keyspace: Option<&str>,
         text: &str,
-        trace: Option<&Trace>,
+        trace: Option<&Span>,
     ) -> Result<CachedStatement> {
         let schema = self.metadata().schema();
         let prepared = self.plan(client, &schema, keyspace, text, trace)?;

@@ -23,7 +23,7 @@
 //! | `Readiness` | The readiness check |
 //! | `BackupService` | Cluster backup and restore |
 //! | `AdminService` | Operator commands |
-//! | `ClientServer`, `MetricsService` | The native protocol and metrics listeners |
+//! | `ClientServer`, `MetricsService` | The native protocol listener and the metrics |
 
 pub mod admin;
 mod applier;
@@ -65,7 +65,7 @@ pub use cluster::{MembershipCommandError, ShutdownReason};
 pub use handler::RequestHandler;
 pub use maintenance::MaintenanceError;
 pub use node::Node;
-pub use open::OpenError;
+pub use open::{INIT_PROGRESS_FILE, OpenError};
 pub use queues::QueueUsage;
 pub use readiness::NotReady;
 pub use serve::ServerHandle;

@@ -1,7 +1,9 @@
 //! Node-level metrics, registered once and evaluated on each scrape.
 
+mod resources;
+mod tables;
+
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -12,12 +14,9 @@ use helenus_cluster::metadata::Metadata;
 use helenus_cluster::metadata::MetadataStats;
 use helenus_cluster::raft::Role;
 use helenus_common::HostId;
-use helenus_common::config::Config;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
 use helenus_internode::{Channel, ConnectionInfo, Direction};
-use helenus_platform::net::Network;
-use helenus_platform::runtime::Runtime;
-use helenus_telemetry::{Labels, MetricKind, MetricsEndpoint, Registry};
+use helenus_telemetry::{Labels, MetricKind, Registry};
 use helenus_topology::StreamingStats;
 use parking_lot::Mutex;
 
@@ -28,51 +27,22 @@ fn unlabeled(value: f64) -> Vec<(Labels, f64)> {
     vec![(Vec::new(), value)]
 }
 
-/// The metrics registry and its HTTP endpoint.
+/// The metrics registry, with the node-level metrics registered on first use.
 pub(crate) struct MetricsService {
     registry: Arc<Registry>,
-    /// Taken by the first call to `start`. A node that never listens registers nothing.
     pending_metrics: Mutex<Option<NodeMetrics>>,
-    /// The endpoint is disabled if the port is 0.
-    address: SocketAddr,
-    runtime: Arc<dyn Runtime>,
-    endpoint: Mutex<Option<MetricsEndpoint>>,
 }
 
 impl MetricsService {
-    pub(crate) fn new(
-        registry: Arc<Registry>,
-        metrics: NodeMetrics,
-        config: &Config,
-        runtime: Arc<dyn Runtime>,
-    ) -> MetricsService {
-        let address = SocketAddr::new(config.http_address, config.http_port);
-        let pending_metrics = Mutex::new(Some(metrics));
-        MetricsService { registry, pending_metrics, address, runtime, endpoint: Mutex::default() }
+    pub(crate) fn new(registry: Arc<Registry>, metrics: NodeMetrics) -> MetricsService {
+        MetricsService { registry, pending_metrics: Mutex::new(Some(metrics)) }
     }
 
-    /// Starts the metrics and readiness endpoint on the first call, which may be long before the
-    /// node serves clients.
-    pub(crate) async fn start(&self, network: &dyn Network) {
-        let Some(metrics) = self.pending_metrics.lock().take() else { return };
-        metrics.register(&self.registry);
-        let address = self.address;
-        if address.port() == 0 {
-            return;
+    pub(crate) fn registry(&self) -> Arc<Registry> {
+        if let Some(metrics) = self.pending_metrics.lock().take() {
+            metrics.register(&self.registry);
         }
-        let readiness = metrics.admin.readiness.clone();
-        let readiness_check =
-            Box::new(move || readiness.check().map_err(|reason| reason.to_string()));
-        let (runtime, registry) = (self.runtime.clone(), self.registry.clone());
-        match MetricsEndpoint::start(network, runtime, address, registry, readiness_check).await {
-            Ok(endpoint) => *self.endpoint.lock() = Some(endpoint),
-            // The port may be taken by another node on this machine, which must not prevent startup.
-            Err(error) => tracing::warn!(%address, %error, "failed to start metrics endpoint"),
-        }
-    }
-
-    pub(crate) fn stop(&self) {
-        *self.endpoint.lock() = None;
+        self.registry.clone()
     }
 }
 
@@ -84,6 +54,8 @@ pub(crate) struct NodeMetrics {
 
 impl NodeMetrics {
     fn register(&self, registry: &Registry) {
+        resources::register(registry, &self.admin);
+        tables::register(registry, &self.admin);
         self.register_engine(registry);
         self.register_tasks(registry);
         self.register_members(registry);
@@ -172,7 +144,8 @@ impl NodeMetrics {
             "Cluster members by state and liveness, as seen by this node.",
             MetricKind::Gauge,
             move || {
-                let mut counts: BTreeMap<(String, bool), u64> = BTreeMap::new();
+                // Always present, so that a query for down members has a result.
+                let mut counts = BTreeMap::from([(("normal".to_owned(), false), 0_u64)]);
                 for member in admin.store.metadata.state().members.active() {
                     let up = admin.membership.liveness.is_up(&member.host_id);
                     *counts.entry((member.state.to_string(), up)).or_default() += 1;

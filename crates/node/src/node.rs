@@ -16,19 +16,19 @@ use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::operation::OperationId;
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
-use helenus_common::config::Config;
+use helenus_common::config::{Config, Seed};
 use helenus_common::task::{Task, TaskRegistry};
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::{Coordinator, CoordinatorServices, ReplicaLocator, TimestampGenerator};
 use helenus_internode::Internode;
-use helenus_platform::net::Network;
+use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::BoxFuture;
 use helenus_query::{Guardrails, Services};
 use helenus_replica::LocalReplica;
 use helenus_schema::TableSource;
 use helenus_storage::Engine;
-use helenus_telemetry::{Registry, TableLatencies, Traces};
+use helenus_telemetry::{PartitionSampler, Registry, TableLatencies, Tracer};
 use helenus_transport::{Clients, EventHub, ServerMetrics};
 
 use crate::Platform;
@@ -36,8 +36,8 @@ use crate::admin::protocol::{RepairOptions, StartedTask};
 use crate::admin::{AdminService, NodeBackupHost, RemoteAdmin, RepairSummary};
 use crate::applier::EngineApplier;
 use crate::cluster::{
-    Addresses, ClockSkews, ClusterWatcher, Membership, MembershipCommandError, Messaging,
-    ShutdownReason, fencing, open_member,
+    Addresses, ClockSkews, ClusterWatcher, InternalAddresses, Membership, MembershipCommandError,
+    Messaging, ShutdownReason, fencing, follow_seed_names, open_member,
 };
 use crate::failure_policy::{DiskFailureWatcher, FailureState};
 use crate::handler::{RequestHandler, RequestState, StatementCache};
@@ -165,7 +165,6 @@ impl Node {
                 return Err(explain_error(error));
             }
             let shared = &node.shared;
-            shared.metrics.start(&*shared.admin.tls.http_network(network.as_ref())).await;
             on_open(&node);
             if let Some(replication) = &shared.replication {
                 let join = async {
@@ -217,7 +216,9 @@ impl Node {
             Arc::new(Membership::new(store.metadata.clone(), addresses, messaging, tasks.clone()));
         let gossip = membership.gossip().map(|gossip| gossip.reader());
 
-        let traces = Arc::new(Traces::new(platform.clock.clone()));
+        let tracer =
+            Arc::new(Tracer::new(platform.clock.clone(), platform.random.clone(), &registry));
+        tracer.set_probability(config.trace_probability);
         let liveness = membership.gossip().map(|gossip| gossip.liveness());
         let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone());
         let coordinator_services = CoordinatorServices {
@@ -242,7 +243,6 @@ impl Node {
                     messaging,
                     &registry,
                     coordinator_services,
-                    &traces,
                 )?;
                 (replication.coordinator.clone(), Some(Arc::new(replication)))
             }
@@ -252,7 +252,9 @@ impl Node {
             statements: Arc::new(StatementCache::new(config.prepared_statements_bytes)),
             running: Arc::default(),
             rejections: Arc::default(),
-            traces,
+            tracer,
+            statement_stats: Arc::default(),
+            partitions: Arc::new(PartitionSampler::new(platform.clock.clone())),
         };
         let (clients, latencies) = (Clients::new(), Arc::<TableLatencies>::default());
         let virtual_tables = NodeVirtualTables {
@@ -261,7 +263,8 @@ impl Node {
             addresses,
             metadata: store.metadata.clone(),
             engine: store.engine.clone(),
-            traces: requests.traces.clone(),
+            tracer: requests.tracer.clone(),
+            statement_stats: requests.statement_stats.clone(),
             statements: requests.statements.clone(),
             clients: clients.clone(),
             gossip: gossip.clone(),
@@ -279,6 +282,7 @@ impl Node {
             timestamps: store.timestamps.clone(),
             guardrails: Guardrails::new(config.guardrails.clone()),
             data_center: config.data_center.clone(),
+            internal_clients: config.internal_clients(),
             auth: config.auth.clone(),
             hash_pool: HashPool::new(
                 platform.runtime.clone(),
@@ -287,6 +291,7 @@ impl Node {
                 config.auth.bcrypt_cost,
             ),
             audit: crate::audit::start(&platform, &config, &registry)?,
+            partitions: requests.partitions.clone(),
             page_bytes_max: config.page_bytes_max,
             virtual_tables: Arc::new(virtual_tables),
         };
@@ -329,11 +334,13 @@ impl Node {
             replication: replication.clone(),
             readiness: readiness.clone(),
             server_metrics: server_metrics.clone(),
+            request_history: Arc::default(),
             task_registry,
             tracker: tasks.clone(),
             audit: services.audit.clone(),
             random: platform.random.clone(),
             tls: Arc::new(tls),
+            requests: requests.clone(),
             latencies: latencies.clone(),
         });
         let handler = RequestHandler::new(
@@ -348,14 +355,16 @@ impl Node {
         let server = ClientServer {
             login: LoginService::new(handler.services(), &platform.runtime, &config, &registry),
             handler,
-            events: EventHub::new(),
+            events: EventHub::with_translator(InternalAddresses {
+                clients: config.internal_clients(),
+                metadata: Arc::downgrade(&store.metadata),
+            }),
             clients,
             metrics: server_metrics,
             registry: registry.clone(),
         };
         let metric_sources = NodeMetrics { admin: admin.clone(), requests };
-        let metrics =
-            MetricsService::new(registry, metric_sources, &config, platform.runtime.clone());
+        let metrics = MetricsService::new(registry, metric_sources);
         let services = NodeServices {
             platform,
             config,
@@ -397,12 +406,19 @@ impl Node {
             tasks: tasks.clone(),
         };
         tasks.spawn("cluster watch", watcher.run());
+        if self.config().parsed_seeds().any(|seed| matches!(seed, Seed::Name(..))) {
+            let (config, membership) = (self.shared.config.clone(), membership.clone());
+            let task = follow_seed_names(config, membership, store.clone(), tasks.clone());
+            tasks.spawn("seed names", task);
+        }
         let skews = admin.clock_skews.clone();
         tasks.spawn(
             "clock skew",
             skews.monitor(membership.clone(), store.clock.clone(), tasks.clone()),
         );
+        messaging.verbs.set_tracer(self.tracer().clone());
         replication.start(tasks, &messaging.verbs);
+        admin.register_verbs(&messaging.verbs);
         admin.backups.register_verbs(&messaging.verbs);
         let failure_state = self.shared.failure_state.clone();
         tasks.spawn_worker("helenus-stale", replication.clone().stop_if_stale(failure_state));
@@ -449,7 +465,7 @@ impl Node {
         watcher.start(&self.shared.tasks);
     }
 
-    /// Starts serving clients on `address`, and the metrics endpoint if it is configured.
+    /// Starts serving clients on `address`.
     ///
     /// If the first superuser is still being created, waits up to 15 seconds for it.
     ///
@@ -462,7 +478,6 @@ impl Node {
         address: SocketAddr,
     ) -> io::Result<ServerHandle> {
         let shared = &self.shared;
-        shared.metrics.start(&*shared.admin.tls.http_network(network)).await;
         superuser::await_roles(self.services(), &shared.tasks).await;
         let network = shared.admin.tls.client_network(network);
         let server =
@@ -470,6 +485,46 @@ impl Node {
         shared.readiness.set_listening();
         shared.membership.publish_client_address();
         Ok(server)
+    }
+
+    /// Serves clients of this process, which are unrestricted whatever credentials they send.
+    /// Unlike [`Node::serve`], this does not make the node ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `address` is in use on `network`.
+    pub async fn serve_internal(
+        &self,
+        network: &MemoryNetwork,
+        address: SocketAddr,
+    ) -> io::Result<ServerHandle> {
+        let shared = &self.shared;
+        superuser::await_roles(self.services(), &shared.tasks).await;
+        shared.server.start_internal(&shared.platform, &shared.config, network, address).await
+    }
+
+    /// Completes once another node serves clients, or at once for a standalone node.
+    pub async fn await_serving_peer(&self) {
+        let Some(gossip) = self.shared.membership.gossip() else { return };
+        loop {
+            let version = gossip.changed().version();
+            if gossip.view().nodes().any(|node| node.up && node.client_address.is_some()) {
+                return;
+            }
+            gossip.changed().changed_since(version).await;
+        }
+    }
+
+    /// Returns the tracer, from which an exporter takes the node's spans.
+    #[must_use]
+    pub fn tracer(&self) -> &Arc<Tracer> {
+        &self.shared.admin.requests.tracer
+    }
+
+    /// Returns the internode address that the node advertises.
+    #[must_use]
+    pub fn internode_address(&self) -> SocketAddr {
+        self.shared.membership.addresses.internode
     }
 
     /// Completes when the node must shut down: it is no longer part of its cluster, or its disk
@@ -546,7 +601,6 @@ impl Node {
         }
         shared.maintenance.boost.clear();
         let result = shared.store.close();
-        shared.metrics.stop();
         // No task of this node writes to the directory after this point.
         shared.store.unlock();
         result
@@ -651,6 +705,30 @@ impl Node {
     /// Returns the reason otherwise.
     pub fn readiness(&self) -> Result<String, NotReady> {
         self.shared.readiness.check()
+    }
+
+    /// Returns the registry of all metrics. The first call registers the node-level ones.
+    #[must_use]
+    pub fn metrics_registry(&self) -> Arc<Registry> {
+        self.shared.metrics.registry()
+    }
+
+    /// Starts recording the samples that the `requesthistory` admin command returns. Call it once.
+    pub fn start_request_history(&self) {
+        let NodeServices { admin, platform, tasks, .. } = &*self.shared;
+        let (history, metrics) = (admin.request_history.clone(), admin.server_metrics.clone());
+        tasks.spawn(
+            "request history",
+            history.record(metrics, platform.clock.clone(), tasks.clone()),
+        );
+    }
+
+    /// Wraps `network` for the HTTP listener, as `tls.http` requires.
+    pub fn http_network<'a>(
+        &self,
+        network: &'a dyn Network,
+    ) -> impl std::ops::Deref<Target = dyn Network + 'a> + use<'a> {
+        self.shared.admin.tls.http_network(network)
     }
 
     /// Returns the usage of the memory, worker and internode queues.

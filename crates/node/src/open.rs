@@ -21,11 +21,16 @@ const INIT_LEFTOVERS: &[&str] = &[
     "IDENTITY.tmp",
     "admin.sock",
     "metadata",
+    INIT_PROGRESS_FILE,
     pending_join::FILE_NAME,
     pending_join::TEMP_FILE_NAME,
     fencing::REJOIN_FILE,
     fencing::ABANDONED_DIR,
 ];
+
+/// The file in the data directory that exists while this node still has to run the scripts in
+/// `init_dir`. It lists the completed ones, one name per line.
+pub const INIT_PROGRESS_FILE: &str = "INIT_SCRIPTS";
 
 /// An error opening a data directory or joining the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -202,6 +207,10 @@ pub(super) fn prepare_empty_directory(
         let (path, entry) = (dir.display().to_string(), unexpected_entry.name.clone());
         return Err(OpenError::NotADataDirectory { path, entry });
     }
+    if entries.iter().any(|entry| entry.name == INIT_PROGRESS_FILE) {
+        let path = dir.join(INIT_PROGRESS_FILE);
+        disk.remove(&path).map_err(io_error("cannot remove", &path))?;
+    }
     let metadata_dir = dir.join("metadata");
     if entries.iter().any(|entry| entry.name == "metadata") {
         disk.remove_dir_all(&metadata_dir).map_err(io_error("cannot remove", &metadata_dir))?;
@@ -216,6 +225,11 @@ pub(super) fn init_cluster(
     addresses: &Addresses,
     host_id: Option<HostId>,
 ) -> Result<DirectoryState, OpenError> {
+    if config.init_dir.is_some() {
+        let path = config.data_dir.join(INIT_PROGRESS_FILE);
+        let created = platform.disk.create(&path).and_then(|file| file.sync_data());
+        created.map_err(io_error("cannot create", &path))?;
+    }
     let generated = Identity::generate(platform.random.as_ref(), config.num_tokens);
     let identity = Identity { host_id: host_id.unwrap_or(generated.host_id), ..generated };
     let metadata = Metadata::create(

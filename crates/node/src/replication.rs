@@ -20,7 +20,7 @@ use helenus_coordinator::{
 };
 use helenus_internode::VerbRegistry;
 use helenus_replica::ReplicaVerbHandler;
-use helenus_telemetry::{Registry, Traces};
+use helenus_telemetry::Registry;
 use helenus_topology::{RangeMovementDriver, RepairContext, RepairService, StreamService};
 
 /// The services of a node that replicates data with peers.
@@ -46,7 +46,6 @@ impl Replication {
         messaging: &Messaging,
         registry: &Registry,
         services: CoordinatorServices,
-        traces: &Arc<Traces>,
     ) -> Result<Replication, OpenError> {
         let (internode, liveness) = (&messaging.internode, messaging.gossip.liveness());
         let options = HintOptions {
@@ -130,18 +129,13 @@ impl Replication {
                 store.workers.clone(),
                 clock.clone(),
                 runtime.clone(),
-                traces.clone(),
             ),
             counter_leader: Arc::new(CounterLeader {
                 tombstones_max: config.guardrails.tombstone.fail(),
                 coordinator: Arc::downgrade(&coordinator),
                 clock: clock.clone(),
-                traces: traces.clone(),
             }),
-            paxos: Arc::new(PaxosVerbHandler {
-                coordinator: Arc::downgrade(&coordinator),
-                traces: traces.clone(),
-            }),
+            paxos: Arc::new(PaxosVerbHandler { coordinator: Arc::downgrade(&coordinator) }),
             batchlog_replayer: BatchlogReplayer::new(coordinator.clone(), registry),
             coordinator,
         })

@@ -4,10 +4,15 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use cql_lite::wire::ErrorBody;
 use helenus_common::config::Config;
-use helenus_platform::net::Network;
+use helenus_common::identity::Identity;
+use helenus_platform::net::{MemoryNetwork, Network};
+use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::{MetricKind, Registry};
-use helenus_transport::{Clients, EventHub, Limits, Server, ServerMetrics, Services};
+use helenus_transport::{
+    Acceptor, Authenticator, Clients, EventHub, Limits, Server, ServerMetrics, Services,
+};
 
 use crate::Platform;
 use crate::handler::RequestHandler;
@@ -24,6 +29,12 @@ impl ServerHandle {
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.server.address()
+    }
+
+    /// Returns a handle for in-process connections, which log in like any other client.
+    #[must_use]
+    pub fn acceptor(&self) -> Acceptor {
+        self.server.acceptor()
     }
 
     /// Stops accepting requests and waits for those in flight to complete.
@@ -52,6 +63,34 @@ impl ClientServer {
         network: &dyn Network,
         address: SocketAddr,
     ) -> io::Result<ServerHandle> {
+        let services = self.services(platform, config);
+        let memory = services.memory.clone();
+        self.registry.callback(
+            "helenus_connection_memory_bytes",
+            "Memory used by client connections beyond their reserved share.",
+            MetricKind::Gauge,
+            move || vec![(Vec::new(), memory.reserved() as f64)],
+        );
+        let server = Server::start(network, platform.runtime.clone(), address, services).await?;
+        warn_if_exposed(config, server.address());
+        Ok(ServerHandle { server })
+    }
+
+    /// Starts accepting unrestricted clients of this process.
+    pub(crate) async fn start_internal(
+        &self,
+        platform: &Platform,
+        config: &Config,
+        network: &MemoryNetwork,
+        address: SocketAddr,
+    ) -> io::Result<ServerHandle> {
+        let authenticator = self.login.as_ref().map(|_| Arc::new(InternalLogin) as _);
+        let services = Services { authenticator, ..self.services(platform, config) };
+        let server = Server::start(network, platform.runtime.clone(), address, services).await?;
+        Ok(ServerHandle { server })
+    }
+
+    fn services(&self, platform: &Platform, config: &Config) -> Services {
         let threads = match config.worker_threads {
             0 => platform.runtime.parallelism(),
             threads => threads,
@@ -76,14 +115,7 @@ impl ClientServer {
             ..defaults
         };
         let memory = limits.memory_pool();
-        let gauge_memory = memory.clone();
-        self.registry.callback(
-            "helenus_connection_memory_bytes",
-            "Memory used by client connections beyond their reserved share.",
-            MetricKind::Gauge,
-            move || vec![(Vec::new(), gauge_memory.reserved() as f64)],
-        );
-        let services = Services {
+        Services {
             handler: Arc::new(self.handler.clone()),
             authenticator: self.login.clone().map(|login| login as _),
             events: self.events.clone(),
@@ -92,9 +124,27 @@ impl ClientServer {
             memory,
             metrics: self.metrics.clone(),
             clock: platform.clock.clone(),
-        };
-        let server = Server::start(network, platform.runtime.clone(), address, services).await?;
-        warn_if_exposed(config, server.address());
-        Ok(ServerHandle { server })
+        }
+    }
+}
+
+/// Admits every client as [`Identity::Internal`].
+struct InternalLogin;
+
+impl Authenticator for InternalLogin {
+    fn login_with_certificate(&self, _: SocketAddr, _: &[String]) -> Option<Identity> {
+        None
+    }
+
+    fn login_with_token(
+        self: Arc<Self>,
+        _: SocketAddr,
+        _: Vec<u8>,
+    ) -> BoxFuture<'static, Result<Identity, ErrorBody>> {
+        Box::pin(async { Ok(Identity::Internal) })
+    }
+
+    fn can_login(&self, _: &Identity) -> bool {
+        true
     }
 }

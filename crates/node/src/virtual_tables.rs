@@ -34,7 +34,7 @@ use helenus_replica::Workers;
 use helenus_schema::system::rows as schema_rows;
 use helenus_schema::system::values::{Cell, bigint, inet, int, text, texts, uuid};
 use helenus_schema::{Schema, Table};
-use helenus_telemetry::{OperationType, TableLatencies, Traces};
+use helenus_telemetry::{OperationType, StatementStatsTable, TableLatencies, Tracer};
 use helenus_transport::Clients;
 
 /// The live state from which virtual tables are computed.
@@ -45,7 +45,8 @@ pub(super) struct NodeVirtualTables {
     pub(super) addresses: Addresses,
     pub(super) metadata: Arc<Metadata>,
     pub(super) engine: Engine,
-    pub(super) traces: Arc<Traces>,
+    pub(super) tracer: Arc<Tracer>,
+    pub(super) statement_stats: Arc<StatementStatsTable>,
     pub(super) statements: Arc<StatementCache>,
     pub(super) clients: Arc<Clients>,
     pub(super) gossip: Option<GossipReader>,
@@ -112,6 +113,7 @@ impl VirtualTableProvider for NodeVirtualTables {
             ("system_views", "coordinator_write_latency") => {
                 self.coordinator_latency(schema, OperationType::Write)
             }
+            ("system_views", "statement_stats") => self.statement_stats(schema),
             ("system_views", "queries") => self.queries(),
             ("system_views", "system_properties") => system_properties(),
             ("system_views", "helenus") => self.helenus_rows(),

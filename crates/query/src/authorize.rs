@@ -11,15 +11,15 @@ use helenus_auth::{Permission, PermissionSet, Privileges, Resource, Role, Roles}
 use helenus_common::config::Authenticator;
 use helenus_common::error::{Error, Result};
 use helenus_common::identity::Identity;
-use helenus_schema::Table;
 use helenus_schema::system::is_system_keyspace;
+use helenus_schema::{ColumnKind, Table};
 
 use crate::request::Request;
 use crate::services::Services;
 
 pub(crate) use statement::{authorize_batch, authorize_statement};
 pub(crate) use visibility::RowVisibility;
-pub use visibility::trace_owner_tag;
+pub use visibility::{owns_trace, trace_owner_tag};
 
 /// Checks the permissions of one client.
 ///
@@ -109,6 +109,21 @@ impl<'a> Authorizer<'a> {
     /// Unauthorized, with `message`.
     pub fn require_superuser(&self, message: &str) -> Result<()> {
         if self.is_superuser() { Ok(()) } else { Err(Error::unauthorized(message)) }
+    }
+
+    /// Returns whether the client may read a user table, or all tables if `table` is `None`.
+    pub fn may_select(&self, table: Option<&Table>) -> bool {
+        match table {
+            Some(table) => self.may_access(Permission::Select, table),
+            None => !self.enforces_data_access || self.is_superuser(),
+        }
+    }
+
+    /// Returns whether a partition key column of `table` is masked for the client.
+    pub fn masks_partition_key(&self, table: &Table) -> bool {
+        table.masked_columns().any(|(column, _)| column.kind == ColumnKind::PartitionKey)
+            && !self.is_superuser()
+            && !self.granted_on(table).contains(Permission::Unmask)
     }
 
     /// Returns the permissions that have been granted on a user table, without allocating.

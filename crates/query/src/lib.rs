@@ -28,7 +28,7 @@ mod term;
 mod tests;
 mod type_name;
 
-pub use authorize::{Authorizer, trace_owner_tag};
+pub use authorize::{Authorizer, owns_trace, trace_owner_tag};
 pub use deferred::{Deferred, DeferredOutput, Execution};
 pub use describe::schema_script;
 pub use execution::{execute, execute_batch};

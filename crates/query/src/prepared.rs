@@ -12,7 +12,7 @@ use md5::{Digest, Md5};
 
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource};
-use helenus_telemetry::{OperationType, RequestTables, Trace};
+use helenus_telemetry::{OperationType, RequestTables, Span, StatementStats};
 
 use super::ddl::resolve_keyspace;
 use super::modify::{
@@ -77,6 +77,7 @@ pub struct Prepared {
     /// The schema version that the statement was planned against.
     schema_version: u64,
     encoded_columns_by_version: [OnceLock<EncodedColumns>; 3],
+    stats: OnceLock<Option<Arc<StatementStats>>>,
 }
 
 impl Prepared {
@@ -124,6 +125,23 @@ impl Prepared {
             }
             _ => self.table().map_or(RequestTables::None, RequestTables::One),
         }
+    }
+
+    /// Returns the statistics that executions add to, or `None` if the statement accesses no stored
+    /// table. The first call obtains them from `init`.
+    #[inline]
+    pub fn stats_or_init(
+        &self,
+        init: impl FnOnce(RequestTables) -> Arc<StatementStats>,
+    ) -> Option<&Arc<StatementStats>> {
+        let init = || {
+            let stats = init(Some(self.tables()).filter(|tables| !tables.as_slice().is_empty())?);
+            if let Plan::Select(plan) = &self.plan {
+                plan.stats.get_or_init(|| stats.clone());
+            }
+            Some(stats)
+        };
+        self.stats.get_or_init(init).as_ref()
     }
 
     /// Returns the response to `PREPARE`.
@@ -198,10 +216,10 @@ pub fn prepare(
     schema: &Schema,
     keyspace: Option<&str>,
     text: &str,
-    trace: Option<&Trace>,
+    trace: Option<&Span>,
 ) -> Result<Prepared> {
     if let Some(trace) = trace {
-        trace.event(format!("Parsing {}", redact_passwords(text)));
+        trace.private_event(|| format!("Parsing {}", redact_passwords(text)));
     }
     let statement = parse_statement(text)?;
     let shown_text = match statement {
@@ -282,6 +300,7 @@ pub fn prepare(
         plan,
         schema_version: schema.epoch,
         encoded_columns_by_version: [const { OnceLock::new() }; 3],
+        stats: OnceLock::new(),
     })
 }
 

@@ -8,8 +8,9 @@ use helenus_platform::random::Random;
 use helenus_auth::HashPool;
 use helenus_auth::audit::AuditLog;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::config::AuthConfig;
+use helenus_common::config::{AuthConfig, InternalClients};
 use helenus_coordinator::{Coordinator, TimestampGenerator};
+use helenus_telemetry::PartitionSampler;
 
 use super::guardrails::Guardrails;
 use super::source::VirtualTableProvider;
@@ -32,12 +33,16 @@ pub struct Services {
     pub page_bytes_max: usize,
     /// The name of this node's data center.
     pub data_center: String,
+    /// The clients that are given the internode addresses of nodes.
+    pub internal_clients: InternalClients,
     /// The authentication settings.
     pub auth: AuthConfig,
     /// Hashes and checks passwords.
     pub hash_pool: HashPool,
     /// The audit log, if it is enabled.
     pub audit: Option<Arc<AuditLog>>,
+    /// Detects hot partitions.
+    pub partitions: Arc<PartitionSampler>,
     /// The configured guardrails.
     pub guardrails: Guardrails,
 }

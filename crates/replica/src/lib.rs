@@ -15,11 +15,13 @@ pub mod paxos_table;
 pub mod read_message;
 #[cfg(test)]
 mod tests;
+mod trace;
 mod verb_handler;
 mod workers;
 
 pub use backpressure::WriteWaitQueue;
 pub use error::ReplicaError;
 pub use local::{LocalReplica, WriteOrigin};
+pub use trace::trace_resume;
 pub use verb_handler::{ReplicaVerbHandler, request_context};
 pub use workers::Workers;

@@ -7,7 +7,8 @@
 //!          u8     kind: 1 for data, 2 for a digest; plus 16 if this continues a read whose
 //!                 replicas have already confirmed ownership
 //!          the rest: a command, see `storage/src/replica/command_codec.rs`
-//! reply:   u8     1: the rest is a page, see `storage/src/replica/page.rs`
+//! reply:   u8     1: varint live rows scanned, varint tombstones scanned, and the rest is a
+//!                 page, see `storage/src/replica/page.rs`
 //!          u8     2: u128, big-endian, the page digest
 //! ```
 //!
@@ -17,7 +18,7 @@
 
 use bytes::Bytes;
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_storage::replica::ReplicaCommand;
+use helenus_storage::replica::{ReplicaCommand, ScanCounts};
 use helenus_storage::{Error, ErrorKind};
 
 /// Format version of read requests.
@@ -117,8 +118,8 @@ const REQUEST_BYTES_TYPICAL: usize = 128;
 /// A replica's response to a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadResponse {
-    /// An encoded page, not yet validated.
-    Page(Bytes),
+    /// An encoded page, not yet validated, and the work that it took.
+    Page(Bytes, ScanCounts),
     /// The digest of a page.
     Digest(u128),
 }
@@ -132,7 +133,10 @@ impl ReadResponse {
     pub fn decode(payload: &Bytes) -> Result<ReadResponse, CodecError> {
         let mut reader = Reader::new(payload);
         match reader.u8()? {
-            PAGE => Ok(ReadResponse::Page(payload.slice(reader.position()..))),
+            PAGE => {
+                let scanned = ScanCounts { rows: reader.varint()?, tombstones: reader.varint()? };
+                Ok(ReadResponse::Page(payload.slice(reader.position()..), scanned))
+            }
             DIGEST => {
                 let digest = reader.u128_be()?;
                 match reader.is_empty() {
@@ -146,8 +150,10 @@ impl ReadResponse {
 }
 
 /// Appends a data response.
-pub fn put_page(out: &mut impl Put, page: &[u8]) {
+pub fn put_page(out: &mut impl Put, page: &[u8], scanned: ScanCounts) {
     out.put_u8(PAGE);
+    out.put_varint(scanned.rows);
+    out.put_varint(scanned.tombstones);
     out.put_bytes(page);
 }
 
@@ -189,10 +195,11 @@ mod tests {
     #[test]
     fn response_round_trips() {
         let (mut page, mut digest) = (Vec::new(), Vec::new());
-        put_page(&mut page, b"page");
+        let scanned = ScanCounts { rows: 3, tombstones: 1000 };
+        put_page(&mut page, b"page", scanned);
         put_digest(&mut digest, 1 << 100);
         let decode = |bytes: &[u8]| ReadResponse::decode(&Bytes::copy_from_slice(bytes));
-        assert_eq!(decode(&page), Ok(ReadResponse::Page(Bytes::from_static(b"page"))));
+        assert_eq!(decode(&page), Ok(ReadResponse::Page(Bytes::from_static(b"page"), scanned)));
         assert_eq!(decode(&digest), Ok(ReadResponse::Digest(1 << 100)));
         assert!((0..digest.len()).all(|end| decode(&digest[..end]).is_err()));
         digest.push(0);

@@ -19,7 +19,7 @@ use helenus_platform::runtime::Runtime;
 use helenus_storage::model::LogPosition;
 use helenus_storage::replica::{ReplicaRead, digest};
 use helenus_storage::{Budget, ReadStatus};
-use helenus_telemetry::Traces;
+use helenus_telemetry::Span;
 
 use crate::backpressure::WriteWaitQueue;
 use crate::error::ReplicaError;
@@ -32,20 +32,18 @@ use crate::{batchlog, mutation_message};
 /// Work budget for an inline read: tens of microseconds.
 const INLINE_BUDGET_UNITS: u64 = 256;
 
-/// Creates the context of a request from a peer. If the request is traced, joins its session and
-/// records the receipt.
+/// Creates the context of a request from a peer. If the request is traced, records the receipt.
 #[inline]
 pub fn request_context(
     from: &Peer,
     message: &IncomingMessage,
     clock: &dyn Clock,
-    traces: &Traces,
 ) -> RequestContext {
     let context = RequestContext {
         deadline: message.deadline,
         timestamp_micros: clock.wall_micros(),
         origin: Some(from.address),
-        trace: message.trace.map(|id| traces.replica_trace(id, from.address.ip())),
+        trace: message.trace.clone(),
     };
     context.trace_event(|| {
         format!("{} message received from /{}", message.verb.name().to_uppercase(), from.address)
@@ -58,7 +56,6 @@ pub struct ReplicaVerbHandler {
     replica: LocalReplica,
     workers: Arc<Workers>,
     clock: Arc<dyn Clock>,
-    traces: Arc<Traces>,
     write_queue: WriteWaitQueue,
 }
 
@@ -75,10 +72,9 @@ impl ReplicaVerbHandler {
         workers: Arc<Workers>,
         clock: Arc<dyn Clock>,
         runtime: Arc<dyn Runtime>,
-        traces: Arc<Traces>,
     ) -> Arc<ReplicaVerbHandler> {
         let write_queue = WriteWaitQueue::for_peers(replica.clone(), clock.clone(), runtime);
-        Arc::new(ReplicaVerbHandler { replica, workers, clock, traces, write_queue })
+        Arc::new(ReplicaVerbHandler { replica, workers, clock, write_queue })
     }
 
     /// Registers the commit log and the mutation, read and batchlog verbs.
@@ -109,7 +105,7 @@ impl ReplicaVerbHandler {
         message: IncomingMessage,
         reply: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
-        let context = request_context(from, &message, &*self.clock, &self.traces);
+        let context = request_context(from, &message, &*self.clock);
         match self.try_write(&context, &message) {
             #[cfg(feature = "fault-injection")]
             Ok(position) if InjectedFault::RemoteAckBeforeCommitLog.is_active() => {
@@ -185,6 +181,7 @@ impl ReplicaVerbHandler {
             _ => WriteOrigin::Peer { placement_epoch },
         };
         context.trace_event(|| "Appending to commitlog".to_owned());
+        let _span = context.span("storage.write");
         let position =
             self.replica.apply_with_ballot(&[mutation], paxos_ballot, write_epoch, origin)?;
         context.trace_event(|| format!("Added to memtable at log position {}", position.0));
@@ -212,7 +209,7 @@ impl ReplicaVerbHandler {
         message: &IncomingMessage,
         reply: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
-        let context = request_context(from, message, &*self.clock, &self.traces);
+        let context = request_context(from, message, &*self.clock);
         let request = match ReadRequest::decode(&message.payload) {
             Ok(request) => request,
             Err(error) => {
@@ -221,6 +218,7 @@ impl ReplicaVerbHandler {
             }
         };
         let kind = request.kind;
+        let span = self.replica.trace_read(&context, &request.command.read);
         let (read, status) = match self.validate(&request) {
             Ok(()) => {
                 let mut read = ReplicaRead::new(request.command);
@@ -236,17 +234,18 @@ impl ReplicaVerbHandler {
                         return handler.deferred_response(&context, Err(error), Bytes::new());
                     }
                     let read = ReplicaRead::new(request.command);
-                    handler.read_deferred(context, kind, read, ReadStatus::Yield).await
+                    handler.read_deferred(context, kind, read, ReadStatus::Yield, span).await
                 }));
             }
             Err(error) => return respond(&context, Err(error), reply),
         };
         match status {
             Ok(status) if status.is_suspended() => {
-                let response = self.clone().read_deferred(context, kind, read, status);
+                let response = self.clone().read_deferred(context, kind, read, status, span);
                 HandlerOutcome::Pending(Box::pin(response))
             }
             status => {
+                drop(span);
                 let result = status.and_then(|s| finish_read(&context, kind, &read, s, reply));
                 respond(&context, result, reply)
             }
@@ -279,12 +278,16 @@ impl ReplicaVerbHandler {
         kind: ReadKind,
         read: ReplicaRead,
         status: ReadStatus,
+        span: Option<Span>,
     ) -> Response {
+        span.iter().for_each(|span| crate::trace_resume(span, &status));
         let mut out = Vec::new();
         let finish =
             self.workers.finish_page(&self.replica, &self.clock, context.deadline, read, status);
-        let result = (finish.await)
-            .and_then(|(read, status)| finish_read(&context, kind, &read, status, &mut out));
+        let result = finish.await;
+        drop(span);
+        let result =
+            result.and_then(|(read, status)| finish_read(&context, kind, &read, status, &mut out));
         self.deferred_response(&context, result, out.into())
     }
 
@@ -330,7 +333,7 @@ fn finish_read(
     });
     let page = read.page().unwrap_or_default();
     match kind {
-        ReadKind::Page => put_page(out, page),
+        ReadKind::Page => put_page(out, page, read.scanned()),
         ReadKind::Digest => put_digest(out, digest(page)),
     }
     Ok(read.newest_log_position())
@@ -354,9 +357,12 @@ fn respond(
 
 #[inline]
 fn trace_response(context: &RequestContext, result: &Result<LogPosition, ReplicaError>) {
-    let Some(peer) = context.origin else { return };
-    context.trace_event(|| match result {
-        Ok(_) => format!("Enqueuing response to /{peer}"),
-        Err(error) => format!("Enqueuing failure response to /{peer}: {error}"),
-    });
+    let (Some(span), Some(peer)) = (&context.trace, context.origin) else { return };
+    match result {
+        Ok(_) => span.event(format!("Enqueuing response to /{peer}")),
+        Err(error) => {
+            span.event(format!("Enqueuing failure response to /{peer}: {error}"));
+            span.fail(error.to_string());
+        }
+    }
 }

@@ -40,7 +40,8 @@ impl RequestTables {
         RequestTables::Many(ids.into())
     }
 
-    fn as_slice(&self) -> &[TableId] {
+    /// Returns the distinct table ids.
+    pub fn as_slice(&self) -> &[TableId] {
         match self {
             RequestTables::None => &[],
             RequestTables::One(table) => std::slice::from_ref(table),

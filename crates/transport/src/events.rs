@@ -5,6 +5,7 @@
 //! permanently stale.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::Waker;
 
@@ -15,11 +16,18 @@ use parking_lot::{Mutex, MutexGuard};
 /// Maximum number of events that a connection may lag behind.
 pub const RETAINED_EVENTS: usize = 1024;
 
+/// Maps the address of a node in an event to the address at which a client reaches that node.
+pub trait AddressTranslator: std::fmt::Debug + Send + Sync {
+    /// Returns the address to report to `client` for `node`.
+    fn translate(&self, client: SocketAddr, node: SocketAddr) -> SocketAddr;
+}
+
 /// Buffers published events for subscribers.
 #[derive(Debug, Default)]
 pub struct EventHub {
     state: Mutex<State>,
     signal: Signal,
+    translator: Option<Box<dyn AddressTranslator>>,
 }
 
 #[derive(Debug, Default)]
@@ -34,6 +42,22 @@ impl EventHub {
     /// Creates an empty hub.
     pub fn new() -> Arc<Self> {
         Arc::default()
+    }
+
+    /// Creates an empty hub whose topology and status events are translated for each client.
+    pub fn with_translator(translator: impl AddressTranslator + 'static) -> Arc<Self> {
+        Arc::new(EventHub { translator: Some(Box::new(translator)), ..EventHub::default() })
+    }
+
+    /// Returns `event` as it is sent to `client`.
+    pub(crate) fn for_client(&self, event: &Event, client: SocketAddr) -> Event {
+        let mut event = event.clone();
+        if let (Event::Topology(_, node) | Event::Status(_, node), Some(translator)) =
+            (&mut event, &self.translator)
+        {
+            *node = translator.translate(client, *node);
+        }
+        event
     }
 
     /// Publishes an event to all subscribers.

@@ -10,18 +10,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use cql_lite::wire::frame::{HEADER_BYTES, flags};
 use cql_lite::wire::{
-    Batch, DetachedResponse, ErrorBody, Execute, Prepare, ProtocolVersion, Query, Request,
-    ResponseWriter,
+    Batch, DetachedResponse, ErrorBody, Execute, FrameHeader, Opcode, Prepare, ProtocolVersion,
+    Query, Request, ResponseWriter,
 };
 use helenus_common::identity::Identity;
 use helenus_platform::budget::Budget;
+use helenus_platform::codec::Reader;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
 
 use super::memory::{ResponseMemory, ResponseReservation};
 use super::metadata_refresh::MetadataRefresh;
-use helenus_telemetry::{OperationType, RequestTables};
+use helenus_telemetry::{OperationType, RequestObservation, RequestTables, TraceParent};
 
 /// A commit log position, as defined by the storage engine.
 pub type Position = u64;
@@ -154,6 +156,22 @@ impl DeferredResponse {
     }
 }
 
+/// Returns the error code of an uncompressed response frame, or `None` if it is not an error.
+#[inline]
+pub fn error_code(frame: &[u8]) -> Option<u32> {
+    let header = FrameHeader::parse(frame).filter(|header| header.opcode == Opcode::Error as u8)?;
+    let mut body = Reader::new(frame.get(HEADER_BYTES..)?);
+    if header.flags & flags::TRACING != 0 {
+        body.bytes(16).ok()?;
+    }
+    let warnings = if header.flags & flags::WARNING != 0 { body.u16_be().ok()? } else { 0 };
+    for _ in 0..warnings {
+        let length = body.u16_be().ok()?;
+        body.bytes(length.into()).ok()?;
+    }
+    body.u32_be().ok()
+}
+
 /// Connection state available to a handler during one request. Copy anything that must outlive the
 /// call.
 #[derive(Debug)]
@@ -164,6 +182,8 @@ pub struct ConnectionContext<'a> {
     pub stream: i16,
     /// Whether the client requested tracing.
     pub tracing: bool,
+    /// The client's span, if the custom payload has a valid `traceparent`.
+    pub trace_parent: Option<&'a TraceParent>,
     /// The remaining budget of this turn. The handler deducts the work it does, and defers a
     /// request that exhausts it.
     pub budget: &'a mut Budget,
@@ -173,6 +193,26 @@ pub struct ConnectionContext<'a> {
     pub operation_type: OperationType,
     /// The tables accessed, set by the handler together with `operation_type`.
     pub tables: RequestTables,
+    /// Set by the handler. The caller reports the request's outcome to it.
+    pub observation: RequestObservation,
+}
+
+impl<'a> ConnectionContext<'a> {
+    /// Creates the context of an untraced request on stream 0, without a memory account.
+    #[inline]
+    pub fn new(client: &'a Client, budget: &'a mut Budget) -> Self {
+        ConnectionContext {
+            client,
+            stream: 0,
+            tracing: false,
+            trace_parent: None,
+            budget,
+            memory: None,
+            operation_type: OperationType::default(),
+            tables: RequestTables::None,
+            observation: RequestObservation::default(),
+        }
+    }
 }
 
 /// The session state of a client connection.

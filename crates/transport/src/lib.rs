@@ -23,11 +23,13 @@ mod tests;
 pub use authenticator::Authenticator;
 pub use clients::{ClientState, Clients};
 pub use connection::{CQL_VERSION, Connection, Services, TurnOutcome};
-pub use events::{EventHub, Lagged, RETAINED_EVENTS, Subscription};
-pub use handler::{Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position};
-pub use helenus_telemetry::{OperationType, RequestTables};
+pub use events::{AddressTranslator, EventHub, Lagged, RETAINED_EVENTS, Subscription};
+pub use handler::{
+    Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position, error_code,
+};
+pub use helenus_telemetry::{OperationType, RequestObservation, RequestTables};
 pub use limits::Limits;
-pub use listener::Server;
+pub use listener::{Acceptor, Server};
 pub use memory::{ResponseMemory, ResponseReservation, overloaded_error};
 pub use metadata_refresh::{MetadataRefresh, PreparedVersions};
 pub use metrics::{RequestStats, ServerMetrics};

@@ -22,6 +22,22 @@ pub struct Server {
     shared: Arc<Shared>,
 }
 
+/// Hands a [`Server`] connections that do not come from its listener.
+pub struct Acceptor(Arc<Shared>);
+
+impl Acceptor {
+    /// Serves `stream` as a client at `peer`, within the same limits as any other.
+    pub fn accept(&self, stream: Box<dyn Stream>, peer: SocketAddr) {
+        serve(stream, peer, &self.0);
+    }
+}
+
+impl std::fmt::Debug for Acceptor {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Acceptor").finish_non_exhaustive()
+    }
+}
+
 struct Shared {
     services: Services,
     runtime: Arc<dyn Runtime>,
@@ -61,6 +77,11 @@ impl Server {
     /// Returns the bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Returns a handle for in-process connections.
+    pub fn acceptor(&self) -> Acceptor {
+        Acceptor(self.shared.clone())
     }
 
     /// Returns the number of open connections.

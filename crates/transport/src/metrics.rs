@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use cql_lite::wire::Opcode;
 
+use helenus_platform::histogram::BucketCounts;
 use helenus_telemetry::{
-    Counter, Gauge, LatencyHistogram, OperationType, Registry, RequestTables, TableLatencies,
+    Counter, Gauge, LatencyHistogram, OperationType, Registry, RequestObservation, RequestTables,
+    TableLatencies,
 };
 
 /// The type of a client request.
@@ -24,6 +26,7 @@ pub(super) struct RequestTiming {
     pub(super) kind: RequestKind,
     pub(super) operation_type: OperationType,
     pub(super) tables: RequestTables,
+    pub(super) observation: RequestObservation,
     pub(super) started_at: Duration,
 }
 
@@ -62,6 +65,10 @@ pub struct ServerMetrics {
     pub(super) paused: Arc<Gauge>,
     /// Requests rejected with OVERLOADED.
     pub(super) overloaded: Arc<Counter>,
+    /// The part of `overloaded` that was rejected for its queue delay.
+    pub(super) shed: Arc<Counter>,
+    /// Time that a sample of the requests waited before admission.
+    pub(super) queue_delay: Arc<LatencyHistogram>,
     /// Bytes read from clients.
     pub(super) received: Arc<Counter>,
     /// Bytes written to clients.
@@ -128,6 +135,15 @@ impl ServerMetrics {
             ),
             paused: gauge("helenus_connections_paused", "Connections paused by backpressure."),
             overloaded: counter("helenus_overloaded_total", "Requests rejected with OVERLOADED."),
+            shed: counter(
+                "helenus_requests_shed_total",
+                "Requests rejected with OVERLOADED because they had queued for too long.",
+            ),
+            queue_delay: registry.histogram(
+                "helenus_request_queue_delay_seconds",
+                "Time that requests waited in their connection before admission. Samples one in 16.",
+                Vec::new(),
+            ),
             received: counter("helenus_received_bytes_total", "Bytes read from clients."),
             sent: counter("helenus_sent_bytes_total", "Bytes written to clients."),
             deferred: gauge("helenus_requests_deferred", "Deferred requests in flight."),
@@ -146,11 +162,13 @@ impl ServerMetrics {
     /// Records the latency of a request whose response can now be sent.
     #[inline]
     pub(super) fn record_response(&self, timing: &RequestTiming, now: Duration) {
+        let latency = now.saturating_sub(timing.started_at);
+        timing.observation.finish(latency);
         let by_operation = self.latency.get(timing.kind as usize);
         if let Some(histogram) =
             by_operation.and_then(|histograms| histograms.get(timing.operation_type as usize))
         {
-            histogram.record(now.saturating_sub(timing.started_at));
+            histogram.record(latency);
         }
     }
 
@@ -158,6 +176,22 @@ impl ServerMetrics {
     pub fn completed(&self, operation_type: OperationType) -> u64 {
         let histograms = self.latency.iter().filter_map(|kind| kind.get(operation_type as usize));
         histograms.map(|histogram| histogram.count()).sum()
+    }
+
+    /// Returns the latencies of one operation type since startup, in nanoseconds.
+    pub fn latencies(&self, operation_type: OperationType) -> BucketCounts {
+        let mut merged = BucketCounts::default();
+        for histogram in self.latency.iter().filter_map(|kind| kind.get(operation_type as usize)) {
+            for (bucket, count) in histogram.snapshot().bins() {
+                merged.add(bucket, count);
+            }
+        }
+        merged
+    }
+
+    /// Returns the number of error responses since startup.
+    pub fn error_responses(&self) -> u64 {
+        self.errors.get()
     }
 
     /// Returns a snapshot of request activity.

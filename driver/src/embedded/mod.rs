@@ -21,6 +21,7 @@ use cql_lite::wire::{
     ResultBody, StatementSource, Values,
 };
 use helenus_node::Node;
+use helenus_platform::clock::RealClock;
 use helenus_platform::runtime::{Runtime, TokioRuntime, block_on};
 use helenus_transport::{Client, Handler};
 
@@ -47,6 +48,8 @@ pub(crate) struct Embedded {
     client: ArcSwap<Client>,
     /// The timer for request timeouts. Without one, requests never time out.
     timer: Option<Arc<dyn Runtime>>,
+    /// Times requests for the statement statistics.
+    clock: RealClock,
     closed: AtomicBool,
     /// Set if the session opened the node and must close it.
     owned_node: Option<OwnedNode>,
@@ -75,7 +78,14 @@ impl Embedded {
             metadata_refresh: Default::default(),
         };
         let client = ArcSwap::from_pointee(client);
-        Self { handler, client, timer, closed: AtomicBool::new(false), owned_node: owned }
+        Self {
+            handler,
+            client,
+            timer,
+            clock: RealClock::new(),
+            closed: AtomicBool::new(false),
+            owned_node: owned,
+        }
     }
 
     /// Wraps a node that the caller has opened and will close.

@@ -11,10 +11,11 @@ use cql_lite::wire::{
     decode_shared_response, result_kind,
 };
 use helenus_platform::budget::Budget;
+use helenus_platform::clock::Clock;
 use helenus_platform::runtime::BoxFuture;
 use helenus_transport::{
-    Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, OperationType,
-    RequestTables,
+    Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, RequestObservation,
+    error_code,
 };
 
 use super::Embedded;
@@ -72,12 +73,14 @@ impl Embedded {
             return Err(Error::new(ErrorKind::Closed, "the session has been closed"));
         }
         let handler = self.handler.as_ref();
-        let dispatched = self.dispatch(handler, call);
+        let started_at = self.clock.monotonic();
+        let (dispatched, observation) = self.dispatch(handler, call);
         let (frame, keyspace) = match dispatched {
             Dispatch::Ready { frame, hold_until, keyspace } => {
                 if let Some(position) =
                     hold_until.filter(|required| handler.watermark() < *required)
                 {
+                    observation.wait_for_commit_log(position);
                     with_timeout(
                         self.timer.as_deref(),
                         timeout,
@@ -98,27 +101,25 @@ impl Embedded {
                 with_timeout(self.timer.as_deref(), timeout, completion).await??
             }
         };
+        error_code(&frame).into_iter().for_each(|code| observation.record_error(code));
+        observation.finish(self.clock.monotonic().saturating_sub(started_at));
         if let Some(keyspace) = keyspace {
             self.use_keyspace(keyspace.into());
         }
         decode(frame.freeze())
     }
 
-    fn dispatch(&self, handler: &dyn Handler, call: impl HandlerCall) -> Dispatch {
+    fn dispatch(
+        &self,
+        handler: &dyn Handler,
+        call: impl HandlerCall,
+    ) -> (Dispatch, RequestObservation) {
         let client = self.client.load();
         let mut frame = BytesMut::with_capacity(INITIAL_RESPONSE_CAPACITY);
         let mut budget = Budget::new(INLINE_WORK_BUDGET);
-        let mut context = ConnectionContext {
-            client: &client,
-            stream: 0,
-            tracing: false,
-            budget: &mut budget,
-            memory: None,
-            operation_type: OperationType::default(),
-            tables: RequestTables::None,
-        };
+        let mut context = ConnectionContext::new(&client, &mut budget);
         let mut writer = ResponseWriter::new(&mut frame, VERSION, 0);
-        match call(handler, &mut context, &mut writer) {
+        let dispatch = match call(handler, &mut context, &mut writer) {
             HandlerOutcome::Responded { hold_until } => {
                 let keyspace = writer.finish().keyspace;
                 Dispatch::Ready { frame, hold_until, keyspace }
@@ -127,7 +128,8 @@ impl Embedded {
                 handler.end_turn();
                 Dispatch::Pending(future)
             }
-        }
+        };
+        (dispatch, context.observation)
     }
 
     fn use_keyspace(&self, keyspace: Arc<str>) {

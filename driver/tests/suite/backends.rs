@@ -27,12 +27,7 @@ fn serve() -> TestServer {
         random: Arc::new(RealRandom::new().unwrap()),
         runtime: runtime.clone(),
     };
-    let config = Config {
-        data_dir: "/served".into(),
-        segment_bytes: 1 << 20,
-        http_port: 0,
-        ..Config::default()
-    };
+    let config = Config { data_dir: "/served".into(), segment_bytes: 1 << 20, ..Config::default() };
     let node = Node::open(platform, config).unwrap();
     let address = "127.0.0.1:0".parse().unwrap();
     let server = runtime.block_on(node.serve(&TokioNetwork, address)).unwrap();

@@ -127,7 +127,6 @@ impl Machine {
             listen_address: ip(number),
             cql_port: CQL_PORT,
             internode_port: INTERNODE_PORT,
-            http_port: 0,
             seeds,
             segment_bytes: 1 << 16,
             // A snapshot blocks on a flush inside a statement, which would deadlock a single

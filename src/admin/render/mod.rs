@@ -8,6 +8,7 @@ mod layout;
 mod node;
 mod operations;
 mod repair;
+mod statements;
 mod tablestats;
 mod tasks;
 mod traffic;
@@ -27,6 +28,7 @@ use layout::{format_size, header_row, write_columns};
 pub(super) use node::info;
 pub(super) use operations::{cleanup, operations, removal_status};
 pub(super) use repair::repair;
+pub(super) use statements::{statementstats, toppartitions, trace};
 pub(super) use tablestats::{tablestats, tablestats_json, tablestats_sorted};
 pub(super) use tasks::{cancelled_task, task_progress, tasks};
 pub(super) use traffic::{

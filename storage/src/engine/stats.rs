@@ -1,8 +1,10 @@
 //! Per-table stats.
 
+use std::collections::BTreeMap;
+
 use super::{Engine, EngineInner, Table, TableLatencies};
 use crate::compaction::{CompactionPlanner, candidate};
-use crate::model::{TableId, Token};
+use crate::model::{PartitionLabel, TableId, Token};
 use crate::sstable::{PartitionSizes, RowSketch, SizeEstimate};
 
 /// Size and activity stats for one table.
@@ -92,6 +94,20 @@ impl Engine {
         let mut sizes = PartitionSizes::default();
         view.sstables().iter().for_each(|sstable| sizes.merge(sstable.sizes()));
         Some(sizes)
+    }
+
+    /// Returns the largest partitions of each SSTable with their uncompressed sizes in bytes, summed
+    /// across SSTables. The sums include overwritten rows and omit parts below 1 MiB.
+    pub fn large_partitions(&self, table: TableId) -> BTreeMap<PartitionLabel, u64> {
+        let mut sizes = BTreeMap::<_, u64>::new();
+        let Ok(table) = self.inner.tables.get(table) else { return sizes };
+        for sstable in table.view.load().sstables() {
+            for (partition, bytes) in sstable.largest_partitions() {
+                let size = sizes.entry(partition.clone()).or_default();
+                *size = size.saturating_add(*bytes);
+            }
+        }
+        sizes
     }
 }
 

@@ -55,6 +55,22 @@ impl PartitionKeyRef<'_> {
     }
 }
 
+/// Identifies a partition in statistics, in bounded space.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PartitionLabel {
+    /// The key's position on the ring.
+    pub token: Token,
+    /// The key, unless it is empty or longer than 256 bytes.
+    pub key: Option<Box<[u8]>>,
+}
+
+impl PartitionLabel {
+    /// Copies `key`, or only its token if it is long.
+    pub fn new(PartitionKeyRef { token, key }: PartitionKeyRef<'_>) -> PartitionLabel {
+        PartitionLabel { token, key: (1..=256).contains(&key.len()).then(|| key.into()) }
+    }
+}
+
 /// A position between partitions. It always sorts before or after a key, never equal to it.
 ///
 /// A range contains the partitions between its bounds. A start of `AtKey(k)` includes `k` and a

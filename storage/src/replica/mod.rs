@@ -25,6 +25,6 @@ pub use protection::FilteringProtection;
 pub use read_repair::ReadRepair;
 pub use reader::{PageEnd, PageItem, PageReader};
 pub use reconcile::{PageRequest, ReconcileStatus, Reconciliation};
-pub use run::ReplicaRead;
+pub use run::{ReplicaRead, ScanCounts};
 
 pub use crate::read::PartitionProgress;

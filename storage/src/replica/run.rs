@@ -33,10 +33,21 @@ enum PageState {
     Failed,
 }
 
+/// The work of a read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScanCounts {
+    /// Live rows, including those that a filter rejected.
+    pub rows: u64,
+    /// Tombstones.
+    pub tombstones: u64,
+}
+
 /// The counts that determine where a page ends.
 #[derive(Default)]
 struct PageProgress {
     live_rows: u64,
+    /// Live rows that the filter rejected.
+    filtered_rows: u64,
     tombstones: u64,
     /// Live rows in the current partition, including earlier pages.
     partition_rows: u32,
@@ -89,6 +100,12 @@ impl ReplicaRead {
     /// Returns the number of tombstones scanned so far.
     pub fn tombstones(&self) -> u64 {
         self.progress.tombstones
+    }
+
+    /// Returns the rows and tombstones scanned so far.
+    pub fn scanned(&self) -> ScanCounts {
+        let PageProgress { live_rows, filtered_rows, tombstones, .. } = self.progress;
+        ScanCounts { rows: live_rows + filtered_rows, tombstones }
     }
 
     /// Returns the position at which a limit ended the page, or `None` if the read is in progress
@@ -204,6 +221,7 @@ impl PageConsumer<'_> {
             false => row.is_some() && filter.matches_row(live)?,
         };
         progress.tombstones += if is_match { 0 } else { u64::from(stats.tombstones) };
+        progress.filtered_rows += u64::from(!is_match && row.is_some());
         Ok(is_match)
     }
 }

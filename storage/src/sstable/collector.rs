@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::format::columns::ColumnMask;
+use super::format::largest::LargestPartitions;
 use super::format::sizes::PartitionSizes;
 use super::format::sketch::{PartitionHash, RowSketch};
 use super::format::stats::SsTableStats;
@@ -25,6 +26,7 @@ pub(super) struct StatsCollector {
     /// Cell count before the current partition.
     cells_before: u64,
     sizes: PartitionSizes,
+    pub(super) largest: LargestPartitions,
     /// Hash of the current partition's key.
     partition_hash: PartitionHash,
     row_sketch: RowSketch,
@@ -91,6 +93,9 @@ impl StatsCollector {
         let largest_bytes = &mut self.stats.largest_partition_bytes;
         *largest_bytes = self.partition_bytes.max(*largest_bytes);
         self.sizes.add(self.partition_bytes, self.stats.cells - self.cells_before);
+        if let Some((token, key)) = &self.last_key {
+            self.largest.add(PartitionKeyRef { token: *token, key }, self.partition_bytes);
+        }
     }
 
     /// Records the uncompressed size of a data block.

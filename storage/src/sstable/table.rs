@@ -22,12 +22,13 @@ use super::format::footer::{
 };
 use super::format::frame::{FRAME_BYTES, UNCOMPRESSED_BYTES_MAX, salt};
 use super::format::header::{Header, LENGTH_PREFIX_BYTES, VERSION};
+use super::format::largest::LargestPartitions;
 use super::format::sizes::PartitionSizes;
 use super::format::stats::SsTableStats;
 use super::format::top_index::TopIndex;
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
-use crate::model::{PartitionKey, SsTableId, Token};
+use crate::model::{PartitionKey, PartitionLabel, SsTableId, Token};
 
 /// Section names, in file order.
 pub(super) const BLOCKS: &str = "blocks";
@@ -36,6 +37,7 @@ pub(super) const INDEX: &str = "index";
 pub(super) const STATS: &str = "stats";
 /// The optional sections.
 pub(super) const SIZES: &str = "sizes";
+pub(super) const LARGEST: &str = "largest";
 pub(super) const COLUMNS: &str = "columns";
 
 /// An open SSTable, shared by all its readers. Only its index file can change.
@@ -50,6 +52,7 @@ pub struct SsTable {
     file_bytes: u64,
     stats: SsTableStats,
     sizes: PartitionSizes,
+    largest: LargestPartitions,
     columns: Option<ColumnMask>,
     filter: Filter,
     index: TopIndex,
@@ -188,8 +191,8 @@ impl SsTable {
         }
         let sections = reader.directory(&footer, header_length)?;
         for section in &sections {
-            let is_known =
-                [BLOCKS, FILTER, INDEX, STATS, SIZES, COLUMNS].contains(&section.name.as_str());
+            let is_known = [BLOCKS, FILTER, INDEX, STATS, SIZES, LARGEST, COLUMNS]
+                .contains(&section.name.as_str());
             if section.required && !is_known {
                 let name = &section.name;
                 let message = format!(
@@ -216,6 +219,9 @@ impl SsTable {
         let sizes = read_optional(SIZES)?.map(|(offset, bytes)| {
             PartitionSizes::decode(&bytes).map_err(|e| reader.corrupt(SIZES, offset, e))
         });
+        let largest = read_optional(LARGEST)?.map(|(offset, bytes)| {
+            LargestPartitions::decode(&bytes).map_err(|e| reader.corrupt(LARGEST, offset, e))
+        });
         let columns = read_optional(COLUMNS)?.map(|(offset, bytes)| {
             ColumnMask::decode(&bytes).map_err(|e| reader.corrupt(COLUMNS, offset, e))
         });
@@ -237,6 +243,7 @@ impl SsTable {
             file_bytes,
             stats,
             sizes,
+            largest: largest.transpose()?.unwrap_or_default(),
             columns,
             filter,
             index,
@@ -272,6 +279,11 @@ impl SsTable {
     /// Returns the partition size histograms, which are empty if the file has no `sizes` section.
     pub fn sizes(&self) -> &PartitionSizes {
         &self.sizes
+    }
+
+    /// Returns up to 8 partitions of at least 1 MiB with their sizes in bytes, largest first.
+    pub fn largest_partitions(&self) -> &[(PartitionLabel, u64)] {
+        &self.largest.0
     }
 
     /// Returns the columns of the rows, or `None` if the SSTable may contain anything else.

@@ -25,7 +25,7 @@ use super::format::murmur3::murmur3_token;
 use super::format::top_index::TopIndex;
 use super::options::WriterOptions;
 use super::output::FileWriter;
-use super::table::{BLOCKS, COLUMNS, FILTER, INDEX, SIZES, STATS, SsTable, file_name};
+use super::table::{BLOCKS, COLUMNS, FILTER, INDEX, LARGEST, SIZES, STATS, SsTable, file_name};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::position::{check_bound_length, check_row_length};
 use crate::model::{
@@ -389,7 +389,7 @@ impl SsTableWriter {
         let offset = self.output.append(bytes)?;
         let crc = crc32_salted(salt(&self.id, offset), bytes);
         let length = bytes.len() as u64;
-        let required = ![SIZES, COLUMNS].contains(&name);
+        let required = ![SIZES, LARGEST, COLUMNS].contains(&name);
         let name = name.to_owned();
         Ok(Section { name, required, has_block_checksums: false, offset, length, crc })
     }
@@ -437,15 +437,18 @@ impl SsTableWriter {
         }];
         let filter = std::mem::replace(&mut self.filter, FilterBuilder::new(1.0)).finish();
         let columns = self.collector.columns();
+        let largest = std::mem::take(&mut self.collector.largest);
         let (stats, sizes) = std::mem::take(&mut self.collector).finish();
         let top_index = std::mem::take(&mut self.top_index);
-        for name in [FILTER, INDEX, STATS, SIZES, COLUMNS] {
+        for name in [FILTER, INDEX, STATS, SIZES, LARGEST, COLUMNS] {
             let mut bytes = Vec::new();
             match (name, columns) {
                 (FILTER, _) => filter.encode(&mut bytes),
                 (INDEX, _) => top_index.encode(&mut bytes),
                 (STATS, _) => stats.encode(&mut bytes),
                 (SIZES, _) => sizes.encode(&mut bytes),
+                (LARGEST, _) if largest.0.is_empty() => continue,
+                (LARGEST, _) => largest.encode(&mut bytes),
                 (_, Some(columns)) => columns.encode(&mut bytes),
                 (_, None) => continue,
             }

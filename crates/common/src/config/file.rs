@@ -43,6 +43,7 @@ impl Config {
         let text = match value.get_ref() {
             DeValue::String(text) => text.to_string(),
             DeValue::Integer(number) if number.radix() == 10 => number.as_str().to_string(),
+            DeValue::Float(number) => number.as_str().to_string(),
             DeValue::Boolean(value) => value.to_string(),
             other => return Err(format!("{name}: {} is not {}", other.type_str(), key.range)),
         };

@@ -38,6 +38,10 @@ pub enum ValueRange {
     Secret,
     /// A [`BackupUrl`], or empty.
     BackupUrl,
+    /// An HTTP or HTTPS URL without credentials, or empty.
+    HttpUrl,
+    /// A number from 0 to 1.
+    Fraction,
     /// An IP address.
     Address,
     /// An IP address, or empty for the described fallback.
@@ -74,6 +78,10 @@ impl std::fmt::Display for ValueRange {
             ValueRange::OptionalPath => write!(f, "a path, or empty"),
             ValueRange::Secret => write!(f, "a password, or empty"),
             ValueRange::BackupUrl => write!(f, "an absolute path, s3://BUCKET/PREFIX, or empty"),
+            ValueRange::HttpUrl => {
+                write!(f, "an http:// or https:// URL without credentials, or empty")
+            }
+            ValueRange::Fraction => write!(f, "a number from 0 to 1"),
             ValueRange::Address => write!(f, "an IP address"),
             ValueRange::AddressOr(description) => {
                 write!(f, "an IP address, or empty for {description}")
@@ -132,7 +140,7 @@ impl Key {
     /// Returns whether `value` is written without quotes in TOML.
     pub(super) fn is_unquoted(&self, value: &str) -> bool {
         match self.range {
-            ValueRange::Number(..) | ValueRange::Switch => true,
+            ValueRange::Number(..) | ValueRange::Fraction | ValueRange::Switch => true,
             ValueRange::Optional(range) => matches!(range, ValueRange::Number(..)) || value == "-1",
             _ => false,
         }
@@ -315,6 +323,17 @@ const NODE_KEYS: &[Key] = &[
         },
         show: |config| config.data_dir.display().to_string(),
     },
+    Key {
+        name: "init_dir",
+        help: "Directory of *.cql scripts. The node that initializes the cluster runs them once, in \
+            name order, before it accepts clients.",
+        range: ValueRange::OptionalPath,
+        set: |config, text| {
+            config.init_dir = (!text.is_empty()).then(|| PathBuf::from(text));
+            Some(())
+        },
+        show: |config| config.init_dir.as_ref().map_or(String::new(), |d| d.display().to_string()),
+    },
     name!("data_center", data_center, "Data center of this node, used by drivers for routing."),
     name!("rack", rack, "Rack of this node."),
     number!(
@@ -340,10 +359,19 @@ const NODE_KEYS: &[Key] = &[
         },
         show: |config| config.seeds.join(", "),
     },
+    time!(
+        "cluster.seed_timeout",
+        seed_timeout,
+        Duration::ZERO,
+        HOUR,
+        "If not 0, the first reachable seed in the list initializes the cluster after this time, \
+         without a majority. Seeds can then start one after another, as in Cassandra, but a \
+         network partition during the first start can create two clusters."
+    ),
     Key {
         name: "cluster.broadcast_address",
-        help: "Address advertised to other nodes and drivers. Required when listening on \
-            0.0.0.0 or behind NAT.",
+        help: "Address advertised to other nodes and drivers. Required behind NAT. A node that \
+            listens on 0.0.0.0 defaults to the address of its default route.",
         range: ValueRange::HostOr("the listen addresses"),
         set: |config, text| {
             config.advertise_address = match text {
@@ -353,6 +381,38 @@ const NODE_KEYS: &[Key] = &[
             Some(())
         },
         show: |config| config.advertise_address.clone().unwrap_or_default(),
+    },
+    Key {
+        name: "cluster.broadcast_rpc_address",
+        help: "Address advertised to drivers, with an optional :port, such as a port that a \
+            container publishes. The port defaults to listen.native_transport_port.",
+        range: ValueRange::HostOr("cluster.broadcast_address"),
+        set: |config, text| {
+            config.broadcast_rpc_address = match (text, seed::Seed::parse(text, 1)) {
+                ("", _) => None,
+                (_, Some(seed::Seed::Address(a))) if a.ip().is_unspecified() => return None,
+                (_, parsed) => Some(parsed.map(|_| text.to_owned())?),
+            };
+            Some(())
+        },
+        show: |config| config.broadcast_rpc_address.clone().unwrap_or_default(),
+    },
+    Key {
+        name: "cluster.internal_client_networks",
+        help: "Drivers that connect from these networks are given each node's \
+            cluster.broadcast_address instead of its cluster.broadcast_rpc_address. Requires the \
+            same listen.native_transport_port on all nodes.",
+        range: ValueRange::List("CIDR ranges such as 10.1.0.0/16"),
+        set: |config, text| {
+            let ranges = text.split(',').map(str::trim).filter(|range| !range.is_empty());
+            config.internal_client_networks =
+                ranges.map(|range| range.parse().ok()).collect::<Option<_>>()?;
+            Some(())
+        },
+        show: |config| {
+            let ranges = config.internal_client_networks.iter().map(ToString::to_string);
+            ranges.collect::<Vec<_>>().join(", ")
+        },
     },
     time!(
         "cluster.bootstrap_timeout",
@@ -494,8 +554,35 @@ const NODE_KEYS: &[Key] = &[
         http_port,
         0,
         65_535,
-        "Port of the HTTP server (/metrics, /ready); 0 disables it."
+        "Port of the HTTP server (the console, /metrics and /ready); 0 disables it."
     ),
+    Key {
+        name: "http.console",
+        help: "Whether the HTTP server serves the web console.",
+        range: ValueRange::Switch,
+        set: |config, text| {
+            config.http_console = text.parse().ok()?;
+            Some(())
+        },
+        show: |config| config.http_console.to_string(),
+    },
+    Key {
+        name: "http.allowed_hosts",
+        help: "Names under which browsers may open the console, besides IP addresses, localhost \
+            and the node's advertised name. A name may start with `*.`.",
+        range: ValueRange::List("host names"),
+        set: |config, text| {
+            let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
+            let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+            let parse = |name: &str| {
+                let is_valid = name.strip_prefix("*.").unwrap_or(name).bytes().all(is_name_byte);
+                is_valid.then(|| name.to_ascii_lowercase())
+            };
+            config.http_allowed_hosts = names.map(parse).collect::<Option<_>>()?;
+            Some(())
+        },
+        show: |config| config.http_allowed_hosts.join(","),
+    },
     Key {
         name: "commit_log.sync",
         help: "When a write is acknowledged. group: after a sync shared with concurrent writes; \
@@ -668,6 +755,30 @@ const NODE_KEYS: &[Key] = &[
          statement without its literals and the sizes of its bound values are logged. 0 \
          disables the slow query log."
     ),
+    Key {
+        name: "tracing.probability",
+        help: "Fraction of client requests that are traced. The traces are sent to \
+            tracing.otlp_endpoint if that is set, and kept in system_traces otherwise.",
+        range: ValueRange::Fraction,
+        set: |config, text| {
+            config.trace_probability = text.parse().ok().filter(|p| (0.0..=1.0).contains(p))?;
+            Some(())
+        },
+        show: |config| config.trace_probability.to_string(),
+    },
+    Key {
+        name: "tracing.otlp_endpoint",
+        help: "Base URL of an OpenTelemetry collector that accepts OTLP over HTTP, such as \
+            http://localhost:4318. `helenus serve` sends spans to its path /v1/traces, with the \
+            headers in the environment variable OTEL_EXPORTER_OTLP_HEADERS.",
+        range: ValueRange::HttpUrl,
+        set: |config, text| {
+            let location = text.strip_prefix("http://").or(text.strip_prefix("https://"));
+            let is_valid = location.is_some_and(|rest| !rest.is_empty() && !rest.contains('@'));
+            (is_valid || text.is_empty()).then(|| text.clone_into(&mut config.otlp_endpoint))
+        },
+        show: |config| config.otlp_endpoint.clone(),
+    },
     switch!(
         "repair.enabled",
         repair_enabled,

@@ -1,4 +1,4 @@
-//! Seed parsing and validation of the settings that a multi-node cluster requires.
+//! Seeds, advertised addresses and validation of the settings that a multi-node cluster requires.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -39,7 +39,30 @@ impl Seed {
     }
 }
 
+/// The clients that reach each node at its internode IP address, not at its advertised client
+/// address.
+#[derive(Clone, Debug, Default)]
+pub struct InternalClients {
+    networks: Vec<ipnet::IpNet>,
+    port: u16,
+}
+
+impl InternalClients {
+    /// Returns the native protocol port of all nodes if `client` is internal.
+    #[must_use]
+    pub fn port_for(&self, client: IpAddr) -> Option<u16> {
+        let client = client.to_canonical();
+        self.networks.iter().any(|network| network.contains(&client)).then_some(self.port)
+    }
+}
+
 impl Config {
+    /// Returns the clients selected by `cluster.internal_client_networks`.
+    #[must_use]
+    pub fn internal_clients(&self) -> InternalClients {
+        InternalClients { networks: self.internal_client_networks.clone(), port: self.cql_port }
+    }
+
     /// Returns the seeds, using this node's internode port as the default port.
     pub fn parsed_seeds(&self) -> impl Iterator<Item = Seed> + '_ {
         self.seeds.iter().filter_map(|text| Seed::parse(text, self.internode_port))
@@ -89,14 +112,6 @@ pub(super) fn validate(config: &Config) -> Result<(), String> {
             ));
         }
     }
-    let listen_addresses =
-        [config.listen_address, config.internode_address.unwrap_or(config.listen_address)];
-    if config.advertise_address.is_none() && listen_addresses.iter().any(IpAddr::is_unspecified) {
-        return Err("cluster.seeds is set and the node listens on all interfaces: set \
-             cluster.broadcast_address to the address or host name that peers and drivers \
-             should use"
-            .to_owned());
-    }
     Ok(())
 }
 
@@ -131,13 +146,11 @@ mod tests {
     }
 
     #[test]
-    fn seeds_require_reachable_address() {
+    fn seeds_require_fixed_ports() {
         let mut config = Config::default();
         config.set("listen.address", "0.0.0.0").unwrap();
         config.validate().unwrap();
         config.set("cluster.seeds", "10.0.0.1").unwrap();
-        assert!(config.validate().unwrap_err().contains("set cluster.broadcast_address"));
-        config.set("cluster.broadcast_address", "node1").unwrap();
         config.validate().unwrap();
         config.set("listen.storage_port", "0").unwrap();
         assert!(config.validate().unwrap_err().contains("listen.storage_port is 0"));

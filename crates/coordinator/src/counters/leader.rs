@@ -25,7 +25,6 @@ use helenus_common::error::{Error, Result};
 use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
 use helenus_platform::clock::Clock;
 use helenus_replica::{ReplicaError, request_context};
-use helenus_telemetry::Traces;
 
 /// Handles counter updates that peers forward to this node as their leader.
 pub struct CounterLeader {
@@ -35,8 +34,6 @@ pub struct CounterLeader {
     pub coordinator: Weak<Coordinator>,
     /// Timestamps requests.
     pub clock: Arc<dyn Clock>,
-    /// Records the events of traced requests.
-    pub traces: Arc<Traces>,
 }
 
 impl std::fmt::Debug for CounterLeader {
@@ -70,7 +67,7 @@ impl CounterLeader {
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         let leader = self.clone();
         verbs.register(Verb::CounterMutation, move |from, message, _| {
-            let context = request_context(from, &message, &*leader.clock, &leader.traces);
+            let context = request_context(from, &message, &*leader.clock);
             HandlerOutcome::Pending(Box::pin(leader.clone().respond(context, message)))
         });
     }

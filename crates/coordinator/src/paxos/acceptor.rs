@@ -17,7 +17,6 @@ use helenus_replica::{ReplicaError, failure, request_context};
 use helenus_storage::model::{LogPosition, Slice};
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
 use helenus_storage::{Budget, ReadStatus};
-use helenus_telemetry::Traces;
 
 use super::message::{AcceptorState, Partition, Phase, Report, Request, Response, Vote};
 use super::store::{self, Bounds, Scope};
@@ -30,8 +29,6 @@ type Result<T> = std::result::Result<T, ReplicaError>;
 pub struct PaxosVerbHandler {
     /// Weak because the coordinator owns internode messaging, which owns this.
     pub coordinator: Weak<Coordinator>,
-    /// Records the events of traced requests.
-    pub traces: Arc<Traces>,
 }
 
 impl PaxosVerbHandler {
@@ -54,7 +51,7 @@ impl PaxosVerbHandler {
     ) -> std::result::Result<HandlerOutcome, Failure> {
         let coordinator = self.coordinator.upgrade();
         let coordinator = coordinator.ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
-        let context = request_context(from, message, &*coordinator.clock, &self.traces);
+        let context = request_context(from, message, &*coordinator.clock);
         let request = Request::decode(&message.payload)
             .map_err(|error| ReplicaError::malformed("Paxos request", error))?;
         let proposer = from.host_id;

@@ -239,7 +239,7 @@ impl Electorate {
         for (index, node) in voters.iter().filter_map(|i| Some((*i, self.placement.node(*i)?))) {
             if let Some(peers) = coordinator.peers().filter(|_| !node.is_self) {
                 let payload = payload.get_or_insert_with(|| request.encode()).clone();
-                let (deadline, trace) = (context.deadline, context.trace_id());
+                let (deadline, trace) = (context.deadline, context.trace.clone());
                 let request =
                     helenus_internode::Request { verb: Verb::Paxos, payload, deadline, trace };
                 remote.push((index, peers.internode.request(&node.target, request)));

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use helenus_common::HostId;
 use helenus_storage::ReadTracker;
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef};
+use helenus_storage::replica::ScanCounts;
 
 use super::response_queue::{ReplicaResponse, ResponseQueue, TaggedResponses};
 use super::{Planner, ReadOptions, ReadReplica, ReadServices, SpeculativeRetryPolicy};
@@ -59,6 +60,8 @@ pub(super) struct ReadContext {
     pub(super) hold_until: LogPosition,
     /// Tombstones scanned locally.
     pub(super) tombstones: u64,
+    /// The work of all rounds. Each counts with its busiest replica.
+    pub(super) scanned: ScanCounts,
     /// Unacknowledged read repairs by request tag.
     read_repairs: BTreeMap<u32, ReadRepair>,
     read_repair_bytes: usize,
@@ -88,6 +91,7 @@ impl ReadContext {
             deferred: options.deferred,
             hold_until: LogPosition::START,
             tombstones: 0,
+            scanned: ScanCounts::default(),
             read_repairs: BTreeMap::new(),
             read_repair_bytes: 0,
             substitutes: BTreeMap::new(),
@@ -103,6 +107,16 @@ impl ReadContext {
     pub(super) fn begin_page(&mut self) {
         self.tombstones = 0;
         self.request.deadline = self.now() + self.timeout;
+    }
+
+    /// Counts the work of one replica, as far as it exceeds `round_max`, the most in its round.
+    pub(super) fn add_scanned(&mut self, round_max: &mut ScanCounts, scanned: ScanCounts) {
+        let add = |total: &mut u64, max: &mut u64, count: u64| {
+            *total = total.saturating_add(count.saturating_sub(*max));
+            *max = count.max(*max);
+        };
+        add(&mut self.scanned.rows, &mut round_max.rows, scanned.rows);
+        add(&mut self.scanned.tombstones, &mut round_max.tombstones, scanned.tombstones);
     }
 
     /// Allocates a request tag that is unique within this read.
@@ -130,7 +144,7 @@ impl ReadContext {
 
     /// Sends a request whose response will carry `tag`.
     pub(super) fn send(&mut self, contact: &ReadReplica, verb: Verb, payload: Bytes, tag: u32) {
-        let (deadline, trace) = (self.request.deadline, self.request.trace_id());
+        let (deadline, trace) = (self.request.deadline, self.request.trace.clone());
         let request = Request { verb, payload, deadline, trace };
         let handler = self.responses.clone();
         let internode = &self.services.internode;

@@ -7,12 +7,12 @@ use std::time::Duration;
 use helenus_storage::model::{ColumnSet, RowRef, Slice};
 use helenus_storage::replica::{
     FilteringProtection, PageRequest, PagingPosition, ReconcileStatus, Reconciliation,
-    ReplicaCommand, ReplicaRead,
+    ReplicaCommand, ReplicaRead, ScanCounts,
 };
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use super::context::ReadContext;
-use super::local::{LocalRead, trace_local_sources};
+use super::local::LocalRead;
 use super::response_queue::RemoteResult;
 use super::round::{Indexes, ReplicaPageRequest, RequestState, Round, RoundStatus};
 use super::{ReadError, ReadReplica, ReplicaCandidates, Subread};
@@ -57,6 +57,8 @@ pub(super) struct ReadExecutor {
     storage_failure: Option<String>,
     /// Tombstones scanned locally in this round.
     round_tombstones: u64,
+    /// The most work that any replica has reported for the current round.
+    round_scanned: ScanCounts,
     /// The client's column selection, saved when the read widens to all columns.
     client_columns: Option<ColumnSet>,
     /// Work units needed to merge the pages received.
@@ -111,6 +113,7 @@ impl ReadExecutor {
             is_plan_stale: false,
             storage_failure: None,
             round_tombstones: 0,
+            round_scanned: ScanCounts::default(),
             client_columns: None,
             merge_cost: 0,
             has_yielded: false,
@@ -348,7 +351,7 @@ impl ReadExecutor {
         let inputs: Indexes =
             needed_pages.iter().map(|page_request| page_request.replica).collect();
         self.round = Some(Round::new(needed_pages, uses_digests));
-        self.round_tombstones = 0;
+        (self.round_tombstones, self.round_scanned) = Default::default();
         let is_self = |input: &&usize| self.input_contact(**input).is_some_and(|c| c.is_self);
         let data_input = inputs.iter().find(is_self).or(inputs.first()).copied();
         let mut local_request = None;
@@ -408,7 +411,7 @@ impl ReadExecutor {
             state: RequestState::Pending,
         });
         if replica.is_self {
-            trace_local_sources(&context.request, context.services.replica.engine(), &command.read);
+            let span = context.services.replica.trace_read(&context.request, &command.read);
             let mut command = command.into_owned();
             let limit = &mut command.read.tombstones_max;
             *limit = limit.saturating_sub(context.tombstones);
@@ -421,6 +424,7 @@ impl ReadExecutor {
                 tombstones_reported: 0,
                 host_id,
                 sent_at,
+                span,
             });
             return;
         }
@@ -490,8 +494,9 @@ impl ReadExecutor {
             (Err(error), address) => format!("READ request to {address} failed: {error}"),
         });
         match response.and_then(|bytes| RequestState::from_response(&bytes)) {
-            Ok(state) => {
+            Ok((state, scanned)) => {
                 latencies.record(&contact.host_id, latency, now);
+                context.add_scanned(&mut self.round_scanned, scanned);
                 request.state = state;
             }
             Err(error) => {
@@ -548,6 +553,7 @@ impl ReadExecutor {
         local.tombstones_reported += tombstones;
         self.round_tombstones += tombstones;
         context.tombstones += tombstones;
+        context.add_scanned(&mut self.round_scanned, local.read.scanned());
         context.hold_until = context.hold_until.max(local.read.newest_log_position());
         let request =
             self.round.as_mut()?.requests.iter_mut().find(|request| request.tag == local.tag)?;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_common::HostId;
-use helenus_common::context::RequestContext;
 use helenus_platform::pool::PoolError;
+use helenus_storage::ReadStatus;
 use helenus_storage::replica::ReplicaRead;
-use helenus_storage::{Engine, ReadCommand, ReadStatus, SourceDecision};
+use helenus_telemetry::Span;
 
 use super::ReadServices;
 use super::response_queue::{ReplicaResponse, ResponseQueue};
@@ -29,6 +29,8 @@ pub(super) struct LocalRead {
     /// This node's id, for latency tracking.
     pub(super) host_id: HostId,
     pub(super) sent_at: Duration,
+    /// Ends when the read is dropped.
+    pub(super) span: Option<Span>,
 }
 
 impl LocalRead {
@@ -64,6 +66,7 @@ impl LocalRead {
             return self.record_abandoned(services);
         }
         let mut guard = CompletionGuard { queue, tag: self.tag, result: None };
+        self.span.iter().for_each(|span| helenus_replica::trace_resume(span, &status));
         let pool_result = services.replica.resume_page(&mut self.read, status);
         if guard.queue.is_closed() {
             self.record_abandoned(services);
@@ -93,31 +96,4 @@ impl Drop for CompletionGuard {
             self.result.take().unwrap_or_else(|| Err(ReplicaError::Pool(PoolError::Panicked)));
         self.queue.push(self.tag, ReplicaResponse::Local(result));
     }
-}
-
-/// Records the memtables and SSTables that a local read accesses, if the request is traced.
-#[inline]
-pub(super) fn trace_local_sources(
-    context: &RequestContext,
-    engine: &Engine,
-    command: &ReadCommand,
-) {
-    let Some(trace) = &context.trace else { return };
-    let Ok(explanation) = engine.explain_read(command) else { return };
-    let mut read_sstables = Vec::new();
-    for (sstable, decision) in &explanation.sstables {
-        let reason = match decision {
-            SourceDecision::Read => {
-                read_sstables.push(sstable.as_str());
-                continue;
-            }
-            SourceDecision::SkippedByKey => "Key range",
-            SourceDecision::SkippedByFilter => "Bloom filter",
-            SourceDecision::SkippedByPosition => "Clustering range",
-        };
-        trace.event(format!("{reason} allows skipping sstable {sstable}"));
-    }
-    let (memtables, sstables, names) =
-        (explanation.memtables, read_sstables.len(), read_sstables.join(", "));
-    trace.event(format!("Merging data from {memtables} memtables and {sstables} sstables {names}"));
 }

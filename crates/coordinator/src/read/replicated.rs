@@ -255,6 +255,11 @@ impl ReplicatedRead {
         self.context.hold_until
     }
 
+    /// Returns the work of all pages, counting the busiest replica of each.
+    pub fn scanned(&self) -> helenus_storage::replica::ScanCounts {
+        self.context.scanned
+    }
+
     /// Returns the number of tombstones scanned locally.
     pub fn tombstones(&self) -> u64 {
         self.context.tombstones

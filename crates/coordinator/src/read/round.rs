@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 use helenus_internode::{Failure, RequestError};
 use helenus_replica::failure;
 use helenus_replica::read_message::ReadResponse;
+use helenus_storage::replica::ScanCounts;
 
 /// Indexes of contacts or of merge inputs.
 pub(super) type Indexes = SmallVec<[usize; 3]>;
@@ -26,11 +27,17 @@ pub(super) enum RequestState {
 }
 
 impl RequestState {
-    /// Decodes a remote replica's response.
-    pub(super) fn from_response(payload: &Bytes) -> Result<RequestState, RequestError> {
+    /// Decodes a remote replica's response, and the work that it reports.
+    pub(super) fn from_response(
+        payload: &Bytes,
+    ) -> Result<(RequestState, ScanCounts), RequestError> {
         match ReadResponse::decode(payload) {
-            Ok(ReadResponse::Page(page)) => Ok(RequestState::Page(Slice::copy(&page))),
-            Ok(ReadResponse::Digest(digest)) => Ok(RequestState::Digest(digest)),
+            Ok(ReadResponse::Page(page, scanned)) => {
+                Ok((RequestState::Page(Slice::copy(&page)), scanned))
+            }
+            Ok(ReadResponse::Digest(digest)) => {
+                Ok((RequestState::Digest(digest), ScanCounts::default()))
+            }
             Err(error) => {
                 Err(RequestError::Failed(Failure::new(failure::MALFORMED, error.to_string())))
             }

@@ -13,13 +13,13 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_replica::failure::describe_failures;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, RowRef, Slice};
-use helenus_storage::replica::{PagingPosition, ReplicaCommand};
+use helenus_storage::replica::{PagingPosition, ReplicaCommand, ScanCounts};
 use helenus_storage::{
     BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadStatus, ReadTracker,
     RowSelection, Sink,
 };
+use helenus_telemetry::Span;
 
-use super::local::trace_local_sources;
 use super::plan::{ReadPlan, parse_speculation};
 use super::{Planner, ReadError, ReadOptions, ReplicaCandidates, ReplicatedRead, Subread};
 use crate::paxos::message::Partition;
@@ -75,6 +75,8 @@ pub struct Read {
     source: Source,
     /// A failure of [`Read::fetch`] or of a Paxos round, which the next [`Read::try_read`] reports.
     pending_error: Option<Error>,
+    /// Covers a local read, until it is dropped.
+    _span: Option<Span>,
 }
 
 enum Source {
@@ -139,7 +141,14 @@ impl Read {
     /// Creates a read of this node's data only.
     pub(crate) fn local(keyspace: KeyspaceId, command: ReadCommand) -> Read {
         let source = Source::Local(Cursor::new(&command));
-        Read { keyspace, consistency: Consistency::One, command, source, pending_error: None }
+        Read {
+            keyspace,
+            consistency: Consistency::One,
+            command,
+            source,
+            pending_error: None,
+            _span: None,
+        }
     }
 
     /// Passes live rows to `sink`. Returns `Pending` if replica responses are outstanding.
@@ -212,6 +221,15 @@ impl Read {
         }
     }
 
+    /// Returns the work that the replicas have reported. It is zero for a local read, which passes
+    /// every live row to the sink and reports [`Read::tombstones`].
+    pub fn scanned_by_replicas(&self) -> ScanCounts {
+        match &self.source {
+            Source::Replicas(read, _) => read.scanned(),
+            Source::Local(_) | Source::Paxos(_) => ScanCounts::default(),
+        }
+    }
+
     /// Resets the tombstone count and the timeout, as if a new page had started.
     pub fn begin_page(&mut self) {
         match &mut self.source {
@@ -265,8 +283,16 @@ impl Coordinator {
             && let Some(rounds) = self.start_serial_read(context, keyspace, &command, params)
         {
             let (consistency, source) = (params.consistency, Source::Paxos(rounds));
-            return Ok(Read { keyspace, consistency, command, source, pending_error: None });
+            return Ok(Read {
+                keyspace,
+                consistency,
+                command,
+                source,
+                pending_error: None,
+                _span: None,
+            });
         }
+        let mut span = None;
         let source = match self.plan_read(keyspace, &command, &params)? {
             Some(plan) => {
                 let (from, tracker) = (params.paging_position(&command), ReadTracker::default());
@@ -274,7 +300,7 @@ impl Coordinator {
                 Source::Replicas(read, Handover::default())
             }
             None => {
-                trace_local_sources(context, self.replica.engine(), &command);
+                span = self.replica.trace_read(context, &command);
                 Source::Local(match params.resume_point {
                     None => Cursor::new(&command),
                     Some(resume_point) => {
@@ -284,7 +310,14 @@ impl Coordinator {
                 })
             }
         };
-        Ok(Read { keyspace, consistency: params.consistency, command, source, pending_error: None })
+        Ok(Read {
+            keyspace,
+            consistency: params.consistency,
+            command,
+            source,
+            pending_error: None,
+            _span: span,
+        })
     }
 
     /// Returns the Paxos rounds of a serial read, or `None` if it needs none. As in Cassandra, a
@@ -363,7 +396,14 @@ impl Coordinator {
     ) -> Result<Read> {
         let read = self.continue_from_pages(context, keyspace, &command, None, params, pages)?;
         let source = Source::Replicas(read, Handover::default());
-        Ok(Read { keyspace, consistency: params.consistency, command, source, pending_error: None })
+        Ok(Read {
+            keyspace,
+            consistency: params.consistency,
+            command,
+            source,
+            pending_error: None,
+            _span: None,
+        })
     }
 
     fn continue_from_pages(

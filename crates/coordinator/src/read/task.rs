@@ -140,11 +140,11 @@ impl Coordinator {
         monitor: &mut M,
     ) -> Result<Poll<ReadStatus>> {
         monitor.on_running(self.clock.monotonic());
+        context.trace.iter().for_each(|span| helenus_replica::trace_resume(span, &reason));
         if let (ReadStatus::NeedsBlocks(blocks), Some(read)) = (reason, task.read()) {
-            context.trace_event(|| format!("Reading {} blocks from disk", blocks.len()));
+            let _span = context.span("storage.fetch_blocks");
             read.fetch(self, blocks);
         } else {
-            context.trace_event(|| "Work budget exhausted; continuing on a worker thread".into());
             // A frequently woken worker tends to preempt the thread that woke it, which has other
             // connections to serve.
             yield_cpu();

@@ -175,7 +175,7 @@ impl ForwardedWriteHandler {
             verb: Verb::Mutation,
             payload,
             deadline: self.deadline,
-            trace: self.handler.context.trace_id(),
+            trace: self.handler.context.trace.clone(),
         };
         let callback = self.handler.clone();
         if let Err(error) = self.internode.request_with_callback(&target, request, callback, tag) {

@@ -4,6 +4,10 @@ use helenus_gossip::HostId;
 
 use super::*;
 
+fn session_id(message: &IncomingMessage) -> Option<[u8; 16]> {
+    message.trace.as_ref().map(|span| span.context().session_id)
+}
+
 #[test]
 fn request_round_trips_with_peer_identity() {
     let fixture = Fixture::new(1);
@@ -75,7 +79,7 @@ fn one_callback_receives_responses_of_three_replicas() {
             verb: Verb::Mutation,
             payload: Bytes::from_static(b"row"),
             deadline: a.internode.deadline(Duration::from_secs(1)),
-            trace: Some([7; 16]),
+            trace: Some(new_tracer().begin([7; 16], None, "QUERY")),
         };
         for node in 2..=4 {
             let callback = collector.clone();
@@ -85,7 +89,9 @@ fn one_callback_receives_responses_of_three_replicas() {
         }
         let responses = collector.wait_for(3).await;
         assert_eq!(responses, [2, 3, 4].map(|tag| (tag, ok(b"row"))));
-        assert!(replicas.iter().all(|node| node.handler.received()[0].trace == Some([7; 16])));
+        assert!(
+            replicas.iter().all(|node| session_id(&node.handler.received()[0]) == Some([7; 16]))
+        );
     });
 }
 
@@ -324,7 +330,7 @@ fn forwarded_request_is_sent_once_and_each_node_responds() {
                 verb: Verb::Mutation,
                 payload: Bytes::from_static(payload),
                 deadline: a.internode.deadline(Duration::from_secs(1)),
-                trace: Some([7; 16]),
+                trace: Some(new_tracer().begin([7; 16], None, "QUERY")),
             };
             let forwarded = ForwardingInfo {
                 callback: collector.clone(),
@@ -351,7 +357,7 @@ fn forwarded_request_is_sent_once_and_each_node_responds() {
         assert_eq!(code(2), (4, Failure::FORWARDING_FAILED));
         let received = c.handler.received.lock().clone();
         assert_eq!(
-            (received.len(), received[0].0.host_id, received[0].1.trace),
+            (received.len(), received[0].0.host_id, session_id(&received[0].1)),
             (1, HostId([2; 16]), Some([7; 16]))
         );
         assert_eq!((a.metrics.sent[1].get(), b.metrics.forwarded.get()), (1, 2));

@@ -101,7 +101,18 @@ impl TestHandler {
     }
 }
 
+fn new_tracer() -> helenus_telemetry::Tracer {
+    let clock = Arc::new(helenus_platform::clock::ManualClock::new(0));
+    let random = Arc::new(helenus_platform::random::SeededRandom::new(1));
+    helenus_telemetry::Tracer::new(clock, random, &Default::default())
+}
+
 impl MessageHandler for TestHandler {
+    fn tracer(&self) -> Option<&helenus_telemetry::Tracer> {
+        static TRACER: std::sync::OnceLock<helenus_telemetry::Tracer> = std::sync::OnceLock::new();
+        Some(TRACER.get_or_init(new_tracer))
+    }
+
     fn receive(
         &self,
         from: &Peer,

@@ -124,7 +124,13 @@ fn documented_example_matches_encoding() {
         trace,
         forward_to: Vec::new(),
     };
-    let trace = Some(0xaaaa_aaaa_aaaa_4aaa_8aaa_aaaa_aaaa_aaaa_u128.to_be_bytes());
+    let trace = Some(Box::new(helenus_telemetry::SpanContext {
+        session_id: 0xaaaa_aaaa_aaaa_4aaa_8aaa_aaaa_aaaa_aaaa_u128.to_be_bytes(),
+        trace_id: [0xbb; 16],
+        span_id: 7,
+        is_retained: true,
+        is_exported: false,
+    }));
     let requests = [
         Message::Request(header(Verb::Mutation, Some(5), None), Bytes::from_static(b"row")),
         Message::Request(header(Verb::Truncate, None, trace), Bytes::from_static(b"t")),

@@ -1,7 +1,7 @@
 //! The access that each admin command requires of a remote client.
 //!
-//! Permissions are those on `ALL MBEANS`, which guard nodetool's commands in Cassandra. No command
-//! returns keys or cells; one that does must also require `SELECT` and `UNMASK` on the table.
+//! Permissions are those on `ALL MBEANS`, which guard nodetool's commands in Cassandra. A result
+//! that describes a table's keys or statements must also be filtered in `visibility.rs`.
 
 use super::protocol::Command;
 
@@ -33,6 +33,8 @@ impl Command {
             | Command::Operations
             | Command::TpStats
             | Command::ProxyHistograms
+            | Command::RequestHistory { .. }
+            | Command::RepairStatus
             | Command::CompactionStats
             | Command::StatusHandoff
             | Command::GetMaxHintWindow
@@ -40,6 +42,12 @@ impl Command {
             | Command::Ready
             | Command::ListTasks
             | Command::WaitTask { .. }
+            | Command::AllNodes { .. }
+            | Command::StatementStats { .. }
+            | Command::TraceStatement { .. }
+            | Command::Trace { .. }
+            | Command::TopPartitions(_)
+            | Command::GetTraceProbability
             | Command::TableStats { .. }
             | Command::TableHistograms { .. }
             | Command::ListSnapshots => Access::Read,
@@ -54,6 +62,7 @@ impl Command {
             | Command::StopCompaction
             | Command::SetCompactionThroughput { .. }
             | Command::SetStreamThroughput { .. }
+            | Command::SetTraceProbability { .. }
             | Command::Verify(_)
             | Command::Scrub(_)
             | Command::RebuildIndex { .. }

@@ -39,6 +39,8 @@ pub(crate) enum AdminError {
     Tls(Box<dyn std::error::Error + Send + Sync>),
     #[error("{0}")]
     InvalidPartitionKey(String),
+    #[error("{0}")]
+    Invalid(String),
     #[error("hinted handoff is unavailable: internode messaging is disabled on this node")]
     HandoffUnavailable,
     #[error("streaming is unavailable: internode messaging is disabled on this node")]

@@ -1,6 +1,7 @@
 //! Operator commands, and the admin socket that serves them to the user that runs the node.
 
 mod access;
+mod all_nodes;
 mod audit;
 mod backups;
 mod compactions;
@@ -8,20 +9,24 @@ mod endpoints;
 mod error;
 mod handoff;
 mod histograms;
+mod history;
 mod indexes;
 mod members;
 mod operations;
+mod partitions;
 pub mod protocol;
 mod remote;
 mod repair;
 mod reset_password;
 mod scrub;
 mod service;
+mod statements;
 mod stats;
 mod tasks;
 #[cfg(test)]
 mod tests;
 mod traffic;
+mod visibility;
 
 use std::future::poll_fn;
 use std::io;
@@ -37,6 +42,7 @@ use helenus_platform::net::{Listener, Stream, accept_until, write_all};
 use helenus_platform::stop::StopFlag;
 
 use super::{Node, Platform};
+pub use all_nodes::NodeResult;
 use audit::Caller;
 pub(super) use backups::NodeBackupHost;
 pub(super) use compactions::sstable_tasks;
@@ -45,16 +51,21 @@ pub use endpoints::Endpoint;
 pub use handoff::PendingHints;
 pub use helenus_topology::{RepairAge, RepairSummary};
 pub use histograms::TableHistograms;
+pub use history::{OperationSample, RequestSample};
 pub(super) use indexes::index_status;
 pub use members::{
     ClusterDescription, DescribedMember, GossipInfo, GossipState, MetadataRecovery, NodeStatus,
     RingToken,
 };
 pub use operations::{CleanupReport, OperationStatus};
+pub use partitions::{HotPartition, LargePartition, PartitionName, TopPartitions};
 use protocol::{Command, REQUEST_BYTES_MAX, Request, Response, VERSION};
 pub(crate) use remote::RemoteAdmin;
+pub use repair::RepairStatus;
 pub use scrub::{ScrubReport, ScrubbedSsTable};
 pub(crate) use service::AdminService;
+pub(crate) use statements::statement_summaries;
+pub use statements::{StatementReport, StatementSummary, TraceReport, TraceSpan, TraceSpanEvent};
 pub use stats::{CorruptSsTable, NodeInfo, TableStatsReport};
 pub use traffic::{NetStats, Percentiles, PoolStats, ProxyHistograms, StreamThroughput};
 
@@ -100,8 +111,8 @@ impl AdminSocket {
         Self::listen(node.platform(), &node.config().data_dir, service, bind)
     }
 
-    /// Like [`AdminSocket::start`], for a node that is waiting to join its cluster and has no
-    /// services yet. Every command fails with `reason`.
+    /// Like [`AdminSocket::start`], for a node that cannot run commands yet.
+    /// Every command fails with `reason`.
     ///
     /// # Errors
     ///
@@ -112,7 +123,7 @@ impl AdminSocket {
         reason: &str,
         bind: impl FnOnce(&std::path::Path) -> io::Result<Box<dyn Listener>>,
     ) -> io::Result<AdminSocket> {
-        let message = format!("not ready: the node is waiting to join its cluster: {reason}");
+        let message = format!("not ready: {reason}");
         Self::listen(platform, data_dir, Err(message), bind)
     }
 

@@ -39,7 +39,7 @@ pub fn socket_path(data_dir: &Path) -> PathBuf {
 }
 
 /// An admin request.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Request {
     /// See [`VERSION`].
     pub version: u32,
@@ -59,7 +59,7 @@ impl std::fmt::Debug for Password {
 }
 
 /// An admin command.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "lowercase")]
 pub enum Command {
     /// Returns a [`super::NodeStatus`] for each member.
@@ -94,6 +94,14 @@ pub enum Command {
     TpStats,
     /// Returns coordinator latencies as [`super::ProxyHistograms`].
     ProxyHistograms,
+    /// Returns this node's latest [`super::RequestSample`]s, oldest first. It keeps ten minutes of
+    /// them if it serves the console, and otherwise none.
+    RequestHistory {
+        /// The maximum number of samples.
+        count: usize,
+    },
+    /// Returns the cluster's [`super::RepairStatus`].
+    RepairStatus,
     /// Returns whether hinted handoff is enabled.
     StatusHandoff,
     /// Enables hinted handoff.
@@ -249,6 +257,38 @@ pub enum Command {
         /// Keyspace or `keyspace.table` names. Empty selects all.
         names: Vec<String>,
     },
+    /// Runs a read-only command on every member, and returns a [`super::NodeResult`] for each. A
+    /// member has two seconds to respond.
+    AllNodes {
+        /// A command that reports on one node.
+        inner: Box<Command>,
+    },
+    /// Returns a [`super::StatementReport`].
+    StatementStats {
+        /// Merges the statistics of all members.
+        #[serde(default)]
+        cluster: bool,
+    },
+    /// Makes every member trace its next execution of a statement.
+    TraceStatement {
+        /// See [`super::StatementSummary::id`].
+        id: String,
+    },
+    /// Returns a [`super::TraceReport`] with the spans of all members. A client needs no permission
+    /// for a trace that it started.
+    Trace {
+        /// The tracing session id, a UUID.
+        id: String,
+    },
+    /// Returns [`super::TopPartitions`].
+    TopPartitions(TopPartitionsOptions),
+    /// Returns the fraction of requests that are traced.
+    GetTraceProbability,
+    /// Sets the fraction of requests that are traced until the next restart.
+    SetTraceProbability {
+        /// A number from 0 to 1.
+        probability: f64,
+    },
     /// Quarantines corrupt SSTables and returns their new paths.
     Quarantine {
         /// SSTable paths or file names.
@@ -278,6 +318,20 @@ pub enum Command {
         /// The snapshot to delete, or `None` for all.
         tag: Option<String>,
     },
+}
+
+/// The options of [`Command::TopPartitions`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopPartitionsOptions {
+    /// Keyspace or `keyspace.table` names. Empty selects all.
+    pub names: Vec<String>,
+    /// Partitions per table, from 1 to 256.
+    pub count: usize,
+    /// The time to sample for, up to five minutes. `None` reports the last 30 to 60 seconds at once.
+    pub duration_millis: Option<u64>,
+    /// Merges the counts of all members.
+    #[serde(default)]
+    pub cluster: bool,
 }
 
 /// An operation on a backup repository.

@@ -13,12 +13,12 @@ use helenus_common::identity::Identity;
 use helenus_platform::channel::bounded;
 use helenus_query::{Authorizer, Services};
 use helenus_transport::{ConnectionContext, DeferredResponse, HandlerOutcome, overloaded_error};
-use serde_json::Value;
 
 use super::access::Access;
 use super::audit::Caller;
 use super::error::AdminError;
 use super::protocol::{Command, REQUEST_BYTES_MAX};
+use super::visibility::visible_result;
 use super::{AdminService, COMMANDS_MAX, parse_request, to_response};
 
 /// Serves the admin requests of a node's client connections.
@@ -50,7 +50,7 @@ impl RemoteAdmin {
     /// Fails if the request is malformed or denied, or too many commands are running.
     pub(crate) fn start(
         &self,
-        services: &Services,
+        services: &Arc<Services>,
         connection: &ConnectionContext<'_>,
         values: &Values<'_>,
         out: &mut ResponseWriter<'_>,
@@ -79,14 +79,11 @@ impl RemoteAdmin {
         // A disconnect drops the response's future, but must not abandon a command halfway.
         let (sender, mut receiver) = bounded(1);
         let runtime = service.tracker.runtime().clone();
-        let hides_backups = command == Command::ListTasks
-            && !Authorizer::new(services, &services.metadata.roles(), &caller.identity)?
-                .is_superuser();
+        let services = services.clone();
         let execution = async move {
-            let mut outcome = service.execute_for(&caller, command).await;
-            if hides_backups && let Ok(Value::Array(tasks)) = &mut outcome {
-                tasks.retain(|task| !task["kind"].as_str().is_some_and(is_backup_task));
-            }
+            let outcome = service.execute_for(&caller, command.clone()).await;
+            let outcome = outcome
+                .and_then(|result| visible_result(&services, &caller.identity, &command, result));
             drop(slot);
             drop(sender.try_send(serde_json::to_vec(&to_response(outcome)).unwrap_or_default()));
         };
@@ -132,7 +129,7 @@ fn write_response(out: &mut ResponseWriter<'_>, json: &[u8]) {
 }
 
 /// Returns whether only a superuser may see or cancel a task of this kind.
-fn is_backup_task(kind: &str) -> bool {
+pub(super) fn is_backup_task(kind: &str) -> bool {
     kind.starts_with("backup") || kind.starts_with("restore")
 }
 
@@ -147,6 +144,7 @@ impl AdminService {
                 "this command is only available on the node's host; run it there with --data-dir",
             )),
             Access::Read if authenticator != Authenticator::Password => Ok(()),
+            Access::Read if command.reads_own_trace(identity) => Ok(()),
             Access::Read if authorizer.has(Permission::Describe, &Resource::AllMbeans) => Ok(()),
             Access::Read => authorizer.require(Permission::Select, &Resource::AllMbeans),
             Access::Execute | Access::Superuser if *identity == Identity::Anonymous => {

@@ -1,15 +1,27 @@
-//! The `repair` command, and the repair age that `status` shows.
+//! The `repair` command, and the repair ages that `status` and the console show.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use helenus_common::HostId;
 use helenus_topology::{RepairAge, RepairScope, RepairSummary};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::error::{AdminError, Result};
 use super::protocol::RepairOptions;
 use super::service::resolve_selection;
 use super::{AdminService, NodeStatus};
+
+/// The repair state of the cluster's tables.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairStatus {
+    /// This node's `repair.enabled`.
+    pub enabled: bool,
+    /// This node's `repair.interval`.
+    pub interval_seconds: u64,
+    /// One entry for each table that has more than one replica.
+    pub tables: Vec<RepairAge>,
+}
 
 impl AdminService {
     /// Validates the options and starts a repair task.
@@ -71,6 +83,15 @@ impl AdminService {
     pub(crate) fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
         let replication = self.replication.as_ref();
         replication.map(|replication| replication.repair.repair_ages(member)).unwrap_or_default()
+    }
+
+    pub(super) fn repair_status(&self) -> RepairStatus {
+        let tables = self.replication.as_ref().map(|services| services.repair.table_repair_ages());
+        RepairStatus {
+            enabled: self.config.repair_enabled,
+            interval_seconds: self.config.repair_interval.as_secs(),
+            tables: tables.unwrap_or_default(),
+        }
     }
 
     pub(super) fn add_repair_ages(&self, nodes: &mut [NodeStatus]) {

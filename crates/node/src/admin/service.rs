@@ -20,11 +20,13 @@ use serde_json::{Value, json};
 
 use super::access::Access;
 use super::error::{AdminError, Result};
+use super::history::RequestHistory;
 use super::protocol::{Command, TableSelection};
 use super::{
     PoolStats, compactions, endpoints, handoff, histograms, indexes, members, stats, traffic,
 };
 use crate::cluster::{ClockSkews, Membership};
+use crate::handler::RequestState;
 use crate::maintenance::{MaintenanceError, StorageMaintenance};
 use crate::readiness::Readiness;
 use crate::replication::Replication;
@@ -53,7 +55,7 @@ fn resolve_table(schema: &Schema, keyspace: &str, name: &str) -> Result<Arc<Tabl
 }
 
 /// Resolves keyspace and `keyspace.table` names to stored tables. An empty list selects all.
-fn resolve_names(schema: &Schema, names: &[String]) -> Result<Vec<Arc<Table>>> {
+pub(super) fn resolve_names(schema: &Schema, names: &[String]) -> Result<Vec<Arc<Table>>> {
     if names.is_empty() {
         return Ok(schema.tables().values().filter(is_stored_table).cloned().collect());
     }
@@ -82,7 +84,7 @@ pub(super) fn resolve_selection(
     }
 }
 
-fn to_json(value: impl serde::Serialize) -> Result<Value> {
+pub(super) fn to_json(value: impl serde::Serialize) -> Result<Value> {
     Ok(serde_json::to_value(value)?)
 }
 
@@ -104,8 +106,10 @@ pub(crate) struct AdminService {
     pub(crate) backups: Arc<BackupService>,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) server_metrics: Arc<ServerMetrics>,
+    pub(crate) request_history: Arc<RequestHistory>,
     /// Per-table client request latencies.
     pub(crate) latencies: Arc<TableLatencies>,
+    pub(crate) requests: RequestState,
     pub(crate) task_registry: Arc<TaskRegistry>,
     pub(crate) tracker: TaskTracker,
     pub(crate) audit: Option<Arc<AuditLog>>,
@@ -161,6 +165,23 @@ impl AdminService {
                     now,
                 ))
             }
+            Command::RequestHistory { count } => to_json(self.request_history.latest(count)),
+            Command::RepairStatus => to_json(self.repair_status()),
+            Command::AllNodes { inner } => to_json(self.all_nodes(*inner).await?),
+            Command::StatementStats { cluster } => to_json(self.statements(cluster).await?),
+            Command::TraceStatement { id } => to_json(self.trace_statement(id).await?),
+            Command::Trace { id } => to_json(self.trace(id).await?),
+            Command::TopPartitions(options) => to_json(self.top_partitions(options).await?),
+            Command::GetTraceProbability => to_json(self.requests.tracer.probability()),
+            Command::SetTraceProbability { probability } => {
+                if !(0.0..=1.0).contains(&probability) {
+                    let message = "Trace probability must be between 0 and 1";
+                    return Err(AdminError::Invalid(message.to_owned()));
+                }
+                self.requests.tracer.set_probability(probability);
+                tracing::info!(probability, "trace probability changed");
+                Ok(Value::Null)
+            }
             Command::StatusHandoff => to_json(self.require_hints()?.is_enabled()),
             Command::EnableHandoff | Command::DisableHandoff => {
                 handoff::set_enabled(self.require_hints()?, command == Command::EnableHandoff);
@@ -203,7 +224,9 @@ impl AdminService {
             Command::CancelTask { id } => {
                 to_json(self.task_registry.cancel(id).ok_or(AdminError::UnknownTask(id))?)
             }
-            Command::Info => to_json(stats::info(&self.config, store, membership)),
+            Command::Info => {
+                to_json(stats::info(&self.config, store, membership, self.readiness.is_listening()))
+            }
             Command::Repair(options) => self.start_repair(options),
             Command::Flush(scope) => {
                 for table in resolve_selection(&schema, &scope)? {

@@ -149,7 +149,12 @@ fn corrupt_sstables(store: &LocalStore) -> Vec<CorruptSsTable> {
     corruptions.collect()
 }
 
-pub(super) fn info(config: &Config, store: &LocalStore, membership: &Membership) -> NodeInfo {
+pub(super) fn info(
+    config: &Config,
+    store: &LocalStore,
+    membership: &Membership,
+    is_listening: bool,
+) -> NodeInfo {
     let (identity, engine) = (store.identity.get(), &store.engine);
     let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
     let uptime = store.clock.monotonic().saturating_sub(store.opened_at);
@@ -169,7 +174,7 @@ pub(super) fn info(config: &Config, store: &LocalStore, membership: &Membership)
             false => membership.local_state().unwrap_or(MemberState::Registered).to_string(),
         },
         gossip_active: membership.gossip().is_some(),
-        native_transport_active: !engine.is_drained(),
+        native_transport_active: is_listening && !engine.is_drained(),
         load: store.load_bytes(),
         generation_no: identity.gossip_generation,
         uptime_seconds: uptime.as_secs(),

@@ -43,8 +43,8 @@ impl Addresses {
         }
     }
 
-    /// Like [`Addresses::from_config`], but resolves the advertised host name or, when listening on
-    /// all interfaces, detects the machine's address.
+    /// Like [`Addresses::from_config`], but resolves the advertised host names or, when listening
+    /// on all interfaces, detects the machine's address.
     pub(super) async fn resolve(
         config: &Config,
         network: &dyn Network,
@@ -61,11 +61,34 @@ impl Addresses {
                 choose_address(&resolved, internode)
             }
             None if internode.is_unspecified() || config.listen_address.is_unspecified() => {
-                network.local_ip()
+                let detected = network.local_ip();
+                if detected.is_none() && !config.seeds.is_empty() {
+                    return Err(OpenError::Cluster(
+                        "cannot detect this node's address without a default route: set \
+                         cluster.broadcast_address to the address that peers should use"
+                            .to_owned(),
+                    ));
+                }
+                detected
             }
             None => None,
         };
-        Ok(Addresses::from_config(config, advertised))
+        let mut addresses = Addresses::from_config(config, advertised);
+        let rpc_address = config.broadcast_rpc_address.as_deref();
+        match rpc_address.and_then(|text| Seed::parse(text, config.cql_port)) {
+            Some(Seed::Address(address)) => addresses.clients = address,
+            Some(Seed::Name(host, port)) => {
+                let resolved = resolve(network, runtime, &host).await.map_err(|error| {
+                    OpenError::Cluster(format!(
+                        "cannot resolve cluster.broadcast_rpc_address '{host}': {error}"
+                    ))
+                })?;
+                let ip = choose_address(&resolved, config.listen_address);
+                addresses.clients = SocketAddr::new(ip.unwrap_or(addresses.clients.ip()), port);
+            }
+            None => {}
+        }
+        Ok(addresses)
     }
 }
 

@@ -90,6 +90,7 @@ impl Discovery<'_> {
         };
         // The member that this node would succeed, and since when it has been unreachable.
         let mut suspect: Option<(HostId, Duration)> = None;
+        let mut seed_timer = SeedTimer { timeout: config.seed_timeout, candidate_since: None };
         loop {
             let seeds = self.resolve_seeds().await;
             let generation =
@@ -101,7 +102,14 @@ impl Discovery<'_> {
                 return Err(OpenError::Cluster("the node is stopping".to_owned()));
             };
             self.check_registration_not_aborted()?;
-            let (reason, delay) = match next_action(addresses.internode, &seeds, &report) {
+            let mut action = next_action(addresses.internode, &seeds, &report);
+            let is_empty = report.responses.iter().all(|response| response.cluster_id.is_none());
+            if is_empty && !config.seed_timeout.is_zero() {
+                let is_seed_of = |peer: &SocketAddr| messaging.gossip.is_seed_of(peer);
+                let now = platform.clock.monotonic();
+                action = seed_timer.decide(addresses.internode, &seeds, &report, is_seed_of, now);
+            }
+            let (reason, delay) = match action {
                 InitDecision::Initialize
                     if former_peer.is_some() || config.replace_address.is_some() =>
                 {
@@ -230,6 +238,45 @@ fn next_action(local_address: SocketAddr, seeds: &Seeds, report: &ShadowReport) 
     }
 }
 
+/// The initialization rule of `cluster.seed_timeout`, for seeds that know of no cluster.
+struct SeedTimer {
+    timeout: Duration,
+    /// Since when this node has been the one to initialize, without interruption.
+    candidate_since: Option<Duration>,
+}
+
+impl SeedTimer {
+    fn decide(
+        &mut self,
+        local: SocketAddr,
+        seeds: &Seeds,
+        report: &ShadowReport,
+        is_seed_of: impl Fn(&SocketAddr) -> bool,
+        now: Duration,
+    ) -> InitDecision {
+        let Seeds { addresses, unresolved } = seeds;
+        let responded = |seed: &SocketAddr| report.responses.iter().any(|r| r.address == *seed);
+        let (initializer, timeout) = if addresses.contains(&local) {
+            let is_only_seed = addresses.len() + unresolved.len() == 1;
+            let first = addresses.iter().find(|seed| **seed == local || responded(seed));
+            (first, if is_only_seed { Duration::ZERO } else { self.timeout })
+        } else if unresolved.is_empty() && addresses.iter().all(|s| responded(s) && is_seed_of(s)) {
+            // Each node may list only the others. Wait longer than a seed that lists itself.
+            (addresses.iter().chain([&local]).min(), 2 * self.timeout)
+        } else {
+            (None, self.timeout)
+        };
+        if initializer != Some(&local) {
+            self.candidate_since = None;
+            return InitDecision::Wait(WaitReason::NoCluster);
+        }
+        match now >= *self.candidate_since.get_or_insert(now) + timeout {
+            true => InitDecision::Initialize,
+            false => InitDecision::Wait(WaitReason::SeedTimeout(timeout)),
+        }
+    }
+}
+
 /// Initializes the data directory of a node whose join request was accepted.
 fn init_joined_directory(
     platform: &Platform,
@@ -267,6 +314,51 @@ fn init_joined_directory(
 mod tests {
     use super::*;
     use helenus_gossip::SeedResponse;
+
+    /// Returns after how many seconds `node` initializes a cluster, if it does. `lists` holds the
+    /// seeds of each running node.
+    fn initializes_after(node: u16, lists: &[&[u16]]) -> Option<u64> {
+        let address = |node: u16| SocketAddr::from(([10, 0, 0, 1], node));
+        let list = |node: u16| lists.get(usize::from(node)).copied();
+        let own_seeds = list(node).unwrap().iter().copied();
+        let seeds =
+            Seeds { addresses: own_seeds.clone().map(address).collect(), unresolved: Vec::new() };
+        let response = |seed| SeedResponse {
+            address: address(seed),
+            host: HostId::from_u128(1),
+            cluster_id: None,
+            in_shadow: true,
+        };
+        let running = own_seeds.filter(|seed| *seed != node && list(*seed).is_some());
+        let report = ShadowReport {
+            responses: running.map(response).collect(),
+            seeds: seeds.addresses.len(),
+            cluster_id: None,
+            complete: false,
+            known_generation: None,
+            conflicts: Vec::new(),
+        };
+        let is_seed_of = |peer: &SocketAddr| list(peer.port()).is_some_and(|l| l.contains(&node));
+        let mut timer = SeedTimer { timeout: Duration::from_secs(5), candidate_since: None };
+        (0..60).find(|seconds| {
+            let now = Duration::from_secs(*seconds);
+            timer.decide(address(node), &seeds, &report, is_seed_of, now)
+                == InitDecision::Initialize
+        })
+    }
+
+    #[test]
+    fn seed_timeout_selects_one_initializer() {
+        let outcome = |lists: &[&[u16]]| -> Vec<_> {
+            (0..).zip(lists).map(|(node, _)| initializes_after(node, lists)).collect()
+        };
+        assert_eq!(outcome(&[&[0, 1, 2]]), [Some(5)]);
+        assert_eq!(outcome(&[&[1, 0], &[1, 0], &[1, 0]]), [None, Some(5), None]);
+        assert_eq!(outcome(&[&[0], &[0, 1], &[0, 1, 2]]), [Some(0), None, None]);
+        assert_eq!(outcome(&[&[1, 2], &[0, 2], &[0, 1]]), [Some(10), None, None]);
+        assert_eq!(outcome(&[&[1], &[2], &[1]]), [None, Some(10), None]);
+        assert_eq!(outcome(&[&[1]]), [None]);
+    }
 
     #[test]
     fn unresolved_seed_blocks_initialization() {

@@ -29,5 +29,5 @@ pub(crate) use membership::Membership;
 pub use membership::{MembershipCommandError, ShutdownReason};
 pub(super) use messaging::Messaging;
 pub(crate) use start::open_member;
-pub(crate) use topology_events::visible_members;
-pub(crate) use watch::ClusterWatcher;
+pub(crate) use topology_events::{InternalAddresses, visible_members};
+pub(crate) use watch::{ClusterWatcher, follow_seed_names};

@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use cql_lite::wire::{Event, StatusChangeKind, TopologyChangeKind};
 use helenus_common::HostId;
+use helenus_common::config::InternalClients;
 use helenus_gossip::GossipView;
+use helenus_transport::AddressTranslator;
 
 use helenus_cluster::members::{Member, MemberState};
+use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 
 use super::Addresses;
@@ -41,6 +44,27 @@ pub(crate) fn visible_members<'a>(
         }
     }
     by_address
+}
+
+/// Reports internode IP addresses to the clients in `cluster.internal_client_networks`.
+#[derive(Debug)]
+pub(crate) struct InternalAddresses {
+    pub(crate) clients: InternalClients,
+    /// Weak, so that the event hub does not keep the metadata log open.
+    pub(crate) metadata: Weak<Metadata>,
+}
+
+impl AddressTranslator for InternalAddresses {
+    fn translate(&self, client: SocketAddr, node: SocketAddr) -> SocketAddr {
+        let internal = self.clients.port_for(client.ip()).and_then(|port| {
+            let state = self.metadata.upgrade()?.state();
+            let members = state.members.all().filter(|member| member.cql_address == node);
+            // A replaced member may have had the same client address.
+            let member = members.min_by_key(|member| member.state == MemberState::Left)?;
+            Some(SocketAddr::new(member.internode_address.ip(), port))
+        });
+        internal.unwrap_or(node)
+    }
 }
 
 /// The state of a node as last reported to drivers.

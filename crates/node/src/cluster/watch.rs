@@ -1,21 +1,53 @@
 //! Reacts to metadata and gossip changes: publishes this node's application states, fences
 //! departed nodes and notifies drivers.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_cluster::members::MemberState;
+use futures_util::future::{Either, select};
+use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
+use helenus_common::config::Config;
 use helenus_gossip::StateKey;
 use helenus_gossip::state::encode_u64;
 use helenus_transport::EventHub;
 
+use super::addresses::Seeds;
 use super::topology_events::NotifiedState;
 use super::{Membership, Messaging, fencing};
 use crate::store::LocalStore;
 use crate::tasks::TaskTracker;
 
 const LOAD_PUBLISH_INTERVAL: Duration = Duration::from_secs(30);
+const SEED_LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Resolves the seed names again and contacts them while any member is down. If all nodes restart
+/// at new addresses, as pods do, the names may have been outdated at startup.
+pub(crate) async fn follow_seed_names(
+    config: Arc<Config>,
+    membership: Arc<Membership>,
+    store: Arc<LocalStore>,
+    tasks: TaskTracker,
+) {
+    let Some(Messaging { gossip, network, .. }) = membership.messaging() else { return };
+    loop {
+        tasks.sleep(SEED_LOOKUP_INTERVAL).await;
+        if tasks.is_stopping() {
+            return;
+        }
+        let is_up = |member: &Arc<Member>| membership.liveness.is_up(&member.host_id);
+        if store.metadata.state().members.active().all(is_up) {
+            continue;
+        }
+        let lookup = Seeds::resolve(&config, &membership.addresses, &**network, tasks.runtime());
+        let stopped = pin!(tasks.stopped());
+        let Either::Left((seeds, _)) = select(pin!(lookup), stopped).await else { return };
+        let (mut seeds, view) = (seeds.addresses, gossip.view());
+        seeds.retain(|seed| !view.nodes().any(|node| node.up && node.address == Some(*seed)));
+        gossip.gossip_with(seeds);
+    }
+}
 
 /// Keeps gossip, the metadata service and drivers informed of each other's changes.
 pub(crate) struct ClusterWatcher {

@@ -12,7 +12,7 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_query::Execution;
 use helenus_transport::{Client, DeferredResponse};
 
-use super::slow_query::normalize;
+use super::normalize::{Literals, normalize};
 use super::{RequestHandler, RequestSummary};
 use crate::tasks::TaskTracker;
 
@@ -97,7 +97,8 @@ fn begin(
     let events = statements.into_iter().map(|((keyspace, table), prepared)| {
         // Without comments, padding cannot push the statement out of its record. The extra
         // character makes the record show that it was truncated.
-        let text = normalize(&prepared.text, is_data_access, OPERATION_BYTES_MAX + 1);
+        let literals = if is_data_access { Literals::Hide } else { Literals::Keep };
+        let text = normalize(&prepared.text, literals, OPERATION_BYTES_MAX + 1);
         AuditEvent {
             keyspace: keyspace.map(str::to_owned),
             table: table.map(str::to_owned),

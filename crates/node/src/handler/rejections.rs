@@ -44,17 +44,14 @@ impl RejectionCounts {
         }
     }
 
-    /// Returns the non-zero counts with their labels.
+    /// Returns the counts with their labels. Zeros are included, because `rate()` misses the first
+    /// increase of a series that is absent until then.
     pub(crate) fn samples(&self) -> Vec<(Labels, f64)> {
         let mut samples = Vec::new();
         for (error, counts) in ERROR_LABELS.into_iter().zip(&self.counts) {
             for (level, count) in Consistency::ALL.iter().zip(counts) {
-                let count = count.load(Ordering::Relaxed);
-                if count > 0 {
-                    let labels =
-                        vec![("error", error.to_owned()), ("level", level.name().to_owned())];
-                    samples.push((labels, count as f64));
-                }
+                let labels = vec![("error", error.to_owned()), ("level", level.name().to_owned())];
+                samples.push((labels, count.load(Ordering::Relaxed) as f64));
             }
         }
         samples
@@ -75,6 +72,8 @@ mod tests {
         rejections.record(&error);
         rejections.record(&Error::invalid("something else"));
         let labels = vec![("error", "unavailable".to_owned()), ("level", "QUORUM".to_owned())];
-        assert_eq!(rejections.samples(), [(labels, 2.0)]);
+        let mut samples = rejections.samples();
+        samples.retain(|(_, count)| *count > 0.0);
+        assert_eq!(samples, [(labels, 2.0)]);
     }
 }

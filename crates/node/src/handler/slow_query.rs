@@ -6,17 +6,15 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::wire::{BoundValue, Values};
 use smallvec::SmallVec;
 
+use super::normalize::statement_text;
 use super::{RequestHandler, RequestSummary};
 use helenus_common::error::Error;
 use helenus_query::Prepared;
 use helenus_transport::ConnectionContext;
 
-/// Maximum length of a logged statement, in characters.
-const STATEMENT_CHARS_MAX: usize = 1000;
 /// Maximum number of bound values whose size is logged.
 const LOGGED_VALUES_MAX: usize = 32;
 
@@ -65,32 +63,6 @@ fn format_sizes(sizes: &[i32], value_count: usize) -> String {
     text
 }
 
-/// Replaces every literal in a statement with `?`.
-fn redact_literals(text: &str) -> String {
-    normalize(text, true, STATEMENT_CHARS_MAX)
-}
-
-/// Returns at most `chars_max` characters of a statement, without comments.
-pub(super) fn normalize(text: &str, hides_literals: bool, chars_max: usize) -> String {
-    let mut lexer = Lexer::new(text);
-    let mut redacted = String::new();
-    let mut previous_end = 0;
-    // Stop at a lexer error, since literals cannot be identified after it.
-    while let Ok(token) = lexer.next_token() {
-        if token.kind == TokenKind::End || redacted.len() > chars_max {
-            break;
-        }
-        let is_constant = hides_literals && token.kind.is_constant();
-        // Collapse whitespace and comments, which may contain sensitive data.
-        if token.start > previous_end && !redacted.is_empty() {
-            redacted.push(' ');
-        }
-        redacted.push_str(if is_constant { "?" } else { token.source(text) });
-        previous_end = token.end;
-    }
-    redacted.chars().take(chars_max).collect()
-}
-
 impl RequestHandler {
     /// Starts timing a deferred request. Returns `None` if the slow query log is disabled.
     pub(super) fn start_slow_query_timer(
@@ -122,7 +94,7 @@ impl RequestHandler {
         {
             tracing::warn!(
                 elapsed_ms = elapsed.as_secs_f64() * 1000.0,
-                statement = redact_literals(&timer.prepared.text),
+                statement = statement_text(&timer.prepared.text),
                 extra_statements = timer.extra_statements,
                 bound_bytes = format_sizes(&timer.value_sizes, timer.value_count),
                 client = %timer.client,
@@ -151,18 +123,7 @@ mod tests {
     use cql_lite::wire::ValuesBuilder;
 
     #[test]
-    fn literals_comments_and_values_are_redacted() {
-        let text = "SELECT \"Name\", f(7) FROM shop.users -- secret\n WHERE id = 'secret' AND n IN \
-                    (-1, 2.5, 0xCAFE) AND ok = true AND u = ? LIMIT 10";
-        assert_eq!(
-            redact_literals(text),
-            "SELECT \"Name\", f(?) FROM shop.users WHERE id = ? AND n IN (?, ?, ?) AND ok = ? AND \
-             u = ? LIMIT ?"
-        );
-        assert_eq!(redact_literals("SELECT 'never closed"), "SELECT");
-        let long_statement = format!("SELECT {} FROM t", "a, ".repeat(1000));
-        assert_eq!(redact_literals(&long_statement).chars().count(), STATEMENT_CHARS_MAX);
-
+    fn values_are_logged_only_by_size() {
         let mut values = ValuesBuilder::positional();
         values.push(BoundValue::Bytes(b"secret")).unwrap();
         values.push(BoundValue::Null).unwrap();

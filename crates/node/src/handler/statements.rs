@@ -9,8 +9,8 @@ use helenus_common::identity::Identity;
 use helenus_query::Prepared;
 use helenus_transport::{Client, MetadataRefresh};
 
-/// Estimated size of a plan, excluding its text.
-const PLAN_BYTES: u64 = 2048;
+/// Estimated size of a plan and its statistics, excluding its text.
+const PLAN_BYTES: u64 = 3072;
 
 /// A plan, with the state needed to detect clients that have cached stale metadata for it.
 #[derive(Clone)]

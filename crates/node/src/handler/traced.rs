@@ -1,4 +1,4 @@
-//! Query tracing for requests with the TRACING flag. An untraced request costs only two branches.
+//! Starts and describes the traces of client requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,10 +10,12 @@ use cql_lite::wire::{
 };
 
 use super::RequestHandler;
+use super::normalize::statement_text;
+use super::statement_stats::table_names;
 use crate::remote_traces::session_id;
 use helenus_query::Prepared;
-use helenus_telemetry::{Trace, TraceStart};
-use helenus_transport::{ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position};
+use helenus_telemetry::{Span, TracedRequest};
+use helenus_transport::ConnectionContext;
 
 /// UUID timestamps count 100 ns ticks.
 const TICKS_PER_MICRO: i64 = 10;
@@ -22,138 +24,144 @@ const VALUES_MAX: usize = 32;
 /// Longer bound values are shown only by their length.
 const VALUE_BYTES_MAX: usize = 256;
 
-impl RequestHandler {
-    pub(super) fn trace_query(
-        &self,
-        context: &ConnectionContext<'_>,
-        out: &mut ResponseWriter<'_>,
-        query: &Query<'_>,
-    ) -> Arc<Trace> {
-        let mut parameters = trace_parameters(&query.options);
-        parameters.insert("query".to_owned(), redact_passwords(query.text).into_owned());
-        self.begin_trace(context, out, "QUERY", "Execute CQL3 query", parameters)
+/// A client request, as far as a trace describes it.
+#[derive(Clone, Copy)]
+pub(super) enum ClientRequest<'a> {
+    Query(&'a Query<'a>),
+    Prepare(&'a Prepare<'a>),
+    Execute(&'a Execute<'a>, &'a Prepared),
+    Batch(&'a Batch<'a>, &'a [(Arc<Prepared>, Values<'a>)]),
+}
+
+impl ClientRequest<'_> {
+    fn command(self) -> &'static str {
+        if matches!(self, ClientRequest::Prepare(_)) { "PREPARE" } else { "QUERY" }
     }
 
-    pub(super) fn trace_prepare(
-        &self,
-        context: &ConnectionContext<'_>,
-        out: &mut ResponseWriter<'_>,
-        prepare: &Prepare<'_>,
-    ) -> Arc<Trace> {
-        let text = redact_passwords(prepare.text).into_owned();
-        let parameters = BTreeMap::from([("query".to_owned(), text)]);
-        self.begin_trace(context, out, "PREPARE", "Preparing CQL3 query", parameters)
-    }
-
-    pub(super) fn trace_execute(
-        &self,
-        context: &ConnectionContext<'_>,
-        out: &mut ResponseWriter<'_>,
-        execute: &Execute<'_>,
-        prepared: &Prepared,
-    ) -> Arc<Trace> {
-        let mut parameters = trace_parameters(&execute.options);
-        parameters.insert("query".to_owned(), prepared.text.to_string());
-        insert_bound_values(&mut parameters, &execute.options.values, &prepared.markers);
-        self.begin_trace(context, out, "QUERY", "Execute CQL3 prepared query", parameters)
-    }
-
-    pub(super) fn trace_batch(
-        &self,
-        context: &ConnectionContext<'_>,
-        out: &mut ResponseWriter<'_>,
-        batch: &Batch<'_>,
-        statements: &[(Arc<Prepared>, Values<'_>)],
-    ) -> Arc<Trace> {
-        let mut parameters = trace_parameters(&batch.options);
-        for (index, (prepared, _)) in statements.iter().enumerate().take(VALUES_MAX) {
-            parameters.insert(format!("query_{index}"), prepared.text.to_string());
+    /// Returns Cassandra's description and parameters of the request, including its values.
+    fn describe(self) -> (&'static str, BTreeMap<String, String>) {
+        let query = |text: &str| ("query".to_owned(), redact_passwords(text).into_owned());
+        match self {
+            ClientRequest::Query(request) => {
+                let mut parameters = trace_parameters(&request.options);
+                parameters.extend([query(request.text)]);
+                ("Execute CQL3 query", parameters)
+            }
+            ClientRequest::Prepare(request) => {
+                ("Preparing CQL3 query", [query(request.text)].into())
+            }
+            ClientRequest::Execute(request, prepared) => {
+                let mut parameters = trace_parameters(&request.options);
+                parameters.insert("query".to_owned(), prepared.text.to_string());
+                insert_bound_values(&mut parameters, &request.options.values, &prepared.markers);
+                ("Execute CQL3 prepared query", parameters)
+            }
+            ClientRequest::Batch(request, statements) => {
+                let mut parameters = trace_parameters(&request.options);
+                for (index, (prepared, _)) in statements.iter().enumerate().take(VALUES_MAX) {
+                    parameters.insert(format!("query_{index}"), prepared.text.to_string());
+                }
+                ("Execute batch of CQL3 queries", parameters)
+            }
         }
-        self.begin_trace(context, out, "QUERY", "Execute batch of CQL3 queries", parameters)
+    }
+}
+
+impl RequestHandler {
+    /// Starts a trace if the client requests one or the request is sampled.
+    #[inline]
+    pub(super) fn start_trace(
+        &self,
+        context: &mut ConnectionContext<'_>,
+        request: ClientRequest<'_>,
+        out: &mut ResponseWriter<'_>,
+    ) {
+        let tracer = &self.shared.state.tracer;
+        if !context.tracing && !tracer.should_sample(context.trace_parent) {
+            return;
+        }
+        let span = self.begin_span(context, request.command());
+        if context.tracing {
+            // Set the id now, so that it is carried along if the response is detached.
+            out.tracing_id(span.trace().session_id);
+            let (description, parameters) = request.describe();
+            let (command, client) = (request.command(), context.client.address.ip());
+            tracer.retain(span.trace(), TracedRequest { command, description, parameters, client });
+        }
+        context.observation.span = Some(span);
     }
 
-    /// Starts a trace and adds its id to the response.
-    fn begin_trace(
-        &self,
-        context: &ConnectionContext<'_>,
-        out: &mut ResponseWriter<'_>,
-        command: &'static str,
-        request: &'static str,
-        parameters: BTreeMap<String, String>,
-    ) -> Arc<Trace> {
-        let services = self.services();
+    #[cold]
+    fn begin_span(&self, context: &ConnectionContext<'_>, name: &'static str) -> Span {
         // Unique timestamps make the id unique.
-        let ticks = services.timestamps.next().saturating_mul(TICKS_PER_MICRO);
+        let ticks = self.services().timestamps.next().saturating_mul(TICKS_PER_MICRO);
         let owner = helenus_query::trace_owner_tag(&context.client.identity);
         let id = session_id(ticks, owner, self.metadata().host_id());
-        // Set the id now, so that it is carried along if the response is detached.
-        out.tracing_id(id);
-        self.shared.state.traces.begin(TraceStart {
-            id,
-            command,
-            request,
-            parameters,
-            client: context.client.address.ip(),
-        })
+        let span = self.shared.state.tracer.begin(id, context.trace_parent, name);
+        span.set("db.system.name", "cassandra");
+        span.set("client.address", context.client.address.ip().to_string());
+        span
     }
 
-    /// Finishes the trace when the response can be sent, so that it includes the commit log wait.
-    pub(super) fn finish_trace(
+    /// Starts a trace if an operator has requested one of the statement, and describes the statement
+    /// in the trace, if there is one. A batch is represented by its first statement.
+    #[inline]
+    pub(super) fn trace_statement(
         &self,
-        trace: Arc<Trace>,
-        handled: HandlerOutcome,
-        out: &mut ResponseWriter<'_>,
-    ) -> HandlerOutcome {
-        let is_pending = |position: &Position| *position > self.watermark();
-        match handled {
-            HandlerOutcome::Responded { hold_until } => {
-                let Some(position) = hold_until.filter(is_pending) else {
-                    trace.finish();
-                    return HandlerOutcome::Responded { hold_until };
-                };
-                let response = out.detach();
-                let handler = self.clone();
-                HandlerOutcome::Pending(Box::pin(async move {
-                    handler.wait_for_commit_log(position, &trace).await;
-                    trace.finish();
-                    DeferredResponse::new(response, Some(position))
-                }))
-            }
-            HandlerOutcome::Pending(response) => {
-                let handler = self.clone();
-                HandlerOutcome::Pending(Box::pin(async move {
-                    let response = response.await;
-                    if let Some(position) = response.hold_until {
-                        handler.wait_for_commit_log(position, &trace).await;
-                    }
-                    trace.finish();
-                    response
-                }))
-            }
+        context: &mut ConnectionContext<'_>,
+        prepared: &Prepared,
+        options: &QueryOptions<'_>,
+    ) {
+        let statement = context.observation.statement.as_ref();
+        let is_requested = statement.is_some_and(|statement| statement.take_trace_request());
+        if is_requested && context.observation.span.is_none() {
+            context.observation.span = Some(self.begin_span(context, "QUERY"));
+        }
+        if let Some(span) = &context.observation.span {
+            self.describe_statement(span, context, prepared, options, is_requested);
         }
     }
 
-    /// Waits until the commit log reaches `position` or fails.
-    async fn wait_for_commit_log(&self, position: Position, trace: &Trace) {
-        let signal = self.watermark_signal();
-        let mut waited = false;
-        loop {
-            let epoch = signal.version();
-            if self.watermark() >= position {
-                break;
+    /// Sets the attributes of the OpenTelemetry semantic conventions for databases and Cassandra.
+    #[cold]
+    fn describe_statement(
+        &self,
+        span: &Span,
+        context: &ConnectionContext<'_>,
+        prepared: &Prepared,
+        options: &QueryOptions<'_>,
+        is_requested: bool,
+    ) {
+        let text = match &context.observation.statement {
+            Some(statement) => statement.text.clone(),
+            None => statement_text(&prepared.text),
+        };
+        let keyword = text.split(|c: char| !c.is_ascii_alphabetic()).next().unwrap_or_default();
+        let operation = Some(keyword.to_ascii_uppercase()).filter(|keyword| keyword != "BEGIN");
+        let operation = operation.unwrap_or_else(|| "BATCH".to_owned());
+        match table_names(&self.metadata().schema(), &context.tables) {
+            Some((keyspace, table)) => {
+                span.rename(format!("{operation} {keyspace}.{table}"));
+                span.set("db.namespace", keyspace);
+                span.set("db.collection.name", table);
             }
-            if self.failure().is_some() {
-                return trace.event("The commit log has failed");
-            }
-            if !waited {
-                trace.event(format!("Waiting for the commit log to reach position {position}"));
-                waited = true;
-            }
-            signal.changed_since(epoch).await;
+            None => span.rename(operation.clone()),
         }
-        if waited {
-            trace.event(format!("The commit log has reached position {position}"));
+        span.set("db.operation.name", operation);
+        span.set("cassandra.consistency.level", options.consistency.to_string().to_lowercase());
+        if let Some(rows) = options.page_size.and_then(|rows| u64::try_from(rows).ok()) {
+            span.set("cassandra.page.size", rows);
         }
+        if is_requested || !span.trace().is_exported() {
+            // The client did not ask for this trace, so it records no values.
+            let mut parameters = trace_parameters(options);
+            parameters.insert("query".to_owned(), text.clone());
+            let (command, description) = ("QUERY", "Execute CQL3 query");
+            let client = context.client.address.ip();
+            let request = TracedRequest { command, description, parameters, client };
+            self.shared.state.tracer.retain(span.trace(), request);
+        }
+        span.set("db.query.text", text);
     }
 }
 

@@ -4,12 +4,13 @@
 
 use std::time::Duration;
 
+use cql_lite::types::text::parse_uuid;
 use helenus_platform::histogram::DecayedSnapshot;
 use helenus_platform::pool::PoolStats;
 use helenus_storage::TableStats;
 
 use super::{NodeVirtualTables, saturating_i64};
-use crate::admin::{ActiveCompaction, sstable_tasks};
+use crate::admin::{ActiveCompaction, StatementSummary, sstable_tasks, statement_summaries};
 use crate::handler::RunningRequest;
 use helenus_schema::system::values::{Cell, bigint, double, int, text, uuid};
 use helenus_schema::{Schema, Table, TableSource};
@@ -39,6 +40,30 @@ impl NodeVirtualTables {
 
     pub(super) fn disk_usage(&self, schema: &Schema) -> Vec<Vec<Cell>> {
         self.rows_per_table(schema, |_, stats| Some(vec![mebibytes(stats.disk_bytes())]))
+    }
+
+    pub(super) fn statement_stats(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+        let count = |count| bigint(saturating_i64(count));
+        let row = |summary: StatementSummary| {
+            vec![
+                text(summary.keyspace),
+                text(summary.table),
+                text(summary.id),
+                count(summary.calls),
+                count(summary.errors),
+                count(summary.max_micros),
+                count(summary.p50_micros),
+                count(summary.p95_micros),
+                count(summary.p99_micros),
+                count(summary.rows_read),
+                count(summary.rows_returned),
+                text(summary.statement),
+                count(summary.tombstones),
+                count(summary.total_micros),
+                summary.trace_id.as_deref().and_then(parse_uuid).and_then(uuid),
+            ]
+        };
+        statement_summaries(schema, &self.statement_stats).into_iter().map(row).collect()
     }
 
     pub(super) fn max_partition_size(&self, schema: &Schema) -> Vec<Vec<Cell>> {

@@ -13,38 +13,36 @@ use helenus_telemetry::Trace;
 impl NodeVirtualTables {
     pub(super) fn trace_sessions(&self, keys: Option<&[PartitionKey]>) -> Vec<Vec<Cell>> {
         let row = |trace: Arc<Trace>| {
-            let start = &trace.start;
-            vec![
-                uuid(start.id),
+            let start = trace.request()?;
+            Some(vec![
+                uuid(trace.session_id),
                 inet(start.client),
                 text(start.command),
                 inet(self.addresses.internode.ip()),
                 int(i32::from(self.addresses.internode.port())),
                 trace.duration().and_then(|duration| int(micros(duration))),
                 map(&start.parameters),
-                text(start.request),
-                bigint(trace.started_at.div_euclid(1000)),
-            ]
+                text(start.description),
+                bigint(trace.started_at.as_millis() as i64),
+            ])
         };
-        filter_by_session(self.traces.sessions(), keys).into_iter().map(row).collect()
+        filter_by_session(self.tracer.traces(), keys).into_iter().filter_map(row).collect()
     }
 
     pub(super) fn trace_events(&self, keys: Option<&[PartitionKey]>) -> Vec<Vec<Cell>> {
         let mut rows = Vec::new();
         // Event ids must also differ between nodes.
         let [_, _, _, _, _, _, _, _, node_bytes @ ..] = self.metadata.host_id().0;
-        for trace in
-            filter_by_session([self.traces.sessions(), self.traces.replica_traces()].concat(), keys)
-        {
+        for trace in filter_by_session(self.tracer.traces(), keys) {
             let mut last_ticks = i64::MIN;
             for event in trace.events() {
                 let elapsed = micros(event.elapsed);
-                let event_micros = trace.started_at.saturating_add(i64::from(elapsed));
+                let event_micros = (trace.started_at + event.elapsed).as_micros() as i64;
                 // Keep ticks strictly increasing so that event ids are unique.
                 let ticks = event_micros.saturating_mul(10).max(last_ticks.saturating_add(1));
                 last_ticks = ticks;
                 rows.push(vec![
-                    uuid(trace.start.id),
+                    uuid(trace.session_id),
                     uuid(timeuuid_at(ticks, node_bytes)),
                     text(event.activity),
                     inet(self.addresses.internode.ip()),
@@ -64,7 +62,7 @@ fn filter_by_session(
     keys: Option<&[PartitionKey]>,
 ) -> Vec<Arc<Trace>> {
     if let Some(keys) = keys {
-        traces.retain(|trace| keys.iter().any(|key| key.key[..] == trace.start.id));
+        traces.retain(|trace| keys.iter().any(|key| key.key[..] == trace.session_id));
     }
     traces
 }

@@ -23,6 +23,11 @@ pub fn trace_owner_tag(identity: &Identity) -> [u8; 4] {
     owner_tag(identity).unwrap_or(OWNER_TAG_MAX).to_be_bytes()
 }
 
+/// Returns whether `identity` started the trace session with this id.
+pub fn owns_trace(identity: &Identity, session_id: &[u8; 16]) -> bool {
+    RowVisibility::OwnTraces(owner_tag(identity)).includes_partition(session_id)
+}
+
 fn owner_tag(identity: &Identity) -> Option<u32> {
     match identity {
         Identity::Anonymous => Some(0),
@@ -51,7 +56,8 @@ impl RowVisibility {
             Ok(match (table.keyspace.as_str(), table.name.as_str()) {
                 _ if authorizer.is_superuser() => RowVisibility::All,
                 ("system_traces", _) => RowVisibility::OwnTraces(owner_tag(request.identity)),
-                ("system", "size_estimates" | "table_estimates") => {
+                ("system", "size_estimates" | "table_estimates")
+                | ("system_views", "statement_stats") => {
                     let tables = request.schema.tables().values();
                     let names = tables
                         .filter(|table| authorizer.may_access(Permission::Select, table))

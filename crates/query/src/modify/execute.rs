@@ -18,6 +18,8 @@ use crate::guardrails::value::ValueGuard;
 use crate::masks::ColumnMasks;
 use crate::request::Request;
 use crate::term::Environment;
+use helenus_storage::model::MutationRef;
+use helenus_telemetry::PartitionAccess;
 
 /// A modification statement with its bound values.
 #[derive(Debug)]
@@ -68,6 +70,7 @@ impl WriteRequest<'_> {
             return self.write_blind(&records, epoch, writer);
         }
         writer.void();
+        self.sample_partitions(&mutations);
         let params = self.update_params(write_type);
         Ok(match services.coordinator.update_counters(context, mutations, params, budget)? {
             UpdateStart::Ready(write) => Execution::from_write(write, None),
@@ -126,11 +129,23 @@ impl WriteRequest<'_> {
         if records.is_empty() {
             return Ok(Execution::COMPLETE);
         }
+        self.sample_partitions(records);
         let Request { services, context, options, .. } = *self.request;
         let options = WriteOptions::new(options.consistency, self.write_type(), records.len());
         let options = WriteOptions { deferred: true, ..options };
         let write = services.coordinator.write(context, records, epoch, options)?;
         Ok(Execution::from_write(write, None))
+    }
+
+    #[inline]
+    fn sample_partitions(&self, mutations: &[impl AsRef<[u8]>]) {
+        let sampler = &self.request.services.partitions;
+        for mutation in mutations.iter().filter(|_| sampler.should_sample()) {
+            let Ok(mutation) = MutationRef::parse(mutation.as_ref()) else { continue };
+            for update in mutation.tables().flatten() {
+                sampler.record(PartitionAccess::Write, update.table(), mutation.key());
+            }
+        }
     }
 
     fn update_params(&self, write_type: WriteType) -> UpdateParams {
@@ -163,6 +178,11 @@ impl WriteRequest<'_> {
                 plan.select_reads(keyspace, &self.request.environment(bindings), &mut selection)?;
             }
             statements.push((Arc::clone(plan), bindings.to_owned(), keyspace));
+        }
+        for (table, key) in selection.table_partitions() {
+            if services.partitions.should_sample() {
+                services.partitions.record(PartitionAccess::Write, table, key.as_ref());
+            }
         }
         let update = Modification {
             services: Arc::clone(services),

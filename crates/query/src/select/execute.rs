@@ -31,6 +31,7 @@ use helenus_common::error::{Error, Result};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_finished};
 use helenus_schema::{BoundFilter, TableSource};
+use helenus_telemetry::{PartitionAccess, RowCounts};
 
 use super::SelectPlan;
 use super::evaluate::BoundTerms;
@@ -63,6 +64,10 @@ pub(crate) struct SelectExecution {
     page_size: u64,
     /// The highest tombstone count of any page.
     max_page_tombstones: u64,
+    /// The tombstones of the internal pages before the current one.
+    earlier_tombstones: u64,
+    /// The rows of the result, once it is complete.
+    rows_returned: u64,
     now: i64,
     now_seconds: i64,
 }
@@ -138,6 +143,15 @@ impl SelectExecution {
         let source = match plan.table.source {
             TableSource::Virtual => open_virtual_table(request, plan, command, &progress)?,
             TableSource::Stored => {
+                for key in command.partitions.keys() {
+                    if services.partitions.should_sample() {
+                        services.partitions.record(
+                            PartitionAccess::Read,
+                            command.table,
+                            key.as_ref(),
+                        );
+                    }
+                }
                 let keyspace = request.keyspace_id(&plan.table)?;
                 let params = read_params(plan, &progress, consistency, page_size);
                 RowSource::Stored(services.coordinator.read(context, keyspace, command, params)?)
@@ -152,6 +166,8 @@ impl SelectExecution {
             tombstone_page_start: 0,
             page_size,
             max_page_tombstones: 0,
+            earlier_tombstones: 0,
+            rows_returned: 0,
             now: context.timestamp_micros,
             now_seconds,
         })
@@ -247,12 +263,28 @@ impl SelectExecution {
         self.count_tombstones();
         if is_finished(&status) {
             self.finish(services, writer)?;
-            context.trace_event(|| {
-                let (rows, tombstones) = (self.progress.rows_emitted, self.max_page_tombstones);
-                format!("Returning {rows} rows, having read {tombstones} tombstone cells")
-            });
+            if let Some(span) = &context.trace {
+                let RowCounts { read, returned, tombstones } = self.row_counts();
+                span.event(format!(
+                    "Returning {returned} rows, having read {tombstones} tombstone cells"
+                ));
+                span.set("db.response.returned_rows", returned);
+                span.set("helenus.rows_read", read);
+                span.set("helenus.tombstones", tombstones);
+            }
         }
         Ok(status)
+    }
+
+    fn row_counts(&self) -> RowCounts {
+        let read = self.stored_read();
+        let replicas = read.map(Read::scanned_by_replicas).unwrap_or_default();
+        let local_tombstones = self.earlier_tombstones + read.map_or(0, Read::tombstones);
+        RowCounts {
+            read: self.progress.rows_read.max(replicas.rows),
+            returned: self.rows_returned,
+            tombstones: local_tombstones.max(replicas.tombstones),
+        }
     }
 
     fn stored_read(&self) -> Option<&Read> {
@@ -283,6 +315,7 @@ impl SelectExecution {
         if self.plan.aggregates.is_some() && rows_read - self.tombstone_page_start >= self.page_size
         {
             self.tombstone_page_start = rows_read;
+            self.earlier_tombstones += read.tombstones();
             read.begin_page();
         }
     }
@@ -313,10 +346,13 @@ impl SelectExecution {
                 }
             }
         }
+        let mut rows = self.progress.rows_emitted;
         if self.plan.sort.is_some() {
+            rows = 0;
             let sorter = std::mem::take(&mut self.progress.sorter);
             for cells in sorter.finish(&self.plan) {
                 write_cells(&self.plan, writer, &cells)?;
+                rows += 1;
                 if self.progress.limits.are_exceeded(writer) {
                     return Err(self.result_too_large_error(services));
                 }
@@ -336,6 +372,7 @@ impl SelectExecution {
             masks.check_paging(&self.plan.table)?;
         }
         writer.finish_rows(state.as_deref());
+        self.rows_returned = rows;
         Ok(())
     }
 
@@ -358,6 +395,15 @@ impl SelectExecution {
             rows_returned: u32::try_from(progress.last_partition_rows).unwrap_or(u32::MAX),
         };
         Some(state.encode())
+    }
+}
+
+impl Drop for SelectExecution {
+    /// Records the work, including that of a read that failed or was cancelled.
+    fn drop(&mut self) {
+        if let Some(stats) = self.plan.stats.get() {
+            stats.record_rows(self.row_counts());
+        }
     }
 }
 
@@ -462,6 +508,7 @@ fn open_virtual_table(
     let keys = keys.as_deref();
     let mut rows = virtual_tables.rows(request.schema, &plan.table, keys)?;
     rows.retain(|row| visibility.includes_row(row));
+    super::client_addresses::translate(request, &plan.table, &mut rows);
     let remote = keys.and_then(|keys| virtual_tables.remote_rows(coordinator, &plan.table, keys));
     let read = VirtualTableRead::new(&plan.table, command, rows, progress.last_emitted.clone())?;
     Ok(RowSource::Virtual(read, remote))

@@ -7,6 +7,7 @@
 
 mod aggregate;
 mod cell_info;
+mod client_addresses;
 mod columns;
 mod evaluate;
 mod execute;
@@ -18,7 +19,7 @@ mod selector;
 mod sink;
 mod sort;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use cql_lite::wire::ColumnSpec;
 
@@ -28,6 +29,7 @@ use super::term::Term;
 use aggregate::Aggregates;
 use columns::NeededColumns;
 use helenus_schema::{ColumnKind, Table};
+use helenus_telemetry::StatementStats;
 use selector::Selector;
 use sort::SortColumn;
 
@@ -39,6 +41,8 @@ pub(crate) use prepare::prepare;
 pub(crate) struct SelectPlan {
     /// The CQL text.
     text: Arc<str>,
+    /// The statistics that executions add their row counts to.
+    pub(crate) stats: OnceLock<Arc<StatementStats>>,
     /// The table.
     pub(crate) table: Arc<Table>,
     /// The names and types of the result columns.

@@ -69,6 +69,7 @@ pub(crate) fn prepare(
         })
         .collect();
     Ok(SelectPlan {
+        stats: Default::default(),
         columns: result_columns(table, statement.json, &outputs, &names),
         projection: RowProjection::new(
             table,

@@ -174,6 +174,10 @@ const TABLES: &[&str] = &[
     "system_auth.identity_to_role (identity text) () role text",
     "system_auth.cidr_groups (cidr_group text) () cidrs frozen<set<frozen<tuple<inet,smallint>>>>",
     "system_auth.cidr_permissions (role text) () cidr_groups frozen<set<text>>",
+    "system_views.statement_stats (keyspace_name text) (table_name text, id text) calls bigint, \
+     errors bigint, max_micros bigint, p50_micros bigint, p95_micros bigint, p99_micros bigint, \
+     rows_read bigint, rows_returned bigint, statement text, tombstones bigint, \
+     total_micros bigint, trace_id uuid",
 ];
 
 /// A parsed table definition.

@@ -120,7 +120,7 @@ pub struct RepairSummary {
     pub warnings: Vec<String>,
 }
 
-/// How long a member's ranges have gone without repair.
+/// How long the ranges of a member or a table have gone without repair.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairAge {
     /// Seconds since the last repair of the oldest range. A range that was never repaired counts
@@ -379,8 +379,22 @@ impl RepairService {
     /// Returns the repair age of each member that shares a range with another replica, or only that
     /// of `member`.
     pub fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
+        self.group_repair_ages(member, |_, replicas| replicas.to_vec())
+    }
+
+    /// Returns the repair age of each table that has more than one replica.
+    pub fn table_repair_ages(&self) -> Vec<RepairAge> {
+        self.group_repair_ages(None, |table, _| [table]).into_values().collect()
+    }
+
+    /// Counts each range of each table toward the groups that `groups_of` returns for its replicas.
+    fn group_repair_ages<Groups: IntoIterator<Item: Ord>>(
+        &self,
+        member: Option<HostId>,
+        groups_of: impl Fn(TableId, &[HostId]) -> Groups,
+    ) -> BTreeMap<Groups::Item, RepairAge> {
         let (state, now) = (self.metadata().state(), self.now_seconds());
-        let mut ages: BTreeMap<HostId, RepairAge> = BTreeMap::new();
+        let mut ages: BTreeMap<Groups::Item, RepairAge> = BTreeMap::new();
         for keyspace in user_keyspaces(&state) {
             let mut ranges = replicated_ranges(self, &state, keyspace);
             ranges.retain_mut(|range| {
@@ -393,8 +407,8 @@ impl RepairService {
                     let repaired_at = state.repairs.repaired_at(table.id, *first, *last);
                     let seconds = now.saturating_sub(repaired_at.unwrap_or(first_seen));
                     let seconds = u64::try_from(seconds).unwrap_or(0);
-                    for host in natural {
-                        let age = ages.entry(*host).or_default();
+                    for group in groups_of(table.id, natural) {
+                        let age = ages.entry(group).or_default();
                         age.ranges_never_repaired += u64::from(repaired_at.is_none());
                         if seconds > age.seconds || age.table.is_empty() {
                             (age.seconds, age.table) = (seconds, table_name(table));

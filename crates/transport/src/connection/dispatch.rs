@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use cql_lite::wire::{ErrorBody, Request, RequestBody, ResponseWriter};
 use helenus_platform::budget::Budget;
-use helenus_telemetry::{OperationType, RequestTables};
+use helenus_telemetry::TraceParent;
 
 use super::Services;
 use super::deferred::{DeferredRequest, panic_error};
@@ -68,14 +68,15 @@ impl Dispatcher<'_> {
         let Dispatcher { services, client, memory } = *self;
         let handler = &*services.handler;
         let mut out = ResponseWriter::new(output, client.version, stream);
+        let trace_parent = body.custom_payload.as_ref().and_then(|payload| {
+            TraceParent::parse(payload.iter().find(|(key, _)| *key == "traceparent")?.1?)
+        });
         let mut context = ConnectionContext {
-            client,
             stream,
             tracing: body.tracing,
-            budget,
+            trace_parent: trace_parent.as_ref(),
             memory: Some(memory),
-            operation_type: OperationType::default(),
-            tables: RequestTables::None,
+            ..ConnectionContext::new(client, budget)
         };
         let outcome = catch_unwind(AssertUnwindSafe(|| match &body.request {
             Request::Query(query) => handler.query(&mut context, query, &mut out),
@@ -92,6 +93,7 @@ impl Dispatcher<'_> {
             kind,
             operation_type: context.operation_type,
             tables: context.tables,
+            observation: context.observation,
             started_at,
         };
         let hold_until = match outcome {

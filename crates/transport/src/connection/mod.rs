@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use cql_lite::wire::compression::decompress_body;
-use cql_lite::wire::frame::{Direction, EVENT_STREAM, HEADER_BYTES, flags};
+use cql_lite::wire::frame::{Direction, EVENT_STREAM, flags};
 use cql_lite::wire::{
     ErrorBody, Event, EventKind, FrameHeader, Opcode, ProtocolVersion, Request, RequestBody,
     Response, ResponseWriter, StatementSource, decode_request,
@@ -51,7 +51,7 @@ pub(super) use offload::ReadBatch;
 use crate::authenticator::Authenticator;
 use crate::clients::{ClientRegistration, Clients};
 use crate::events::{EventHub, Subscription};
-use crate::handler::{Client, Handler, Position};
+use crate::handler::{Client, Handler, Position, error_code};
 use crate::limits::Limits;
 use crate::memory::{
     BASE_BYTES, ConnectionReservation, ResponseMemory, SMALL_RESPONSE_BYTES, overloaded_error,
@@ -69,6 +69,8 @@ use shedding::{ConcurrencyLimit, LoadShedder};
 /// Fixed budget cost of every request.
 const REQUEST_WORK_UNITS: u64 = 16;
 
+/// All connections share the queue delay histogram, so recording every request would contend.
+const QUEUE_DELAY_SAMPLE_INTERVAL: u8 = 16;
 /// The error code that starts an OVERLOADED body.
 const OVERLOADED_CODE: [u8; 4] = [0, 0, 0x10, 0x01];
 
@@ -160,6 +162,8 @@ pub struct Connection {
     offload: Offload,
     backlog: Backlog,
     shedder: LoadShedder,
+    /// Wraps around. Selects the statements whose queue delay is recorded.
+    statement_count: u8,
     concurrency: ConcurrencyLimit,
     /// Number of deferred and offloaded requests in flight.
     deferred_count: usize,
@@ -231,6 +235,7 @@ impl Connection {
             offload: Offload::default(),
             backlog: Backlog::default(),
             shedder: LoadShedder::default(),
+            statement_count: 0,
             deferred_count: 0,
             new_deferred: Vec::new(),
             now: Duration::ZERO,
@@ -450,9 +455,10 @@ impl Connection {
     }
 
     fn put_event(&mut self, event: &Event) {
+        let event = self.services.events.for_client(event, self.client.address);
         let ready = &mut self.output.ready;
         let mut writer = ResponseWriter::new(ready, self.client.version, EVENT_STREAM);
-        writer.response(&Response::Event(event.clone()));
+        writer.response(&Response::Event(event));
         let start = writer.finish().start;
         self.output.finish_frame(start);
         self.services.metrics.events.increment();
@@ -630,9 +636,7 @@ impl Connection {
             }
             _ => {
                 self.check_statement(&decoded.request, body.len())?;
-                if self.should_reject(&decoded.request) {
-                    return Err(overloaded_error());
-                }
+                self.admit(&decoded.request)?;
                 let Some(kind) = RequestKind::from_opcode(opcode) else { return Ok(()) };
                 self.registration.count_request();
                 let (stream, body_bytes) = (header.stream, body.len());
@@ -768,10 +772,15 @@ impl Connection {
             self.registration.set_keyspace(&keyspace);
             self.client.keyspace = Some(keyspace);
         }
-        self.count_error(start);
+        if let Some(code) = self.count_error(start) {
+            timing.observation.record_error(code);
+        }
         self.output.finish_frame(start);
         match hold_until.filter(|until| *until > self.services.handler.watermark()) {
-            Some(until) => self.output.hold(start, until, stream, timing),
+            Some(until) => {
+                timing.observation.wait_for_commit_log(until);
+                self.output.hold(start, until, stream, timing);
+            }
             None => {
                 let now = self.now;
                 self.tables.record(
@@ -785,15 +794,14 @@ impl Connection {
         }
     }
 
-    fn count_error(&self, start: usize) {
-        let header = self.output.ready.get(start..).and_then(FrameHeader::parse);
-        if header.is_some_and(|header| header.opcode == Opcode::Error as u8) {
-            self.services.metrics.errors.increment();
-            let code = self.output.ready.get(start + HEADER_BYTES..).and_then(<[u8]>::first_chunk);
-            if code == Some(&OVERLOADED_CODE) {
-                self.services.metrics.overloaded.increment();
-            }
+    /// Counts the frame at offset `start` if it is an error, and returns its code.
+    fn count_error(&self, start: usize) -> Option<u32> {
+        let code = error_code(self.output.ready.get(start..)?)?;
+        self.services.metrics.errors.increment();
+        if code.to_be_bytes() == OVERLOADED_CODE {
+            self.services.metrics.overloaded.increment();
         }
+        Some(code)
     }
 
     fn respond(&mut self, stream: i16, response: &Response) {
@@ -880,12 +888,23 @@ impl Connection {
         is_waiting.then(|| self.backoff_until.saturating_sub(self.now))
     }
 
-    /// Returns whether to reject a request immediately.
-    fn should_reject(&mut self, request: &Request<'_>) -> bool {
+    /// Fails with OVERLOADED if a request must be rejected immediately.
+    fn admit(&mut self, request: &Request<'_>) -> Result<(), ErrorBody> {
         let (services, client, now) = (&self.services, &self.client, self.now);
+        let delay = self.backlog.delay(now);
+        if self.statement_count.is_multiple_of(QUEUE_DELAY_SAMPLE_INTERVAL) {
+            services.metrics.queue_delay.record(delay);
+        }
+        self.statement_count = self.statement_count.wrapping_add(1);
         let is_read = || services.handler.is_read(client, request);
-        !self.shedder.admit(&services.limits, now, self.backlog.delay(now), is_read)
-            || (self.throws_on_overload && self.is_at_memory_limit())
+        if !self.shedder.admit(&services.limits, now, delay, is_read) {
+            services.metrics.shed.increment();
+            return Err(shedding::error());
+        }
+        if self.throws_on_overload && self.is_at_memory_limit() {
+            return Err(overloaded_error());
+        }
+        Ok(())
     }
 
     /// Reserves memory for the response just written at `start`. Returns `false` if memory is

@@ -118,7 +118,8 @@ impl Output {
     pub(super) fn fail_held(&mut self, error: &ErrorBody, version: ProtocolVersion) -> usize {
         let discarded = self.held.discard_all();
         let count = discarded.len();
-        for (stream, _) in discarded {
+        for (stream, timing) in discarded {
+            timing.observation.record_error(error.kind.code());
             let mut writer = ResponseWriter::new(&mut self.ready, version, stream);
             writer.error(error);
             writer.finish();

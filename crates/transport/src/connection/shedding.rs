@@ -7,12 +7,20 @@
 
 use std::time::Duration;
 
+use cql_lite::wire::{ErrorBody, ErrorKind};
+
 use crate::limits::Limits;
 
 /// The queue delay allowed while shedding.
 const SHEDDING_DELAY_MAX: Duration = Duration::from_millis(250);
 /// Enough to keep a core busy.
 const CONCURRENCY_MIN: usize = 16;
+
+/// Returns the response to a request that [`LoadShedder`] rejected.
+pub(super) fn error() -> ErrorBody {
+    let message = "Server is overloaded: the request queued for too long and was not executed";
+    ErrorBody::new(ErrorKind::Overloaded, message)
+}
 
 /// Rejects requests once a connection's queue delay persistently approaches their timeout.
 ///

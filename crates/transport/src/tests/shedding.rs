@@ -25,6 +25,10 @@ fn rejected(statement: &'static str, throws: bool, rounds: usize, requests: usiz
         }
         let rejected = fixture.services.metrics.overloaded.get() as usize;
         assert_eq!(succeeded + rejected, rounds * requests);
+        let metrics = &fixture.services.metrics;
+        assert_eq!(metrics.shed.get() as usize, rejected);
+        assert_eq!(metrics.queue_delay.count() as usize, (rounds * requests).div_ceil(16));
+        assert!(rejected == 0 || metrics.queue_delay.snapshot().max() > 1_000_000_000);
         let executed = fixture.handler.calls.load(Ordering::SeqCst);
         assert_eq!(executed, succeeded, "rejected requests are not executed");
         client.run_rounds(20, &[statement; 100]).await;

@@ -64,7 +64,10 @@ fn send(
         let internode = sender.internode().unwrap();
         let deadline = internode.deadline(TIMEOUT);
         let request = Request { verb: Verb::Read, payload, deadline, trace: None };
-        Ok(ReadResponse::decode(&internode.request(&target, request).await?).unwrap())
+        Ok(match ReadResponse::decode(&internode.request(&target, request).await?).unwrap() {
+            ReadResponse::Page(page, _) => page_response(page),
+            digest => digest,
+        })
     }
 }
 
@@ -84,6 +87,11 @@ fn failure_code(response: Result<ReadResponse, RequestError>) -> u16 {
     }
 }
 
+/// Returns a response without scan counts, which these tests do not compare.
+fn page_response(page: impl Into<Bytes>) -> ReadResponse {
+    ReadResponse::Page(page.into(), Default::default())
+}
+
 #[test]
 fn remote_pages_and_digests_match_local_reads() {
     let cluster = two_nodes(1, workload::COLUMNS);
@@ -96,7 +104,7 @@ fn remote_pages_and_digests_match_local_reads() {
         let command = ReplicaCommand { bytes_max, ..full_scan(&cluster) };
         let actual = remote_read(&cluster, ReadKind::Page, &command);
         let expected = local_page(&cluster, &command);
-        assert_eq!(actual, Ok(ReadResponse::Page(expected.clone().into())), "{bytes_max} bytes");
+        assert_eq!(actual, Ok(page_response(expected.clone())), "{bytes_max} bytes");
         let actual = remote_read(&cluster, ReadKind::Digest, &command);
         assert_eq!(actual, Ok(ReadResponse::Digest(digest(&expected))));
     }
@@ -114,7 +122,7 @@ fn page_size_is_capped_by_protocol_limit() {
     let expected = local_page(&cluster, &capped);
     assert!(expected.len() < PAGE_BYTES_MAX + 5000 && local_page(&cluster, &unlimited) != expected);
     let actual = remote_read(&cluster, ReadKind::Page, &unlimited).unwrap();
-    assert!(actual == ReadResponse::Page(expected.into()), "page boundary differs");
+    assert!(actual == page_response(expected), "page boundary differs");
 }
 
 #[test]
@@ -153,7 +161,7 @@ fn read_waits_for_newer_epoch() {
     assert!(response.get().is_none(), "responded before reaching the epoch");
     cluster.create_keyspace("other", 1);
     cluster.run_until("the replica responds", || response.get().is_some());
-    let expected = ReadResponse::Page(local_page(&cluster, &command).into());
+    let expected = page_response(local_page(&cluster, &command));
     assert_eq!(response.get(), Some(&Ok(expected)));
 }
 

@@ -16,6 +16,7 @@ pub(crate) mod frame;
 pub(crate) mod header;
 pub(crate) mod histogram;
 pub(crate) mod index_block;
+pub(crate) mod largest;
 pub(crate) mod murmur3;
 pub(crate) mod sizes;
 pub(crate) mod sketch;

@@ -105,6 +105,7 @@ fn exhausted_pool_rejects_only_large_responses() {
                 assert_eq!(harness.receive(), [(1, VOID)]);
             }
             assert!(matches!(harness.query_one("rows 100000"), Response::Result(_)));
+            assert_eq!(harness.connection.services.metrics.shed.get(), 0);
             let rejected = harness.connection.services.metrics.overloaded.get();
             assert_eq!(rejected, if throws_on_overload { 1 } else { 2 });
         }

@@ -1,0 +1,59 @@
+image:
+  # Required: where the image built from the Dockerfile was pushed.
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Decommission the pod with the highest ordinal before lowering this (docs/deployment.md).
+replicas: 3
+# Defaults to NAMESPACE/NAME. These two cannot change after the first start.
+clusterName: ""
+dataCenter: datacenter1
+
+# Other keys of `helenus config`, with quoted values: {"cluster.num_tokens": "8"}
+settings: {}
+# Additional variables, such as AWS_* for backups, in the format of a container's `env`.
+env: []
+# CQL scripts by file name, which must end in .cql. They run once, when the cluster is created.
+initScripts: {}
+
+auth:
+  enabled: true
+  # The first password of the superuser `cassandra`: either a Secret with the key `password`, or
+  # the password itself. Change it later with ALTER ROLE.
+  existingSecret: ""
+  password: ""
+
+tls:
+  # A Secret with tls.crt, tls.key and ca.crt. If set, clients and peers must use TLS.
+  existingSecret: ""
+  # Subject alternative names that identify a node's certificate. Defaults to the name that
+  # `helenus cert node` uses.
+  nodeIdentities: []
+
+persistence:
+  size: 20Gi
+  storageClass: ""
+
+# The node sizes its caches from the memory limit.
+resources:
+  requests: { cpu: "1", memory: 2Gi }
+  limits: { memory: 2Gi }
+
+# Replaces the default, which prefers a separate host for each pod.
+affinity: {}
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+
+podDisruptionBudget:
+  enabled: true
+  maxUnavailable: 1
+
+# Requires the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 30s
+  labels: {}

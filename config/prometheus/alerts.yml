@@ -1,0 +1,370 @@
+# Prometheus alert rules for Helenus. docs/monitoring.md has the setup and a runbook for each alert.
+#
+# The scrape job's name must contain "helenus", and its targets should have a `cluster` label.
+# critical: clients are affected or data is at risk. warning: can wait for working hours.
+groups:
+  - name: helenus-availability
+    rules:
+      - alert: HelenusClusterDown
+        expr: max by (cluster) (up{job=~".*helenus.*"}) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: No node of cluster {{ $labels.cluster }} responds to Prometheus
+          description: >-
+            Run `helenus status` on a node. If that works, fix the scrape; otherwise start the
+            nodes.
+          runbook: docs/monitoring.md#helenusclusterdown
+
+      - alert: HelenusMultipleNodesDown
+        expr: min by (cluster) (sum by (cluster, instance) (helenus_members{up="false"})) >= 2
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            {{ $value }} nodes of cluster {{ $labels.cluster }} are down
+          description: >-
+            Some data may be unavailable at QUORUM. Find the nodes with `helenus status` and restart
+            them.
+          runbook: docs/monitoring.md#helenusmultiplenodesdown
+
+      - alert: HelenusNodeDown
+        expr: up{job=~".*helenus.*"} == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} does not respond to Prometheus
+          description: Read the end of its log and restart it. It catches up automatically.
+          runbook: docs/monitoring.md#helenusnodedown
+
+      - alert: HelenusMemberUnreachable
+        expr: |
+          max by (cluster) (sum by (cluster, instance) (helenus_members{up="false"}))
+            > sum by (cluster) (1 - up{job=~".*helenus.*"})
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has a down member that no failed scrape explains
+          description: >-
+            Compare `helenus status` on several nodes. Fix the network, or restart or remove the
+            member.
+          runbook: docs/monitoring.md#helenusmemberunreachable
+
+      - alert: HelenusNodeNotReady
+        expr: |
+          helenus_ready == 0
+            unless on (cluster, instance) helenus_stream_sessions_ranges_remaining > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} is running but not ready for clients
+          description: Run `helenus ready` on the node; it prints the reason.
+          runbook: docs/monitoring.md#helenusnodenotready
+
+      - alert: HelenusNodeRestarting
+        expr: changes(process_start_time_seconds{job=~".*helenus.*"}[30m]) >= 3
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} restarted {{ $value }} times in 30 minutes
+          description: >-
+            Read the log before each start, and check the kernel log for out-of-memory kills.
+          runbook: docs/monitoring.md#helenusnoderestarting
+
+      - alert: HelenusNoMetadataLeader
+        expr: max by (cluster) (helenus_metadata_has_leader) == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has no metadata leader
+          description: >-
+            Schema, role and topology changes fail; reads and writes do not. Start the down members.
+          runbook: docs/monitoring.md#helenusnometadataleader
+
+      - alert: HelenusNoTargets
+        expr: absent(up{job=~".*helenus.*"})
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Prometheus scrapes no Helenus node
+          description: >-
+            No other Helenus alert can fire. Add a scrape job whose name contains "helenus".
+          runbook: docs/monitoring.md#helenusnotargets
+
+  - name: helenus-requests
+    rules:
+      - alert: HelenusRequestsFailing
+        expr: |
+          sum by (cluster, error) (rate(helenus_request_failures_total[2m]))
+            / on (cluster) group_left sum by (cluster) (rate(helenus_request_seconds_count[2m]))
+            > 0.01
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            {{ $value | humanizePercentage }} of requests to cluster {{ $labels.cluster }} fail with
+            {{ $labels.error }}
+          description: >-
+            Run `helenus status` and restart any down node. If all are up, look for an overloaded
+            one.
+          runbook: docs/monitoring.md#helenusrequestsfailing
+
+      - alert: HelenusHighLatency
+        expr: |
+          histogram_quantile(0.99, sum by (cluster, instance, work, le) (
+            rate(helenus_request_seconds_bucket{work=~"read|write"}[5m])
+          )) > 0.5
+          and sum by (cluster, instance, work) (rate(helenus_request_seconds_count[5m])) > 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The p99 {{ $labels.work }} latency of {{ $labels.instance }} is
+            {{ $value | humanizeDuration }}
+          description: >-
+            Find the statement on the console's Statements page, and compare the nodes' CPU use.
+          runbook: docs/monitoring.md#helenushighlatency
+
+      - alert: HelenusLoadShedding
+        expr: rate(helenus_requests_shed_total[2m]) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Node {{ $labels.instance }} sheds {{ $value | humanize }} requests per second
+          description: >-
+            Requests arrive faster than the node executes them. Pause bulk jobs or reduce client
+            concurrency.
+          runbook: docs/monitoring.md#helenusloadshedding
+
+      - alert: HelenusOverloaded
+        expr: rate(helenus_overloaded_total[2m]) - rate(helenus_requests_shed_total[2m]) > 0.1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} rejects {{ $value | humanize }} requests per second for lack
+            of capacity
+          description: >-
+            A memory limit or a worker queue is full. Reduce page sizes or client concurrency.
+          runbook: docs/monitoring.md#helenusoverloaded
+
+      - alert: HelenusConnectionsRejected
+        expr: rate(helenus_connections_rejected_total[2m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} rejects connections at its {{ $labels.limit }} limit
+          description: >-
+            Find the client that leaks connections in system_views.clients, or raise the limit.
+          runbook: docs/monitoring.md#helenusconnectionsrejected
+
+      - alert: HelenusTombstoneLimitExceeded
+        expr: increase(helenus_engine_reads_tombstone_limit_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Reads on {{ $labels.instance }} fail because they scan too many tombstones
+          description: >-
+            Find the statement on the console's Statements page, and restrict it to live rows.
+          runbook: docs/monitoring.md#helenustombstonelimitexceeded
+
+      - alert: HelenusPanic
+        expr: |
+          increase(helenus_request_panics_total[15m])
+            + increase(helenus_internode_panics_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A request panicked on {{ $labels.instance }}
+          description: The node keeps running. Report the panic message from its log as a bug.
+          runbook: docs/monitoring.md#helenuspanic
+
+  - name: helenus-storage
+    rules:
+      - alert: HelenusDiskFull
+        expr: helenus_disk_full == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The disk of {{ $labels.instance }} is full, and the node rejects writes
+          description: >-
+            Free space, for example with `helenus clearsnapshot`. Writes resume without a restart.
+          runbook: docs/monitoring.md#helenusdiskfull
+
+      - alert: HelenusDiskSpaceLow
+        expr: |
+          helenus_disk_free_bytes < 2^30
+          or helenus_disk_free_bytes
+            < on (cluster, instance) sum by (cluster, instance) (helenus_table_disk_bytes) / 4
+          or helenus_disk_free_bytes and predict_linear(helenus_disk_free_bytes[6h], 12 * 3600) < 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space
+          description: Delete snapshots, grow the volume or add nodes before the disk is full.
+          runbook: docs/monitoring.md#helenusdiskspacelow
+
+      - alert: HelenusStorageFailed
+        expr: helenus_storage_failed == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: A disk error has stopped the storage engine of {{ $labels.instance }}
+          description: >-
+            Run `helenus info` for the error. Fix the disk and restart the node, or replace the
+            node.
+          runbook: docs/monitoring.md#helenusstoragefailed
+
+      - alert: HelenusDataCorruption
+        expr: helenus_engine_sstables_corrupt + helenus_engine_incomplete_ranges > 0
+        for: 30m
+        labels:
+          severity: critical
+        annotations:
+          summary: Node {{ $labels.instance }} has not recovered from a corrupt SSTable
+          description: >-
+            Recovery needs the other replicas. Start any that are down, and check `helenus tasks`.
+          runbook: docs/monitoring.md#helenusdatacorruption
+
+      - alert: HelenusWritesStalled
+        expr: helenus_writes_waiting_bytes > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Writes on {{ $labels.instance }} wait for memtable flushes
+          description: The disk does not keep up. Reduce the write rate or throttle compaction.
+          runbook: docs/monitoring.md#helenuswritesstalled
+
+      - alert: HelenusBackgroundJobFailing
+        expr: |
+          increase(helenus_engine_flush_failures_total[5m])
+            + increase(helenus_engine_compaction_failures_total[5m])
+            + increase(helenus_engine_index_build_failures_total[5m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Flushes, compactions or index builds keep failing on {{ $labels.instance }}
+          description: Search the log for "background job failed" and fix the error that it reports.
+          runbook: docs/monitoring.md#helenusbackgroundjobfailing
+
+      - alert: HelenusCompactionBacklog
+        expr: helenus_table_pending_compactions > 30
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.keyspace }}.{{ $labels.table }} has {{ $value }} pending compactions on
+            {{ $labels.instance }}
+          description: >-
+            Reads will slow down. Check `helenus compactionstats` and raise the compaction
+            throughput.
+          runbook: docs/monitoring.md#helenuscompactionbacklog
+
+  - name: helenus-maintenance
+    rules:
+      - alert: HelenusRepairOverdue
+        expr: helenus_repair_oldest_unrepaired_seconds > 2 * helenus_repair_interval_seconds
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A range of {{ $labels.instance }} has not been repaired for
+            {{ $value | humanizeDuration }}
+          description: >-
+            Tombstones accumulate, but no data is at risk. Restart down replicas and check `helenus
+            tasks`.
+          runbook: docs/monitoring.md#helenusrepairoverdue
+
+      - alert: HelenusBackupOverdue
+        expr: |
+          time() - max by (cluster) (helenus_backup_last_success_timestamp_seconds)
+            > 2 * max by (cluster) (helenus_backup_interval_seconds)
+          and count by (cluster) (helenus_table_disk_bytes)
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has no recent backup
+          description: >-
+            Search the logs for "scheduled backup failed", fix the error and run `helenus backup`.
+          runbook: docs/monitoring.md#helenusbackupoverdue
+
+      - alert: HelenusCertificateExpiring
+        expr: helenus_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The certificate in {{ $labels.file }} on {{ $labels.instance }} expires in
+            {{ $value | humanizeDuration }}
+          description: Replace the file. The node reloads it without a restart.
+          runbook: docs/monitoring.md#helenuscertificateexpiring
+
+      - alert: HelenusAuditRecordsDropped
+        expr: increase(helenus_audit_dropped_records_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} has lost audit records
+          description: Check the free space and speed of the disk that holds audit.directory.
+          runbook: docs/monitoring.md#helenusauditrecordsdropped
+
+  - name: helenus-host
+    rules:
+      - alert: HelenusClockSkew
+        expr: max by (cluster, instance) (abs(helenus_clock_skew_seconds)) > 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The clock of {{ $labels.instance }} differs from a peer's by
+            {{ $value | humanizeDuration }}
+          description: >-
+            Writes may be ordered incorrectly. Find the node with `helenus describecluster` and fix
+            NTP.
+          runbook: docs/monitoring.md#helenusclockskew
+
+      - alert: HelenusMemoryHigh
+        expr: process_resident_memory_bytes / helenus_memory_limit_bytes > 0.9
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit
+          description: >-
+            It risks an out-of-memory kill. Give it more memory, or lower its cache and memtable
+            sizes.
+          runbook: docs/monitoring.md#helenusmemoryhigh
+
+      - alert: HelenusOpenFilesHigh
+        expr: process_open_fds{job=~".*helenus.*"} / process_max_fds > 0.8
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its open file
+            limit
+          description: Raise LimitNOFILE or `ulimit -n`, or find the client that leaks connections.
+          runbook: docs/monitoring.md#helenusopenfileshigh

@@ -1,0 +1,163 @@
+// The CQL editor.
+
+import * as api from '../api.js';
+import * as format from '../format.js';
+import { waterfall } from '../trace.js';
+import { empty, failure, h, heading, loading, muted, notice, render } from '../ui.js';
+
+const CONSISTENCY_LEVELS = [
+  'ONE', 'LOCAL_ONE', 'TWO', 'THREE', 'QUORUM', 'LOCAL_QUORUM', 'EACH_QUORUM', 'ALL', 'ANY', 'SERIAL', 'LOCAL_SERIAL',
+];
+const NUMERIC_TYPE = /^(tinyint|smallint|int|bigint|varint|counter|float|double|decimal)$/;
+
+// Kept while the user visits other pages, but never stored: a statement may contain a password.
+const draft = { script: '', consistency: 'ONE', trace: false };
+api.events.addEventListener('expired', () => (draft.script = ''));
+
+function rowTable({ columns, rows }) {
+  const align = columns.map(({ type }) => (NUMERIC_TYPE.test(type) ? 'numeric' : ''));
+  const value = (cell) => {
+    if (cell === null) return h('span.null', 'null');
+    return typeof cell === 'string' ? h('div', cell) : h('span.null', `${format.bytes(cell.omitted_bytes)}, too large to show`);
+  };
+  return h('div.table.rows', { tabindex: 0 }, h('table',
+    h('thead', h('tr', columns.map(({ name, type }, index) =>
+      h(`th.${align[index]}`, { scope: 'col' }, h('div', name), h('div.type', type))))),
+    h('tbody', rows.map((row) => h('tr', row.map((cell, index) => h(`td.${align[index]}`, value(cell))))))));
+}
+
+/** One statement's result, which is fetched a page at a time. */
+class Result {
+  element = h('section.card.result');
+  // The paging state and first row number of each page up to the current one.
+  #pages = [];
+
+  constructor(request) {
+    this.request = request;
+  }
+
+  #show(...content) {
+    const title = h('header', h('code', { title: this.request.statement }, this.request.statement));
+    this.element.replaceChildren(...h('div', title, content).children);
+  }
+
+  /** Shows the last of `pages`, and returns its result, or null if it failed. */
+  async load(pages = [{ state: null, offset: 0 }]) {
+    this.#show(loading('Running…'));
+    const startedAt = performance.now();
+    let response;
+    try {
+      response = await api.call('cql', { ...this.request, paging_state: pages.at(-1).state });
+    } catch (error) {
+      const isUnknown = error.kind === 'unreachable';
+      this.#show(h('div', { role: 'alert' },
+        notice('critical', h('pre', error.message), isUnknown && 'The statement may still take effect.')),
+        pages.length > 1 && h('footer', h('button', { onclick: () => this.load(pages) }, 'Retry')));
+      return null;
+    }
+    this.#pages = pages;
+    const { result, warnings, trace_id: traceId } = response;
+    const elapsed = format.micros((performance.now() - startedAt) * 1000);
+    const trace = h('div.trace');
+    this.#show(warnings.map((warning) => notice('warning', warning)), result.rows && rowTable(result),
+      this.#footer(result, elapsed), trace);
+    if (traceId) trace.append(await api.admin('trace', { id: traceId }).then(waterfall, failure));
+    return result;
+  }
+
+  #footer({ rows, paging_state: state, keyspace, schema_changed: isSchemaChange }, elapsed) {
+    const { offset } = this.#pages.at(-1);
+    let text = keyspace ? `Now using keyspace ${keyspace}` : isSchemaChange ? 'Schema changed' : 'Done';
+    const isPaged = state || this.#pages.length > 1;
+    if (rows) text = isPaged && rows.length ? `Rows ${offset + 1}–${offset + rows.length}` : format.plural(rows.length, 'row');
+    const button = (label, pages) => {
+      const onclick = async () => {
+        await this.load(pages);
+        [...this.element.querySelectorAll('button:enabled')].findLast((other, index) =>
+          other.textContent === label || index === 0)?.focus({ preventScroll: true });
+      };
+      return h('button', { onclick, disabled: !pages }, label);
+    };
+    return h('footer', h('span', { role: 'status' }, text, ' ', muted(`in ${elapsed}`)), isPaged && h('div.actions',
+      button('Previous', this.#pages.length > 1 && this.#pages.slice(0, -1)),
+      button('Next', state && [...this.#pages, { state, offset: offset + rows.length }])));
+  }
+}
+
+async function listTables(element, onSelect) {
+  try {
+    const { rows } = await api.call('describe');
+    // DESCRIBE quotes the names that need it.
+    const keyspaces = [...Map.groupBy(rows, ([keyspace]) => keyspace)];
+    const isSystem = ([keyspace]) => /^system(_|$)/.test(keyspace);
+    render(element, keyspaces.sort((a, b) => isSystem(a) - isSystem(b)).map((entry) =>
+      h('details', { open: !isSystem(entry) }, h('summary', entry[0]), entry[1].map(([keyspace, , table]) =>
+        h('button', { onclick: () => onSelect(`SELECT * FROM ${keyspace}.${table};`) }, table)))));
+  } catch (error) {
+    render(element, notice('critical', error.message));
+  }
+}
+
+export function editorPage({ query, signal }) {
+  const title = heading('CQL editor', api.session.role ? `Statements run as ${api.session.role}.` : 'Statements run on the live cluster.');
+  if (!api.session.may_read_data) return [title, failure({ kind: 'loopback_only' })];
+
+  // A link names only a table: a whole script could hide a harmful statement below the visible lines.
+  const [keyspace, table] = [query.get('keyspace'), query.get('table')];
+  if (keyspace && table) draft.script = `SELECT * FROM ${format.quotedName({ keyspace, table })};`;
+  const input = h('textarea', {
+    'aria-label': 'CQL', placeholder: 'SELECT * FROM system.local;', spellcheck: 'false', rows: 7,
+    oninput: () => (draft.script = input.value),
+    onkeydown(event) {
+      if (event.key !== 'Enter' || !(event.ctrlKey || event.metaKey)) return;
+      event.preventDefault();
+      button.click();
+    },
+  }, draft.script);
+  const consistency = h('select', { onchange: () => (draft.consistency = consistency.value) },
+    CONSISTENCY_LEVELS.map((level) => h('option', { selected: level === draft.consistency }, level)));
+  const trace = h('input', { type: 'checkbox', checked: draft.trace, onchange: () => (draft.trace = trace.checked) });
+  const button = h('button.primary', { onclick: run }, 'Run');
+  const results = h('div.stack', empty('No results yet', 'Separate statements with semicolons. If text is selected, only that runs.'));
+  const tables = h('div.tree', loading());
+  const refreshTables = () => listTables(tables, (statement) => {
+    const script = input.value.trimEnd();
+    const separator = !script ? '' : script.endsWith(';') ? '\n' : ';\n';
+    input.value = draft.script = script + separator + statement;
+    input.focus();
+    input.setSelectionRange(input.value.length - statement.length, input.value.length);
+  });
+
+  async function run() {
+    const script = input.value.slice(input.selectionStart, input.selectionEnd).trim() || input.value;
+    const options = { consistency: draft.consistency, trace: draft.trace };
+    button.disabled = true;
+    try {
+      const statements = await api.call('split', { script });
+      results.replaceChildren(statements.length ? '' : empty('Enter a statement'));
+      for (const [index, statement] of statements.entries()) {
+        if (signal.aborted) break;
+        const result = new Result({ statement, ...options });
+        results.append(result.element);
+        const outcome = await result.load();
+        if (outcome?.schema_changed) refreshTables();
+        if (outcome) continue;
+        const skipped = statements.length - index - 1;
+        if (skipped) results.append(notice('warning', `Skipped ${format.plural(skipped, 'statement')} after the error.`));
+        break;
+      }
+    } catch (error) {
+      results.replaceChildren(notice('critical', error.message));
+    }
+    button.disabled = false;
+  }
+
+  refreshTables();
+  return [title, h('div.columns.editor',
+    h('div.stack',
+      h('section.card', input, h('footer',
+        h('div.actions', button, muted(h('kbd', 'Ctrl'), ' + ', h('kbd', 'Enter'))),
+        h('div.actions', h('label', trace, 'Trace'), h('label', 'Consistency', consistency)))),
+      results),
+    h('section.card', { 'aria-label': 'Tables' }, h('header', h('h2', 'Tables')), tables))];
+}

@@ -1,0 +1,197 @@
+// The state of the cluster: its problems, load and members.
+
+import * as api from '../api.js';
+import { ERROR_COLOR, color, ringChart, timeChart } from '../charts.js';
+import * as format from '../format.js';
+import { errorProblems, findProblems } from '../problems.js';
+import { Table, badge, card, empty, h, heading, icon, live, muted, numberColumn, render, tile } from '../ui.js';
+
+// As in the node's request history.
+const SAMPLE_MILLIS = 2000;
+const SAMPLES_MAX = 300;
+const CHART_SAMPLES_MIN = 30;
+const PROBLEMS_SHOWN = 5;
+const OPERATIONS = [['read', 'Reads'], ['write', 'Writes'], ['range', 'Scans']];
+const STATES = { N: ['good', 'Up'], J: ['active', 'Joining'], L: ['active', 'Leaving'], D: ['warning', 'Drained'] };
+
+const isUp = (member) => member.status[0] === 'U';
+const stateOf = (member) => (isUp(member) ? STATES[member.status[1]] : ['critical', 'Down']);
+const requestsOf = (sample) => format.sum(OPERATIONS, ([name]) => sample[name].count);
+const rate = (samples, countOf) =>
+  samples.length ? format.sum(samples, (sample) => (countOf(sample) * 1000) / sample.elapsed_millis) : null;
+const latency = (samples, name, quantile) => format.max(samples, (sample) => sample[name][quantile] || null);
+
+/** The request samples of all nodes. Those of a node that goes down are kept until they age out. */
+class History {
+  #byNode = new Map();
+  #fetchedAt = new Map();
+  #end = 0;
+
+  async refresh() {
+    const now = performance.now();
+    const gap = format.max([...this.#fetchedAt.values()], (at) => now - at) ?? Infinity;
+    const count = Math.min(SAMPLES_MAX, Math.ceil(gap / SAMPLE_MILLIS) + 3);
+    const nodes = (await api.allNodes('requesthistory', { count })).filter((node) => node.result?.length);
+    this.#fetchedAt = new Map(nodes.map((node) => [node.host_id, now]));
+    // End at the last tick that every node has reported, or the total would dip.
+    this.#end = -format.max(nodes, (node) => -node.result.at(-1).at_millis);
+    for (const { host_id: id, result } of nodes) {
+      const samples = [...(this.#byNode.get(id) ?? []), ...result.map((sample) => [sample.at_millis, sample])];
+      this.#byNode.set(id, new Map([...new Map(samples)].slice(-SAMPLES_MAX)));
+    }
+  }
+
+  /** Returns `[time, samples]` for each tick, of one node or of all. */
+  ticks(hostId) {
+    if (!this.#end) return [];
+    const nodes = [...this.#byNode].filter(([id]) => !hostId || id === hostId);
+    const ticks = Array.from({ length: SAMPLES_MAX }, (_, index) => {
+      const at = this.#end - (SAMPLES_MAX - 1 - index) * SAMPLE_MILLIS;
+      return [at, nodes.flatMap(([, samples]) => samples.get(at) ?? [])];
+    });
+    return ticks.slice(Math.min(ticks.findIndex(([, samples]) => samples.length), SAMPLES_MAX - CHART_SAMPLES_MIN));
+  }
+
+  /** Returns the samples of the last `count` ticks. */
+  recent(count, hostId) {
+    return this.ticks(hostId).slice(-count).map(([, samples]) => samples).filter((samples) => samples.length);
+  }
+
+  /** Returns the mean rate of the last ten seconds. */
+  rate(countOf, hostId) {
+    const ticks = this.recent(5, hostId);
+    return ticks.length ? format.sum(ticks, (samples) => rate(samples, countOf)) / ticks.length : null;
+  }
+}
+
+function problemRow({ tone, title, detail, target }) {
+  // The elements of a problem are reused by every refresh.
+  const copy = [detail].flat(Infinity).map((part) => (part instanceof Node ? part.cloneNode(true) : part));
+  const content = [icon(tone), h('div', h('strong', title), h('div.muted', copy))];
+  return h('li', target
+    ? h(`a.problem.${tone}`, { href: target }, content, h('span.more', 'Investigate'))
+    : h(`div.problem.${tone}`, content));
+}
+
+function nodeTable() {
+  const name = (address, node) => h('span.node', { title: `Host id ${node.host_id}` },
+    h('span.swatch', { style: { background: node.color } }), address,
+    node.host_id === api.session.host_id && muted('this node'));
+  return new Table([
+    { title: 'Node', value: (node) => node.name, format: name },
+    { title: 'Status', value: (node) => stateOf(node)[1], format: (_, node) => badge(...stateOf(node)) },
+    { title: 'Location', value: (node) => `${node.datacenter} / ${node.rack}` },
+    numberColumn('Requests/s', (node) => node.rate, format.count, 'Requests that the node coordinates'),
+    numberColumn('On disk', (node) => node.load, format.bytes),
+    numberColumn('Memtables', (node) => node.info?.memtable_bytes, format.bytes),
+    numberColumn('Ring share', (node) => node.share, format.percent, 'Before replication'),
+    numberColumn('Uptime', (node) => node.info?.uptime_seconds, format.seconds),
+    { title: 'Version', value: (node) => node.info?.version ?? '–' },
+  ], { placeholder: () => empty('The cluster has no members yet') });
+}
+
+export function overviewPage({ signal }) {
+  const history = new History();
+  let [members, infos, tokens, problems, showsAll] = [[], [], [], null, false];
+  const [tiles, list, ring, nodes] = [h('div.tiles'), h('ul.problems'), h('div.ring-box'), nodeTable()];
+  const lines = OPERATIONS.map(([, label], index) => ({ label, stroke: color(index) }));
+  const throughput = timeChart(signal, [...lines, { label: 'Errors', stroke: ERROR_COLOR }], format.count, 10);
+  const latencies = timeChart(signal, lines, format.micros, 100);
+  const scope = h('select', { 'aria-label': 'Node shown in the charts', onchange: drawCharts });
+  const range = h('select', { 'aria-label': 'Time range', onchange: drawCharts },
+    [10, 5, 1].map((minutes) =>
+      h('option', { value: (minutes * 60_000) / SAMPLE_MILLIS }, `Last ${format.plural(minutes, 'minute')}`)));
+  const quantile = h('select', { 'aria-label': 'Percentile', onchange: drawCharts },
+    h('option', { value: 'p99_micros' }, '99th percentile'), h('option', { value: 'p50_micros' }, 'Median'));
+
+  function drawCharts() {
+    const ticks = history.ticks(scope.value).slice(-range.value);
+    const column = (valueOf) => ticks.map(([, samples]) => valueOf(samples));
+    const times = ticks.map(([at]) => at / 1000);
+    throughput.update([times,
+      ...OPERATIONS.map(([name]) => column((samples) => rate(samples, (sample) => sample[name].count))),
+      column((samples) => rate(samples, (sample) => sample.errors))]);
+    latencies.update([times,
+      ...OPERATIONS.map(([name]) => column((samples) => latency(samples, name, quantile.value)))]);
+  }
+
+  function drawProblems() {
+    if (!problems) return;
+    const minute = history.recent(30).flat();
+    const all = [...problems, ...errorProblems(format.sum(minute, (s) => s.errors), format.sum(minute, requestsOf))];
+    all.sort((a, b) => (b.tone === 'critical') - (a.tone === 'critical'));
+    if (!all.length) {
+      all.push({ tone: 'good', title: 'No problems found',
+        detail: 'Checked nodes, disks, hints, repair, tasks, errors, tombstones and partitions.' });
+    }
+    const onclick = () => {
+      showsAll = true;
+      drawProblems();
+    };
+    const hidden = showsAll ? [] : all.splice(PROBLEMS_SHOWN);
+    render(list, all.map(problemRow),
+      hidden.length > 0 && h('li.rest', h('button', { onclick }, `Show ${hidden.length} more`)));
+  }
+
+  function drawCluster() {
+    const endpoint = ({ address, port }) => `${address}:${port}`;
+    const shares = new Map();
+    tokens.forEach((token, index) => {
+      const length = (token.token - tokens.at(index - 1).token) / 2 ** 64;
+      shares.set(endpoint(token), (shares.get(endpoint(token)) ?? 0) + (index ? length : length + 1));
+    });
+    const infoOf = (member) => infos.find((node) => node.host_id === member.host_id)?.result;
+    const rows = members.map((member, index) => ({
+      ...member,
+      load: infoOf(member)?.load ?? member.load,
+      color: isUp(member) ? color(index) : ERROR_COLOR,
+      info: infoOf(member),
+      rate: isUp(member) ? history.rate(requestsOf, member.host_id) : null,
+      share: shares.get(endpoint(member)),
+    }));
+    nodes.update(rows);
+    render(scope, h('option', { value: '' }, 'All nodes'),
+      rows.map((node) => h('option', { value: node.host_id }, node.name)));
+    const colors = new Map(rows.map((node) => [endpoint(node), node.color]));
+    render(ring, ringChart(tokens, (token) => colors.get(endpoint(token)), format.count(tokens.length), 'tokens'));
+
+    const down = members.filter((member) => !isUp(member)).length;
+    const [recent, errors] = [history.recent(5).flat(), history.rate((sample) => sample.errors)];
+    const latencyTile = (label, name) => tile(label, format.micros(latency(recent, name, 'p99_micros')), 'p99, slowest node');
+    render(tiles,
+      tile('Nodes up', `${members.length - down} of ${members.length}`, down ? `${down} down` : 'All up', down ? 'critical' : 'good'),
+      tile('Requests', format.count(history.rate(requestsOf)), 'per second'),
+      tile('Errors', format.count(errors), 'per second', errors ? 'warning' : ''),
+      latencyTile('Read latency', 'read'),
+      latencyTile('Write latency', 'write'),
+      tile('On disk', format.bytes(format.sum(rows, (node) => node.load ?? 0)), 'all replicas'));
+  }
+
+  async function refresh() {
+    [members, tokens] = await Promise.all([api.members(), api.admin('ring'), history.refresh()]);
+    drawCluster();
+    drawCharts();
+    drawProblems();
+  }
+
+  async function refreshProblems() {
+    const [current, nodeInfos] = await Promise.all([api.members(), api.allNodes('info')]);
+    infos = nodeInfos;
+    problems = await findProblems({ members: current, infos });
+    drawCluster();
+    drawProblems();
+  }
+
+  return [
+    heading('Overview', 'The health and load of the whole cluster.'),
+    live(signal, SAMPLE_MILLIS, refresh,
+      tiles,
+      h('div.columns.main-side',
+        card('Needs attention', '', live(signal, 4000, refreshProblems, list)),
+        card('Token ring', '', ring)),
+      h('div.columns',
+        card('Throughput', ['per second', scope, range], throughput.element),
+        card('Latency', ['slowest node', quantile], latencies.element)),
+      card('Nodes', '', nodes.element)),
+  ];
+}

@@ -1,0 +1,100 @@
+//! Per-table metrics, labeled with `keyspace` and `table`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_storage::TableStats;
+use helenus_telemetry::{Labels, MetricKind, OperationType, Registry};
+use parking_lot::Mutex;
+
+use super::MetricDef;
+use crate::admin::AdminService;
+
+/// Statistics visit every SSTable, so the metric families of one scrape share them.
+const STATS_LIFETIME: Duration = Duration::from_millis(100);
+
+const DEFINITIONS: [MetricDef<TableStats, u64>; 9] = [
+    ("helenus_table_disk_bytes", "Size of SSTables and index files.", TableStats::disk_bytes),
+    ("helenus_table_sstables", "Live SSTables.", |stats| stats.sstables),
+    ("helenus_table_pending_compactions", "Estimated pending compactions.", |stats| {
+        stats.compactions_pending
+    }),
+    ("helenus_table_largest_partition_bytes", "The largest partition in any SSTable.", |stats| {
+        stats.largest_partition_bytes
+    }),
+    ("helenus_table_tombstones", "Tombstones in SSTables.", |stats| stats.tombstones),
+    (
+        "helenus_table_tombstones_awaiting_repair",
+        "Estimated tombstones that are older than `gc_grace_seconds` but wait for a repair.",
+        |stats| stats.tombstones_awaiting_repair,
+    ),
+    ("helenus_table_reads_total", "Partition reads on this replica.", |stats| stats.reads),
+    ("helenus_table_scans_total", "Range reads on this replica.", |stats| stats.scans),
+    ("helenus_table_writes_total", "Writes on this replica.", |stats| stats.writes),
+];
+
+#[derive(Default)]
+struct CachedStats {
+    expires_at: Duration,
+    tables: Vec<(Labels, TableStats)>,
+}
+
+impl CachedStats {
+    fn get(&mut self, admin: &AdminService) -> &[(Labels, TableStats)] {
+        let store = &admin.store;
+        if store.clock.monotonic() >= self.expires_at {
+            let schema = store.metadata.schema();
+            let tables = schema.tables().values().filter_map(|table| {
+                Some((labels(&table.keyspace, &table.name), store.engine.table_stats(table.id)?))
+            });
+            self.tables = tables.collect();
+            self.expires_at = store.clock.monotonic() + STATS_LIFETIME;
+        }
+        &self.tables
+    }
+}
+
+fn labels(keyspace: &str, table: &str) -> Labels {
+    vec![("keyspace", keyspace.to_owned()), ("table", table.to_owned())]
+}
+
+pub(super) fn register(registry: &Registry, admin: &Arc<AdminService>) {
+    let cache = Arc::new(Mutex::new(CachedStats::default()));
+    for (name, help, read) in DEFINITIONS {
+        let kind = if name.ends_with("_total") { MetricKind::Counter } else { MetricKind::Gauge };
+        let (admin, cache) = (admin.clone(), cache.clone());
+        registry.callback(name, help, kind, move || {
+            let mut cache = cache.lock();
+            let tables = cache.get(&admin).iter();
+            tables.map(|(labels, stats)| (labels.clone(), read(stats) as f64)).collect()
+        });
+    }
+    let admin = admin.clone();
+    registry.callback(
+        "helenus_table_p99_latency_seconds",
+        "99th percentile of the requests that this node coordinated in the last few minutes.",
+        MetricKind::Gauge,
+        move || p99_latencies(&admin),
+    );
+}
+
+/// A histogram per table would have over 150 series.
+fn p99_latencies(admin: &AdminService) -> Vec<(Labels, f64)> {
+    let (schema, now) = (admin.store.metadata.schema(), admin.store.clock.monotonic());
+    let mut samples = Vec::new();
+    for table in schema.tables().values() {
+        for (kind, work) in [
+            (OperationType::Read, "read"),
+            (OperationType::Range, "range"),
+            (OperationType::Write, "write"),
+        ] {
+            let (_, recent) = admin.latencies.stats(table.id, kind, now);
+            if recent.weights.count() > 0 {
+                let mut labels = labels(&table.keyspace, &table.name);
+                labels.push(("work", work.to_owned()));
+                samples.push((labels, recent.weights.quantile(0.99) as f64 / 1e9));
+            }
+        }
+    }
+    samples
+}

@@ -1,0 +1,51 @@
+//! Spans and events of local reads.
+
+use helenus_common::context::RequestContext;
+use helenus_storage::{ReadCommand, ReadStatus, SourceDecision};
+use helenus_telemetry::Span;
+
+use crate::LocalReplica;
+
+impl LocalReplica {
+    /// Starts the span of a local read, if the request is traced, and records the memtables and
+    /// SSTables that it accesses. The span ends when dropped.
+    #[inline]
+    pub fn trace_read(&self, context: &RequestContext, command: &ReadCommand) -> Option<Span> {
+        let span = context.span("storage.read")?;
+        self.trace_sources(&span, command);
+        Some(span)
+    }
+
+    #[cold]
+    fn trace_sources(&self, span: &Span, command: &ReadCommand) {
+        let Ok(explanation) = self.engine().explain_read(command) else { return };
+        let mut read_sstables = Vec::new();
+        for (sstable, decision) in &explanation.sstables {
+            let reason = match decision {
+                SourceDecision::Read => {
+                    read_sstables.push(sstable.as_str());
+                    continue;
+                }
+                SourceDecision::SkippedByKey => "Key range",
+                SourceDecision::SkippedByFilter => "Bloom filter",
+                SourceDecision::SkippedByPosition => "Clustering range",
+            };
+            span.event(format!("{reason} allows skipping sstable {sstable}"));
+        }
+        let (memtables, sstables, names) =
+            (explanation.memtables, read_sstables.len(), read_sstables.join(", "));
+        span.event(format!(
+            "Merging data from {memtables} memtables and {sstables} sstables {names}"
+        ));
+    }
+}
+
+/// Records why a read continues on a worker thread.
+pub fn trace_resume(span: &Span, reason: &ReadStatus) {
+    match reason {
+        ReadStatus::NeedsBlocks(blocks) => {
+            span.event(format!("Reading {} blocks from disk", blocks.len()))
+        }
+        _ => span.event("Work budget exhausted; continuing on a worker thread"),
+    }
+}

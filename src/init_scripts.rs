@@ -1,0 +1,134 @@
+//! Init scripts: the `*.cql` files in `init_dir`, run once per cluster before clients are accepted.
+//!
+//! Initializing a cluster creates [`INIT_PROGRESS_FILE`], so only that node runs the scripts, and it
+//! does so again after a crash or a failure, starting with the first incomplete file. A node that
+//! joins with scripts of its own waits until a peer serves clients.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use helenus_common::config::Config;
+use helenus_node::{INIT_PROGRESS_FILE, Node};
+use helenus_platform::channel;
+use helenus_platform::disk::{Disk, RealDisk};
+use helenus_platform::net::MemoryNetwork;
+
+use crate::connection::{DEFAULT_PORT, Endpoint};
+use crate::options::read_text;
+use crate::shell;
+
+/// The init scripts of a node that has not started yet.
+pub(super) struct InitScripts {
+    /// In name order. Empty if the node has no reason to run or await them.
+    scripts: Vec<PathBuf>,
+    data_dir: PathBuf,
+}
+
+impl InitScripts {
+    /// Lists the scripts if the data directory is new or its scripts are incomplete.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `init_dir` is unreadable, or is unset although the scripts are incomplete.
+    pub(super) fn find(config: &Config) -> Result<InitScripts, String> {
+        let (disk, data_dir) = (RealDisk::new(), config.data_dir.clone());
+        // Opening the node reports an unreadable data directory.
+        let exists = |name: &str| disk.exists(&data_dir.join(name)).unwrap_or(false);
+        let is_new = !exists("IDENTITY");
+        let mut scripts = Vec::new();
+        match &config.init_dir {
+            Some(dir) if is_new || exists(INIT_PROGRESS_FILE) => scripts = list_scripts(dir)?,
+            None if !is_new && exists(INIT_PROGRESS_FILE) => {
+                return Err(format!(
+                    "the init scripts of an earlier start did not complete: set init_dir to resume \
+                     them, or delete {} to skip them",
+                    data_dir.join(INIT_PROGRESS_FILE).display()
+                ));
+            }
+            _ => {}
+        }
+        Ok(InitScripts { scripts, data_dir })
+    }
+
+    /// Returns whether [`InitScripts::run`] runs or awaits any script.
+    pub(super) fn delay_readiness(&self) -> bool {
+        !self.scripts.is_empty()
+    }
+
+    /// Runs the incomplete scripts, or waits for the node that does.
+    ///
+    /// # Errors
+    ///
+    /// Fails at the first failed statement, whose file and line are printed to standard error.
+    pub(super) async fn run(&self, node: &Node) -> Result<(), String> {
+        let (disk, progress) = (RealDisk::new(), self.data_dir.join(INIT_PROGRESS_FILE));
+        let io_error = |error| format!("cannot update {}: {error}", progress.display());
+        if !disk.exists(&progress).map_err(io_error)? {
+            if !self.scripts.is_empty() {
+                tracing::warn!(
+                    "skipping the init scripts, which run only on the node that initialized the \
+                     cluster; waiting until a peer serves clients"
+                );
+                node.await_serving_peer().await;
+            }
+            return Ok(());
+        }
+        let completed = read_text(&progress)
+            .map_err(|error| format!("cannot read {}: {error}", progress.display()))?;
+        for script in &self.scripts {
+            let name = script.file_name().unwrap_or_default().to_string_lossy();
+            if completed.lines().any(|line| line == name) {
+                continue;
+            }
+            tracing::info!(script = %script.display(), "running init script");
+            run_script(node, script).await?;
+            let file = disk.open_write(&progress).map_err(io_error)?;
+            let line = format!("{name}\n");
+            let written = file.len().and_then(|end| file.write_all_at(end, line.as_bytes()));
+            written.and_then(|()| file.sync_data()).map_err(io_error)?;
+        }
+        disk.remove(&progress).and_then(|()| disk.sync_dir(&self.data_dir)).map_err(io_error)
+    }
+}
+
+fn list_scripts(dir: &Path) -> Result<Vec<PathBuf>, String> {
+    let entries = RealDisk::new().list(dir);
+    let entries =
+        entries.map_err(|error| format!("cannot list init_dir {}: {error}", dir.display()))?;
+    let mut scripts = Vec::new();
+    // Kubernetes keeps the files of a ConfigMap in hidden directories.
+    for entry in entries.iter().filter(|entry| !entry.name.starts_with('.')) {
+        let path = dir.join(&entry.name);
+        match entry.name.ends_with(".cql") {
+            true => scripts.push(path),
+            false => {
+                tracing::warn!(file = %path.display(), "ignoring init script: not a .cql file")
+            }
+        }
+    }
+    scripts.sort();
+    Ok(scripts)
+}
+
+async fn run_script(node: &Node, script: &Path) -> Result<(), String> {
+    let network = Arc::new(MemoryNetwork::new());
+    let address = SocketAddr::from(([127, 0, 0, 1], DEFAULT_PORT));
+    let server = node.serve_internal(&network, address).await.map_err(|error| error.to_string())?;
+    let endpoint = Endpoint { network, address, name: "this node".to_owned(), uses_tls: false };
+    let (sender, mut receiver) = channel::bounded(1);
+    let path = script.to_path_buf();
+    // The shell blocks on a runtime of its own.
+    std::thread::Builder::new()
+        .spawn(move || drop(sender.try_send(shell::run_unattended(endpoint, &path))))
+        .map_err(|error| format!("cannot start a thread: {error}"))?;
+    let result = receiver.recv().await.unwrap_or_else(|| Err("the shell panicked".to_owned()));
+    server.stop().await;
+    result.map_err(|cause| {
+        format!(
+            "init script {} failed: {cause}. The next start runs this file again from its first \
+             line; to start over, empty the data directory",
+            script.display()
+        )
+    })
+}

@@ -1,0 +1,119 @@
+//! `helenus demo`: its sample data and load, and that it leaves nothing behind.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process};
+
+use crate::process::TempDir;
+
+struct Demo {
+    child: Child,
+    output: BufReader<ChildStdout>,
+    /// Each node's HTTP address and process id.
+    nodes: Vec<(String, Pid)>,
+    temp: TempDir,
+}
+
+impl Demo {
+    /// Starts a demo and reads its introduction.
+    fn start(arguments: &[&str]) -> Demo {
+        let temp = TempDir::new();
+        let mut child = Command::new(env!("CARGO_BIN_EXE_helenus"))
+            .arg("demo")
+            .args(arguments)
+            .env("TMPDIR", temp.path())
+            // Settings that are meant for another node must not apply.
+            .env("HELENUS_AUTH_AUTHENTICATOR", "password")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .process_group(0)
+            .spawn()
+            .unwrap();
+        let output = BufReader::new(child.stdout.take().unwrap());
+        let mut demo = Demo { child, output, nodes: Vec::new(), temp };
+        let introduction = demo.read_until("to stop the cluster");
+        for line in introduction.lines() {
+            if let [_, "CQL", _, "HTTP", http, "pid", pid] =
+                line.split_whitespace().collect::<Vec<_>>()[..]
+            {
+                demo.nodes.push((http.to_owned(), Pid::from_raw(pid.parse().unwrap()).unwrap()));
+            }
+        }
+        assert_eq!(demo.nodes.len(), 3, "{introduction}");
+        assert!(introduction.contains(&format!("Console: http://{}/\n", demo.nodes[0].0)));
+        assert!(!demo.is_clean());
+        demo
+    }
+
+    fn read_until(&mut self, end: &str) -> String {
+        let mut text = String::new();
+        while !text.contains(end) {
+            assert_ne!(self.output.read_line(&mut text).unwrap(), 0, "no `{end}` in:\n{text}");
+        }
+        text
+    }
+
+    /// Returns the value of a series on the first node.
+    fn metric(&self, series: &str) -> f64 {
+        let address = &self.nodes[0].0;
+        let mut stream = TcpStream::connect(address).unwrap();
+        write!(stream, "GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n").unwrap();
+        let mut text = String::new();
+        stream.read_to_string(&mut text).unwrap();
+        let value = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        value.unwrap_or_else(|| panic!("no {series} in:\n{text}")).parse().unwrap()
+    }
+
+    fn is_clean(&self) -> bool {
+        self.nodes.iter().all(|(_, pid)| test_kill_process(*pid).is_err())
+            && std::fs::read_dir(self.temp.path()).unwrap().next().is_none()
+    }
+}
+
+impl Drop for Demo {
+    fn drop(&mut self) {
+        drop(self.child.kill().and_then(|()| self.child.wait()));
+    }
+}
+
+fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
+fn shell_queries_sample_data_and_load_survives_a_node_failure() {
+    let mut demo = Demo::start(&[]);
+    let mut input = demo.child.stdin.take().unwrap();
+    writeln!(input, "CONSISTENCY ALL; SELECT name FROM customers WHERE id = 42;").unwrap();
+    assert!(demo.read_until("rows)").contains("Chen Ito"));
+
+    kill_process(demo.nodes[2].1, Signal::KILL).unwrap();
+    // The queue's reader is the last statement of the load.
+    let tombstones = || demo.metric("helenus_engine_read_tombstones_total");
+    let before = tombstones();
+    wait_until("tombstone reads", || tombstones() > before + 5_000.0);
+
+    drop(input);
+    assert!(demo.child.wait().unwrap().success());
+    assert!(demo.is_clean());
+}
+
+#[test]
+fn signals_leave_no_process_or_file_behind() {
+    let mut demo = Demo::start(&["--no-shell"]);
+    kill_process_group(Pid::from_child(&demo.child), Signal::INT).unwrap();
+    assert!(demo.child.wait().unwrap().success());
+    assert!(demo.is_clean());
+
+    let demo = Demo::start(&["--no-shell"]);
+    kill_process_group(Pid::from_child(&demo.child), Signal::KILL).unwrap();
+    wait_until("cleanup", || demo.is_clean());
+}
