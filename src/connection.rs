@@ -141,7 +141,9 @@ impl Endpoint {
             ClientError::AuthenticationRequired => format!("{error}; log in with --username"),
             ClientError::Server(body) if body.kind != ErrorKind::Protocol => error.to_string(),
             _ if self.uses_tls => error.to_string(),
-            _ => format!("{error} (TLS is off; turn it on with --ca-file or --tls)"),
+            _ => format!(
+                "{error} (is this the CQL port? TLS is off; turn it on with --ca-file or --tls)"
+            ),
         };
         format!("cannot connect to {}: {detail}", self.name)
     }

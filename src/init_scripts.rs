@@ -2,7 +2,7 @@
 //!
 //! Initializing a cluster creates [`INIT_PROGRESS_FILE`], so only that node runs the scripts, and it
 //! does so again after a crash or a failure, starting with the first incomplete file. A node that
-//! joins with scripts of its own waits until a peer serves clients.
+//! joins with scripts of its own waits until a peer serves clients, also after a restart.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,6 +17,9 @@ use helenus_platform::net::MemoryNetwork;
 use crate::connection::{DEFAULT_PORT, Endpoint};
 use crate::options::read_text;
 use crate::shell;
+
+/// Exists in the data directory while a node waits for the scripts of another.
+const AWAITING_FILE: &str = "INIT_SCRIPTS_AWAITED";
 
 /// The init scripts of a node that has not started yet.
 pub(super) struct InitScripts {
@@ -38,7 +41,9 @@ impl InitScripts {
         let is_new = !exists("IDENTITY");
         let mut scripts = Vec::new();
         match &config.init_dir {
-            Some(dir) if is_new || exists(INIT_PROGRESS_FILE) => scripts = list_scripts(dir)?,
+            Some(dir) if is_new || exists(INIT_PROGRESS_FILE) || exists(AWAITING_FILE) => {
+                scripts = list_scripts(dir)?
+            }
             None if !is_new && exists(INIT_PROGRESS_FILE) => {
                 return Err(format!(
                     "the init scripts of an earlier start did not complete: set init_dir to resume \
@@ -65,14 +70,7 @@ impl InitScripts {
         let (disk, progress) = (RealDisk::new(), self.data_dir.join(INIT_PROGRESS_FILE));
         let io_error = |error| format!("cannot update {}: {error}", progress.display());
         if !disk.exists(&progress).map_err(io_error)? {
-            if !self.scripts.is_empty() {
-                tracing::warn!(
-                    "skipping the init scripts, which run only on the node that initialized the \
-                     cluster; waiting until a peer serves clients"
-                );
-                node.await_serving_peer().await;
-            }
-            return Ok(());
+            return if self.scripts.is_empty() { Ok(()) } else { self.await_peer(node).await };
         }
         let completed = read_text(&progress)
             .map_err(|error| format!("cannot read {}: {error}", progress.display()))?;
@@ -89,6 +87,21 @@ impl InitScripts {
             written.and_then(|()| file.sync_data()).map_err(io_error)?;
         }
         disk.remove(&progress).and_then(|()| disk.sync_dir(&self.data_dir)).map_err(io_error)
+    }
+
+    async fn await_peer(&self, node: &Node) -> Result<(), String> {
+        let (disk, marker) = (RealDisk::new(), self.data_dir.join(AWAITING_FILE));
+        let io_error = |error| format!("cannot update {}: {error}", marker.display());
+        if !disk.exists(&marker).map_err(io_error)? {
+            disk.create(&marker).and_then(|_| disk.sync_dir(&self.data_dir)).map_err(io_error)?;
+        }
+        tracing::warn!(
+            "skipping the init scripts, which run only on the node that initialized the cluster; \
+             waiting until a peer serves clients; to stop waiting, delete {} and restart",
+            marker.display()
+        );
+        node.await_serving_peer().await;
+        disk.remove(&marker).and_then(|()| disk.sync_dir(&self.data_dir)).map_err(io_error)
     }
 }
 
@@ -127,7 +140,7 @@ async fn run_script(node: &Node, script: &Path) -> Result<(), String> {
     result.map_err(|cause| {
         format!(
             "init script {} failed: {cause}. The next start runs this file again from its first \
-             line; to start over, empty the data directory",
+             line; to start over, empty the data directories of all nodes",
             script.display()
         )
     })

@@ -3,6 +3,7 @@
 //! Requests only append to the tracer's bounded queue, which this task polls. A failed export is not
 //! retried: its spans are dropped and counted.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,6 +53,9 @@ impl Collector {
     /// Fails if the URL or the headers are malformed.
     pub(super) fn new(endpoint: &str) -> Result<Option<Collector>, String> {
         if endpoint.is_empty() {
+            if std::env::var_os("OTEL_EXPORTER_OTLP_ENDPOINT").is_some() {
+                tracing::warn!("ignoring OTEL_EXPORTER_OTLP_ENDPOINT; set tracing.otlp_endpoint");
+            }
             return Ok(None);
         }
         let invalid = |error: &dyn std::fmt::Display| format!("tracing.otlp_endpoint: {error}");
@@ -141,8 +145,8 @@ impl OtlpExporter {
                     if let Some(suppressed) =
                         self.log_limiter.admit(self.platform.clock.monotonic())
                     {
-                        let error = &error as &dyn std::error::Error;
-                        let causes = std::iter::successors(Some(error), |error| error.source());
+                        let error = &*error as &dyn Error;
+                        let causes = std::iter::successors(Some(error), |&error| error.source());
                         let error = causes.last().map(tracing::field::display);
                         tracing::warn!(url = %self.url, error, dropped, suppressed, "failed to export spans");
                     }
@@ -153,7 +157,7 @@ impl OtlpExporter {
     }
 
     /// Sends one batch and returns the number of spans that the collector rejected.
-    async fn send(&self, spans: Vec<Span>) -> reqwest::Result<u64> {
+    async fn send(&self, spans: Vec<Span>) -> Result<u64, Box<dyn Error + Send + Sync>> {
         let scope = InstrumentationScope { name: "helenus".to_owned(), ..Default::default() };
         let resource_spans = ResourceSpans {
             resource: Some(self.resource.clone()),
@@ -164,6 +168,10 @@ impl OtlpExporter {
             ExportTraceServiceRequest { resource_spans: vec![resource_spans] }.encode_to_vec();
         let request = self.client.post(self.url.clone()).body(body);
         let (mut response, mut body) = (request.send().await?.error_for_status()?, Vec::new());
+        let content_type = response.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+        if content_type.is_some_and(|name| name.starts_with(b"text/html")) {
+            return Err("the response is a web page; the OTLP port is usually 4318".into());
+        }
         while body.len() < RESPONSE_BYTES_MAX
             && let Some(chunk) = response.chunk().await?
         {

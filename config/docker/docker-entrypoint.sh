@@ -91,8 +91,8 @@ translate_environment() {
   take NUM_TOKENS && default HELENUS_CLUSTER_NUM_TOKENS "$value"
   take SEEDS
   if [[ -n $value && -z ${HELENUS_CLUSTER_SEEDS:-} ]]; then
-    # Compose files start their seeds one after another, and list them in any order.
-    default HELENUS_CLUSTER_SEEDS "$(echo "${value// /}" | tr , '\n' | sort | paste -s -d ,)"
+    # Compose files start their seeds one after another.
+    default HELENUS_CLUSTER_SEEDS "${value// /}"
     default HELENUS_CLUSTER_SEED_TIMEOUT 5s
   fi
   local name

@@ -214,7 +214,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space
+          summary: Node {{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space, which is low or falling fast
           description: Delete snapshots, grow the volume or add nodes before the disk is full.
           runbook: docs/monitoring.md#helenusdiskspacelow
 

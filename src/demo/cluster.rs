@@ -40,6 +40,7 @@ pub(super) struct Layout {
 pub(super) struct NodeLayout {
     pub(super) cql: SocketAddr,
     pub(super) http: SocketAddr,
+    pub(super) internode: SocketAddr,
     pub(super) pid: u32,
 }
 
@@ -66,11 +67,12 @@ impl Cluster {
         let addresses =
             free_addresses().map_err(|error| format!("no free port on 127.0.0.1: {error}"))?;
         let seed = addresses[0][2];
-        let mut nodes = addresses.map(|[cql, http, _]| NodeLayout { cql, http, pid: 0 });
-        for (index, (node, [.., internode])) in nodes.iter_mut().zip(addresses).enumerate() {
+        let mut nodes =
+            addresses.map(|[cql, http, internode]| NodeLayout { cql, http, internode, pid: 0 });
+        for (index, node) in nodes.iter_mut().enumerate() {
             let settings = [
                 format!("listen.native_transport_port={}", node.cql.port()),
-                format!("listen.storage_port={}", internode.port()),
+                format!("listen.storage_port={}", node.internode.port()),
                 format!("http.port={}", node.http.port()),
                 format!("cluster.seeds={seed}"),
             ];

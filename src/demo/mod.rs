@@ -94,7 +94,10 @@ fn print_guide(layout: &Layout, exit_action: &str) {
     let [first, _, last] = &layout.nodes;
     println!("\nConsole: http://{}/\n", first.http);
     for (number, node) in (1..).zip(&layout.nodes) {
-        println!("  node{number}  CQL {}  HTTP {}  pid {}", node.cql, node.http, node.pid);
+        println!(
+            "  node{number}  internode {}  CQL {}  HTTP {}  pid {}",
+            node.internode, node.cql, node.http, node.pid
+        );
     }
     println!(
         "\nData and logs: {dir}\n\n\
@@ -103,7 +106,9 @@ fn print_guide(layout: &Layout, exit_action: &str) {
          SELECT * FROM shop.products WHERE category = 'kitchen' LIMIT 5;\n  \
          SELECT * FROM shop.orders WHERE customer_id = 42;\n\n\
          In another terminal:\n  \
+         helenus shell --host {cql}\n  \
          helenus status --host {cql}\n  \
+         helenus flush --data-dir {dir}/node1\n  \
          kill {pid}    # node3 goes down; the other two keep serving\n\n\
          {exit_action} to stop the cluster and delete its data.\n",
         dir = layout.dir.display(),

@@ -56,6 +56,9 @@ pub(super) struct ShellOptions {
     /// Node to connect to [default: 127.0.0.1:9042]
     #[arg(value_name = "HOST[:PORT]")]
     host: Option<Host>,
+    /// The node to connect to, spelled as in the admin commands
+    #[arg(long = "host", value_name = "HOST[:PORT]", conflicts_with = "host")]
+    host_option: Option<Host>,
     /// Port as a separate argument, as in cqlsh
     #[arg(value_name = "PORT")]
     port: Option<u16>,
@@ -66,7 +69,7 @@ pub(super) struct ShellOptions {
     #[arg(long, hide = true)]
     default_port: Option<u16>,
     /// Open a data directory in-process instead of connecting; created if missing
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["host", "ConnectionArgs"])]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["host", "host_option", "ConnectionArgs"])]
     embedded: Option<PathBuf>,
     /// Execute the statement and exit; may be repeated
     #[arg(short, long, value_name = "STATEMENT")]
@@ -228,7 +231,8 @@ fn start(options: &ShellOptions) -> Result<Outcome, ShellError> {
     let target = match &options.embedded {
         Some(dir) => Target::embedded(&runtime, dir)?,
         None => {
-            let host = options.host.as_ref().unwrap_or(&options.default_host);
+            let host = options.host.as_ref().or(options.host_option.as_ref());
+            let host = host.unwrap_or(&options.default_host);
             let default_port = options.default_port.filter(|_| host.port == DEFAULT_PORT);
             let port = options.port.or(default_port).unwrap_or(host.port);
             let endpoint = options.connection.endpoint(&Host { port, ..host.clone() });

@@ -540,3 +540,26 @@ def test_traces_are_readable_through_every_node(nodes):
     with pytest.raises(Unavailable, match="cannot read trace"):
         read("sessions", ids[2:], hosts[0])
     session.cluster.shutdown()
+
+
+def test_restarted_node_keeps_waiting_for_the_init_scripts_of_its_peer(tmp_path):
+    (tmp_path / "init").mkdir()
+    (tmp_path / "init/1.cql").write_text("SELECT * FROM system.local;")
+    nodes = Nodes(tmp_path, count=2, arguments=("--set", f"init_dir={tmp_path}/init"))
+    try:
+        nodes.start()
+        first, second = nodes.members
+        assert (first.stop(), second.stop()) == (0, 0)
+        marker = second.directory / "data/INIT_SCRIPTS_AWAITED"
+        marker.touch(exist_ok=False)
+        second.start()
+        deadline = time.monotonic() + 60
+        while second.log().count(marker.name) < 2:
+            assert time.monotonic() < deadline, second.log()
+            time.sleep(0.05)
+        assert not second.serves()
+        first.start()
+        second.wait(60)
+        assert not marker.exists()
+    finally:
+        nodes.close()

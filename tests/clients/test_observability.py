@@ -38,6 +38,7 @@ class Collector(http.server.ThreadingHTTPServer):
             body = self.rfile.read(int(self.headers["content-length"]))
             self.server.bodies.append(body)
             self.send_response(200)
+            self.send_header("content-type", "application/x-protobuf")
             self.end_headers()
 
         def log_message(self, *_):
@@ -217,6 +218,18 @@ def test_toppartitions_finds_hot_and_large_partitions(nodes):
     assert len(nodes.members[0].command("getendpoints", "shop", "visits", large["key"]).split()) == 3
     assert admin(nodes, "toppartitions", "shop", "visits", "50")["reads"] == []
     session.cluster.shutdown()
+
+
+def test_timed_samplings_leave_room_for_other_commands(nodes):
+    member = nodes.members[2]
+    command = [BINARY, "toppartitions", "300000", "--host", f"{member.address}:{nodes.port}"]
+    processes = [subprocess.Popen(command, stderr=subprocess.PIPE, text=True) for _ in range(5)]
+    try:
+        [rejected] = eventually(lambda: [process for process in processes if process.poll() is not None])
+        assert "4 timed samplings are already running" in rejected.stderr.read()
+    finally:
+        for process in processes:
+            process.kill()
 
 
 def test_unresponsive_collector_drops_spans_and_delays_no_request(tmp_path):

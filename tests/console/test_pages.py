@@ -58,7 +58,7 @@ def test_overview_shows_nodes_ring_and_load(page, nodes, session):
 
 def test_hot_partition_is_reported(page, nodes, session):
     page.goto(nodes.url())
-    problem = section(page, "Needs attention").get_by_role("link").filter(has_text="sku-7 receives")
+    problem = section(page, "Needs attention").get_by_role("link").filter(has_text="sku-7 received")
     repeat_until(lambda: read_products(session), problem)
     problem.click()
     hot = section(page, "Most read").get_by_role("row").filter(has=page.get_by_text("Hot", exact=True))

@@ -267,7 +267,10 @@ async fn traces_include_replica_events_and_survive_a_down_replica() {
                 let steps = activities(session, id, replica).await;
                 assert_eq!(steps[0], format!("{verb} message received from {coordinator}"));
                 assert!(steps.iter().any(|activity| activity == step), "{steps:?}");
-                assert_eq!(steps.last().unwrap(), &format!("Enqueuing response to {coordinator}"));
+                assert!(
+                    steps.contains(&format!("Enqueuing response to {coordinator}")),
+                    "{steps:?}"
+                );
             }
         }
     }

@@ -37,7 +37,7 @@ impl Demo {
         let mut demo = Demo { child, output, nodes: Vec::new(), temp };
         let introduction = demo.read_until("to stop the cluster");
         for line in introduction.lines() {
-            if let [_, "CQL", _, "HTTP", http, "pid", pid] =
+            if let [_, "internode", _, "CQL", _, "HTTP", http, "pid", pid] =
                 line.split_whitespace().collect::<Vec<_>>()[..]
             {
                 demo.nodes.push((http.to_owned(), Pid::from_raw(pid.parse().unwrap()).unwrap()));

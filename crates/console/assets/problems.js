@@ -6,7 +6,7 @@ import { h, href } from './ui.js';
 
 const TOMBSTONES_PER_CALL = 100;
 const HOT_SHARE = 0.05;
-const HOT_COUNT = 100;
+const HOT_COUNT = 30;
 const HOT_FACTOR = 4;
 const HOT_SHARE_OF_ALL = 0.1;
 export const LARGE_PARTITION_BYTES = 100 * 2 ** 20;
@@ -107,10 +107,12 @@ async function statementProblems() {
 
 async function partitionProblems() {
   const top = await api.topPartitions();
-  const hot = (kind) => [...hotPartitions(top[kind])].map((partition) =>
-    problem('warning', `Hot partition in ${format.tableName(partition)}`,
-      [keyOf(partition), ` receives ${format.percent(partition.share)} of the table’s ${kind}.`],
-      href(['partitions'])));
+  const period = format.seconds(top.window_millis / 1000);
+  const hot = (kind) => [...Map.groupBy(hotPartitions(top[kind]), format.tableName)].map(([table, [first, ...others]]) =>
+    problem('warning', `Hot partition in ${table}`,
+      [keyOf(first), ` received ${format.percent(first.share)} of the table’s ${kind} in the last ${period}.`,
+        others.length ? ` Also hot: ${format.plural(others.length, 'other partition')}.` : ''],
+      href(['partitions'], { filter: table })));
   const large = top.large.filter((partition) => partition.bytes >= LARGE_PARTITION_BYTES).map((partition) =>
     problem('warning', `Large partition in ${format.tableName(partition)}`,
       [keyOf(partition), ` holds ${format.bytes(partition.bytes)}.`], href(['partitions'])));

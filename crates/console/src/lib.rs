@@ -90,7 +90,7 @@ impl HttpServer {
             router =
                 router.merge(console.route_layer(from_fn_with_state(state.clone(), guard::host)));
         }
-        let not_found = || async { (StatusCode::NOT_FOUND, "see /metrics and /ready\n") };
+        let not_found = || async { (StatusCode::NOT_FOUND, "see /, /metrics and /ready\n") };
         let router = router.fallback(not_found).with_state(state.clone());
         let accept = server::accept(listener, router, state.clone());
         state.node.platform().runtime.spawn("http", Box::pin(accept));

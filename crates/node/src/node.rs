@@ -340,6 +340,7 @@ impl Node {
             audit: services.audit.clone(),
             random: platform.random.clone(),
             tls: Arc::new(tls),
+            timed_samplings: async_lock::Semaphore::new(crate::admin::TIMED_SAMPLINGS_MAX),
             requests: requests.clone(),
             latencies: latencies.clone(),
         });

@@ -46,6 +46,6 @@ pub fn trace_resume(span: &Span, reason: &ReadStatus) {
         ReadStatus::NeedsBlocks(blocks) => {
             span.event(format!("Reading {} blocks from disk", blocks.len()))
         }
-        _ => span.event("Work budget exhausted; continuing on a worker thread"),
+        _ => span.event("Continuing the long read on a worker thread"),
     }
 }

@@ -364,7 +364,7 @@ const NODE_KEYS: &[Key] = &[
         seed_timeout,
         Duration::ZERO,
         HOUR,
-        "If not 0, the first reachable seed in the list initializes the cluster after this time, \
+        "If not 0, the reachable seed with the lowest address initializes the cluster after this time, \
          without a majority. Seeds can then start one after another, as in Cassandra, but a \
          network partition during the first start can create two clusters."
     ),

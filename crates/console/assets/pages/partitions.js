@@ -26,7 +26,7 @@ const busiestTable = (kind) => new Table([
     (share, row) => meter(share, format.percent(share), row.isFlagged ? 'warning' : 'active')),
 ], {
   sort: 'Per second',
-  rowsShown: 6,
+  rowsShown: 10,
   placeholder: () => empty(`No ${kind} sampled`, 'Busy partitions appear within seconds of the load.'),
 });
 
@@ -59,7 +59,8 @@ export function partitionsPage({ query, signal }) {
         'and this browser is not on the node’s machine. Set ', h('code', 'auth.authenticator = "password"'),
         ', or run ', h('code', 'helenus toppartitions'), ' there.'),
       hasHot && notice('warning', h('strong', 'A hot partition loads only its own replicas, so more nodes do not help. '),
-        'Cache its reads in the application, or add a bucket to the partition key.'),
+        'Add a bucket to the partition key, or cache frequent reads in the application. ',
+        h('code', 'helenus getendpoints'), ' lists the replicas of a key.'),
       large.some((row) => row.isFlagged) && notice('warning', h('strong', 'A large partition unbalances the disks. '),
         'Add a bucket, such as the day, to the partition key.'));
   }

@@ -88,7 +88,7 @@ function summary(statement) {
       tile('Total time', format.micros(statement.total_micros), `${format.micros(perCall('total_micros')(statement))} per call`),
       tile('Median latency', format.micros(statement.p50_micros), `p95 ${format.micros(statement.p95_micros)}`),
       tile('p99 latency', format.micros(statement.p99_micros), `max ${format.micros(statement.max_micros)}`),
-      tile('Rows per call', format.count(perCall('rows_returned')(statement)), `of ${format.count(perCall('rows_read')(statement))} read`),
+      tile('Rows returned', format.count(perCall('rows_returned')(statement)), `per call; ${format.count(perCall('rows_read')(statement))} read`),
       tile('Tombstones', tombstones, 'per call', isHeavy ? 'warning' : '')),
   ];
 }

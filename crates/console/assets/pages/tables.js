@@ -93,10 +93,10 @@ function summary(table) {
     corrupt(table).map(({ node, file, reason }) => notice('critical', h('strong', `Corrupt SSTable on ${node}. `), `${file}: ${reason}`)),
     h('div.tiles',
       tile('On disk', format.bytes(total('space_used_live')(table)), 'all replicas'),
-      tile('Partitions', format.count(total('number_of_partitions_estimate')(table)), 'all replicas'),
+      tile('Partitions on disk', format.count(total('number_of_partitions_estimate')(table)), 'all replicas'),
       tile('Largest partition', format.bytes(format.max(table.replicas, (r) => r.compacted_partition_maximum_bytes || null)), 'on disk'),
       tile('Read latency', format.micros(slowest('local_read_latency_ms')(table)), 'mean, slowest node'),
-      tile('Tombstones', format.count(total('number_of_tombstones_estimate')(table)), `${format.count(awaiting)} await repair`),
+      tile('Tombstones on disk', format.count(total('number_of_tombstones_estimate')(table)), `${format.count(awaiting)} await repair`),
       tile('Last repair', isRepaired ? `${format.seconds(age.seconds)} ago` : age ? 'Not yet' : 'Not needed',
         repairNote, isOverdue ? 'warning' : '')),
   ];

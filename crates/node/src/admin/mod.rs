@@ -58,6 +58,7 @@ pub use members::{
     RingToken,
 };
 pub use operations::{CleanupReport, OperationStatus};
+pub(crate) use partitions::TIMED_SAMPLINGS_MAX;
 pub use partitions::{HotPartition, LargePartition, PartitionName, TopPartitions};
 use protocol::{Command, REQUEST_BYTES_MAX, Request, Response, VERSION};
 pub(crate) use remote::RemoteAdmin;

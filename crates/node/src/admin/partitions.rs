@@ -19,6 +19,8 @@ use super::service::resolve_names;
 
 const DURATION_MAX: Duration = Duration::from_secs(300);
 const COUNT_MAX: usize = 256;
+/// Each timed sampling occupies one of the slots that all remote admin commands share.
+pub(crate) const TIMED_SAMPLINGS_MAX: usize = 4;
 
 /// The result of [`Command::TopPartitions`]. Each list is in descending order and has up to the
 /// requested number of partitions per table.
@@ -140,6 +142,13 @@ impl AdminService {
     ) -> Result<TopPartitions> {
         options.validate()?;
         resolve_names(&self.store.metadata.schema(), &options.names)?;
+        let busy = || {
+            AdminError::Invalid(format!(
+                "{TIMED_SAMPLINGS_MAX} timed samplings are already running; wait, or omit the duration"
+            ))
+        };
+        let acquire = |_| self.timed_samplings.try_acquire().ok_or_else(busy);
+        let _permit = options.duration().map(acquire).transpose()?;
         let (count, cluster) = (options.count, options.cluster);
         let (parts, unreachable) =
             self.gather::<NodePartitions>(Command::TopPartitions(options), cluster).await?;

@@ -110,6 +110,7 @@ pub(crate) struct AdminService {
     /// Per-table client request latencies.
     pub(crate) latencies: Arc<TableLatencies>,
     pub(crate) requests: RequestState,
+    pub(crate) timed_samplings: async_lock::Semaphore,
     pub(crate) task_registry: Arc<TaskRegistry>,
     pub(crate) tracker: TaskTracker,
     pub(crate) audit: Option<Arc<AuditLog>>,

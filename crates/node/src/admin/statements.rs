@@ -172,7 +172,11 @@ impl TraceReport {
 }
 
 pub(super) fn parse_trace_id(id: &str) -> Result<[u8; 16]> {
-    parse_uuid(id).ok_or_else(|| AdminError::Invalid(format!("trace id '{id}' is not a UUID")))
+    parse_uuid(id).ok_or_else(|| {
+        AdminError::Invalid(format!(
+            "'{id}' is neither a trace id (a UUID) nor a statement id (16 hexadecimal digits)"
+        ))
+    })
 }
 
 impl AdminService {

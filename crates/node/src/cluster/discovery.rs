@@ -255,21 +255,15 @@ impl SeedTimer {
         now: Duration,
     ) -> InitDecision {
         let Seeds { addresses, unresolved } = seeds;
-        let responded = |seed: &SocketAddr| report.responses.iter().any(|r| r.address == *seed);
-        let (initializer, timeout) = if addresses.contains(&local) {
-            let is_only_seed = addresses.len() + unresolved.len() == 1;
-            let first = addresses.iter().find(|seed| **seed == local || responded(seed));
-            (first, if is_only_seed { Duration::ZERO } else { self.timeout })
-        } else if unresolved.is_empty() && addresses.iter().all(|s| responded(s) && is_seed_of(s)) {
-            // Each node may list only the others. Wait longer than a seed that lists itself.
-            (addresses.iter().chain([&local]).min(), 2 * self.timeout)
-        } else {
-            (None, self.timeout)
-        };
-        if initializer != Some(&local) {
+        let mut peers = report.responses.iter().map(|response| &response.address).peekable();
+        let is_eligible = addresses.contains(&local) || peers.peek().is_some();
+        // A seed that does not list this node cannot defer to it. Others go by their addresses.
+        if !is_eligible || peers.any(|peer| !is_seed_of(peer) || *peer < local) {
             self.candidate_since = None;
             return InitDecision::Wait(WaitReason::NoCluster);
         }
+        let is_only_seed = *addresses == [local] && unresolved.is_empty();
+        let timeout = if is_only_seed { Duration::ZERO } else { self.timeout };
         match now >= *self.candidate_since.get_or_insert(now) + timeout {
             true => InitDecision::Initialize,
             false => InitDecision::Wait(WaitReason::SeedTimeout(timeout)),
@@ -353,10 +347,13 @@ mod tests {
             (0..).zip(lists).map(|(node, _)| initializes_after(node, lists)).collect()
         };
         assert_eq!(outcome(&[&[0, 1, 2]]), [Some(5)]);
-        assert_eq!(outcome(&[&[1, 0], &[1, 0], &[1, 0]]), [None, Some(5), None]);
+        assert_eq!(outcome(&[&[1, 0], &[1, 0], &[1, 0]]), [Some(5), None, None]);
         assert_eq!(outcome(&[&[0], &[0, 1], &[0, 1, 2]]), [Some(0), None, None]);
-        assert_eq!(outcome(&[&[1, 2], &[0, 2], &[0, 1]]), [Some(10), None, None]);
-        assert_eq!(outcome(&[&[1], &[2], &[1]]), [None, Some(10), None]);
+        assert_eq!(outcome(&[&[1, 2], &[0, 2], &[0, 1]]), [Some(5), None, None]);
+        assert_eq!(outcome(&[&[1], &[2], &[1]]), [None, Some(5), None]);
+        assert_eq!(outcome(&[&[0, 1, 2], &[1, 2], &[1, 2]]), [None, Some(5), None]);
+        assert_eq!(outcome(&[&[1, 0], &[0]]), [Some(5), None]);
+        assert_eq!(outcome(&[&[1], &[0, 1]]), [Some(5), None]);
         assert_eq!(outcome(&[&[1]]), [None]);
     }
 

@@ -142,9 +142,10 @@ pub(super) fn prepare_rejoin(
                 return Err(OpenError::Cluster(format!(
                     "this node initialized cluster {cluster}, but the cluster of {peer} has the \
                      same name and a member at this address: the node probably lost its data and \
-                     was its own only seed. It has been used since, so it keeps its files and \
-                     does not serve. To rejoin, move {} away, add {peer} to cluster.seeds and \
-                     start the node. If the clusters are unrelated, change cluster_name and \
+                     was its own only seed, or reached no other within cluster.seed_timeout. It \
+                     has been used since, so it keeps its files and does not serve. To rejoin, \
+                     move {} away, add {peer} to cluster.seeds and start the node while that \
+                     runs. If the clusters are unrelated, change cluster_name and \
                      delete the file {REJOIN_FILE}",
                     dir.display()
                 )));

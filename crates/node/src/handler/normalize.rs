@@ -58,8 +58,9 @@ pub(super) fn normalize(text: &str, literals: Literals, chars_max: usize) -> Str
     }
     if let Some((end, _)) = normalized.char_indices().nth(chars_max) {
         normalized.truncate(end);
-        normalized.shrink_to_fit();
     }
+    // A collapsed list may have been as large as a request, and the result may be retained.
+    normalized.shrink_to(2 * chars_max);
     normalized
 }
 
@@ -76,7 +77,8 @@ mod tests {
         assert_eq!(normalize(text, Literals::Hide, 1000), hidden);
         assert_eq!(statement_text(text), hidden.replace("?, ?, ?", "..."));
         assert_eq!(statement_text("SELECT 'never closed"), "SELECT");
-        let long_statement = format!("SELECT {} FROM t", "\"ü\", ".repeat(1000));
+        let long_statement = format!("SELECT {} FROM t", "a, ".repeat(1000));
+        assert_eq!(normalize("SELECT \"üüü\"", Literals::Keep, 9), "SELECT \"ü");
         assert_eq!(statement_text(&long_statement).chars().count(), STATEMENT_CHARS_MAX);
     }
 
@@ -89,6 +91,7 @@ mod tests {
             (&vector, "ANN OF [...] LIMIT ?"),
         ] {
             assert_eq!(statement_text(text), expected);
+            assert!(statement_text(text).capacity() <= 2 * STATEMENT_CHARS_MAX);
         }
     }
 }
