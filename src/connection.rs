@@ -1,4 +1,4 @@
-//! Address, credential and TLS options shared by the shell, `bench` and remote admin commands.
+//! Address, credential and TLS options shared by the commands that are clients of a node.
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal};
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use cql_lite::wire::ErrorKind;
+use cql_lite::wire::{Consistency, ErrorKind};
 use helenus_client::{ClientError, ConnectOptions};
 use helenus_common::config::Secret;
 use helenus_platform::net::{Network, TokioNetwork};
@@ -24,28 +24,28 @@ const HEADING: &str = "Connection options";
 pub(crate) struct ConnectionArgs {
     /// Role to log in as
     #[arg(short, long, value_name = "ROLE", help_heading = HEADING)]
-    username: Option<String>,
+    pub(crate) username: Option<String>,
     /// Password, which other users can see in the process list [default: prompt for it]
     #[arg(short, long, value_name = "PASSWORD", requires = "username", help_heading = HEADING)]
     #[arg(allow_hyphen_values = true)]
     #[arg(value_parser = |text: &str| Ok::<_, Infallible>(Secret::new(text)))]
-    password: Option<Secret>,
+    pub(crate) password: Option<Secret>,
     /// Read the password from a file
     #[arg(long, value_name = "FILE", requires = "username", help_heading = HEADING)]
     #[arg(conflicts_with = "password")]
-    password_file: Option<PathBuf>,
+    pub(crate) password_file: Option<PathBuf>,
     /// Connect with TLS, trusting the system's certificate authorities unless --ca-file is given
     #[arg(long, visible_alias = "ssl", help_heading = HEADING)]
-    tls: bool,
+    pub(crate) tls: bool,
     /// PEM file of the certificate authorities to trust; implies --tls
     #[arg(long, value_name = "FILE", help_heading = HEADING)]
-    ca_file: Option<PathBuf>,
+    pub(crate) ca_file: Option<PathBuf>,
     /// PEM file of a client certificate; implies --tls
     #[arg(long, value_name = "FILE", requires = "key_file", help_heading = HEADING)]
-    cert_file: Option<PathBuf>,
+    pub(crate) cert_file: Option<PathBuf>,
     /// PEM file of the client certificate's private key
     #[arg(long, value_name = "FILE", requires = "cert_file", help_heading = HEADING)]
-    key_file: Option<PathBuf>,
+    pub(crate) key_file: Option<PathBuf>,
 }
 
 /// A node's native protocol port, and the network over which it is reached.
@@ -114,6 +114,15 @@ impl ConnectionArgs {
         }
         text
     }
+}
+
+/// Parses a consistency level, ignoring case.
+pub(crate) fn parse_consistency(text: &str) -> Result<Consistency, String> {
+    Consistency::from_name(&text.to_uppercase()).ok_or_else(|| {
+        let names = (0..=0x0A_u16).filter_map(|code| Consistency::decode(code).ok());
+        let names: Vec<&str> = names.map(Consistency::name).collect();
+        format!("expected one of {}", names.join(", "))
+    })
 }
 
 fn read_password(file: &Path) -> Result<String, String> {

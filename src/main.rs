@@ -14,8 +14,10 @@ mod demo;
 mod init_scripts;
 mod inspect;
 mod manual;
+mod migrate;
 mod options;
 mod otlp;
+mod progress;
 mod serve;
 mod shell;
 
@@ -76,6 +78,9 @@ enum Command {
     /// Run a load test against a node and report throughput and latency
     #[command(after_help = BENCH_HELP)]
     Bench(bench::BenchOptions),
+    /// Copy schema and data from a running Cassandra cluster
+    #[command(after_help = migrate::HELP)]
+    Migrate(Box<migrate::MigrateOptions>),
     /// Create a certificate authority, and node and client certificates for TLS
     #[command(subcommand, after_help = cert::HELP)]
     Cert(cert::CertCommand),
@@ -144,6 +149,7 @@ fn main() -> ExitCode {
         },
         Command::Admin(admin_command) => admin::run(*admin_command),
         Command::Bench(options) => bench::run(&options),
+        Command::Migrate(options) => migrate::run(&options),
         Command::Cert(command) => cert::run(command),
         Command::Man { command } => manual::page(Cli::command(), command.as_deref()),
         Command::Completions { shell } => manual::completions(Cli::command(), shell),

@@ -21,7 +21,7 @@ use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use parking_lot::Mutex;
 
-use crate::connection::{ConnectionArgs, Endpoint, Host};
+use crate::connection::{ConnectionArgs, Endpoint, Host, parse_consistency};
 use driver::Client;
 use helenus_common::config::parse_duration;
 use report::{Recorder, Summary};
@@ -110,14 +110,6 @@ pub(super) struct BenchOptions {
 fn parse_positive_duration(text: &str) -> Result<Duration, String> {
     let parsed = parse_duration(text).filter(|duration| *duration > Duration::ZERO);
     parsed.ok_or_else(|| "expected a duration with a unit: 500ms, 10s, 5m, 1h".to_string())
-}
-
-fn parse_consistency(text: &str) -> Result<Consistency, String> {
-    Consistency::from_name(&text.to_uppercase()).ok_or_else(|| {
-        let names = (0..=0x0A_u16).filter_map(|code| Consistency::decode(code).ok());
-        let names: Vec<&str> = names.map(Consistency::name).collect();
-        format!("expected one of {}", names.join(", "))
-    })
 }
 
 fn parse_protocol_version(text: &str) -> Result<ProtocolVersion, String> {

@@ -16,8 +16,8 @@ use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::runtime::Runtime;
 
 use super::options::{CopyCommand, CopyOptions};
-use super::progress::Progress;
 use super::{Connector, CopyTable, quoted_list};
+use crate::progress::Progress;
 use crate::shell::batch::expand_home;
 use crate::shell::error::{ShellError, is_client_error};
 use crate::shell::execute::json_line;

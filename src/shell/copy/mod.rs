@@ -15,7 +15,6 @@ mod ingest;
 mod literal;
 pub(super) mod options;
 mod pattern;
-mod progress;
 
 use cql_lite::types::names::maybe_quote;
 

@@ -1,11 +1,11 @@
-//! COPY progress reporting: a progress bar on a terminal, and a final summary.
+//! Progress of COPY and `helenus migrate`: a progress bar on a terminal, and a final summary.
 
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// Progress reporter for one COPY.
-pub(super) struct Progress {
+/// Progress reporter for one table.
+pub(crate) struct Progress {
     bar: ProgressBar,
     started_at: Duration,
     last_update: Duration,
@@ -14,7 +14,7 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Starts reporting at `now`. `total` is the amount of work in bytes or token ranges, if known.
-    pub(super) fn new(
+    pub(crate) fn new(
         visible: bool,
         total: Option<u64>,
         now: Duration,
@@ -34,7 +34,7 @@ impl Progress {
     }
 
     /// Updates the progress bar, at most once per interval. `position` is in the units of `total`.
-    pub(super) fn update(&mut self, now: Duration, rows: u64, position: u64) {
+    pub(crate) fn update(&mut self, now: Duration, rows: u64, position: u64) {
         if now.saturating_sub(self.last_update) < self.interval {
             return;
         }
@@ -50,7 +50,7 @@ impl Progress {
     }
 
     /// Clears the progress bar and returns the summary line.
-    pub(super) fn finish(self, now: Duration, rows: u64, verb: &str) -> String {
+    pub(crate) fn finish(self, now: Duration, rows: u64, verb: &str) -> String {
         self.bar.finish_and_clear();
         let seconds = now.saturating_sub(self.started_at).as_secs_f64();
         let rate = self.rate(now, rows);

@@ -1,0 +1,175 @@
+//! The checkpoint file: how far each token range has been copied and acknowledged.
+//!
+//! The file is JSON and is replaced atomically. It may lag behind the copy, which then repeats some
+//! pages, but it is never ahead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cql_lite::types::text::{hex, parse_hex};
+use helenus_platform::disk::{Disk, DiskLock, RealDisk};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::Result;
+use super::layout::Layout;
+use super::schema::SchemaPlan;
+
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Where the copy of a token range continues.
+pub(super) enum Position {
+    Start,
+    /// A paging state of the source.
+    After(Vec<u8>),
+    End,
+}
+
+/// The progress of one [`Layout`].
+#[derive(Default, Serialize, Deserialize)]
+struct Entry {
+    /// The cluster name and table id on both sides.
+    identity: String,
+    /// The scan to which the paging states belong.
+    statement: String,
+    completed_ranges: BTreeSet<u16>,
+    /// The hexadecimal paging states of the ranges in progress.
+    paging_states: BTreeMap<u16, String>,
+}
+
+/// An open checkpoint file, locked against other runs.
+pub(super) struct Checkpoint {
+    path: PathBuf,
+    disk: RealDisk,
+    /// Entries by [`Layout::label`].
+    entries: Mutex<BTreeMap<String, Entry>>,
+    /// The monotonic time of the last periodic save.
+    saved_at: Mutex<Duration>,
+    is_resumed: bool,
+    _lock: Box<dyn DiskLock>,
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+fn read_entries(disk: &RealDisk, path: &Path) -> io::Result<BTreeMap<String, Entry>> {
+    if !disk.exists(path)? {
+        return Ok(BTreeMap::new());
+    }
+    let file = disk.open(path)?;
+    let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
+    file.read_exact_at(0, &mut bytes)?;
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+impl Checkpoint {
+    /// Opens or creates the file. `restart` discards the progress of the tables in `plan`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is in use or corrupt, or if it describes other clusters or tables.
+    pub(super) fn open(path: &Path, plan: &SchemaPlan, restart: bool) -> Result<Self> {
+        let (disk, name) = (RealDisk::new(), path.display());
+        let owner = format!("process {}", std::process::id());
+        let lock = disk.lock(&with_suffix(path, ".lock"), &owner).map_err(|e| e.to_string())?;
+        let mut entries = read_entries(&disk, path)
+            .map_err(|error| format!("cannot read {name}: {error}; delete it to start again"))?;
+        let mut is_resumed = false;
+        for table in &plan.tables {
+            for layout in &table.layouts {
+                let (identity, statement) = (table.identity.clone(), layout.scan.clone());
+                let previous = entries.get(&layout.label);
+                is_resumed |= previous.is_some_and(|entry| !entry.is_complete());
+                match previous.filter(|_| !restart) {
+                    Some(entry) if entry.identity == identity && entry.statement == statement => {}
+                    Some(_) => {
+                        return Err(format!(
+                            "{name} belongs to other clusters, or {} has been recreated or \
+                             altered; use --restart or another --checkpoint",
+                            layout.label
+                        ));
+                    }
+                    None => {
+                        let entry = Entry { identity, statement, ..Entry::default() };
+                        entries.insert(layout.label.clone(), entry);
+                    }
+                }
+            }
+        }
+        let (path, entries, saved_at) = (path.to_owned(), Mutex::new(entries), Mutex::default());
+        let checkpoint = Checkpoint { path, disk, entries, saved_at, is_resumed, _lock: lock };
+        checkpoint.save()?;
+        Ok(checkpoint)
+    }
+
+    /// Returns whether an earlier run left one of the tables incomplete.
+    pub(super) fn is_resumed(&self) -> bool {
+        self.is_resumed
+    }
+
+    pub(super) fn position(&self, layout: &Layout, range: u16) -> Position {
+        let entries = self.entries.lock();
+        let Some(entry) = entries.get(&layout.label) else { return Position::Start };
+        if entry.completed_ranges.contains(&range) {
+            return Position::End;
+        }
+        let paging_state = entry.paging_states.get(&range).and_then(|text| parse_hex(text));
+        paging_state.map_or(Position::Start, Position::After)
+    }
+
+    /// Records that the target has acknowledged `range` up to `paging_state`, or all of it.
+    pub(super) fn advance(
+        &self,
+        layout: &Layout,
+        range: u16,
+        paging_state: Option<&[u8]>,
+        now: Duration,
+    ) -> Result<()> {
+        if let Some(entry) = self.entries.lock().get_mut(&layout.label) {
+            if let Some(paging_state) = paging_state {
+                entry.paging_states.insert(range, hex(paging_state));
+            } else {
+                entry.paging_states.remove(&range);
+                entry.completed_ranges.insert(range);
+            }
+        }
+        match self.saved_at.try_lock() {
+            Some(mut saved_at) if now >= *saved_at + SAVE_INTERVAL => {
+                *saved_at = now;
+                self.save()
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Replaces the file. Must not run concurrently with [`Checkpoint::advance`].
+    pub(super) fn save(&self) -> Result<()> {
+        self.replace_file().map_err(|e| format!("cannot write {}: {e}", self.path.display()))
+    }
+
+    fn replace_file(&self) -> io::Result<()> {
+        let bytes = serde_json::to_vec(&*self.entries.lock())?;
+        let temporary = with_suffix(&self.path, ".tmp");
+        if self.disk.exists(&temporary)? {
+            self.disk.remove(&temporary)?;
+        }
+        // Paging states contain primary keys.
+        let file = self.disk.create_private(&temporary)?;
+        file.write_all_at(0, &bytes)?;
+        file.sync_data()?;
+        self.disk.rename(&temporary, &self.path)?;
+        let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        self.disk.sync_dir(dir.unwrap_or(Path::new(".")))
+    }
+}
+
+impl Entry {
+    fn is_complete(&self) -> bool {
+        self.completed_ranges.len() == usize::from(super::scan::RANGES)
+    }
+}

@@ -1,0 +1,258 @@
+//! Copies one token range.
+//!
+//! Most cells are written with their original timestamps, which is idempotent. Counter increments
+//! and list appends are not, so they are never repeated blindly: the target is read, the difference
+//! to the source is written, and the target is read again until both agree.
+
+use std::time::Duration;
+
+use cql_lite::types::serialization::CollectionBuilder;
+use cql_lite::wire::{BoundValue, Consistency, QueryOptions};
+use helenus_platform::clock::Clock;
+use helenus_platform::runtime::Runtime;
+use helenus_schema::MAX_TTL_SECONDS;
+
+use super::checkpoint::{Checkpoint, Position};
+use super::layout::{Cell, Layout, NEVER, Record, SlotKind, fixed, key_values};
+use super::scan::{Page, Scanner, lookup};
+use super::session::{Bound, Call, bind};
+use super::{Job, Result, Sessions};
+
+/// Time for a write with an unknown outcome to be applied or dropped: the longest default write
+/// timeout, which is that of counters.
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(5);
+const RECONCILE_ROUNDS_MAX: u32 = 12;
+/// A row with more data, or with more distinct write times, is split over several requests.
+const BATCH_BYTES_MAX: usize = 256 << 10;
+const BATCH_STATEMENTS_MAX: usize = 100;
+/// CQL does not expose the write time of a row marker. With this one, any deletion or `INSERT` by
+/// the application takes precedence.
+const MARKER_TIMESTAMP: i64 = 0;
+
+/// Copies the part of `range` that the checkpoint does not cover.
+pub(super) async fn copy_range(
+    job: &Job<'_>,
+    sessions: &mut Sessions,
+    range: u16,
+    checkpoint: &Checkpoint,
+) -> Result<()> {
+    let layout = job.layout;
+    let mut scanner = match checkpoint.position(layout, range) {
+        Position::Start => Scanner::new(range, None),
+        Position::After(paging_state) => Scanner::new(range, Some(paging_state)),
+        Position::End => return Ok(()),
+    };
+    while let Some(page) = scanner.next(job, &mut sessions.source).await? {
+        let calls = idempotent_writes(layout, &page, sessions.target.options(page.now))?;
+        sessions.target.execute(&calls).await?;
+        if layout.needs_reconciliation() {
+            reconcile(job, sessions, &page).await?;
+        }
+        let now = job.migration.clock.monotonic();
+        checkpoint.advance(layout, range, scanner.paging_state.as_deref(), now)?;
+        if !job.advance(page.records.len()).await {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the TTL that yields `expiry` when it is written as of `now`.
+fn ttl(expiry: i64, now: i32) -> i32 {
+    match expiry {
+        NEVER => 0,
+        _ => (expiry - i64::from(now)).clamp(1, i64::from(MAX_TTL_SECONDS)) as i32,
+    }
+}
+
+fn has_same_times(a: &&Cell, b: &&Cell) -> bool {
+    (a.timestamp, a.expiry) == (b.timestamp, b.expiry)
+}
+
+fn cell_bytes(cell: &&Cell) -> usize {
+    cell.key.len() + cell.value.len()
+}
+
+/// Splits `cells` into runs that end once they reach [`BATCH_BYTES_MAX`].
+fn split_by_size<'a>(cells: &'a [&'a Cell]) -> impl Iterator<Item = &'a [&'a Cell]> {
+    let mut bytes = 0;
+    cells.split_inclusive(move |cell| {
+        bytes = if bytes >= BATCH_BYTES_MAX { 0 } else { bytes } + cell_bytes(cell);
+        bytes >= BATCH_BYTES_MAX
+    })
+}
+
+/// Binds [`Layout::update`] to cells that are ordered by slot and have the same times.
+fn bind_update<'a>(
+    layout: &'a Layout,
+    record: &Record,
+    cells: &[&Cell],
+    now: i32,
+) -> Result<Bound<'a>> {
+    let mut values = vec![None; layout.slots.len()];
+    for cells in cells.chunk_by(|a, b| a.slot == b.slot) {
+        values[cells[0].slot] = Some(serialize(layout, cells));
+    }
+    let (timestamp, ttl) = (cells[0].timestamp.to_be_bytes(), ttl(cells[0].expiry, now));
+    let ttl = ttl.to_be_bytes();
+    let using = [BoundValue::Bytes(&timestamp), BoundValue::Bytes(&ttl)];
+    let using = using.into_iter().filter(|_| !layout.is_counter);
+    bind(&layout.update, using.chain(values.iter().map(or_unset)).chain(key_values(&record.key)))
+}
+
+/// Unlike null, an unset value writes no tombstone.
+fn or_unset(value: &Option<Vec<u8>>) -> BoundValue<'_> {
+    value.as_deref().map_or(BoundValue::Unset, BoundValue::Bytes)
+}
+
+/// Serializes one or more cells of the same slot.
+fn serialize(layout: &Layout, cells: &[&Cell]) -> Vec<u8> {
+    let mut collection = CollectionBuilder::new();
+    for cell in cells {
+        match layout.slots[cell.slot].kind {
+            SlotKind::Single | SlotKind::Counter => return cell.value.clone(),
+            SlotKind::Map => collection.entry(&cell.key, &cell.value),
+            SlotKind::Set | SlotKind::List => collection.element(&cell.value),
+        }
+    }
+    collection.finish()
+}
+
+/// Returns the writes of the row markers, and of all cells except counters and list elements.
+fn idempotent_writes<'a>(
+    layout: &'a Layout,
+    page: &Page,
+    options: QueryOptions<'a>,
+) -> Result<Vec<Call<'a>>> {
+    let mut calls = Vec::new();
+    for record in &page.records {
+        let (mut statements, mut bytes) = (Vec::new(), 0);
+        if let Some(expiry) = record.marker_expiry {
+            let timestamp = MARKER_TIMESTAMP.to_be_bytes();
+            let ttl = ttl(expiry, page.now).to_be_bytes();
+            let using = [BoundValue::Bytes(&timestamp), BoundValue::Bytes(&ttl)];
+            statements.push(bind(&layout.insert_marker, key_values(&record.key).chain(using))?);
+        }
+        let mut cells: Vec<&Cell> =
+            record.cells.iter().filter(|cell| !layout.is_reconciled(cell.slot)).collect();
+        cells.sort_by_key(|cell| (cell.timestamp, cell.expiry));
+        for group in cells.chunk_by(has_same_times).flat_map(split_by_size) {
+            statements.push(bind_update(layout, record, group, page.now)?);
+            bytes += group.iter().map(cell_bytes).sum::<usize>();
+            if bytes >= BATCH_BYTES_MAX || statements.len() >= BATCH_STATEMENTS_MAX {
+                calls.push(Call { statements: std::mem::take(&mut statements), options });
+                bytes = 0;
+            }
+        }
+        if !statements.is_empty() {
+            calls.push(Call { statements, options });
+        }
+    }
+    Ok(calls)
+}
+
+/// Makes the counters and lists of the page's records equal in the target.
+async fn reconcile(job: &Job<'_>, sessions: &mut Sessions, page: &Page) -> Result<()> {
+    let (layout, Sessions { source, target }) = (job.layout, sessions);
+    // A write that failed may have reached any one replica, and would spread from there.
+    let options = QueryOptions { consistency: Consistency::All, ..target.options(page.now) };
+    let mut pending: Vec<&Record> = page.records.iter().collect();
+    for round in 0..RECONCILE_ROUNDS_MAX {
+        if round >= 2 {
+            // A row that has changed since the scan is left to the copy with paused writers.
+            let (keys, options) =
+                (pending.iter().map(|record| &record.key), source.options(page.now));
+            let mut current = lookup(layout, source, keys, options).await?.into_iter();
+            pending.retain(|record| {
+                current.next().flatten().is_some_and(|now| now.cells == record.cells)
+            });
+        }
+        let keys = pending.iter().map(|record| &record.key);
+        let copies = lookup(layout, target, keys, options).await?;
+        let (mut calls, mut differing) = (Vec::new(), Vec::new());
+        for (record, copy) in pending.into_iter().zip(copies) {
+            let copied = copy.as_ref().map_or(&[][..], |copy| &copy.cells);
+            let statements = match layout.is_counter {
+                true => counter_corrections(layout, record, copied)?,
+                false => list_corrections(layout, record, copied, page.now)?,
+            };
+            if !statements.is_empty() {
+                calls.push(Call { statements, options });
+                differing.push(record);
+            }
+        }
+        pending = differing;
+        if pending.is_empty() {
+            return Ok(());
+        }
+        match target.execute_once(&calls).await {
+            Ok(_) => {}
+            Err(failure) if failure.is_transient => {
+                eprintln!("helenus: {}; comparing again in {SETTLE_TIME:?}", failure.message);
+                job.migration.runtime.sleep(SETTLE_TIME).await;
+            }
+            Err(failure) => return Err(failure.message),
+        }
+    }
+    Err(format!(
+        "the counters or lists where {} still differ after {RECONCILE_ROUNDS_MAX} attempts; pause \
+         the writers, and truncate the target table if the row was deleted only there",
+        layout.format_key(&pending[0].key)
+    ))
+}
+
+/// Returns the statement that adds the difference between the source's and the copied counters.
+fn counter_corrections<'a>(
+    layout: &'a Layout,
+    record: &Record,
+    copied: &[Cell],
+) -> Result<Vec<Bound<'a>>> {
+    let count = |cell: &Cell| {
+        fixed(Some(&cell.value)).map(i64::from_be_bytes).map_err(|error| error.message)
+    };
+    let mut deltas = Vec::new();
+    for cell in &record.cells {
+        let current = copied.iter().find(|copy| copy.slot == cell.slot).map(count).transpose()?;
+        if current != Some(count(cell)?) {
+            let delta = count(cell)?.wrapping_sub(current.unwrap_or(0));
+            deltas.push(Cell { value: delta.to_be_bytes().to_vec(), ..cell.clone() });
+        }
+    }
+    if deltas.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(vec![bind_update(layout, record, &deltas.iter().collect::<Vec<_>>(), 0)?])
+}
+
+/// Returns the statements that replace each copied list that differs from the source's.
+///
+/// The old elements are removed individually. A collection tombstone that covered them would also
+/// shadow the new elements, which have the same timestamps.
+fn list_corrections<'a>(
+    layout: &'a Layout,
+    record: &Record,
+    copied: &[Cell],
+    now: i32,
+) -> Result<Vec<Bound<'a>>> {
+    let (mut removals, mut appends, mut removal_timestamp) = (Vec::new(), Vec::new(), None);
+    for slot in (0..layout.slots.len()).filter(|slot| layout.is_reconciled(*slot)) {
+        let [wanted, current] = [&*record.cells, copied]
+            .map(|cells| cells.iter().filter(|cell| cell.slot == slot).collect::<Vec<_>>());
+        let is_same = |(a, b)| has_same_times(a, b) && layout.has_same_value(a, b);
+        if wanted.len() == current.len() && wanted.iter().zip(&current).all(is_same) {
+            removals.push(None);
+            continue;
+        }
+        removal_timestamp = removal_timestamp.max(current.iter().map(|cell| cell.timestamp).max());
+        removals.push((!current.is_empty()).then(|| serialize(layout, &current)));
+        for run in wanted.chunk_by(has_same_times) {
+            appends.push(bind_update(layout, record, run, now)?);
+        }
+    }
+    if let Some(timestamp) = removal_timestamp.map(i64::to_be_bytes) {
+        let values = [BoundValue::Bytes(&timestamp)].into_iter();
+        let values = values.chain(removals.iter().map(or_unset)).chain(key_values(&record.key));
+        appends.insert(0, bind(&layout.remove_elements, values)?);
+    }
+    Ok(appends)
+}

@@ -1,0 +1,326 @@
+//! The statements that read and write a table cell by cell, and the decoded form of its rows.
+
+use std::cmp::Ordering;
+
+use cql_lite::types::names::maybe_quote;
+use cql_lite::types::serialization::{
+    list_elements, map_entries, nullable_list_elements, udt_fields,
+};
+use cql_lite::types::text::{hex, to_literal};
+use cql_lite::types::{CqlType, ValueError, compare, normalize};
+use cql_lite::wire::{BoundValue, Rows};
+use helenus_schema::{Column, Table};
+
+use super::Result;
+
+/// The expiry of a cell or row without a TTL.
+pub(super) const NEVER: i64 = i64::MAX;
+
+/// How the cells of a [`Slot`] are written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SlotKind {
+    /// One cell: a scalar, a frozen value, or a field of a non-frozen UDT.
+    Single,
+    Set,
+    Map,
+    List,
+    Counter,
+}
+
+/// One assignment of [`Layout::update`]: a column, or a field of a non-frozen UDT.
+pub(super) struct Slot {
+    /// The quoted name.
+    pub(super) name: String,
+    pub(super) kind: SlotKind,
+    /// The type of [`Cell::value`].
+    ty: CqlType,
+}
+
+/// A live cell.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Cell {
+    /// An index into [`Layout::slots`].
+    pub(super) slot: usize,
+    /// The key of a map entry; otherwise empty.
+    pub(super) key: Vec<u8>,
+    /// The value, or the element of a set or list.
+    pub(super) value: Vec<u8>,
+    /// The write time in microseconds; 0 for a counter.
+    pub(super) timestamp: i64,
+    /// The first second at which the cell is dead, or [`NEVER`].
+    pub(super) expiry: i64,
+}
+
+/// A row, or the static cells of a partition.
+pub(super) struct Record {
+    pub(super) token: i64,
+    /// One value for each of [`Layout::key`].
+    pub(super) key: Vec<Vec<u8>>,
+    /// Ordered by slot, then in the order of the collection.
+    pub(super) cells: Vec<Cell>,
+    /// The expiry of the row marker, if it is known to outlive every cell.
+    pub(super) marker_expiry: Option<i64>,
+}
+
+impl Record {
+    /// Returns the time at which the row disappears, or `None` if nothing keeps it alive.
+    pub(super) fn expiry(&self) -> Option<i64> {
+        self.cells.iter().map(|cell| cell.expiry).chain(self.marker_expiry).max()
+    }
+}
+
+pub(super) fn key_values(key: &[Vec<u8>]) -> impl Iterator<Item = BoundValue<'_>> {
+    key.iter().map(|value| BoundValue::Bytes(value))
+}
+
+/// The regular or the static columns of a table. They are migrated separately, so that a wide
+/// partition does not repeat its static cells, and one without rows needs no special case.
+pub(super) struct Layout {
+    /// The name in messages and in the checkpoint.
+    pub(super) label: String,
+    /// The partition key, followed by the clustering columns unless the layout is static.
+    key: Vec<Column>,
+    pub(super) partition_key_len: usize,
+    columns: Vec<Column>,
+    pub(super) slots: Vec<Slot>,
+    pub(super) is_counter: bool,
+    pub(super) has_row_markers: bool,
+    /// Selects the records of a token range. Binds the exclusive start and the inclusive end.
+    pub(super) scan: String,
+    /// Selects one record. Binds the key.
+    pub(super) lookup: String,
+    /// Returns the key of a row if it is alive, and those of partitions with the same token. Binds
+    /// the token and the clustering.
+    pub(super) probe: String,
+    /// Adds cells without any tombstone. Binds the timestamp and TTL (except for counters), one
+    /// value per slot, and the key.
+    pub(super) update: String,
+    /// Writes a row marker. Binds the key, the timestamp and the TTL.
+    pub(super) insert_marker: String,
+    /// Removes list elements by value. Binds the timestamp, one value per list, and the key.
+    pub(super) remove_elements: String,
+}
+
+fn join(items: impl Iterator<Item = String>, separator: &str) -> String {
+    items.collect::<Vec<_>>().join(separator)
+}
+
+pub(super) fn qualified_name(table: &Table) -> String {
+    format!("{}.{}", maybe_quote(&table.keyspace), maybe_quote(&table.name))
+}
+
+fn slots_of(column: &Column) -> Vec<Slot> {
+    let name = maybe_quote(&column.name);
+    let (kind, ty) = match &column.ty {
+        CqlType::Udt(udt) => {
+            let slot = |(field, ty): &(String, CqlType)| Slot {
+                name: format!("{name}.{}", maybe_quote(field)),
+                kind: SlotKind::Single,
+                ty: ty.clone(),
+            };
+            return udt.fields.iter().map(slot).collect();
+        }
+        CqlType::Set(element) => (SlotKind::Set, &**element),
+        CqlType::Map(_, value) => (SlotKind::Map, &**value),
+        CqlType::List(element) => (SlotKind::List, &**element),
+        CqlType::Counter => (SlotKind::Counter, &column.ty),
+        ty => (SlotKind::Single, ty),
+    };
+    vec![Slot { name, kind, ty: ty.clone() }]
+}
+
+impl Layout {
+    /// Returns the layouts that together cover `table`.
+    pub(super) fn of(table: &Table) -> Vec<Layout> {
+        let is_counter = table.columns().any(|column| column.ty.is_counter());
+        let rows = (!is_counter || !table.regulars.is_empty()).then_some(false);
+        let statics = (!table.statics.is_empty()).then_some(true);
+        let layout = |is_static| Layout::new(table, is_static, is_counter);
+        rows.into_iter().chain(statics).map(layout).collect()
+    }
+
+    fn new(table: &Table, is_static: bool, is_counter: bool) -> Layout {
+        let name = qualified_name(table);
+        let (key, columns) = match is_static {
+            true => (table.partition_key.clone(), table.statics.clone()),
+            false => ([&*table.partition_key, &table.clustering].concat(), table.regulars.clone()),
+        };
+        let quoted = |column: &Column| maybe_quote(&column.name);
+        let token = format!("token({})", join(table.partition_key.iter().map(quoted), ", "));
+        let key_names = join(key.iter().map(quoted), ", ");
+        let by_key = join(key.iter().map(|column| format!("{} = ?", quoted(column))), " AND ");
+        let clustering = key.iter().skip(table.partition_key.len());
+        let by_clustering = join(clustering.map(|c| format!(" AND {} = ?", quoted(c))), "");
+        let selectors = columns.iter().map(quoted).map(|column| match is_counter {
+            true => format!(", {column}"),
+            false => format!(", {column}, WRITETIME({column}), TTL({column})"),
+        });
+        let distinct = if is_static { "DISTINCT " } else { "" };
+        let select =
+            format!("SELECT {distinct}{token}, {key_names}{} FROM {name}", join(selectors, ""));
+        let slots: Vec<Slot> = columns.iter().flat_map(slots_of).collect();
+        let assignments = slots.iter().map(|Slot { name, kind, .. }| match kind {
+            SlotKind::Single => format!("{name} = ?"),
+            _ => format!("{name} = {name} + ?"),
+        });
+        let assignments = join(assignments, ", ");
+        let lists = slots.iter().filter(|slot| slot.kind == SlotKind::List);
+        let removals = join(lists.map(|slot| format!("{0} = {0} - ?", slot.name)), ", ");
+        // The TTL is always bound, since 0 overrides the table's default_time_to_live.
+        let using = if is_counter { "" } else { " USING TIMESTAMP ? AND TTL ?" };
+        let markers = vec!["?"; key.len()].join(", ");
+        Layout {
+            label: if is_static { format!("{name} (static columns)") } else { name.clone() },
+            partition_key_len: table.partition_key.len(),
+            is_counter,
+            has_row_markers: !is_static && !is_counter,
+            scan: format!("{select} WHERE {token} > ? AND {token} <= ?"),
+            lookup: format!("{select} WHERE {by_key}"),
+            probe: format!(
+                "SELECT {key_names} FROM {name} WHERE {token} = ?{by_clustering} ALLOW FILTERING"
+            ),
+            update: format!("UPDATE {name}{using} SET {assignments} WHERE {by_key}"),
+            insert_marker: format!("INSERT INTO {name} ({key_names}) VALUES ({markers}){using}"),
+            remove_elements: format!(
+                "UPDATE {name} USING TIMESTAMP ? SET {removals} WHERE {by_key}"
+            ),
+            key,
+            columns,
+            slots,
+        }
+    }
+
+    /// Returns whether repeating a write of this slot changes the result.
+    pub(super) fn is_reconciled(&self, slot: usize) -> bool {
+        matches!(self.slots[slot].kind, SlotKind::List | SlotKind::Counter)
+    }
+
+    /// Returns whether the layout has counters or non-frozen lists.
+    pub(super) fn needs_reconciliation(&self) -> bool {
+        (0..self.slots.len()).any(|slot| self.is_reconciled(slot))
+    }
+
+    /// Decodes a result of [`Layout::scan`] or [`Layout::lookup`] that was evaluated at `now`.
+    pub(super) fn decode(&self, rows: &Rows, now: i32) -> Result<Vec<Record>> {
+        let width = if self.is_counter { 1 } else { 3 };
+        let mut records = Vec::with_capacity(rows.len());
+        for row in rows.iter() {
+            if row.len() != 1 + self.key.len() + width * self.columns.len() {
+                return Err("the result has an unexpected number of columns".to_owned());
+            }
+            let (key, values) = row[1..].split_at(self.key.len());
+            // A partition that has only static cells appears as a row with a null clustering.
+            let key = key.iter().map(|value| value.map(<[u8]>::to_vec)).collect();
+            let Some(key) = key else { continue };
+            let token = i64::from_be_bytes(fixed(row[0]).map_err(|error| error.message)?);
+            let mut record = Record { token, key, cells: Vec::new(), marker_expiry: None };
+            let mut slot = 0;
+            for (column, values) in self.columns.iter().zip(values.chunks(width)) {
+                decode_column(&column.ty, values, slot, now, &mut record.cells).map_err(
+                    |error| {
+                        let key = self.format_key(&record.key);
+                        format!("cannot decode {} where {key}: {}", column.name, error.message)
+                    },
+                )?;
+                slot += if let CqlType::Udt(udt) = &column.ty { udt.fields.len() } else { 1 };
+            }
+            if self.has_row_markers || !record.cells.is_empty() {
+                records.push(record);
+            }
+        }
+        Ok(records)
+    }
+
+    /// Compares two records in the order of a scan.
+    pub(super) fn compare_keys(&self, a: &Record, b: &Record) -> Ordering {
+        let components = self.key.iter().zip(a.key.iter().zip(&b.key)).enumerate();
+        let mut orders = components.map(|(index, (column, (a, b)))| {
+            if index >= self.partition_key_len {
+                let order = compare(&column.ty, a, b);
+                if column.descending { order.reverse() } else { order }
+            } else if self.partition_key_len > 1 {
+                // The components of a serialized composite key have a length prefix.
+                (a.len(), a).cmp(&(b.len(), b))
+            } else {
+                a.cmp(b)
+            }
+        });
+        a.token.cmp(&b.token).then_with(|| orders.find(|o| o.is_ne()).unwrap_or(Ordering::Equal))
+    }
+
+    /// Returns whether two cells have the same position and value. Helenus sorts the nested sets
+    /// and maps that Cassandra stores as the client sent them.
+    pub(super) fn has_same_value(&self, a: &Cell, b: &Cell) -> bool {
+        let normalized = |value| normalize(&self.slots[a.slot].ty, value).ok();
+        (a.slot, &a.key) == (b.slot, &b.key)
+            && (a.value == b.value
+                || normalized(&a.value).is_some_and(|value| Some(value) == normalized(&b.value)))
+    }
+
+    /// Formats a key as a `WHERE` clause.
+    pub(super) fn format_key(&self, key: &[Vec<u8>]) -> String {
+        let relations = self.key.iter().zip(key).map(|(column, value)| {
+            let literal = to_literal(&column.ty, Some(value));
+            let literal = literal.unwrap_or_else(|_| format!("0x{}", hex(value)));
+            format!("{} = {literal}", maybe_quote(&column.name))
+        });
+        join(relations, " AND ")
+    }
+}
+
+pub(super) fn fixed<const N: usize>(bytes: Option<&[u8]>) -> Result<[u8; N], ValueError> {
+    let array = bytes.and_then(|bytes| bytes.try_into().ok());
+    array.ok_or_else(|| ValueError::invalid(format!("expected a number of {N} bytes")))
+}
+
+/// Appends the cells of one column, given its value, `WRITETIME` and `TTL`.
+fn decode_column(
+    ty: &CqlType,
+    selected: &[Option<&[u8]>],
+    slot: usize,
+    now: i32,
+    cells: &mut Vec<Cell>,
+) -> Result<(), ValueError> {
+    let Some(value) = selected[0] else { return Ok(()) };
+    let &[_, timestamps, ttls] = selected else {
+        cells.push(Cell { slot, key: vec![], value: value.to_vec(), timestamp: 0, expiry: NEVER });
+        return Ok(());
+    };
+    let mut push = |slot, key: &[u8], value: &[u8], timestamp, ttl: Option<&[u8]>| {
+        let timestamp = i64::from_be_bytes(fixed(timestamp)?);
+        let expiry = match ttl {
+            Some(_) => i64::from(now) + i64::from(i32::from_be_bytes(fixed(ttl)?)),
+            None => NEVER,
+        };
+        cells.push(Cell { slot, key: key.to_vec(), value: value.to_vec(), timestamp, expiry });
+        Ok::<(), ValueError>(())
+    };
+    if !ty.is_multi_cell() {
+        return push(slot, &[], value, timestamps, ttls);
+    }
+    let timestamps = timestamps.map_or(Ok(Vec::new()), nullable_list_elements)?;
+    let ttls = ttls.map_or(Ok(Vec::new()), nullable_list_elements)?;
+    let mut push_element = |slot, index: usize, key: &[u8], value: &[u8]| {
+        let [timestamp, ttl] = [&timestamps, &ttls].map(|list| list.get(index).copied().flatten());
+        push(slot, key, value, timestamp, ttl)
+    };
+    match ty {
+        CqlType::Udt(udt) => {
+            for (index, field) in udt_fields(value, udt)?.into_iter().enumerate() {
+                field.map_or(Ok(()), |field| push_element(slot + index, index, &[], field))?;
+            }
+        }
+        CqlType::Map(..) => {
+            for (index, (key, value)) in map_entries(value)?.into_iter().enumerate() {
+                push_element(slot, index, key, value)?;
+            }
+        }
+        // Sets and lists have the same serialization.
+        _ => {
+            for (index, element) in list_elements(value)?.enumerate() {
+                push_element(slot, index, &[], element?)?;
+            }
+        }
+    }
+    Ok(())
+}

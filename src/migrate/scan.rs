@@ -1,0 +1,199 @@
+//! Reads records by token range or by key, including the expiry of their row markers.
+
+use cql_lite::wire::{BoundValue, Consistency, QueryOptions, Rows};
+
+use super::layout::{Layout, NEVER, Record, key_values};
+use super::session::{Call, Session, bind};
+use super::{Job, Result};
+
+/// The number of equal token ranges into which the ring is split. Checkpoints depend on it.
+pub(super) const RANGES: u16 = 256;
+/// Pages start small and grow while they stay below [`PAGE_BYTES`].
+const PAGE_ROWS_INITIAL: usize = 32;
+const PAGE_ROWS_MAX: usize = 1000;
+const PAGE_BYTES: usize = 2 << 20;
+/// The latest time that `now_in_seconds` can express, in January 2038.
+const HORIZON: i32 = i32::MAX - 1;
+
+/// Returns the exclusive start and the inclusive end of a range. No key has the minimum token.
+fn token_bounds(range: u16) -> [i64; 2] {
+    [range, range + 1].map(|index| {
+        let token = i128::from(i64::MIN) + (i128::from(index) << 64) / i128::from(RANGES);
+        i64::try_from(token).unwrap_or(i64::MAX)
+    })
+}
+
+/// Records as of `now`, in Unix seconds.
+pub(super) struct Page {
+    pub(super) records: Vec<Record>,
+    pub(super) now: i32,
+}
+
+/// Pages through one token range.
+pub(super) struct Scanner {
+    range: u16,
+    page_rows: usize,
+    /// The position after the last page.
+    pub(super) paging_state: Option<Vec<u8>>,
+    is_exhausted: bool,
+}
+
+impl Scanner {
+    pub(super) fn new(range: u16, paging_state: Option<Vec<u8>>) -> Self {
+        Scanner { range, page_rows: PAGE_ROWS_INITIAL, paging_state, is_exhausted: false }
+    }
+
+    /// Returns the next page, which may be empty, or `None` at the end of the range.
+    pub(super) async fn next(
+        &mut self,
+        job: &Job<'_>,
+        session: &mut Session,
+    ) -> Result<Option<Page>> {
+        if self.is_exhausted {
+            return Ok(None);
+        }
+        let now = job.migration.now();
+        let rate = job.migration.options.rate.map_or(usize::MAX, |rate| rate as usize);
+        let bounds = token_bounds(self.range).map(i64::to_be_bytes);
+        let statement = bind(&job.layout.scan, bounds.iter().map(|b| BoundValue::Bytes(b)))?;
+        let options = QueryOptions {
+            page_size: Some(self.page_rows.min(rate) as i32),
+            paging_state: self.paging_state.as_deref(),
+            ..session.options(now)
+        };
+        let call = Call { statements: vec![statement], options };
+        let rows = session.execute(&[call]).await?.pop().unwrap_or_default();
+        let mut records = job.layout.decode(&rows, now)?;
+        find_row_markers(job.layout, session, &mut records, now).await?;
+
+        let count = rows.len().max(1);
+        let (metadata, _, bytes) = rows.into_parts();
+        let fitting_rows = PAGE_BYTES / (bytes.len() / count).max(1);
+        self.page_rows = fitting_rows.clamp(1, PAGE_ROWS_MAX.min(self.page_rows * 8));
+        self.paging_state = metadata.paging_state;
+        self.is_exhausted = self.paging_state.is_none();
+        Ok(Some(Page { records, now }))
+    }
+}
+
+/// Reads the record of each key, without its row marker.
+pub(super) async fn lookup(
+    layout: &Layout,
+    session: &mut Session,
+    keys: impl Iterator<Item = &Vec<Vec<u8>>>,
+    options: QueryOptions<'static>,
+) -> Result<Vec<Option<Record>>> {
+    let mut calls = Vec::new();
+    for key in keys {
+        calls.push(Call { statements: vec![bind(&layout.lookup, key_values(key))?], options });
+    }
+    let now = options.now_in_seconds.unwrap_or_default();
+    let results = session.execute(&calls).await?;
+    results.iter().map(|rows| Ok(layout.decode(rows, now)?.pop())).collect()
+}
+
+/// A bisection for the time at which a row disappears.
+struct MarkerSearch {
+    record: usize,
+    /// The first time at which the row may be dead because it has no marker that outlives its
+    /// cells, or `None` if it has no cells.
+    cells_expiry: Option<i32>,
+    alive_at: i32,
+    dead_at: Option<i32>,
+}
+
+impl MarkerSearch {
+    /// Returns the next time to probe, or `None` if the search is complete. The two common
+    /// outcomes, no marker and no TTL, are tried first.
+    fn next_probe(&self) -> Option<i32> {
+        match (self.dead_at, self.cells_expiry) {
+            (None, Some(expiry)) if self.alive_at < expiry => Some(expiry),
+            (None, _) => (self.alive_at < HORIZON).then_some(HORIZON),
+            (Some(dead_at), _) => {
+                (dead_at - self.alive_at > 1).then(|| self.alive_at.midpoint(dead_at))
+            }
+        }
+    }
+}
+
+/// Sets [`Record::marker_expiry`] for the rows that have no cell without a TTL.
+///
+/// CQL has no selector for a row marker, but a read as of a future time shows whether the row is
+/// still alive then. Such a read must use one replica: with more, a read repair could turn cells
+/// that have not expired yet into tombstones. It is a range read, because a read by key may add a
+/// second replica speculatively even at `LOCAL_ONE`.
+pub(super) async fn find_row_markers(
+    layout: &Layout,
+    session: &mut Session,
+    records: &mut [Record],
+    now: i32,
+) -> Result<()> {
+    if !layout.has_row_markers {
+        return Ok(());
+    }
+    let mut searches = Vec::new();
+    for (record, expiry) in records.iter().map(Record::expiry).enumerate() {
+        if expiry.is_none_or(|expiry| expiry < i64::from(HORIZON)) {
+            let cells_expiry = expiry.map(|expiry| expiry as i32);
+            // Without cells, the search starts before `now`, to detect a replica without the row.
+            let alive_at = cells_expiry.unwrap_or(now) - 1;
+            searches.push(MarkerSearch { record, cells_expiry, alive_at, dead_at: None });
+        }
+    }
+    let probe = |record: &Record, options| {
+        let token = record.token.to_be_bytes();
+        let clustering = key_values(&record.key).skip(layout.partition_key_len);
+        let values = [BoundValue::Bytes(&token)].into_iter().chain(clustering);
+        Ok::<_, String>(Call { statements: vec![bind(&layout.probe, values)?], options })
+    };
+    let has_row = |rows: &Rows, record: &Record| {
+        let partition_key = || record.key.iter().take(layout.partition_key_len);
+        rows.iter().any(|row| partition_key().zip(row).all(|(a, b)| Some(&a[..]) == b))
+    };
+    loop {
+        let (mut pending, mut calls) = (Vec::new(), Vec::new());
+        for search in &mut searches {
+            let Some(time) = search.next_probe() else { continue };
+            let consistency = Consistency::LocalOne;
+            let options = QueryOptions { consistency, ..session.options(time) };
+            calls.push(probe(&records[search.record], options)?);
+            pending.push((search, time));
+        }
+        if calls.is_empty() {
+            break;
+        }
+        for ((search, time), rows) in pending.into_iter().zip(session.execute(&calls).await?) {
+            match has_row(&rows, &records[search.record]) {
+                true => search.alive_at = time,
+                false => search.dead_at = Some(time),
+            }
+        }
+    }
+    for MarkerSearch { record, cells_expiry, dead_at, .. } in searches {
+        let record = &mut records[record];
+        if cells_expiry.is_none() && dead_at == Some(now) {
+            // The row has been deleted since the scan, unless the replicas disagree.
+            let results = session.execute(&[probe(record, session.options(now))?]).await?;
+            if results.iter().any(|rows| has_row(rows, record)) {
+                let key = layout.format_key(&record.key);
+                return Err(format!("a replica lacks the row where {key}; repair the table"));
+            }
+        } else if dead_at.is_none() || dead_at != cells_expiry {
+            record.marker_expiry = Some(dead_at.map_or(NEVER, i64::from));
+        }
+    }
+    // A cell that was written since the scan may be what kept a row alive.
+    let may_have_cells = !layout.slots.is_empty();
+    let marked: Vec<&mut Record> = records
+        .iter_mut()
+        .filter(|record| may_have_cells && record.marker_expiry.is_some())
+        .collect();
+    let (keys, options) = (marked.iter().map(|record| &record.key), session.options(now));
+    let current = lookup(layout, session, keys, options).await?;
+    for (record, current) in marked.into_iter().zip(current) {
+        if current.and_then(|current| current.expiry()) >= record.marker_expiry {
+            record.marker_expiry = None;
+        }
+    }
+    Ok(())
+}

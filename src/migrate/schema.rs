@@ -1,0 +1,372 @@
+//! Schema migration. The source's `DESCRIBE` output runs through the DDL planner of a node, which
+//! decides what is supported and yields the table definitions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use cql_lite::types::CqlType;
+use cql_lite::types::names::maybe_quote;
+use helenus_common::config::Guardrails;
+use helenus_query::ddl::{self, DdlContext};
+use helenus_schema::{Schema, Table};
+
+use super::layout::{Layout, qualified_name};
+use super::session::Session;
+use super::{MigrateOptions, Result, Sessions};
+
+/// The `gc_grace_seconds` of a target table until the cutover. If a dual-written tombstone were
+/// purged, the copy could resurrect the data that it deleted.
+const SUSPENDED_GC_GRACE: i32 = i32::MAX;
+const SYSTEM_KEYSPACES: [&str; 5] =
+    ["system", "system_auth", "system_distributed", "system_schema", "system_traces"];
+
+/// Applies DDL to a schema in memory.
+struct Planner<'a> {
+    schema: Schema,
+    datacenters: &'a BTreeMap<String, usize>,
+}
+
+impl<'a> Planner<'a> {
+    /// Starts with an empty keyspace, so that its contents are checked whatever its replication.
+    fn with_keyspace(name: &str, datacenters: &'a BTreeMap<String, usize>) -> Result<Self> {
+        let mut planner = Planner { schema: Schema::new(), datacenters };
+        let replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
+        let name = maybe_quote(name);
+        planner.apply(&format!("CREATE KEYSPACE {name} WITH replication = {replication}"))?;
+        Ok(planner)
+    }
+
+    /// Applies one statement and returns its warnings.
+    fn apply(&mut self, text: &str) -> Result<Vec<String>> {
+        let statement = cql_lite::parser::parse(text).map_err(|error| error.to_string())?;
+        let epoch = self.schema.epoch + 1;
+        let context = DdlContext {
+            keyspace: None,
+            now: 0,
+            uuid: u128::from(epoch).to_be_bytes(),
+            datacenters: self.datacenters,
+            limits: &Guardrails::default(),
+        };
+        let plan = ddl::plan(&self.schema, &context, &statement).map_err(|error| error.message)?;
+        let schema = self.schema.apply_all(&plan.changes, epoch);
+        self.schema = schema.map_err(|error| error.to_string())?;
+        Ok(plan.warnings)
+    }
+}
+
+/// A row of `DESCRIBE KEYSPACE`.
+struct Object {
+    kind: String,
+    name: String,
+    statement: String,
+}
+
+async fn describe(session: &mut Session, keyspace: &str) -> Result<Vec<Object>> {
+    let rows = session.query_text(&format!("DESCRIBE KEYSPACE {}", maybe_quote(keyspace))).await?;
+    let object = |[_, kind, name, statement]: [String; 4]| Object {
+        kind,
+        name: name.trim_matches('"').to_owned(),
+        statement,
+    };
+    Ok(rows.into_iter().map(object).collect())
+}
+
+async fn user_keyspaces(session: &mut Session) -> Result<BTreeSet<String>> {
+    let rows = session.query_text::<1>("SELECT keyspace_name FROM system_schema.keyspaces").await?;
+    Ok(rows.into_iter().flatten().filter(|name| !SYSTEM_KEYSPACES.contains(&&**name)).collect())
+}
+
+/// A table that can be migrated.
+pub(super) struct TablePlan {
+    source: Arc<Table>,
+    /// The target's `gc_grace_seconds`, if the table existed there before this run.
+    target_gc_grace: Option<i32>,
+    pub(super) layouts: Vec<Layout>,
+    /// Identifies the table in both clusters; see [`SchemaPlan::load_identities`].
+    pub(super) identity: String,
+}
+
+/// The selected part of the source's schema, compared with the target's.
+#[derive(Default)]
+pub(super) struct SchemaPlan {
+    pub(super) tables: Vec<TablePlan>,
+    /// The objects that the target lacks and their statements, in dependency order.
+    missing: Vec<(String, String)>,
+    /// Objects that cannot be migrated, with the reasons.
+    pub(super) unsupported: Vec<String>,
+    pub(super) notes: Vec<String>,
+}
+
+impl SchemaPlan {
+    /// Reads both schemas, without changing either.
+    pub(super) async fn load(sessions: &mut Sessions, options: &MigrateOptions) -> Result<Self> {
+        let Sessions { source, target } = sessions;
+        let local = "SELECT partitioner, CAST(host_id AS text), data_center FROM system.local";
+        let [partitioner, source_host] = source.query_text(local).await?.pop().unwrap_or_default();
+        let [_, target_host, datacenter] =
+            target.query_text(local).await?.pop().unwrap_or_default();
+        if !partitioner.ends_with("Murmur3Partitioner") {
+            return Err(format!("the source uses {partitioner}; Murmur3Partitioner is required"));
+        }
+        let mut target_hosts =
+            target.query_text("SELECT CAST(host_id AS text) FROM system.peers").await?;
+        target_hosts.push([target_host]);
+        if target_hosts.contains(&[source_host]) {
+            return Err("--from and --to are the same cluster".to_owned());
+        }
+        let tables = "SELECT table_name FROM system_virtual_schema.tables";
+        if !target.query_text(tables).await?.contains(&["helenus".to_owned()]) {
+            return Err("--to is not a Helenus node; are --from and --to swapped?".to_owned());
+        }
+        let mut datacenters = BTreeMap::from([(datacenter, 1)]);
+        for [name] in target.query_text("SELECT data_center FROM system.peers").await? {
+            *datacenters.entry(name).or_default() += 1;
+        }
+
+        // An empty set selects the whole keyspace.
+        let mut selection: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+        for (keyspace, table) in options.names.iter().filter_map(|name| name.split_once('.')) {
+            selection.entry(keyspace.to_owned()).or_default().insert(table);
+        }
+        let keyspaces = user_keyspaces(source).await?;
+        let whole = options.names.iter().filter(|name| !name.contains('.'));
+        let whole = whole.chain(keyspaces.iter().filter(|_| options.names.is_empty()));
+        selection.extend(whole.map(|name| (name.clone(), BTreeSet::new())));
+
+        let mut plan = SchemaPlan::default();
+        for (keyspace, tables) in &selection {
+            if !keyspaces.contains(keyspace) {
+                return Err(format!("the source has no user keyspace named {keyspace}"));
+            }
+            plan.add_keyspace(sessions, options, &datacenters, keyspace, tables).await?;
+        }
+        Ok(plan)
+    }
+
+    async fn add_keyspace(
+        &mut self,
+        Sessions { source, target }: &mut Sessions,
+        options: &MigrateOptions,
+        datacenters: &BTreeMap<String, usize>,
+        keyspace: &str,
+        tables: &BTreeSet<&str>,
+    ) -> Result<()> {
+        let objects = describe(source, keyspace).await?;
+        let has_table = |name| objects.iter().any(|o| o.kind == "table" && o.name == name);
+        if let Some(name) = tables.iter().find(|name| !has_table(**name)) {
+            return Err(format!("the source has no table named {keyspace}.{name}"));
+        }
+        let existing = match user_keyspaces(target).await?.contains(keyspace) {
+            true => describe(target, keyspace).await?,
+            false => Vec::new(),
+        };
+        let mut target_planner = Planner::with_keyspace(keyspace, datacenters)?;
+        for object in existing.iter().filter(|object| ["type", "table"].contains(&&*object.kind)) {
+            target_planner.apply(&object.statement)?;
+        }
+
+        let mut planner = Planner::with_keyspace(keyspace, datacenters)?;
+        let is_selected = |table: &str| tables.is_empty() || tables.contains(table);
+        // Indexes and views follow their table.
+        let mut is_table_included = tables.is_empty();
+        for Object { kind, name, mut statement } in objects {
+            if kind == "table" {
+                is_table_included = is_selected(&name);
+            }
+            let exists = existing.iter().any(|other| other.kind == kind && other.name == name);
+            let mut label = format!("{} {keyspace}.{name}", kind.replace('_', " "));
+            let mut result = match kind.as_str() {
+                "keyspace" if exists => continue,
+                "keyspace" => {
+                    label = format!("keyspace {keyspace}");
+                    let result = Planner { schema: Schema::new(), datacenters }.apply(&statement);
+                    result.map_err(|error| format!("{error}; create it in the target first"))
+                }
+                _ if kind == "type" || is_table_included => planner.apply(&statement),
+                _ => continue,
+            };
+            if let Some(table) = planner.schema.table(keyspace, &name).filter(|_| kind == "table") {
+                let copy = target_planner.schema.table(keyspace, &name).map(Arc::as_ref);
+                match table_problem(source, options, table, copy).await? {
+                    Some(problem) => result = Err(problem),
+                    None => statement = self.add_table(table, copy),
+                }
+            }
+            match result {
+                Ok(_) if exists => {}
+                Ok(warnings) => {
+                    self.notes.extend(warnings.iter().map(|text| format!("{label}: {text}")));
+                    self.missing.push((label, statement));
+                }
+                Err(error) => {
+                    is_table_included &= kind != "table";
+                    self.unsupported.push(format!("{label}: {error}"));
+                    if kind == "keyspace" && options.skip_unsupported {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        let triggers = "SELECT keyspace_name, table_name, trigger_name FROM system_schema.triggers";
+        for [trigger_keyspace, table, name] in source.query_text(triggers).await? {
+            if trigger_keyspace == keyspace && is_selected(&table) {
+                let reason = "triggers are not supported by Helenus";
+                self.unsupported.push(format!("trigger {name} on {keyspace}.{table}: {reason}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Includes a table, and returns the statement that creates it with purging suspended.
+    fn add_table(&mut self, table: &Arc<Table>, copy: Option<&Table>) -> String {
+        let layouts = Layout::of(table);
+        if layouts.iter().any(Layout::needs_reconciliation) {
+            self.notes.push(format!(
+                "table {} has counters or non-frozen lists: pause its writers for its final copy",
+                qualified_name(table)
+            ));
+        }
+        self.tables.push(TablePlan {
+            source: table.clone(),
+            target_gc_grace: copy.map(|copy| copy.options.gc_grace_seconds),
+            layouts,
+            identity: String::new(),
+        });
+        let mut suspended = Table::clone(table);
+        suspended.options.gc_grace_seconds = SUSPENDED_GC_GRACE;
+        suspended.create_statement(false)
+    }
+
+    pub(super) fn layouts(&self) -> impl Iterator<Item = &Layout> {
+        self.tables.iter().flat_map(|table| &table.layouts)
+    }
+
+    /// Creates the objects that the target lacks.
+    pub(super) async fn create(&self, target: &mut Session) -> Result<()> {
+        for (label, statement) in &self.missing {
+            target.query(statement).await.map_err(|e| format!("cannot create {label}: {e}"))?;
+            println!("Created {label}.");
+        }
+        Ok(())
+    }
+
+    /// Reads the cluster names and table ids, to which a checkpoint is tied.
+    pub(super) async fn load_identities(&mut self, sessions: &mut Sessions) -> Result<()> {
+        for session in [&mut sessions.source, &mut sessions.target] {
+            let names = session.query_text("SELECT cluster_name FROM system.local").await?;
+            let [cluster] = names.into_iter().next().unwrap_or_default();
+            let query =
+                "SELECT keyspace_name, table_name, CAST(id AS text) FROM system_schema.tables";
+            let ids = session.query_text::<3>(query).await?;
+            for TablePlan { source: table, identity, .. } in &mut self.tables {
+                let row = ids.iter().find(|row| row[0] == table.keyspace && row[1] == table.name);
+                let [.., id] =
+                    row.ok_or_else(|| format!("{} was dropped", qualified_name(table)))?;
+                *identity += &format!("{cluster}/{id};");
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the target lacks one of the tables.
+    pub(super) fn require_tables(&self) -> Result<()> {
+        match self.tables.iter().find(|table| table.target_gc_grace.is_none()) {
+            Some(table) => Err(format!(
+                "{} does not exist in the target; migrate it first",
+                qualified_name(&table.source)
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn purging_tables(&self) -> impl Iterator<Item = &Table> {
+        let is_purging =
+            |table: &&TablePlan| table.target_gc_grace.is_some_and(|s| s != SUSPENDED_GC_GRACE);
+        self.tables.iter().filter(is_purging).map(|table| &*table.source)
+    }
+
+    /// Fails if a table exists in the target and may purge tombstones.
+    pub(super) fn require_suspended_purging(&self) -> Result<()> {
+        match self.purging_tables().next() {
+            Some(table) => Err(format!(
+                "{} purges tombstones in the target, so a copy could resurrect deleted data; run \
+                 --schema before dual writes begin",
+                qualified_name(table)
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Suspends tombstone purging in the tables that already existed in the target.
+    pub(super) async fn suspend_purging(&self, target: &mut Session) -> Result<()> {
+        for table in self.purging_tables() {
+            set_gc_grace(target, table, SUSPENDED_GC_GRACE).await?;
+        }
+        println!("The schema is ready. Tombstone purging is suspended until you run --finish.");
+        Ok(())
+    }
+
+    /// Gives each suspended table the source's `gc_grace_seconds`.
+    pub(super) async fn resume_purging(&self, target: &mut Session) -> Result<()> {
+        self.require_tables()?;
+        for TablePlan { source, target_gc_grace, .. } in &self.tables {
+            if source.options.gc_grace_seconds == SUSPENDED_GC_GRACE {
+                println!(
+                    "note: {} never purges tombstones, as in the source",
+                    qualified_name(source)
+                );
+            } else if *target_gc_grace == Some(SUSPENDED_GC_GRACE) {
+                set_gc_grace(target, source, source.options.gc_grace_seconds).await?;
+            }
+        }
+        println!("Tombstone purging has resumed.");
+        Ok(())
+    }
+}
+
+async fn set_gc_grace(target: &mut Session, table: &Table, seconds: i32) -> Result<()> {
+    let name = qualified_name(table);
+    let statement = format!("ALTER TABLE {name} WITH gc_grace_seconds = {seconds}");
+    target.query(&statement).await.map_err(|error| format!("cannot alter {name}: {error}"))?;
+    println!("Set gc_grace_seconds of {name} to {seconds}.");
+    Ok(())
+}
+
+/// Returns the reason why the data of `table` cannot be copied faithfully into `copy`, if any.
+async fn table_problem(
+    source: &mut Session,
+    options: &MigrateOptions,
+    table: &Table,
+    copy: Option<&Table>,
+) -> Result<Option<String>> {
+    let shape = |table: &Table| -> Vec<_> {
+        table.columns().map(|c| (c.name.clone(), c.ty.clone(), c.kind, c.descending)).collect()
+    };
+    if copy.is_some_and(|copy| shape(copy) != shape(table)) {
+        return Ok(Some("it has other columns in the target; alter or drop it there".to_owned()));
+    }
+    if !table.masks.is_empty() && !options.unmasked {
+        let problem = "a role without the UNMASK permission would copy masked values; grant it \
+                       and pass --unmasked";
+        return Ok(Some(problem.to_owned()));
+    }
+    let mut write_time_lists = 0;
+    for layout in Layout::of(table) {
+        match source.prepare(&layout.scan).await {
+            Ok(prepared) => {
+                let is_list =
+                    |ty: &CqlType| *ty.unfrozen() == CqlType::List(CqlType::Bigint.into());
+                let columns = prepared.columns.iter().flatten();
+                write_time_lists +=
+                    columns.filter(|c| c.name.starts_with("writetime(") && is_list(&c.ty)).count();
+            }
+            Err(failure) if failure.is_transient => return Err(failure.message),
+            Err(failure) => return Ok(Some(format!("{NO_WRITE_TIMES} ({})", failure.message))),
+        }
+    }
+    let multi_cell_columns = table.columns().filter(|column| column.ty.is_multi_cell()).count();
+    Ok((write_time_lists < multi_cell_columns).then(|| NO_WRITE_TIMES.to_owned()))
+}
+
+const NO_WRITE_TIMES: &str = "cannot read the write times and TTLs of all cells, which needs \
+    Cassandra 5.0 for collections and UDTs";
