@@ -43,7 +43,7 @@ enum StatementOrder {
 
 #[derive(Debug, Args)]
 pub(crate) struct TopPartitionsArgs {
-    /// [KEYSPACE [TABLE]] [DURATION]: the tables (* for all), and the milliseconds to sample for
+    /// A keyspace and a table (* for all), then the milliseconds to sample for; each is optional
     #[arg(num_args = 0..=3)]
     arguments: Vec<String>,
     /// Number of partitions to show per table
