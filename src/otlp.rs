@@ -1,7 +1,9 @@
 //! Sends spans to an OpenTelemetry collector as binary OTLP over HTTP.
 //!
-//! Requests only append to the tracer's bounded queue, which this task polls. A failed export is not
-//! retried: its spans are dropped and counted.
+//! A request encodes each span as it ends and appends it to a bounded queue, which a task polls.
+//! Queueing the spans themselves costs twice as much: their many small allocations outlive the CPU
+//! cache, and slow down the allocator for every request. A failed export is not retried: its spans
+//! are dropped and counted.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -9,14 +11,13 @@ use std::time::Duration;
 
 use helenus_node::Node;
 use helenus_telemetry::{AttributeValue, LogRateLimiter, SpanData, SpanKind, Tracer};
-use opentelemetry_proto::tonic::collector::trace::v1::{
-    ExportTraceServiceRequest, ExportTraceServiceResponse,
-};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue, any_value};
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::{
     ResourceSpans, ScopeSpans, Span, Status, span, status,
 };
+use parking_lot::Mutex;
 use prost::Message;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 
@@ -24,8 +25,14 @@ const EXPORT_INTERVAL: Duration = Duration::from_millis(200);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for the last export at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Spans per HTTP request. Encoding them occupies a runtime thread for well under a millisecond.
-const BATCH_SPANS_MAX: usize = 256;
+/// Encoded spans that wait for the next HTTP request. Collectors accept at least 4 MiB.
+const QUEUE_BYTES_MAX: usize = 3 << 20;
+/// The protobuf key of `ExportTraceServiceRequest.resource_spans`.
+const RESOURCE_SPANS_KEY: u8 = 0x0a;
+/// The protobuf key of `ResourceSpans.scope_spans`.
+const SCOPE_SPANS_KEY: u8 = 0x12;
+/// The protobuf key of `ScopeSpans.spans`.
+const SPANS_KEY: u8 = 0x12;
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const HEADERS_VARIABLE: &str = "OTEL_EXPORTER_OTLP_HEADERS";
 
@@ -35,8 +42,36 @@ pub(super) struct OtlpExporter {
     client: reqwest::Client,
     url: reqwest::Url,
     resource: Resource,
+    queue: Arc<Mutex<SpanQueue>>,
     platform: helenus_node::Platform,
     log_limiter: LogRateLimiter,
+}
+
+/// The encoded `spans` field of a `ScopeSpans` message.
+#[derive(Default)]
+struct SpanQueue {
+    count: u64,
+    bytes: Vec<u8>,
+}
+
+impl SpanQueue {
+    /// Returns `false` if the queue is full.
+    fn push(&mut self, span: &Span) -> bool {
+        if self.bytes.len() >= QUEUE_BYTES_MAX {
+            return false;
+        }
+        self.count += 1;
+        self.bytes.push(SPANS_KEY);
+        span.encode_length_delimited(&mut self.bytes).is_ok()
+    }
+}
+
+/// Appends a length-delimited protobuf field whose value is the concatenation of `parts`.
+fn put_field(out: &mut Vec<u8>, key: u8, parts: [&[u8]; 2]) -> Result<(), prost::EncodeError> {
+    out.push(key);
+    prost::encode_length_delimiter(parts[0].len() + parts[1].len(), out)?;
+    parts.iter().for_each(|part| out.extend_from_slice(part));
+    Ok(())
 }
 
 /// The collector of `tracing.otlp_endpoint`.
@@ -110,10 +145,15 @@ impl OtlpExporter {
             client,
             url,
             resource: Resource { attributes, ..Resource::default() },
+            queue: Arc::default(),
             platform: node.platform().clone(),
             log_limiter: LogRateLimiter::default(),
         });
-        exporter.tracer.enable_export();
+        let queue = exporter.queue.clone();
+        exporter.tracer.enable_export(move |span| {
+            let span = to_span(span);
+            queue.lock().push(&span)
+        });
         let task = exporter.clone();
         let run = async move {
             loop {
@@ -131,41 +171,32 @@ impl OtlpExporter {
     }
 
     async fn export_queued(&self) {
-        let mut spans = self.tracer.take_spans().into_iter();
-        while spans.len() > 0 {
-            let batch: Vec<Span> = spans.by_ref().take(BATCH_SPANS_MAX).map(to_span).collect();
-            let count = batch.len() as u64;
-            match self.send(batch).await {
-                Ok(rejected) => {
-                    self.tracer.record_export(count - rejected.min(count), rejected.min(count))
-                }
-                Err(error) => {
-                    let dropped = count + spans.len() as u64;
-                    self.tracer.record_export(0, dropped);
-                    if let Some(suppressed) =
-                        self.log_limiter.admit(self.platform.clock.monotonic())
-                    {
-                        let error = &*error as &dyn Error;
-                        let causes = std::iter::successors(Some(error), |&error| error.source());
-                        let error = causes.last().map(tracing::field::display);
-                        tracing::warn!(url = %self.url, error, dropped, suppressed, "failed to export spans");
-                    }
-                    return;
-                }
-            }
+        let SpanQueue { count, bytes } = std::mem::take(&mut *self.queue.lock());
+        if count == 0 {
+            return;
         }
+        let dropped = self.send(&bytes).await.unwrap_or_else(|error| {
+            if let Some(suppressed) = self.log_limiter.admit(self.platform.clock.monotonic()) {
+                let error = &*error as &dyn Error;
+                let causes = std::iter::successors(Some(error), |&error| error.source());
+                let error = causes.last().map(tracing::field::display);
+                tracing::warn!(url = %self.url, error, dropped = count, suppressed, "failed to export spans");
+            }
+            count
+        });
+        self.tracer.record_export(count.saturating_sub(dropped), dropped.min(count));
     }
 
-    /// Sends one batch and returns the number of spans that the collector rejected.
-    async fn send(&self, spans: Vec<Span>) -> Result<u64, Box<dyn Error + Send + Sync>> {
+    /// Sends encoded spans and returns the number that the collector rejected.
+    async fn send(&self, spans: &[u8]) -> Result<u64, Box<dyn Error + Send + Sync>> {
+        // A protobuf message is the concatenation of its fields.
         let scope = InstrumentationScope { name: "helenus".to_owned(), ..Default::default() };
-        let resource_spans = ResourceSpans {
-            resource: Some(self.resource.clone()),
-            scope_spans: vec![ScopeSpans { scope: Some(scope), spans, ..Default::default() }],
-            ..Default::default()
-        };
-        let body =
-            ExportTraceServiceRequest { resource_spans: vec![resource_spans] }.encode_to_vec();
+        let scope = ScopeSpans { scope: Some(scope), ..Default::default() };
+        let resource =
+            ResourceSpans { resource: Some(self.resource.clone()), ..Default::default() };
+        let (mut scope_spans, mut body) = (Vec::new(), Vec::new());
+        put_field(&mut scope_spans, SCOPE_SPANS_KEY, [&scope.encode_to_vec(), spans])?;
+        put_field(&mut body, RESOURCE_SPANS_KEY, [&resource.encode_to_vec(), &scope_spans])?;
         let request = self.client.post(self.url.clone()).body(body);
         let (mut response, mut body) = (request.send().await?.error_for_status()?, Vec::new());
         let content_type = response.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
@@ -177,8 +208,8 @@ impl OtlpExporter {
         {
             body.extend(chunk);
         }
-        let outcome =
-            ExportTraceServiceResponse::decode(&*body).ok().and_then(|r| r.partial_success);
+        let response = ExportTraceServiceResponse::decode(&*body);
+        let outcome = response.map_err(|_| "the response is not OTLP")?.partial_success;
         Ok(outcome.map_or(0, |outcome| outcome.rejected_spans.max(0).unsigned_abs()))
     }
 }

@@ -1,8 +1,8 @@
 //! Request tracing (docs/decisions/0013-request-tracing.md).
 //!
 //! One set of [`Span`]s and events has two destinations: a *retained* trace stays in memory for
-//! `system_traces` and the console, and an *exported* one is queued for an OTLP collector. Both are
-//! bounded. An untraced request has no span.
+//! `system_traces` and the console, and an *exported* one is passed to an exporter. An untraced
+//! request has no span.
 
 mod context;
 mod span;
@@ -34,8 +34,6 @@ const SESSIONS_MAX: usize = 512;
 const EVENTS_MAX: usize = 128;
 /// Maximum number of retained spans per trace, besides the root.
 const SPANS_MAX: usize = 128;
-/// Maximum number of spans that wait for the exporter.
-const QUEUED_SPANS_MAX: usize = 8192;
 /// Longer strings are truncated.
 const TEXT_BYTES_MAX: usize = 1024;
 
@@ -141,7 +139,7 @@ impl Trace {
             kind,
             start: self.now(),
             duration: Duration::ZERO,
-            attributes: Vec::new(),
+            attributes: Vec::with_capacity(if kind == SpanKind::Server { 16 } else { 0 }),
             events: Vec::new(),
             error: None,
         }
@@ -172,12 +170,10 @@ impl Trace {
                 state.spans.push(span.clone());
             }
         }
-        if self.is_exported {
-            let mut queue = self.services.export_queue.lock();
-            match queue.len() < QUEUED_SPANS_MAX {
-                true => queue.push(span),
-                false => self.services.dropped.increment(),
-            }
+        if let Some(export) = self.services.exporter.get().filter(|_| self.is_exported)
+            && !export(span)
+        {
+            self.services.dropped.increment();
         }
     }
 
@@ -205,17 +201,16 @@ fn truncated(mut text: String) -> String {
 struct TraceServices {
     clock: Arc<dyn Clock>,
     random: Arc<dyn Random>,
-    export_queue: Mutex<Vec<SpanData>>,
+    exporter: OnceLock<Box<dyn Fn(SpanData) -> bool + Send + Sync>>,
     exported: Arc<Counter>,
     dropped: Arc<Counter>,
 }
 
-/// Starts a node's traces, retains the most recent ones and queues spans for export.
+/// Starts a node's traces, retains the most recent ones and passes spans to the exporter.
 pub struct Tracer {
     services: Arc<TraceServices>,
     /// The bits of an `f64`.
     probability: AtomicU64,
-    has_exporter: AtomicBool,
     sessions: Mutex<VecDeque<Arc<Trace>>>,
     /// This node's parts of the sessions that peers coordinate.
     replica_traces: Mutex<VecDeque<Arc<Trace>>>,
@@ -233,7 +228,7 @@ impl Tracer {
         let services = TraceServices {
             clock,
             random,
-            export_queue: Mutex::default(),
+            exporter: OnceLock::new(),
             exported: registry.counter(
                 "helenus_trace_spans_exported_total",
                 "Spans that the OTLP collector accepted.",
@@ -248,7 +243,6 @@ impl Tracer {
         Tracer {
             services: Arc::new(services),
             probability: AtomicU64::new(0),
-            has_exporter: AtomicBool::new(false),
             sessions: Mutex::default(),
             replica_traces: Mutex::default(),
         }
@@ -269,7 +263,7 @@ impl Tracer {
     /// of the client's `parent` span takes precedence over the probability.
     #[inline]
     pub fn should_sample(&self, parent: Option<&TraceParent>) -> bool {
-        if let Some(parent) = parent.filter(|_| self.has_exporter.load(Relaxed)) {
+        if let Some(parent) = parent.filter(|_| self.has_exporter()) {
             return parent.is_sampled;
         }
         let probability = self.probability();
@@ -323,7 +317,7 @@ impl Tracer {
             session_id,
             started_at: Duration::from_micros(clock.wall_micros().max(0).unsigned_abs()),
             trace_id,
-            is_exported: exports && self.has_exporter.load(Relaxed),
+            is_exported: exports && self.has_exporter(),
             is_retained: AtomicBool::new(false),
             request: OnceLock::new(),
             started_monotonic: clock.monotonic(),
@@ -339,14 +333,14 @@ impl Tracer {
         traces
     }
 
-    /// Starts queueing spans. The caller must drain them with [`Tracer::take_spans`].
-    pub fn enable_export(&self) {
-        self.has_exporter.store(true, Relaxed);
+    /// Passes every span to `export` as it ends, on the thread that ends it. `export` must not
+    /// block, and returns `false` if it drops the span. Only the first call has an effect.
+    pub fn enable_export(&self, export: impl Fn(SpanData) -> bool + Send + Sync + 'static) {
+        self.services.exporter.get_or_init(|| Box::new(export));
     }
 
-    /// Removes the queued spans, of which there are at most 8192.
-    pub fn take_spans(&self) -> Vec<SpanData> {
-        std::mem::take(&mut self.services.export_queue.lock())
+    fn has_exporter(&self) -> bool {
+        self.services.exporter.get().is_some()
     }
 
     /// Counts the outcome of an export.

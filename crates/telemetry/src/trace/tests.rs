@@ -12,6 +12,13 @@ fn new_tracer() -> (Tracer, Arc<ManualClock>) {
     (Tracer::new(clock.clone(), Arc::new(SeededRandom::new(1)), &Registry::new()), clock)
 }
 
+/// Enables an exporter that accepts `capacity` spans, and returns a function that takes them.
+fn collect_spans(tracer: &Tracer, capacity: usize) -> impl Fn() -> Vec<SpanData> + use<> {
+    let (sender, receiver) = std::sync::mpsc::sync_channel(capacity);
+    tracer.enable_export(move |span| sender.try_send(span).is_ok());
+    move || receiver.try_iter().collect()
+}
+
 fn begin_retained(tracer: &Tracer, number: usize, query: &str) -> Span {
     let root = tracer.begin((number as u128).to_be_bytes(), None, "QUERY");
     let request = TracedRequest {
@@ -43,14 +50,13 @@ fn retained_traces_are_bounded_in_number_and_size() {
     (1..=SESSIONS_MAX).for_each(|number| drop(begin_retained(&tracer, number, "x")));
     assert_eq!(tracer.traces().len(), SESSIONS_MAX);
     assert!(!tracer.traces().iter().any(|trace| Arc::ptr_eq(trace, &first)));
-    assert!(tracer.take_spans().is_empty(), "there is no exporter");
 }
 
 #[test]
 fn spans_continue_the_clients_trace_across_nodes() {
     let ((coordinator, clock), (replica, _)) = (new_tracer(), new_tracer());
-    coordinator.enable_export();
-    replica.enable_export();
+    let coordinator_spans = collect_spans(&coordinator, 8);
+    let replica_spans = collect_spans(&replica, 8);
     let parent = TraceParent::parse(TRACEPARENT.as_bytes()).unwrap();
     let root = coordinator.begin([1; 16], Some(&parent), "QUERY");
     let call = root.child("send", SpanKind::Client);
@@ -62,8 +68,8 @@ fn spans_continue_the_clients_trace_across_nodes() {
     root.end();
     drop(root);
 
-    let [call, wait, root] = <[SpanData; 3]>::try_from(coordinator.take_spans()).unwrap();
-    let [serve] = <[SpanData; 1]>::try_from(replica.take_spans()).unwrap();
+    let [call, wait, root] = <[SpanData; 3]>::try_from(coordinator_spans()).unwrap();
+    let [serve] = <[SpanData; 1]>::try_from(replica_spans()).unwrap();
     assert_eq!([&call, &wait, &root].map(|span| span.duration.as_micros()), [250, 50, 300]);
     let parents = [&root, &call, &wait, &serve].map(|span| span.parent_id.unwrap());
     assert_eq!(parents, [parent.span_id, root.id, root.id, call.id]);
@@ -74,22 +80,22 @@ fn spans_continue_the_clients_trace_across_nodes() {
 #[test]
 fn private_events_are_retained_but_not_exported() {
     let (tracer, _) = new_tracer();
-    tracer.enable_export();
+    let exported = collect_spans(&tracer, 8);
     let root = begin_retained(&tracer, 1, "secret");
     root.private_event(|| "secret".to_owned());
     root.event("public");
     root.end();
     assert_eq!(root.trace().events().len(), 2);
-    let spans = format!("{:?} {:?}", tracer.take_spans(), root.trace().spans());
+    let spans = format!("{:?} {:?}", exported(), root.trace().spans());
     assert!(spans.contains("public") && !spans.contains("secret"), "{spans}");
 }
 
 #[test]
 fn full_export_queue_drops_and_counts_spans() {
     let (tracer, _) = new_tracer();
-    tracer.enable_export();
-    (0..QUEUED_SPANS_MAX + 5).for_each(|_| drop(tracer.begin([1; 16], None, "QUERY")));
-    assert_eq!((tracer.take_spans().len(), tracer.services.dropped.get()), (QUEUED_SPANS_MAX, 5));
+    let exported = collect_spans(&tracer, 8);
+    (0..13).for_each(|_| drop(tracer.begin([1; 16], None, "QUERY")));
+    assert_eq!((exported().len(), tracer.services.dropped.get()), (8, 5));
 }
 
 #[test]
@@ -111,7 +117,7 @@ fn sampling_follows_the_parent_or_else_the_probability() {
     let sampled = |parent| (0..100_000).filter(|_| tracer.should_sample(parent)).count();
     let parent = TraceParent::parse(TRACEPARENT.as_bytes()).unwrap();
     assert_eq!(sampled(Some(&parent)), 0, "the trace would have no destination");
-    tracer.enable_export();
+    tracer.enable_export(|_| true);
     assert_eq!((sampled(Some(&parent)), sampled(None)), (100_000, 0));
     tracer.set_probability(0.01);
     assert!((700..1300).contains(&sampled(None)));
