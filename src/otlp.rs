@@ -5,18 +5,15 @@
 //! cache, and slow down the allocator for every request. A failed export is not retried: its spans
 //! are dropped and counted.
 
+mod encode;
+
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_node::Node;
-use helenus_telemetry::{AttributeValue, LogRateLimiter, SpanData, SpanKind, Tracer};
+use helenus_telemetry::{AttributeValue, LogRateLimiter, SpanData, Tracer};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
-use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue, any_value};
-use opentelemetry_proto::tonic::resource::v1::Resource;
-use opentelemetry_proto::tonic::trace::v1::{
-    ResourceSpans, ScopeSpans, Span, Status, span, status,
-};
 use parking_lot::Mutex;
 use prost::Message;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
@@ -27,12 +24,6 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Encoded spans that wait for the next HTTP request. Collectors accept at least 4 MiB.
 const QUEUE_BYTES_MAX: usize = 3 << 20;
-/// The protobuf key of `ExportTraceServiceRequest.resource_spans`.
-const RESOURCE_SPANS_KEY: u8 = 0x0a;
-/// The protobuf key of `ResourceSpans.scope_spans`.
-const SCOPE_SPANS_KEY: u8 = 0x12;
-/// The protobuf key of `ScopeSpans.spans`.
-const SPANS_KEY: u8 = 0x12;
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const HEADERS_VARIABLE: &str = "OTEL_EXPORTER_OTLP_HEADERS";
 
@@ -41,7 +32,7 @@ pub(super) struct OtlpExporter {
     tracer: Arc<Tracer>,
     client: reqwest::Client,
     url: reqwest::Url,
-    resource: Resource,
+    resource: Vec<(&'static str, AttributeValue)>,
     queue: Arc<Mutex<SpanQueue>>,
     platform: helenus_node::Platform,
     log_limiter: LogRateLimiter,
@@ -56,22 +47,14 @@ struct SpanQueue {
 
 impl SpanQueue {
     /// Returns `false` if the queue is full.
-    fn push(&mut self, span: &Span) -> bool {
-        if self.bytes.len() >= QUEUE_BYTES_MAX {
-            return false;
+    fn push(&mut self, span: &SpanData) -> bool {
+        let has_room = self.bytes.len() < QUEUE_BYTES_MAX;
+        if has_room {
+            self.count += 1;
+            encode::put_span(&mut self.bytes, span);
         }
-        self.count += 1;
-        self.bytes.push(SPANS_KEY);
-        span.encode_length_delimited(&mut self.bytes).is_ok()
+        has_room
     }
-}
-
-/// Appends a length-delimited protobuf field whose value is the concatenation of `parts`.
-fn put_field(out: &mut Vec<u8>, key: u8, parts: [&[u8]; 2]) -> Result<(), prost::EncodeError> {
-    out.push(key);
-    prost::encode_length_delimiter(parts[0].len() + parts[1].len(), out)?;
-    parts.iter().for_each(|part| out.extend_from_slice(part));
-    Ok(())
 }
 
 /// The collector of `tracing.otlp_endpoint`.
@@ -139,21 +122,17 @@ impl OtlpExporter {
             ("host.name", node.internode_address().ip().to_string()),
             ("cassandra.coordinator.dc", config.data_center.clone()),
         ];
-        let attributes = attributes.map(|(key, value)| to_attribute((key, value.into()))).into();
         let exporter = Arc::new(OtlpExporter {
             tracer: node.tracer().clone(),
             client,
             url,
-            resource: Resource { attributes, ..Resource::default() },
+            resource: attributes.map(|(key, value)| (key, value.into())).into(),
             queue: Arc::default(),
             platform: node.platform().clone(),
             log_limiter: LogRateLimiter::default(),
         });
         let queue = exporter.queue.clone();
-        exporter.tracer.enable_export(move |span| {
-            let span = to_span(span);
-            queue.lock().push(&span)
-        });
+        exporter.tracer.enable_export(move |span| queue.lock().push(&span));
         let task = exporter.clone();
         let run = async move {
             loop {
@@ -189,14 +168,7 @@ impl OtlpExporter {
 
     /// Sends encoded spans and returns the number that the collector rejected.
     async fn send(&self, spans: &[u8]) -> Result<u64, Box<dyn Error + Send + Sync>> {
-        // A protobuf message is the concatenation of its fields.
-        let scope = InstrumentationScope { name: "helenus".to_owned(), ..Default::default() };
-        let scope = ScopeSpans { scope: Some(scope), ..Default::default() };
-        let resource =
-            ResourceSpans { resource: Some(self.resource.clone()), ..Default::default() };
-        let (mut scope_spans, mut body) = (Vec::new(), Vec::new());
-        put_field(&mut scope_spans, SCOPE_SPANS_KEY, [&scope.encode_to_vec(), spans])?;
-        put_field(&mut body, RESOURCE_SPANS_KEY, [&resource.encode_to_vec(), &scope_spans])?;
+        let body = encode::request(&self.resource, spans);
         let request = self.client.post(self.url.clone()).body(body);
         let (mut response, mut body) = (request.send().await?.error_for_status()?, Vec::new());
         let content_type = response.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
@@ -211,44 +183,6 @@ impl OtlpExporter {
         let response = ExportTraceServiceResponse::decode(&*body);
         let outcome = response.map_err(|_| "the response is not OTLP")?.partial_success;
         Ok(outcome.map_or(0, |outcome| outcome.rejected_spans.max(0).unsigned_abs()))
-    }
-}
-
-fn to_attribute((key, value): (&str, AttributeValue)) -> KeyValue {
-    let value = match value {
-        AttributeValue::Text(text) => any_value::Value::StringValue(text.into_owned()),
-        AttributeValue::Number(number) => any_value::Value::IntValue(number.cast_signed()),
-    };
-    KeyValue {
-        key: key.to_owned(),
-        value: Some(AnyValue { value: Some(value) }),
-        ..Default::default()
-    }
-}
-
-fn to_span(data: SpanData) -> Span {
-    let nanos = |time: Duration| time.as_nanos() as u64;
-    let kind = match data.kind {
-        SpanKind::Server => span::SpanKind::Server,
-        SpanKind::Client => span::SpanKind::Client,
-        SpanKind::Internal => span::SpanKind::Internal,
-    };
-    let to_event =
-        |(at, name)| span::Event { time_unix_nano: nanos(at), name, ..Default::default() };
-    Span {
-        trace_id: data.trace_id.into(),
-        span_id: data.id.to_be_bytes().into(),
-        parent_span_id: data.parent_id.map(|id| id.to_be_bytes().into()).unwrap_or_default(),
-        name: data.name.into_owned(),
-        kind: kind.into(),
-        start_time_unix_nano: nanos(data.start),
-        end_time_unix_nano: nanos(data.start + data.duration),
-        attributes: data.attributes.into_iter().map(to_attribute).collect(),
-        events: data.events.into_iter().map(to_event).collect(),
-        status: data
-            .error
-            .map(|message| Status { message, code: status::StatusCode::Error.into() }),
-        ..Span::default()
     }
 }
 
