@@ -20,7 +20,7 @@ pub(crate) const DEFAULT_PORT: u16 = 9042;
 const HEADING: &str = "Connection options";
 
 /// Credentials and TLS settings for a node's native protocol port.
-#[derive(Debug, Default, PartialEq, Eq, Args)]
+#[derive(Debug, Default, Clone, PartialEq, Eq, Args)]
 pub(crate) struct ConnectionArgs {
     /// Role to log in as
     #[arg(short, long, value_name = "ROLE", help_heading = HEADING)]
@@ -125,7 +125,8 @@ pub(crate) fn parse_consistency(text: &str) -> Result<Consistency, String> {
     })
 }
 
-fn read_password(file: &Path) -> Result<String, String> {
+/// Reads a password from `file`, without its final line break.
+pub(crate) fn read_password(file: &Path) -> Result<String, String> {
     let text = read_text(file)
         .map_err(|error| format!("cannot read the password from {}: {error}", file.display()))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())

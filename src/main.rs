@@ -8,6 +8,7 @@
 mod admin;
 mod aliases;
 mod bench;
+mod cdc;
 mod cert;
 mod connection;
 mod demo;
@@ -81,6 +82,9 @@ enum Command {
     /// Copy schema and data from a running Cassandra cluster
     #[command(after_help = migrate::HELP)]
     Migrate(Box<migrate::MigrateOptions>),
+    /// Read a table's changes, publish them to Kafka, and manage their consumers
+    #[command(subcommand, after_help = cdc::HELP)]
+    Cdc(Box<cdc::CdcCommand>),
     /// Create a certificate authority, and node and client certificates for TLS
     #[command(subcommand, after_help = cert::HELP)]
     Cert(cert::CertCommand),
@@ -150,6 +154,7 @@ fn main() -> ExitCode {
         Command::Admin(admin_command) => admin::run(*admin_command),
         Command::Bench(options) => bench::run(&options),
         Command::Migrate(options) => migrate::run(&options),
+        Command::Cdc(command) => cdc::run(&command),
         Command::Cert(command) => cert::run(command),
         Command::Man { command } => manual::page(Cli::command(), command.as_deref()),
         Command::Completions { shell } => manual::completions(Cli::command(), shell),

@@ -8,7 +8,7 @@ use clap_complete::Shell;
 /// The headings of `helenus --help` and the commands under each.
 const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Server", &["serve", "demo", "config", "ready", "tasks", "drain", "version"]),
-    ("Client tools", &["shell", "bench", "migrate", "completions", "man", "help"]),
+    ("Client tools", &["shell", "bench", "migrate", "cdc", "completions", "man", "help"]),
     (
         "Cluster",
         &[

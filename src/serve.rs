@@ -35,7 +35,7 @@ use crate::otlp::{Collector, OtlpExporter};
 ///
 /// Fails if the node cannot start, stops on a fatal error or cannot shut down cleanly.
 pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), String> {
-    init_logging();
+    init_logging("info");
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     check_open_files(config);
     if let Err(error) = disable_huge_pages() {
@@ -263,10 +263,11 @@ fn announce_ready(address: &str, config: &Config) {
 }
 
 /// Logs to standard error: colored text on a terminal, JSON otherwise.
-fn init_logging() {
+pub(crate) fn init_logging(default_filter: &str) {
     use std::io::IsTerminal;
     use tracing_subscriber::EnvFilter;
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
+    let filter =
+        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
     let logger = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let init_result =
         if std::io::stderr().is_terminal() { logger.try_init() } else { logger.json().try_init() };

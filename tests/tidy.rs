@@ -100,7 +100,7 @@ const LAYERS: &[&[&str]] = &[
     &["crates/cluster"],
     &["crates/replica"],
     &["crates/coordinator"],
-    &["crates/topology", "crates/query", "crates/backup"],
+    &["crates/topology", "crates/query", "crates/backup", "crates/cdc"],
     &["crates/node"],
     &["driver", "crates/console"],
     &["sim"],

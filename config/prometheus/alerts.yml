@@ -293,6 +293,18 @@ groups:
             tasks`.
           runbook: docs/monitoring.md#helenusrepairoverdue
 
+      - alert: HelenusCdcPublishLag
+        expr: helenus_cdc_publish_lag_seconds > 60
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} has unpublished changes from
+            {{ $value | humanizeDuration }} ago
+          description: Change log consumers are behind. Restore a quorum for the table's keyspace.
+          runbook: docs/monitoring.md#helenuscdcpublishlag
+
       - alert: HelenusBackupOverdue
         expr: |
           time() - max by (cluster) (helenus_backup_last_success_timestamp_seconds)

@@ -405,6 +405,19 @@ tests:
         exp_samples:
           - {labels: '{instance="a"}', value: 1}
 
+  - name: HelenusCdcPublishLag
+    interval: 1m
+    input_series:
+      - {series: 'helenus_cdc_publish_lag_seconds{instance="a"}', values: 0+60x60}
+      - {series: 'helenus_cdc_publish_lag_seconds{instance="b"}', values: 2x60}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: HelenusCdcPublishLag, exp_alerts: []}
+    promql_expr_test:
+      - eval_time: 8m
+        expr: count by (instance) (ALERTS{alertname="HelenusCdcPublishLag",alertstate="firing"})
+        exp_samples:
+          - {labels: '{instance="a"}', value: 1}
+
   - name: HelenusAuditRecordsDropped
     interval: 1m
     input_series:

@@ -58,6 +58,9 @@ pub enum ErrorKind {
     Storage,
     /// The session has been closed.
     Closed,
+    /// A [change stream](crate::cdc) fell behind the table's retention, and unread changes are
+    /// gone. [Reset](crate::cdc::ChangeLog::reset) the consumer, and take a snapshot.
+    Expired,
 }
 
 impl ErrorKind {
@@ -95,7 +98,8 @@ impl Error {
         &self.0.message
     }
 
-    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    #[doc(hidden)]
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self(Box::new(Inner { kind, code: None, message: message.into(), source: None }))
     }
 

@@ -78,6 +78,7 @@ mod batch;
 pub mod blocking;
 mod bound;
 mod builder;
+pub mod cdc;
 #[cfg(feature = "cluster")]
 mod cluster;
 #[cfg(feature = "embedded")]

@@ -141,6 +141,11 @@ impl Rows {
         self.remaining_pages.push(page);
     }
 
+    pub(crate) fn append(&mut self, next: Rows) {
+        self.remaining_pages.push(next.first);
+        self.remaining_pages.extend(next.remaining_pages);
+    }
+
     fn pages(&self) -> impl Iterator<Item = &Page> {
         std::iter::once(&self.first).chain(&self.remaining_pages)
     }

@@ -123,15 +123,7 @@ impl Schema {
         let mut columns = Vec::with_capacity(rows.len());
         for row in rows.iter::<(String, String, String, &str, i32, &str, String)>()? {
             let (keyspace, table, name, kind, position, order, cql_type) = row?;
-            let kind = match kind {
-                "partition_key" => ColumnKind::PartitionKey,
-                "clustering" => ColumnKind::Clustering,
-                "static" => ColumnKind::Static,
-                _ => ColumnKind::Regular,
-            };
-            let descending = order.eq_ignore_ascii_case("desc");
-            let column = Column { name, kind, cql_type, descending };
-            columns.push((keyspace, table, position, column));
+            columns.push((keyspace, table, position, Column::new(name, kind, order, cql_type)));
         }
         columns.sort_by(|(_, _, a_position, a), (_, _, b_position, b)| {
             let rank = |kind: ColumnKind| kind.min(ColumnKind::Static);
@@ -144,6 +136,19 @@ impl Schema {
             }
         }
         Ok(())
+    }
+}
+
+impl Column {
+    /// Converts a row of `system_schema.columns`.
+    pub(crate) fn new(name: String, kind: &str, clustering_order: &str, cql_type: String) -> Self {
+        let kind = match kind {
+            "partition_key" => ColumnKind::PartitionKey,
+            "clustering" => ColumnKind::Clustering,
+            "static" => ColumnKind::Static,
+            _ => ColumnKind::Regular,
+        };
+        Column { name, kind, cql_type, descending: clustering_order.eq_ignore_ascii_case("desc") }
     }
 }
 

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use helenus_platform::runtime::Runtime;
+
 use crate::SerializeRow;
 use crate::batch::Batch;
 use crate::bound::BoundValues;
@@ -385,6 +387,15 @@ impl Session {
                 cluster.close();
                 Ok(())
             }
+        }
+    }
+
+    pub(crate) fn timer(&self) -> Result<&dyn Runtime> {
+        match &self.backend {
+            #[cfg(feature = "embedded")]
+            Backend::Embedded(embedded) => embedded.timer(),
+            #[cfg(feature = "cluster")]
+            Backend::Cluster(cluster) => Ok(&cluster.runtime),
         }
     }
 

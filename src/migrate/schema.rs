@@ -219,6 +219,12 @@ impl SchemaPlan {
 
     /// Includes a table, and returns the statement that creates it with purging suspended.
     fn add_table(&mut self, table: &Arc<Table>, copy: Option<&Table>) -> String {
+        if table.options.cdc && copy.is_none() {
+            self.notes.push(format!(
+                "table {} has cdc = true: every copied row is also written to its change log",
+                qualified_name(table)
+            ));
+        }
         let layouts = Layout::of(table);
         if layouts.iter().any(Layout::needs_reconciliation) {
             self.notes.push(format!(

@@ -1,8 +1,10 @@
 //! Built-in function and type names for completion and suggestions.
 
 /// The native functions.
-pub(super) const FUNCTIONS: [&str; 54] = [
+pub(super) const FUNCTIONS: [&str; 57] = [
     "abs",
+    "approx_count_distinct",
+    "approx_percentile",
     "avg",
     "bigint_as_blob",
     "blob_as_bigint",
@@ -35,6 +37,7 @@ pub(super) const FUNCTIONS: [&str; 54] = [
     "min_writetime",
     "now",
     "round",
+    "scanned_fraction",
     "similarity_cosine",
     "similarity_dot_product",
     "similarity_euclidean",

@@ -581,6 +581,8 @@ impl CompletionContext<'_> {
                 candidates.extend(with_description(FUNCTIONS.into_iter().chain(MASKS), "function"));
                 candidates
             }
+            ("SELECT", "FILTERING") => keywords(["USING SAMPLE", "USING TIME LIMIT"]),
+            ("SELECT", "USING") => keywords(["SAMPLE", "TIME LIMIT"]),
             (_, "USING") => keywords(["TIMESTAMP", "TTL"]),
             _ if self.is_column(last) && previous == Some("BY") && self.has_word("ORDER") => {
                 keywords(["ANN OF", "ASC", "DESC", "LIMIT"])
@@ -676,6 +678,14 @@ mod tests {
         assert_eq!(candidates_at("DESC TABLE us|"), ["users"]);
         assert_eq!(candidates_at("CREATE TABLE x (a addr|"), ["address"]);
         assert_eq!(candidates_at("SELECT * FROM users WHERE id = 1 ORD|"), ["ORDER BY"]);
+    }
+
+    #[test]
+    fn completes_analytics() {
+        assert_eq!(candidates_at("SELECT approx_p|"), ["approx_percentile"]);
+        let select = "SELECT count(*) FROM users ALLOW FILTERING";
+        assert_eq!(candidates_at(&format!("{select} |")), ["USING SAMPLE", "USING TIME LIMIT"]);
+        assert_eq!(candidates_at(&format!("{select} USING S|")), ["SAMPLE"]);
     }
 
     #[test]

@@ -12,8 +12,8 @@ use helenus_platform::clock::RealClock;
 use helenus_platform::disk::MemoryDisk;
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{
-    Cell, ColumnId, Entry, KeyspaceId, Liveness, MutationBuilder, PartitionBound, PartitionKey,
-    RowBuilder, RowRef, Slice, TableId, position,
+    Cell, ColumnId, ColumnSet, Entry, KeyspaceId, Liveness, MutationBuilder, PartitionBound,
+    PartitionKey, RowBuilder, RowRef, Slice, TableId, position,
 };
 use helenus_storage::sstable::murmur3_token;
 use helenus_storage::{
@@ -43,12 +43,16 @@ enum Layout {
     OneFile,
     /// Partitions are spread over several SSTables; every tenth is in two of them.
     SeveralFiles,
+    /// Every SSTable holds a consecutive part of every partition, as in a time series.
+    SplitPartitions,
 }
 
 /// The type of read.
 #[derive(Clone, Copy)]
 enum Workload {
     Scan,
+    /// A scan of small rows that selects this many of their columns.
+    Aggregate(u32),
     Gets,
     Absent,
 }
@@ -65,7 +69,28 @@ const fn case(name: &'static str, layout: Layout, workload: Workload) -> Case {
     Case { name, layout, columns: 1, rows_per_partition: 1, workload }
 }
 
-const CASES: [Case; 10] = [
+const fn aggregate(name: &'static str, layout: Layout, selected: u32, rows: u64) -> Case {
+    let workload = Workload::Aggregate(selected);
+    Case { name, layout, columns: 4, rows_per_partition: rows, workload }
+}
+
+impl Case {
+    fn value_bytes(&self) -> usize {
+        match self.workload {
+            Workload::Aggregate(_) => size_of::<u64>(),
+            _ => ROW_BYTES / self.columns as usize,
+        }
+    }
+}
+
+const CASES: [Case; 17] = [
+    aggregate("count, one SSTable", Layout::OneFile, 0, 1),
+    aggregate("count, several SSTables", Layout::SeveralFiles, 0, 1),
+    aggregate("count, wide partitions", Layout::OneFile, 0, WIDE_ROWS),
+    aggregate("count, split partitions", Layout::SplitPartitions, 0, WIDE_ROWS),
+    aggregate("sum, one SSTable", Layout::OneFile, 2, 1),
+    aggregate("sum, wide partitions", Layout::OneFile, 2, WIDE_ROWS),
+    aggregate("sum, split partitions", Layout::SplitPartitions, 2, WIDE_ROWS),
     case("scan, memtable", Layout::Memtable, Workload::Scan),
     case("scan, one SSTable", Layout::OneFile, Workload::Scan),
     case("scan, several SSTables", Layout::SeveralFiles, Workload::Scan),
@@ -95,7 +120,7 @@ fn benches(criterion: &mut Criterion) {
         group.bench_function(case.name, |bencher| {
             let bench = &*bench;
             bencher.iter(|| match case.workload {
-                Workload::Scan => bench.scan(),
+                Workload::Scan | Workload::Aggregate(_) => bench.scan(),
                 Workload::Gets => bench.gets(0, 1),
                 Workload::Absent => bench.gets(1, 0),
             });
@@ -131,13 +156,20 @@ struct Bench<'a> {
 
 impl Bench<'_> {
     fn fill(&self) {
-        let files = if self.case.layout == Layout::SeveralFiles { FILES } else { 1 };
+        let files = match self.case.layout {
+            Layout::Memtable | Layout::OneFile => 1,
+            Layout::SeveralFiles | Layout::SplitPartitions => FILES,
+        };
         for file in 0..files {
             for number in 0..ROWS {
                 let partition = number / self.case.rows_per_partition;
                 let is_duplicated =
                     partition.is_multiple_of(10) && partition % files == (file + 1) % files;
-                if partition % files == file || is_duplicated {
+                let is_in_file = match self.case.layout {
+                    Layout::SplitPartitions => number % WIDE_ROWS * files / WIDE_ROWS == file,
+                    _ => partition % files == file || is_duplicated,
+                };
+                if is_in_file {
                     self.write(number, file);
                 }
             }
@@ -154,7 +186,7 @@ impl Bench<'_> {
         let timestamp = NOW * 1_000_000 + (file * ROWS + number) as i64;
         let mut builder = RowBuilder::new();
         builder.liveness(Liveness::new(timestamp));
-        let value = vec![number as u8; ROW_BYTES / self.case.columns as usize];
+        let value = vec![number as u8; self.case.value_bytes()];
         for column in 1..=self.case.columns {
             builder.cell(Cell::live(ColumnId(column), timestamp, &value));
         }
@@ -184,10 +216,14 @@ impl Bench<'_> {
     fn scan(&self) {
         let all_partitions =
             Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-        let command = ReadCommand::new(TABLE, all_partitions, NOW);
+        let mut command = ReadCommand::new(TABLE, all_partitions, NOW);
+        let mut selected = self.case.columns;
+        if let Workload::Aggregate(count) = self.case.workload {
+            (selected, command.columns) = (count, ColumnSet::new((1..=count).map(ColumnId)));
+        }
         let counts = self.read(&command);
         assert_eq!(counts.rows, ROWS);
-        assert_eq!(counts.bytes, ROWS * ROW_BYTES as u64);
+        assert_eq!(counts.bytes, ROWS * u64::from(selected) * self.case.value_bytes() as u64);
     }
 
     /// Runs one point read per row, in scrambled order. `parity` 0 selects existing keys and 1

@@ -251,6 +251,41 @@ def test_pushdown(nodes, session, orders, submit):
         assert any(re.search(pattern, text, re.I) for text in received), (condition, received)
 
 
+def test_aggregates_equal_those_of_spark(session, submit):
+    exact = (
+        "count(*) AS n, sum(amount) AS total, min(amount) AS low, max(note) AS note, sum(id) AS ids,"
+        " avg(CAST(id AS double)) AS mean"
+    )
+    clauses = ["", "WHERE amount > 500", "GROUP BY id", "WHERE amount < 0 GROUP BY customer"]
+    keys = ["max(id)", "max(id)", "id", "customer"]
+    # Spark's `percentile_disc` and the sketch may choose adjacent values, which differ by cents.
+    reference = (
+        "count(DISTINCT note) AS notes, count(DISTINCT customer) AS customers,"
+        " percentile_disc(0.5) WITHIN GROUP (ORDER BY amount) AS p50,"
+        " percentile_disc(0.99) WITHIN GROUP (ORDER BY amount) AS p99"
+    )
+    queries = [f"SELECT {key} AS k, {exact} FROM %s {clause}" for key, clause in zip(keys, clauses)]
+    queries += [f"SELECT id, {reference} FROM %s GROUP BY id"]
+    *results, references = run_statements(submit, [query % "helenus.shop.orders" for query in queries])
+
+    for query, result in zip(queries, results):
+        rows = session.execute(query % "shop.orders" + " ALLOW FILTERING")
+        # Spark prints decimals as JSON numbers. These have too few digits to collide as floats.
+        actual = [tuple(float(v) if isinstance(v, Decimal) else v for v in row) for row in rows]
+        assert actual and sorted(actual) == sorted(tuple(row.values()) for row in result["rows"]), query
+
+    estimates = session.execute(
+        "SELECT id, approx_count_distinct(note), approx_count_distinct(customer),"
+        " approx_percentile(amount, 0.5), approx_percentile(amount, 0.99)"
+        " FROM shop.orders GROUP BY id ALLOW FILTERING"
+    )
+    expected = sorted(tuple(row.values()) for row in references["rows"])
+    for estimate, row in zip(estimates, expected, strict=True):
+        assert estimate[0] == row[0]
+        assert estimate[1:3] == pytest.approx(row[1:3], rel=0.025)
+        assert estimate[3:] == pytest.approx(row[3:], rel=0.0105)
+
+
 def test_splits_follow_size_estimates(orders, submit):
     scan = "SELECT store FROM helenus.shop.orders WHERE amount < -1000"
     results = run_statements(submit, [scan, "SET spark.cassandra.input.split.sizeInMB=1", scan])

@@ -31,6 +31,7 @@ class Member:
         self.address = f"127.{nodes.network}.0.{number}"
         self.directory = nodes.directory / f"node{number}"
         self.directory.mkdir()
+        self.binary = BINARY
         self.process = None
         self.is_paused = False
 
@@ -39,7 +40,7 @@ class Member:
         seeds = nodes.seeds if seeds is None else seeds
         self.process = subprocess.Popen(
             [
-                BINARY, "serve", "--data-dir", str(self.directory / "data"), "--listen", self.address,
+                self.binary, "serve", "--data-dir", str(self.directory / "data"), "--listen", self.address,
                 "--cql-port", str(nodes.port), "--set", f"listen.storage_port={nodes.internode_port}",
                 "--set", f"cluster.seeds={','.join(seeds)}", "--set", "http.port=0",
                 *nodes.arguments, *arguments,
@@ -84,7 +85,7 @@ class Member:
     def command(self, *arguments):
         """Runs an admin command against this node and returns its output."""
         result = subprocess.run(
-            [BINARY, *arguments, "--data-dir", str(self.directory / "data")],
+            [self.binary, *arguments, "--data-dir", str(self.directory / "data")],
             capture_output=True, text=True, timeout=120,
         )
         assert result.returncode == 0, result.stdout + result.stderr

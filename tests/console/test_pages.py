@@ -145,6 +145,41 @@ def test_editor_pages_traces_and_keeps_values_exact(page, nodes):
     screenshot(page, "editor-error")
 
 
+def test_editor_charts_time_buckets(page, nodes, session):
+    session.execute("CREATE TABLE shop.sales (region text, at timestamp, amount int, PRIMARY KEY (region, at))")
+    insert = session.prepare("INSERT INTO shop.sales (region, at, amount) VALUES (?, ?, ?)")
+    start = 1_767_268_800_000  # 2026-01-01 12:00 UTC
+    execute_concurrent_with_args(session, insert, [
+        (region, start + minute * 60_000 + second * 1000, amount(minute))
+        for region, amount in [("east", lambda minute: minute), (HOSTILE, lambda minute: minute % 7 - 20)]
+        for minute in range(60) for second in (0, 30)
+    ])
+    buckets = "SELECT floor(at, 1m) AS minute, {} FROM shop.sales {} GROUP BY region, floor(at, 1m)"
+    figures = page.locator(".result figure")
+
+    def expect_legend(index, *entries):
+        """Without a cursor, the legend shows the values of the last bucket."""
+        expect(figures.nth(index).locator(".u-legend :is(th, td)")).to_have_text(list(entries))
+
+    page.goto(nodes.url("cql"))
+    run_cql(page, buckets.format("sum(amount) AS total, count(*) AS n", "WHERE region = 'east'"))
+    expect_legend(0, "UTC", "12:59:00", "total", "118", "n", "2")
+    expect(figures).to_have_count(1)
+
+    run_cql(page, buckets.format("region, sum(amount) AS total, max(amount) AS top", ""))
+    expect(figures.first).to_contain_text("first 100 rows")
+    page.get_by_role("button", name="Next").click()
+    expect(figures.locator("figcaption")).to_have_text(["total by region", "top by region"])
+    expect_legend(0, "UTC", "12:59:00", HOSTILE, "-34", "east", "118")
+    expect_legend(1, "UTC", "12:59:00", HOSTILE, "-17", "east", "59")
+    screenshot(page, "editor-chart")
+
+    # Without the region, a minute has two rows, which one line cannot show.
+    run_cql(page, buckets.format("sum(amount)", "") + "; SELECT amount, at FROM shop.sales")
+    expect(page.locator(".rows")).to_have_count(2)
+    expect(figures).to_have_count(0)
+
+
 def test_hostile_names_and_values_stay_text(page, nodes, session):
     insert = f"""INSERT INTO shop.odd (k, "{HOSTILE}") VALUES ('{HOSTILE}', '{HOSTILE}')"""
 

@@ -60,6 +60,7 @@ impl<'a> MarkerCollector<'a> {
         self.terms(select.order_by.iter().filter_map(|ordering| ordering.ann_of.as_ref()));
         self.terms(select.per_partition_limit.iter());
         self.terms(select.limit.iter());
+        self.terms(select.scan_limit.iter().map(|limit| limit.term()));
     }
 
     fn selection(&mut self, selection: &'a Selection) {

@@ -27,6 +27,26 @@ pub struct Select {
     pub limit: Option<Term>,
     /// `ALLOW FILTERING`
     pub allow_filtering: bool,
+    /// `USING …`, which only follows `ALLOW FILTERING`.
+    pub scan_limit: Option<ScanLimit>,
+}
+
+/// Restricts an aggregate query to a random part of its token range. Not part of Cassandra's CQL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ScanLimit {
+    /// `USING SAMPLE fraction`, with a literal or a bind marker.
+    Sample(Term),
+    /// `USING TIME LIMIT duration`, with a literal or a bind marker.
+    Time(Term),
+}
+
+impl ScanLimit {
+    /// Returns the fraction or the duration.
+    pub fn term(&self) -> &Term {
+        match self {
+            ScanLimit::Sample(term) | ScanLimit::Time(term) => term,
+        }
+    }
 }
 
 /// The selection list of a SELECT.
@@ -209,8 +229,9 @@ pub enum PathStep {
 /// One element of an ORDER BY clause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ordering {
-    /// The column.
-    pub column: Identifier,
+    /// A column or an alias. With `ALLOW FILTERING`, it may also be an expression that starts with
+    /// a function call and has no bind markers.
+    pub selector: Selector,
     /// `ANN OF term`: orders by similarity to a vector.
     pub ann_of: Option<Term>,
     /// The direction.

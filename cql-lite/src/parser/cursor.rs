@@ -83,6 +83,10 @@ impl<'a> Parser<'a> {
         self.token_count = 0;
     }
 
+    pub(super) fn marker_count(&self) -> usize {
+        self.marker_count
+    }
+
     pub(super) fn next_marker_index(&mut self) -> usize {
         self.marker_count += 1;
         self.marker_count - 1

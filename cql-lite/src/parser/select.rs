@@ -4,8 +4,8 @@ use super::cursor::{ParseResult, Parser};
 use super::term::chain;
 use crate::ast::{
     AliasedSelector, ArithmeticOperator, CellInfo, CellInfoKind, Direction, Negate, Ordering,
-    PathStep, Select, Selection, Selector, SelectorCall, SelectorCast, SelectorMap, SelectorPath,
-    SelectorSequence, SelectorTypeHint, Term,
+    PathStep, ScanLimit, Select, Selection, Selector, SelectorCall, SelectorCast, SelectorMap,
+    SelectorPath, SelectorSequence, SelectorTypeHint, Term,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
@@ -24,29 +24,65 @@ impl Parser<'_> {
         } else {
             Vec::new()
         };
-        let order_by = if self.eat_keywords(&[Keyword::Order, Keyword::By])? {
-            self.comma_separated(Self::ordering)?
-        } else {
-            Vec::new()
-        };
-        let per_partition =
-            self.eat_keywords(&[Keyword::Per, Keyword::Partition, Keyword::Limit])?;
-        let per_partition_limit =
-            if per_partition { Some(self.integer_or_marker()?) } else { None };
-        let limit = if self.eat(Keyword::Limit) { Some(self.integer_or_marker()?) } else { None };
-        let allow_filtering = self.eat_keywords(&[Keyword::Allow, Keyword::Filtering])?;
-        Ok(Select {
+        let mut select = Select {
             json,
             distinct,
             selection,
             table,
             relations,
             group_by,
-            order_by,
-            per_partition_limit,
-            limit,
-            allow_filtering,
-        })
+            order_by: Vec::new(),
+            per_partition_limit: None,
+            limit: None,
+            allow_filtering: false,
+            scan_limit: None,
+        };
+        let checkpoint = self.checkpoint();
+        self.ordering_and_limits(&mut select, true)?;
+        let is_expression = |ordering: &Ordering| !matches!(ordering.selector, Selector::Column(_));
+        if !select.allow_filtering && select.order_by.iter().any(is_expression) {
+            // Parse with Cassandra's grammar, to report its syntax error.
+            self.restore(checkpoint);
+            self.ordering_and_limits(&mut select, false)?;
+        }
+        if select.allow_filtering && self.eat(Keyword::Using) {
+            select.scan_limit = Some(self.scan_limit()?);
+        }
+        Ok(select)
+    }
+
+    /// Parses the clauses from `ORDER BY` to `ALLOW FILTERING`.
+    fn ordering_and_limits(&mut self, select: &mut Select, allows_calls: bool) -> ParseResult<()> {
+        if self.eat_keywords(&[Keyword::Order, Keyword::By])? {
+            select.order_by = self.comma_separated(|parser| parser.ordering(allows_calls))?;
+        }
+        if self.eat_keywords(&[Keyword::Per, Keyword::Partition, Keyword::Limit])? {
+            select.per_partition_limit = Some(self.integer_or_marker()?);
+        }
+        if self.eat(Keyword::Limit) {
+            select.limit = Some(self.integer_or_marker()?);
+        }
+        select.allow_filtering = self.eat_keywords(&[Keyword::Allow, Keyword::Filtering])?;
+        Ok(())
+    }
+
+    /// Parses what follows `USING`.
+    fn scan_limit(&mut self) -> ParseResult<ScanLimit> {
+        let limit = if self.eat_keywords(&[Keyword::Time, Keyword::Limit])? {
+            ScanLimit::Time
+        } else if self.peek().source(self.input()).eq_ignore_ascii_case("sample") {
+            self.advance();
+            ScanLimit::Sample
+        } else {
+            return self.mismatch("SAMPLE or TIME LIMIT");
+        };
+        if let Some(marker) = self.marker()? {
+            return Ok(limit(Term::Marker(marker)));
+        }
+        match self.literal() {
+            Some(literal) => Ok(limit(Term::Literal(literal))),
+            None => self.no_viable_alternative(),
+        }
     }
 
     /// Consumes `JSON` or `DISTINCT`, unless the following token shows that it is a column name.
@@ -91,8 +127,17 @@ impl Parser<'_> {
         .map(Selection::List)
     }
 
-    fn ordering(&mut self) -> ParseResult<Ordering> {
-        let column = self.column()?;
+    fn ordering(&mut self, allows_calls: bool) -> ParseResult<Ordering> {
+        let is_call = Self::is_identifier(self.peek().kind) && self.nth_at(1, Symbol::OpenParen);
+        let marker_count = self.marker_count();
+        let selector = match allows_calls && is_call {
+            true => self.selector()?,
+            false => Selector::Column(self.column()?),
+        };
+        if self.marker_count() != marker_count {
+            let message = "Bind markers are not supported in ORDER BY; order by an alias instead";
+            return self.semantic_error(selector.position(), message.to_owned());
+        }
         let ann_of = if self.eat_keywords(&[Keyword::Ann, Keyword::Of])? {
             Some(self.term()?)
         } else {
@@ -104,7 +149,7 @@ impl Parser<'_> {
             self.eat(Keyword::Asc);
             Direction::Ascending
         };
-        Ok(Ordering { column, ann_of, direction })
+        Ok(Ordering { selector, ann_of, direction })
     }
 
     /// Parses a selector expression.

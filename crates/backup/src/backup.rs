@@ -69,8 +69,10 @@ fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> 
     state.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)
 }
 
+/// Returns the tables to back up. A restored table starts a new change log.
 pub(crate) fn user_tables(state: &ClusterState) -> Vec<Arc<Table>> {
-    user_keyspaces(state).flat_map(|keyspace| keyspace.tables.values().cloned()).collect()
+    let tables = user_keyspaces(state).flat_map(|keyspace| keyspace.tables.values());
+    tables.filter(|table| !table.is_cdc_table()).cloned().collect()
 }
 
 pub(crate) async fn coordinate(

@@ -340,6 +340,7 @@ pub(crate) async fn load(context: &BackupContext, step: &LoadStep, task: &Task) 
         if ingest.commit(step.epoch)? != IngestOutcome::Committed {
             return Err(changed_concurrently());
         }
+        context.host.signal_resync(target.id).await.map_err(BackupError::Rejected)?;
     }
     Ok(bytes)
 }

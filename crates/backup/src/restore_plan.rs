@@ -70,7 +70,7 @@ impl RestorePlan {
         }
         let is_present = |(keyspace, table): (&str, Option<&str>)| match table {
             None => source.keyspace(keyspace).is_some(),
-            Some(table) => source.table(keyspace, table).is_some(),
+            Some(table) => source.table(keyspace, table).is_some_and(|t| !t.is_cdc_table()),
         };
         if let Some(name) = options.only.as_deref().filter(|name| !is_present(split_name(name))) {
             return rejected(format!("the backup does not contain {name}"));
@@ -92,14 +92,17 @@ impl RestorePlan {
             for udt in keyspace.types.values().filter(|_| only_table.is_none()) {
                 planner.user_type(udt, &mut target)?;
             }
-            for table in keyspace.tables.values() {
+            // A snapshot also has the CDC tables, but a restored table starts a new change log.
+            for table in keyspace.tables.values().filter(|table| !table.is_cdc_table()) {
                 if only_table.is_none_or(|name| name == table.name) {
                     let name = rename.and_then(|(_, name)| name).unwrap_or(&table.name);
                     planner.table(table, name, &mut target)?;
                 }
             }
         }
-        Ok(planner.plan)
+        let changes = state.with_cdc_changes(planner.plan.changes, random);
+        let changes = changes.or_else(|error| rejected(error.message))?;
+        Ok(RestorePlan { changes, ..planner.plan })
     }
 }
 
@@ -252,6 +255,10 @@ impl Planner<'_> {
     fn table(&mut self, source: &Arc<Table>, name: &str, keyspace: &mut Keyspace) -> Result<()> {
         check_name(name, TABLE_NAME_CHARS_MAX)?;
         let target = match keyspace.tables.get(name) {
+            Some(existing) if existing.is_cdc_table() => {
+                let keyspace = &keyspace.name;
+                return rejected(format!("cannot restore into the CDC table {keyspace}.{name}"));
+            }
             Some(existing) => existing.clone(),
             None => {
                 let mut table = Table {

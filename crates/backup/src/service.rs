@@ -16,6 +16,7 @@ use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_storage::Engine;
+use helenus_storage::model::TableId;
 use helenus_telemetry::Registry;
 
 use crate::backup::{self, BackupSummary, UploadThrottle};
@@ -42,6 +43,13 @@ pub trait BackupHost: Send + Sync {
     ///
     /// Fails if the identity cannot be written.
     fn renew_counter_id(&self) -> std::result::Result<(), String>;
+
+    /// Durably queues a resync event for the table's change log, if it has one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node cannot write.
+    fn signal_resync(&self, table: TableId) -> BoxFuture<'_, std::result::Result<(), String>>;
 }
 
 /// The node's services that backup and restore use.

@@ -11,7 +11,11 @@ use super::raft;
 use super::ring::{self, MEMBERS_MAX, Ring, RingError};
 
 /// The highest feature level (disk and wire formats) that this build supports.
-pub const FEATURE_LEVEL: u32 = 1;
+pub const FEATURE_LEVEL: u32 = 2;
+/// The feature level from which coordinators request partial aggregates from other nodes.
+pub const PARTIAL_AGGREGATES_LEVEL: u32 = 2;
+/// The feature level from which tables can have a change log.
+pub const CDC_LEVEL: u32 = 2;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
 /// Sanity limit for decoding, far above any real token count.

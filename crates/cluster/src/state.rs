@@ -6,13 +6,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use helenus_auth::{Resource, Roles};
 use helenus_common::HostId;
+use helenus_common::error::Error;
 use helenus_platform::codec::{Put, Reader};
+use helenus_platform::random::Random;
 use helenus_storage::model::{KeyspaceId, TableId};
 
 use super::change::{Change, ProposalId, check_version, decode_payload, put_changes, read_changes};
 use super::checkpoint::Checkpoints;
 use super::error::StateError;
-use super::members::{Member, Members};
+use super::members::{CDC_LEVEL, Member, Members};
 use super::operation::Operations;
 use super::ownership_transition::{
     OwnershipTransition, Replication, put_replications, read_replications,
@@ -140,6 +142,35 @@ impl ClusterState {
     /// Returns the epoch of the table's last truncation, or 0 if it was never truncated.
     pub fn truncated_at(&self, table: TableId) -> u64 {
         self.truncation_epochs.get(&table).copied().unwrap_or(0)
+    }
+
+    /// Adds the changes to CDC tables that `changes` imply; see [`Schema::with_cdc_changes`].
+    ///
+    /// # Errors
+    ///
+    /// Fails on a name conflict, or if the changes enable CDC before all members support it.
+    pub fn with_cdc_changes(
+        &self,
+        changes: Vec<helenus_schema::Change>,
+        random: &dyn Random,
+    ) -> Result<Vec<helenus_schema::Change>, Error> {
+        if self.feature_level >= CDC_LEVEL {
+            return Ok(self.schema.with_cdc_changes(changes, random)?);
+        }
+        for change in &changes {
+            let helenus_schema::Change::PutTable(table) = change else { continue };
+            let old = self.schema.table_by_id(table.id);
+            // Other changes to a table on which an older version has set the option are allowed.
+            let is_unrelated = old.is_some_and(|old| old.options.cdc && old != table);
+            if table.options.cdc && (!is_unrelated || table.options.cdc_ttl.is_some()) {
+                return Err(Error::invalid(format!(
+                    "Cannot enable cdc on {}.{} until every node is upgraded: the cluster is at \
+                     feature level {}, and cdc needs {CDC_LEVEL} (see `helenus describecluster`)",
+                    table.keyspace, table.name, self.feature_level
+                )));
+            }
+        }
+        Ok(changes)
     }
 
     /// Returns the ballot up to which all Paxos rounds of a keyspace are resolved, or 0.

@@ -40,6 +40,14 @@ pub enum InjectedFault {
     SkipPaxosRepairOnRangeMovement,
     /// `SELECT` returns the candidate rows of a filtered read without filtering them again.
     SkipPostFilter,
+    /// An aggregate omits a token range whose first node failed, instead of retrying it.
+    SkipFailedAggregateRange,
+    /// A replica applies a hint without capturing its change.
+    SkipCaptureOfHints,
+    /// A change publisher drops one event from some of its batches.
+    SkipChangeEvent,
+    /// Change publishers make no progress.
+    StallChangePublisher,
 }
 
 thread_local! {

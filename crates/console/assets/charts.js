@@ -7,13 +7,15 @@ const COLORS = ['#5b6cf0', '#14a89a', '#e59a1c', '#b467d8', '#2f9fe0', '#7ea82c'
 export const ERROR_COLOR = '#e5484d';
 const HEIGHT = 168;
 
+export const COLOR_COUNT = COLORS.length;
 export const color = (index) => COLORS[index % COLORS.length];
 
 /**
  * Creates a chart of `series`, each with a `label` and a `stroke`. Its axis reaches at least
- * `axisMax`. `update` takes uPlot's columns.
+ * `axisMax`. `update` takes uPlot's columns. Times are local, unless `utcLabel` is given to format
+ * the milliseconds since the epoch.
  */
-export function timeChart(signal, series, format, axisMax) {
+export function timeChart(signal, series, format, axisMax, utcLabel) {
   const element = h('div.chart');
   const axis = {
     stroke: () => getComputedStyle(element).color,
@@ -24,7 +26,7 @@ export function timeChart(signal, series, format, axisMax) {
   // Without a cursor, the legend shows the latest value.
   const legendValue = (show) => (plot, value, index, cursor) =>
     show(cursor === null ? plot.data[index].at(-1) : value);
-  const showTime = (seconds) => (seconds ? time(seconds * 1000) : '');
+  const showTime = (seconds) => (Number.isFinite(seconds) ? (utcLabel ?? time)(seconds * 1000) : '');
   // A value without neighbors has no line, so it needs a point.
   const isolated = (values) => [...values.keys()].filter((index) =>
     values[index] !== null && (values[index - 1] ?? values[index + 1] ?? null) === null);
@@ -34,13 +36,14 @@ export function timeChart(signal, series, format, axisMax) {
     height: HEIGHT,
     padding: [8, 24, 0, 0],
     cursor: { y: false, drag: { x: false }, sync: { key: 'time' } },
-    scales: { y: { range: (_, min, max) => [0, Math.max(max * 1.1, axisMax)] } },
+    scales: { y: { range: (_, min, max) => [Math.min(min * 1.1, 0), Math.max(max * 1.1, axisMax)] } },
+    ...(utcLabel && { tzDate: (seconds) => uPlot.tzDate(new Date(seconds * 1000), 'Etc/UTC') }),
     axes: [
       { ...axis, size: 26, space: 90, values: (_, ticks) => ticks.map(showTime) },
       { ...axis, size: 58, values: (_, ticks) => ticks.map(format) },
     ],
     series: [
-      { label: 'At', value: legendValue(showTime) },
+      { label: utcLabel ? 'UTC' : 'At', value: legendValue(showTime) },
       ...series.map((line) => ({ width: 1.6, points, value: legendValue(format), ...line })),
     ],
   }, [[], ...series.map(() => [])], element);

@@ -1,4 +1,4 @@
-// Formatting of statistics. Query results arrive as strings and never pass through here.
+// Formatting of statistics. Query results arrive as strings, and only their charts round them.
 
 const NONE = '–';
 const optional = (format) => (value) => (Number.isFinite(value) ? format(value) : NONE);
@@ -13,6 +13,10 @@ function scaled(value, step, units) {
 
 export const count = optional((value) =>
   value < 100_000 ? rounded(value) : scaled(value, 1000, ['', 'k', 'M', 'B', 'T']));
+
+/** Formats a number of any sign and magnitude with four significant digits. */
+export const compact = optional((value) =>
+  value.toLocaleString('en-US', { notation: 'compact', maximumSignificantDigits: 4 }));
 
 export const bytes = optional((value) =>
   scaled(value, 1024, [' B', ' KiB', ' MiB', ' GiB', ' TiB', ' PiB']));

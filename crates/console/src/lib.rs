@@ -32,7 +32,8 @@ use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
 use axum::routing::get;
 use helenus_node::{Node, ServerHandle};
-use helenus_platform::net::Network;
+use helenus_platform::net::{Listener, Network};
+use helenus_platform::runtime::Runtime;
 use helenus_platform::stop::StopFlag;
 use helenus_telemetry::Registry;
 use helenus_transport::Acceptor;
@@ -46,11 +47,10 @@ pub struct HttpServer {
 
 struct ServerState {
     node: Node,
-    registry: Arc<Registry>,
     /// Set once the node serves clients.
     acceptor: OnceLock<Acceptor>,
     sessions: Arc<Sessions>,
-    stop: StopFlag,
+    stop: Arc<StopFlag>,
 }
 
 impl std::fmt::Debug for HttpServer {
@@ -75,14 +75,14 @@ impl HttpServer {
     ) -> io::Result<HttpServer> {
         let listener = node.http_network(network).bind(address).await?;
         let state = Arc::new(ServerState {
-            registry: node.metrics_registry(),
             acceptor: OnceLock::new(),
             sessions: Arc::new(Sessions::new(&node)),
-            stop: StopFlag::default(),
+            stop: Arc::default(),
             node,
         });
         // These two are exempt from the host check: scrapers and probes use any name.
-        let mut router = Router::new().route("/metrics", get(metrics)).route("/ready", get(ready));
+        let metrics = get(metrics).with_state(state.node.metrics_registry());
+        let mut router = Router::new().route("/metrics", metrics).route("/ready", get(ready));
         if state.node.config().http_console {
             state.node.start_request_history();
             let api = api::router().route_layer(from_fn_with_state(state.clone(), guard::api));
@@ -92,8 +92,9 @@ impl HttpServer {
         }
         let not_found = || async { (StatusCode::NOT_FOUND, "see /, /metrics and /ready\n") };
         let router = router.fallback(not_found).with_state(state.clone());
-        let accept = server::accept(listener, router, state.clone());
-        state.node.platform().runtime.spawn("http", Box::pin(accept));
+        let runtime = &state.node.platform().runtime;
+        let accept = server::accept(listener, router, runtime.clone(), state.stop.clone());
+        runtime.spawn("http", Box::pin(accept));
         Ok(HttpServer { state })
     }
 
@@ -109,9 +110,19 @@ impl Drop for HttpServer {
     }
 }
 
-async fn metrics(State(state): State<Arc<ServerState>>) -> impl IntoResponse {
+/// Serves only `/metrics`, for a process that is not a node. The future never completes.
+pub async fn serve_metrics(
+    listener: Box<dyn Listener>,
+    registry: Arc<Registry>,
+    runtime: Arc<dyn Runtime>,
+) {
+    let router = Router::new().route("/metrics", get(metrics)).with_state(registry);
+    server::accept(listener, router, runtime, Arc::default()).await;
+}
+
+async fn metrics(State(registry): State<Arc<Registry>>) -> impl IntoResponse {
     let content_type = "text/plain; version=0.0.4; charset=utf-8";
-    ([(header::CONTENT_TYPE, content_type)], state.registry.render())
+    ([(header::CONTENT_TYPE, content_type)], registry.render())
 }
 
 async fn ready(State(state): State<Arc<ServerState>>) -> (StatusCode, String) {

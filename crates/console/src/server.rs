@@ -13,14 +13,13 @@ use bytes::BytesMut;
 use helenus_platform::net::{ConnectionSlots, Listener, Stream, TlsSession, accept_until};
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_platform::signal::WaiterSlot;
+use helenus_platform::stop::StopFlag;
 use hyper::body::Incoming;
 use hyper::rt::ReadBufCursor;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioTimer;
 use hyper_util::service::TowerToHyperService;
-
-use crate::ServerState;
 
 /// Beyond this many connections, the oldest of the busiest address is closed. A browser opens six.
 const CONNECTIONS_MAX: usize = 128;
@@ -36,32 +35,38 @@ pub(crate) struct Peer {
     pub(crate) tls: Option<TlsSession>,
 }
 
-/// Serves the connections of `listener` until the server stops.
-pub(crate) async fn accept(listener: Box<dyn Listener>, router: Router, state: Arc<ServerState>) {
-    let (slots, runtime) = (ConnectionSlots::default(), &state.node.platform().runtime);
+/// Serves the connections of `listener` until `stop` is triggered.
+pub(crate) async fn accept(
+    listener: Box<dyn Listener>,
+    router: Router,
+    runtime: Arc<dyn Runtime>,
+    stop: Arc<StopFlag>,
+) {
+    let slots = ConnectionSlots::default();
     let on_accept = |stream, address: SocketAddr| {
         let slot = slots.admit(address.ip(), CONNECTIONS_MAX);
-        let connection = serve(stream, address, router.clone(), state.clone());
+        let connection = serve(stream, address, router.clone(), runtime.clone(), stop.clone());
         let task = async move {
             slot.run(connection).await;
         };
         runtime.spawn("http-connection", Box::pin(task));
     };
-    accept_until(listener, "the HTTP server", &state.stop, &**runtime, on_accept).await;
+    accept_until(listener, "the HTTP server", &stop, &*runtime, on_accept).await;
 }
 
 async fn serve(
     stream: Box<dyn Stream>,
     address: SocketAddr,
     router: Router,
-    state: Arc<ServerState>,
+    runtime: Arc<dyn Runtime>,
+    stop: Arc<StopFlag>,
 ) {
     let tls = Arc::<OnceLock<TlsSession>>::default();
     let io = HyperStream {
         stream,
         buffer: BytesMut::new(),
         tls: tls.clone(),
-        runtime: state.node.platform().runtime.clone(),
+        runtime,
         write_timer: None,
     };
     let router = TowerToHyperService::new(router);
@@ -76,7 +81,7 @@ async fn serve(
         .half_close(true)
         .serve_connection(io, service);
     let (mut connection, mut waiter) = (pin!(connection), WaiterSlot::default());
-    poll_fn(|context| match state.stop.poll(&mut waiter, context.waker()) {
+    poll_fn(|context| match stop.poll(&mut waiter, context.waker()) {
         true => Poll::Ready(()),
         // I/O errors, timeouts and malformed requests only affect this client.
         false => connection.as_mut().poll(context).map(drop),

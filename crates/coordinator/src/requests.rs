@@ -73,7 +73,8 @@ pub struct Coordinator {
     pub clock: Arc<dyn Clock>,
     pub(super) random: Arc<dyn Random>,
     pub(super) timeouts: Timeouts,
-    pub(super) runtime: Arc<dyn Runtime>,
+    /// Timers.
+    pub runtime: Arc<dyn Runtime>,
     /// Thread pools for reads that are long or need disk I/O.
     pub workers: Arc<Workers>,
     /// Paxos state.

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::paxos_table::Ballot;
-use helenus_replica::{ReplicaError, WriteOrigin};
+use helenus_replica::{ReplicaError, WriteOrigin, outbox};
 use helenus_storage::model::{LogPosition, MutationRef};
 use parking_lot::Mutex;
 
@@ -322,6 +322,9 @@ impl Coordinator {
         locks: &mut Option<PartitionGuard>,
     ) -> Result<WriteStart> {
         let state = self.metadata.state();
+        if options.paxos_ballot.is_none() {
+            self.check_capture_size(&state, records, 0)?;
+        }
         let is_logged = options.write_type == WriteType::Batch && records.len() > 1;
         if self.is_local_write(&state, records, options.consistency)? {
             let position = self.append(context, records, write_epoch, options)?;
@@ -355,6 +358,27 @@ impl Coordinator {
             return Ok(WriteStart::Pending(ReplicatedWrite::from_future(write)));
         }
         self.write_to_replicas(context, records, write_epoch, options)
+    }
+
+    /// Rejects a write that does not fit in a commit log record together with its outbox entries
+    /// and `overhead` bytes.
+    #[inline]
+    pub(super) fn check_capture_size(
+        &self,
+        state: &ClusterState,
+        records: &[&[u8]],
+        overhead: usize,
+    ) -> Result<()> {
+        if !state.schema.has_change_logs() {
+            return Ok(());
+        }
+        match (outbox::record_bytes(state, records, 1) + overhead, self.write_bytes_max()) {
+            (bytes, max) if bytes > max => Err(Error::invalid(format!(
+                "Rejected an oversized mutation ({bytes}/{max}). The maximum is half of \
+                 commit_log.segment_size, and changes to a table with cdc count twice"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Returns this node's interface to the batchlog.
@@ -469,6 +493,7 @@ impl Coordinator {
                     placement_epoch: state.required_epoch(),
                     write_epoch,
                     paxos_ballot: options.paxos_ballot,
+                    sources: &[],
                     mutation: record,
                 }),
                 block_for,

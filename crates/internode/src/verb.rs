@@ -93,11 +93,15 @@ pub enum Verb {
     PaxosRepair = 31,
     /// A read-only admin command, on behalf of a cluster-wide one.
     Admin = 32,
+    /// Computes a partial aggregate over token ranges that the receiver replicates.
+    Aggregate = 33,
+    /// Reports published change events, or requests unpublished ones.
+    Cdc = 34,
 }
 
 impl Verb {
     /// All verbs.
-    pub const ALL: [Verb; 21] = [
+    pub const ALL: [Verb; 23] = [
         Verb::Ping,
         Verb::Gossip,
         Verb::Join,
@@ -119,6 +123,8 @@ impl Verb {
         Verb::Paxos,
         Verb::PaxosRepair,
         Verb::Admin,
+        Verb::Aggregate,
+        Verb::Cdc,
     ];
 
     /// Returns the verb with this wire code, if known.
@@ -146,6 +152,8 @@ impl Verb {
             Verb::PaxosRepair => "paxos_repair",
             Verb::TraceRead => "trace_read",
             Verb::Admin => "admin",
+            Verb::Aggregate => "aggregate",
+            Verb::Cdc => "cdc",
             Verb::Backup => "backup",
             Verb::HintedMutation => "hint",
             Verb::Repair => "repair",
@@ -174,6 +182,8 @@ impl Verb {
             | Verb::Backup
             | Verb::StreamStatus
             | Verb::Admin
+            | Verb::Aggregate
+            | Verb::Cdc
             | Verb::TraceRead => Channel::Normal,
             Verb::HintStore | Verb::HintedMutation | Verb::Repair | Verb::StreamRange => {
                 Channel::Bulk
@@ -198,7 +208,8 @@ mod tests {
         let expected = "Ping=1 Gossip=2 Join=3 Metadata=4 Mutation=10 Read=11 Truncate=12 \
             BatchStore=13 BatchRemove=14 CounterMutation=15 HintStore=16 \
             TraceRead=18 HintedMutation=20 Repair=21 StreamRange=22 \
-            RepairSequence=24 Backup=26 StreamStatus=29 Paxos=30 PaxosRepair=31 Admin=32";
+            RepairSequence=24 Backup=26 StreamStatus=29 Paxos=30 PaxosRepair=31 Admin=32 \
+            Aggregate=33 Cdc=34";
         assert_eq!(verbs, expected);
         let channels = Channel::ALL.map(|channel| format!("{channel:?}={}", channel as u8));
         assert_eq!(channels.join(" "), "Urgent=1 Normal=2 Large=3 Bulk=4");

@@ -11,6 +11,8 @@ use helenus_common::HostId;
 use helenus_common::config::DiskFailurePolicy;
 use helenus_common::task::Task;
 use helenus_coordinator::{Placement, ReplicaLocator, ReplicaNode, ReplicationFactors};
+use helenus_replica::ReplicaError;
+use helenus_replica::outbox::{self, QueueId};
 use helenus_schema::Table;
 use helenus_storage::model::{TableId, Token};
 use helenus_storage::{CorruptSsTable, ErrorKind, Quarantine, QuarantineReport, SalvageMode, Span};
@@ -41,6 +43,8 @@ pub(crate) enum RecoveryError {
     Engine(#[from] helenus_storage::Error),
     #[error("renewing the counter id: {0}")]
     Identity(#[from] IdentityError),
+    #[error("signalling CDC consumers: {0}")]
+    Outbox(#[from] ReplicaError),
     #[error(transparent)]
     Repair(#[from] RepairError),
 }
@@ -142,6 +146,13 @@ impl LocalStore {
         if id == helenus_replica::paxos_table::TABLE {
             return Err(RecoveryError::PaxosState);
         }
+        if id == outbox::TABLE {
+            // Unpublished changes may be lost.
+            for table in state.schema.tables().keys() {
+                self.outbox.append_resync(QueueId::changes(*table))?;
+            }
+            self.engine.sync_log()?;
+        }
         let table = state.schema.table_by_id(id);
         if table.is_some_and(|table| table.counter) {
             // Renew the counter id before any counter shards are lost.
@@ -221,16 +232,16 @@ impl CorruptionRecovery {
     }
 
     /// Returns whether the file can be quarantined without an operator: other replicas have all of
-    /// its data, and `disk_failure_policy` does not require the node to stop.
+    /// its data or it belongs to the CDC outbox, and `disk_failure_policy` does not require the node to stop.
     fn is_recoverable(&self, file: &CorruptSsTable) -> bool {
         let keeps_running = match self.policy {
             DiskFailurePolicy::Ignore => true,
             DiskFailurePolicy::Stop => file.kind != ErrorKind::Io,
             DiskFailurePolicy::StopParanoid | DiskFailurePolicy::Die => false,
         };
-        keeps_running
-            && !self.store.local_ranges(file.table, true).is_empty()
-            && self.store.local_ranges(file.table, false).is_empty()
+        let is_replicated = !self.store.local_ranges(file.table, true).is_empty()
+            && self.store.local_ranges(file.table, false).is_empty();
+        keeps_running && (is_replicated || file.table == outbox::TABLE)
     }
 
     fn salvage(&self, file: &str, mode: SalvageMode, task: &Task) -> Result<()> {

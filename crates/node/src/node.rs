@@ -11,6 +11,7 @@ use futures_util::future::{Either, select};
 use helenus_auth::HashPool;
 use helenus_auth::audit::AuditLog;
 use helenus_backup::{BackupContext, BackupService};
+use helenus_cdc::{CdcService, Recovery};
 use helenus_cluster::identity::Identity;
 use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::operation::OperationId;
@@ -72,6 +73,7 @@ pub(crate) struct NodeServices {
     membership: Arc<Membership>,
     /// `None` on a standalone node.
     replication: Option<Arc<Replication>>,
+    cdc: Arc<CdcService>,
     readiness: Arc<Readiness>,
     pub(crate) server: ClientServer,
     pub(crate) admin: Arc<AdminService>,
@@ -220,7 +222,8 @@ impl Node {
             Arc::new(Tracer::new(platform.clock.clone(), platform.random.clone(), &registry));
         tracer.set_probability(config.trace_probability);
         let liveness = membership.gossip().map(|gossip| gossip.liveness());
-        let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone());
+        let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone())
+            .with_outbox(store.outbox.clone());
         let coordinator_services = CoordinatorServices {
             paxos: Paxos::open(replica.clone(), platform.clock.wall_micros(), &registry),
             replica,
@@ -247,6 +250,20 @@ impl Node {
                 (replication.coordinator.clone(), Some(Arc::new(replication)))
             }
         };
+
+        let recovery = match store.may_have_lost_writes.load(Ordering::SeqCst) {
+            true => Recovery::LostWrites,
+            false if store.may_have_lost_hints => Recovery::Crashed,
+            false => Recovery::Clean,
+        };
+        let cdc = CdcService::new(
+            coordinator.clone(),
+            store.outbox.clone(),
+            platform.runtime.clone(),
+            platform.random.clone(),
+            recovery,
+            &registry,
+        );
 
         let requests = RequestState {
             statements: Arc::new(StatementCache::new(config.prepared_statements_bytes)),
@@ -292,6 +309,7 @@ impl Node {
             ),
             audit: crate::audit::start(&platform, &config, &registry)?,
             partitions: requests.partitions.clone(),
+            aggregate_metrics: helenus_query::AggregateMetrics::new(&registry),
             page_bytes_max: config.page_bytes_max,
             virtual_tables: Arc::new(virtual_tables),
         };
@@ -321,7 +339,11 @@ impl Node {
             locator: coordinator.locator.clone(),
             internode: membership.messaging().map(|messaging| messaging.internode.clone()),
             task_registry: store.task_registry.clone(),
-            host: Box::new(NodeBackupHost { store: store.clone(), tasks: tasks.clone() }),
+            host: Box::new(NodeBackupHost {
+                store: store.clone(),
+                replica: coordinator.replica.clone(),
+                tasks: tasks.clone(),
+            }),
         };
         let admin = Arc::new(AdminService {
             backups: BackupService::new(backup_context, &registry),
@@ -375,6 +397,7 @@ impl Node {
             maintenance,
             membership,
             replication,
+            cdc,
             readiness,
             server,
             admin,
@@ -419,6 +442,8 @@ impl Node {
         );
         messaging.verbs.set_tracer(self.tracer().clone());
         replication.start(tasks, &messaging.verbs);
+        helenus_query::register_verbs(self.services(), &messaging.verbs);
+        self.shared.cdc.register_verbs(&messaging.verbs);
         admin.register_verbs(&messaging.verbs);
         admin.backups.register_verbs(&messaging.verbs);
         let failure_state = self.shared.failure_state.clone();
@@ -457,6 +482,10 @@ impl Node {
         });
         self.shared.maintenance.start(config);
         self.shared.admin.backups.start();
+        let (tasks, cdc) = (self.shared.tasks.clone(), self.shared.cdc.clone());
+        self.shared.tasks.spawn("change data capture", async move {
+            select(pin!(tasks.stopped()), pin!(cdc.run())).await;
+        });
         let watcher = DiskFailureWatcher {
             engine: store.engine.clone(),
             config: config.clone(),

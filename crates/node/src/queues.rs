@@ -34,6 +34,7 @@ pub(crate) fn queue_usage(
     queues.extend(pools.map(|(pool_name, pool)| QueueUsage {
         name: match pool_name {
             "disk" => "requests queued for the disk pool",
+            "scan" => "requests queued for the scan pool",
             _ => "requests queued for the compute pool",
         },
         size: pool.pending,

@@ -5,12 +5,14 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
+use helenus_cluster::members::CDC_LEVEL;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::{Config, DurabilityMode};
 use helenus_common::task::TaskRegistry;
 use helenus_coordinator::{LocalCounterId, TimestampGenerator};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::DiskLock;
+use helenus_replica::outbox::{self, Outbox};
 use helenus_replica::{Workers, batchlog, paxos_table};
 use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
 use helenus_storage::model::counter::CounterId;
@@ -41,6 +43,7 @@ pub(crate) struct LocalStore {
     /// Generates write timestamps above the previous run's ceiling, which is stored in the identity.
     pub(crate) timestamps: Arc<TimestampGenerator>,
     pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) outbox: Arc<Outbox>,
     pub(crate) workers: Arc<Workers>,
     /// The long-running operations of every service.
     pub(crate) task_registry: Arc<TaskRegistry>,
@@ -114,6 +117,8 @@ impl LocalStore {
         let workers = Arc::new(Workers::new(runtime, config.fetch_threads, POOL_QUEUE_CAPACITY));
         let counter_id =
             CounterId { host: identity.host_id.0, generation: identity.counter_generation };
+        let (clock, start_count) = (platform.clock.clone(), identity.gossip_generation);
+        let outbox = Arc::new(Outbox::new(engine.clone(), metadata.clone(), clock, start_count));
         let identity = Arc::new(IdentityFile::new(platform.disk.clone(), dir.clone(), identity));
         let snapshots = Arc::new(Snapshots {
             disk: platform.disk.clone(),
@@ -133,6 +138,7 @@ impl LocalStore {
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             timestamps: Arc::new(TimestampGenerator::new(platform.clock.clone(), previous_ceiling)),
             snapshots,
+            outbox,
             workers,
             task_registry: Arc::new(TaskRegistry::new(platform.clock.clone())),
             clock: platform.clock.clone(),
@@ -229,6 +235,8 @@ fn open_engine(
     let options = engine_options(platform, config, identity);
     let mut tables = engine_tables(&metadata.schema());
     tables.extend([batchlog::engine_table(), paxos_table::engine_table()]);
+    // An older version would drop the table after a rollback, and its id cannot be reused.
+    tables.extend((metadata.state().feature_level >= CDC_LEVEL).then(outbox::engine_table));
     let (disk, clock, random) =
         (platform.disk.clone(), platform.clock.clone(), platform.random.clone());
     let engine = Engine::open(options, disk, clock, random, &tables).map_err(engine_error)?;

@@ -92,6 +92,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Creates an error at the current position.
+    #[inline]
     #[must_use]
     pub fn error(&self, expected: &'static str) -> CodecError {
         CodecError { offset: self.position(), expected }
@@ -129,7 +130,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a LEB128 varint. Accepts overlong encodings, but rejects values over 64 bits.
-    #[inline]
+    #[inline(always)]
     pub fn varint(&mut self) -> Result<u64, CodecError> {
         if let Some((&first, rest)) = self.rest.split_first()
             && first < 0x80
@@ -137,34 +138,13 @@ impl<'a> Reader<'a> {
             self.rest = rest;
             return Ok(u64::from(first));
         }
-        self.varint_long()
-    }
-
-    fn varint_long(&mut self) -> Result<u64, CodecError> {
-        // Fast path for two bytes, which covers most value lengths.
-        if let [low, high, rest @ ..] = self.rest
-            && *high < 0x80
-        {
-            self.rest = rest;
-            return Ok(u64::from(*low & 0x7f) | u64::from(*high) << 7);
-        }
-        let mut value = 0u64;
-        for (index, &byte) in self.rest.iter().take(VARINT_BYTES_MAX).enumerate() {
-            let bits = u64::from(byte & 0x7f);
-            if index == VARINT_BYTES_MAX - 1 && byte > 1 {
-                break;
-            }
-            value |= bits << (7 * index);
-            if byte < 0x80 {
-                self.rest = self.rest.get(index + 1..).unwrap_or_default();
-                return Ok(value);
-            }
-        }
-        Err(self.error("varint"))
+        let (value, length) = long_varint(self.rest).ok_or_else(|| self.error("varint"))?;
+        self.rest = self.rest.get(length..).unwrap_or_default();
+        Ok(value)
     }
 
     /// Reads a zigzag-encoded varint.
-    #[inline]
+    #[inline(always)]
     pub fn zigzag(&mut self) -> Result<i64, CodecError> {
         let raw = self.varint()?;
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
@@ -191,7 +171,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a byte string with a varint length prefix. Fails if the length exceeds `max`.
-    #[inline]
+    #[inline(always)]
     pub fn bytes_varint(&mut self, max: usize) -> Result<&'a [u8], CodecError> {
         let saved_rest = self.rest;
         let length = self.varint()?;
@@ -210,6 +190,26 @@ impl<'a> Reader<'a> {
     pub fn skip(&mut self, n: usize) -> Result<(), CodecError> {
         self.bytes(n).map(|_| ())
     }
+}
+
+/// Returns the value and length of a varint of two or more bytes. It does not borrow the reader, so
+/// that callers can keep theirs in registers.
+fn long_varint(bytes: &[u8]) -> Option<(u64, usize)> {
+    // Fast path for two bytes, which covers most value lengths.
+    if let [low, high @ ..0x80, ..] = bytes {
+        return Some((u64::from(*low & 0x7f) | u64::from(*high) << 7, 2));
+    }
+    let mut value = 0u64;
+    for (index, &byte) in bytes.iter().take(VARINT_BYTES_MAX).enumerate() {
+        if index == VARINT_BYTES_MAX - 1 && byte > 1 {
+            break;
+        }
+        value |= u64::from(byte & 0x7f) << (7 * index);
+        if byte < 0x80 {
+            return Some((value, index + 1));
+        }
+    }
+    None
 }
 
 macro_rules! put_fixed {

@@ -100,7 +100,7 @@ impl Deferred {
     /// Returns the memory that the statement holds, excluding its response.
     pub fn buffered_bytes(&self) -> usize {
         match &self.0 {
-            RemainingWork::Select(select, _) => select.sort_buffer_bytes(),
+            RemainingWork::Select(select, _) => select.buffered_bytes(),
             _ => 0,
         }
     }

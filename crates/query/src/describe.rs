@@ -129,7 +129,8 @@ fn describe_table(table: &Table, with_internals: bool, out: &mut Vec<Element>) {
 fn describe_keyspace(keyspace: &Keyspace, with_internals: bool, out: &mut Vec<Element>) {
     out.push(keyspace_element(keyspace, true));
     out.extend(types_in_dependency_order(keyspace).into_iter().map(|udt| type_element(udt, true)));
-    for table in keyspace.tables.values() {
+    // The `cdc` option of their base table recreates the CDC tables.
+    for table in keyspace.tables.values().filter(|table| !table.is_cdc_table()) {
         describe_table(table, with_internals, out);
     }
 }

@@ -37,4 +37,5 @@ pub use prepared::{Prepared, STATEMENT_BYTES_MAX, prepare, statement_id};
 pub use request::Request;
 pub use restriction::decorate_key;
 pub use roles::system_auth;
+pub use select::{AggregateMetrics, register_verbs};
 pub use services::Services;

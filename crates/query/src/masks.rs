@@ -20,6 +20,8 @@ pub(crate) struct ColumnMasks {
     masks: Vec<ResolvedMask>,
     /// Whether the client has `SELECT_MASKED`, which lets it infer clear values.
     may_probe: bool,
+    /// In a change log, null means that the column was not written.
+    keeps_nulls: bool,
 }
 
 #[derive(Debug)]
@@ -39,17 +41,18 @@ impl ColumnMasks {
                 arguments: mask.arguments.clone(),
             });
         }
-        Ok(ColumnMasks { masks, may_probe })
+        Ok(ColumnMasks { masks, may_probe, keeps_nulls: table.is_cdc_table() })
     }
 
-    /// Returns the value that the client sees. Nulls are masked too.
+    /// Returns the value that the client sees. Nulls are masked too, except in a change log.
     pub(crate) fn apply<'v>(
         &self,
         column: ColumnRef,
         value: Option<&'v [u8]>,
         random: &dyn Random,
     ) -> Result<Option<Cow<'v, [u8]>>> {
-        let Some(mask) = self.masks.iter().find(|mask| mask.column == column) else {
+        let mask = self.masks.iter().find(|mask| mask.column == column);
+        let Some(mask) = mask.filter(|_| value.is_some() || !self.keeps_nulls) else {
             return Ok(value.map(Cow::Borrowed));
         };
         let mut arguments = vec![value];

@@ -276,6 +276,9 @@ pub fn prepare(
             if table.source == TableSource::Virtual {
                 return Err(Error::invalid("Cannot truncate virtual tables"));
             }
+            if table.cdc_base_name().is_some() {
+                return Err(crate::ddl::cdc_table_error(&table));
+            }
             Plan::Truncate(table)
         }
         Statement::Batch(batch) => {
@@ -420,6 +423,9 @@ pub(crate) fn plan_modification(
             "Modification is not supported by table {}.{}",
             table.keyspace, table.name
         )));
+    }
+    if table.cdc_base_name().is_some() {
+        return Err(crate::ddl::cdc_table_error(table));
     }
     match statement {
         Modification::Insert(insert) => prepare_insert(compiler, table, insert),

@@ -272,6 +272,12 @@ impl CurrentRow {
                 self.clustering.push(is_present.then(|| span(start, length)));
             }
         }
+        self.load_cells(projection, row)
+    }
+
+    /// Like [`Self::load_row`], but leaves the clustering columns unchanged.
+    #[inline]
+    pub(crate) fn load_cells(&mut self, projection: &RowProjection, row: RowRef<'_>) -> Result<()> {
         self.regulars.clear(projection.regulars.len());
         self.regulars.decode(&projection.regulars, row)
     }

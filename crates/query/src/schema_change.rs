@@ -54,7 +54,10 @@ impl SchemaChange {
                         datacenters: &datacenters,
                         limits,
                     };
-                    ddl::plan(&state.schema, &context, statement)?
+                    let plan = ddl::plan(&state.schema, &context, statement)?;
+                    ddl::check_cdc_tables(&state.schema, &plan)?;
+                    let changes = state.with_cdc_changes(plan.changes, &*services.random)?;
+                    DdlPlan { changes, ..plan }
                 }
                 _ => DdlPlan::default(),
             };

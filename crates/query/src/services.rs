@@ -13,6 +13,7 @@ use helenus_coordinator::{Coordinator, TimestampGenerator};
 use helenus_telemetry::PartitionSampler;
 
 use super::guardrails::Guardrails;
+use super::select::AggregateMetrics;
 use super::source::VirtualTableProvider;
 
 /// The node services that statement execution depends on.
@@ -45,6 +46,8 @@ pub struct Services {
     pub partitions: Arc<PartitionSampler>,
     /// The configured guardrails.
     pub guardrails: Guardrails,
+    /// Metrics of aggregates over token ranges.
+    pub aggregate_metrics: AggregateMetrics,
 }
 
 impl std::fmt::Debug for Services {

@@ -11,6 +11,7 @@ mod error;
 pub mod failure;
 mod local;
 pub mod mutation_message;
+pub mod outbox;
 pub mod paxos_table;
 pub mod read_message;
 #[cfg(test)]

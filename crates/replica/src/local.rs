@@ -12,9 +12,11 @@ use helenus_storage::replica::ReplicaRead;
 use helenus_storage::{
     BlockList, Budget, Cursor, Engine, ErrorKind, ReadCommand, ReadStatus, Sink, WriteOutcome,
 };
+use smallvec::SmallVec;
 
 use crate::error::ReplicaError;
 use crate::failure;
+use crate::outbox::Outbox;
 use crate::paxos_table::{self, Ballot};
 use crate::workers::Workers;
 
@@ -95,6 +97,7 @@ pub struct LocalReplica {
     metadata: Arc<Metadata>,
     /// The last ownership epoch after which cleanup may have removed data.
     cleanup_epoch: Arc<AtomicU64>,
+    outbox: Option<Arc<Outbox>>,
 }
 
 impl std::fmt::Debug for LocalReplica {
@@ -107,7 +110,18 @@ impl LocalReplica {
     /// Creates the replica that stores its data in `engine`.
     pub fn new(engine: Engine, metadata: Arc<Metadata>) -> LocalReplica {
         let cleanup_epoch = Arc::new(AtomicU64::new(metadata.state().ownership_epoch));
-        LocalReplica { engine, metadata, cleanup_epoch }
+        LocalReplica { engine, metadata, cleanup_epoch, outbox: None }
+    }
+
+    /// Captures the changes to tables that have a change log in `outbox`.
+    #[must_use]
+    pub fn with_outbox(self, outbox: Arc<Outbox>) -> LocalReplica {
+        LocalReplica { outbox: Some(outbox), ..self }
+    }
+
+    /// Returns the outbox, if this replica captures changes.
+    pub fn outbox(&self) -> Option<&Arc<Outbox>> {
+        self.outbox.as_ref()
     }
 
     /// Makes [`LocalReplica::check_cleanup`] fail for reads planned before `ownership_epoch`. Call
@@ -144,7 +158,8 @@ impl LocalReplica {
     /// Atomically applies mutations created at `write_epoch`, and returns the commit log position
     /// that an acknowledgement must wait for. Never blocks.
     ///
-    /// Updates to tables truncated after `write_epoch` are discarded.
+    /// Updates to tables truncated after `write_epoch` are discarded. Those to tables with a change
+    /// log are captured in the same commit log record.
     ///
     /// # Errors
     ///
@@ -153,6 +168,55 @@ impl LocalReplica {
     /// [`LocalReplica::space_freed`].
     #[inline]
     pub fn apply(
+        &self,
+        mutations: &[&[u8]],
+        write_epoch: u64,
+        origin: WriteOrigin,
+    ) -> Result<LogPosition, ReplicaError> {
+        self.capture_and_write(mutations, write_epoch, origin, None)
+    }
+
+    /// Like [`LocalReplica::apply`], for data that a read found on the replicas with the host ids `sources`. It is
+    /// not a new change, so its capture is only provisional.
+    ///
+    /// # Errors
+    ///
+    /// See [`LocalReplica::apply`].
+    pub fn apply_read_repair(
+        &self,
+        mutation: &[u8],
+        sources: &[[u8; 16]],
+        write_epoch: u64,
+        origin: WriteOrigin,
+    ) -> Result<LogPosition, ReplicaError> {
+        self.capture_and_write(&[mutation], write_epoch, origin, Some(sources))
+    }
+
+    #[inline]
+    fn capture_and_write(
+        &self,
+        mutations: &[&[u8]],
+        write_epoch: u64,
+        origin: WriteOrigin,
+        sources: Option<&[[u8; 16]]>,
+    ) -> Result<LogPosition, ReplicaError> {
+        let may_capture = self.metadata.with_state(|state| state.schema.has_change_logs());
+        #[cfg(feature = "fault-injection")]
+        let may_capture = may_capture
+            && !(matches!(origin, WriteOrigin::Hint { .. })
+                && helenus_common::fault_injection::InjectedFault::SkipCaptureOfHints.is_active());
+        let Some(outbox) = self.outbox.as_ref().filter(|_| may_capture) else {
+            return self.write(mutations, write_epoch, origin);
+        };
+        let capture =
+            outbox.capture(mutations, write_epoch, sources).map_err(ReplicaError::Write)?;
+        let entries = capture.records.iter().map(Vec::as_slice);
+        let records: SmallVec<[&[u8]; 4]> = mutations.iter().copied().chain(entries).collect();
+        self.write(&records, write_epoch, origin)
+    }
+
+    #[inline]
+    fn write(
         &self,
         mutations: &[&[u8]],
         write_epoch: u64,

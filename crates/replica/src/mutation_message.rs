@@ -6,6 +6,9 @@
 //! | mutation (storage)
 //! ```
 //!
+//! Version 4 is the read repair of a table with a change log. It inserts a varint count and that
+//! many 16-byte host ids before the mutation.
+//!
 //! The response is empty and is sent once the mutation is as durable as the replica's commit log
 //! mode guarantees. The placement epoch is refreshed after a ring change or on hint delivery. The
 //! write epoch never changes, so updates to a table truncated after it are always discarded.
@@ -17,6 +20,7 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use crate::paxos_table::Ballot;
 
 const VERSION: u8 = 3;
+const VERSION_WITH_SOURCES: u8 = 4;
 const HEADER_LEN_MAX: usize = 27;
 
 /// An unparsed mutation with its placement and write epochs.
@@ -29,6 +33,9 @@ pub struct MutationMessage<'a> {
     /// For a Paxos commit, the ballot of the chosen proposal. The response then waits for a sync in
     /// every commit log mode.
     pub paxos_ballot: Option<Ballot>,
+    /// For a read repair of a table with a change log, the host ids of the replicas that supplied
+    /// the data. Otherwise empty.
+    pub sources: &'a [[u8; 16]],
     /// Serialized mutation.
     pub mutation: &'a [u8],
 }
@@ -36,10 +43,14 @@ pub struct MutationMessage<'a> {
 /// Encodes a message payload.
 pub fn encode(message: &MutationMessage<'_>) -> Bytes {
     let mut payload = Vec::with_capacity(HEADER_LEN_MAX + message.mutation.len());
-    payload.put_u8(VERSION);
+    payload.put_u8(if message.sources.is_empty() { VERSION } else { VERSION_WITH_SOURCES });
     payload.put_u64_le(message.placement_epoch);
     payload.put_u64_le(message.write_epoch);
     payload.put_varint(message.paxos_ballot.unwrap_or_default().0 as u64);
+    if !message.sources.is_empty() {
+        payload.put_varint(message.sources.len() as u64);
+        payload.put_bytes(message.sources.as_flattened());
+    }
     payload.put_bytes(message.mutation);
     payload.into()
 }
@@ -51,13 +62,22 @@ pub fn encode(message: &MutationMessage<'_>) -> Bytes {
 /// Fails on an unknown version or truncated input.
 pub fn decode(payload: &[u8]) -> Result<MutationMessage<'_>, CodecError> {
     let mut reader = Reader::new(payload);
-    let error = reader.error("mutation message version 3");
-    if reader.u8()? != VERSION {
+    let error = reader.error("mutation message version 3 or 4");
+    let version = reader.u8()?;
+    if !matches!(version, VERSION | VERSION_WITH_SOURCES) {
         return Err(error);
     }
     let (placement_epoch, write_epoch) = (reader.u64_le()?, reader.u64_le()?);
     let paxos_ballot = Some(Ballot(reader.varint()? as i64)).filter(|b| *b != Ballot::NONE);
-    Ok(MutationMessage { placement_epoch, write_epoch, paxos_ballot, mutation: reader.rest() })
+    let source_count = if version == VERSION { 0 } else { reader.varint()? };
+    let (sources, _) = reader.bytes((source_count as usize).saturating_mul(16))?.as_chunks();
+    Ok(MutationMessage {
+        placement_epoch,
+        write_epoch,
+        paxos_ballot,
+        sources,
+        mutation: reader.rest(),
+    })
 }
 
 #[cfg(test)]
@@ -70,13 +90,16 @@ mod tests {
             placement_epoch: 7,
             write_epoch: 5,
             paxos_ballot: Some(Ballot(9)),
+            sources: &[],
             mutation: b"mutation",
         };
         let payload = encode(&message);
         assert_eq!(decode(&payload).unwrap(), message);
+        let read_repair = MutationMessage { sources: &[[1; 16], [2; 16]], ..message };
+        assert_eq!(decode(&encode(&read_repair)).unwrap(), read_repair);
         assert!(decode(&payload[..16]).is_err());
         let mut newer_version = payload.to_vec();
-        newer_version[0] = VERSION + 1;
+        newer_version[0] = VERSION_WITH_SOURCES + 1;
         assert!(decode(&newer_version).is_err());
     }
 }

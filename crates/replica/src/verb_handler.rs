@@ -167,7 +167,8 @@ impl ReplicaVerbHandler {
         }
         let decoded = mutation_message::decode(&message.payload)
             .map_err(|error| ReplicaError::malformed("mutation message", error))?;
-        let MutationMessage { placement_epoch, write_epoch, paxos_ballot, mutation } = decoded;
+        let MutationMessage { placement_epoch, write_epoch, paxos_ballot, sources, mutation } =
+            decoded;
         let current_epoch = metadata.epoch();
         if current_epoch < placement_epoch {
             // The table may have been created in an epoch that this node has not applied yet.
@@ -182,8 +183,10 @@ impl ReplicaVerbHandler {
         };
         context.trace_event(|| "Appending to commitlog".to_owned());
         let _span = context.span("storage.write");
-        let position =
-            self.replica.apply_with_ballot(&[mutation], paxos_ballot, write_epoch, origin)?;
+        let position = match sources {
+            [] => self.replica.apply_with_ballot(&[mutation], paxos_ballot, write_epoch, origin)?,
+            _ => self.replica.apply_read_repair(mutation, sources, write_epoch, origin)?,
+        };
         context.trace_event(|| format!("Added to memtable at log position {}", position.0));
         Ok(position)
     }

@@ -19,22 +19,28 @@ use crate::local::LocalReplica;
 const POOL_BACKLOG_MAX: usize = 1024;
 /// Work units that a request may run on a worker before it is requeued.
 const ROUND_UNITS: u64 = 100_000;
-/// Work units between CPU yields: about 100 partitions of a scan, or 0.1 ms.
+/// Work units between CPU yields: 100 to 500 rows of a scan, or at most 0.1 ms.
 const SLICE_UNITS: u64 = 500;
 
 /// Separate pools for disk I/O and computation, so that a hung disk does not block work such as
-/// merging remote responses.
+/// merging remote responses. Scans have their own pool for disk I/O, so that the cache misses of
+/// point reads never queue behind them.
 #[derive(Debug)]
 pub struct Workers {
     disk: BlockingPool,
     compute: BlockingPool,
+    scan: BlockingPool,
 }
 
 impl Workers {
-    /// Creates both pools, each with `threads` threads and a queue of `queue_capacity` tasks.
+    /// Creates the pools, each with `threads` threads and a queue of `queue_capacity` tasks.
     pub fn new(runtime: &dyn Runtime, threads: usize, queue_capacity: usize) -> Workers {
         let pool = |name| BlockingPool::new(runtime, name, threads, queue_capacity);
-        Workers { disk: pool("helenus-disk"), compute: pool("helenus-compute") }
+        Workers {
+            disk: pool("helenus-disk"),
+            compute: pool("helenus-compute"),
+            scan: pool("helenus-scan"),
+        }
     }
 
     /// Returns the pool for work that may block on disk I/O.
@@ -49,7 +55,11 @@ impl Workers {
 
     /// Returns the pool that continues a read after `status`.
     pub fn for_read(&self, status: &ReadStatus) -> &BlockingPool {
-        if matches!(status, ReadStatus::NeedsBlocks(_)) { &self.disk } else { &self.compute }
+        match status {
+            ReadStatus::NeedsBlocks(blocks) if blocks.is_for_scan() => &self.scan,
+            ReadStatus::NeedsBlocks(_) => &self.disk,
+            _ => &self.compute,
+        }
     }
 
     /// Completes a page read whose last step returned `status`.
@@ -101,22 +111,25 @@ impl Workers {
         slice(SLICE_UNITS)
     }
 
-    /// Returns whether either pool has `threshold` client tasks queued.
+    /// Returns whether any pool has `threshold` client tasks queued.
     ///
-    /// The disk pool is allowed twice as many, because tasks from peers should not throttle
-    /// clients.
+    /// The pools for disk I/O are allowed twice as many, because tasks from peers should not
+    /// throttle clients.
     pub fn is_backlogged(&self, threshold: usize) -> bool {
-        self.compute.pending() >= threshold || self.disk.pending() >= 2 * threshold
+        self.compute.pending() >= threshold
+            || self.disk.pending().max(self.scan.pending()) >= 2 * threshold
     }
 
     /// Returns each pool's name and statistics.
-    pub fn stats(&self) -> [(&'static str, PoolStats); 2] {
-        [("disk", self.disk.stats()), ("compute", self.compute.stats())]
+    pub fn stats(&self) -> [(&'static str, PoolStats); 3] {
+        [("disk", &self.disk), ("compute", &self.compute), ("scan", &self.scan)]
+            .map(|(name, pool)| (name, pool.stats()))
     }
 
     /// Stops accepting tasks. Queued tasks still run.
     pub fn close(&self) {
         self.disk.close();
         self.compute.close();
+        self.scan.close();
     }
 }

@@ -27,8 +27,12 @@
 //!            crc_check_chance, zigzag default_time_to_live, varint count + (text, bytes)
 //!            extensions, zigzag gc_grace_seconds, u8 incremental_backups, zigzag
 //!            max_index_interval, zigzag memtable_flush_period_in_ms, zigzag min_index_interval,
-//!            u8 flags (1 read_repair NONE, 2 tombstone_gc timeout, 4 gc_grace_seconds was raised),
-//!            if flag 4 is set: zigzag expired until (µs), text speculative_retry
+//!            u8 flags (1 read_repair NONE, 2 tombstone_gc timeout, 4 gc_grace_seconds was raised,
+//!            and from feature level 2: 8 CDC retention, 16 CDC role),
+//!            if flag 4 is set: zigzag expired until (µs), if flag 8 is set: zigzag seconds,
+//!            if flag 16 is set: role, then text speculative_retry
+//! role:      u8 (0 base table, 1 log, 2 streams, 3 consumers),
+//!            for a base table: 16 bytes id key, varint first epoch
 //! ```
 //!
 //! `type_codec.rs` describes the layout of types, UDTs and strings.
@@ -40,6 +44,7 @@ use std::sync::Arc;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
 
+use super::cdc::CdcRole;
 use super::change::{Change, KeyspaceDefinition};
 use super::column::{Column, ColumnKind};
 use super::index::{Index, IndexClass, IndexTarget};
@@ -57,6 +62,8 @@ pub const VERSION: u8 = 1;
 const NO_READ_REPAIR: u8 = 1;
 const TOMBSTONE_GC_TIMEOUT: u8 = 2;
 const GRACE_RAISED: u8 = 4;
+const CDC_TTL: u8 = 8;
+const CDC_ROLE: u8 = 16;
 
 const PUT_KEYSPACE: u8 = 1;
 const DROP_KEYSPACE: u8 = 2;
@@ -409,12 +416,42 @@ fn put_options(out: &mut Vec<u8>, options: &TableOptions) {
     out.put_u8(
         flag(options.read_repair == ReadRepair::None, NO_READ_REPAIR)
             | flag(options.tombstone_gc == TombstoneGc::Timeout, TOMBSTONE_GC_TIMEOUT)
-            | flag(options.expired_until_micros.is_some(), GRACE_RAISED),
+            | flag(options.expired_until_micros.is_some(), GRACE_RAISED)
+            | flag(options.cdc_ttl.is_some(), CDC_TTL)
+            | flag(options.cdc_role.is_some(), CDC_ROLE),
     );
     if let Some(until) = options.expired_until_micros {
         out.put_zigzag(until);
     }
+    if let Some(ttl) = options.cdc_ttl {
+        out.put_zigzag(i64::from(ttl));
+    }
+    match options.cdc_role {
+        None => {}
+        Some(CdcRole::Base { id_key, first_epoch }) => {
+            out.put_u8(0);
+            out.put_bytes(&id_key);
+            out.put_varint(first_epoch);
+        }
+        Some(CdcRole::Log) => out.put_u8(1),
+        Some(CdcRole::Streams) => out.put_u8(2),
+        Some(CdcRole::Consumers) => out.put_u8(3),
+    }
     put_text(out, &options.speculative_retry);
+}
+
+fn read_cdc_role(reader: &mut Reader<'_>) -> DecodeResult<CdcRole> {
+    let error = reader.error("CDC role");
+    match reader.u8()? {
+        0 => Ok(CdcRole::Base {
+            id_key: reader.bytes(16)?.try_into().map_err(|_| error)?,
+            first_epoch: reader.varint()?,
+        }),
+        1 => Ok(CdcRole::Log),
+        2 => Ok(CdcRole::Streams),
+        3 => Ok(CdcRole::Consumers),
+        _ => Err(error),
+    }
 }
 
 fn read_options(r: &mut Reader<'_>) -> DecodeResult<TableOptions> {
@@ -441,12 +478,14 @@ fn read_options(r: &mut Reader<'_>) -> DecodeResult<TableOptions> {
             flags = r.u8()?;
             if flags & NO_READ_REPAIR == 0 { ReadRepair::Blocking } else { ReadRepair::None }
         },
-        tombstone_gc: match flags & !(NO_READ_REPAIR | GRACE_RAISED) {
+        tombstone_gc: match flags & !(NO_READ_REPAIR | GRACE_RAISED | CDC_TTL | CDC_ROLE) {
             0 => TombstoneGc::Repair,
             TOMBSTONE_GC_TIMEOUT => TombstoneGc::Timeout,
             _ => return Err(r.error("table option flags")),
         },
         expired_until_micros: if flags & GRACE_RAISED == 0 { None } else { Some(r.zigzag()?) },
+        cdc_ttl: (flags & CDC_TTL != 0).then(|| read_i32(r)).transpose()?,
+        cdc_role: (flags & CDC_ROLE != 0).then(|| read_cdc_role(r)).transpose()?,
         speculative_retry: read_text(r)?,
     })
 }

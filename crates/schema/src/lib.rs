@@ -4,6 +4,7 @@
 //! which produce the next snapshot when applied. Everything is ordered by name or id, so iteration
 //! order is the same on every node.
 
+pub mod cdc;
 mod change;
 mod codec;
 mod column;
@@ -62,6 +63,7 @@ pub struct Schema {
     tables: BTreeMap<TableId, Arc<Table>>,
     next_keyspace_id: u32,
     next_table_id: u32,
+    has_change_logs: bool,
 }
 
 impl Default for Schema {
@@ -80,6 +82,7 @@ impl Schema {
             tables: BTreeMap::new(),
             next_keyspace_id: FIRST_USER_KEYSPACE_ID,
             next_table_id: FIRST_USER_TABLE_ID,
+            has_change_logs: false,
         };
         schema.refresh_schema_version();
         schema
@@ -123,6 +126,12 @@ impl Schema {
         &self.tables
     }
 
+    /// Returns whether the changes of any table are captured.
+    #[inline]
+    pub fn has_change_logs(&self) -> bool {
+        self.has_change_logs
+    }
+
     /// Looks up a user-defined type by name.
     pub fn user_type(&self, keyspace: &str, name: &str) -> Option<&Arc<UdtType>> {
         self.keyspaces.get(keyspace)?.types.get(name)
@@ -153,6 +162,7 @@ impl Schema {
             next.apply_change(change)?;
         }
         next.epoch = epoch;
+        next.has_change_logs = next.tables.values().any(|table| table.has_change_log());
         next.refresh_schema_version();
         Ok(next)
     }

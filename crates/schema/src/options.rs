@@ -10,6 +10,8 @@ mod speculative;
 
 use std::collections::BTreeMap;
 
+use crate::cdc::CdcRole;
+
 pub use parse::MAX_TTL_SECONDS;
 
 /// The `rows_per_partition` caching sub-option.
@@ -86,8 +88,13 @@ pub struct TableOptions {
     pub bloom_filter_fp_chance: f64,
     /// Key and row cache settings.
     pub caching: Caching,
-    /// Whether change data capture is enabled.
+    /// Whether change data capture is requested. Versions before feature level 2 stored the option
+    /// without creating a log; see [`Table::has_change_log`](crate::Table::has_change_log).
     pub cdc: bool,
+    /// The retention of the change log in seconds, unless it is the default.
+    pub cdc_ttl: Option<i32>,
+    /// The table's part in change data capture. This is not a CQL option.
+    pub cdc_role: Option<CdcRole>,
     /// A free-form description.
     pub comment: String,
     /// The compaction strategy's fully qualified `class` and its options.
@@ -136,6 +143,8 @@ impl Default for TableOptions {
             bloom_filter_fp_chance: 0.01,
             caching: Caching { keys: true, rows: RowsCached::None },
             cdc: false,
+            cdc_ttl: None,
+            cdc_role: None,
             comment: String::new(),
             compaction: text_map(&[
                 ("class", "org.apache.cassandra.db.compaction.SizeTieredCompactionStrategy"),

@@ -168,7 +168,10 @@ impl TableOptions {
             format!("allow_auto_snapshot = {}", self.allow_auto_snapshot),
             format!("bloom_filter_fp_chance = {}", java_double(self.bloom_filter_fp_chance)),
             format!("caching = {}", map_literal(&self.caching.as_map())),
-            format!("cdc = {}", self.cdc),
+            match self.cdc_ttl {
+                Some(ttl) => format!("cdc = {{'enabled': true, 'ttl': {ttl}}}"),
+                None => format!("cdc = {}", self.cdc),
+            },
             format!("comment = {}", string_literal(&self.comment)),
             format!("compaction = {}", map_literal(&self.compaction)),
             format!("compression = {}", map_literal(&self.compression)),

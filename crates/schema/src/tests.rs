@@ -179,8 +179,8 @@ fn ignored_options_produce_warnings() {
     assert!(warnings(&[("compression", map(&[("class", "NoopCompressor")]))]).is_empty());
     let lz4_high = map(&[("class", "LZ4Compressor"), ("lz4_compressor_type", "high")]);
     assert_eq!(
-        warnings(&[("compression", lz4_high), ("cdc", text("true")), ("comment", text("x"))]),
-        ["These table options are kept but have no effect in this version of Helenus: cdc, \
+        warnings(&[("compression", lz4_high), ("memtable", text("trie")), ("comment", text("x"))]),
+        ["These table options are kept but have no effect in this version of Helenus: memtable, \
           compression.lz4_compressor_type"]
     );
     let defaults = map(&[("class", "SizeTieredCompactionStrategy"), ("min_threshold", "4")]);

@@ -49,6 +49,15 @@ impl ClientTls {
                 .map_err(|_| TlsError::Settings(format!("'{name}' is not a valid TLS server name")))
         };
         let server_name = server_name.map(parse_name).transpose()?;
+        Ok(Arc::new(ClientNetwork { inner, config: self.config()?, server_name }))
+    }
+
+    /// Returns the rustls configuration, for clients of other protocols. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable, expired or mismatched.
+    pub fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let now = RealClock::new().wall_micros() / 1_000_000;
         let roots = match &self.ca_file {
             Some(path) => PemFile::read(&RealDisk, path)?.roots(now)?.value,
@@ -70,7 +79,7 @@ impl ClientTls {
             }
         };
         config.resumption = Resumption::disabled();
-        Ok(Arc::new(ClientNetwork { inner, config: Arc::new(config), server_name }))
+        Ok(Arc::new(config))
     }
 }
 

@@ -227,7 +227,8 @@ impl OperationProgress {
                 if phase == OperationPhase::Transition
                     || has_streamed && !state.has_finished_streaming(host) =>
             {
-                Some(format!("{} to hand over its hints and batchlog", address(state, host)))
+                let node = address(state, host);
+                Some(format!("{node} to hand over its hints, batchlog and captured changes"))
             }
             _ if !has_streamed => progress.waiting.take(),
             (.., OperationKind::Rebuild { .. }) => None,

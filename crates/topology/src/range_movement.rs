@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cql_lite::wire::Consistency;
 use futures_util::future::{Either, join_all, select};
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
@@ -40,10 +41,12 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 use helenus_common::task::Task;
 use helenus_coordinator::Coordinator;
+use helenus_coordinator::Placement;
 use helenus_internode::{HandlerOutcome, Request, Target, Verb, VerbRegistry};
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::any_notified;
+use helenus_schema::Keyspace;
 use helenus_schema::Table;
 
 use crate::cleanup::Cleanup;
@@ -54,6 +57,7 @@ use crate::receiver::{RangeReceiver, StreamingProgress, StreamingStats};
 use crate::repair::RepairService;
 use crate::stream::StreamService;
 
+const FORCED_OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_VERSION: u8 = 1;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Bounds the reason in a status response.
@@ -319,6 +323,7 @@ impl RangeMovementDriver {
             return Ok(Step::Idle);
         }
         // The node owns no ranges, and no peer still treats it as a replica.
+        self.drain_outbox().await?;
         drain_writes(context).await?;
         self.transfer_batchlog_and_hints().await?;
         let leave = |current: &ClusterState| -> Result<Vec<Change>, MetadataError> {
@@ -360,6 +365,30 @@ impl RangeMovementDriver {
             Either::Left(_) => Ok(false),
             Either::Right((outcome, _)) => outcome.map(|()| true),
         }
+    }
+
+    /// Waits until this node has published its captured changes. Gives up if the operation is
+    /// forced, or leaves a keyspace with too few replicas to ever write its change logs.
+    async fn drain_outbox(&self) -> Result<()> {
+        let (context, host) = (&*self.context, self.context.metadata().host_id());
+        let Some(outbox) = context.coordinator.replica.outbox() else { return Ok(()) };
+        let give_up = async {
+            let is_forced = |op: &Operation| op.is_forced && op.kind.host() == Some(host);
+            let lacks_quorum = |state: &ClusterState, keyspace: &Keyspace| {
+                let placement = Placement::new(state, keyspace, &host);
+                keyspace.tables.values().any(|table| table.has_change_log())
+                    && placement.replicas(0).natural.len()
+                        < placement.block_for(Consistency::Quorum).total()
+            };
+            self.wait_until(|state| {
+                state.operations.active().any(is_forced)
+                    || user_keyspaces(state).any(|keyspace| lacks_quorum(state, keyspace))
+            })
+            .await;
+            context.runtime.sleep(FORCED_OUTBOX_DRAIN_TIMEOUT).await;
+            tracing::warn!("leaving with captured changes that could not be published");
+        };
+        context.unless_stopped(select(pin!(outbox.drain_all()), pin!(give_up))).await.map(drop)
     }
 
     /// Transfers the batchlog and hints to peers before decommission.

@@ -42,7 +42,7 @@ pub(crate) struct Cluster {
     driver: Driver,
     /// Runs the driver's tasks and timers: the application's tokio runtime, or a private one if
     /// there is none.
-    runtime: TokioRuntime,
+    pub(crate) runtime: TokioRuntime,
     closed: AtomicBool,
 }
 

@@ -29,7 +29,7 @@ use crate::batch::{Batch, BatchItem};
 use crate::bound::BoundValues;
 use crate::error::{Error, ErrorKind, Result};
 use crate::options::ResolvedOptions;
-use crate::rows::{Page, PageBody, PagingState};
+use crate::rows::{Page, PageBody, PagingState, Rows};
 use crate::statement::PreparedInner;
 
 pub(crate) use open::{open, open_memory};
@@ -95,6 +95,11 @@ impl Embedded {
 
     pub(crate) fn node(&self) -> Option<&Node> {
         self.owned_node.as_ref().map(|owned| &owned.node)
+    }
+
+    pub(crate) fn timer(&self) -> Result<&dyn Runtime> {
+        let error = || Error::new(ErrorKind::Invalid, "a session on a borrowed node has no timer");
+        self.timer.as_deref().ok_or_else(error)
     }
 
     pub(crate) fn dir(&self) -> Option<&PathBuf> {
@@ -274,6 +279,23 @@ fn query_options<'a>(
 
 /// Converts a response to a page. If the response has no column metadata, uses the cached metadata
 /// whose id was sent with the request.
+#[doc(hidden)]
+impl From<cql_lite::wire::ErrorBody> for Error {
+    fn from(error: cql_lite::wire::ErrorBody) -> Self {
+        convert::server_error(error)
+    }
+}
+
+#[doc(hidden)]
+impl TryFrom<ResultBody> for Rows {
+    type Error = Error;
+
+    fn try_from(body: ResultBody) -> Result<Self> {
+        into_page(Reply { warnings: Vec::new(), response: Response::Result(body) }, None)
+            .map(Rows::new)
+    }
+}
+
 fn into_page(reply: Reply, prepared: Option<(&EmbeddedPrepared, &ResultColumns)>) -> Result<Page> {
     let warnings = reply.warnings;
     let Response::Result(ResultBody::Rows(rows)) = reply.response else {

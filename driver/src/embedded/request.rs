@@ -96,7 +96,7 @@ impl Embedded {
                     if let Some(position) = response.hold_until {
                         CommitLogWait::new(handler, position).await?;
                     }
-                    Ok((response.frame, response.keyspace))
+                    Ok::<_, Error>((response.frame, response.keyspace))
                 };
                 with_timeout(self.timer.as_deref(), timeout, completion).await??
             }

@@ -1,6 +1,9 @@
 //! Runs the examples on both backends.
 
 #[expect(dead_code, reason = "the test replaces the example's `main`")]
+#[path = "../../examples/change_stream.rs"]
+mod change_stream;
+#[expect(dead_code, reason = "the test replaces the example's `main`")]
 #[path = "../../examples/embedded_to_cluster.rs"]
 mod embedded_to_cluster;
 #[expect(dead_code, reason = "the test replaces the example's `main`")]
@@ -12,8 +15,14 @@ use helenus_driver::{Result, Session};
 use crate::both;
 
 both! {
+    change_stream_tracks_the_prices
     leaderboard_lists_the_best_scores
     vector_search_finds_the_closest_dishes
+}
+
+async fn change_stream_tracks_the_prices(session: Session) -> Result<()> {
+    assert_eq!(change_stream::follow_prices(&session).await?, [("tea".to_owned(), 380)]);
+    Ok(())
 }
 
 async fn leaderboard_lists_the_best_scores(session: Session) -> Result<()> {

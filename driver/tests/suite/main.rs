@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "inspects data directories directly")]
 
 mod backends;
+mod cdc;
 mod errors;
 mod examples;
 mod lifecycle;

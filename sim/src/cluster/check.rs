@@ -106,6 +106,9 @@ impl Simulation {
             let create = |client| IndexedTable::new("sim", client).create(&self.cluster.random);
             tables.extend((0..self.options.clients).flat_map(create));
         }
+        if self.options.workload == Workload::Changes {
+            tables.push(super::workload::changes::CREATE_TABLE.to_owned());
+        }
         self.block_on("creating the tables", async move {
             let mut inspector = Inspector::connect(context, 0).await?;
             let statements = std::iter::once(&keyspace).chain(&tables).map(String::as_str);
@@ -162,6 +165,9 @@ impl Simulation {
         }
         if self.options.workload == Workload::Indexes {
             self.check_index_usage()?;
+        }
+        if self.options.workload == Workload::Changes {
+            self.check_change_log()?;
         }
         self.await_empty_queues()?;
         self.await_metadata_agreement()?;

@@ -138,11 +138,13 @@ pub enum Workload {
     Deletions,
     /// Writes, index changes, and indexed and `ALLOW FILTERING` queries on one table per client.
     Indexes,
+    /// Unique writes to a table with change data capture, whose log one client consumes.
+    Changes,
 }
 
 impl Workload {
     fn writes_shared_rows(self) -> bool {
-        !matches!(self, Workload::Schema | Workload::Transactions | Workload::Indexes)
+        matches!(self, Workload::Mixed | Workload::UniqueKeys | Workload::Deletions)
     }
 }
 
@@ -252,6 +254,14 @@ impl Options {
         }
     }
 
+    /// Returns a run of change data capture, with the topologies of [`Options::indexes`].
+    #[must_use]
+    pub fn changes(seed: u64) -> Self {
+        let fault_set = [FaultSet::ShortDelays, FaultSet::All][(seed / 4 % 2) as usize];
+        let options = Self { clients: 4, workload: Workload::Changes, ..Self::indexes(seed) };
+        if options.incidents > 0 { options } else { Self { fault_set, ..options } }
+    }
+
     /// Generates the fault plan for the seed.
     #[must_use]
     pub fn plan(&self) -> Vec<Fault> {
@@ -270,7 +280,7 @@ impl Options {
         if self.disk_faults {
             plan.extend(faults::disk_faults(self.seed ^ 0xd1_5c5, self.nodes, self.duration));
         }
-        if matches!(self.workload, Workload::Transactions | Workload::Indexes) {
+        if matches!(self.workload, Workload::Transactions | Workload::Indexes | Workload::Changes) {
             plan.extend(faults::interruptions(self.seed ^ 0x1e44, self.nodes, self.duration));
         }
         plan.extend(incidents::plan(self.seed ^ 0x1c1d, self.incidents, self.duration));
@@ -300,7 +310,8 @@ impl Options {
             config.max_hint_window = GC_GRACE - Duration::from_secs(2);
             config.replace_delay = Duration::from_secs(2);
         }
-        if self.workload == Workload::Indexes && !self.repair_scheduler {
+        if matches!(self.workload, Workload::Indexes | Workload::Changes) && !self.repair_scheduler
+        {
             // A replica that was down stays stale until it is read.
             config.max_hint_window = Duration::ZERO;
         }

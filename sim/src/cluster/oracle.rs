@@ -112,6 +112,7 @@ pub(crate) struct Oracle {
     /// new replicas may stream from other nodes.
     ownership_may_change: bool,
     pub(crate) transactions: Transactions,
+    pub(crate) changes: super::workload::changes::Changes,
     pub(crate) progress: Progress,
     pub(crate) acknowledged_writes: Vec<AcknowledgedWrite>,
     violations: Vec<String>,

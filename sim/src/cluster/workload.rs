@@ -1,5 +1,6 @@
 //! The cluster workload: all clients write the same keys through any node.
 
+pub(super) mod changes;
 mod cold_rows;
 mod indexes;
 mod schema;
@@ -53,6 +54,7 @@ const OP_TRANSACTION: u64 = 100;
 const OP_UNIQUE_KEYS: u64 = 101;
 const OP_COLD_ROWS: u64 = 102;
 const OP_INDEXES: u64 = 103;
+const OP_CHANGES: u64 = 104;
 /// Start of the range for single-row reads.
 const OP_READ: u64 = 57;
 /// Maximum skew between client clocks, in microseconds.
@@ -214,6 +216,7 @@ impl ClientTask {
                 Workload::Transactions => (OP_TRANSACTION, 100_000),
                 Workload::UniqueKeys => (OP_UNIQUE_KEYS, 60_000),
                 Workload::Indexes => (OP_INDEXES, 40_000),
+                Workload::Changes => (OP_CHANGES, 80_000),
             };
             let think_time = Duration::from_micros(self.random.below(think_time_max));
             self.context.runtime.sleep(think_time).await;
@@ -231,6 +234,7 @@ impl ClientTask {
                 OP_UNIQUE_KEYS => self.use_unique_keys().await,
                 OP_COLD_ROWS => self.write_cold_rows().await,
                 OP_INDEXES => self.use_indexed_table().await,
+                OP_CHANGES => self.use_change_log().await,
                 _ => self.scan().await,
             }
         }
@@ -271,7 +275,7 @@ impl ClientTask {
         }
         let node = match self.context.workload {
             Workload::UniqueKeys => self.number % self.context.initial_nodes as u64,
-            Workload::Deletions | Workload::Indexes => {
+            Workload::Deletions | Workload::Indexes | Workload::Changes => {
                 let members = self.context.members();
                 members[self.random.below(members.len() as u64) as usize] as u64
             }

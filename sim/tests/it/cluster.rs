@@ -154,6 +154,25 @@ fn skipped_post_filter_is_detected() {
 }
 
 #[test]
+fn change_log_is_complete() {
+    let events = run_seeds(4, |options| {
+        let options = Options::changes(options.seed);
+        Options { duration: 2 * SHORT_DURATION, incidents: options.incidents.min(1), ..options }
+    });
+    println!("{events:#?}");
+    assert!(events["changes acknowledged"] > 0);
+    assert!(events["changes with several ids"] * 100 < events["changes received"]);
+}
+
+#[test]
+fn skipped_change_event_is_detected() {
+    let options =
+        Options { topology_changes: false, duration: SHORT_DURATION / 2, ..Options::changes(0) };
+    let violations = InjectedFault::SkipChangeEvent.scope(|| run_plan(&options, &[])).violations;
+    assert!(violations.iter().any(|message| message.contains("log lacks")), "{violations:?}");
+}
+
+#[test]
 fn replication_changes_under_load() {
     // A single node cannot change its replication factor.
     run_seeds(3, |options| Options {

@@ -272,16 +272,20 @@ impl Rewriter {
         budget: &mut Budget,
     ) -> Result<()> {
         let Some(current) = &mut self.current else { return Ok(()) };
-        match step {
-            MergeStep::Row => {
-                let row = self.merger.row();
-                budget.spend_row(row.len());
+        let item = match step {
+            MergeStep::Item => self.merger.take_item(&mut self.scanner.sources),
+            MergeStep::End => None,
+            MergeStep::NeedsBlocks => return Err(block_missing()),
+        };
+        match item {
+            Some(Unfiltered::Row { position, row: encoded }) => {
+                budget.spend_row(encoded.len());
                 self.scratch.clear();
-                let (row, covering) = (RowRef::parse(row)?, self.merger.covering());
+                let (row, covering) = (RowRef::parse(&encoded)?, self.merger.covering());
                 let is_unchanged = self.drain.is_some() && covering.is_none();
                 let surviving_row =
                     if is_unchanged || is_permanently_live(row, covering, &self.dropped_columns)? {
-                        Some(self.merger.shared_row())
+                        Some(encoded)
                     } else {
                         let purge = current.purge_policy(purge_policy_for);
                         let can_purge = |timestamp, time| purge.can_purge(timestamp, time);
@@ -296,27 +300,23 @@ impl Rewriter {
                         .then(|| Slice::copy(&self.scratch))
                     };
                 if let Some(row) = surviving_row {
-                    let position = self.merger.position().clone();
                     current.ensure_started(&mut self.output)?;
                     self.output.push(&Unfiltered::Row { position, row })?;
                 } else {
                     self.rows_purged += 1;
                 }
             }
-            MergeStep::Marker => {
+            Some(Unfiltered::Marker { position, after, .. }) => {
                 budget.spend_row(0);
-                let (_, after) = self.merger.marker();
                 let (before, after) =
                     (current.open_deletion, current.purge_policy(purge_policy_for).apply(after));
                 if before != after {
                     current.ensure_started(&mut self.output)?;
                     current.open_deletion = after;
-                    let position = self.merger.position().clone();
                     self.output.push(&Unfiltered::Marker { position, before, after })?;
                 }
             }
-            MergeStep::NeedsBlocks => return Err(block_missing()),
-            MergeStep::End => {
+            None => {
                 if current.is_started {
                     self.output.end_partition()?;
                 }

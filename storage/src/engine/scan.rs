@@ -16,8 +16,8 @@ use crate::model::{
     UnfilteredRef, canonical_row, is_permanently_live,
 };
 use crate::read::{
-    BlockList, Budget, MergeStep, PartitionScanner, Partitions, ReadCommand, RowMerger, ScanStatus,
-    Source, SourceAccess, SourceItem,
+    BlockList, Budget, PartitionScanner, Partitions, ReadCommand, RowMerger, ScanStatus, Source,
+    SourceAccess, SourceItem,
 };
 use crate::sstable::{BlockingAccess, SsTable};
 
@@ -336,19 +336,7 @@ impl SpanScanner {
         };
         let item = match self.partitions.only_participant() {
             Some(source) => source.next(access)?,
-            None => match self.merger.step(&mut self.partitions.sources, access)? {
-                MergeStep::Row => SourceItem::Item(UnfilteredRef::Row {
-                    position: self.merger.position(),
-                    row: self.merger.row(),
-                }),
-                MergeStep::Marker => {
-                    let (position, (before, after)) =
-                        (self.merger.position(), self.merger.marker());
-                    SourceItem::Item(UnfilteredRef::Marker { position, before, after })
-                }
-                MergeStep::End => SourceItem::End,
-                MergeStep::NeedsBlocks => SourceItem::NeedsBlocks,
-            },
+            None => self.merger.next(&mut self.partitions.sources, access)?,
         };
         let (item, has_more) = match item {
             SourceItem::Item(item) => (item, true),

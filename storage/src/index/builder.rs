@@ -221,7 +221,7 @@ impl IndexBuilder {
             }
             let header = match self.last_token {
                 None => self.cursor.next_partition(&blocks, &PartitionBound::Min),
-                Some(_) => self.cursor.advance_partition(&blocks),
+                Some(_) => self.cursor.advance_partition(&blocks).map(|header| header.cloned()),
             };
             let Some(header) = header.map_err(|stop| stop.into_error(&self.base))? else {
                 let file = self.finish(cache)?;

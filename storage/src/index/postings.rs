@@ -140,7 +140,7 @@ fn next_row(
                     return Ok(Some(RowKey { partition: target.partition.clone(), position }));
                 }
             }
-            header = cursor.advance_partition(blocks)?;
+            header = cursor.advance_partition(blocks)?.cloned();
         }
         Ok(header.map(|header| RowKey::for_partition(header.key)))
     })

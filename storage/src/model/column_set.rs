@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use crate::model::ColumnId;
 
+const LINEAR_SEARCH_MAX: usize = 8;
+
 /// The columns selected by a read.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum ColumnSet {
@@ -24,10 +26,13 @@ impl ColumnSet {
     }
 
     /// Returns whether the column is selected.
-    #[inline]
+    #[inline(always)]
     pub fn contains(&self, column: ColumnId) -> bool {
         match self {
             ColumnSet::All => true,
+            ColumnSet::Some(columns) if columns.len() <= LINEAR_SEARCH_MAX => {
+                columns.contains(&column)
+            }
             ColumnSet::Some(columns) => columns.binary_search(&column).is_ok(),
         }
     }

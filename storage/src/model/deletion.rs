@@ -21,6 +21,7 @@ impl Deletion {
     }
 
     /// Returns whether this is [`Deletion::NONE`].
+    #[inline]
     pub fn is_none(&self) -> bool {
         *self == Deletion::NONE
     }
@@ -32,6 +33,7 @@ impl Deletion {
 
     /// Returns the newer of the two deletions.
     #[must_use]
+    #[inline]
     pub fn newer(self, other: Deletion) -> Deletion {
         self.max(other)
     }
@@ -44,6 +46,7 @@ impl PartialOrd for Deletion {
 }
 
 impl Ord for Deletion {
+    #[inline]
     fn cmp(&self, other: &Deletion) -> std::cmp::Ordering {
         // NONE has the maximum local deletion time but must still sort first.
         let rank = |d: &Deletion| (!d.is_none(), d.timestamp, d.local_deletion_time);

@@ -37,7 +37,7 @@ impl DroppedColumns {
         DroppedColumns::new(drops.iter().map(|drop| ColumnDrop { is_readded: true, ..*drop }))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn hides(&self, entry: &Entry<'_>) -> bool {
         let Some(drops) = &self.0 else { return false };
         let index = drops.binary_search_by_key(&entry.column(), |drop| drop.column).ok();

@@ -93,6 +93,7 @@ pub enum PartitionBound {
 
 impl PartitionBound {
     /// Returns `Less` if the bound is before the partition and `Greater` otherwise; never `Equal`.
+    #[inline(always)]
     pub fn cmp_key(&self, key: PartitionKeyRef<'_>) -> Ordering {
         let before_if = |before: bool| if before { Ordering::Less } else { Ordering::Greater };
         match self {

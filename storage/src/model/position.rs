@@ -58,9 +58,12 @@ fn too_long_error(bytes: usize) -> Error {
 
 /// Compares two positions. Their first bytes usually differ if one is a partition's bound, which
 /// saves a call to `memcmp`.
-#[inline]
+#[inline(always)]
 pub(crate) fn compare(a: &[u8], b: &[u8]) -> Ordering {
-    a.first().cmp(&b.first()).then_with(|| a.cmp(b))
+    match (a.first(), b.first()) {
+        (Some(first), Some(other)) if first != other => first.cmp(other),
+        _ => a.cmp(b),
+    }
 }
 
 /// A half-open range of clustering positions.
@@ -104,11 +107,13 @@ impl PositionRange {
     }
 
     /// Returns whether the range contains no positions.
+    #[inline(always)]
     pub fn is_empty(&self) -> bool {
         compare(&self.start, &self.end).is_ge()
     }
 
     /// Returns whether the range contains `position`.
+    #[inline(always)]
     pub fn contains(&self, position: &[u8]) -> bool {
         compare(&self.start, position).is_le() && compare(position, &self.end).is_lt()
     }

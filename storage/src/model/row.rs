@@ -51,11 +51,13 @@ use crate::model::{ColumnId, Deletion, counter};
 
 mod builder;
 mod encode;
+mod projection;
 #[cfg(test)]
 mod tests;
 
 pub use builder::RowBuilder;
 pub(crate) use encode::RowWriter;
+pub(crate) use projection::RowProjector;
 
 const LIVENESS: u8 = 0x01;
 const LIVENESS_EXPIRING: u8 = 0x02;
@@ -201,12 +203,12 @@ pub struct RowRef<'a> {
 
 impl<'a> RowRef<'a> {
     /// Parses the header. The entries are not validated.
-    #[inline]
+    #[inline(always)]
     pub fn parse(bytes: &'a [u8]) -> Result<RowRef<'a>> {
         let mut reader = Reader::new(bytes);
         let flags = reader.u8()?;
         if flags & !ROW_FLAGS != 0 || flags & (LIVENESS | LIVENESS_EXPIRING) == LIVENESS_EXPIRING {
-            return Err(Error::corrupt(format!("unknown row flags {flags:#04x}")));
+            return Err(unknown_flags_error(flags));
         }
         let base = reader.i64_le()?;
         let mut row = RowRef {
@@ -350,6 +352,25 @@ pub struct Entries<'a> {
 }
 
 impl<'a> Entries<'a> {
+    /// Reads the most common entry: a short, live, single cell written together with its row.
+    #[inline(always)]
+    fn read_plain_cell(&mut self) -> Option<Cell<'a>> {
+        let &[delta @ ..0x80, SAME_TIMESTAMP, length @ ..0x80, ..] = self.reader.rest() else {
+            return None;
+        };
+        let value = self.reader.bytes(3 + usize::from(length)).ok()?.get(3..)?;
+        self.column = self.column.wrapping_add(u32::from(delta));
+        Some(Cell::live(ColumnId(self.column), self.base, value))
+    }
+
+    /// Reads any entry. Ends the iteration after an error.
+    fn read_entry(&mut self) -> Result<Entry<'a>> {
+        self.read().map_err(|error| {
+            self.reader = Reader::new(&[]);
+            Error::from(error).context("decoding a row entry")
+        })
+    }
+
     #[inline]
     fn read(&mut self) -> Result<Entry<'a>, CodecError> {
         let reader = &mut self.reader;
@@ -403,19 +424,28 @@ impl<'a> Entries<'a> {
 impl<'a> Iterator for Entries<'a> {
     type Item = Result<Entry<'a>>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Result<Entry<'a>>> {
         if self.reader.is_empty() {
             return None;
         }
-        let entry = self.read();
-        if entry.is_err() {
-            self.reader = Reader::new(&[]);
+        if let Some(cell) = self.read_plain_cell() {
+            return Some(Ok(Entry::Cell(cell)));
         }
-        Some(entry.map_err(|error| Error::from(error).context("decoding a row entry")))
+        // The call borrows a copy, so that `self` can stay in registers.
+        let mut rest = self.clone();
+        let entry = rest.read_entry();
+        *self = rest;
+        Some(entry)
     }
 }
 
+#[cold]
+fn unknown_flags_error(flags: u8) -> Error {
+    Error::corrupt(format!("unknown row flags {flags:#04x}"))
+}
+
+#[inline(always)]
 fn read_expiry(reader: &mut Reader<'_>) -> Result<(u32, i64), CodecError> {
     match u32::try_from(reader.varint()?) {
         Ok(ttl) if ttl != 0 => Ok((ttl, read_seconds(reader)?)),
@@ -423,6 +453,7 @@ fn read_expiry(reader: &mut Reader<'_>) -> Result<(u32, i64), CodecError> {
     }
 }
 
+#[inline(always)]
 fn read_seconds(reader: &mut Reader<'_>) -> Result<i64, CodecError> {
     i64::try_from(reader.varint()?).map_err(|_| reader.error("invalid expiry or deletion time"))
 }

@@ -46,22 +46,31 @@ impl Slice {
     /// Returns the subslice at `range`, clamped to this slice.
     #[must_use]
     pub fn subslice(&self, range: Range<usize>) -> Slice {
-        debug_assert!(range.start <= range.end && range.end <= self.len());
-        let end = range.end.min(self.len());
-        let start = range.start.min(end);
-        // The casts are lossless: both values are at most `self.end - self.start`.
-        let block = self.block.clone();
-        Slice { block, start: self.start + start as u32, end: self.start + end as u32 }
+        self.clone().into_subslice(range)
     }
 
     /// Like [`Slice::subslice`], but reuses this slice's reference to the block.
     #[must_use]
     pub fn into_subslice(mut self, range: Range<usize>) -> Slice {
-        debug_assert!(range.start <= range.end && range.end <= self.len());
-        let end = range.end.min(self.len());
-        let start = range.start.min(end);
-        (self.start, self.end) = (self.start + start as u32, self.start + end as u32);
+        self.narrow(range);
         self
+    }
+
+    /// Like `*self = parent.subslice(range)`, but skips the reference count updates if both slices
+    /// share a block.
+    #[inline]
+    pub(crate) fn assign_subslice(&mut self, parent: &Slice, range: Range<usize>) {
+        self.clone_from(parent);
+        self.narrow(range);
+    }
+
+    #[inline]
+    fn narrow(&mut self, range: Range<usize>) {
+        debug_assert!(range.start <= range.end && range.end <= self.len());
+        let end = range.end.min((self.end - self.start) as usize);
+        let start = range.start.min(end);
+        // The casts are lossless: both values are at most `self.end - self.start`.
+        (self.start, self.end) = (self.start + start as u32, self.start + end as u32);
     }
 
     /// Returns the length of the whole block that this slice keeps alive.

@@ -40,6 +40,7 @@ impl Unfiltered {
         }
     }
 
+    #[inline]
     pub(crate) fn as_ref(&self) -> UnfilteredRef<'_> {
         match self {
             Unfiltered::Row { position, row } => UnfilteredRef::Row { position, row },
@@ -57,8 +58,19 @@ pub(crate) enum UnfilteredRef<'a> {
     Marker { position: &'a [u8], before: Deletion, after: Deletion },
 }
 
+impl<'a> UnfilteredRef<'a> {
+    #[inline]
+    pub(crate) fn position(self) -> &'a [u8] {
+        match self {
+            UnfilteredRef::Row { position, .. } | UnfilteredRef::Marker { position, .. } => {
+                position
+            }
+        }
+    }
+}
+
 /// The partition-level data that precedes the rows.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct PartitionHeader {
     /// The partition key.
     pub key: PartitionKey,
@@ -66,4 +78,20 @@ pub struct PartitionHeader {
     pub deletion: Deletion,
     /// The static row, if any. It may be shadowed by `deletion`.
     pub static_row: Option<Slice>,
+}
+
+impl Clone for PartitionHeader {
+    #[inline]
+    fn clone(&self) -> PartitionHeader {
+        let PartitionHeader { key, deletion, static_row } = self;
+        PartitionHeader { key: key.clone(), deletion: *deletion, static_row: static_row.clone() }
+    }
+
+    /// Cheaper than `clone` when both headers share a block.
+    #[inline]
+    fn clone_from(&mut self, other: &PartitionHeader) {
+        self.key.clone_from(&other.key);
+        self.deletion = other.deletion;
+        self.static_row.clone_from(&other.static_row);
+    }
 }

@@ -4,16 +4,29 @@ use std::sync::Arc;
 
 use crate::error::Result;
 use crate::index::IndexFile;
-use crate::sstable::{Block, BlockAccess, BlockCache, BlockRef, CacheAccess, ReadStop, SsTable};
+use crate::sstable::{
+    Admission, Block, BlockAccess, BlockCache, BlockRef, CacheAccess, ReadStop, SsTable,
+};
 
 /// Blocks that must be fetched before a read can resume.
 #[derive(Default)]
 pub struct BlockList {
     /// Each block with its file, and with the index file if it is one.
     blocks: Vec<(Arc<SsTable>, BlockRef, Option<Arc<IndexFile>>)>,
+    admission: Admission,
 }
 
 impl BlockList {
+    pub(super) fn set_admission(&mut self, admission: Admission) {
+        self.admission = admission;
+    }
+
+    /// Returns whether a scan needs the blocks: a range read without an index that has already
+    /// exhausted a budget.
+    pub fn is_for_scan(&self) -> bool {
+        self.admission == Admission::Scan
+    }
+
     /// Returns the number of blocks.
     pub fn len(&self) -> usize {
         self.blocks.len()
@@ -59,7 +72,7 @@ impl PinnedBlocks {
                 }
                 (result, _) => result?,
             };
-            cache.insert(block, data.clone());
+            cache.admit(block, &data, list.admission);
             self.blocks.push((block, data));
         }
         Ok(())
@@ -77,8 +90,12 @@ pub(crate) struct PinnedAccess<'a> {
 }
 
 impl<'a> PinnedAccess<'a> {
-    pub(crate) fn new(pinned: &'a PinnedBlocks, cache: &'a BlockCache) -> PinnedAccess<'a> {
-        PinnedAccess { pinned, cache: CacheAccess::new(cache) }
+    pub(crate) fn new(
+        pinned: &'a PinnedBlocks,
+        cache: &'a BlockCache,
+        admission: Admission,
+    ) -> PinnedAccess<'a> {
+        PinnedAccess { pinned, cache: CacheAccess::with_admission(cache, admission) }
     }
 }
 

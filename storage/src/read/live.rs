@@ -35,7 +35,7 @@ pub(crate) struct LiveRowState {
 }
 
 /// Returns the live part of the static row, if it has one.
-#[inline]
+#[inline(always)]
 fn live_static_row<'a>(
     header: &'a PartitionHeader,
     now: i64,
@@ -44,7 +44,20 @@ fn live_static_row<'a>(
     scratch: &'a mut Vec<u8>,
 ) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
     let Some(row) = &header.static_row else { return Ok((LiveRowStats::default(), None)) };
-    live_row_ref(RowRef::parse(row)?, header.deletion, now, columns, dropped_columns, scratch)
+    filter_static_row(row, header.deletion, now, columns, dropped_columns, scratch)
+}
+
+/// Keeps the filter, which is always inlined, out of the loop over partitions without a static row.
+#[inline(never)]
+fn filter_static_row<'a>(
+    row: &'a [u8],
+    deletion: Deletion,
+    now: i64,
+    columns: &ColumnSet,
+    dropped_columns: &DroppedColumns,
+    scratch: &'a mut Vec<u8>,
+) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
+    live_row_ref(RowRef::parse(row)?, deletion, now, columns, dropped_columns, scratch)
 }
 
 /// Turns `Flow::Continue` into `Flow::NextPartition` if `is_complete`.
@@ -54,7 +67,7 @@ fn next_partition_if(is_complete: bool, flow: Flow) -> Flow {
 }
 
 impl Consumer for LiveRows<'_> {
-    #[inline]
+    #[inline(always)]
     fn partition(&mut self, header: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
         let LiveRows { state, command, columns, dropped_columns, sink } = self;
         let (stats, static_row) =
@@ -72,7 +85,7 @@ impl Consumer for LiveRows<'_> {
         Ok(next_partition_if(state.partition_rows >= command.rows_per_partition_max, flow))
     }
 
-    #[inline]
+    #[inline(always)]
     fn row(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow> {
         let LiveRows { state, command, columns, dropped_columns, sink } = self;
         let (stats, live_row) = live_row_ref(
@@ -100,8 +113,10 @@ impl Consumer for LiveRows<'_> {
         let flow = sink.row(row.position, live_row);
         // The last row's position is needed only if the read ends on it.
         if !row.is_last || flow == Flow::Stop || state.tombstones > command.tombstones_max {
-            state.last_position.clear();
-            state.last_position.extend_from_slice(row.position);
+            if state.last_position.len() != row.position.len() {
+                state.last_position.resize(row.position.len(), 0);
+            }
+            state.last_position.copy_from_slice(row.position);
         }
         Ok(next_partition_if(state.partition_rows >= command.rows_per_partition_max, flow))
     }

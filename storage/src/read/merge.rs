@@ -7,19 +7,22 @@
 //!
 //! `sorted_sources` holds the sources that have a head, sorted with the next one last. A source
 //! that advanced is reinserted from that end, which takes one comparison as long as its head still
-//! sorts first. That is the common case for the runs of an LSM tree.
+//! sorts first. That is the common case for the runs of an LSM tree. Heads stay in their sources,
+//! which advance only at the next step, so the current item is borrowed rather than copied.
 
 use std::cmp::Ordering;
 
-use super::source::{FillStatus, Source, SourceAccess};
-use crate::error::Result;
-use crate::model::{Deletion, RowRef, Slice, Unfiltered, merge_rows};
+use smallvec::SmallVec;
 
-/// The result of a merge step. Use the merge's accessors to read a `Row` or `Marker`.
+use super::source::{FillStatus, Source, SourceAccess, SourceItem};
+use crate::error::Result;
+use crate::model::{Deletion, RowRef, Slice, Unfiltered, UnfilteredRef, merge_rows};
+
+/// The result of a merge step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MergeStep {
-    Row,
-    Marker,
+    /// A row or marker; see [`RowMerger::item`].
+    Item,
     /// The range is exhausted.
     End,
     /// Blocks are missing and were added to the access's block list.
@@ -40,10 +43,8 @@ pub(crate) struct RowMerger {
     /// Sources whose head must be loaded.
     unfilled: Vec<usize>,
     sorted_sources: Vec<usize>,
-    /// The other sources whose head is a version of the current row.
-    duplicate_sources: Vec<usize>,
-    position: Slice,
-    row: Slice,
+    /// A source whose head is the current item, or a version of it.
+    current: usize,
     /// The merged row, if more than one source contained it.
     merged: Vec<u8>,
     is_merged: bool,
@@ -65,19 +66,33 @@ impl RowMerger {
         self.unfilled.clone_from(&self.participants);
     }
 
-    /// Returns the position of the current row or marker.
-    pub(crate) fn position(&self) -> &Slice {
-        &self.position
+    /// Borrows the current row or marker. [`RowMerger::covering`] may still shadow a row.
+    #[inline(always)]
+    pub(crate) fn item<'a>(&'a self, sources: &'a [Source]) -> Option<UnfilteredRef<'a>> {
+        Some(match sources.get(self.current)?.head()? {
+            UnfilteredRef::Row { position, .. } if self.is_merged => {
+                UnfilteredRef::Row { position, row: &self.merged }
+            }
+            UnfilteredRef::Marker { position, .. } => {
+                let (before, after) = self.marker();
+                UnfilteredRef::Marker { position, before, after }
+            }
+            row => row,
+        })
     }
 
-    /// Returns the current row, which [`RowMerger::covering`] may still shadow.
-    pub(crate) fn row(&self) -> &[u8] {
-        if self.is_merged { &self.merged } else { &self.row }
-    }
-
-    /// Returns the current row, without copying if it has a single source.
-    pub(crate) fn shared_row(&self) -> Slice {
-        if self.is_merged { Slice::copy(&self.merged) } else { self.row.clone() }
+    /// Takes the current row or marker, without copying if it has a single source.
+    pub(crate) fn take_item(&self, sources: &mut [Source]) -> Option<Unfiltered> {
+        Some(match sources.get_mut(self.current)?.take_head()? {
+            Unfiltered::Row { position, .. } if self.is_merged => {
+                Unfiltered::Row { position, row: Slice::copy(&self.merged) }
+            }
+            Unfiltered::Marker { position, .. } => {
+                let (before, after) = self.marker();
+                Unfiltered::Marker { position, before, after }
+            }
+            row => row,
+        })
     }
 
     /// Returns the newest deletion that covers the current row.
@@ -86,7 +101,7 @@ impl RowMerger {
     }
 
     /// Returns the range deletions below and above the current marker.
-    pub(crate) fn marker(&self) -> (Deletion, Deletion) {
+    fn marker(&self) -> (Deletion, Deletion) {
         if self.reversed {
             (self.open_deletion, self.previous_open_deletion)
         } else {
@@ -94,8 +109,55 @@ impl RowMerger {
         }
     }
 
+    /// Advances to the next row or marker and borrows it.
+    #[inline(always)]
+    pub(crate) fn next<'a>(
+        &'a mut self,
+        sources: &'a mut [Source],
+        access: &mut SourceAccess<'_>,
+    ) -> Result<SourceItem<'a>> {
+        Ok(match self.step(sources, access)? {
+            MergeStep::Item => self.item(sources).map_or(SourceItem::End, SourceItem::Item),
+            MergeStep::End => SourceItem::End,
+            MergeStep::NeedsBlocks => SourceItem::NeedsBlocks,
+        })
+    }
+
     /// Advances to the next row or marker.
+    #[inline(always)]
     pub(crate) fn step(
+        &mut self,
+        sources: &mut [Source],
+        access: &mut SourceAccess<'_>,
+    ) -> Result<MergeStep> {
+        if let [source] = *self.unfilled {
+            match sources[source].fill(access)? {
+                FillStatus::NeedsBlocks => return Ok(MergeStep::NeedsBlocks),
+                FillStatus::Loaded if self.has_next_row(sources, source) => {
+                    (self.current, self.is_merged) = (source, false);
+                    return Ok(MergeStep::Item);
+                }
+                FillStatus::Loaded => self.insert(sources, source),
+                FillStatus::End => {}
+            }
+            self.unfilled.clear();
+        }
+        self.merge_heads(sources, access)
+    }
+
+    /// Returns whether the head of `source` is a row that precedes all of `sorted_sources`.
+    #[inline(always)]
+    fn has_next_row(&self, sources: &[Source], source: usize) -> bool {
+        let Some(UnfilteredRef::Row { position, .. }) = sources[source].head() else {
+            return false;
+        };
+        let Some(&next) = self.sorted_sources.last() else { return true };
+        let Some(next) = sources[next].head() else { return false };
+        let earlier = if self.reversed { Ordering::Greater } else { Ordering::Less };
+        position.cmp(next.position()) == earlier
+    }
+
+    fn merge_heads(
         &mut self,
         sources: &mut [Source],
         access: &mut SourceAccess<'_>,
@@ -107,19 +169,22 @@ impl RowMerger {
             let Some(first_source) = self.sorted_sources.pop() else {
                 return Ok(MergeStep::End);
             };
-            let Some(head) = sources[first_source].head.take() else { continue };
+            let Some(head) = sources[first_source].head() else { continue };
+            self.current = first_source;
+            // From here on, `unfilled` lists the sources that have a version of the current item.
             self.unfilled.push(first_source);
-            match head {
-                Unfiltered::Marker { position, before, after } => {
-                    if self.merge_markers(sources, first_source, position, before, after) {
-                        return Ok(MergeStep::Marker);
-                    }
-                }
-                Unfiltered::Row { position, row } => {
-                    if self.merge_row_versions(sources, position, row)? {
-                        return Ok(MergeStep::Row);
-                    }
-                }
+            while let Some(&next) = self.sorted_sources.last()
+                && sources[next].head().is_some_and(|other| self.compare(head, other).is_eq())
+            {
+                self.sorted_sources.pop();
+                self.unfilled.push(next);
+            }
+            let is_visible = match head {
+                UnfilteredRef::Marker { .. } => self.merge_markers(sources),
+                UnfilteredRef::Row { .. } => self.merge_row_versions(sources)?,
+            };
+            if is_visible {
+                return Ok(MergeStep::Item);
             }
         }
     }
@@ -144,115 +209,53 @@ impl RowMerger {
     }
 
     fn insert(&mut self, sources: &[Source], source: usize) {
-        let mut index = self.sorted_sources.len();
-        while index > 0 && self.is_later(sources, source, self.sorted_sources[index - 1]) {
-            index -= 1;
-        }
-        self.sorted_sources.insert(index, source);
+        let Some(head) = sources[source].head() else { return };
+        let is_earlier = |other: &&usize| {
+            sources[**other].head().is_some_and(|other| self.compare(other, head).is_lt())
+        };
+        let earlier_count = self.sorted_sources.iter().rev().take_while(is_earlier).count();
+        self.sorted_sources.insert(self.sorted_sources.len() - earlier_count, source);
     }
 
-    /// Returns whether the head of `a` comes after the head of `b`.
-    fn is_later(&self, sources: &[Source], a: usize, b: usize) -> bool {
-        let (Some(a), Some(b)) = (&sources[a].head, &sources[b].head) else { return false };
-        let is_marker = |unfiltered: &Unfiltered| matches!(unfiltered, Unfiltered::Marker { .. });
+    /// Compares two heads in read order.
+    #[inline]
+    fn compare(&self, a: UnfilteredRef<'_>, b: UnfilteredRef<'_>) -> Ordering {
+        let is_row = |item| matches!(item, UnfilteredRef::Row { .. });
         // A row at a marker's position is covered by the marker's `after` deletion, so the marker
         // comes first going forwards and last in reverse.
-        let (position_order, kind_order) = if self.reversed {
-            (b.position().cmp(a.position()), is_marker(a).cmp(&is_marker(b)))
-        } else {
-            (a.position().cmp(b.position()), is_marker(b).cmp(&is_marker(a)))
-        };
-        position_order.then(kind_order) == Ordering::Greater
+        let order = a.position().cmp(b.position()).then(is_row(a).cmp(&is_row(b)));
+        if self.reversed { order.reverse() } else { order }
     }
 
-    /// Consumes all markers at `position` and returns whether the newest range deletion changed.
-    fn merge_markers(
-        &mut self,
-        sources: &mut [Source],
-        first_source: usize,
-        position: Slice,
-        before: Deletion,
-        after: Deletion,
-    ) -> bool {
-        sources[first_source].open_deletion = if self.reversed { before } else { after };
-        while let Some(&next) = self.sorted_sources.last() {
-            let Some(Unfiltered::Marker { position: next_position, before, after }) =
-                &sources[next].head
-            else {
-                break;
-            };
-            if *next_position != position {
-                break;
+    /// Applies the markers at the current position. Returns whether the newest range deletion
+    /// changed.
+    fn merge_markers(&mut self, sources: &mut [Source]) -> bool {
+        for &source in &self.unfilled {
+            if let Some(UnfilteredRef::Marker { before, after, .. }) = sources[source].head() {
+                sources[source].open_deletion = if self.reversed { before } else { after };
             }
-            sources[next].open_deletion = if self.reversed { *before } else { *after };
-            sources[next].head = None;
-            self.sorted_sources.pop();
-            self.unfilled.push(next);
         }
         self.previous_open_deletion = self.open_deletion;
         let open_deletions = self.participants.iter().map(|&source| sources[source].open_deletion);
         let newest = open_deletions.fold(Deletion::NONE, Deletion::newer);
         self.open_deletion =
             if self.partition_deletion.deletes(newest.timestamp) { Deletion::NONE } else { newest };
-        self.position = position;
         self.open_deletion != self.previous_open_deletion
     }
 
-    /// Consumes and merges all versions of the row at `position`. Returns whether anything remains.
-    fn merge_row_versions(
-        &mut self,
-        sources: &mut [Source],
-        position: Slice,
-        row: Slice,
-    ) -> Result<bool> {
-        self.duplicate_sources.clear();
-        while let Some(&next) = self.sorted_sources.last() {
-            match &sources[next].head {
-                Some(Unfiltered::Row { position: next_position, .. })
-                    if *next_position == position => {}
-                _ => break,
+    /// Merges the versions of the current row. Returns whether anything remains.
+    fn merge_row_versions(&mut self, sources: &[Source]) -> Result<bool> {
+        self.is_merged = self.unfilled.len() > 1;
+        if !self.is_merged {
+            return Ok(true);
+        }
+        let mut versions = SmallVec::<[RowRef<'_>; 2]>::new();
+        for &source in &self.unfilled {
+            if let Some(UnfilteredRef::Row { row, .. }) = sources[source].head() {
+                versions.push(RowRef::parse(row)?);
             }
-            self.sorted_sources.pop();
-            self.duplicate_sources.push(next);
         }
-        self.is_merged = !self.duplicate_sources.is_empty();
-        let mut is_non_empty = true;
-        if self.is_merged {
-            let covering = self.covering();
-            self.merged.clear();
-            let other_versions =
-                self.duplicate_sources.iter().filter_map(|&source| match &sources[source].head {
-                    Some(Unfiltered::Row { row, .. }) => Some(row),
-                    _ => None,
-                });
-            is_non_empty = merge_versions(&row, other_versions, covering, &mut self.merged)?;
-        }
-        for &source in &self.duplicate_sources {
-            sources[source].head = None;
-            self.unfilled.push(source);
-        }
-        self.position = position;
-        self.row = row;
-        Ok(is_non_empty)
+        self.merged.clear();
+        merge_rows(&versions, self.covering(), &mut self.merged)
     }
-}
-
-/// Merges a row with its other versions. The common case of two does not allocate.
-fn merge_versions<'a>(
-    row: &'a Slice,
-    mut other_versions: impl Iterator<Item = &'a Slice>,
-    covering: Deletion,
-    out: &mut Vec<u8>,
-) -> Result<bool> {
-    let row = RowRef::parse(row)?;
-    let (Some(second), third) = (other_versions.next(), other_versions.next()) else {
-        return merge_rows(&[row], covering, out);
-    };
-    let second = RowRef::parse(second)?;
-    let Some(third) = third else { return merge_rows(&[row, second], covering, out) };
-    let mut rows = vec![row, second, RowRef::parse(third)?];
-    for row in other_versions {
-        rows.push(RowRef::parse(row)?);
-    }
-    merge_rows(&rows, covering, out)
 }

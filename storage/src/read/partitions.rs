@@ -220,6 +220,7 @@ impl PartitionScanner {
     }
 
     /// Makes the sources positioned on the next partition the participants.
+    #[inline(always)]
     fn select_next_partition(&mut self) {
         self.participants.clear();
         while let Some(&next) = self.sorted_sources.last() {
@@ -234,12 +235,17 @@ impl PartitionScanner {
                 self.newest_log_position.max(self.sources[next].newest_log_position());
         }
         // Sources with equal keys are in arbitrary order in `sorted_sources`.
-        self.participants.sort_unstable();
+        if self.participants.len() > 1 {
+            self.participants.sort_unstable();
+        }
     }
 
     /// Moves past the current partition of a range.
+    #[inline(always)]
     pub(crate) fn skip_partition(&mut self) {
-        self.to_seek.append(&mut self.participants);
+        while let Some(index) = self.participants.pop() {
+            self.to_seek.push(index);
+        }
     }
 
     /// Drops the participants whose source index matches `is_excluded` from the current partition.
@@ -255,6 +261,7 @@ impl PartitionScanner {
         self.finish_positioning()
     }
 
+    #[inline(always)]
     fn seek_pending(
         &mut self,
         start: &PartitionBound,
@@ -275,6 +282,7 @@ impl PartitionScanner {
         Ok(self.to_seek.is_empty())
     }
 
+    #[inline(always)]
     fn insert_ordered(&mut self, index: usize) {
         let key = self.sources[index].key();
         let is_later = |other_index: &usize| self.sources[*other_index].key() > key;
@@ -293,18 +301,24 @@ impl PartitionScanner {
     }
 
     /// Merges the participants' partition headers if there are several, and returns the status.
+    #[inline(always)]
     fn finish_positioning(&mut self) -> Result<ScanStatus> {
         if self.participants.len() > 1 {
-            let headers = self.participants.iter();
-            let headers = headers.filter_map(|&index| self.sources[index].partition.as_ref());
-            let first = headers.clone().next();
-            let merged = first.map(|first| merge_headers(&first.key, headers));
-            self.merged_header = merged.transpose()?;
+            self.merge_participant_headers()?;
         }
         Ok(if self.participants.is_empty() { ScanStatus::End } else { ScanStatus::Found })
     }
 
+    fn merge_participant_headers(&mut self) -> Result<()> {
+        let headers = self.participants.iter();
+        let headers = headers.filter_map(|&index| self.sources[index].partition.as_ref());
+        let first = headers.clone().next();
+        self.merged_header = first.map(|first| merge_headers(&first.key, headers)).transpose()?;
+        Ok(())
+    }
+
     /// Returns the source of the current partition, if there is exactly one.
+    #[inline(always)]
     pub(crate) fn only_participant(&mut self) -> Option<&mut Source> {
         let [index] = self.participants.as_slice() else { return None };
         self.sources.get_mut(*index)
@@ -319,6 +333,7 @@ impl PartitionScanner {
     }
 
     /// Returns the merged header of the current partition. Fails if there is none.
+    #[inline(always)]
     pub(crate) fn header(&self) -> Result<&PartitionHeader> {
         let header = match self.participants.as_slice() {
             [index] => self.sources[*index].partition.as_ref(),

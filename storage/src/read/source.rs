@@ -47,26 +47,27 @@ pub(crate) enum SeekStatus {
 }
 
 pub(crate) struct Source {
-    kind: SourceKind,
+    pub(super) cursor: SourceCursor,
     /// The current partition.
     pub(crate) partition: Option<PartitionHeader>,
-    /// The next row or marker, if loaded.
-    pub(crate) head: Option<Unfiltered>,
     /// The open range deletion after the last consumed marker.
     pub(crate) open_deletion: Deletion,
     /// In a single-row lookup, what this source overwrites, once its row has been read.
     pub(super) overwrite: Option<Overwrite>,
 }
 
-enum SourceKind {
+/// The position of a source within its current partition.
+pub(super) enum SourceCursor {
     Memtable(MemtableSource),
     SsTable(Box<SsTableCursor>),
 }
 
-struct MemtableSource {
+pub(super) struct MemtableSource {
     memtable: Arc<Memtable>,
     partition: Option<MemPartition>,
     rows: Option<MemIter>,
+    /// The last item taken from `rows`, unless it was borrowed.
+    head: Option<Unfiltered>,
     /// Snapshots of the next partitions, in reverse order. They were taken after the read began, so
     /// later writes need not be visible.
     prefetched: Vec<MemPartition>,
@@ -83,6 +84,7 @@ impl MemtableSource {
             memtable,
             partition: None,
             rows: None,
+            head: None,
             prefetched: Vec::new(),
             batch_size: 0,
         }
@@ -104,7 +106,7 @@ impl MemtableSource {
 
 impl Source {
     pub(crate) fn from_memtable(from_memtable: Arc<Memtable>) -> Source {
-        Source::new(SourceKind::Memtable(MemtableSource::new(from_memtable)))
+        Source::new(SourceCursor::Memtable(MemtableSource::new(from_memtable)))
     }
 
     /// Creates a memtable source positioned on `partition`.
@@ -114,26 +116,27 @@ impl Source {
     ) -> Result<Source> {
         let header = partition.header()?;
         let kind = MemtableSource { partition: Some(partition), ..MemtableSource::new(memtable) };
-        Ok(Source { partition: Some(header), ..Source::new(SourceKind::Memtable(kind)) })
+        Ok(Source { partition: Some(header), ..Source::new(SourceCursor::Memtable(kind)) })
     }
 
     pub(crate) fn from_sstable(from_sstable: &Arc<SsTable>) -> Source {
-        Source::new(SourceKind::SsTable(Box::new(from_sstable.cursor())))
+        Source::new(SourceCursor::SsTable(Box::new(from_sstable.cursor())))
     }
 
-    fn new(kind: SourceKind) -> Source {
-        Source { kind, partition: None, head: None, open_deletion: Deletion::NONE, overwrite: None }
+    fn new(cursor: SourceCursor) -> Source {
+        Source { cursor, partition: None, open_deletion: Deletion::NONE, overwrite: None }
     }
 
     /// Returns the SSTable, if this source is one.
     pub(crate) fn sstable(&self) -> Option<&SsTable> {
-        match &self.kind {
-            SourceKind::Memtable(_) => None,
-            SourceKind::SsTable(cursor) => Some(cursor.table()),
+        match &self.cursor {
+            SourceCursor::Memtable(_) => None,
+            SourceCursor::SsTable(cursor) => Some(cursor.table()),
         }
     }
 
     /// Returns the key of the current partition.
+    #[inline]
     pub(crate) fn key(&self) -> Option<&PartitionKey> {
         self.partition.as_ref().map(|header| &header.key)
     }
@@ -145,13 +148,14 @@ impl Source {
 
     /// Returns the newest log position in the current partition, or the start of the log for an
     /// SSTable.
+    #[inline]
     pub(crate) fn newest_log_position(&self) -> LogPosition {
-        match &self.kind {
-            SourceKind::Memtable(source) => source
+        match &self.cursor {
+            SourceCursor::Memtable(source) => source
                 .partition
                 .as_ref()
                 .map_or(LogPosition::START, MemPartition::newest_log_position),
-            SourceKind::SsTable(..) => LogPosition::START,
+            SourceCursor::SsTable(..) => LogPosition::START,
         }
     }
 
@@ -163,7 +167,7 @@ impl Source {
         key: &PartitionKey,
         access: &mut SourceAccess<'_>,
     ) -> Result<SeekStatus> {
-        let SourceKind::SsTable(cursor) = &mut self.kind else { return Ok(SeekStatus::Found) };
+        let SourceCursor::SsTable(cursor) = &mut self.cursor else { return Ok(SeekStatus::Found) };
         let result = cursor.seek_without_filter(access.blocks, key);
         Ok(match access.unwrap_or_record_miss(cursor, result)? {
             Some(header) => self.set_partition(header),
@@ -177,14 +181,20 @@ impl Source {
         start: &PartitionBound,
         access: &mut SourceAccess<'_>,
     ) -> Result<SeekStatus> {
-        let header = match &mut self.kind {
-            SourceKind::Memtable(source) => {
+        let header = match &mut self.cursor {
+            SourceCursor::Memtable(source) => {
                 source.partition = source.next(start);
                 source.partition.as_ref().map(MemPartition::header).transpose()?
             }
-            SourceKind::SsTable(cursor) => {
-                let result = match self.partition {
-                    Some(_) => cursor.advance_partition(access.blocks),
+            SourceCursor::SsTable(cursor) => {
+                let result = match &mut self.partition {
+                    Some(current) => match cursor.advance_partition(access.blocks) {
+                        Ok(Some(next)) => {
+                            current.clone_from(next);
+                            return Ok(SeekStatus::Found);
+                        }
+                        result => result.map(|_| None),
+                    },
                     None => cursor.next_partition(access.blocks, start),
                 };
                 match access.unwrap_or_record_miss(cursor, result)? {
@@ -198,51 +208,83 @@ impl Source {
 
     fn set_partition(&mut self, header: Option<PartitionHeader>) -> SeekStatus {
         self.partition = header;
-        self.head = None;
-        self.open_deletion = Deletion::NONE;
         if self.partition.is_some() { SeekStatus::Found } else { SeekStatus::Absent }
     }
 
     /// Starts a slice of the current partition.
     pub(crate) fn start_slice(&mut self, range: &PositionRange, reversed: bool) {
-        self.head = None;
         self.open_deletion = Deletion::NONE;
-        match &mut self.kind {
-            SourceKind::Memtable(source) => {
-                source.rows = source.partition.as_ref().map(|p| p.iter(range, reversed));
+        self.cursor.start_slice(range, reversed);
+    }
+
+    /// Advances to the next row or marker, which becomes the [`Source::head`].
+    #[inline(always)]
+    pub(super) fn fill(&mut self, access: &mut SourceAccess<'_>) -> Result<FillStatus> {
+        match &mut self.cursor {
+            SourceCursor::Memtable(source) => {
+                source.head = source.rows.as_mut().and_then(MemIter::next).transpose()?;
             }
-            SourceKind::SsTable(cursor) => cursor.slice(range, reversed),
+            SourceCursor::SsTable(cursor) => {
+                let result = cursor.advance(access.blocks);
+                if access.unwrap_or_record_miss(cursor, result)?.is_none() {
+                    return Ok(FillStatus::NeedsBlocks);
+                }
+            }
+        }
+        Ok(if self.head().is_some() { FillStatus::Loaded } else { FillStatus::End })
+    }
+
+    /// Borrows the item that [`Source::fill`] loaded.
+    #[inline(always)]
+    pub(super) fn head(&self) -> Option<UnfilteredRef<'_>> {
+        match &self.cursor {
+            SourceCursor::Memtable(source) => source.head.as_ref().map(Unfiltered::as_ref),
+            SourceCursor::SsTable(cursor) => cursor.current().map(|(item, _)| item),
         }
     }
 
-    /// Loads the next row or marker into `head`.
-    pub(crate) fn fill(&mut self, access: &mut SourceAccess<'_>) -> Result<FillStatus> {
-        let next = match &mut self.kind {
-            SourceKind::Memtable(source) => {
-                source.rows.as_mut().and_then(MemIter::next).transpose()?
-            }
-            SourceKind::SsTable(cursor) => {
-                let next = cursor.next(access.blocks);
-                match access.unwrap_or_record_miss(cursor, next)? {
-                    Some(next) => next,
-                    None => return Ok(FillStatus::NeedsBlocks),
-                }
-            }
-        };
-        self.head = next;
-        Ok(if self.head.is_some() { FillStatus::Loaded } else { FillStatus::End })
+    /// Like [`Source::head`], but the item shares the source's bytes. Call it once per item.
+    pub(super) fn take_head(&mut self) -> Option<Unfiltered> {
+        match &mut self.cursor {
+            SourceCursor::Memtable(source) => source.head.take(),
+            SourceCursor::SsTable(cursor) => cursor.shared_current(),
+        }
     }
 
-    /// Borrows the next row or marker, for single-source reads. Does not maintain `head` or
+    /// Borrows the next row or marker, for single-source reads. Does not maintain the head or
     /// `open_deletion`.
     #[inline]
     pub(crate) fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
-        let next = match &mut self.kind {
-            SourceKind::Memtable(source) => match &mut source.rows {
-                Some(rows) => rows.next_ref(&mut self.head)?,
+        self.cursor.next(access)
+    }
+}
+
+/// The rows and markers of one partition, from one source or merged from several.
+pub(super) trait PartitionRows {
+    fn start_slice(&mut self, range: &PositionRange, reversed: bool);
+
+    fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>>;
+}
+
+impl PartitionRows for SourceCursor {
+    #[inline]
+    fn start_slice(&mut self, range: &PositionRange, reversed: bool) {
+        match self {
+            SourceCursor::Memtable(source) => {
+                source.rows = source.partition.as_ref().map(|p| p.iter(range, reversed));
+            }
+            SourceCursor::SsTable(cursor) => cursor.slice(range, reversed),
+        }
+    }
+
+    #[inline(always)]
+    fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
+        let next = match self {
+            SourceCursor::Memtable(source) => match &mut source.rows {
+                Some(rows) => rows.next_ref(&mut source.head)?,
                 None => None,
             },
-            SourceKind::SsTable(cursor) => {
+            SourceCursor::SsTable(cursor) => {
                 let result = cursor.advance(access.blocks);
                 if access.unwrap_or_record_miss(cursor, result)?.is_none() {
                     return Ok(SourceItem::NeedsBlocks);
@@ -260,6 +302,7 @@ impl Source {
 
 impl SourceAccess<'_> {
     /// Unwraps a cursor result. Returns `None` after recording a missing block.
+    #[inline(always)]
     fn unwrap_or_record_miss<T>(
         &mut self,
         cursor: &SsTableCursor,

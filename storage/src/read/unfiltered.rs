@@ -17,11 +17,11 @@ use super::blocks::{BlockList, PinnedAccess, PinnedBlocks};
 use super::candidates::Candidates;
 use super::command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, ReadStatus};
 use super::filter::RowSelection;
-use super::merge::{MergeStep, RowMerger};
+use super::merge::RowMerger;
 use super::nearest::NearestSearch;
 use super::partitions::{PartitionScanner, ScanStatus};
 use super::selection::sources_for_key;
-use super::source::{SeekStatus, Source, SourceAccess, SourceItem};
+use super::source::{PartitionRows, SeekStatus, Source, SourceAccess, SourceItem};
 use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::Result;
 use crate::index::{IndexAccess, Suspend};
@@ -30,7 +30,7 @@ use crate::model::{
     Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange, RowRef,
     UnfilteredRef,
 };
-use crate::sstable::BlockCache;
+use crate::sstable::{Admission, BlockCache};
 
 /// Receives the items of an [`UnfilteredIterator`], in read order.
 ///
@@ -121,6 +121,8 @@ struct Scan {
     key_index: usize,
     /// For a range, the bound at which the scan started.
     start: PartitionBound,
+    /// Becomes [`Admission::Scan`] when a range read without candidates first yields.
+    admission: Admission,
 }
 
 enum ScanStage {
@@ -213,16 +215,22 @@ impl UnfilteredIterator {
         budget: &mut Budget,
         context: &ReadContext<'_>,
     ) -> Result<ReadStatus> {
-        let blocks = PinnedAccess::new(&self.pinned, context.cache);
+        let admission = self.state.scan.as_ref().map_or(Admission::Lookup, |scan| scan.admission);
+        let blocks = PinnedAccess::new(&self.pinned, context.cache, admission);
         let mut missing = BlockList::default();
         let (mut has_advanced, tombstones) = (false, consumer.tombstones());
         let sources = &mut SourceAccess { blocks: &blocks, missing: &mut missing };
         let access = &mut IndexAccess { sources, budget, has_advanced: &mut has_advanced };
-        let outcome = self.state.run(view, command, consumer, context.metrics, access);
+        let mut outcome = self.state.run(view, command, consumer, context.metrics, access);
         context.metrics.read_tombstones.add(consumer.tombstones() - tombstones);
         // A step may need several blocks at once, so they stay pinned until it succeeds.
         if has_advanced || !matches!(outcome, Ok(ReadStatus::NeedsBlocks(_))) {
             self.pinned.clear();
+        }
+        match &mut outcome {
+            Ok(ReadStatus::Yield) => self.state.detect_scan(command),
+            Ok(ReadStatus::NeedsBlocks(blocks)) => blocks.set_admission(admission),
+            _ => {}
         }
         outcome
     }
@@ -232,6 +240,16 @@ impl ScanState {
     /// Creates the state of a scan that visits only `candidates`, if given.
     pub(super) fn with_candidates(candidates: Option<Candidates>) -> ScanState {
         ScanState { candidates: candidates.map(Box::new), ..ScanState::default() }
+    }
+
+    /// Applies the cache policy of scans if the read visits every partition of a range.
+    fn detect_scan(&mut self, command: &ReadCommand) {
+        if let (Some(scan), None) = (&mut self.scan, &self.candidates)
+            && matches!(command.partitions, Partitions::Range { .. })
+            && !matches!(scan.stage, ScanStage::Ranking(_))
+        {
+            scan.admission = Admission::Scan;
+        }
     }
 
     pub(super) fn newest_log_position(&self) -> LogPosition {
@@ -276,7 +294,7 @@ impl ScanState {
 
 impl ScanProgress {
     /// Moves to `key`, preserving `consumed` if an earlier page ended in that partition.
-    #[inline]
+    #[inline(always)]
     fn enter_partition(&mut self, key: &PartitionKey) {
         match &mut self.key {
             Some(current) if current == key => return,
@@ -321,6 +339,7 @@ impl Scan {
             stage,
             key_index: 0,
             start: PartitionBound::Min,
+            admission: Admission::Lookup,
         })
     }
 }
@@ -577,11 +596,8 @@ impl<C: Consumer> ScanDriver<'_, C> {
         source: &mut Source,
         slices: &mut SliceCursor,
     ) -> Result<Option<ReadStatus>> {
-        // Take the header temporarily, because the rows borrow from the source.
-        let Some(header) = source.partition.take() else { return Ok(None) };
-        let status = self.read_partition(&header, source, slices);
-        source.partition = Some(header);
-        status
+        let Some(header) = &source.partition else { return Ok(None) };
+        self.read_partition(header, &mut source.cursor, slices)
     }
 
     fn read_merged(
@@ -640,8 +656,11 @@ impl<C: Consumer> ScanDriver<'_, C> {
             flow = match item {
                 UnfilteredRef::Row { position, row } => {
                     self.budget.spend_row(row.len());
-                    let (row, covering) =
-                        (RowRef::parse(row)?, header.deletion.newer(slices.open_deletion));
+                    let covering = match slices.open_deletion {
+                        Deletion::NONE => header.deletion,
+                        open_deletion => header.deletion.newer(open_deletion),
+                    };
+                    let row = RowRef::parse(row)?;
                     self.consumer.row(header, UnfilteredRow { position, row, covering, is_last })?
                 }
                 UnfilteredRef::Marker { position, before, after } => {
@@ -718,25 +737,6 @@ impl<C: Consumer> ScanDriver<'_, C> {
     }
 }
 
-/// The rows and markers of one partition, from one source or merged from several.
-trait PartitionRows {
-    fn start_slice(&mut self, range: &PositionRange, reversed: bool);
-
-    fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>>;
-}
-
-impl PartitionRows for Source {
-    #[inline]
-    fn start_slice(&mut self, range: &PositionRange, reversed: bool) {
-        Source::start_slice(self, range, reversed);
-    }
-
-    #[inline]
-    fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
-        Source::next(self, access)
-    }
-}
-
 struct MergedRows<'a> {
     partitions: &'a mut PartitionScanner,
     merger: &'a mut RowMerger,
@@ -748,20 +748,8 @@ impl PartitionRows for MergedRows<'_> {
         self.merger.begin(&self.partitions.participants, reversed);
     }
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
-        let step = self.merger.step(&mut self.partitions.sources, access)?;
-        let position = self.merger.position();
-        Ok(match step {
-            MergeStep::Row => {
-                SourceItem::Item(UnfilteredRef::Row { position, row: self.merger.row() })
-            }
-            MergeStep::Marker => {
-                let (before, after) = self.merger.marker();
-                SourceItem::Item(UnfilteredRef::Marker { position, before, after })
-            }
-            MergeStep::End => SourceItem::End,
-            MergeStep::NeedsBlocks => SourceItem::NeedsBlocks,
-        })
+        self.merger.next(&mut self.partitions.sources, access)
     }
 }

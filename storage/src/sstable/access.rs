@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use super::block::{Block, BlockRef};
-use super::cache::BlockCache;
+use super::cache::{Admission, BlockCache};
 use super::table::SsTable;
 use crate::error::Error;
 
@@ -45,6 +45,7 @@ pub trait BlockAccess {
 /// Non-blocking access: tries pinned blocks, the block cache, then a non-blocking file read.
 pub struct CacheAccess<'a> {
     cache: &'a BlockCache,
+    admission: Admission,
     /// Blocks fetched for this read. They remain available after eviction from the cache.
     pinned: RefCell<Vec<(BlockRef, Arc<Block>)>>,
 }
@@ -55,7 +56,11 @@ const PINNED_BLOCKS_MAX: usize = 64;
 impl<'a> CacheAccess<'a> {
     /// Creates an accessor with no pinned blocks.
     pub fn new(cache: &'a BlockCache) -> CacheAccess<'a> {
-        CacheAccess { cache, pinned: RefCell::new(Vec::new()) }
+        CacheAccess::with_admission(cache, Admission::Lookup)
+    }
+
+    pub(crate) fn with_admission(cache: &'a BlockCache, admission: Admission) -> CacheAccess<'a> {
+        CacheAccess { cache, admission, pinned: RefCell::new(Vec::new()) }
     }
 
     /// Pins a fetched block and inserts it into the cache.
@@ -81,11 +86,15 @@ impl BlockAccess for CacheAccess<'_> {
         if let Some((_, cached)) = pinned.iter().find(|(block_ref, _)| *block_ref == block) {
             return Ok(cached.clone());
         }
-        if let Some(cached) = self.cache.get(block) {
+        let cached = match self.admission {
+            Admission::Lookup => self.cache.get(block),
+            Admission::Scan => self.cache.peek(block),
+        };
+        if let Some(cached) = cached {
             return Ok(cached);
         }
         let loaded_block = table.try_read_block(block)?.ok_or(ReadStop::Missing(block))?;
-        self.cache.insert(block, loaded_block.clone());
+        self.cache.admit(block, &loaded_block, self.admission);
         Ok(loaded_block)
     }
 }

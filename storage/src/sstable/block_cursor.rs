@@ -196,6 +196,9 @@ impl BlockCursor {
         });
         let (entry, location) = location.map_err(|e| self.corruption_error(block_ref, e))?;
         self.enter_block(access, leaf_index, entry, location)?;
+        if let Some(Ok(data)) = self.current.as_ref().map(|current| current.data.data()) {
+            data.prefetch_directory();
+        }
         Ok(true)
     }
 

@@ -17,6 +17,18 @@ const TYPICAL_BLOCK_BYTES: u64 = 4 << 10;
 /// Minimum shard capacity, so that a large block fits in its shard.
 const SHARD_BYTES_MIN: u64 = 8 << 20;
 const SHARDS_MAX: u64 = 64;
+/// Scans stop adding data blocks at this occupancy. The margin covers unevenly filled shards.
+const SCAN_FILL_PERCENT: u64 = 75;
+
+/// The cache policy of a read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// Loaded blocks may evict others, and hits protect a block from eviction.
+    #[default]
+    Lookup,
+    /// Data blocks only fill free space, and hits are not recorded.
+    Scan,
+}
 
 /// A size-bounded cache of decoded blocks.
 ///
@@ -69,6 +81,16 @@ impl BlockCache {
     /// Inserts a block, unless it exceeds the cache's capacity.
     pub fn insert(&self, block_ref: BlockRef, block: Arc<Block>) {
         self.blocks.insert((block_ref.table, block_ref.offset), block);
+    }
+
+    /// Inserts a block that a read has loaded, if `admission` allows it.
+    pub(crate) fn admit(&self, block_ref: BlockRef, block: &Arc<Block>, admission: Admission) {
+        if admission == Admission::Lookup
+            || block.index().is_ok()
+            || self.used_bytes() < self.capacity_bytes() / 100 * SCAN_FILL_PERCENT
+        {
+            self.insert(block_ref, block.clone());
+        }
     }
 
     /// Evicts all blocks of an SSTable. Scans the whole cache, so avoid it on hot paths.

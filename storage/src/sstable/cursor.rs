@@ -16,7 +16,8 @@ use super::format::composite::{put_bound, put_partition};
 use super::slice_read::{SliceReader, SliceStep, with_data_block};
 use super::table::SsTable;
 use crate::model::{
-    PartitionBound, PartitionHeader, PartitionKey, PositionRange, Slice, Unfiltered, UnfilteredRef,
+    Deletion, PartitionBound, PartitionHeader, PartitionKey, PositionRange, Unfiltered,
+    UnfilteredRef,
 };
 
 /// Reads partitions of one SSTable.
@@ -32,7 +33,7 @@ pub struct SsTableCursor {
 
 /// The cursor's current partition.
 pub(super) struct CursorPartition {
-    key: PartitionKey,
+    header: PartitionHeader,
     location: HeaderLocation,
     /// The partition's composite key, followed by a seek position. Built lazily, because small
     /// partitions do not need it.
@@ -41,6 +42,7 @@ pub(super) struct CursorPartition {
 }
 
 /// Location of a partition's header.
+#[derive(Default)]
 struct HeaderLocation {
     /// File offset of the block.
     block_offset: u64,
@@ -54,25 +56,23 @@ struct HeaderLocation {
 }
 
 impl CursorPartition {
-    fn new(key: PartitionKey, location: HeaderLocation) -> CursorPartition {
-        CursorPartition { key, location, composite: Vec::new(), partition_prefix_len: 0 }
-    }
-
-    /// Reinitializes for another partition, reusing the buffers.
-    fn reset(&mut self, key: &PartitionKey, location: HeaderLocation) {
-        self.key.clone_from(key);
-        self.location = location;
-        self.composite.clear();
+    fn new(key: PartitionKey) -> CursorPartition {
+        CursorPartition {
+            header: PartitionHeader { key, deletion: Deletion::NONE, static_row: None },
+            location: HeaderLocation::default(),
+            composite: Vec::new(),
+            partition_prefix_len: 0,
+        }
     }
 
     pub(super) fn key(&self) -> &PartitionKey {
-        &self.key
+        &self.header.key
     }
 
     /// Returns the composite key of `position` in this partition.
     pub(super) fn seek_key(&mut self, position: &[u8]) -> &[u8] {
         if self.composite.is_empty() {
-            put_partition(&mut self.composite, self.key.as_ref());
+            put_partition(&mut self.composite, self.header.key.as_ref());
             self.partition_prefix_len = self.composite.len();
         }
         self.composite.truncate(self.partition_prefix_len);
@@ -81,6 +81,7 @@ impl CursorPartition {
     }
 
     /// Returns the partition's index and entry offset, if the current block contains its header.
+    #[inline(always)]
     pub(super) fn header_in_block(&self, block_cursor: &BlockCursor) -> Option<(usize, usize)> {
         let is_header_block = block_cursor
             .current
@@ -90,6 +91,7 @@ impl CursorPartition {
     }
 
     /// Returns the range of the partition's entries, if all are in the current block.
+    #[inline(always)]
     pub(super) fn entries_if_complete(&self, block_cursor: &BlockCursor) -> Option<Range<usize>> {
         let is_complete = self.location.is_complete && self.header_in_block(block_cursor).is_some();
         is_complete.then_some(self.location.entries_start..self.location.entries_end)
@@ -106,6 +108,12 @@ impl SsTableCursor {
     /// Returns the SSTable being read.
     pub fn table(&self) -> &Arc<SsTable> {
         &self.block_cursor.table
+    }
+
+    /// Returns the header of the current partition.
+    #[inline]
+    pub(crate) fn header(&self) -> Option<&PartitionHeader> {
+        self.partition.as_ref().map(|partition| &partition.header)
     }
 
     /// Seeks to the partition with `key`, or returns `None` if it does not exist. No block is read
@@ -131,13 +139,13 @@ impl SsTableCursor {
         self.clear_partition();
         self.target.clear();
         put_partition(&mut self.target, key.as_ref());
-        if !self.block_cursor.seek(access, &self.target)? {
-            return Ok(None);
+        if self.block_cursor.seek(access, &self.target)?
+            && let Some(partition) =
+                with_data_block(&self.block_cursor, |data| data.find(key.token, &key.key))?
+        {
+            self.enter_partition(partition, Some(key))?;
         }
-        match with_data_block(&self.block_cursor, |data| data.find(key.token, &key.key))? {
-            Some(partition) => self.enter_partition(partition, Some(key)),
-            None => Ok(None),
-        }
+        Ok(self.header().cloned())
     }
 
     /// Seeks to the first partition after `bound`.
@@ -146,35 +154,38 @@ impl SsTableCursor {
         access: &dyn BlockAccess,
         bound: &PartitionBound,
     ) -> Result<Option<PartitionHeader>, ReadStop> {
-        if let (PartitionBound::AfterKey(key), Some(current_partition)) = (bound, &self.partition)
-            && *key == current_partition.key
-        {
-            return self.advance_partition(access);
+        match (bound, self.header()) {
+            (PartitionBound::AfterKey(key), Some(header)) if *key == header.key => {
+                self.advance_partition(access)?;
+            }
+            _ => self.seek_after(access, bound)?,
         }
-        self.seek_after(access, bound)
+        Ok(self.header().cloned())
     }
 
     /// Advances to the next partition. Returns `None` at the end, or if there is no current
     /// partition.
+    #[inline]
     pub(crate) fn advance_partition(
         &mut self,
         access: &dyn BlockAccess,
-    ) -> Result<Option<PartitionHeader>, ReadStop> {
+    ) -> Result<Option<&PartitionHeader>, ReadStop> {
         let Some(current_partition) = &self.partition else { return Ok(None) };
         match self.next_index_in_block(current_partition)? {
-            Some(index) => self.enter_partition_at(access, index),
+            Some(index) => self.enter_partition_at(access, index)?,
             None => {
-                let bound = PartitionBound::AfterKey(current_partition.key.clone());
-                self.seek_after(access, &bound)
+                let bound = PartitionBound::AfterKey(current_partition.key().clone());
+                self.seek_after(access, &bound)?;
             }
         }
+        Ok(self.header())
     }
 
     fn seek_after(
         &mut self,
         access: &dyn BlockAccess,
         bound: &PartitionBound,
-    ) -> Result<Option<PartitionHeader>, ReadStop> {
+    ) -> Result<(), ReadStop> {
         self.slice.end();
         let keys = self.block_cursor.table.stats().keys.as_ref();
         self.target.clear();
@@ -183,7 +194,7 @@ impl SsTableCursor {
             || !self.block_cursor.seek(access, &self.target)?
         {
             self.clear_partition();
-            return Ok(None);
+            return Ok(());
         }
         let index = self.first_index_after(bound)?;
         self.enter_partition_at(access, index)
@@ -191,26 +202,28 @@ impl SsTableCursor {
 
     /// Enters the partition at `index` in the current block, or the first partition of the next
     /// block if `index` is past the end.
+    #[inline(always)]
     fn enter_partition_at(
         &mut self,
         access: &dyn BlockAccess,
         index: usize,
-    ) -> Result<Option<PartitionHeader>, ReadStop> {
-        self.slice.end();
+    ) -> Result<(), ReadStop> {
         if index < with_data_block(&self.block_cursor, |data| Ok(data.partition_count()))? {
             return self.enter_partition(index, None);
         }
+        self.slice.end();
         // The next block's separator is above the target, so that block starts with a new
         // partition.
         if !self.block_cursor.step(access, true)? {
             self.clear_partition();
-            return Ok(None);
+            return Ok(());
         }
         self.enter_partition(0, None)
     }
 
     /// Returns the index of the next partition if this one ends in the current block. The index may
     /// be one past the end.
+    #[inline(always)]
     fn next_index_in_block(
         &self,
         current_partition: &CursorPartition,
@@ -218,7 +231,7 @@ impl SsTableCursor {
         with_data_block(&self.block_cursor, |data| {
             let partition = match current_partition.header_in_block(&self.block_cursor) {
                 Some((partition, _)) => Some(partition),
-                None => data.find(current_partition.key.token, &current_partition.key.key)?,
+                None => data.find(current_partition.key().token, &current_partition.key().key)?,
             };
             let ends_here =
                 |partition: &usize| partition + 1 < data.partition_count() || !data.continues();
@@ -247,76 +260,88 @@ impl SsTableCursor {
         self.partition = None;
     }
 
-    /// Enters a partition whose header is in the current block.
+    /// Enters a partition whose header is in the current block. The header is updated in place,
+    /// which changes no reference count within a block.
     fn enter_partition(
         &mut self,
-        partition: usize,
+        index: usize,
         key: Option<&PartitionKey>,
-    ) -> Result<Option<PartitionHeader>, ReadStop> {
+    ) -> Result<(), ReadStop> {
         self.slice.end();
-        let (header, location) = with_data_block(&self.block_cursor, |data| {
-            let entry = data.partition(partition)?;
+        let block_offset =
+            self.block_cursor.current.as_ref().map_or(0, |current| current.block_ref.offset);
+        with_data_block(&self.block_cursor, |data| {
+            let entry = data.partition(index)?;
             if entry.is_continuation {
                 let message = "partition header at the indexed position";
                 return Err(CodecError { offset: entry.entries_start, expected: message });
             }
-            let sub_slice = |range| data.content().subslice(range);
-            let key = match key {
-                Some(key) => key.clone(),
-                None => PartitionKey { token: data.token(partition)?, key: sub_slice(entry.key) },
+            let (content, token) = (data.content(), data.token(index)?);
+            let partition = self.partition.get_or_insert_with(|| {
+                CursorPartition::new(
+                    key.cloned().unwrap_or_else(|| PartitionKey { token, key: content.clone() }),
+                )
+            });
+            let header = &mut partition.header;
+            match key {
+                Some(key) => header.key.clone_from(key),
+                None => {
+                    header.key.token = token;
+                    header.key.key.assign_subslice(content, entry.key);
+                }
+            }
+            header.deletion = entry.deletion;
+            header.static_row = entry.static_row.map(|range| content.subslice(range));
+            partition.composite.clear();
+            partition.location = HeaderLocation {
+                block_offset,
+                index,
+                entries_start: entry.entries_start,
+                entries_end: entry.end,
+                is_complete: index + 1 < data.partition_count() || !data.continues(),
             };
-            let static_row: Option<Slice> = entry.static_row.map(sub_slice);
-            let is_complete = partition + 1 < data.partition_count() || !data.continues();
-            let header = PartitionHeader { key, deletion: entry.deletion, static_row };
-            let block =
-                self.block_cursor.current.as_ref().map_or(0, |current| current.block_ref.offset);
-            let (entries_start, end) = (entry.entries_start, entry.end);
-            Ok((
-                header,
-                HeaderLocation {
-                    block_offset: block,
-                    index: partition,
-                    entries_start,
-                    entries_end: end,
-                    is_complete,
-                },
-            ))
-        })?;
-        match &mut self.partition {
-            Some(current_partition) => current_partition.reset(&header.key, location),
-            None => self.partition = Some(CursorPartition::new(header.key.clone(), location)),
-        }
-        Ok(Some(header))
+            Ok(())
+        })
     }
 
     /// Starts reading `range` of the current partition. `next` then yields its items in ascending
     /// order, or descending if `reversed`. Slices may be read in any order.
     pub fn slice(&mut self, range: &PositionRange, reversed: bool) {
-        match self.partition {
-            Some(_) => self.slice.begin(range, reversed),
+        match &self.partition {
+            Some(partition) => self.slice.begin(&self.block_cursor, partition, range, reversed),
             None => self.slice.end(),
         }
     }
 
     /// Returns the next row or range tombstone marker of the slice.
     pub fn next(&mut self, access: &dyn BlockAccess) -> Result<Option<Unfiltered>, ReadStop> {
-        Ok(match self.step(access)? {
-            SliceStep::Row(index) => self.slice.row(index),
-            SliceStep::Marker(marker) => Some(marker),
+        self.advance(access)?;
+        Ok(self.shared_current())
+    }
+
+    /// Returns the item found by `advance`, sharing the block's bytes.
+    pub(crate) fn shared_current(&mut self) -> Option<Unfiltered> {
+        match &self.current {
+            SliceStep::Row(index) => self.slice.row(*index),
+            SliceStep::Marker(marker) => Some(marker.clone()),
             SliceStep::Load | SliceStep::End => None,
-        })
+        }
     }
 
     /// Like `next`, but avoids reference counting. Borrow the item with [`SsTableCursor::current`].
-    #[inline]
+    #[inline(always)]
     pub(crate) fn advance(&mut self, access: &dyn BlockAccess) -> Result<(), ReadStop> {
-        self.current = self.step(access)?;
+        match (self.slice.next_row(), &mut self.current) {
+            (Some(index), SliceStep::Row(current)) => *current = index,
+            (Some(index), current) => *current = SliceStep::Row(index),
+            (None, _) => self.step(access)?,
+        }
         Ok(())
     }
 
     /// Borrows the item found by `advance`, with a flag that is set if it is known to be the last
     /// of the slice. Returns `None` at the end.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn current(&self) -> Option<(UnfilteredRef<'_>, bool)> {
         match &self.current {
             SliceStep::Row(index) => Some((self.slice.row_ref(*index)?, self.slice.is_at_end())),
@@ -326,14 +351,16 @@ impl SsTableCursor {
     }
 
     /// Advances to the next item or the end of the slice, loading runs as needed.
-    #[inline]
-    fn step(&mut self, access: &dyn BlockAccess) -> Result<SliceStep, ReadStop> {
+    fn step(&mut self, access: &dyn BlockAccess) -> Result<(), ReadStop> {
         loop {
             match (self.slice.step(), &mut self.partition) {
                 (SliceStep::Load, Some(partition)) => {
                     self.slice.load(&mut self.block_cursor, partition, access)?;
                 }
-                (step, _) => return Ok(step),
+                (step, _) => {
+                    self.current = step;
+                    return Ok(());
+                }
             }
         }
     }

@@ -31,6 +31,7 @@ mod writer;
 
 pub use access::{BlockAccess, BlockingAccess, CacheAccess, ReadStop};
 pub use block::{Block, BlockRef};
+pub(crate) use cache::Admission;
 pub use cache::BlockCache;
 pub use cursor::SsTableCursor;
 pub use estimate::SizeEstimate;

@@ -90,7 +90,7 @@ impl Run {
                 self.last_position.extend_from_slice(suffix);
             }
             let position = if is_first { suffix } else { &self.last_position };
-            let is_before_range = compare(position, start).is_lt();
+            let is_before_range = self.items.is_empty() && compare(position, start).is_lt();
             if !is_before_range && compare(position, end).is_ge() {
                 edges.has_entries_after = true;
                 break;
@@ -118,6 +118,7 @@ impl Run {
 
     /// Like `decode`, for a run of one entry. Returns `false` and changes nothing unless the entry
     /// is a row that starts the run and has no open range tombstone.
+    #[inline(always)]
     pub(super) fn decode_single_row(
         &mut self,
         block: &DataBlock,
@@ -130,15 +131,20 @@ impl Run {
         }
         let in_range = range.contains(block.bytes(entry.position_suffix.clone()));
         let item = Item { position: PositionRef::InBlock(entry.position_suffix), body: entry.body };
-        self.items.clear();
-        if in_range {
-            self.items.push(item);
+        match self.items.as_mut_slice() {
+            _ if !in_range => self.items.clear(),
+            [previous] => *previous = item,
+            _ => {
+                self.items.clear();
+                self.items.push(item);
+            }
         }
         self.retain_block(block);
         true
     }
 
     /// Keeps the block alive while its items are in use.
+    #[inline(always)]
     fn retain_block(&mut self, block: &DataBlock) {
         match &mut self.block {
             Some(content) => content.clone_from(block.content()),
@@ -152,13 +158,13 @@ impl Run {
     }
 
     /// Returns whether the item is a row.
-    #[inline]
+    #[inline(always)]
     pub(super) fn is_row(&self, index: usize) -> bool {
         self.items.get(index).is_some_and(|item| matches!(item.body, EntryBody::Row(_)))
     }
 
     /// Borrows an item.
-    #[inline]
+    #[inline(always)]
     pub(super) fn item_ref(&self, index: usize) -> Option<UnfilteredRef<'_>> {
         let item = self.items.get(index)?;
         let block = self.block.as_ref()?;

@@ -1,8 +1,6 @@
 //! Forward and reverse iteration over one slice of a partition. Selects the runs to decode and
 //! clips range tombstones to the slice bounds.
 
-use std::ops::Range;
-
 use helenus_platform::codec::CodecError;
 
 use super::access::{BlockAccess, ReadStop};
@@ -25,7 +23,7 @@ enum SliceState {
 
 /// Reads one slice of a partition.
 pub(super) struct SliceReader {
-    /// `None` only before the first slice. Avoids a default range, whose reference count would be
+    /// Not set for a single-row partition. Avoids a default range, whose reference count would be
     /// shared between threads.
     range: Option<PositionRange>,
     reversed: bool,
@@ -81,9 +79,16 @@ impl SliceReader {
     }
 
     /// Starts a new slice, reusing the buffers.
-    pub(super) fn begin(&mut self, range: &PositionRange, reversed: bool) {
+    #[inline]
+    pub(super) fn begin(
+        &mut self,
+        block_cursor: &BlockCursor,
+        cursor_partition: &CursorPartition,
+        range: &PositionRange,
+        reversed: bool,
+    ) {
         self.end();
-        if !range.is_empty() {
+        if !self.load_single_row(block_cursor, cursor_partition, range) && !range.is_empty() {
             match &mut self.range {
                 Some(existing) => existing.clone_from(range),
                 None => self.range = Some(range.clone()),
@@ -95,11 +100,25 @@ impl SliceReader {
     }
 
     /// Ends the slice, discarding any remaining items.
+    #[inline(always)]
     pub(super) fn end(&mut self) {
         self.state = SliceState::LastRun;
         self.at_start = false;
         self.open_deletion = Deletion::NONE;
         self.consumed = self.run.len();
+    }
+
+    /// Consumes the next item and returns its index if it is a row of the loaded run. Must be
+    /// tried before `step`.
+    #[inline(always)]
+    pub(super) fn next_row(&mut self) -> Option<usize> {
+        let last = self.run.len().checked_sub(self.consumed + 1)?;
+        let index = if self.reversed { last } else { self.consumed };
+        if self.at_start || !self.run.is_row(index) {
+            return None;
+        }
+        self.consumed += 1;
+        Some(index)
     }
 
     /// Returns the next item of the loaded run, or the action needed to continue.
@@ -162,6 +181,7 @@ impl SliceReader {
     }
 
     /// Returns whether the next step is known to be `End`.
+    #[inline(always)]
     pub(super) fn is_at_end(&self) -> bool {
         self.state == SliceState::LastRun
             && self.consumed == self.run.len()
@@ -174,6 +194,7 @@ impl SliceReader {
     }
 
     /// Like `row`, but borrows.
+    #[inline(always)]
     pub(super) fn row_ref(&self, index: usize) -> Option<UnfilteredRef<'_>> {
         self.run.item_ref(index)
     }
@@ -206,13 +227,8 @@ impl SliceReader {
         range: &PositionRange,
     ) -> Result<(), ReadStop> {
         let start_bound = if self.reversed { &range.end } else { &range.start };
-        let entries = cursor_partition.entries_if_complete(block_cursor);
-        self.is_complete = entries.is_some();
-        if let Some(entries) = entries {
-            if self.load_single_row(block_cursor, entries, range)? {
-                return Ok(());
-            }
-        } else {
+        self.is_complete = cursor_partition.entries_if_complete(block_cursor).is_some();
+        if !self.is_complete {
             block_cursor.seek(access, cursor_partition.seek_key(start_bound))?;
         }
         self.enter_block(block_cursor, cursor_partition)?;
@@ -225,25 +241,26 @@ impl SliceReader {
         self.read_run(block_cursor, first, range)
     }
 
-    /// Fast path for the common single-row partition. Returns `false` if it does not apply.
+    /// Fast path for the common single-row partition. Returns `false` if it does not apply, which
+    /// includes a malformed entry: `load` reports that.
+    #[inline(always)]
     fn load_single_row(
         &mut self,
         block_cursor: &BlockCursor,
-        entries: Range<usize>,
+        cursor_partition: &CursorPartition,
         range: &PositionRange,
-    ) -> Result<bool, ReadStop> {
-        let is_single_row = !entries.is_empty()
-            && with_data_block(block_cursor, |data| {
-                let entry = data.entry(entries.start, entries.end)?;
-                Ok(entry.next_offset == entries.end
-                    && self.run.decode_single_row(data, entry, range))
-            })?;
-        if is_single_row {
+    ) -> bool {
+        if let Some(entries) = cursor_partition.entries_if_complete(block_cursor)
+            && let Some(current) = &block_cursor.current
+            && let Ok(data) = current.data.data()
+            && let Ok(entry) = data.entry(entries.start, entries.end)
+            && entry.next_offset == entries.end
+            && self.run.decode_single_row(data, entry, range)
+        {
             self.consumed = 0;
-            self.at_start = false;
-            self.state = SliceState::LastRun;
+            return true;
         }
-        Ok(is_single_row)
+        false
     }
 
     fn load_next(
@@ -354,7 +371,7 @@ impl SliceReader {
 }
 
 /// Runs `read` on the current data block, adding the file location to errors.
-#[inline]
+#[inline(always)]
 pub(super) fn with_data_block<T>(
     block_cursor: &BlockCursor,
     read: impl FnOnce(&super::format::data_block::DataBlock) -> Result<T, CodecError>,

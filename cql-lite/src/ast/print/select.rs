@@ -5,8 +5,8 @@ use std::fmt::{Display, Formatter, Result};
 use super::term::{write_enclosed, write_entries, write_where_clause};
 use super::{write_if, write_separated};
 use crate::ast::{
-    AliasedSelector, CellInfo, Describe, DescribeTarget, Direction, Ordering, PathStep, Select,
-    Selection, Selector,
+    AliasedSelector, CellInfo, Describe, DescribeTarget, Direction, Ordering, PathStep, ScanLimit,
+    Select, Selection, Selector,
 };
 
 impl Display for Select {
@@ -30,7 +30,12 @@ impl Display for Select {
         if let Some(limit) = &self.limit {
             write!(f, " LIMIT {limit}")?;
         }
-        write_if(f, self.allow_filtering, " ALLOW FILTERING")
+        write_if(f, self.allow_filtering, " ALLOW FILTERING")?;
+        match &self.scan_limit {
+            Some(ScanLimit::Sample(fraction)) => write!(f, " USING SAMPLE {fraction}"),
+            Some(ScanLimit::Time(duration)) => write!(f, " USING TIME LIMIT {duration}"),
+            None => Ok(()),
+        }
     }
 }
 
@@ -122,7 +127,7 @@ impl Display for PathStep {
 
 impl Display for Ordering {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        self.column.fmt(f)?;
+        self.selector.fmt(f)?;
         if let Some(vector) = &self.ann_of {
             write!(f, " ANN OF {vector}")?;
         }

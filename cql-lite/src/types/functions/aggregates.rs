@@ -1,20 +1,32 @@
-//! Aggregate functions: `count`, `min`, `max`, `sum` and `avg`.
+//! Aggregate functions: `count`, `min`, `max`, `sum`, `avg` and the approximate ones.
 //!
 //! `sum` and `avg` return their argument's type, so an integer sum wraps on overflow and an integer
 //! average is truncated. With no values, `count`, `sum` and `avg` return zero, and `min` and `max`
 //! return null. Nulls are skipped.
+//!
+//! An aggregate over consecutive parts of its input can be computed by merging the [`Accumulator`]s
+//! of the parts.
 
+use std::hash::{Hash, Hasher};
+
+use datasketches::ddsketch::{DdSketch, StoreKind};
+use datasketches::hll::{HllSketch, HllType, HllUnion};
+use helenus_platform::codec::{Put, Reader};
 use num_bigint::BigInt;
 
 use super::arithmetic::{Operator, apply_to_decimals, divide_with_scale};
+use super::float_sum::{KahanSum, MergeableSum};
 use super::number::Number;
 use crate::types::decimal::Decimal;
-use crate::types::error::Result;
+use crate::types::error::{Result, ValueError};
 use crate::types::order::compare;
 use crate::types::{CqlType, fixed};
 
+/// The base-2 logarithm of the number of HyperLogLog registers. The standard error is 0.81%.
+const HLL_PRECISION: u8 = 14;
+
 /// The kind of aggregate function.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Aggregation {
     /// The number of rows or non-null values.
     Count,
@@ -26,10 +38,16 @@ pub enum Aggregation {
     Sum,
     /// The mean.
     Avg,
+    /// The value at a rank from 0 to 1, within 1% (DDSketch). Infinities and NaNs are skipped.
+    ApproxPercentile(f64),
+    /// An estimate of the number of distinct serialized values (HyperLogLog).
+    ApproxCountDistinct,
+    /// The value given to [`Accumulator::set_scanned_fraction`].
+    ScannedFraction,
 }
 
 impl Aggregation {
-    /// Looks up an aggregation by function name.
+    /// Looks up one of Cassandra's aggregations by function name.
     pub fn from_name(name: &str) -> Option<Aggregation> {
         Some(match name {
             "count" => Aggregation::Count,
@@ -55,23 +73,66 @@ pub struct AggregateFunction {
 
 impl AggregateFunction {
     /// Resolves `aggregation` for an argument type. Returns `None` if there is no such overload:
-    /// `sum` and `avg` need a numeric argument, and only `count` works without one.
+    /// sums, means and percentiles need a numeric argument, and only `count` and
+    /// `scanned_fraction` work without one.
     pub fn new(aggregation: Aggregation, argument: Option<&CqlType>) -> Option<AggregateFunction> {
         let returns = match (aggregation, argument) {
             (Aggregation::Count, _) => CqlType::Bigint,
             (Aggregation::Min | Aggregation::Max, Some(ty)) => ty.clone(),
             (Aggregation::Sum | Aggregation::Avg, Some(ty)) if ty.is_numeric() => ty.clone(),
+            (Aggregation::ApproxPercentile(_), Some(ty)) if ty.is_numeric() => CqlType::Double,
+            (Aggregation::ApproxCountDistinct, Some(_)) => CqlType::Bigint,
+            (Aggregation::ScannedFraction, None) => CqlType::Double,
             _ => return None,
         };
         Some(AggregateFunction { aggregation, argument: argument.cloned(), returns })
     }
 
-    /// Creates an empty accumulator.
+    /// Returns whether the state is a sketch, which can take tens of KiB.
+    pub fn is_approximate(&self) -> bool {
+        use Aggregation::{ApproxCountDistinct, ApproxPercentile};
+        matches!(self.aggregation, ApproxPercentile(_) | ApproxCountDistinct)
+    }
+
+    /// Returns whether partial results can be merged. The mean of decimals cannot, because Cassandra
+    /// rounds it after each value.
+    pub fn is_mergeable(&self) -> bool {
+        self.aggregation != Aggregation::Avg || self.returns != CqlType::Decimal
+    }
+
+    /// Creates an empty accumulator that supports [`Accumulator::merge`] and
+    /// [`Accumulator::encode`], provided that the function [is mergeable](Self::is_mergeable).
+    ///
+    /// It sums more than 100 floating-point values exactly, and so may differ from Cassandra by the
+    /// rounding error of a compensated sum.
+    pub fn mergeable_accumulator(&self) -> Accumulator {
+        let mut accumulator = self.accumulator();
+        if let State::Float(_) = accumulator.state {
+            accumulator.state = State::MergeableFloat(MergeableSum::Values(Vec::new()));
+        }
+        accumulator
+    }
+
+    /// Decodes the output of [`Accumulator::encode`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if `bytes` is not a state of this function.
+    pub fn decode_accumulator(&self, bytes: &[u8]) -> Result<Accumulator> {
+        let mut accumulator = self.mergeable_accumulator();
+        accumulator.decode(bytes).ok_or_else(invalid_state)?;
+        Ok(accumulator)
+    }
+
+    /// Creates an empty accumulator for a whole input.
     pub fn accumulator(&self) -> Accumulator {
         let state = match (self.aggregation, &self.argument) {
             (Aggregation::Min, Some(_)) => State::Min(None),
             (Aggregation::Max, Some(_)) => State::Max(None),
             (Aggregation::Sum | Aggregation::Avg, Some(ty)) => self.initial_sum_state(ty),
+            (Aggregation::ApproxPercentile(rank), _) => State::Percentile(rank, Box::default()),
+            (Aggregation::ApproxCountDistinct, _) => State::Distinct(None),
+            (Aggregation::ScannedFraction, _) => State::ScannedFraction(1.0),
             _ => State::Count,
         };
         Accumulator { function: self.clone(), count: 0, state }
@@ -106,82 +167,113 @@ enum State {
     /// The sum, or the running mean for `avg`.
     Decimal(Decimal),
     Float(KahanSum),
+    MergeableFloat(MergeableSum),
+    Percentile(f64, Box<DdSketch>),
+    /// `None` before the first value.
+    Distinct(Option<DistinctSketch>),
+    ScannedFraction(f64),
 }
 
-/// A compensated (Kahan) sum, as in Cassandra.
-#[derive(Clone, Copy, Debug, Default)]
-struct KahanSum {
-    sum: f64,
-    compensation: f64,
-    /// The uncompensated sum, used when compensation turns an infinity into NaN.
-    naive_sum: f64,
-    /// The sum divided by [`OVERFLOW_SCALE`], for the mean of values whose sum overflows.
-    scaled_sum: f64,
+#[derive(Clone)]
+struct DistinctSketch(Box<HllUnion>);
+
+impl std::fmt::Debug for DistinctSketch {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("DistinctSketch")
+    }
 }
 
-const OVERFLOW_SCALE: f64 = (1_u128 << 64) as f64;
-
-impl KahanSum {
-    fn add(&mut self, value: f64) {
-        self.naive_sum += value;
-        self.scaled_sum += value / OVERFLOW_SCALE;
-        let corrected = value - self.compensation;
-        let sum = self.sum + corrected;
-        self.compensation = (sum - self.sum) - corrected;
-        self.sum = sum;
+impl DistinctSketch {
+    fn get_or_create(sketch: &mut Option<DistinctSketch>) -> Result<&mut HllUnion> {
+        match sketch {
+            Some(sketch) => Ok(&mut sketch.0),
+            None => {
+                let union = HllUnion::new(HLL_PRECISION).map_err(|_| invalid_state())?;
+                Ok(&mut sketch.insert(DistinctSketch(Box::new(union))).0)
+            }
+        }
     }
+}
 
-    fn total(self) -> f64 {
-        let sum = self.sum + self.compensation;
-        if sum.is_nan() && self.naive_sum.is_infinite() { self.naive_sum } else { sum }
+/// Hashes as its bytes alone. The length prefix of a slice depends on the platform.
+struct RawBytes<'a>(&'a [u8]);
+
+impl Hash for RawBytes<'_> {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        hasher.write(self.0);
     }
+}
 
-    fn mean(self, count: f64) -> f64 {
-        let total = self.total();
-        if total.is_finite() { total / count } else { self.scaled_sum / count * OVERFLOW_SCALE }
+fn invalid_state() -> ValueError {
+    ValueError::corrupt("invalid state of a partial aggregate")
+}
+
+/// Decodes a tinyint, smallint, int or bigint.
+#[inline]
+fn read_integer(bytes: &[u8]) -> Option<i64> {
+    match bytes.len() {
+        8 => bytes.try_into().ok().map(i64::from_be_bytes),
+        4 => bytes.try_into().ok().map(i32::from_be_bytes).map(i64::from),
+        2 => bytes.try_into().ok().map(i16::from_be_bytes).map(i64::from),
+        _ => bytes.try_into().ok().map(i8::from_be_bytes).map(i64::from),
+    }
+}
+
+/// Decodes a float or double.
+#[inline]
+fn read_float(bytes: &[u8]) -> Option<f64> {
+    match bytes.len() {
+        8 => bytes.try_into().ok().map(f64::from_be_bytes),
+        _ => bytes.try_into().ok().map(f32::from_be_bytes).map(f64::from),
     }
 }
 
 impl Accumulator {
     /// Accumulates one value, or one row for `count(*)`.
+    #[inline]
     pub fn add(&mut self, value: Option<&[u8]>) -> Result<()> {
-        let Some(ty) = self.function.argument.as_ref() else {
-            self.count += 1;
+        let Some(bytes) = value else {
+            self.count += i64::from(self.function.argument.is_none());
             return Ok(());
         };
-        let Some(bytes) = value else { return Ok(()) };
-        let number = match self.state {
-            State::Count => {
-                self.count += 1;
-                return Ok(());
-            }
-            State::Min(ref mut min) => {
-                if min.as_ref().is_none_or(|min| compare(ty, bytes, min).is_lt()) {
-                    *min = Some(bytes.to_vec());
-                }
-                return Ok(());
-            }
-            State::Max(ref mut max) => {
-                if max.as_ref().is_none_or(|max_bytes| compare(ty, bytes, max_bytes).is_gt()) {
-                    *max = Some(bytes.to_vec());
-                }
-                return Ok(());
-            }
-            _ => Number::read(ty, bytes)?,
+        // Sums skip empty values.
+        let is_counted = match &mut self.state {
+            State::Count => true,
+            State::Integer(sum) => read_integer(bytes).map(|n| *sum += i128::from(n)).is_some(),
+            State::Float(sum) => read_float(bytes).map(|n| sum.add(n)).is_some(),
+            State::MergeableFloat(sum) => read_float(bytes).map(|n| sum.add(n)).is_some(),
+            _ => return self.add_other(bytes),
         };
-        match number {
-            Some(number) => self.add_number(&number),
-            // Empty values are skipped.
-            None => Ok(()),
+        self.count += i64::from(is_counted);
+        Ok(())
+    }
+
+    fn add_other(&mut self, bytes: &[u8]) -> Result<()> {
+        let Some(ty) = self.function.argument.as_ref() else { return Ok(()) };
+        let (extreme, is_min) = match &mut self.state {
+            State::Min(min) => (min, true),
+            State::Max(max) => (max, false),
+            State::Distinct(sketch) => {
+                DistinctSketch::get_or_create(sketch)?.update_value(RawBytes(bytes));
+                return Ok(());
+            }
+            _ => return Number::read(ty, bytes)?.map_or(Ok(()), |number| self.add_number(&number)),
+        };
+        let is_beyond = |extreme: &Vec<u8>| match compare(ty, bytes, extreme) {
+            order if is_min => order.is_lt(),
+            order => order.is_gt(),
+        };
+        if extreme.as_ref().is_none_or(is_beyond) {
+            bytes.clone_into(extreme.get_or_insert_default());
         }
+        Ok(())
     }
 
     fn add_number(&mut self, number: &Number) -> Result<()> {
         self.count += 1;
         match &mut self.state {
-            State::Integer(sum) => *sum += i128::from(number.to_i64()),
             State::Varint(sum) => *sum += number.to_varint(),
-            State::Float(sum) => sum.add(number.to_f64()),
+            State::Percentile(_, sketch) => sketch.update(number.to_f64()),
             State::Decimal(sum) if self.function.aggregation == Aggregation::Sum => {
                 *sum = apply_to_decimals(Operator::Add, sum, &number.to_decimal()?)?;
             }
@@ -191,9 +283,118 @@ impl Accumulator {
                 let step = divide_with_scale(&delta, &count, delta.scale, true)?;
                 *mean = apply_to_decimals(Operator::Add, mean, &step)?;
             }
-            State::Count | State::Min(_) | State::Max(_) => {}
+            _ => {}
         }
         Ok(())
+    }
+
+    /// Sets the result of `scanned_fraction()`, which is 1 by default. Other functions ignore it.
+    pub fn set_scanned_fraction(&mut self, fraction: f64) {
+        if let State::ScannedFraction(result) = &mut self.state {
+            *result = fraction;
+        }
+    }
+
+    /// Adds the state of the same function over the values that follow those of `self`.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless both are [mergeable](AggregateFunction::mergeable_accumulator).
+    pub fn merge(&mut self, later: Accumulator) -> Result<()> {
+        self.count = self.count.checked_add(later.count).ok_or_else(invalid_state)?;
+        match (&mut self.state, later.state) {
+            (State::Count, State::Count)
+            | (State::ScannedFraction(_), State::ScannedFraction(_))
+            | (State::Distinct(_), State::Distinct(None)) => {}
+            (State::Min(_), State::Min(value)) | (State::Max(_), State::Max(value)) => {
+                self.add(value.as_deref())?;
+            }
+            (State::Integer(sum), State::Integer(later)) => {
+                *sum = sum.checked_add(later).ok_or_else(invalid_state)?;
+            }
+            (State::Varint(sum), State::Varint(later)) => *sum += later,
+            (State::Decimal(sum), State::Decimal(later)) if self.function.is_mergeable() => {
+                *sum = apply_to_decimals(Operator::Add, sum, &later)?;
+            }
+            (State::MergeableFloat(sum), State::MergeableFloat(later)) => sum.merge(later),
+            (State::Percentile(_, sketch), State::Percentile(_, later)) => {
+                sketch.merge(&later).map_err(|_| invalid_state())?;
+            }
+            (State::Distinct(sketch), State::Distinct(Some(later))) => {
+                DistinctSketch::get_or_create(sketch)?.update(&later.0.to_sketch(HllType::Hll8));
+            }
+            _ => return Err(invalid_state()),
+        }
+        Ok(())
+    }
+
+    /// Appends the state, in the format of `docs/format/internode.md`. It is not self-delimiting.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the accumulator is [mergeable](AggregateFunction::mergeable_accumulator).
+    pub fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
+        out.put_varint(self.count.unsigned_abs());
+        match &self.state {
+            State::Count | State::ScannedFraction(_) => {}
+            State::Min(None) | State::Max(None) | State::Distinct(None) => {}
+            State::Min(Some(value)) | State::Max(Some(value)) => out.put_bytes_varint(value),
+            State::Integer(sum) => out.put_bytes(&sum.to_be_bytes()),
+            State::Varint(sum) => out.put_bytes(&sum.to_signed_bytes_be()),
+            State::Decimal(sum) => out.put_bytes(&sum.to_bytes()),
+            State::Float(_) => return Err(invalid_state()),
+            State::MergeableFloat(sum) => sum.encode(out),
+            State::Percentile(_, sketch) => {
+                out.put_bytes(&sketch.serialize_compat().map_err(|_| invalid_state())?);
+            }
+            State::Distinct(Some(sketch)) => out.put_bytes(&sketch.0.serialize(HllType::Hll8)),
+        }
+        Ok(())
+    }
+
+    fn decode(&mut self, bytes: &[u8]) -> Option<()> {
+        let mut reader = Reader::new(bytes);
+        self.count = i64::try_from(reader.varint().ok()?).ok()?;
+        let bytes = reader.rest();
+        match &mut self.state {
+            State::Min(_) | State::Max(_) | State::Distinct(_) if bytes.is_empty() => {}
+            State::Count | State::ScannedFraction(_) => bytes.is_empty().then_some(())?,
+            State::Min(value) | State::Max(value) => {
+                *value = Some(reader.bytes_varint(bytes.len()).ok()?.to_vec());
+            }
+            State::Integer(sum) => *sum = i128::from_be_bytes(bytes.try_into().ok()?),
+            State::Varint(sum) => *sum = BigInt::from_signed_bytes_be(bytes),
+            State::Decimal(sum) => *sum = Decimal::from_bytes(bytes)?,
+            State::Float(_) => return None,
+            State::MergeableFloat(sum) => *sum = MergeableSum::decode(bytes).ok()?,
+            State::Percentile(_, sketch) => {
+                // Merging verifies the sketch's accuracy parameters.
+                let decoded = DdSketch::deserialize_compat(bytes, StoreKind::default()).ok()?;
+                sketch.merge(&decoded).ok()?;
+            }
+            State::Distinct(sketch) => {
+                let decoded = HllSketch::deserialize(bytes).ok()?;
+                let parameters = (decoded.lg_config_k(), decoded.target_type());
+                (parameters == (HLL_PRECISION, HllType::Hll8)).then_some(())?;
+                DistinctSketch::get_or_create(sketch).ok()?.update(&decoded);
+            }
+        }
+        Some(())
+    }
+
+    /// Returns the approximate memory of the accumulator, in bytes.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        size_of::<Accumulator>()
+            + match &self.state {
+                State::Min(Some(value)) | State::Max(Some(value)) => value.capacity(),
+                State::Varint(sum) => sum.bits() as usize / 8,
+                State::Decimal(sum) => sum.unscaled.bits() as usize / 8,
+                State::MergeableFloat(sum) => sum.heap_bytes(),
+                State::Percentile(_, sketch) => size_of::<DdSketch>() + sketch.estimated_size(),
+                State::Distinct(Some(sketch)) => size_of::<HllUnion>() + sketch.0.estimated_size(),
+                _ => 0,
+            }
     }
 
     /// Returns the aggregate of all values accumulated so far.
@@ -208,6 +409,19 @@ impl Accumulator {
             State::Varint(sum) => Number::Varint(sum / divisor),
             State::Float(sum) if is_avg => Number::Double(sum.mean(divisor as f64)),
             State::Float(sum) => Number::Double(sum.total()),
+            State::MergeableFloat(sum) => {
+                Number::Double(sum.result(is_avg.then_some(divisor as f64)))
+            }
+            State::Percentile(rank, sketch) => match sketch.quantile(*rank) {
+                Ok(Some(value)) => Number::Double(value),
+                Ok(None) => return Ok(None),
+                Err(error) => return Err(ValueError::invalid(error.to_string())),
+            },
+            // Unlike the default estimator, this one does not depend on the order of the values.
+            State::Distinct(sketch) => Number::Double(
+                sketch.as_ref().map_or(0.0, |sketch| sketch.0.composite_estimate().round()),
+            ),
+            State::ScannedFraction(fraction) => Number::Double(*fraction),
             State::Decimal(value) => Number::Decimal(value.clone()),
         };
         number.write(&self.function.returns).map(Some)

@@ -255,6 +255,28 @@ const SPECIAL_THRESHOLDS: &[Key] = &[
         },
         show: |config| units::format_size(config.guardrails.coordinator_read_size.fail),
     },
+    Key {
+        name: "guardrails.aggregate_groups_fail_threshold",
+        help: "Number of groups of a GROUP BY that does not follow the primary key. Above this, \
+            the query fails. Cannot be disabled, because the groups are held in memory.",
+        range: COUNT,
+        set: |config, text| {
+            config.guardrails.aggregate_groups = count(text).filter(|groups| *groups != OFF)?;
+            Some(())
+        },
+        show: |config| show_count(config.guardrails.aggregate_groups),
+    },
+    Key {
+        name: "guardrails.aggregate_size_fail_threshold",
+        help: "Memory of the groups that one query holds. Above this, the query fails. Cannot be \
+            disabled.",
+        range: SIZE,
+        set: |config, text| {
+            config.guardrails.aggregate_size = size(text).filter(|bytes| *bytes != OFF)?;
+            Some(())
+        },
+        show: |config| show_size(config.guardrails.aggregate_size),
+    },
     thresholds!(
         @any "unlogged_batch_across_partitions_warn_threshold",
         unlogged_batch_across_partitions.warn,

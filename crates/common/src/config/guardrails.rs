@@ -59,6 +59,9 @@ pub struct Guardrails {
     // Reads.
     pub tombstone: Threshold,
     pub coordinator_read_size: Threshold,
+    pub aggregate_groups: u64,
+    /// Bytes.
+    pub aggregate_size: u64,
     pub page_size: Threshold,
     pub partition_keys_in_select: Threshold,
     pub in_select_cartesian_product: Threshold,
@@ -111,6 +114,8 @@ impl Default for Guardrails {
             tombstone: Threshold::new(1000, 100_000),
             // Disabled in Cassandra. Without a limit, one unpaged SELECT could exhaust memory.
             coordinator_read_size: Threshold::new(OFF, 64 << 20),
+            aggregate_groups: 100_000,
+            aggregate_size: 64 << 20,
             page_size: Threshold::OFF,
             partition_keys_in_select: Threshold::OFF,
             in_select_cartesian_product: Threshold::OFF,

@@ -744,7 +744,7 @@ const NODE_KEYS: &[Key] = &[
         1,
         256,
         "Number of threads that read uncached blocks, which bounds concurrent disk reads. \
-         A second pool of the same size runs long, CPU-bound requests."
+         Two more pools of the same size read for scans and run long, CPU-bound requests."
     ),
     time!(
         "log.slow_query_log_timeout",

@@ -1,6 +1,7 @@
 // The CQL editor.
 
 import * as api from '../api.js';
+import { COLOR_COUNT, color, timeChart } from '../charts.js';
 import * as format from '../format.js';
 import { waterfall } from '../trace.js';
 import { empty, failure, h, heading, loading, muted, notice, render } from '../ui.js';
@@ -9,6 +10,9 @@ const CONSISTENCY_LEVELS = [
   'ONE', 'LOCAL_ONE', 'TWO', 'THREE', 'QUORUM', 'LOCAL_QUORUM', 'EACH_QUORUM', 'ALL', 'ANY', 'SERIAL', 'LOCAL_SERIAL',
 ];
 const NUMERIC_TYPE = /^(tinyint|smallint|int|bigint|varint|counter|float|double|decimal)$/;
+const TIME_TYPE = /^(timestamp|date)$/;
+const TEXT_TYPE = /^(text|varchar|ascii)$/;
+const DAY_SECONDS = 86_400;
 
 // Kept while the user visits other pages, but never stored: a statement may contain a password.
 const draft = { script: '', consistency: 'ONE', trace: false };
@@ -26,14 +30,64 @@ function rowTable({ columns, rows }) {
     h('tbody', rows.map((row) => h('tr', row.map((cell, index) => h(`td.${align[index]}`, value(cell))))))));
 }
 
+/**
+ * Pivots a time-bucketed result: a time, then numbers and at most one text column that splits them
+ * into groups. Returns null for any other result, or if a group has two rows for one time.
+ */
+function timeSeries(columns, rows) {
+  const indexesOf = (pattern) => [...columns.keys()].filter((index) => pattern.test(columns[index].type));
+  const [numeric, [split]] = [indexesOf(NUMERIC_TYPE), indexesOf(TEXT_TYPE)];
+  const hasShape = numeric.length && columns.length === 1 + numeric.length + (split ? 1 : 0);
+  if (!hasShape || !TIME_TYPE.test(columns[0].type)) return null;
+  const secondsOf = ([time]) => Date.parse(time) / 1000;
+  const timed = rows.filter((row) => Number.isFinite(secondsOf(row)));
+  const times = [...new Set(timed.map(secondsOf))].sort((a, b) => a - b);
+  const groups = [...Map.groupBy(timed, (row) => (split ? String(row[split]) : ''))]
+    .map(([name, members]) => ({ name, rows: new Map(members.map((row) => [secondsOf(row), row])) }))
+    .sort((a, b) => a.name.localeCompare(b.name));
+  if (times.length < 2 || format.sum(groups, (group) => group.rows.size) < timed.length) return null;
+  const line = (label, group, column) => ({
+    label,
+    values: times.map((time) => parseFloat(group.rows.get(time)?.[column]))
+      .map((value) => (Number.isFinite(value) ? value : null)),
+  });
+  const charts = split
+    ? numeric.map((column) => ({
+      title: `${columns[column].name} by ${columns[split].name}`,
+      lines: groups.map((group) => line(group.name || '(empty)', group, column)),
+    }))
+    : [{ title: `By ${columns[0].name}`, lines: numeric.map((column) => line(columns[column].name, groups[0], column)) }];
+  return { times, charts };
+}
+
+function resultCharts(signal, { times, charts }, note) {
+  // Omits the parts of the time that say nothing about these buckets.
+  const isDaily = times.every((time) => time % DAY_SECONDS === 0);
+  const [start, end] = isDaily ? [0, 10] : times.at(-1) - times[0] < DAY_SECONDS ? [11, 19] : [5, 16];
+  const utcLabel = (millis) => new Date(millis).toISOString().slice(start, end).replace('T', ' ');
+  return charts.map(({ title, lines }) => {
+    const shown = lines.slice(0, COLOR_COUNT);
+    const series = shown.map(({ label }, index) => ({ label, stroke: color(index) }));
+    const isZero = shown.every(({ values }) => values.every((value) => !value));
+    const chart = timeChart(signal, series, format.compact, isZero ? 1 : 0, utcLabel);
+    chart.update([times, ...shown.map(({ values }) => values)]);
+    const notes = [shown.length < lines.length && `first ${shown.length} of ${lines.length} series`, note];
+    return h('figure', h('figcaption', title, ' ', muted(notes.filter(Boolean).join(', '))), chart.element);
+  });
+}
+
 /** One statement's result, which is fetched a page at a time. */
 class Result {
   element = h('section.card.result');
-  // The paging state and first row number of each page up to the current one.
+  // The paging state, first row number and rows of each page up to the current one.
   #pages = [];
+  // Aborted to destroy the charts that are shown.
+  #charts = new AbortController();
 
-  constructor(request) {
+  /** `signal` is aborted when the result is no longer shown. */
+  constructor(request, signal) {
     this.request = request;
+    this.signal = signal;
   }
 
   #show(...content) {
@@ -43,6 +97,7 @@ class Result {
 
   /** Shows the last of `pages`, and returns its result, or null if it failed. */
   async load(pages = [{ state: null, offset: 0 }]) {
+    this.#charts.abort();
     this.#show(loading('Running…'));
     const startedAt = performance.now();
     let response;
@@ -59,10 +114,20 @@ class Result {
     const { result, warnings, trace_id: traceId } = response;
     const elapsed = format.micros((performance.now() - startedAt) * 1000);
     const trace = h('div.trace');
-    this.#show(warnings.map((warning) => notice('warning', warning)), result.rows && rowTable(result),
-      this.#footer(result, elapsed), trace);
+    pages.at(-1).rows = result.rows;
+    this.#show(warnings.map((warning) => notice('warning', warning)),
+      result.rows && [this.#chart(result), rowTable(result)], this.#footer(result, elapsed), trace);
     if (traceId) trace.append(await api.admin('trace', { id: traceId }).then(waterfall, failure));
     return result;
+  }
+
+  /** Charts the rows of all pages up to the current one, if they are a time series. */
+  #chart({ columns, paging_state: state }) {
+    const rows = this.#pages.flatMap((page) => page.rows);
+    const series = !this.signal.aborted && timeSeries(columns, rows);
+    this.#charts = new AbortController();
+    const signal = AbortSignal.any([this.signal, this.#charts.signal]);
+    return series && resultCharts(signal, series, state && `first ${rows.length} rows; Next adds more`);
   }
 
   #footer({ rows, paging_state: state, keyspace, schema_changed: isSchemaChange }, elapsed) {
@@ -128,16 +193,21 @@ export function editorPage({ query, signal }) {
     input.setSelectionRange(input.value.length - statement.length, input.value.length);
   });
 
+  let shownResults = new AbortController();
+  signal.addEventListener('abort', () => shownResults.abort());
+
   async function run() {
     const script = input.value.slice(input.selectionStart, input.selectionEnd).trim() || input.value;
     const options = { consistency: draft.consistency, trace: draft.trace };
     button.disabled = true;
+    shownResults.abort();
+    shownResults = new AbortController();
     try {
       const statements = await api.call('split', { script });
       results.replaceChildren(statements.length ? '' : empty('Enter a statement'));
       for (const [index, statement] of statements.entries()) {
         if (signal.aborted) break;
-        const result = new Result({ statement, ...options });
+        const result = new Result({ statement, ...options }, shownResults.signal);
         results.append(result.element);
         const outcome = await result.load();
         if (outcome?.schema_changed) refreshTables();

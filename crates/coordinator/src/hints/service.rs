@@ -562,6 +562,7 @@ fn encode_delivery(state: &ClusterState, hint: &Hint) -> Bytes {
     let filtered = without_dropped_tables(state, hint);
     mutation_message::encode(&MutationMessage {
         paxos_ballot: None,
+        sources: &[],
         placement_epoch: state.required_epoch(),
         write_epoch: hint.write_epoch,
         mutation: filtered.as_ref().unwrap_or(&hint.mutation),

@@ -313,6 +313,7 @@ impl Proposer {
                 "Mutation of {bytes} bytes is too large for the maximum size of {bytes_max} bytes"
             )));
         }
+        self.coordinator.check_capture_size(&electorate.state, &[mutation], overhead)?;
         self.coordinator.check_replicas(&electorate.state, &[mutation], consistency).map(drop)
     }
 

@@ -195,11 +195,12 @@ impl ReadContext {
     }
 
     /// Sends a read repair to a replica, or applies it locally. Falls back to `spares` if the
-    /// replica rejects it.
+    /// replica rejects it. See [`MutationMessage::sources`] for `sources`.
     pub(super) fn read_repair(
         &mut self,
         contact: &ReadReplica,
         mutation: &[u8],
+        sources: &[[u8; 16]],
         spares: Vec<ReadReplica>,
     ) -> Result<(), ReplicaError> {
         self.services.metrics.read_repairs.increment();
@@ -212,10 +213,11 @@ impl ReadContext {
                 placement_epoch,
                 write_epoch,
                 paxos_ballot: None,
+                sources,
                 mutation,
             })
         };
-        self.repair_pending_replicas(mutation, &payload);
+        self.repair_pending_replicas(mutation, sources, &payload);
         let recipient = contact.host_id;
         if !contact.is_self {
             let read_repair =
@@ -223,7 +225,7 @@ impl ReadContext {
             self.send_read_repair(contact, read_repair);
             return Ok(());
         }
-        match self.apply_read_repair(mutation) {
+        match self.apply_read_repair(mutation, sources) {
             Err(error) if error.is_disk_full() => {
                 let read_repair =
                     ReadRepair { payload: payload(), replica: recipient, recipient, spares };
@@ -233,16 +235,26 @@ impl ReadContext {
         }
     }
 
-    fn apply_read_repair(&mut self, mutation: &[u8]) -> Result<(), ReplicaError> {
+    fn apply_read_repair(
+        &mut self,
+        mutation: &[u8],
+        sources: &[[u8; 16]],
+    ) -> Result<(), ReplicaError> {
         let (replica, origin) = (&self.services.replica, WriteOrigin::ReadRepair);
-        let position = replica.apply(&[mutation], self.placement_epoch, origin)?;
+        let position =
+            replica.apply_read_repair(mutation, sources, self.placement_epoch, origin)?;
         self.hold_until = self.hold_until.max(position);
         Ok(())
     }
 
     /// Sends the read repair to pending replicas, possibly including this node, which may already
     /// have streamed the partition. Does not wait.
-    fn repair_pending_replicas(&mut self, mutation: &[u8], payload: &dyn Fn() -> Bytes) {
+    fn repair_pending_replicas(
+        &mut self,
+        mutation: &[u8],
+        sources: &[[u8; 16]],
+        payload: &dyn Fn() -> Bytes,
+    ) {
         let (Some(planner), Ok(parsed_mutation)) =
             (self.planner.clone(), MutationRef::parse(mutation))
         else {
@@ -253,7 +265,7 @@ impl ReadContext {
                 drop(self.services.internode.send(&replica.target, Verb::Mutation, payload()));
                 continue;
             }
-            drop(self.apply_read_repair(mutation));
+            drop(self.apply_read_repair(mutation, sources));
         }
     }
 

@@ -34,6 +34,8 @@ pub(super) struct ReadExecutor {
     reconciliation: Reconciliation,
     /// Contact index of each merge input.
     inputs: Indexes,
+    /// Contacts that were inputs of any round. A read repair can span rounds.
+    sources: Indexes,
     /// Contacts that are not inputs and have not failed.
     spares: Indexes,
     /// Set once replicas diverge. Digests are no longer requested.
@@ -97,6 +99,7 @@ impl ReadExecutor {
         };
         ReadExecutor {
             inputs: (0..block_for).collect(),
+            sources: Indexes::new(),
             spares: (block_for..contacts.replicas.len()).collect(),
             contacts: ReplicaCandidates { block_for, ..contacts },
             base_command: base,
@@ -712,6 +715,11 @@ impl ReadExecutor {
         if !context.yield_per_page {
             self.base_command.rows_max = self.base_command.rows_max.saturating_mul(2);
         }
+        for input in &self.inputs {
+            if !self.sources.contains(input) {
+                self.sources.push(*input);
+            }
+        }
         let Some(round) = self.round.take() else { return Vec::new() };
         for request in &round.requests {
             let has_failed = matches!(request.state, RequestState::Failed);
@@ -731,12 +739,17 @@ impl ReadExecutor {
         if !self.has_diverged {
             return Ok(());
         }
+        let schema = context.services.replica.metadata().schema();
+        let table = schema.table_by_id(self.base_command.read.table);
+        let inputs = self.sources.iter().filter(|_| table.is_some_and(|t| t.has_change_log()));
+        let sources = inputs.filter_map(|input| self.contacts.replicas.get(*input));
+        let sources: Vec<_> = sources.map(|replica| replica.host_id.0).collect();
         for read_repair in self.reconciliation.take_read_repairs()? {
             if let Some(contact) = self.input_contact(read_repair.replica) {
                 let spares =
                     self.spares.iter().filter_map(|index| self.contacts.replicas.get(*index));
                 let spares = spares.filter(|spare| !spare.is_self).cloned().collect();
-                context.read_repair(contact, &read_repair.mutation, spares)?;
+                context.read_repair(contact, &read_repair.mutation, &sources, spares)?;
             }
         }
         if self.reconciliation.is_read_repair_incomplete() {

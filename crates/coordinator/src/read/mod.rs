@@ -64,6 +64,7 @@ use crate::placement::ReplicaNode;
 pub use error::ReadError;
 pub use latency::{LatencyTracker, SpeculativeRetryPolicy};
 pub use metrics::ReadMetrics;
+pub use plan::ScanRange;
 pub use replicated::ReplicatedRead;
 pub use source::{Read, ReadParams, ResumePoint};
 pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, is_finished};

@@ -1,9 +1,11 @@
 //! Read planning: splits a read into subreads and selects the replicas for each.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
+use helenus_cluster::members::PARTIAL_AGGREGATES_LEVEL;
 use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
 use helenus_storage::{Partitions, ReadCommand};
 use smallvec::SmallVec;
@@ -12,7 +14,7 @@ use super::{Planner, ReadParams, ReadReplica, ReplicaCandidates, SpeculativeRetr
 use crate::consistency_level::BlockFor;
 use crate::placement::{NodeIndex, NodeIndexes, PlacedRange, Placement, ReplicaNode};
 use crate::requests::Coordinator;
-use helenus_common::error::Result;
+use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 
@@ -27,6 +29,17 @@ pub(super) struct ReadPlan {
     pub(super) subreads: Vec<Subread>,
     /// Placement epoch.
     pub(super) epoch: u64,
+}
+
+/// A token range whose partial aggregates any of the same nodes can compute.
+#[derive(Debug, Clone)]
+pub struct ScanRange {
+    /// The start bound.
+    pub start: PartitionBound,
+    /// The end bound.
+    pub end: PartitionBound,
+    /// Live replicas, preferred first. If there are none, the coordinator must read the range.
+    pub replicas: Arc<[ReadReplica]>,
 }
 
 #[derive(Clone, Copy)]
@@ -46,6 +59,53 @@ struct ReplicaGroup {
 type ReplicaGroups = SmallVec<[ReplicaGroup; 1]>;
 
 impl Coordinator {
+    /// Splits the token range of an aggregate query by replica set, in token order.
+    ///
+    /// Replicas in other data centers and those that have missed writes are listed only if there
+    /// are no others. Until all members support partial aggregates, no replicas are listed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if too few replicas of some range are up, or if `command` does not select a range.
+    pub fn plan_scan(
+        &self,
+        keyspace: KeyspaceId,
+        consistency: Consistency,
+        command: &ReadCommand,
+    ) -> Result<Vec<ScanRange>> {
+        let Partitions::Range { start, end } = &command.partitions else {
+            return Err(Error::server("a scan requires a token range"));
+        };
+        let state = self.metadata.state();
+        let placement = self.locator.placement(&state, keyspace)?;
+        if state.feature_level < PARTIAL_AGGREGATES_LEVEL
+            || placement.is_local_only()
+            || consistency == Consistency::NodeLocal
+        {
+            let (start, end) = (start.clone(), end.clone());
+            return Ok(vec![ScanRange { start, end, replicas: Arc::default() }]);
+        }
+        let (block_for, now) = (placement.block_for(consistency), self.clock.monotonic());
+        let groups = self.group_ranges(&placement, &block_for, consistency, false, (start, end))?;
+        let to_range = |group: ReplicaGroup| {
+            let affinity = affinity_key(&group.partitions);
+            let Partitions::Range { start, end } = group.partitions else { return None };
+            let mut ranked: Vec<_> = (group.nodes.iter())
+                .filter_map(|index| {
+                    let node = placement.node(*index)?;
+                    let (is_stale, latency) = self.replica_rank(node, now);
+                    let order = (latency, !node.is_self, mix(affinity, *index));
+                    Some(((!node.is_local_dc, is_stale), order, node))
+                })
+                .collect();
+            ranked.sort_unstable_by_key(|(tier, order, _)| (*tier, *order));
+            let best = ranked.chunk_by(|a, b| a.0 == b.0).next().unwrap_or_default();
+            let replicas = best.iter().map(|(_, _, node)| ReadReplica::from(*node)).collect();
+            Some(ScanRange { start, end, replicas })
+        };
+        Ok(groups.into_iter().filter_map(to_range).collect())
+    }
+
     /// Plans a replicated read to replace a local one.
     ///
     /// Returns `None` if there is no other replica, and at NODE_LOCAL.
@@ -89,8 +149,13 @@ impl Coordinator {
         let is_all_local = match &command.partitions {
             Partitions::Single(key) => is_local(key),
             Partitions::Many(keys) => keys.iter().all(is_local),
-            Partitions::Range { .. } => {
-                let is_local_range = |range| is_local_range(&placement, &range);
+            Partitions::Range { start, end } => {
+                // An aggregate runs on a replica of its range. Other range reads keep their spare
+                // replicas unless this node has all of the data.
+                let is_local_range = |range| {
+                    is_local_range(&placement, &range)
+                        || (params.yield_per_page && intersect(&range, start, end).is_none())
+                };
                 block_for.total() <= 1
                     && placement.ranges().into_iter().all(is_local_range)
                     && (prefer_local || !self.is_local_disk_slow(&placement))

@@ -109,10 +109,7 @@ impl Coordinator {
                 }
                 Poll::Ready(reason) => {
                     monitor.on_queued(self.clock.monotonic())?;
-                    let pool = match reason {
-                        ReadStatus::NeedsBlocks(_) => self.workers.disk(),
-                        _ => self.workers.compute(),
-                    };
+                    let pool = self.workers.for_read(&reason);
                     let (coordinator, context, mut worker_monitor) =
                         (self.clone(), context.clone(), monitor.take());
                     // Boxed to keep this future small for reads that only wait for replicas.

@@ -8,6 +8,9 @@ use futures_util::future::select;
 use helenus_backup::{BackupError, BackupHost, RestoreOptions};
 use helenus_common::config::BackupUrl;
 use helenus_platform::runtime::BoxFuture;
+use helenus_replica::outbox::QueueId;
+use helenus_replica::{LocalReplica, ReplicaError};
+use helenus_storage::model::TableId;
 use serde_json::{Value, to_value};
 
 use super::AdminService;
@@ -18,6 +21,7 @@ use crate::tasks::TaskTracker;
 
 pub(crate) struct NodeBackupHost {
     pub(crate) store: Arc<LocalStore>,
+    pub(crate) replica: LocalReplica,
     pub(crate) tasks: TaskTracker,
 }
 
@@ -32,6 +36,20 @@ impl BackupHost for NodeBackupHost {
 
     fn renew_counter_id(&self) -> Result<(), String> {
         self.store.renew_counter_id().map_err(|error| error.to_string())
+    }
+
+    fn signal_resync(&self, table: TableId) -> BoxFuture<'_, Result<(), String>> {
+        let signal = async move {
+            loop {
+                let space_freed = self.replica.space_freed();
+                match self.store.outbox.append_resync(QueueId::changes(table)) {
+                    Err(ReplicaError::MemtablesFull) => space_freed.await,
+                    Ok(Some(position)) => return self.replica.wait_until_durable(position).await,
+                    result => return result.map(drop),
+                }
+            }
+        };
+        Box::pin(async { signal.await.map_err(|e| format!("signalling CDC consumers: {e}")) })
     }
 }
 

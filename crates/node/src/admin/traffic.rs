@@ -370,7 +370,11 @@ pub(super) fn pool_stats(
         });
     }
     for (name, pool) in store.workers.stats() {
-        let name = if name == "disk" { "DiskReads" } else { "LongRequests" };
+        let name = match name {
+            "disk" => "DiskReads",
+            "scan" => "ScanDiskReads",
+            _ => "LongRequests",
+        };
         pools.push(PoolRow {
             all_time_blocked: pool.rejected,
             ..row(name, pool.active, pool.pending as u64, pool.completed)

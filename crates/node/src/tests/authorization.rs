@@ -20,7 +20,7 @@ const MASKED_TABLE: &str = "CREATE TABLE k.m (k int, c timestamp, open int, \
 struct SecuredNode {
     node: Node,
     client: Identity,
-    _fixture: Fixture,
+    fixture: Fixture,
 }
 
 impl SecuredNode {
@@ -30,7 +30,7 @@ impl SecuredNode {
             AuthConfig { authenticator, superuser_password, bcrypt_cost: 4, ..Default::default() };
         let node = fixture.open_with(Config { auth, ..Config::default() }).unwrap();
         create_test_tables(&node);
-        let mut secured = SecuredNode { node, client: Identity::Anonymous, _fixture: fixture };
+        let mut secured = SecuredNode { node, client: Identity::Anonymous, fixture };
         secured.admin(&[
             "CREATE ROLE r WITH LOGIN = true",
             MASKED_TABLE,
@@ -277,4 +277,27 @@ fn paging_over_a_masked_key_needs_select_masked() {
     assert_denied(fetch(Some(3), Some(&state)), "would reveal the masked primary key");
     secured.admin(&["GRANT SELECT_MASKED ON k.m TO r"]);
     assert_eq!(format_rows(fetch(Some(3), Some(&state)).unwrap()), "-1");
+}
+
+#[test]
+fn change_log_has_the_permissions_and_masks_of_its_base_table() {
+    let secured = SecuredNode::new(Authenticator::Password);
+    secured.admin(&[
+        "ALTER TABLE k.m WITH cdc = true",
+        "UPDATE k.m SET n = 7, e['a'] = 1, e['b'] = null WHERE k = 1 AND c = 1",
+        "GRANT SELECT ON k.m_cdc_log TO r",
+    ]);
+    let select = r#"SELECT k, s, n, e, "cdc$deleted_elements_e" FROM k.m_cdc_log"#;
+    for cql in [select, "SELECT * FROM k.m_cdc_streams"] {
+        secured.assert_denied(cql, "no SELECT permission on <table k.m>");
+    }
+    secured.admin(&["GRANT SELECT ON k.m TO r"]);
+    secured.fixture.runtime.run_for(Duration::from_secs(1));
+    let masked = secured.rows(select);
+    assert!(masked.contains("-1") && !masked.contains(['7', 'a', 'b']), "{masked}");
+    assert!(secured.rows("SELECT x FROM k.m_cdc_log").contains("null"), "x was not written");
+    secured.assert_denied(&format!("{select} WHERE n = 7 ALLOW FILTERING"), "masked columns [n]");
+    secured.admin(&["GRANT UNMASK ON k.m TO r"]);
+    let clear = secured.rows(select);
+    assert!(["7", "{'a': 1}", "{'b'}"].iter().all(|value| clear.contains(value)), "{clear}");
 }

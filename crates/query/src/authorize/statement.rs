@@ -33,7 +33,7 @@ pub(crate) fn authorize_batch(request: &Request<'_>, plans: &[&ModifyPlan]) -> R
 }
 
 fn table_resource(table: &Table) -> Resource {
-    Resource::Table(table.keyspace.clone(), table.name.clone())
+    Resource::Table(table.keyspace.clone(), table.cdc_base_name().unwrap_or(&table.name).to_owned())
 }
 
 impl Authorizer<'_> {

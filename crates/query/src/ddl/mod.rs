@@ -23,7 +23,7 @@ use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
 
 use helenus_common::config::Guardrails as Limits;
 use helenus_common::error::{Error, Result};
-use helenus_schema::{Change, Keyspace, KeyspaceKind, Properties, Property, Schema};
+use helenus_schema::{Change, Keyspace, KeyspaceKind, Properties, Property, Schema, Table};
 
 /// Cassandra's limit.
 const KEYSPACE_NAME_CHARS_MAX: usize = 48;
@@ -93,6 +93,29 @@ pub fn plan(schema: &Schema, context: &DdlContext<'_>, statement: &Statement) ->
         Statement::DropIndex(drop) => index::drop(schema, context, drop),
         other => unsupported::plan(schema, context, other),
     }
+}
+
+/// Rejects a statement on a table that the server maintains for change data capture. The consumers
+/// table may be dropped once its keyspace has no change log.
+pub(crate) fn check_cdc_tables(schema: &Schema, plan: &DdlPlan) -> Result<()> {
+    let table = match plan.changes.first() {
+        Some(Change::PutTable(table)) => schema.table_by_id(table.id),
+        Some(Change::DropTable { keyspace, id, .. }) => {
+            let mut tables = existing_keyspace(schema, keyspace)?.tables.values();
+            schema.table_by_id(*id).filter(|_| tables.any(|table| table.has_change_log()))
+        }
+        _ => None,
+    };
+    table.filter(|table| table.is_cdc_table()).map_or(Ok(()), |table| Err(cdc_table_error(table)))
+}
+
+/// Returns the error for an attempt to change a table of change data capture.
+pub(crate) fn cdc_table_error(table: &Table) -> Error {
+    let base = table.cdc_base_name().unwrap_or("the tables of its keyspace");
+    Error::invalid(format!(
+        "Table {}.{} is maintained by change data capture; use the cdc option of {base} instead",
+        table.keyspace, table.name
+    ))
 }
 
 /// Returns the keyspace of `name`, defaulting to the session's.

@@ -84,7 +84,9 @@ pub(super) fn alter(
         }
     }
     warnings.splice(0..0, guard.into_warnings());
-    if table == **old_table {
+    // Repeating the option creates the log of a table on which an older version has set it.
+    let lacks_change_log = table.options.cdc && !table.has_change_log();
+    if table == **old_table && !lacks_change_log {
         return Ok(DdlPlan { warnings, ..DdlPlan::no_op() });
     }
     let change = Change::PutTable(Arc::new(table));

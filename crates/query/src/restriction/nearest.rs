@@ -39,7 +39,10 @@ impl AnnOrdering {
         let mut by_vector =
             orderings.iter().filter_map(|ordering| Some((ordering, ordering.ann_of.as_ref()?)));
         let Some((ordering, vector)) = by_vector.next() else { return Ok(None) };
-        let (column, definition) = find_column(table, ordering.column.as_str())?;
+        let ast::Selector::Column(name) = &ordering.selector else {
+            return Err(Error::invalid("ANN ordering is only supported on float vector indexes"));
+        };
+        let (column, definition) = find_column(table, name.as_str())?;
         let column_name = definition.name.clone();
         let vector =
             compiler.compile(vector, &Receiver::new(&column_name, definition.ty.clone()))?;

@@ -1,11 +1,15 @@
-//! `GROUP BY`: validation, and the key that identifies a group.
+//! Plans aggregates and `GROUP BY`.
 
 use cql_lite::ast;
+use cql_lite::types::CqlType;
+use cql_lite::types::functions::aggregates::{Accumulator, AggregateFunction};
 
 use crate::restriction::{ColumnRef, Restrictions};
 use helenus_common::error::{Error, Result};
 use helenus_schema::ColumnKind;
+use helenus_storage::model::ColumnId;
 
+use super::columns::NeededColumns;
 use super::selector::{Selector, SelectorCompiler};
 
 /// Functions that are monotonic in their first argument and therefore keep the rows of a group
@@ -14,19 +18,184 @@ use super::selector::{Selector, SelectorCompiler};
 const MONOTONIC_FUNCTIONS: [&str; 4] =
     ["system.floor", "system.todate", "system.totimestamp", "system.tounixtimestamp"];
 
-/// The grouping of an aggregate query.
-#[derive(Debug, Clone)]
-pub(crate) struct Aggregates {
-    /// The group key: the partition key, then clustering columns, of which the last may be the
-    /// argument of a monotonic function. `None` if all rows form one group.
-    pub(crate) group_by: Option<Vec<Selector>>,
+/// Bounds the memory of one group, which no guardrail limits while a step runs.
+const SKETCHES_MAX: usize = 256;
+
+/// How rows are assigned to groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Grouping {
+    /// All rows form one group.
+    Single,
+    /// By a prefix of the primary key, so that the rows of a group are adjacent.
+    PrimaryKey,
+    /// By any expressions. No group is complete before the last row.
+    Hash,
 }
 
-/// Compiles the `GROUP BY` clause into a group key.
+/// An aggregate in the selection.
+#[derive(Debug)]
+pub(super) struct AggregateCall {
+    pub(super) function: AggregateFunction,
+    pub(super) argument: Option<Selector>,
+}
+
+/// The groups and aggregates of a query.
+#[derive(Debug)]
+pub(super) struct Aggregates {
+    pub(super) grouping: Grouping,
+    /// The group key, with the types by which its values compare. For [`Grouping::PrimaryKey`], it
+    /// omits the partition key, and its last element may be a monotonic function.
+    pub(super) key: Vec<(Selector, CqlType)>,
+    /// In the order of their indexes.
+    pub(super) calls: Vec<AggregateCall>,
+    /// Whether the inputs read the partition key or static columns.
+    pub(super) reads_partition: bool,
+    pub(super) reads_clustering: bool,
+    /// Whether the inputs read regular columns.
+    pub(super) reads_cells: bool,
+    /// Whether a filter tests the partition key or static columns.
+    pub(super) filters_partitions: bool,
+    /// The columns of a group's first row that the result shows.
+    pub(super) first_row_columns: Vec<ColumnId>,
+}
+
+impl Aggregates {
+    /// Plans the aggregates in `outputs` and the `GROUP BY` clause, if there are any.
+    pub(super) fn compile(
+        compiler: &mut SelectorCompiler<'_, '_>,
+        statement: &ast::Select,
+        outputs: &[Selector],
+        restrictions: &Restrictions,
+    ) -> Result<Option<Aggregates>> {
+        let (grouping, key) = match primary_key_groups(compiler, statement, restrictions) {
+            Ok(None) => (Grouping::Single, Vec::new()),
+            // A sample is not read in order.
+            Ok(Some(mut key)) if statement.scan_limit.is_none() => {
+                (Grouping::PrimaryKey, key.split_off(compiler.table.partition_key.len()))
+            }
+            Err(error) if !statement.allow_filtering => return Err(error),
+            _ => (Grouping::Hash, hash_groups(compiler, statement)?),
+        };
+        let mut calls = Vec::new();
+        outputs.iter().for_each(|output| collect_calls(output, &mut calls));
+        if calls.is_empty() && grouping == Grouping::Single {
+            return Ok(None);
+        }
+        calls.sort_by_key(|(index, _)| *index);
+        let calls: Vec<AggregateCall> = calls.into_iter().map(|(_, call)| call).collect();
+        if calls.iter().filter(|call| call.function.is_approximate()).count() > SKETCHES_MAX {
+            return Err(Error::invalid(format!(
+                "A query cannot have more than {SKETCHES_MAX} approximate aggregates"
+            )));
+        }
+        let mut shown = NeededColumns { skips_aggregates: true, ..NeededColumns::default() };
+        outputs.iter().for_each(|output| shown.add_selector(output));
+        restrictions.nearest.iter().for_each(|ordering| shown.add(ordering.column));
+        let shown = shown.columns.iter().filter_map(|column| column.definition(compiler.table));
+        let mut needed = NeededColumns::default();
+        let arguments = calls.iter().filter_map(|call| call.argument.as_ref());
+        key.iter().chain(arguments).for_each(|input| needed.add_selector(input));
+        let reads = |kind| needed.columns.iter().any(|column| column.kind == kind);
+        let mut filtered = restrictions.filters.iter().map(|filter| filter.column.kind);
+        Ok(Some(Aggregates {
+            grouping,
+            key: key.into_iter().map(with_key_type).collect(),
+            calls,
+            first_row_columns: shown.map(|column| column.id).collect(),
+            reads_partition: reads(ColumnKind::PartitionKey) || reads(ColumnKind::Static),
+            reads_clustering: reads(ColumnKind::Clustering),
+            reads_cells: reads(ColumnKind::Regular),
+            filters_partitions: filtered
+                .any(|kind| matches!(kind, ColumnKind::PartitionKey | ColumnKind::Static)),
+        }))
+    }
+
+    /// Returns the expressions that are evaluated for each row: the key, then the arguments.
+    pub(super) fn inputs(&self) -> impl Iterator<Item = &Selector> {
+        let arguments = self.calls.iter().filter_map(|call| call.argument.as_ref());
+        self.key.iter().map(|(selector, _)| selector).chain(arguments)
+    }
+
+    /// Returns whether the result can be computed in parts.
+    pub(super) fn is_mergeable(&self) -> bool {
+        self.calls.iter().all(|call| call.function.is_mergeable())
+    }
+
+    /// Returns an empty accumulator for each aggregate.
+    pub(super) fn new_accumulators(&self, is_partial: bool) -> Vec<Accumulator> {
+        let new = |call: &AggregateCall| match is_partial {
+            true => call.function.mergeable_accumulator(),
+            false => call.function.accumulator(),
+        };
+        self.calls.iter().map(new).collect()
+    }
+}
+
+fn collect_calls(selector: &Selector, calls: &mut Vec<(usize, AggregateCall)>) {
+    match selector {
+        Selector::Aggregate { function, argument, index } => {
+            let (function, argument) = ((**function).clone(), argument.as_deref().cloned());
+            calls.push((*index, AggregateCall { function, argument }));
+        }
+        Selector::Call(call) => call.arguments.iter().for_each(|part| collect_calls(part, calls)),
+        Selector::Composite { components: parts, .. } => {
+            parts.iter().for_each(|part| collect_calls(part, calls));
+        }
+        Selector::Field { base, .. }
+        | Selector::Element { base, .. }
+        | Selector::Slice { base, .. } => collect_calls(base, calls),
+        Selector::Column { .. } | Selector::Term { .. } | Selector::CellMetadata { .. } => {}
+    }
+}
+
+/// Pairs an element of a group key with an ordered type that has the same serialized values.
+fn with_key_type(selector: Selector) -> (Selector, CqlType) {
+    let ty = match selector.ty() {
+        CqlType::Counter => CqlType::Bigint,
+        ty if ty.any(&|ty| matches!(ty, CqlType::Duration | CqlType::Counter)) => CqlType::Blob,
+        ty => ty,
+    };
+    (selector, ty)
+}
+
+/// Compiles a `GROUP BY` clause of arbitrary expressions and aliases.
+fn hash_groups(
+    compiler: &mut SelectorCompiler<'_, '_>,
+    statement: &ast::Select,
+) -> Result<Vec<Selector>> {
+    if statement.distinct || statement.per_partition_limit.is_some() {
+        return Err(Error::invalid(
+            "DISTINCT and PER PARTITION LIMIT require a GROUP BY that follows the PRIMARY KEY, and \
+             cannot be combined with USING",
+        ));
+    }
+    let mut key = Vec::new();
+    for mut syntax in &statement.group_by {
+        if let (ast::Selector::Column(name), ast::Selection::List(list)) =
+            (syntax, &statement.selection)
+            && compiler.table.column(name.as_str()).is_none()
+            && let Some(aliased) = list.iter().find(|selected| has_alias(selected, name))
+        {
+            syntax = &aliased.selector;
+        }
+        let previous_count = compiler.aggregate_count;
+        key.push(compiler.compile(syntax, None)?);
+        if compiler.aggregate_count != previous_count {
+            return Err(Error::invalid(format!("Cannot group by the aggregate {syntax}")));
+        }
+    }
+    Ok(key)
+}
+
+pub(super) fn has_alias(selected: &ast::AliasedSelector, name: &ast::Identifier) -> bool {
+    selected.alias.as_ref().is_some_and(|alias| alias.as_str() == name.as_str())
+}
+
+/// Compiles the `GROUP BY` clause into a group key, by Cassandra's rules.
 ///
 /// The clause must list a prefix of the primary key that includes the partition key. It may omit
 /// columns that are restricted by an equality.
-pub(super) fn group_key(
+fn primary_key_groups(
     compiler: &mut SelectorCompiler<'_, '_>,
     statement: &ast::Select,
     restrictions: &Restrictions,

@@ -11,6 +11,8 @@ pub(super) struct NeededColumns {
     pub(super) columns: Vec<ColumnRef>,
     /// The columns whose timestamps or TTLs are selected.
     pub(super) metadata_columns: Vec<ColumnRef>,
+    /// Whether the arguments of aggregates are left out.
+    pub(super) skips_aggregates: bool,
 }
 
 impl NeededColumns {
@@ -40,7 +42,7 @@ impl NeededColumns {
             | Selector::Element { base, .. }
             | Selector::Slice { base, .. } => self.add_selector(base),
             Selector::Aggregate { argument, .. } => {
-                if let Some(argument) = argument {
+                if let Some(argument) = argument.as_ref().filter(|_| !self.skips_aggregates) {
                     self.add_selector(argument);
                 }
             }

@@ -20,14 +20,19 @@ use super::selector::Selector;
 /// The bound values of the terms within a query's selectors.
 #[derive(Debug, Clone)]
 pub(super) struct BoundTerms {
-    values: Vec<Option<Vec<u8>>>,
+    pub(super) values: Vec<Option<Vec<u8>>>,
 }
 
 impl BoundTerms {
     /// Evaluates every term in `selectors`, in traversal order.
-    pub(super) fn new(selectors: &[Selector], environment: &Environment<'_>) -> Result<Self> {
+    pub(super) fn new<'s>(
+        selectors: impl IntoIterator<Item = &'s Selector>,
+        environment: &Environment<'_>,
+    ) -> Result<Self> {
         let mut terms = BoundTerms { values: Vec::new() };
-        selectors.iter().try_for_each(|selector| terms.bind_selector(selector, environment))?;
+        selectors
+            .into_iter()
+            .try_for_each(|selector| terms.bind_selector(selector, environment))?;
         Ok(terms)
     }
 

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
-use cql_lite::types::functions::aggregates::Accumulator;
+use cql_lite::types::duration::Duration as CqlDuration;
 use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_platform::codec::Reader;
-use helenus_storage::model::{ColumnSet, LogPosition, PartitionBound, PositionRange, Slice, Token};
-use helenus_storage::read::NearestNeighbors;
-use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection};
+use helenus_storage::model::{LogPosition, PartitionBound, PositionRange, Slice, Token};
+use helenus_storage::read::{NearestNeighbors, RowFilter};
+use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
 use crate::authorize::RowVisibility;
 use crate::bindings::Bindings;
@@ -33,16 +34,18 @@ use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_fini
 use helenus_schema::{BoundFilter, TableSource};
 use helenus_telemetry::{PartitionAccess, RowCounts};
 
-use super::SelectPlan;
+use super::aggregate::Grouping;
+use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
 use super::evaluate::BoundTerms;
+use super::groups::groups_too_large;
 use super::paging::PagingState;
-use super::selector::Selector;
+use super::read_stats::{AGGREGATE_PAGE_ROWS, InternalPages, ReadStats};
+use super::scan::{RangeScan, ScanLimit};
 use super::sink::{RowSink, SelectLimits, SelectProgress, write_cells};
 use super::sort::Sorter;
+use super::step::Step;
+use super::{ScanLimitTerm, SelectPlan};
 
-/// Aggregates are computed in one request, but their tombstones are counted per internal page. This
-/// is the size of that page unless the client sets one.
-const AGGREGATE_PAGE_ROWS: u64 = 10_000;
 /// Maximum `LIMIT` of an `ANN OF` query, as in Cassandra.
 const TOP_K_MAX: u64 = 1000;
 
@@ -50,6 +53,8 @@ enum RowSource {
     Stored(Read),
     /// A virtual table, with the rows that other nodes have yet to contribute.
     Virtual(VirtualTableRead, Option<RemoteRows>),
+    /// The groups of a token range, which replicas compute in parallel.
+    Scan(Box<RangeScan>),
 }
 
 /// An executing `SELECT`.
@@ -57,15 +62,12 @@ pub(crate) struct SelectExecution {
     plan: Arc<SelectPlan>,
     source: RowSource,
     progress: SelectProgress,
+    /// Receives the rows of an aggregate query that uses a single read.
+    aggregator: Option<Box<Aggregator>>,
     consistency: Consistency,
-    /// The value of `rows_read` when the tombstone count was last reset.
-    tombstone_page_start: u64,
     /// The page size, in rows.
     page_size: u64,
-    /// The highest tombstone count of any page.
-    max_page_tombstones: u64,
-    /// The tombstones of the internal pages before the current one.
-    earlier_tombstones: u64,
+    pages: InternalPages,
     /// The rows of the result, once it is complete.
     rows_returned: u64,
     now: i64,
@@ -94,8 +96,8 @@ impl SelectExecution {
         if plan.sort.is_some() {
             limits.rows = u64::MAX;
         }
-        // A sorted result is a single page, so a paging state can only come from another query.
-        let state = match options.paging_state.filter(|_| plan.sort.is_none()) {
+        // If the result is a single page, a paging state can only come from another query.
+        let state = match options.paging_state.filter(|_| !plan.is_single_page()) {
             Some(bytes) => {
                 masks.as_ref().map_or(Ok(()), |masks| masks.check_paging(&plan.table))?;
                 Some(PagingState::decode(bytes, plan.table.id)?)
@@ -120,10 +122,7 @@ impl SelectExecution {
             read_command(plan, now_seconds, guardrails.tombstone.fail(), &environment)?;
         check_in_guardrails(plan, guardrails, &command, writer)?;
         // Cassandra accepts a paged query, because its pager reads one partition at a time.
-        if consistency.is_serial()
-            && !is_paged
-            && matches!(&command.partitions, Partitions::Many(keys) if keys.len() > 1)
-        {
+        if consistency.is_serial() && !is_paged && command.partitions.keys().len() > 1 {
             return Err(Error::invalid(
                 "SERIAL/LOCAL_SERIAL consistency may only be requested for one partition at a time",
             ));
@@ -140,18 +139,28 @@ impl SelectExecution {
             resume(&mut progress, &mut command.partitions, state);
         }
         context.trace_event(|| describe_read(plan, &command));
-        let source = match plan.table.source {
-            TableSource::Virtual => open_virtual_table(request, plan, command, &progress)?,
-            TableSource::Stored => {
-                for key in command.partitions.keys() {
-                    if services.partitions.should_sample() {
-                        services.partitions.record(
-                            PartitionAccess::Read,
-                            command.table,
-                            key.as_ref(),
-                        );
-                    }
-                }
+        let mut aggregation =
+            bind_aggregates(request, plan, &command, &mut progress, &environment)?;
+        let groups_max = progress.limits.rows.min(progress.limits.page_rows);
+        let scan = aggregation.take_if(|(query, _)| query.is_partial);
+        let source = match (plan.table.source, scan) {
+            (TableSource::Virtual, _) => open_virtual_table(request, plan, command, &progress)?,
+            (TableSource::Stored, Some((query, resume))) => {
+                let template = Step {
+                    query,
+                    keyspace: request.keyspace_id(&plan.table)?,
+                    command,
+                    consistency,
+                    page_rows: page_size,
+                    rows_max: page_size,
+                    groups_max,
+                    resume,
+                };
+                let limit = evaluate_scan_limit(plan, &environment)?;
+                RowSource::Scan(Box::new(RangeScan::new(services, context, template, limit)?))
+            }
+            (TableSource::Stored, None) => {
+                sample_partitions(services, &command);
                 let keyspace = request.keyspace_id(&plan.table)?;
                 let params = read_params(plan, &progress, consistency, page_size);
                 RowSource::Stored(services.coordinator.read(context, keyspace, command, params)?)
@@ -162,11 +171,15 @@ impl SelectExecution {
             plan: Arc::clone(plan),
             source,
             progress,
+            aggregator: aggregation.map(|(query, resume)| {
+                let mut aggregator = Box::new(Aggregator::new(query, resume));
+                aggregator.groups_remaining = groups_max;
+                aggregator.bytes_max = guardrails.aggregate_size as usize;
+                aggregator
+            }),
             consistency,
-            tombstone_page_start: 0,
             page_size,
-            max_page_tombstones: 0,
-            earlier_tombstones: 0,
+            pages: InternalPages::default(),
             rows_returned: 0,
             now: context.timestamp_micros,
             now_seconds,
@@ -182,7 +195,7 @@ impl SelectExecution {
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
         let status = match self.source {
-            RowSource::Virtual(_, Some(_)) => Poll::Pending,
+            RowSource::Virtual(_, Some(_)) | RowSource::Scan(_) => Poll::Pending,
             _ => self.write_rows(services, context, budget, writer)?,
         };
         Ok(match is_finished(&status) {
@@ -206,13 +219,20 @@ impl SelectExecution {
             read.extend(&self.plan.table, rows)?;
         }
         let task = SelectTask { select: self, services: Arc::clone(services) };
+        if let RowSource::Scan(_) = task.select.source {
+            return Box::pin(task.complete_scan(context, output)).await;
+        }
         let task = services.coordinator.complete_read(context, task, status, output).await?;
         Ok(task.select.newest_position())
     }
 
-    /// Returns the memory held by rows buffered for sorting.
-    pub(crate) fn sort_buffer_bytes(&self) -> usize {
-        self.progress.sorter.bytes()
+    /// Returns the memory held by groups and by rows buffered for sorting.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        let group_bytes = match (&self.source, &self.aggregator) {
+            (RowSource::Scan(scan), _) => scan.bytes(),
+            (_, aggregator) => aggregator.as_ref().map_or(0, |a| a.groups.bytes()),
+        };
+        self.progress.sorter.bytes() + group_bytes
     }
 
     /// Writes rows until the read must wait or the page is complete.
@@ -224,7 +244,7 @@ impl SelectExecution {
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Poll<ReadStatus>> {
         let coordinator = &services.coordinator;
-        let mut sink = RowSink {
+        let mut rows = RowSink {
             plan: &self.plan,
             progress: &mut self.progress,
             writer,
@@ -232,25 +252,35 @@ impl SelectExecution {
             now_seconds: self.now_seconds,
             random: &*services.random,
         };
+        let aggregator = &mut self.aggregator;
         let status = match &mut self.source {
-            RowSource::Virtual(read, _) => Poll::Ready(read.read(&mut sink)?),
+            RowSource::Virtual(read, _) => Poll::Ready(read.read(sink(&mut rows, aggregator))?),
             RowSource::Stored(read) => {
-                let mut status = read.try_read(coordinator, &mut sink, budget);
+                let mut status = read.try_read(coordinator, sink(&mut rows, aggregator), budget);
                 // If the disk is merely slow, range reads switch replicas between pages, and other
                 // reads only before their first row.
                 let is_blocked = matches!(status, Ok(Poll::Ready(ReadStatus::NeedsBlocks(_))))
-                    && sink.progress.key.is_none()
+                    && aggregator.as_ref().map_or(&rows.progress.key, |a| &a.key).is_none()
                     && !read.is_range_read();
                 if is_blocked || status.is_err() {
                     let params =
-                        read_params(&self.plan, sink.progress, self.consistency, self.page_size);
+                        read_params(&self.plan, rows.progress, self.consistency, self.page_size);
                     if coordinator.fail_over(context, read, params)? {
-                        status = read.try_read(coordinator, &mut sink, budget);
+                        status = read.try_read(coordinator, sink(&mut rows, aggregator), budget);
                     }
                 }
                 status?
             }
+            RowSource::Scan(scan) => {
+                scan.merge(services)?;
+                let groups = scan.groups.take_complete(scan.is_finished);
+                scan.is_finished |= !rows.emit_groups(groups, scan.scanned_fraction())?;
+                if scan.is_finished { Poll::Ready(ReadStatus::Done) } else { Poll::Pending }
+            }
         };
+        if let Some(aggregator) = aggregator {
+            emit_aggregated(services, aggregator, &status, &mut rows)?;
+        }
         if let Some(error) = self.progress.failure.take() {
             return Err(error);
         }
@@ -260,7 +290,10 @@ impl SelectExecution {
         if let Poll::Ready(ReadStatus::TombstoneLimit) = status {
             return Err(coordinator.too_many_tombstones(self.consistency));
         }
-        self.count_tombstones();
+        if let RowSource::Stored(read) = &mut self.source {
+            let page_rows = if self.aggregator.is_some() { self.page_size } else { u64::MAX };
+            self.pages.update(read, self.progress.rows_read, page_rows);
+        }
         if is_finished(&status) {
             self.finish(services, writer)?;
             if let Some(span) = &context.trace {
@@ -276,26 +309,26 @@ impl SelectExecution {
         Ok(status)
     }
 
-    fn row_counts(&self) -> RowCounts {
-        let read = self.stored_read();
-        let replicas = read.map(Read::scanned_by_replicas).unwrap_or_default();
-        let local_tombstones = self.earlier_tombstones + read.map_or(0, Read::tombstones);
-        RowCounts {
-            read: self.progress.rows_read.max(replicas.rows),
-            returned: self.rows_returned,
-            tombstones: local_tombstones.max(replicas.tombstones),
+    fn read_stats(&self) -> ReadStats {
+        let rows = self.progress.rows_read;
+        match &self.source {
+            RowSource::Stored(read) => self.pages.stats(read, rows),
+            RowSource::Virtual(..) => ReadStats { rows, ..ReadStats::default() },
+            RowSource::Scan(scan) => scan.stats,
         }
     }
 
-    fn stored_read(&self) -> Option<&Read> {
-        match &self.source {
-            RowSource::Stored(read) => Some(read),
-            RowSource::Virtual(..) => None,
-        }
+    fn row_counts(&self) -> RowCounts {
+        let ReadStats { rows, tombstones, .. } = self.read_stats();
+        RowCounts { read: rows, returned: self.rows_returned, tombstones }
     }
 
     fn newest_position(&self) -> Option<LogPosition> {
-        self.stored_read().map(Read::newest_position)
+        match &self.source {
+            RowSource::Stored(read) => Some(read.newest_position()),
+            RowSource::Virtual(..) => None,
+            RowSource::Scan(scan) => Some(scan.hold_until),
+        }
     }
 
     /// Returns the token of the current partition, for warnings and errors.
@@ -303,21 +336,7 @@ impl SelectExecution {
         if self.progress.masks.as_ref().is_some_and(|masks| masks.hides_tokens()) {
             return None;
         }
-        self.stored_read()?.partition().map(|key| key.token)
-    }
-
-    /// Tracks the highest per-page tombstone count, and starts each internal page of an aggregate
-    /// query.
-    fn count_tombstones(&mut self) {
-        let RowSource::Stored(read) = &mut self.source else { return };
-        self.max_page_tombstones = self.max_page_tombstones.max(read.tombstones());
-        let rows_read = self.progress.rows_read;
-        if self.plan.aggregates.is_some() && rows_read - self.tombstone_page_start >= self.page_size
-        {
-            self.tombstone_page_start = rows_read;
-            self.earlier_tombstones += read.tombstones();
-            read.begin_page();
-        }
+        self.read_stats().token
     }
 
     fn result_too_large_error(&self, services: &Services) -> Error {
@@ -325,25 +344,33 @@ impl SelectExecution {
     }
 
     fn finish(&mut self, services: &Services, writer: &mut ResponseWriter<'_>) -> Result<()> {
-        if let Some(aggregates) = &self.plan.aggregates {
-            // Without `GROUP BY` there is always exactly one group, even if it is empty.
-            let has_open_group = self.progress.group_key.is_some();
-            let needs_single_group =
-                aggregates.group_by.is_none() && self.progress.rows_emitted == 0;
-            let under_limit = self.progress.rows_emitted < self.progress.limits.rows;
-            if (has_open_group || needs_single_group) && under_limit {
-                let mut sink = RowSink {
-                    plan: &self.plan,
-                    progress: &mut self.progress,
-                    writer,
-                    now: self.now,
-                    now_seconds: self.now_seconds,
-                    random: &*services.random,
-                };
-                sink.end_group()?;
-                if self.progress.is_too_large {
-                    return Err(self.result_too_large_error(services));
-                }
+        let (mut fraction, mut rows_read) = (1.0, self.progress.rows_read);
+        if let RowSource::Scan(scan) = &self.source {
+            (fraction, rows_read) = (scan.scanned_fraction(), scan.stats.rows);
+        }
+        if fraction < 1.0 {
+            writer.warn(format!(
+                "The result covers a random {:.1}% of the token range; divide counts and sums by \
+                 scanned_fraction() to estimate their totals",
+                fraction * 100.0
+            ));
+        }
+        // Without `GROUP BY` there is always exactly one group, even if it is empty.
+        if let Some(aggregates) = &self.plan.aggregates
+            && aggregates.grouping == Grouping::Single
+            && self.progress.rows_emitted == 0
+        {
+            let mut sink = RowSink {
+                plan: &self.plan,
+                progress: &mut self.progress,
+                writer,
+                now: self.now,
+                now_seconds: self.now_seconds,
+                random: &*services.random,
+            };
+            sink.emit_group(None, &mut aggregates.new_accumulators(false), fraction)?;
+            if self.progress.is_too_large {
+                return Err(self.result_too_large_error(services));
             }
         }
         let mut rows = self.progress.rows_emitted;
@@ -359,9 +386,9 @@ impl SelectExecution {
             }
         }
         let guardrails = &services.guardrails.limits;
-        if self.max_page_tombstones > guardrails.tombstone.warn() {
-            let (rows, text) = (self.progress.rows_read, &self.plan.text);
-            writer.warn(tombstone_warning(rows, self.max_page_tombstones, text, self.token()));
+        let tombstones = self.read_stats().max_page_tombstones;
+        if tombstones > guardrails.tombstone.warn() {
+            writer.warn(tombstone_warning(rows_read, tombstones, &self.plan.text, self.token()));
         }
         let warn_threshold = guardrails.coordinator_read_size.warn();
         if writer.body_bytes() as u64 > warn_threshold {
@@ -413,11 +440,35 @@ struct SelectTask {
     services: Arc<Services>,
 }
 
+impl SelectTask {
+    /// Merges the steps of a scan as they complete, until the page is complete.
+    async fn complete_scan(
+        mut self,
+        context: &RequestContext,
+        output: &mut impl DeferredOutput,
+    ) -> Result<Option<LogPosition>> {
+        let services = Arc::clone(&self.services);
+        loop {
+            let has_sorted_rows = self.select.progress.sorter.bytes() > 0;
+            let scan = match &mut self.select.source {
+                RowSource::Scan(scan) if !scan.is_finished => scan,
+                _ => return Ok(self.select.newest_position()),
+            };
+            scan.wait(&services, context).await;
+            let status = match scan.needs_worker() || has_sorted_rows {
+                true => Poll::Ready(ReadStatus::Yield),
+                false => Poll::Pending,
+            };
+            self = services.coordinator.complete_read(context, self, status, output).await?;
+        }
+    }
+}
+
 impl<O: DeferredOutput> ReadTask<O> for SelectTask {
     fn read(&mut self) -> Option<&mut Read> {
         match &mut self.select.source {
             RowSource::Stored(read) => Some(read),
-            RowSource::Virtual(..) => None,
+            RowSource::Virtual(..) | RowSource::Scan(_) => None,
         }
     }
 
@@ -437,11 +488,118 @@ impl<O: DeferredOutput> ReadTask<O> for SelectTask {
             // copy does not block the connection task.
             response.shrink();
         }
-        Ok(status)
+        Ok(match self.select.source {
+            // `complete_scan` waits for the next step.
+            RowSource::Scan(_) => Poll::Ready(ReadStatus::Stopped),
+            _ => status,
+        })
     }
 
     fn end_round(&mut self, output: &mut O) -> Result<()> {
-        output.reserve(self.select.sort_buffer_bytes())
+        output.reserve(self.select.buffered_bytes())
+    }
+}
+
+/// Returns the sink of a read.
+fn sink<'a>(
+    rows: &'a mut RowSink<'_, '_>,
+    aggregator: &'a mut Option<Box<Aggregator>>,
+) -> &'a mut dyn Sink {
+    match aggregator {
+        Some(aggregator) => &mut **aggregator,
+        None => rows,
+    }
+}
+
+/// Emits the groups that `aggregator` has completed, now that its read has returned `status`.
+fn emit_aggregated(
+    services: &Services,
+    aggregator: &mut Aggregator,
+    status: &Poll<ReadStatus>,
+    rows: &mut RowSink<'_, '_>,
+) -> Result<()> {
+    let (table, limits) = (&rows.plan.table, &services.guardrails.limits);
+    rows.progress.rows_read = aggregator.rows_read;
+    aggregator.failure.take().map_or(Ok(()), Err)?;
+    aggregator.groups.check_limits(table, limits)?;
+    let is_paused = aggregator.checkpoint.is_some();
+    let groups = aggregator.groups.take_complete(is_finished(status) && !is_paused);
+    if !rows.emit_groups(groups, 1.0)? || rows.progress.is_page_full {
+        // Only its sink may stop a read, which then waits for its read repairs.
+        aggregator.rows_max = 0;
+    } else if is_paused {
+        return Err(groups_too_large(table, limits));
+    }
+    Ok(())
+}
+
+/// Binds an aggregate query, and returns it with the end of the previous page.
+fn bind_aggregates(
+    request: &Request<'_>,
+    plan: &Arc<SelectPlan>,
+    command: &ReadCommand,
+    progress: &mut SelectProgress,
+    environment: &Environment<'_>,
+) -> Result<Option<(Arc<AggregateQuery>, Option<Checkpoint>)>> {
+    let Some(aggregates) = &plan.aggregates else { return Ok(None) };
+    let query = AggregateQuery {
+        plan: Arc::clone(plan),
+        aggregates: Arc::clone(aggregates),
+        filter: progress.filter.take().map(|filter| filter as Arc<dyn RowFilter>),
+        terms: BoundTerms::new(aggregates.inputs(), environment)?,
+        masks: progress.masks.clone(),
+        now: environment.now,
+        now_seconds: command.now,
+        random: Arc::clone(&request.services.random),
+        // The aggregator applies this limit instead of the row sink.
+        per_partition: std::mem::replace(&mut progress.limits.per_partition, u64::MAX),
+        is_partial: plan.table.source == TableSource::Stored
+            && matches!(command.partitions, Partitions::Range { .. })
+            && aggregates.is_mergeable(),
+    };
+    let resume = progress.last_emitted.clone().map(|(key, position)| Checkpoint {
+        key,
+        position,
+        partition_groups: progress.last_partition_rows,
+        open_group: Vec::new(),
+    });
+    Ok(Some((Arc::new(query), resume)))
+}
+
+/// Evaluates the `USING` clause. As for `LIMIT`, an unset value means no limit.
+fn evaluate_scan_limit(
+    plan: &SelectPlan,
+    environment: &Environment<'_>,
+) -> Result<Option<ScanLimit>> {
+    let Some(limit @ (ScanLimitTerm::Sample(term) | ScanLimitTerm::Time(term))) = &plan.scan_limit
+    else {
+        return Ok(None);
+    };
+    let value = term.evaluate(environment)?;
+    if value == TermValue::Unset {
+        return Ok(None);
+    }
+    let bytes = value.bytes().unwrap_or_default();
+    Ok(Some(match limit {
+        ScanLimitTerm::Sample(_) => match Reader::new(bytes).f64_be() {
+            Ok(fraction) if fraction > 0.0 && fraction <= 1.0 => ScanLimit::Sample(fraction),
+            _ => return Err(Error::invalid("SAMPLE must be greater than 0 and at most 1")),
+        },
+        ScanLimitTerm::Time(_) => match CqlDuration::from_bytes(bytes) {
+            Ok(CqlDuration { months: 0, days: 0, nanoseconds: nanos @ 1.. }) => {
+                ScanLimit::Time(Duration::from_nanos(nanos.unsigned_abs()))
+            }
+            _ => return Err(Error::invalid("TIME LIMIT must be positive, without months or days")),
+        },
+    }))
+}
+
+/// Passes a sample of the read's keys to the detector of hot partitions.
+fn sample_partitions(services: &Services, command: &ReadCommand) {
+    for key in command.partitions.keys() {
+        if services.partitions.should_sample() {
+            services.partitions.record(PartitionAccess::Read, command.table, key.as_ref());
+        }
     }
 }
 
@@ -574,18 +732,15 @@ fn evaluate_limits(
         Some(size) if size > 0 => u64::from(size.unsigned_abs()),
         _ => u64::MAX,
     };
-    if plan.sort.is_some() {
-        if page_size < rows && plan.restrictions.nearest.is_none() {
-            return Err(Error::invalid(
-                "Cannot page queries with both ORDER BY and a IN restriction on the partition \
-                 key; you must either remove the ORDER BY or the IN and sort client side, or \
-                 disable paging for this query",
-            ));
-        }
-        page_size = u64::MAX;
+    let is_top_k = plan.restrictions.nearest.is_some();
+    if plan.sort.is_some() && page_size < rows && !is_top_k && !plan.sorts_groups() {
+        return Err(Error::invalid(
+            "Cannot page queries with both ORDER BY and a IN restriction on the partition key; you \
+             must either remove the ORDER BY or the IN and sort client side, or disable paging for \
+             this query",
+        ));
     }
-    // A single group needs no paging.
-    if plan.aggregates.as_ref().is_some_and(|aggregates| aggregates.group_by.is_none()) {
+    if plan.is_single_page() {
         page_size = u64::MAX;
     }
     let bytes = services.guardrails.limits.coordinator_read_size.fail();
@@ -681,9 +836,7 @@ fn new_progress(
         query_vector,
         masks,
         terms: BoundTerms::new(&plan.selectors, environment)?,
-        group_terms: BoundTerms::new(plan.group_key(), environment)?,
         limits,
-        accumulators: plan.new_accumulators(),
         sorter: Sorter::new(sort_limit),
         rows_emitted: 0,
         rows_read: 0,
@@ -692,30 +845,10 @@ fn new_progress(
         key: None,
         last_emitted: None,
         last_partition_rows: 0,
-        first_of_group: None,
-        group_key: None,
         is_page_full: false,
         is_too_large: false,
         failure: None,
     })
-}
-
-fn collect_aggregates(selector: &Selector, aggregates: &mut Vec<(usize, Accumulator)>) {
-    match selector {
-        Selector::Aggregate { function, index, .. } => {
-            aggregates.push((*index, function.accumulator()))
-        }
-        Selector::Call(call) => {
-            call.arguments.iter().for_each(|part| collect_aggregates(part, aggregates));
-        }
-        Selector::Composite { components: parts, .. } => {
-            parts.iter().for_each(|part| collect_aggregates(part, aggregates));
-        }
-        Selector::Field { base, .. }
-        | Selector::Element { base, .. }
-        | Selector::Slice { base, .. } => collect_aggregates(base, aggregates),
-        Selector::Column { .. } | Selector::Term { .. } | Selector::CellMetadata { .. } => {}
-    }
 }
 
 /// Applies the guardrails on `IN` restrictions.
@@ -794,25 +927,11 @@ fn read_command(
         partitions,
         slices,
         reversed: plan.reversed,
-        columns: plan.column_set(),
+        columns: plan.projection.column_set(),
         now: now_seconds,
         rows_per_partition_max: u32::try_from(per_partition).unwrap_or(u32::MAX),
         distinct: plan.distinct,
         tombstones_max,
         selection: RowSelection::All,
     })
-}
-
-impl SelectPlan {
-    /// Returns an empty accumulator for each aggregate.
-    pub(super) fn new_accumulators(&self) -> Vec<Accumulator> {
-        let mut aggregates = Vec::new();
-        self.selectors.iter().for_each(|output| collect_aggregates(output, &mut aggregates));
-        aggregates.sort_by_key(|(index, _)| *index);
-        aggregates.into_iter().map(|(_, aggregate)| aggregate).collect()
-    }
-
-    fn column_set(&self) -> ColumnSet {
-        self.projection.column_set()
-    }
 }

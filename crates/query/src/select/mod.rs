@@ -1,23 +1,30 @@
 //! `SELECT`: compiles statements to plans and executes them.
 //!
 //! `prepare` validates and plans the statement, and `selector` compiles its selection. `evaluate`
-//! computes selectors for a row, `cell_info` computes write times and TTLs, and `aggregate` handles
-//! `GROUP BY`. `execute` runs a plan one page at a time, with `sink` consuming the rows and
-//! `paging` encoding the resume position.
+//! computes selectors for a row, and `cell_info` computes write times and TTLs. `execute` runs a
+//! plan one page at a time, with `sink` writing the rows and `paging` encoding the resume position.
+//!
+//! `aggregate` plans aggregates and `GROUP BY`, and the `aggregator` collects the rows of a read in
+//! `groups`. Over a token range, a `scan` runs many such reads as `step`s on the replicas.
 
 mod aggregate;
+mod aggregator;
 mod cell_info;
 mod client_addresses;
 mod columns;
 mod evaluate;
 mod execute;
+mod groups;
 mod literal;
 mod name;
 mod paging;
 mod prepare;
+mod read_stats;
+mod scan;
 mod selector;
 mod sink;
 mod sort;
+mod step;
 
 use std::sync::{Arc, OnceLock};
 
@@ -26,15 +33,23 @@ use cql_lite::wire::ColumnSpec;
 use super::restriction::{ColumnRef, PartitionRestriction, Restrictions};
 use super::row::RowProjection;
 use super::term::Term;
-use aggregate::Aggregates;
+use aggregate::{Aggregates, Grouping};
 use columns::NeededColumns;
 use helenus_schema::{ColumnKind, Table};
 use helenus_telemetry::StatementStats;
 use selector::Selector;
-use sort::SortColumn;
+use sort::{SortColumn, SortKey};
 
 pub(crate) use execute::SelectExecution;
 pub(crate) use prepare::prepare;
+pub use step::{AggregateMetrics, register_verbs};
+
+/// The `USING` clause.
+#[derive(Debug)]
+enum ScanLimitTerm {
+    Sample(Term),
+    Time(Term),
+}
 
 /// A planned SELECT.
 #[derive(Debug)]
@@ -54,7 +69,8 @@ pub(crate) struct SelectPlan {
     /// The selected columns, if every selector is a plain column.
     plain_columns: Option<Vec<ColumnRef>>,
     /// Present if there are aggregates or groups.
-    aggregates: Option<Aggregates>,
+    aggregates: Option<Arc<Aggregates>>,
+    scan_limit: Option<ScanLimitTerm>,
     restrictions: Restrictions,
     distinct: bool,
     /// Whether the statement has `ALLOW FILTERING`, even if it needs no filtering.
@@ -73,18 +89,27 @@ pub(crate) struct SelectPlan {
 impl SelectPlan {
     /// Whether there is a GROUP BY.
     pub(crate) fn has_groups(&self) -> bool {
-        self.aggregates.as_ref().is_some_and(|aggregates| aggregates.group_by.is_some())
+        self.grouping().is_some_and(|grouping| grouping != Grouping::Single)
     }
 
-    /// The group key; empty without `GROUP BY`.
-    fn group_key(&self) -> &[Selector] {
-        let group_by =
-            self.aggregates.as_ref().and_then(|aggregates| aggregates.group_by.as_deref());
-        group_by.unwrap_or_default()
+    fn grouping(&self) -> Option<Grouping> {
+        self.aggregates.as_ref().map(|aggregates| aggregates.grouping)
+    }
+
+    /// Returns whether `ORDER BY` refers to result columns.
+    fn sorts_groups(&self) -> bool {
+        self.sort.iter().flatten().any(|column| matches!(column.key, SortKey::Output(_)))
+    }
+
+    /// Returns whether the result is one page of any size, because its first row depends on all of
+    /// the input.
+    fn is_single_page(&self) -> bool {
+        self.sort.is_some() || self.grouping().is_some_and(|g| g != Grouping::PrimaryKey)
     }
 
     /// Returns the columns whose clear values the statement compares with its own operands: those
-    /// in restrictions, in `ANN OF` and in a function of `GROUP BY`.
+    /// in restrictions, in `ANN OF` and in a function of `GROUP BY`. Hash groups are sorted by their
+    /// keys, so those count too.
     pub(crate) fn probed_columns(&self) -> Vec<ColumnRef> {
         let Restrictions { partition, key_token_bounds, clustering, filters, nearest, .. } =
             &self.restrictions;
@@ -99,8 +124,11 @@ impl SelectPlan {
         }
         filters.iter().for_each(|filter| probed.add(filter.column));
         nearest.iter().for_each(|ordering| probed.add(ordering.column));
-        let calls = self.group_key().iter().filter(|key| matches!(key, Selector::Call(_)));
-        calls.for_each(|call| probed.add_selector(call));
+        for (selector, _) in self.aggregates.iter().flat_map(|aggregates| &aggregates.key) {
+            if matches!(selector, Selector::Call(_)) || self.grouping() == Some(Grouping::Hash) {
+                probed.add_selector(selector);
+            }
+        }
         probed.columns
     }
 

@@ -13,13 +13,13 @@ use crate::restriction::{
 use crate::row::RowProjection;
 use crate::term::{Receiver, Term, TermCompiler};
 use helenus_common::error::{Error, Result};
-use helenus_schema::{ColumnKind, KeyspaceKind, Table};
+use helenus_schema::{ColumnKind, KeyspaceKind, Table, TableSource};
 
-use super::SelectPlan;
-use super::aggregate::{Aggregates, group_key};
+use super::aggregate::{Aggregates, Grouping, has_alias};
 use super::columns::NeededColumns;
 use super::selector::{Selector, SelectorCompiler};
-use super::sort::SortColumn;
+use super::sort::{SortColumn, SortKey};
+use super::{ScanLimitTerm, SelectPlan};
 
 /// Plans a `SELECT`. `text` is the full statement text.
 pub(crate) fn prepare(
@@ -28,7 +28,7 @@ pub(crate) fn prepare(
     statement: &ast::Select,
     text: &Arc<str>,
 ) -> Result<SelectPlan> {
-    let (outputs, names, aggregate_count) = compile_selection(compiler, table, statement)?;
+    let (outputs, names) = compile_selection(compiler, table, statement)?;
     let only_static = selects_only_static(table, &outputs);
     let mut builder =
         RestrictionsBuilder::new(table, StatementKind::Select, statement.allow_filtering);
@@ -44,23 +44,39 @@ pub(crate) fn prepare(
     if statement.distinct {
         check_distinct(table, statement, &outputs, &restrictions)?;
     }
-    let mut selectors = SelectorCompiler::new(compiler, table);
-    let group_by = group_key(&mut selectors, statement, &restrictions)?;
-    let aggregates = (aggregate_count > 0 || group_by.is_some()).then_some(Aggregates { group_by });
-    check_limits(statement, aggregates.as_ref())?;
-    let (reversed, sort) = compile_ordering(table, statement, &restrictions)?;
+    let mut selectors = SelectorCompiler::new(compiler, table, statement.allow_filtering);
+    let aggregates = Aggregates::compile(&mut selectors, statement, &outputs, &restrictions)?;
+    let grouping = aggregates.as_ref().map(|aggregates| aggregates.grouping);
+    if statement.per_partition_limit.is_some() && grouping == Some(Grouping::Single) {
+        return Err(Error::invalid("PER PARTITION LIMIT is not allowed with aggregate queries."));
+    }
+    let can_sort_groups = statement.allow_filtering
+        && grouping.is_some()
+        && !statement.order_by.is_empty()
+        && restrictions.nearest.is_none();
+    let (reversed, sort) = match compile_ordering(table, statement, &restrictions) {
+        ordering if !can_sort_groups => ordering?,
+        Ok(ordering) if grouping != Some(Grouping::Hash) => ordering,
+        _ => (false, Some(compile_group_ordering(statement, &outputs, &names)?)),
+    };
     if restrictions.index_usage == IndexUsage::Partial && !statement.allow_filtering {
         return Err(Error::invalid(ALLOW_FILTERING));
     }
     let limit = limit_term(compiler, statement.limit.as_ref(), "[limit]")?;
     let per_partition_limit =
         limit_term(compiler, statement.per_partition_limit.as_ref(), "[per_partition_limit]")?;
+    let is_scan = table.source == TableSource::Stored && !restrictions.partition.selects_keys();
+    let scan_limit = compile_scan_limit(compiler, statement, aggregates.as_ref(), is_scan)?;
     let mut needed_columns = NeededColumns::default();
     outputs.iter().for_each(|output| needed_columns.add_selector(output));
     restrictions.filters.iter().for_each(|filter| needed_columns.add(filter.column));
-    sort.iter().flatten().for_each(|column| needed_columns.add(column.column));
-    let group_by = aggregates.as_ref().and_then(|aggregates| aggregates.group_by.as_ref());
-    group_by.into_iter().flatten().for_each(|selector| needed_columns.add_selector(selector));
+    for sort in sort.iter().flatten() {
+        if let SortKey::Column(column) = sort.key {
+            needed_columns.add(column);
+        }
+    }
+    let inputs = aggregates.iter().flat_map(Aggregates::inputs);
+    inputs.for_each(|input| needed_columns.add_selector(input));
     let plain_columns = outputs
         .iter()
         .map(|output| match output {
@@ -82,7 +98,8 @@ pub(crate) fn prepare(
         table: Arc::clone(table),
         allow_filtering: statement.allow_filtering,
         selectors: outputs,
-        aggregates,
+        aggregates: aggregates.map(Arc::new),
+        scan_limit,
         restrictions,
         distinct: statement.distinct,
         limit,
@@ -101,7 +118,7 @@ fn compile_selection(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
     statement: &ast::Select,
-) -> Result<(Vec<Selector>, Vec<String>, usize)> {
+) -> Result<(Vec<Selector>, Vec<String>)> {
     let list = match &statement.selection {
         Selection::All => {
             let lists = [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
@@ -113,11 +130,11 @@ fn compile_selection(
                     (output, column.name.clone())
                 })
                 .unzip();
-            return Ok((outputs, names, 0));
+            return Ok((outputs, names));
         }
         Selection::List(list) => list,
     };
-    let mut selectors = SelectorCompiler::new(compiler, table);
+    let mut selectors = SelectorCompiler::new(compiler, table, statement.allow_filtering);
     let mut outputs = Vec::with_capacity(list.len());
     let mut names = Vec::with_capacity(list.len());
     for selected in list {
@@ -128,8 +145,7 @@ fn compile_selection(
         });
         outputs.push(output);
     }
-    let aggregates = selectors.aggregate_count;
-    Ok((outputs, names, aggregates))
+    Ok((outputs, names))
 }
 
 fn result_columns(
@@ -203,12 +219,63 @@ fn check_distinct(
     Ok(())
 }
 
-fn check_limits(statement: &ast::Select, aggregates: Option<&Aggregates>) -> Result<()> {
-    let single_group = aggregates.is_some_and(|aggregates| aggregates.group_by.is_none());
-    if statement.per_partition_limit.is_some() && single_group {
-        return Err(Error::invalid("PER PARTITION LIMIT is not allowed with aggregate queries."));
-    }
-    Ok(())
+fn compile_scan_limit(
+    compiler: &mut TermCompiler<'_>,
+    statement: &ast::Select,
+    aggregates: Option<&Aggregates>,
+    is_scan: bool,
+) -> Result<Option<ScanLimitTerm>> {
+    let Some(limit) = &statement.scan_limit else { return Ok(None) };
+    let requirement = match aggregates {
+        None => "require aggregates or GROUP BY",
+        Some(_) if !is_scan => "sample partitions, so they require a token range of a stored table",
+        Some(aggregates) if !aggregates.is_mergeable() => {
+            "do not support the average of decimals; cast them to double"
+        }
+        Some(_) => {
+            let mut compile = |name, ty| compiler.compile(limit.term(), &Receiver::new(name, ty));
+            return Ok(Some(match limit {
+                ast::ScanLimit::Sample(_) => {
+                    ScanLimitTerm::Sample(compile("[sample]", CqlType::Double)?)
+                }
+                ast::ScanLimit::Time(_) => {
+                    ScanLimitTerm::Time(compile("[time_limit]", CqlType::Duration)?)
+                }
+            }));
+        }
+    };
+    Err(Error::invalid(format!("USING SAMPLE and USING TIME LIMIT {requirement}")))
+}
+
+/// Compiles an `ORDER BY` clause whose elements are columns of the result.
+fn compile_group_ordering(
+    statement: &ast::Select,
+    outputs: &[Selector],
+    names: &[String],
+) -> Result<Vec<SortColumn>> {
+    let list = match &statement.selection {
+        Selection::List(list) => list.as_slice(),
+        Selection::All => &[],
+    };
+    let compile = |ordering: &ast::Ordering| {
+        let (syntax, text) = (&ordering.selector, ordering.selector.to_string());
+        let by_name = match syntax {
+            ast::Selector::Column(name) => (list.iter().position(|item| has_alias(item, name)))
+                .or_else(|| names.iter().position(|other| other == name.as_str())),
+            _ => None,
+        };
+        let index =
+            by_name.or_else(|| list.iter().position(|item| item.selector.to_string() == text));
+        let Some((index, output)) = index.and_then(|index| Some((index, outputs.get(index)?)))
+        else {
+            return Err(Error::invalid(format!(
+                "Cannot order groups by {text}, which is not selected; add it to the selection"
+            )));
+        };
+        let descending = ordering.direction == Direction::Descending;
+        Ok(SortColumn { key: SortKey::Output(index), ty: output.ty(), descending })
+    };
+    statement.order_by.iter().map(compile).collect()
 }
 
 fn compile_ordering(
@@ -220,7 +287,11 @@ fn compile_ordering(
         return Ok((false, None));
     }
     if let Some(ordering) = &restrictions.nearest {
-        let score = SortColumn { column: ordering.column, ty: CqlType::Float, descending: true };
+        let score = SortColumn {
+            key: SortKey::Column(ordering.column),
+            ty: CqlType::Float,
+            descending: true,
+        };
         return Ok((false, Some(vec![score])));
     }
     if restrictions.index_usage != IndexUsage::None {
@@ -237,7 +308,13 @@ fn compile_ordering(
     let mut sort = Vec::new();
     let mut next_column = 0;
     for ordering in &statement.order_by {
-        let (column, definition) = find_column(table, ordering.column.as_str())?;
+        let ast::Selector::Column(name) = &ordering.selector else {
+            return Err(Error::invalid(format!(
+                "ORDER BY {} requires a query with aggregates or GROUP BY",
+                ordering.selector
+            )));
+        };
+        let (column, definition) = find_column(table, name.as_str())?;
         if column.kind != ColumnKind::Clustering {
             return Err(Error::invalid(format!(
                 "Order by is currently only supported on the clustered columns of the PRIMARY KEY, \
@@ -263,7 +340,11 @@ fn compile_ordering(
             return Err(Error::invalid("Unsupported order by relation"));
         }
         reversed = Some(is_reversed);
-        sort.push(SortColumn { column, ty: definition.ty.clone(), descending });
+        sort.push(SortColumn {
+            key: SortKey::Column(column),
+            ty: definition.ty.clone(),
+            descending,
+        });
     }
     let sort = restrictions.partition.has_in().then_some(sort);
     Ok((reversed.unwrap_or_default(), sort))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::slice;
 
-use cql_lite::ast::{self, CellInfoKind, PathStep};
+use cql_lite::ast::{self, CellInfoKind, LiteralKind, PathStep};
 use cql_lite::types::CqlType;
 use cql_lite::types::functions::aggregates::{AggregateFunction, Aggregation};
 use cql_lite::types::functions::arithmetic::NEGATE;
@@ -125,14 +125,21 @@ pub(super) struct SelectorCompiler<'c, 's> {
     pub(super) table: &'c Table,
     /// The number of aggregates compiled so far.
     pub(super) aggregate_count: usize,
+    /// Whether the functions that Cassandra lacks are available.
+    allows_extensions: bool,
     /// The line and column of each redundant cast, whose operand already has the target type.
     /// Column names omit these casts.
     pub(super) redundant_casts: BTreeSet<(u32, u32)>,
 }
 
 impl<'c, 's> SelectorCompiler<'c, 's> {
-    pub(super) fn new(terms: &'c mut TermCompiler<'s>, table: &'c Table) -> Self {
-        SelectorCompiler { terms, table, aggregate_count: 0, redundant_casts: BTreeSet::new() }
+    pub(super) fn new(
+        terms: &'c mut TermCompiler<'s>,
+        table: &'c Table,
+        allows_extensions: bool,
+    ) -> Self {
+        let redundant_casts = BTreeSet::new();
+        SelectorCompiler { terms, table, aggregate_count: 0, allows_extensions, redundant_casts }
     }
 
     /// Compiles an expression. `expected` is the type that its context requires, if known.
@@ -300,6 +307,9 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         if let Some(aggregation) = Aggregation::from_name(name) {
             return self.compile_aggregate_call(name, aggregation, syntax);
         }
+        if matches!(name, "approx_count_distinct" | "approx_percentile" | "scanned_fraction") {
+            return self.compile_extension(name, syntax);
+        }
         let mut arguments = Vec::with_capacity(syntax.len());
         let mut compiled = Vec::with_capacity(syntax.len());
         for syntax in syntax {
@@ -316,6 +326,34 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
             selectors.push(self.finish_argument(syntax, compiled, ty)?);
         }
         Ok(Selector::Call(Box::new(Call { function, arguments: selectors })))
+    }
+
+    fn compile_extension(&mut self, name: &str, arguments: &[ast::Selector]) -> Result<Selector> {
+        if !self.allows_extensions {
+            return Err(Error::invalid(format!(
+                "Unknown function '{name}': it is only available with ALLOW FILTERING"
+            )));
+        }
+        let usage = |signature: &str| {
+            Error::invalid(format!("Invalid call to function system.{name}: expected {signature}"))
+        };
+        match (name, arguments) {
+            ("scanned_fraction", []) => {
+                self.build_aggregate(name, Aggregation::ScannedFraction, None)
+            }
+            ("scanned_fraction", _) => Err(usage("no arguments")),
+            ("approx_percentile", _) => {
+                if let [value, ast::Selector::Term(ast::Term::Literal(rank))] = arguments
+                    && matches!(rank.kind, LiteralKind::Integer | LiteralKind::Float)
+                    && let Ok(rank @ 0.0..=1.0) = rank.text.parse::<f64>()
+                {
+                    let aggregation = Aggregation::ApproxPercentile(rank);
+                    return self.compile_aggregate_call(name, aggregation, slice::from_ref(value));
+                }
+                Err(usage("a number and a constant from 0 to 1"))
+            }
+            _ => self.compile_aggregate_call(name, Aggregation::ApproxCountDistinct, arguments),
+        }
     }
 
     fn compile_aggregate_call(

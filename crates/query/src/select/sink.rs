@@ -1,4 +1,4 @@
-//! Consumes the rows of a read: filters, counts and groups them, and writes them to the response.
+//! Writes the response: the filtered rows of a read, or the groups of an aggregate query.
 
 use std::sync::Arc;
 
@@ -10,18 +10,17 @@ use helenus_storage::read::RowFilter;
 use helenus_storage::{Flow, Sink};
 
 use cql_lite::types::functions::aggregates::Accumulator;
-use cql_lite::types::order::equal;
 
 use crate::masks::ColumnMasks;
-use crate::restriction::vector_components;
+use crate::restriction::{decorate_key, vector_components};
 use crate::row::{CurrentRow, PooledRow};
 use helenus_common::error::Result;
-use helenus_schema::{BoundFilter, ColumnKind};
+use helenus_schema::BoundFilter;
 
 use super::SelectPlan;
 use super::evaluate::{BoundTerms, Evaluator};
-use super::selector::Selector;
-use super::sort::{SortColumn, Sorter};
+use super::groups::{FirstRow, Group};
+use super::sort::{SortColumn, SortKey, Sorter};
 
 /// The limits of an executing `SELECT`. `u64::MAX` means unlimited.
 #[derive(Debug, Clone, Copy)]
@@ -59,13 +58,11 @@ pub(super) struct SelectProgress {
     /// Applied to the selected values. Filters, groups and ordering use the clear values.
     pub(super) masks: Option<Arc<ColumnMasks>>,
     pub(super) terms: BoundTerms,
-    pub(super) group_terms: BoundTerms,
     pub(super) limits: SelectLimits,
-    pub(super) accumulators: Vec<Accumulator>,
     pub(super) sorter: Sorter,
     /// Rows or groups emitted on this page so far.
     pub(super) rows_emitted: u64,
-    /// Rows or groups emitted from the current partition so far, including earlier pages.
+    /// Rows emitted from the current partition so far, including earlier pages.
     pub(super) partition_rows: u64,
     /// Whether the current partition has produced a row.
     pub(super) partition_has_rows: bool,
@@ -75,10 +72,6 @@ pub(super) struct SelectProgress {
     pub(super) last_emitted: Option<(PartitionKey, Option<Slice>)>,
     /// The rows emitted so far from the partition of `last_emitted`, including earlier pages.
     pub(super) last_partition_rows: u64,
-    /// The first row of the current group, with its bytes.
-    pub(super) first_of_group: Option<Box<(CurrentRow, Vec<u8>)>>,
-    /// The key of the current group, if there is one.
-    pub(super) group_key: Option<Vec<Option<Vec<u8>>>>,
     /// Whether a row was left for the next page.
     pub(super) is_page_full: bool,
     /// Rows read, including those that were not emitted.
@@ -181,9 +174,6 @@ impl RowSink<'_, '_> {
         if !self.progress.partition_matches {
             return Ok(Flow::Continue);
         }
-        if self.plan.aggregates.is_some() {
-            return self.add_to_group(position, row);
-        }
         if let Some(flow) = self.check_limits() {
             return Ok(flow);
         }
@@ -222,16 +212,11 @@ impl RowSink<'_, '_> {
         None
     }
 
+    /// Counts this row and records it as the position after which the next page resumes.
     fn record_emitted(&mut self, position: Option<&[u8]>) {
         let progress = &mut *self.progress;
         progress.rows_emitted += 1;
         progress.partition_rows += 1;
-        self.record_position(position);
-    }
-
-    /// Records this row as the position after which the next page resumes.
-    fn record_position(&mut self, position: Option<&[u8]>) {
-        let progress = &mut *self.progress;
         if progress.limits.page_rows == u64::MAX {
             return;
         }
@@ -258,85 +243,54 @@ impl RowSink<'_, '_> {
         Flow::Continue
     }
 
-    fn add_to_group(&mut self, position: Option<&[u8]>, row: &[u8]) -> Result<Flow> {
-        let group = self.evaluate_group_key(row)?;
-        if !self.is_in_group(&group) {
-            if self.progress.group_key.is_some() {
-                self.end_group()?;
-                if self.progress.is_too_large {
-                    return Ok(Flow::Stop);
-                }
+    /// Emits complete groups until a limit is reached. Returns whether the page can take more.
+    pub(super) fn emit_groups(&mut self, groups: Vec<Group>, fraction: f64) -> Result<bool> {
+        for mut group in groups {
+            if self.check_limits().is_some() {
+                return Ok(false);
             }
-            if let Some(flow) = self.check_limits() {
-                return Ok(flow);
+            let first = FirstRow::decode(&group.first_row)?;
+            let (key, projection) = (decorate_key(first.partition_key), &self.plan.projection);
+            let static_row = Some(first.static_row).filter(|row| !row.is_empty());
+            let current = &mut self.progress.current;
+            current.enter_partition(
+                projection,
+                &key,
+                static_row.map(RowRef::parse).transpose()?,
+            )?;
+            if !first.position.is_empty() {
+                current.load_row(projection, first.position, RowRef::parse(first.row)?)?;
             }
-            self.progress.partition_rows += 1;
-            self.begin_group(group, row)?;
+            self.emit_group(Some(first.row), &mut group.accumulators, fraction)?;
+            if self.progress.is_too_large {
+                return Ok(false);
+            }
+            if self.progress.limits.page_rows != u64::MAX {
+                let position = Some(group.last_position.as_slice()).filter(|p| !p.is_empty());
+                self.progress.last_emitted = Some((key, position.map(Slice::copy)));
+                self.progress.last_partition_rows = group.ordinal;
+            }
         }
-        self.accumulate(row)?;
-        self.record_position(position);
-        Ok(Flow::Continue)
+        Ok(self.flow_after_emit() != Flow::Stop)
     }
 
-    /// Returns whether a row with this group key belongs to the current group.
-    ///
-    /// Partition keys compare by bytes. Clustering values compare by value, because 1.0 and 1.00
-    /// are equal and their rows interleave.
-    fn is_in_group(&self, values: &RowValues) -> bool {
-        let Some(current) = &self.progress.group_key else { return false };
-        let mut pairs = self.plan.group_key().iter().zip(current.iter().zip(values));
-        pairs.all(|(selector, pair)| match (selector, pair) {
-            (Selector::Column { column, ty }, (Some(a), Some(b)))
-                if column.kind == ColumnKind::Clustering =>
-            {
-                equal(ty, a, b)
-            }
-            (_, (a, b)) => a == b,
-        })
-    }
-
-    fn evaluate_group_key(&self, row: &[u8]) -> Result<RowValues> {
-        let terms = &self.progress.group_terms;
-        let evaluator = Evaluator { terms, masks: None, ..self.evaluator(row, &[]) };
-        let mut group = Vec::with_capacity(self.plan.group_key().len());
-        evaluator.evaluate_all(self.plan.group_key(), &mut |_, value| {
-            group.push(value.map(|value| value.into_owned()));
-            Ok(())
-        })?;
-        Ok(group)
-    }
-
-    fn begin_group(&mut self, group: Vec<Option<Vec<u8>>>, row: &[u8]) -> Result<()> {
-        self.progress.group_key = Some(group);
-        self.progress.accumulators = self.plan.new_accumulators();
-        // Non-aggregate selectors take their values from the group's first row.
-        let first = (CurrentRow::clone(&self.progress.current), row.to_vec());
-        self.progress.first_of_group = Some(Box::new(first));
-        Ok(())
-    }
-
-    fn accumulate(&mut self, row: &[u8]) -> Result<()> {
-        let mut accumulators = std::mem::take(&mut self.progress.accumulators);
-        let evaluator = self.evaluator(row, &[]);
-        let result = accumulate_all(&self.plan.selectors, &evaluator, &mut accumulators);
-        self.progress.accumulators = accumulators;
-        result
-    }
-
-    /// Emits the current group, at the sort position of its first row.
-    pub(super) fn end_group(&mut self) -> Result<()> {
-        self.progress.group_key = None;
-        let first = self.progress.first_of_group.take();
+    /// Emits a group whose first row has been loaded, or a group without rows.
+    pub(super) fn emit_group(
+        &mut self,
+        first_row: Option<&[u8]>,
+        accumulators: &mut [Accumulator],
+        fraction: f64,
+    ) -> Result<()> {
+        accumulators.iter_mut().for_each(|accumulator| accumulator.set_scanned_fraction(fraction));
         // An empty group has no values to mask.
-        let masks = self.progress.masks.as_deref().filter(|_| first.is_some());
-        let (current, row) = first.map(|first| *first).unwrap_or_default();
-        let evaluator = self.evaluator(&row, &self.progress.accumulators);
-        let evaluator = Evaluator { current: &current, masks, ..evaluator };
+        let masks = self.progress.masks.as_deref().filter(|_| first_row.is_some());
+        let row = first_row.unwrap_or_default();
+        let evaluator = Evaluator { masks, ..self.evaluator(row, accumulators) };
         let Some(cells) = evaluate_outputs(self.plan, &evaluator)? else {
             self.progress.is_too_large = true;
             return Ok(());
         };
-        let keys = sort_keys(self.plan, &current, &row);
+        let keys = sort_keys(self.plan, &self.progress.current, row, &cells);
         self.write_or_buffer(keys, cells)?;
         self.progress.is_too_large = self.progress.limits.are_exceeded(self.writer);
         self.progress.rows_emitted += 1;
@@ -377,7 +331,7 @@ impl RowSink<'_, '_> {
         }
         let current = &self.progress.current;
         let keys = match &self.plan.restrictions.nearest {
-            None => sort_keys(self.plan, current, row),
+            None => sort_keys(self.plan, current, row, &[]),
             Some(ordering) => {
                 let query = &self.progress.query_vector;
                 let vector = current.value(&self.plan.projection, row, ordering.column);
@@ -407,9 +361,16 @@ impl RowSink<'_, '_> {
 }
 
 /// Returns a row's sort key, or `None` if the result is not sorted.
-fn sort_keys(plan: &SelectPlan, current: &CurrentRow, row: &[u8]) -> Option<RowValues> {
-    let key =
-        |sort: &SortColumn| current.value(&plan.projection, row, sort.column).map(<[u8]>::to_vec);
+fn sort_keys(
+    plan: &SelectPlan,
+    current: &CurrentRow,
+    row: &[u8],
+    outputs: &[Option<Vec<u8>>],
+) -> Option<RowValues> {
+    let key = |sort: &SortColumn| match sort.key {
+        SortKey::Column(column) => current.value(&plan.projection, row, column).map(<[u8]>::to_vec),
+        SortKey::Output(index) => outputs.get(index).cloned().flatten(),
+    };
     plan.sort.as_ref().map(|columns| columns.iter().map(key).collect())
 }
 
@@ -461,62 +422,4 @@ pub(super) fn write_cells(
     }
     writer.end_row();
     Ok(())
-}
-
-/// Adds the evaluator's current row to every aggregate in `outputs`.
-fn accumulate_all(
-    outputs: &[Selector],
-    evaluator: &Evaluator<'_>,
-    accumulators: &mut [Accumulator],
-) -> Result<()> {
-    let mut next_term = 0;
-    for output in outputs {
-        accumulate_selector(output, evaluator, accumulators, &mut next_term)?;
-    }
-    Ok(())
-}
-
-fn accumulate_selector(
-    selector: &Selector,
-    evaluator: &Evaluator<'_>,
-    accumulators: &mut [Accumulator],
-    next_term: &mut usize,
-) -> Result<()> {
-    match selector {
-        Selector::Aggregate { argument, index, .. } => {
-            let Some(accumulator) = accumulators.get_mut(*index) else { return Ok(()) };
-            let value = match argument {
-                None => None,
-                Some(argument) => evaluator.operand(argument, next_term)?,
-            };
-            Ok(accumulator.add(value.as_deref())?)
-        }
-        Selector::Call(call) => call.arguments.iter().try_for_each(|component| {
-            accumulate_selector(component, evaluator, accumulators, next_term)
-        }),
-        Selector::Composite { components: parts, .. } => parts.iter().try_for_each(|component| {
-            accumulate_selector(component, evaluator, accumulators, next_term)
-        }),
-        Selector::Field { base, .. } => {
-            accumulate_selector(base, evaluator, accumulators, next_term)
-        }
-        Selector::Term { .. } => {
-            *next_term += 1;
-            Ok(())
-        }
-        Selector::Element { base, .. } => {
-            accumulate_selector(base, evaluator, accumulators, next_term)?;
-            *next_term += 1;
-            Ok(())
-        }
-        Selector::Slice { base, from, to, .. } => {
-            accumulate_selector(base, evaluator, accumulators, next_term)?;
-            *next_term += usize::from(from.is_some()) + usize::from(to.is_some());
-            Ok(())
-        }
-        Selector::CellMetadata { sub_selector: Some(component), .. } => {
-            accumulate_selector(component, evaluator, accumulators, next_term)
-        }
-        Selector::Column { .. } | Selector::CellMetadata { .. } => Ok(()),
-    }
 }

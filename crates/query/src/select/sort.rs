@@ -1,4 +1,5 @@
-//! Sorts rows across partitions, for `ORDER BY` with an `IN` on the partition key or `ANN OF`.
+//! Sorts rows across partitions, for `ORDER BY` with an `IN` on the partition key, with `ANN OF` or
+//! on groups.
 
 use std::cmp::Ordering;
 
@@ -13,11 +14,20 @@ use super::SelectPlan;
 /// Maximum bytes that a statement may sort in memory.
 const SORT_BUFFER_BYTES_MAX: usize = 64 << 20;
 
+/// The source of a sort column's values.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SortKey {
+    /// A column of the table. A group has the value of its first row.
+    Column(ColumnRef),
+    /// The result column with this index.
+    Output(usize),
+}
+
 /// A column to sort by.
 #[derive(Debug, Clone)]
 pub(crate) struct SortColumn {
-    /// The column.
-    pub(crate) column: ColumnRef,
+    /// The values.
+    pub(crate) key: SortKey,
     /// The column type.
     pub(crate) ty: CqlType,
     /// Whether larger values sort first.
@@ -75,7 +85,7 @@ impl Sorter {
         if self.bytes > SORT_BUFFER_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "ORDER BY across partitions would sort more than {SORT_BUFFER_BYTES_MAX} \
-                 bytes; select fewer partitions or sort client side"
+                 bytes; select fewer partitions, add a LIMIT or sort client side"
             )));
         }
         Ok(())
@@ -88,14 +98,17 @@ impl Sorter {
     }
 
     /// A partition with only static columns has null keys, which come first unless the query
-    /// reverses the clustering order. Ties keep their read order.
+    /// reverses the clustering order. In a result column, null is the smallest value. Ties keep
+    /// their read order.
     fn sort_and_truncate(&mut self, plan: &SelectPlan) {
         let (columns, reversed) = (plan.sort.as_deref().unwrap_or_default(), plan.reversed);
         self.rows.sort_by(|a, b| {
             let pairs = columns.iter().zip(a.keys.iter().zip(&b.keys));
             let mut orders = pairs.map(|(column, (a, b))| {
                 let order = compare_nullable(&column.ty, a.as_deref(), b.as_deref());
-                let reverse = if a.is_some() && b.is_some() { column.descending } else { reversed };
+                let is_null_key =
+                    matches!(column.key, SortKey::Column(_)) && (a.is_none() || b.is_none());
+                let reverse = if is_null_key { reversed } else { column.descending };
                 if reverse { order.reverse() } else { order }
             });
             orders.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)

@@ -207,6 +207,7 @@ impl TestNode {
             data_center: "datacenter1".to_owned(),
             page_bytes_max: 1 << 20,
             guardrails: Guardrails::new(limits),
+            aggregate_metrics: crate::AggregateMetrics::new(&Default::default()),
         };
         TestNode { services: Arc::new(services), runtime, keyspace: Mutex::new(None) }
     }

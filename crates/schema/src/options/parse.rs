@@ -8,6 +8,8 @@ use super::{
     Caching, ReadRepair, RowsCached, TableOptions, TombstoneGc, compaction, compression,
     speculative,
 };
+use crate::Property;
+use crate::cdc::TTL_SECONDS_DEFAULT;
 use crate::error::{Result, invalid_option};
 use crate::properties::Properties;
 
@@ -66,6 +68,11 @@ impl TableOptions {
             properties.double(name)?.map_or(Ok(()), |chance| check_probability(name, chance))?;
         }
         self.set_scalars(properties)?;
+        match properties.map("cdc") {
+            Ok(Some(map)) => self.set_cdc(map)?,
+            _ => set_if_some(&mut self.cdc, properties.boolean("cdc")?),
+        }
+        self.cdc_ttl = self.cdc_ttl.filter(|ttl| self.cdc && *ttl != TTL_SECONDS_DEFAULT);
         if let Some(map) = properties.map("caching")? {
             self.caching = parse_caching(map)?;
         }
@@ -113,10 +120,35 @@ impl TableOptions {
         Ok(self)
     }
 
+    /// Applies ScyllaDB's form of the option: `{'enabled': true, 'ttl': SECONDS}`.
+    fn set_cdc(&mut self, map: &BTreeMap<String, String>) -> Result<()> {
+        let mut options = Properties::default();
+        for (name, value) in map {
+            match (name.as_str(), value.as_str()) {
+                ("enabled" | "ttl", _) => options.add(name, Property::Text(value.clone()))?,
+                ("preimage" | "postimage", "false") | ("delta", "full") => {}
+                _ => {
+                    return Err(invalid_option(format!(
+                        "The cdc option '{name}': '{value}' is not supported by Helenus; use \
+                         'enabled' and 'ttl'"
+                    )));
+                }
+            }
+        }
+        let missing = || invalid_option("Missing sub-option 'enabled' for the 'cdc' option");
+        (self.cdc, self.cdc_ttl) =
+            (options.boolean("enabled")?.ok_or_else(missing)?, options.int("ttl")?);
+        match self.cdc_ttl {
+            Some(ttl) if !(1..=MAX_TTL_SECONDS).contains(&ttl) => Err(invalid_option(format!(
+                "The cdc ttl must be between 1 and {MAX_TTL_SECONDS} seconds (got {ttl})"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     fn set_scalars(&mut self, properties: &Properties) -> Result<()> {
         set_if_some(&mut self.allow_auto_snapshot, properties.boolean("allow_auto_snapshot")?);
         set_if_some(&mut self.bloom_filter_fp_chance, properties.double("bloom_filter_fp_chance")?);
-        set_if_some(&mut self.cdc, properties.boolean("cdc")?);
         set_if_some(&mut self.comment, properties.text("comment")?.map(str::to_owned));
         set_if_some(&mut self.crc_check_chance, properties.double("crc_check_chance")?);
         set_if_some(&mut self.default_time_to_live, properties.int("default_time_to_live")?);
@@ -203,14 +235,13 @@ impl TableOptions {
     }
 
     /// Returns the options that have no effect, and whether each equals its value in `defaults`.
-    fn ignored_options(&self, defaults: &TableOptions) -> [(&'static str, bool); 12] {
+    fn ignored_options(&self, defaults: &TableOptions) -> [(&'static str, bool); 11] {
         let same_write_policy = self.additional_write_policy == defaults.additional_write_policy;
         let same_period = self.memtable_flush_period_in_ms == defaults.memtable_flush_period_in_ms;
         [
             ("additional_write_policy", same_write_policy),
             ("allow_auto_snapshot", self.allow_auto_snapshot == defaults.allow_auto_snapshot),
             ("caching", self.caching == defaults.caching),
-            ("cdc", self.cdc == defaults.cdc),
             ("crc_check_chance", self.crc_check_chance == defaults.crc_check_chance),
             ("extensions", self.extensions == defaults.extensions),
             ("incremental_backups", self.incremental_backups == defaults.incremental_backups),

@@ -13,6 +13,7 @@ use helenus_internode::{Internode, Request, RequestError, ResponseFuture, Target
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified};
+use helenus_replica::outbox::QueueId;
 use helenus_replica::{ReplicaError, failure};
 use helenus_storage::compaction::RateLimiter;
 use helenus_storage::model::{SsTableId, TableId};
@@ -405,6 +406,14 @@ impl Fetch<'_> {
         let ReceivedFile { mut ingest, peer, epoch, spans, end, bytes } = file;
         if self.purpose == Purpose::RecordedRepair {
             ingest.mark_as_repair();
+        }
+        // The source may not have published the changes in this file yet.
+        let replica = &self.receiver.context.coordinator.replica;
+        let queue = QueueId { table: self.table, source: Some(self.source) };
+        if let Some(outbox) = replica.outbox()
+            && let Some(position) = outbox.append_resync(queue)?
+        {
+            replica.wait_until_durable(position).await?;
         }
         let commit = move || {
             ingest.finish_file(&spans)?;

@@ -136,6 +136,25 @@ fn every_replica_receives_the_union_of_the_backed_up_replicas() {
 }
 
 #[test]
+fn restore_signals_cdc_consumers_and_starts_a_new_log() {
+    let cluster = start(1, 1, &shared_disk());
+    populate(&cluster, 1);
+    cluster.ddl("ALTER TABLE k.t WITH cdc = true");
+    insert(&cluster, 0..1);
+    let events = || super::cdc::events(&cluster, 0, "timestamp generation");
+    assert_eq!(events().len(), 1);
+    backup(&cluster).unwrap();
+    restore(&cluster, RestoreOptions { force: true, ..options() }).unwrap();
+    assert_eq!(events()[1..], ["operation=17"]);
+    cluster.admin(0, Command::Snapshot { tag: Some("s".into()), names: Vec::new() }).unwrap();
+    for url in [URL, "/data/snapshots/s"] {
+        cluster.ddl("DROP KEYSPACE k");
+        restore(&cluster, RestoreOptions { urls: vec![url.into()], ..options() }).unwrap();
+        assert_eq!(events(), ["operation=17"]);
+    }
+}
+
+#[test]
 fn backup_must_intersect_the_local_quorum_of_each_data_center() {
     let cluster = start_with(3, 4, &shared_disk(), |node, config| {
         if node == 3 {

@@ -1,6 +1,8 @@
 //! Scripted scenarios on complete nodes, driven through CQL and the admin API.
 
+mod aggregates;
 mod backup;
+mod cdc;
 mod corruption;
 mod counter_recovery;
 mod ddl;

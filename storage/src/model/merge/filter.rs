@@ -6,7 +6,7 @@
 use crate::error::Result;
 use crate::model::cell::{Cell, CellKind, Liveness};
 use crate::model::merge::{ShadowFilter, newest_original_key};
-use crate::model::row::{Entry, RowRef, RowWriter};
+use crate::model::row::{Entry, RowProjector, RowRef, RowWriter};
 use crate::model::{ColumnSet, Deletion, DroppedColumns};
 
 /// The result of filtering a row for a read.
@@ -47,9 +47,10 @@ pub fn live_row(
     Ok(stats)
 }
 
-/// Like [`live_row`], but returns `row` itself if it is fully visible, and otherwise writes to
-/// `scratch`. The row is `None` if it does not exist.
-#[inline]
+/// Like [`live_row`], but borrows from `row` if possible, and otherwise writes to `scratch`.
+///
+/// The row is `None` if it does not exist. It is canonical if all columns are selected.
+#[inline(always)]
 pub fn live_row_ref<'a>(
     row: RowRef<'a>,
     covering: Deletion,
@@ -58,8 +59,29 @@ pub fn live_row_ref<'a>(
     dropped_columns: &DroppedColumns,
     scratch: &'a mut Vec<u8>,
 ) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
-    if let Some(stats) = fully_live_stats(row, covering, columns, dropped_columns)? {
-        return Ok((stats, stats.exists.then_some(row)));
+    // Fast path: nothing is deleted or expired, so only unselected cells are removed.
+    'all_live: {
+        let is_expired = row.liveness().is_some_and(|liveness| !liveness.is_live(now));
+        if !covering.is_none() || !row.deletion().is_none() || is_expired {
+            break 'all_live;
+        }
+        let mut stats = LiveRowStats { exists: row.liveness().is_some(), cells: 0, tombstones: 0 };
+        let mut projector = RowProjector::new(row, scratch);
+        while let Some(entry) = projector.next_entry() {
+            let entry = entry?;
+            if !matches!(entry, Entry::Cell(cell) if cell.is_live(now))
+                || dropped_columns.hides(&entry)
+            {
+                break 'all_live;
+            }
+            stats.exists = true;
+            if columns.contains(entry.column()) {
+                stats.cells += 1;
+                projector.keep();
+            }
+        }
+        let prefix_len = projector.finish();
+        return Ok((stats, stats.exists.then_some(row.projected(prefix_len, scratch))));
     }
     scratch.clear();
     let stats = write_live(row, covering, now, columns, dropped_columns, scratch)?;

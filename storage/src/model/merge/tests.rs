@@ -154,8 +154,50 @@ fn purged(row: &[u8], now: i64, purge: bool) -> Vec<u8> {
     out
 }
 
+/// Generates rows whose cells are mostly live, with column deltas and lengths of one or two bytes.
+fn mostly_live_row() -> impl Strategy<Value = Vec<u8>> {
+    let kind = prop_oneof![9 => Just(CellKind::Live), 1 => kind()];
+    let cells = proptest::collection::btree_map(0..12u32, (0..2i64, kind, 0..160usize), 0..8);
+    (any::<bool>(), cells).prop_map(|(has_liveness, cells)| {
+        let mut row = RowBuilder::new();
+        if has_liveness {
+            row.liveness(Liveness::new(0));
+        }
+        for (index, (timestamp, kind, length)) in cells {
+            let value = vec![index as u8; length];
+            let cell = Cell { kind, ..Cell::live(ColumnId(index * 50), timestamp, &value) };
+            row.cell(if cell.is_tombstone() { Cell { value: &[], ..cell } } else { cell });
+        }
+        row.finish().unwrap()
+    })
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
+
+    #[test]
+    fn projection_in_place_matches_encoding_again(
+        row in mostly_live_row(),
+        selected in vec(0..12u32, 0..24),
+        now in TIMES,
+    ) {
+        let row = RowRef::parse(&row).unwrap();
+        let columns = ColumnSet::new(selected.iter().map(|index| ColumnId(index * 50)));
+        let (dropped, mut encoded, mut scratch) = (DroppedColumns::NONE, Vec::new(), vec![1]);
+        let expected =
+            live_row(row, Deletion::NONE, now, &columns, &dropped, &mut encoded).unwrap();
+        let (stats, projected) =
+            live_row_ref(row, Deletion::NONE, now, &columns, &dropped, &mut scratch).unwrap();
+        prop_assert_eq!((stats, projected.is_some()), (expected, expected.exists));
+        if let Some(projected) = projected {
+            let expected = RowRef::parse(&encoded).unwrap();
+            for row in [projected, RowRef::parse(projected.bytes()).unwrap()] {
+                prop_assert_eq!(row.liveness(), expected.liveness());
+                let entries = row.entries().map(Result::unwrap);
+                prop_assert!(entries.eq(expected.entries().map(Result::unwrap)));
+            }
+        }
+    }
 
     #[test]
     fn superseding_version_equals_full_merge(

@@ -96,13 +96,19 @@ pub(crate) enum EntryBody {
 }
 
 /// Reads a deletion written by `put_deletion`.
+#[inline(always)]
 pub(crate) fn read_deletion(reader: &mut Reader<'_>) -> Result<Deletion, CodecError> {
     let timestamp = reader.zigzag()?;
     let local_deletion_time = reader.varint()? as i64;
     Ok(Deletion { timestamp, local_deletion_time })
 }
 
-#[inline]
+#[inline(always)]
+fn read_deletion_if(reader: &mut Reader<'_>, flag: u8) -> Result<Deletion, CodecError> {
+    if flag == 0 { Ok(Deletion::NONE) } else { read_deletion(reader) }
+}
+
+#[inline(always)]
 fn read_range(
     reader: &mut Reader<'_>,
     base: usize,
@@ -198,7 +204,7 @@ impl DataBlock {
     }
 
     /// Returns the token of a partition.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn token(&self, partition: usize) -> Result<Token, CodecError> {
         let slot = self.tokens.get(partition).ok_or(self.error("partition index out of range"))?;
         match slot.load(Relaxed) {
@@ -213,19 +219,19 @@ impl DataBlock {
         CodecError { offset: self.entries_end, expected: message }
     }
 
+    #[inline(always)]
     fn read_offset(&self, array: Range<usize>, index: usize) -> Result<usize, CodecError> {
         let is_wide = self.flags & WIDE != 0;
-        let width = if is_wide { 4 } else { 2 };
-        let mut reader = Reader::new(self.bytes(array));
-        reader.skip(index.saturating_mul(width))?;
-        let offset = if is_wide { reader.u32_le()? as usize } else { reader.u16_le()? as usize };
-        if offset <= self.entries_end {
-            Ok(offset)
-        } else {
-            Err(self.error("data block offset out of range"))
-        }
+        let array = self.bytes(array);
+        let offset = match is_wide {
+            true => array.as_chunks().0.get(index).map(|bytes| u32::from_le_bytes(*bytes) as usize),
+            false => array.as_chunks().0.get(index).map(|bytes| u16::from_le_bytes(*bytes).into()),
+        };
+        let offset = offset.filter(|offset| *offset <= self.entries_end);
+        offset.ok_or(self.error("data block offset out of range"))
     }
 
+    #[inline(always)]
     fn partition_start(&self, partition: usize) -> Result<usize, CodecError> {
         self.read_offset(self.partition_starts_offset..self.runs_offset, partition)
     }
@@ -235,6 +241,7 @@ impl DataBlock {
     }
 
     /// Returns the end offset of a partition's entries.
+    #[inline(always)]
     fn partition_end(&self, partition: usize) -> Result<usize, CodecError> {
         if partition + 1 < self.partition_count {
             self.partition_start(partition + 1)
@@ -244,7 +251,7 @@ impl DataBlock {
     }
 
     /// Runs `read` on the bytes `start..end`, making error offsets relative to the block.
-    #[inline]
+    #[inline(always)]
     fn read_entries<'a, T>(
         &'a self,
         start: usize,
@@ -267,7 +274,7 @@ impl DataBlock {
     /// Prefetches what every lookup needs: the tokens, the offset arrays, and the reference count,
     /// which precedes the content.
     #[inline]
-    fn prefetch_directory(&self) {
+    pub(crate) fn prefetch_directory(&self) {
         prefetch_slice(self.bytes(0..1));
         prefetch_slice(self.bytes(self.partition_starts_offset..self.content.len()));
         prefetch_slice(&self.tokens);
@@ -311,35 +318,38 @@ impl DataBlock {
     }
 
     /// Decodes a partition header.
+    #[inline(always)]
     pub(crate) fn partition(&self, partition: usize) -> Result<PartitionEntry, CodecError> {
         let (start, end) = (self.partition_start(partition)?, self.partition_end(partition)?);
-        self.read_entries(start, end, |reader| {
-            let flags = reader.u8()?;
-            let known_flags = PARTITION_DELETION | PARTITION_STATIC_ROW | PARTITION_CONTINUED;
-            let is_continuation = flags & PARTITION_CONTINUED != 0;
-            if flags & !known_flags != 0 || (is_continuation && flags != PARTITION_CONTINUED) {
-                return Err(reader.error("invalid partition flags"));
-            }
-            let key = read_range(reader, start, MAX_KEY_BYTES);
-            let key = key.map_err(|_| reader.error("invalid partition key"))?;
-            let deletion = match flags & PARTITION_DELETION {
-                0 => Deletion::NONE,
-                _ => read_deletion(reader)?,
-            };
-            let static_row = match flags & PARTITION_STATIC_ROW {
-                0 => None,
-                _ => Some(read_range(reader, start, usize::MAX)?),
-            };
-            let body = start + reader.position();
-            Ok(PartitionEntry {
-                is_continuation,
-                key,
-                deletion,
-                static_row,
-                entries_start: body,
-                end,
-            })
-        })
+        self.read_entries(
+            start,
+            end,
+            #[inline(always)]
+            |reader| {
+                let flags = reader.u8()?;
+                let known_flags = PARTITION_DELETION | PARTITION_STATIC_ROW | PARTITION_CONTINUED;
+                let is_continuation = flags & PARTITION_CONTINUED != 0;
+                if flags & !known_flags != 0 || (is_continuation && flags != PARTITION_CONTINUED) {
+                    return Err(reader.error("invalid partition flags"));
+                }
+                let key = read_range(reader, start, MAX_KEY_BYTES);
+                let key = key.map_err(|_| reader.error("invalid partition key"))?;
+                let deletion = read_deletion_if(reader, flags & PARTITION_DELETION)?;
+                let static_row = match flags & PARTITION_STATIC_ROW {
+                    0 => None,
+                    _ => Some(read_range(reader, start, usize::MAX)?),
+                };
+                let body = start + reader.position();
+                Ok(PartitionEntry {
+                    is_continuation,
+                    key,
+                    deletion,
+                    static_row,
+                    entries_start: body,
+                    end,
+                })
+            },
+        )
     }
 
     /// Returns the runs of a partition whose entries start at `entries_start`.
@@ -405,40 +415,42 @@ impl DataBlock {
     }
 
     /// Decodes the entry at `offset` in a run that ends at `end`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn entry(&self, offset: usize, end: usize) -> Result<Entry, CodecError> {
-        self.read_entries(offset, end, |reader| {
-            let flags = reader.u8()?;
-            let (marker, is_run_start) = (flags & ENTRY_MARKER != 0, flags & ENTRY_RUN_START != 0);
-            let known_flags =
-                ENTRY_MARKER | ENTRY_RUN_START | ENTRY_OPEN | ENTRY_BEFORE | ENTRY_AFTER;
-            let is_consistent = (marker || flags & (ENTRY_BEFORE | ENTRY_AFTER) == 0)
-                && (is_run_start || flags & ENTRY_OPEN == 0);
-            if flags & !known_flags != 0 || !is_consistent {
-                return Err(reader.error("invalid entry flags"));
-            }
-            let deletion = |reader: &mut Reader<'_>, flag| match flags & flag {
-                0 => Ok(Deletion::NONE),
-                _ => read_deletion(reader),
-            };
-            let open_deletion = deletion(reader, ENTRY_OPEN)?;
-            let shared_len = if is_run_start { 0 } else { reader.varint()? as usize };
-            let position_suffix = read_range(reader, offset, usize::MAX)?;
-            let body = match marker {
-                false => EntryBody::Row(read_range(reader, offset, usize::MAX)?),
-                true => EntryBody::Marker {
-                    before: deletion(reader, ENTRY_BEFORE)?,
-                    after: deletion(reader, ENTRY_AFTER)?,
-                },
-            };
-            Ok(Entry {
-                is_run_start,
-                open_deletion,
-                shared_len,
-                position_suffix,
-                body,
-                next_offset: offset + reader.position(),
-            })
-        })
+        self.read_entries(
+            offset,
+            end,
+            #[inline(always)]
+            |reader| {
+                let flags = reader.u8()?;
+                let (marker, is_run_start) =
+                    (flags & ENTRY_MARKER != 0, flags & ENTRY_RUN_START != 0);
+                let known_flags =
+                    ENTRY_MARKER | ENTRY_RUN_START | ENTRY_OPEN | ENTRY_BEFORE | ENTRY_AFTER;
+                let is_consistent = (marker || flags & (ENTRY_BEFORE | ENTRY_AFTER) == 0)
+                    && (is_run_start || flags & ENTRY_OPEN == 0);
+                if flags & !known_flags != 0 || !is_consistent {
+                    return Err(reader.error("invalid entry flags"));
+                }
+                let open_deletion = read_deletion_if(reader, flags & ENTRY_OPEN)?;
+                let shared_len = if is_run_start { 0 } else { reader.varint()? as usize };
+                let position_suffix = read_range(reader, offset, usize::MAX)?;
+                let body = match marker {
+                    false => EntryBody::Row(read_range(reader, offset, usize::MAX)?),
+                    true => EntryBody::Marker {
+                        before: read_deletion_if(reader, flags & ENTRY_BEFORE)?,
+                        after: read_deletion_if(reader, flags & ENTRY_AFTER)?,
+                    },
+                };
+                Ok(Entry {
+                    is_run_start,
+                    open_deletion,
+                    shared_len,
+                    position_suffix,
+                    body,
+                    next_offset: offset + reader.position(),
+                })
+            },
+        )
     }
 }

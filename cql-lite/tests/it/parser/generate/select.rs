@@ -2,8 +2,8 @@
 
 use cql_lite::ast::{
     AliasedSelector, CellInfo, CellInfoKind, Describe, DescribeTarget, Direction, Negate, Ordering,
-    PathStep, Position, Select, Selection, Selector, SelectorCall, SelectorCast, SelectorMap,
-    SelectorPath, SelectorSequence, SelectorTypeHint, Term,
+    PathStep, Position, ScanLimit, Select, Selection, Selector, SelectorCall, SelectorCast,
+    SelectorMap, SelectorPath, SelectorSequence, SelectorTypeHint, Term,
 };
 
 use super::Generator;
@@ -24,6 +24,7 @@ fn ends_parenthesized(selector: &Selector) -> bool {
 
 impl Generator<'_> {
     pub(super) fn select(&mut self) -> Select {
+        let allow_filtering = self.flag();
         Select {
             json: self.flag(),
             distinct: self.flag(),
@@ -32,13 +33,19 @@ impl Generator<'_> {
             relations: self.repeat(0, Self::relation),
             group_by: self.repeat(0, Self::selector),
             order_by: self.repeat(0, |generator| Ordering {
-                column: generator.name(),
+                selector: match allow_filtering && generator.flag() {
+                    true => Selector::CountRows(Position::START),
+                    false => Selector::Column(generator.name()),
+                },
                 ann_of: generator.option(Self::term),
                 direction: generator.one_of(&[Direction::Ascending, Direction::Descending]),
             }),
             per_partition_limit: self.option(Self::integer_or_marker),
             limit: self.option(Self::integer_or_marker),
-            allow_filtering: self.flag(),
+            allow_filtering,
+            scan_limit: (allow_filtering && self.flag()).then(|| {
+                self.one_of(&[ScanLimit::Sample, ScanLimit::Time])(self.integer_or_marker())
+            }),
         }
     }
 

@@ -1,0 +1,22 @@
+//! Errors from publishing changes.
+
+use helenus_replica::ReplicaError;
+
+/// A failure to process a queue. The queue keeps its entries, and processing restarts.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CdcError {
+    #[error("accessing the outbox: {0}")]
+    Outbox(#[from] ReplicaError),
+    #[error("writing the log at QUORUM: {0}")]
+    Log(#[from] helenus_common::error::Error),
+    #[error(transparent)]
+    Storage(#[from] helenus_storage::Error),
+    #[error(transparent)]
+    Value(#[from] cql_lite::types::error::ValueError),
+    #[error(transparent)]
+    Key(#[from] cql_lite::types::partition_key::PartitionKeyError),
+    #[error("the events of the change exceed the size limit")]
+    TooLarge,
+}
+
+pub(crate) type Result<T> = std::result::Result<T, CdcError>;

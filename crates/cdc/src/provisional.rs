@@ -1,0 +1,101 @@
+//! Resolves the provisional entries for data that read repair or streaming copied from a peer.
+//!
+//! The changes behind such data are in the log or in the peer's outbox. Once the peer confirms that
+//! it has published them, the entries are discarded, so the copy creates no events. If the peer is
+//! lost first, or may have lost them in a crash, the entries are published in their place.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_cluster::members::MemberState;
+use helenus_common::HostId;
+use helenus_internode::{Request, Target, Verb};
+use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence};
+use helenus_storage::Flow;
+
+use crate::error::Result;
+use crate::message::{Drained, Message, Recovery};
+use crate::service::{CdcService, RETRY_DELAY};
+
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum time between two requests to a peer.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
+const PROMOTED_ENTRIES_MAX: usize = 256;
+
+/// Processes the queue until it is empty.
+pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostId) -> Result<()> {
+    let (coordinator, outbox) = (&service.coordinator, &service.outbox);
+    loop {
+        let (pending, state) = (outbox.pending(queue), coordinator.metadata.state());
+        if pending.is_empty() {
+            return Ok(());
+        }
+        let is_up = coordinator.locator.is_member_up(&source);
+        let local = state.members.get(&coordinator.metadata.host_id());
+        let is_leaving = local.is_some_and(|member| member.state == MemberState::LeftRing);
+        let member = (state.members.get(&source))
+            .filter(|_| !state.members.has_left(&source) && !state.lost_members.contains(&source));
+        let has_log = state.schema.table_by_id(queue.table).is_some_and(|t| t.has_change_log());
+        match member.zip(coordinator.peers()) {
+            _ if !has_log => outbox.trim(queue, pending.end),
+            Some((member, peers)) if is_up => {
+                let target = Target { address: member.internode_address, host_id: Some(source) };
+                let payload = Message::Drain(queue.table).encode();
+                let deadline = peers.internode.deadline(DRAIN_TIMEOUT);
+                let request = Request { verb: Verb::Cdc, payload, deadline, trace: None };
+                let response = peers.internode.request(&target, request).await.ok();
+                match response.and_then(|payload| Drained::decode(&payload).ok()) {
+                    None => {}
+                    Some(Drained { recovery: Recovery::Clean, .. }) => {
+                        outbox.trim(queue, pending.end)
+                    }
+                    Some(Drained { recovery, uptime_micros }) => {
+                        let now = coordinator.clock.wall_micros();
+                        let restarted_at = now.saturating_sub_unsigned(uptime_micros);
+                        // A streamed file has only acknowledged writes, but a coordinator's read
+                        // repair can have its own unsynced ones.
+                        let may_be_lost = move |entry: &OutboxEntry<'_>| {
+                            entry.captured_micros < restarted_at
+                                && (recovery == Recovery::LostWrites || !entry.mutation.is_empty())
+                        };
+                        promote(service, queue, pending, may_be_lost).await?;
+                    }
+                }
+                service.runtime.sleep(DRAIN_INTERVAL).await;
+            }
+            Some(_) if !is_leaving => service.runtime.sleep(RETRY_DELAY).await,
+            _ => promote(service, queue, pending, |_| true).await?,
+        }
+    }
+}
+
+/// Copies the entries that `is_unconfirmed` selects from the start of `range` to the table's changes,
+/// and deletes all that it has read.
+async fn promote(
+    service: &Arc<CdcService>,
+    queue: QueueId,
+    range: Range<Sequence>,
+    is_unconfirmed: impl Fn(&OutboxEntry<'_>) -> bool + Send + 'static,
+) -> Result<()> {
+    let promote = move |service: &CdcService| {
+        let (mut count, mut has_resync, mut result) = (0, false, Ok(()));
+        let (end, _) = service.outbox.read(queue, range, |_, entry| {
+            if is_unconfirmed(&entry)
+                && (!entry.mutation.is_empty() || !std::mem::replace(&mut has_resync, true))
+            {
+                result = service.outbox.append(QueueId::changes(queue.table), &entry).map(drop);
+                count += 1;
+            }
+            if result.is_err() || count >= PROMOTED_ENTRIES_MAX {
+                Flow::Stop
+            } else {
+                Flow::Continue
+            }
+        })?;
+        result?;
+        service.outbox.trim(queue, end);
+        Ok(())
+    };
+    service.on_worker(promote).await
+}

@@ -1,0 +1,385 @@
+//! Publishes the changes of one table from the outbox to this node's stream.
+//!
+//! Every replica captures a change, but only its first live replica publishes it at once. The others
+//! *defer* it, and publish it only if no peer reports having done so. An entry is deleted only after
+//! its change is in the log at QUORUM, so timing affects duplicates but never completeness.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cql_lite::wire::{Consistency, WriteType};
+use futures_util::future::try_join_all;
+use helenus_cluster::state::ClusterState;
+use helenus_common::context::RequestContext;
+#[cfg(feature = "fault-injection")]
+use helenus_common::fault_injection::InjectedFault;
+use helenus_coordinator::{NodeIndex, Placement, WriteOptions, WriteStart};
+use helenus_internode::Verb;
+use helenus_platform::signal::any_notified;
+use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence};
+use helenus_storage::Flow;
+use helenus_storage::model::{LogPosition, MutationRef, TableId};
+
+use crate::encoder::{ChangeId, Encoder, LogSchema, Operation};
+use crate::error::Result;
+use crate::message::Message;
+use crate::service::{CdcService, RETRY_DELAY};
+use crate::stream::Stream;
+
+/// The pause between batches that are not full.
+const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+const BATCH_ENTRIES_MAX: usize = 4096;
+const BATCH_BYTES_MAX: usize = 512 << 10;
+/// How long a deferred change waits for the report of its first replica.
+const DEFERRAL: Duration = Duration::from_secs(1);
+/// The same, while peers report a backlog. Duplicates would add to their overload.
+const BACKLOG_DEFERRAL: Duration = Duration::from_secs(30);
+/// Reading pauses while this many changes are deferred.
+const DEFERRED_IDS_MAX: usize = 1 << 17;
+/// How long a batch is retried before its stream is abandoned.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
+/// The space that a mutation needs besides one row.
+const MUTATION_OVERHEAD_BYTES: usize = 256;
+
+/// Entries that have been read, of which some are not known to be published.
+struct DeferredBatch {
+    range: Range<Sequence>,
+    ids: Vec<ChangeId>,
+    read_at: Duration,
+}
+
+/// The outcome of reading and encoding a range of the queue.
+struct Batch {
+    /// The range was read up to here.
+    end: Sequence,
+    position: LogPosition,
+    mutations: Vec<Vec<u8>>,
+    event_count: usize,
+    /// The state after the mutations.
+    stream: Stream,
+    generation: u64,
+    first_captured_micros: Option<i64>,
+    /// The published changes that each replica, including this one, has captured.
+    published: BTreeMap<NodeIndex, Vec<ChangeId>>,
+    deferred: Vec<ChangeId>,
+}
+
+/// Reads and encodes one batch on a worker thread.
+struct BatchReader {
+    service: Arc<CdcService>,
+    schema: Arc<LogSchema>,
+    placement: Arc<Placement>,
+    stream: Stream,
+    /// The newest generation whose truncation this node has published.
+    generation: u64,
+    /// The epoch of the table's last truncation.
+    truncated_at: u64,
+    may_defer: bool,
+}
+
+/// Publishes until the table has no change log.
+pub(crate) async fn run(service: &Arc<CdcService>, table: TableId) -> Result<()> {
+    let generation = service.on_worker(move |s| Ok(s.outbox.published_generation(table)?)).await?;
+    let (queue, deferred) = (QueueId::changes(table), VecDeque::new());
+    let next = service.outbox.pending(queue).start;
+    Publisher { service, queue, next, deferred, generation, stream: None, schema: None }.run().await
+}
+
+struct Publisher<'a> {
+    service: &'a Arc<CdcService>,
+    queue: QueueId,
+    /// The first entry that has not been read.
+    next: Sequence,
+    deferred: VecDeque<DeferredBatch>,
+    generation: u64,
+    stream: Option<Stream>,
+    /// The log's schema and the schema epoch that it was derived at.
+    schema: Option<(u64, Arc<LogSchema>)>,
+}
+
+impl Publisher<'_> {
+    async fn run(mut self) -> Result<()> {
+        let (service, outbox) = (self.service, &self.service.outbox);
+        loop {
+            #[cfg(feature = "fault-injection")]
+            while InjectedFault::StallChangePublisher.is_active() {
+                service.runtime.sleep(BATCH_INTERVAL).await;
+            }
+            let changed = any_notified([outbox.signal(), service.coordinator.metadata.signal()]);
+            let pending = outbox.pending(self.queue);
+            // Loaded after `pending`, so that the schema is at least as new as the entries.
+            let state = service.coordinator.metadata.state();
+            let Some(schema) = self.schema(&state) else {
+                outbox.trim(self.queue, pending.end);
+                return Ok(());
+            };
+            self.generation = self.generation.max(schema.first_generation);
+            let deferred_count: usize = self.deferred.iter().map(|batch| batch.ids.len()).sum();
+            let has_work =
+                self.next < pending.end || self.generation < state.truncated_at(self.queue.table);
+            let may_read = has_work && deferred_count < DEFERRED_IDS_MAX;
+            if may_read {
+                let (start, read_at) = (self.next, service.coordinator.clock.monotonic());
+                let (end, ids) = self.publish(&state, &schema, start..pending.end, true).await?;
+                if !ids.is_empty() {
+                    self.deferred.push_back(DeferredBatch { range: start..end, ids, read_at });
+                }
+                self.next = end;
+            }
+            self.resolve_deferred(&state, &schema).await?;
+            let processed = self.deferred.front().map_or(self.next, |batch| batch.range.start);
+            if processed > pending.start {
+                outbox.trim(self.queue, processed);
+            }
+            if may_read && self.next < pending.end {
+                continue;
+            }
+            service.set_backlog(self.queue.table, None);
+            match has_work || !self.deferred.is_empty() {
+                true => service.runtime.sleep(BATCH_INTERVAL).await,
+                false => changed.await,
+            }
+        }
+    }
+
+    fn schema(&mut self, state: &ClusterState) -> Option<Arc<LogSchema>> {
+        if self.schema.as_ref().is_none_or(|(epoch, _)| *epoch != state.schema.epoch) {
+            let schema = LogSchema::new(state, self.queue.table)?;
+            self.schema = Some((state.schema.epoch, Arc::new(schema)));
+        }
+        self.schema.as_ref().map(|(_, schema)| schema.clone())
+    }
+
+    /// Forgets the deferred changes that peers have published, and publishes the overdue ones.
+    async fn resolve_deferred(
+        &mut self,
+        state: &Arc<ClusterState>,
+        schema: &Arc<LogSchema>,
+    ) -> Result<()> {
+        while let Some(batch) = self.deferred.front_mut() {
+            let now = self.service.coordinator.clock.monotonic();
+            let backlogged_at = {
+                let published = self.service.published.lock();
+                batch.ids.retain(|id| !published.contains(*id));
+                published.peer_backlogged_at
+            };
+            if !batch.ids.is_empty() {
+                let is_backlogged = backlogged_at.is_some_and(|at| now < at + DEFERRAL);
+                if now < batch.read_at + if is_backlogged { BACKLOG_DEFERRAL } else { DEFERRAL } {
+                    break;
+                }
+                let mut range = batch.range.clone();
+                while !range.is_empty() {
+                    (range.start, _) = self.publish(state, schema, range.clone(), false).await?;
+                }
+            }
+            self.deferred.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Publishes one batch from the start of `range`. Returns its end and the deferred changes.
+    async fn publish(
+        &mut self,
+        state: &Arc<ClusterState>,
+        schema: &Arc<LogSchema>,
+        range: Range<Sequence>,
+        may_defer: bool,
+    ) -> Result<(Sequence, Vec<ChangeId>)> {
+        let (service, table) = (self.service, self.queue.table);
+        let coordinator = &service.coordinator;
+        let placement = coordinator.locator.placement(state, schema.keyspace)?;
+        let stream = self
+            .stream
+            .filter(|stream| stream.log == schema.log.id && stream.ttl == schema.ttl())
+            .unwrap_or_else(|| {
+                Stream::new(schema, coordinator.clock.wall_micros(), service.random.next_u64())
+            });
+        let reader = BatchReader {
+            service: service.clone(),
+            schema: schema.clone(),
+            placement: placement.clone(),
+            stream,
+            generation: self.generation,
+            truncated_at: state.truncated_at(table),
+            may_defer,
+        };
+        let range_end = range.end;
+        let batch = service.on_worker(move |_| reader.read(range)).await?;
+        service.set_backlog(table, batch.first_captured_micros);
+        // An event must not describe a write that a power loss could revert.
+        coordinator.replica.wait_until_logged(batch.position).await?;
+        self.write(schema, &batch.mutations).await?;
+        service.events_published.add(batch.event_count as u64);
+        self.stream = Some(batch.stream);
+        if batch.generation > self.generation {
+            self.generation = batch.generation;
+            service.outbox.set_published_generation(table, batch.generation);
+        }
+        for (node, ids) in batch.published {
+            match (placement.node(node), coordinator.peers()) {
+                (Some(node), Some(peers)) if !node.is_self => {
+                    let report = Message::Published { is_backlogged: batch.end < range_end, ids };
+                    // A lost report only causes duplicates.
+                    drop(peers.internode.send(&node.target, Verb::Cdc, report.encode()));
+                }
+                _ => service.published.lock().extend(&ids),
+            }
+        }
+        Ok((batch.end, batch.deferred))
+    }
+
+    /// Writes the rows and then the end offset, retrying for a small part of the retention period.
+    async fn write(&self, schema: &LogSchema, mutations: &[Vec<u8>]) -> Result<()> {
+        let coordinator = &self.service.coordinator;
+        let retry_time = RETRY_TIME_MAX.min(Duration::from_secs(schema.ttl().into()) / 4);
+        let deadline = coordinator.clock.monotonic() + retry_time;
+        let (rows, end_offset) = mutations.split_at(mutations.len().saturating_sub(1));
+        for group in [rows, end_offset] {
+            while let Err(error) = try_join_all(group.iter().map(|m| self.write_once(m))).await {
+                let is_dropped = coordinator.metadata.schema().table_by_id(schema.log.id).is_none();
+                if is_dropped || coordinator.clock.monotonic() + RETRY_DELAY >= deadline {
+                    return Err(error);
+                }
+                self.service.report_failure(self.queue.table, &error);
+                self.service.runtime.sleep(RETRY_DELAY).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_once(&self, mutation: &[u8]) -> Result<()> {
+        let coordinator = &self.service.coordinator;
+        let context = RequestContext::new(coordinator.clock.wall_micros());
+        let options = WriteOptions::new(Consistency::Quorum, WriteType::Simple, 1);
+        let epoch = coordinator.metadata.state().required_epoch();
+        let position = match coordinator.write(&context, &[mutation], epoch, options)? {
+            WriteStart::Local(position) => Some(position),
+            WriteStart::Pending(write) => write.outcome().await?,
+        };
+        Ok(coordinator.replica.wait_until_logged(position.unwrap_or(LogPosition::START)).await?)
+    }
+}
+
+impl BatchReader {
+    fn read(mut self, range: Range<Sequence>) -> Result<Batch> {
+        let (service, schema) = (self.service.clone(), self.schema.clone());
+        let coordinator = &service.coordinator;
+        let now_micros = coordinator.clock.wall_micros();
+        let row_bytes_max = coordinator.write_bytes_max().saturating_sub(MUTATION_OVERHEAD_BYTES);
+        let mut encoder = Encoder::new(&schema, now_micros, row_bytes_max);
+        let mut batch = Batch {
+            end: range.end,
+            position: LogPosition::START,
+            mutations: Vec::new(),
+            event_count: 0,
+            stream: self.stream,
+            generation: self.generation,
+            first_captured_micros: None,
+            published: BTreeMap::new(),
+            deferred: Vec::new(),
+        };
+        let (mut entry_count, mut result, mut is_up) = (0, Ok(()), BTreeMap::new());
+        let queue = QueueId::changes(schema.base.id);
+        (batch.end, batch.position) =
+            service.outbox.read(queue, range.clone(), |sequence, entry| {
+                batch.first_captured_micros.get_or_insert(entry.captured_micros);
+                result = self.add_entry(&mut encoder, &mut batch, &mut is_up, sequence, &entry);
+                entry_count += 1;
+                let is_full =
+                    entry_count >= BATCH_ENTRIES_MAX || encoder.bytes.len() >= BATCH_BYTES_MAX;
+                if is_full || result.is_err() { Flow::Stop } else { Flow::Continue }
+            })?;
+        result?;
+        if self.may_defer && batch.end == range.end {
+            self.add_truncation(&mut encoder, self.truncated_at, now_micros)?;
+        }
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::SkipChangeEvent.is_active()
+            && service.random.next_u64().is_multiple_of(16)
+        {
+            encoder.rows.pop();
+        }
+        (batch.generation, batch.event_count) = (self.generation, encoder.rows.len());
+        if !encoder.rows.is_empty() {
+            let host = coordinator.metadata.host_id();
+            let rows = encoder.rows.iter().filter_map(|range| encoder.bytes.get(range.clone()));
+            let rows: Vec<&[u8]> = rows.collect();
+            batch.mutations = batch.stream.append(&schema, &rows, self.generation, host)?;
+        }
+        Ok(batch)
+    }
+
+    fn add_truncation(
+        &mut self,
+        encoder: &mut Encoder<'_>,
+        generation: u64,
+        captured_micros: i64,
+    ) -> Result<()> {
+        if generation <= self.generation {
+            return Ok(());
+        }
+        self.generation = generation;
+        let entry = OutboxEntry { generation, captured_micros, mutation: &[] };
+        encoder.add_signal(Operation::Truncate, self.schema.change_id(generation, &[]), &entry)
+    }
+
+    /// Encodes, defers or skips an entry. `is_up` caches the liveness of the replicas.
+    fn add_entry(
+        &mut self,
+        encoder: &mut Encoder<'_>,
+        batch: &mut Batch,
+        is_up: &mut BTreeMap<NodeIndex, bool>,
+        sequence: Sequence,
+        entry: &OutboxEntry<'_>,
+    ) -> Result<()> {
+        if entry.generation < self.schema.first_generation {
+            return Ok(());
+        }
+        self.add_truncation(encoder, entry.generation, entry.captured_micros)?;
+        let coordinator = &self.service.coordinator;
+        if entry.mutation.is_empty() {
+            let origin = [coordinator.metadata.host_id().0, sequence.to_be_bytes()].concat();
+            let id = self.schema.change_id(entry.generation, &origin);
+            // A deferred batch is read twice, and its signals were published the first time.
+            return match self.may_defer {
+                true => encoder.add_signal(Operation::Resync, id, entry),
+                false => Ok(()),
+            };
+        }
+        let id = self.schema.change_id(entry.generation, entry.mutation);
+        let replicas = self.placement.replicas(MutationRef::parse(entry.mutation)?.key().token.0);
+        let local = self.placement.local_index();
+        let is_shared = replicas.natural.iter().chain(&replicas.pending).any(|n| Some(*n) != local);
+        if is_shared && self.service.published.lock().contains(id) {
+            return Ok(());
+        }
+        let mut is_up = |index: &NodeIndex| {
+            *is_up.entry(*index).or_insert_with(|| {
+                let node = self.placement.node(*index);
+                node.is_some_and(|node| coordinator.locator.is_member_up(&node.host_id))
+            })
+        };
+        let first_live = replicas.natural.iter().copied().find(&mut is_up);
+        if self.may_defer && first_live.is_some() && first_live != local {
+            batch.deferred.push(id);
+            return Ok(());
+        }
+        if let Err(error) = encoder.add_change(id, entry) {
+            tracing::error!(
+                table = format!("{}.{}", self.schema.base.keyspace, self.schema.base.name),
+                %error,
+                "cannot represent a change in the log; signalling consumers to resync"
+            );
+            encoder.add_signal(Operation::Resync, id, entry)?;
+        }
+        if is_shared {
+            for node in replicas.natural.iter().chain(&replicas.pending).copied().filter(is_up) {
+                batch.published.entry(node).or_default().push(id);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,238 @@
+//! The [`CdcService`]: runs a task for each queue of the outbox, and handles messages from peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::{Either, OptionFuture, select};
+use futures_util::stream::FuturesUnordered;
+use helenus_coordinator::Coordinator;
+use helenus_internode::{HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
+use helenus_platform::random::Random;
+use helenus_platform::runtime::Runtime;
+use helenus_platform::signal::any_notified;
+use helenus_replica::ReplicaError;
+use helenus_replica::outbox::{Outbox, QueueId};
+use helenus_storage::model::TableId;
+use helenus_telemetry::{Counter, LogRateLimiter, MetricKind, Registry};
+use parking_lot::Mutex;
+
+use crate::error::{CdcError, Result};
+use crate::message::{Drained, Message, Recovery};
+use crate::published::PublishedIds;
+use crate::{provisional, publisher};
+
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Publishes this node's captured changes.
+pub struct CdcService {
+    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) random: Arc<dyn Random>,
+    pub(crate) published: Mutex<PublishedIds>,
+    pub(crate) events_published: Arc<Counter>,
+    failures: Arc<Counter>,
+    /// The capture time of the oldest change that each table's publisher is working on.
+    backlogs: Arc<Mutex<BTreeMap<TableId, i64>>>,
+    log_limiter: LogRateLimiter,
+    recovery: Recovery,
+    started_at: Duration,
+}
+
+impl std::fmt::Debug for CdcService {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("CdcService")
+    }
+}
+
+impl CdcService {
+    /// Creates the service and registers its metrics. It publishes while [`CdcService::run`] runs.
+    pub fn new(
+        coordinator: Arc<Coordinator>,
+        outbox: Arc<Outbox>,
+        runtime: Arc<dyn Runtime>,
+        random: Arc<dyn Random>,
+        recovery: Recovery,
+        registry: &Registry,
+    ) -> Arc<CdcService> {
+        let backlogs = Arc::<Mutex<BTreeMap<TableId, i64>>>::default();
+        let (clock, oldest) = (coordinator.clock.clone(), backlogs.clone());
+        registry.callback(
+            "helenus_cdc_publish_lag_seconds",
+            "Age of the oldest captured change that this node is writing to a change log.",
+            MetricKind::Gauge,
+            move || {
+                let lag = oldest.lock().values().min().map_or(0, |at| clock.wall_micros() - at);
+                vec![(Vec::new(), lag.max(0) as f64 / 1e6)]
+            },
+        );
+        let counter = |name, help| registry.counter(name, help, Vec::new());
+        Arc::new(CdcService {
+            recovery,
+            started_at: coordinator.clock.monotonic(),
+            coordinator,
+            outbox,
+            runtime,
+            random,
+            published: Mutex::default(),
+            events_published: counter(
+                "helenus_cdc_events_published_total",
+                "Rows that this node has written to change logs.",
+            ),
+            failures: counter(
+                "helenus_cdc_publish_failures_total",
+                "Failed attempts to publish captured changes. They are retried.",
+            ),
+            backlogs,
+            log_limiter: LogRateLimiter::default(),
+        })
+    }
+
+    /// Registers the handler of [`Verb::Cdc`].
+    pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
+        let service = Arc::downgrade(self);
+        verbs.register(Verb::Cdc, move |_, message, reply| {
+            let service = service.upgrade().ok_or(ReplicaError::Leaving);
+            service.and_then(|service| service.receive(&message)).unwrap_or_else(|error| {
+                reply.fail(&error.into());
+                HandlerOutcome::RESPONDED
+            })
+        });
+    }
+
+    fn receive(
+        self: Arc<Self>,
+        message: &IncomingMessage,
+    ) -> std::result::Result<HandlerOutcome, ReplicaError> {
+        let now = self.coordinator.clock.monotonic();
+        let malformed = |error| ReplicaError::malformed("CDC message", error);
+        let table = match Message::decode(&message.payload).map_err(malformed)? {
+            Message::Drain(table) => table,
+            Message::Published { is_backlogged, ids } => {
+                let mut published = self.published.lock();
+                published.extend(&ids);
+                if is_backlogged {
+                    published.peer_backlogged_at = Some(now);
+                }
+                return Ok(HandlerOutcome::NoResponse);
+            }
+        };
+        // Without a log on this node, nothing was captured, and an unknown id must not add a queue.
+        let queue = self.table_name(table).map(|_| QueueId::changes(table));
+        let timeout = message.deadline.saturating_sub(now);
+        Ok(HandlerOutcome::Pending(Box::pin(async move {
+            let drain = OptionFuture::from(queue.map(|queue| self.outbox.drain(queue)));
+            let drained = self.runtime.timeout(timeout, drain).await.map(|_| {
+                let uptime = self.coordinator.clock.monotonic().saturating_sub(self.started_at);
+                Drained { recovery: self.recovery, uptime_micros: uptime.as_micros() as u64 }
+            });
+            let result = drained.ok_or_else(|| ReplicaError::DeadlineExceeded.into());
+            Response { result: result.map(|drained| drained.encode()), hold_until: None }
+        })))
+    }
+
+    /// Processes the outbox. Never completes; drop the future to stop. Entries that remain are
+    /// published after the next start.
+    pub async fn run(self: Arc<Self>) {
+        let (metadata, outbox) = (&self.coordinator.metadata, &self.outbox);
+        for table in metadata.schema().tables().values() {
+            if table.options.cdc && !table.has_change_log() {
+                tracing::warn!(
+                    table = format!("{}.{}", table.keyspace, table.name),
+                    "cdc was set by a version that ignored it; once all nodes are upgraded, \
+                     repeat ALTER TABLE ... WITH cdc = true to start capturing"
+                );
+            }
+        }
+        let (mut running, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut schema_epoch = None;
+        loop {
+            let changed = any_notified([outbox.signal(), metadata.signal()]);
+            let is_recovered = outbox.is_recovered() || self.recover().await;
+            let mut queues = outbox.queues();
+            queues.retain(|queue| !running.contains(queue) && !outbox.pending(*queue).is_empty());
+            let schema = metadata.schema();
+            if schema_epoch.replace(schema.epoch) != Some(schema.epoch) {
+                // A publisher also runs without changes, to publish truncations.
+                let tables = schema.tables().values().filter(|table| table.has_change_log());
+                queues.extend(tables.map(|table| QueueId::changes(table.id)));
+            }
+            for queue in queues.into_iter().filter(|queue| running.insert(*queue)) {
+                tasks.push(self.process(queue));
+            }
+            let retry = (!is_recovered).then(|| self.runtime.sleep(RETRY_DELAY));
+            let changed = retry.map_or(Either::Left(changed), Either::Right);
+            if tasks.is_empty() {
+                changed.await;
+            } else if let Either::Right((Some(queue), _)) =
+                select(pin!(changed), tasks.next()).await
+            {
+                running.remove(&queue);
+                // The table may have a new log by now.
+                schema_epoch = None;
+            }
+        }
+    }
+
+    async fn recover(self: &Arc<Self>) -> bool {
+        let result = self.on_worker(|service| Ok(service.outbox.recover()?)).await;
+        result
+            .inspect_err(|error| self.report_failure(helenus_replica::outbox::TABLE, error))
+            .is_ok()
+    }
+
+    async fn process(self: &Arc<Self>, queue: QueueId) -> QueueId {
+        loop {
+            let result = match queue.source {
+                None => publisher::run(self, queue.table).await,
+                Some(source) => provisional::run(self, queue, source).await,
+            };
+            match result {
+                Ok(()) => break,
+                // The table was dropped during a batch.
+                Err(CdcError::Log(_)) if self.table_name(queue.table).is_none() => {}
+                Err(error) => self.report_failure(queue.table, &error),
+            }
+            self.runtime.sleep(RETRY_DELAY).await;
+        }
+        if queue.source.is_none() {
+            self.set_backlog(queue.table, None);
+        }
+        queue
+    }
+
+    /// Runs `job` on a thread that may block on disk I/O.
+    pub(crate) async fn on_worker<T: Send + 'static>(
+        self: &Arc<Self>,
+        job: impl FnOnce(&CdcService) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let service = self.clone();
+        let job = self.coordinator.workers.disk().run(move || job(&service));
+        job.await.map_err(ReplicaError::Pool)?
+    }
+
+    pub(crate) fn set_backlog(&self, table: TableId, oldest_captured_micros: Option<i64>) {
+        match oldest_captured_micros {
+            Some(micros) => self.backlogs.lock().insert(table, micros),
+            None => self.backlogs.lock().remove(&table),
+        };
+    }
+
+    pub(crate) fn report_failure(&self, table: TableId, error: &CdcError) {
+        self.failures.increment();
+        if let Some(suppressed) = self.log_limiter.admit(self.coordinator.clock.monotonic()) {
+            let table = self.table_name(table);
+            tracing::warn!(table, %error, suppressed, "failed to publish changes, retrying");
+        }
+    }
+
+    /// Returns the name of a table that has a change log.
+    fn table_name(&self, table: TableId) -> Option<String> {
+        let schema = self.coordinator.metadata.schema();
+        let table = schema.table_by_id(table).filter(|table| table.has_change_log())?;
+        Some(format!("{}.{}", table.keyspace, table.name))
+    }
+}

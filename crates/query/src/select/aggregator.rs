@@ -1,0 +1,372 @@
+//! The sink of an aggregate query: filters rows and adds them to their groups.
+//!
+//! It decodes only the columns that group keys and aggregates read, and allocates only for a new
+//! group or to evaluate a function.
+
+use std::sync::Arc;
+
+use cql_lite::types::functions::aggregates::Accumulator;
+use cql_lite::types::key::encode_component;
+use helenus_common::error::{Error, Result};
+use helenus_platform::codec::Put;
+use helenus_platform::random::Random;
+use helenus_storage::index::IndexedRow;
+use helenus_storage::model::{Entry, PartitionKey, RowBuilder, RowRef, Slice};
+use helenus_storage::read::RowFilter;
+use helenus_storage::{Flow, Sink};
+
+use crate::masks::ColumnMasks;
+use crate::row::{CurrentRow, PooledRow};
+
+use super::SelectPlan;
+use super::aggregate::{Aggregates, Grouping};
+use super::evaluate::{BoundTerms, Evaluator};
+use super::groups::{FirstRow, Group, Groups};
+use super::selector::Selector;
+
+/// Column values up to this size bypass the evaluator and its limit on the size of operands.
+const SMALL_VALUE_BYTES: usize = 64;
+
+/// An aggregate query with its bound values. It is the same on all nodes that take part.
+pub(super) struct AggregateQuery {
+    pub(super) plan: Arc<SelectPlan>,
+    pub(super) aggregates: Arc<Aggregates>,
+    pub(super) filter: Option<Arc<dyn RowFilter>>,
+    /// The terms of [`Aggregates::inputs`].
+    pub(super) terms: BoundTerms,
+    /// Applied to the arguments of aggregates. Group keys use the clear values.
+    pub(super) masks: Option<Arc<ColumnMasks>>,
+    /// The coordinator's request time, in microseconds since the Unix epoch.
+    pub(super) now: i64,
+    pub(super) now_seconds: i64,
+    pub(super) random: Arc<dyn Random>,
+    /// Maximum groups per partition.
+    pub(super) per_partition: u64,
+    /// Whether the groups are merged with those of other reads.
+    pub(super) is_partial: bool,
+}
+
+impl AggregateQuery {
+    #[inline]
+    fn evaluator<'a>(&'a self, current: &'a CurrentRow, row: &'a [u8]) -> Evaluator<'a> {
+        Evaluator {
+            projection: &self.plan.projection,
+            current,
+            row,
+            terms: &self.terms,
+            masks: self.masks.as_deref(),
+            now_seconds: self.now_seconds,
+            now: self.now,
+            random: &*self.random,
+            aggregates: &[],
+            operand_bytes: 0.into(),
+        }
+    }
+
+    /// Adds a row to `accumulators`. `next_term` is the index of the first argument's first term.
+    #[inline]
+    fn accumulate(
+        &self,
+        accumulators: &mut [Accumulator],
+        current: &CurrentRow,
+        row: &[u8],
+        mut next_term: usize,
+    ) -> Result<()> {
+        let mut evaluator = None;
+        for (call, accumulator) in self.aggregates.calls.iter().zip(accumulators) {
+            let Some(argument) = &call.argument else {
+                accumulator.add(None)?;
+                continue;
+            };
+            if let (Selector::Column { column, .. }, None) = (argument, &self.masks) {
+                let value = current.value(&self.plan.projection, row, *column);
+                if value.is_none_or(|value| value.len() <= SMALL_VALUE_BYTES) {
+                    accumulator.add(value)?;
+                    continue;
+                }
+            }
+            let evaluator = evaluator.get_or_insert_with(|| self.evaluator(current, row));
+            accumulator.add(evaluator.operand(argument, &mut next_term)?.as_deref())?;
+        }
+        Ok(())
+    }
+}
+
+/// The position after which an aggregation resumes.
+#[derive(Debug, Clone)]
+pub(super) struct Checkpoint {
+    pub(super) key: PartitionKey,
+    /// The last row consumed, or `None` if that is the whole partition.
+    pub(super) position: Option<Slice>,
+    /// The primary key groups that have begun in this partition.
+    pub(super) partition_groups: u64,
+    /// The key of the primary key group that following rows may continue; otherwise empty.
+    pub(super) open_group: Vec<u8>,
+}
+
+/// Consumes the rows of one read.
+pub(super) struct Aggregator {
+    query: Arc<AggregateQuery>,
+    pub(super) groups: Groups,
+    /// Rows read, including those that the filter rejected.
+    pub(super) rows_read: u64,
+    /// The read pauses at the first row or partition end at which `rows_read` has reached this.
+    pub(super) rows_max: u64,
+    /// The size of the groups at which the read pauses. It does not apply without `GROUP BY`.
+    pub(super) bytes_max: usize,
+    /// The primary key groups that may still begin. The read ends at the first row of another.
+    pub(super) groups_remaining: u64,
+    /// Set if the read has paused rather than ended.
+    pub(super) checkpoint: Option<Checkpoint>,
+    pub(super) failure: Option<Error>,
+    /// The current partition.
+    pub(super) key: Option<PartitionKey>,
+    static_row: Vec<u8>,
+    current: PooledRow,
+    /// Whether the current partition has yet to yield a row that stands for its static row.
+    needs_static_row: bool,
+    partition_groups: u64,
+    resumed_partition: Option<PartitionKey>,
+    resumed_group: Vec<u8>,
+    group_key: Vec<u8>,
+}
+
+impl Aggregator {
+    /// Creates the sink of a read that starts after `resume`. It has no limits.
+    pub(super) fn new(query: Arc<AggregateQuery>, resume: Option<Checkpoint>) -> Aggregator {
+        let (resumed_partition, partition_groups, resumed_group) = match resume {
+            Some(resume) => (Some(resume.key), resume.partition_groups, resume.open_group),
+            None => Default::default(),
+        };
+        Aggregator {
+            groups: Groups::new(query.aggregates.grouping),
+            query,
+            rows_read: 0,
+            rows_max: u64::MAX,
+            bytes_max: usize::MAX,
+            groups_remaining: u64::MAX,
+            checkpoint: None,
+            failure: None,
+            key: None,
+            static_row: Vec::new(),
+            current: PooledRow::take(),
+            needs_static_row: false,
+            partition_groups,
+            resumed_partition,
+            resumed_group,
+            group_key: Vec::new(),
+        }
+    }
+
+    #[inline]
+    fn stop_on_error(&mut self, result: Result<Flow>) -> Flow {
+        result.unwrap_or_else(|error| {
+            self.failure = Some(error);
+            Flow::Stop
+        })
+    }
+
+    /// Pauses after `position` if the read would otherwise continue beyond its limits.
+    #[inline]
+    fn pause_if_due(&mut self, flow: Flow, position: Option<&[u8]>) -> Flow {
+        if self.rows_read < self.rows_max || flow != Flow::Continue {
+            return flow;
+        }
+        self.pause(position)
+    }
+
+    #[cold]
+    fn pause(&mut self, position: Option<&[u8]>) -> Flow {
+        let open_group = match (self.query.aggregates.grouping, self.groups.last()) {
+            (Grouping::PrimaryKey, Some(group)) => group.key.clone(),
+            _ => std::mem::take(&mut self.resumed_group),
+        };
+        self.checkpoint = self.key.as_ref().map(|key| Checkpoint {
+            // The key would otherwise keep its whole block in memory.
+            key: key.as_ref().to_key(),
+            position: position.map(Slice::copy),
+            partition_groups: self.partition_groups,
+            open_group,
+        });
+        Flow::Stop
+    }
+
+    #[inline]
+    fn enter_partition(
+        &mut self,
+        key: &PartitionKey,
+        static_row: Option<RowRef<'_>>,
+    ) -> Result<Flow> {
+        let is_resumed = self.resumed_partition.take().is_some_and(|resumed| resumed == *key);
+        if !is_resumed {
+            self.partition_groups = 0;
+        }
+        match &mut self.key {
+            Some(current) => current.clone_from(key),
+            None => self.key = Some(key.clone()),
+        }
+        self.rows_read += u64::from(static_row.is_some());
+        self.needs_static_row = false;
+        let AggregateQuery { plan, aggregates, filter, .. } = &*self.query;
+        if let Some(filter) = filter.as_ref().filter(|_| aggregates.filters_partitions) {
+            let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
+            if !filter.matches_partition(partition)? {
+                return Ok(Flow::NextPartition);
+            }
+        }
+        self.static_row.clear();
+        if let Some(row) = static_row {
+            self.static_row.extend_from_slice(row.bytes());
+        }
+        if aggregates.reads_partition {
+            self.current.enter_partition(&plan.projection, key, static_row)?;
+        }
+        if plan.distinct {
+            self.rows_read += u64::from(static_row.is_none());
+            return self.add_static_row();
+        }
+        self.needs_static_row = !is_resumed && plan.restrictions.selects_whole_partitions();
+        Ok(Flow::Continue)
+    }
+
+    #[inline]
+    fn process_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
+        self.needs_static_row = false;
+        self.rows_read += 1;
+        let AggregateQuery { plan, aggregates, filter, .. } = &*self.query;
+        if let (Some(filter), Some(key)) = (filter, &self.key)
+            && !filter.matches_row(IndexedRow { key: &key.key, position, row: Some(row) })?
+        {
+            return Ok(Flow::Continue);
+        }
+        if aggregates.reads_clustering {
+            self.current.load_row(&plan.projection, position, row)?;
+        } else if aggregates.reads_cells {
+            self.current.load_cells(&plan.projection, row)?;
+        }
+        self.add(position, row.bytes())
+    }
+
+    /// Adds a row whose clustering and regular columns are null.
+    fn add_static_row(&mut self) -> Result<Flow> {
+        self.current.clear_row(&self.query.plan.projection);
+        self.add(&[], &[])
+    }
+
+    #[inline]
+    fn add(&mut self, position: &[u8], row: &[u8]) -> Result<Flow> {
+        if self.query.aggregates.grouping == Grouping::Single
+            && let Some(group) = self.groups.only_mut()
+        {
+            self.query.accumulate(&mut group.accumulators, &self.current, row, 0)?;
+            return Ok(Flow::Continue);
+        }
+        self.add_by_key(position, row)
+    }
+
+    fn add_by_key(&mut self, position: &[u8], row: &[u8]) -> Result<Flow> {
+        let next_term = self.evaluate_group_key(row)?;
+        let grouping = self.query.aggregates.grouping;
+        let index = match self.groups.find(&self.group_key) {
+            Some(index) => index,
+            None => {
+                if grouping == Grouping::PrimaryKey && self.group_key != self.resumed_group {
+                    if self.groups_remaining == 0 {
+                        return Ok(Flow::Stop);
+                    }
+                    if self.partition_groups >= self.query.per_partition {
+                        return Ok(Flow::NextPartition);
+                    }
+                    self.groups_remaining -= 1;
+                    self.partition_groups += 1;
+                }
+                self.begin_group(position, row)?
+            }
+        };
+        self.groups.update(index, |group| {
+            if grouping == Grouping::PrimaryKey {
+                position.clone_into(&mut group.last_position);
+            }
+            self.query.accumulate(&mut group.accumulators, &self.current, row, next_term)
+        })?;
+        if grouping != Grouping::Single && self.groups.bytes() > self.bytes_max {
+            self.rows_max = 0;
+        }
+        Ok(Flow::Continue)
+    }
+
+    /// Sets `group_key` and returns the number of terms that it used.
+    ///
+    /// Partition keys compare by bytes. Other values compare by value, because 1.0 and 1.00 are
+    /// equal and their rows interleave.
+    fn evaluate_group_key(&mut self, row: &[u8]) -> Result<usize> {
+        let aggregates = &self.query.aggregates;
+        self.group_key.clear();
+        if let (Grouping::PrimaryKey, Some(key)) = (aggregates.grouping, &self.key) {
+            self.group_key.put_bytes_varint(&key.key);
+        }
+        let evaluator = Evaluator { masks: None, ..self.query.evaluator(&self.current, row) };
+        let mut next_term = 0;
+        for (selector, ty) in &aggregates.key {
+            let value = evaluator.operand(selector, &mut next_term)?;
+            encode_component(ty, value.as_deref(), false, &mut self.group_key)?;
+        }
+        Ok(next_term)
+    }
+
+    fn begin_group(&mut self, position: &[u8], row: &[u8]) -> Result<usize> {
+        let partition_key = self.key.as_ref().map_or(&[][..], |key| &key.key);
+        let (static_row, row) = (&self.shown_cells(&self.static_row)?, &self.shown_cells(row)?);
+        let first_row = FirstRow { partition_key, static_row, position, row };
+        Ok(self.groups.push(Group {
+            key: self.group_key.clone(),
+            first_row: first_row.encode(),
+            last_position: Vec::new(),
+            ordinal: self.partition_groups,
+            accumulators: self.query.aggregates.new_accumulators(self.query.is_partial),
+        }))
+    }
+
+    /// Returns `row` without the cells that only filters and aggregates read, which a group would
+    /// otherwise retain and send to the coordinator. An absent row stays empty.
+    fn shown_cells(&self, row: &[u8]) -> Result<Vec<u8>> {
+        if row.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (row, mut shown) = (RowRef::parse(row)?, RowBuilder::new());
+        if let Some(original_key) = row.original_key() {
+            shown.original_key(original_key);
+        }
+        for entry in row.entries() {
+            if let Entry::Cell(cell) = entry?
+                && self.query.aggregates.first_row_columns.contains(&cell.column)
+            {
+                shown.cell(cell);
+            }
+        }
+        Ok(shown.finish()?)
+    }
+}
+
+impl Sink for Aggregator {
+    fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
+        let result = self.enter_partition(key, static_row);
+        self.stop_on_error(result)
+    }
+
+    fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
+        let result = self.process_row(position, row);
+        let flow = self.stop_on_error(result);
+        self.pause_if_due(flow, Some(position))
+    }
+
+    fn end_partition(&mut self) -> Flow {
+        if std::mem::take(&mut self.needs_static_row) {
+            let result = self.add_static_row();
+            if self.stop_on_error(result) == Flow::Stop {
+                return Flow::Stop;
+            }
+        }
+        self.pause_if_due(Flow::Continue, None)
+    }
+}

@@ -1,0 +1,251 @@
+//! The groups of an aggregate query: partial results that can be merged and sent to other nodes.
+
+use std::collections::HashMap;
+
+use cql_lite::types::functions::aggregates::Accumulator;
+use helenus_common::config::Guardrails;
+use helenus_common::error::{Error, Result};
+use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_schema::Table;
+
+use super::aggregate::{Aggregates, Grouping};
+
+/// The row from which a group's non-aggregate selectors take their values, in storage format. The
+/// static row, position and row are empty if absent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FirstRow<'a> {
+    pub(super) partition_key: &'a [u8],
+    pub(super) static_row: &'a [u8],
+    pub(super) position: &'a [u8],
+    pub(super) row: &'a [u8],
+}
+
+impl<'a> FirstRow<'a> {
+    pub(super) fn encode(self) -> Vec<u8> {
+        let fields = [self.partition_key, self.static_row, self.position, self.row];
+        let mut out = Vec::with_capacity(fields.iter().map(|field| field.len() + 2).sum());
+        fields.iter().for_each(|field| out.put_bytes_varint(field));
+        out
+    }
+
+    pub(super) fn decode(bytes: &'a [u8]) -> Result<FirstRow<'a>> {
+        let mut reader = Reader::new(bytes);
+        let mut field = || read_bytes(&mut reader);
+        Ok(FirstRow {
+            partition_key: field()?,
+            static_row: field()?,
+            position: field()?,
+            row: field()?,
+        })
+    }
+}
+
+/// The state of one group.
+#[derive(Debug)]
+pub(super) struct Group {
+    /// Equal for all rows of the group. Hash groups are returned in the order of their keys.
+    pub(super) key: Vec<u8>,
+    /// An encoded [`FirstRow`].
+    pub(super) first_row: Vec<u8>,
+    /// For a primary key group, the position of its last row. Empty for a static row.
+    pub(super) last_position: Vec<u8>,
+    /// For a primary key group, its number within its partition, from 1.
+    pub(super) ordinal: u64,
+    pub(super) accumulators: Vec<Accumulator>,
+}
+
+impl Group {
+    /// Returns the approximate memory of the group, including an entry in a hash index.
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        let values = 2 * self.key.len() + self.first_row.len() + self.last_position.len();
+        let accumulators: usize = self.accumulators.iter().map(Accumulator::bytes).sum();
+        2 * size_of::<Group>() + values + accumulators
+    }
+
+    fn merge(&mut self, later: Group) -> Result<()> {
+        self.last_position = later.last_position;
+        let mut pairs = self.accumulators.iter_mut().zip(later.accumulators);
+        Ok(pairs.try_for_each(|(accumulator, later)| accumulator.merge(later))?)
+    }
+}
+
+/// The groups of consecutive rows, in the order of their first rows.
+#[derive(Debug)]
+pub(super) struct Groups {
+    list: Vec<Group>,
+    /// Maps keys to indexes in `list`. `None` if the rows of a group are adjacent.
+    index: Option<HashMap<Vec<u8>, usize, foldhash::fast::RandomState>>,
+    bytes: usize,
+}
+
+impl Groups {
+    pub(super) fn new(grouping: Grouping) -> Groups {
+        let index = (grouping == Grouping::Hash).then(HashMap::default);
+        Groups { list: Vec::new(), index, bytes: 0 }
+    }
+
+    /// Moves the groups out.
+    pub(super) fn take(&mut self) -> Groups {
+        let index = self.index.as_ref().map(|_| HashMap::default());
+        std::mem::replace(self, Groups { list: Vec::new(), index, bytes: 0 })
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.list.len()
+    }
+
+    /// Returns the approximate memory of the groups.
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        match self.list.as_slice() {
+            [only] => only.bytes(),
+            _ => self.bytes,
+        }
+    }
+
+    pub(super) fn last(&self) -> Option<&Group> {
+        self.list.last()
+    }
+
+    /// Returns the group of a query without `GROUP BY`. Its size needs no tracking.
+    #[inline]
+    pub(super) fn only_mut(&mut self) -> Option<&mut Group> {
+        self.list.first_mut()
+    }
+
+    /// Returns the index of the group that a following row with `key` belongs to.
+    #[inline]
+    pub(super) fn find(&self, key: &[u8]) -> Option<usize> {
+        match &self.index {
+            Some(index) => index.get(key).copied(),
+            None => self.list.last().filter(|last| last.key == key).map(|_| self.list.len() - 1),
+        }
+    }
+
+    /// Appends a group and returns its index.
+    pub(super) fn push(&mut self, group: Group) -> usize {
+        if let Some(index) = &mut self.index {
+            index.insert(group.key.clone(), self.list.len());
+        }
+        self.bytes = self.bytes() + group.bytes();
+        self.list.push(group);
+        self.list.len() - 1
+    }
+
+    /// Modifies the group at `index` and accounts for its new size.
+    #[inline]
+    pub(super) fn update(
+        &mut self,
+        index: usize,
+        update: impl FnOnce(&mut Group) -> Result<()>,
+    ) -> Result<()> {
+        let Some(group) = self.list.get_mut(index) else { return Ok(()) };
+        let previous_bytes = group.bytes();
+        update(group)?;
+        self.bytes = (self.bytes + group.bytes()).saturating_sub(previous_bytes);
+        Ok(())
+    }
+
+    /// Adds the groups of the rows that follow those of `self`.
+    pub(super) fn merge(&mut self, later: Groups) -> Result<()> {
+        if self.list.is_empty() {
+            *self = later;
+            return Ok(());
+        }
+        for later in later.list {
+            match self.find(&later.key) {
+                Some(index) => self.update(index, |group| group.merge(later))?,
+                None => drop(self.push(later)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the groups that no following row can belong to, in result order. If `is_final`, no
+    /// row follows.
+    pub(super) fn take_complete(&mut self, is_final: bool) -> Vec<Group> {
+        let is_hashed = self.index.is_some();
+        if is_final {
+            let mut list = self.take().list;
+            if is_hashed {
+                list.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+            }
+            return list;
+        }
+        if is_hashed || self.list.len() < 2 {
+            return Vec::new();
+        }
+        let mut list = self.take().list;
+        list.pop().map(|open| self.push(open));
+        list
+    }
+
+    /// Applies the guardrails on the number and size of hash groups.
+    pub(super) fn check_limits(&self, table: &Table, limits: &Guardrails) -> Result<()> {
+        if self.index.is_some() && self.list.len() as u64 > limits.aggregate_groups {
+            let excess = format!("{} groups", limits.aggregate_groups);
+            return Err(too_many_groups(table, &excess, "aggregate_groups_fail_threshold"));
+        }
+        if self.index.is_some() && self.bytes() as u64 > limits.aggregate_size {
+            return Err(groups_too_large(table, limits));
+        }
+        Ok(())
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
+        let mut state = Vec::new();
+        out.put_varint(self.list.len() as u64);
+        for group in &self.list {
+            out.put_bytes_varint(&group.key);
+            out.put_bytes_varint(&group.first_row);
+            out.put_bytes_varint(&group.last_position);
+            out.put_varint(group.ordinal);
+            for accumulator in &group.accumulators {
+                state.clear();
+                accumulator.encode(&mut state)?;
+                out.put_bytes_varint(&state);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn decode(aggregates: &Aggregates, reader: &mut Reader<'_>) -> Result<Groups> {
+        let mut groups = Groups::new(aggregates.grouping);
+        for _ in 0..reader.varint().map_err(malformed)? {
+            let group = Group {
+                key: read_bytes(reader)?.to_vec(),
+                first_row: read_bytes(reader)?.to_vec(),
+                last_position: read_bytes(reader)?.to_vec(),
+                ordinal: reader.varint().map_err(malformed)?,
+                accumulators: (aggregates.calls.iter())
+                    .map(|call| Ok(call.function.decode_accumulator(read_bytes(reader)?)?))
+                    .collect::<Result<_>>()?,
+            };
+            groups.push(group);
+        }
+        Ok(groups)
+    }
+}
+
+/// Returns the error for groups that exceed their memory limit.
+pub(super) fn groups_too_large(table: &Table, limits: &Guardrails) -> Error {
+    let excess = format!("{} bytes of groups", limits.aggregate_size);
+    too_many_groups(table, &excess, "aggregate_size_fail_threshold")
+}
+
+fn too_many_groups(table: &Table, excess: &str, setting: &str) -> Error {
+    Error::invalid(format!(
+        "GROUP BY on table {}.{} produces more than {excess}; group by fewer or coarser values, \
+         filter the rows, or raise guardrails.{setting}",
+        table.keyspace, table.name
+    ))
+}
+
+pub(super) fn malformed(error: CodecError) -> Error {
+    Error::server(format!("malformed aggregate message: {error}"))
+}
+
+pub(super) fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8]> {
+    reader.bytes_varint(reader.remaining()).map_err(malformed)
+}

@@ -1,0 +1,60 @@
+//! Counts the rows and tombstones that a `SELECT` reads.
+
+use helenus_coordinator::read::Read;
+use helenus_storage::model::Token;
+
+/// Aggregates are computed in one request, but their tombstones are counted per internal page. This
+/// is the size of that page unless the client sets one.
+pub(super) const AGGREGATE_PAGE_ROWS: u64 = 10_000;
+
+/// The work of one or more reads.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ReadStats {
+    pub(super) rows: u64,
+    pub(super) tombstones: u64,
+    /// The highest tombstone count of any page.
+    pub(super) max_page_tombstones: u64,
+    /// The token of the last partition.
+    pub(super) token: Option<Token>,
+}
+
+impl ReadStats {
+    pub(super) fn add(&mut self, later: ReadStats) {
+        self.rows = self.rows.saturating_add(later.rows);
+        self.tombstones = self.tombstones.saturating_add(later.tombstones);
+        self.max_page_tombstones = self.max_page_tombstones.max(later.max_page_tombstones);
+        self.token = later.token.or(self.token);
+    }
+}
+
+/// Divides a read into internal pages, each with its own tombstone limit and timeout.
+#[derive(Debug, Default)]
+pub(super) struct InternalPages {
+    /// The rows read before the current page.
+    earlier_rows: u64,
+    earlier_tombstones: u64,
+    max_page_tombstones: u64,
+}
+
+impl InternalPages {
+    /// Starts a new page if the current one has reached `page_rows` rows.
+    pub(super) fn update(&mut self, read: &mut Read, rows_read: u64, page_rows: u64) {
+        self.max_page_tombstones = self.max_page_tombstones.max(read.tombstones());
+        if rows_read - self.earlier_rows >= page_rows {
+            self.earlier_rows = rows_read;
+            self.earlier_tombstones += read.tombstones();
+            read.begin_page();
+        }
+    }
+
+    /// Returns the work of `read`, which has passed `rows_read` rows to its sink.
+    pub(super) fn stats(&self, read: &Read, rows_read: u64) -> ReadStats {
+        let replicas = read.scanned_by_replicas();
+        ReadStats {
+            rows: rows_read.max(replicas.rows),
+            tombstones: (self.earlier_tombstones + read.tombstones()).max(replicas.tombstones),
+            max_page_tombstones: self.max_page_tombstones,
+            token: read.partition().map(|key| key.token),
+        }
+    }
+}

@@ -1,0 +1,362 @@
+//! A step of a range scan: a bounded read that yields partial groups, on this node or for a peer.
+//!
+//! A step changes no state and its request holds all of its inputs, so any node can run or repeat
+//! it. `docs/format/internode.md` specifies the messages.
+
+use std::sync::{Arc, Weak};
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cql_lite::wire::Consistency;
+use helenus_common::context::RequestContext;
+use helenus_common::error::{Error, Result};
+use helenus_coordinator::Coordinator;
+use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint};
+use helenus_internode::{Failure, HandlerOutcome, Response, Verb, VerbRegistry};
+use helenus_platform::codec::{Put, Reader};
+use helenus_schema::decode_filter;
+use helenus_storage::model::{KeyspaceId, LogPosition, Slice, Token};
+use helenus_storage::replica::ReplicaCommand;
+use helenus_storage::{Budget, ReadCommand, ReadStatus, RowSelection};
+use helenus_telemetry::{Counter, Registry};
+
+use crate::masks::ColumnMasks;
+use crate::prepared::{Plan, prepare};
+use crate::restriction::decorate_key;
+use crate::services::Services;
+
+use super::aggregate::Aggregates;
+use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
+use super::evaluate::BoundTerms;
+use super::groups::{Groups, malformed, read_bytes};
+use super::read_stats::{InternalPages, ReadStats};
+
+const VERSION: u8 = 1;
+/// The failure code of a step that the receiver could not complete.
+const STEP_FAILED: u16 = Failure::FIRST_VERB_CODE + 1;
+/// The time after its first row at which a step pauses. It bounds the work that is lost to a
+/// failure, or done after a cancellation.
+pub(super) const STEP_DURATION: Duration = Duration::from_millis(250);
+/// The size of its groups at which a step pauses.
+const STEP_BYTES: usize = 4 << 20;
+
+/// Metrics of aggregates over token ranges.
+#[derive(Debug)]
+pub struct AggregateMetrics {
+    /// Steps that this node has completed, for any coordinator.
+    pub steps: Arc<Counter>,
+    /// Rows that those steps have read.
+    pub rows: Arc<Counter>,
+    /// Steps that this coordinator has requested again.
+    pub retries: Arc<Counter>,
+    /// Payload bytes of this coordinator's requests and their responses.
+    pub bytes_exchanged: Arc<Counter>,
+}
+
+impl AggregateMetrics {
+    /// Registers the metrics.
+    pub fn new(registry: &Registry) -> AggregateMetrics {
+        let counter = |name, help| registry.counter(name, help, Vec::new());
+        AggregateMetrics {
+            steps: counter(
+                "helenus_aggregate_steps_total",
+                "Partial aggregates that this node computed, for any coordinator.",
+            ),
+            rows: counter(
+                "helenus_aggregate_rows_total",
+                "Rows that this node read for partial aggregates.",
+            ),
+            retries: counter(
+                "helenus_aggregate_retries_total",
+                "Partial aggregates requested again because a node failed or was slow.",
+            ),
+            bytes_exchanged: counter(
+                "helenus_aggregate_exchanged_bytes_total",
+                "Bytes of this coordinator's partial aggregate requests and their responses.",
+            ),
+        }
+    }
+}
+
+/// The inputs of a step.
+#[derive(Clone)]
+pub(super) struct Step {
+    pub(super) query: Arc<AggregateQuery>,
+    pub(super) keyspace: KeyspaceId,
+    pub(super) command: ReadCommand,
+    pub(super) consistency: Consistency,
+    /// The size of an internal page, in rows.
+    pub(super) page_rows: u64,
+    /// The number of rows after which the step pauses.
+    pub(super) rows_max: u64,
+    /// The number of primary key groups after which the step ends.
+    pub(super) groups_max: u64,
+    pub(super) resume: Option<Checkpoint>,
+}
+
+/// The result of a step.
+pub(super) struct Partial {
+    pub(super) groups: Groups,
+    /// `None` if the step reached the end of its range or [`Step::groups_max`].
+    pub(super) checkpoint: Option<Checkpoint>,
+    pub(super) stats: ReadStats,
+}
+
+impl Step {
+    fn read_params(&self) -> ReadParams<'_> {
+        ReadParams {
+            consistency: self.consistency,
+            speculative_retry: &self.query.plan.table.options.speculative_retry,
+            resume_point: self.resume.as_ref().map(|resume| ResumePoint {
+                key: &resume.key,
+                position: resume.position.as_ref(),
+                rows_returned: 0,
+            }),
+            rows_hint: self.page_rows,
+            yield_per_page: true,
+            deferred: false,
+        }
+    }
+
+    /// Runs the step on this node. Also returns the commit log position that the result depends on.
+    pub(super) async fn run(
+        self,
+        services: &Services,
+        context: &RequestContext,
+        is_replica: bool,
+    ) -> Result<(Partial, LogPosition)> {
+        let coordinator = &services.coordinator;
+        let mut command = self.command.clone();
+        // A filtering replica responds only once its page is full, which may take longer than the
+        // timeout. Unfiltered pages cost little here, since the other replicas send only digests.
+        if is_replica && self.query.filter.as_ref().is_some_and(|f| f.lookups().is_empty()) {
+            command.selection = RowSelection::All;
+        }
+        let read = coordinator.read(context, self.keyspace, command, self.read_params())?;
+        let mut aggregator = Aggregator::new(Arc::clone(&self.query), self.resume.clone());
+        aggregator.rows_max = self.rows_max;
+        aggregator.bytes_max = STEP_BYTES;
+        aggregator.groups_remaining = self.groups_max;
+        let pages = InternalPages::default();
+        let task = Box::new(StepTask { step: self, read, aggregator, pages, pause_at: None });
+        let status = Poll::Ready(ReadStatus::Yield);
+        let task = coordinator.complete_read(context, task, status, &mut ()).await?;
+        let StepTask { read, aggregator, pages, .. } = *task;
+        let stats = pages.stats(&read, aggregator.rows_read);
+        services.aggregate_metrics.steps.increment();
+        services.aggregate_metrics.rows.add(stats.rows);
+        context.trace_event(|| {
+            format!("Aggregated {} rows into {} groups", stats.rows, aggregator.groups.len())
+        });
+        let Aggregator { groups, checkpoint, .. } = aggregator;
+        Ok((Partial { groups, checkpoint, stats }, read.newest_position()))
+    }
+
+    /// Encodes the request. The statement must have the same plan at `schema_epoch`.
+    pub(super) fn encode(&self, schema_epoch: u64) -> Bytes {
+        let AggregateQuery { plan, terms, masks, now, per_partition, .. } = &*self.query;
+        let mut out = vec![VERSION];
+        out.put_varint(schema_epoch);
+        out.put_bytes_varint(plan.table.keyspace.as_bytes());
+        out.put_bytes_varint(plan.text.as_bytes());
+        out.put_u16_le(self.consistency.code());
+        out.put_u8(u8::from(masks.is_some()));
+        out.put_zigzag(*now);
+        // The addition makes "unlimited" a single byte.
+        for limit in [self.page_rows, self.rows_max, self.groups_max, *per_partition] {
+            out.put_varint(limit.wrapping_add(1));
+        }
+        out.put_varint(terms.values.len() as u64);
+        for value in &terms.values {
+            out.put_u8(u8::from(value.is_some()));
+            value.iter().for_each(|value| out.put_bytes_varint(value));
+        }
+        put_checkpoint(&mut out, self.resume.as_ref());
+        ReplicaCommand::new(self.command.clone()).encode(&mut out);
+        out.into()
+    }
+
+    /// Decodes a request and plans its statement, waiting up to `timeout` for its schema.
+    async fn decode(services: &Services, payload: &[u8], timeout: Duration) -> Result<Step> {
+        let reader = &mut Reader::new(payload);
+        if reader.u8().map_err(malformed)? != VERSION {
+            return Err(malformed(reader.error("version 1")));
+        }
+        let schema_epoch = reader.varint().map_err(malformed)?;
+        services.coordinator.replica.catch_up(schema_epoch, timeout).await?;
+        let schema = services.metadata.schema();
+        if schema.epoch != schema_epoch {
+            return Err(Error::server("the schema has changed"));
+        }
+        let keyspace = String::from_utf8_lossy(read_bytes(reader)?);
+        let text = String::from_utf8_lossy(read_bytes(reader)?);
+        let not_an_aggregate = || Error::server("the statement is not an aggregate query");
+        let Plan::Select(plan) = prepare(&schema, Some(&keyspace), &text, None)?.plan else {
+            return Err(not_an_aggregate());
+        };
+        let aggregates = plan.aggregates.clone().ok_or_else(not_an_aggregate)?;
+        let keyspace = schema.keyspace(&keyspace).ok_or_else(not_an_aggregate)?.id;
+        let consistency = Consistency::decode(reader.u16_le().map_err(malformed)?)?;
+        let masks = read_flag(reader)?.then(|| ColumnMasks::new(&plan.table, false).map(Arc::new));
+        let now = reader.zigzag().map_err(malformed)?;
+        let mut limit = || reader.varint().map(|limit| limit.wrapping_sub(1)).map_err(malformed);
+        let (page_rows, rows_max, groups_max, per_partition) =
+            (limit()?, limit()?, limit()?, limit()?);
+        let mut values = Vec::new();
+        for _ in 0..reader.varint().map_err(malformed)? {
+            let value = read_flag(reader)?.then(|| read_bytes(reader)).transpose()?;
+            values.push(value.map(<[u8]>::to_vec));
+        }
+        let resume = read_checkpoint(reader)?;
+        let command = ReplicaCommand::decode(reader.rest(), decode_filter)?.read;
+        let query = Arc::new(AggregateQuery {
+            plan,
+            aggregates,
+            filter: match &command.selection {
+                RowSelection::Filter(filter) => Some(Arc::clone(filter)),
+                RowSelection::All | RowSelection::Listed(_) => None,
+            },
+            terms: BoundTerms { values },
+            masks: masks.transpose()?,
+            now,
+            now_seconds: command.now,
+            random: Arc::clone(&services.random),
+            per_partition,
+            is_partial: true,
+        });
+        Ok(Step { query, keyspace, command, consistency, page_rows, rows_max, groups_max, resume })
+    }
+}
+
+impl Partial {
+    fn encode(&self) -> Result<Bytes> {
+        let ReadStats { rows, tombstones, max_page_tombstones, token } = self.stats;
+        let mut out = Vec::new();
+        [rows, tombstones, max_page_tombstones].into_iter().for_each(|count| out.put_varint(count));
+        out.put_u8(u8::from(token.is_some()));
+        token.iter().for_each(|token| out.put_i64_be(token.0));
+        put_checkpoint(&mut out, self.checkpoint.as_ref());
+        self.groups.encode(&mut out)?;
+        Ok(out.into())
+    }
+
+    pub(super) fn decode(aggregates: &Aggregates, payload: &[u8]) -> Result<Partial> {
+        let reader = &mut Reader::new(payload);
+        let mut count = || reader.varint().map_err(malformed);
+        let (rows, tombstones, max_page_tombstones) = (count()?, count()?, count()?);
+        let token = read_flag(reader)?.then(|| reader.i64_be().map(Token).map_err(malformed));
+        let stats = ReadStats { rows, tombstones, max_page_tombstones, token: token.transpose()? };
+        let (checkpoint, groups) = (read_checkpoint(reader)?, Groups::decode(aggregates, reader)?);
+        if !reader.is_empty() {
+            return Err(malformed(reader.error("the end of a partial aggregate")));
+        }
+        Ok(Partial { groups, checkpoint, stats })
+    }
+}
+
+fn read_flag(reader: &mut Reader<'_>) -> Result<bool> {
+    Ok(reader.u8().map_err(malformed)? != 0)
+}
+
+fn put_checkpoint(out: &mut Vec<u8>, checkpoint: Option<&Checkpoint>) {
+    out.put_u8(u8::from(checkpoint.is_some()));
+    if let Some(Checkpoint { key, position, partition_groups, open_group }) = checkpoint {
+        out.put_bytes_varint(&key.key);
+        out.put_bytes_varint(position.as_deref().unwrap_or_default());
+        out.put_varint(*partition_groups);
+        out.put_bytes_varint(open_group);
+    }
+}
+
+fn read_checkpoint(reader: &mut Reader<'_>) -> Result<Option<Checkpoint>> {
+    if !read_flag(reader)? {
+        return Ok(None);
+    }
+    Ok(Some(Checkpoint {
+        key: decorate_key(read_bytes(reader)?),
+        position: Some(read_bytes(reader)?).filter(|bytes| !bytes.is_empty()).map(Slice::copy),
+        partition_groups: reader.varint().map_err(malformed)?,
+        open_group: read_bytes(reader)?.to_vec(),
+    }))
+}
+
+/// A running step, which moves between worker threads.
+struct StepTask {
+    step: Step,
+    read: Read,
+    aggregator: Aggregator,
+    pages: InternalPages,
+    pause_at: Option<Duration>,
+}
+
+impl ReadTask<()> for Box<StepTask> {
+    fn read(&mut self) -> Option<&mut Read> {
+        Some(&mut self.read)
+    }
+
+    fn advance(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        context: &RequestContext,
+        (): &mut (),
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        let StepTask { step, read, aggregator, pages, pause_at } = &mut **self;
+        let mut status = read.try_read(coordinator, aggregator, budget);
+        if status.is_err() && coordinator.fail_over(context, read, step.read_params())? {
+            status = read.try_read(coordinator, aggregator, budget);
+        }
+        let status = aggregator.failure.take().map_or(status, Err)?;
+        if let Poll::Ready(ReadStatus::TombstoneLimit) = status {
+            return Err(coordinator.too_many_tombstones(step.consistency));
+        }
+        pages.update(read, aggregator.rows_read, step.page_rows);
+        if aggregator.key.is_some() {
+            let now = coordinator.clock.monotonic();
+            if now >= *pause_at.get_or_insert(now + STEP_DURATION) {
+                aggregator.rows_max = 0;
+            }
+        }
+        Ok(status)
+    }
+}
+
+/// Registers the handler for [`Verb::Aggregate`].
+///
+/// As for reads, the coordinator has authorized the statement, and the handler trusts it.
+pub fn register_verbs(services: &Arc<Services>, verbs: &VerbRegistry) {
+    // The services own internode messaging, which owns the handler.
+    let (services, clock) = (Arc::downgrade(services), Arc::clone(&services.clock));
+    verbs.register(Verb::Aggregate, move |from, message, _| {
+        let context = helenus_replica::request_context(from, &message, &*clock);
+        let services = Weak::clone(&services);
+        HandlerOutcome::Pending(Box::pin(async move {
+            match respond(services, &context, &message.payload).await {
+                Ok((payload, position)) => {
+                    Response { result: Ok(payload), hold_until: Some(position.0) }
+                }
+                Err(Error { message, .. }) => {
+                    Response { result: Err(Failure::new(STEP_FAILED, message)), hold_until: None }
+                }
+            }
+        }))
+    });
+}
+
+async fn respond(
+    services: Weak<Services>,
+    context: &RequestContext,
+    payload: &[u8],
+) -> Result<(Bytes, LogPosition)> {
+    let services = services.upgrade().ok_or_else(|| Error::server("the node is stopping"))?;
+    let Coordinator { runtime, workers, .. } = &*services.coordinator;
+    let timeout = context.deadline.saturating_sub(services.clock.monotonic());
+    let response = runtime.timeout(timeout, async {
+        let step = Step::decode(&services, payload, timeout).await?;
+        let (partial, position) = step.run(&services, context, true).await?;
+        let payload = workers.compute().run(move || partial.encode()).await;
+        Ok((payload.map_err(|error| Error::overloaded(error.to_string()))??, position))
+    });
+    response.await.unwrap_or_else(|| Err(Error::server("the step has timed out")))
+}

@@ -1,0 +1,167 @@
+//! Change data capture workload: clients write unique rows while a consumer follows the log.
+//!
+//! The consumer reads each offset once, as the faults happen. In the end it must have seen every row
+//! that was acknowledged at QUORUM or survives on any replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cql_lite::wire::Consistency;
+use helenus_platform::random::Random;
+use helenus_schema::cdc::SEGMENT_OFFSETS;
+
+use super::{ClientTask, PARTITIONS, bigint};
+use crate::cluster::Simulation;
+use crate::cluster::consistency::ConsistencyModel;
+use crate::harness::client::{QueryError, QueryParams};
+use crate::workload::locked;
+
+pub(in crate::cluster) const CREATE_TABLE: &str =
+    "CREATE TABLE sim.changes (p bigint, c bigint, PRIMARY KEY (p, c)) WITH cdc = true";
+const CLIENTS_MAX: u64 = 16;
+const CONSUMER: u64 = 0;
+const OFFSETS_PER_READ: u64 = 200;
+
+/// What the clients have written and the consumer has received. Rows are identified by `c`.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    acknowledged: BTreeSet<u64>,
+    rejected: BTreeSet<u64>,
+    offsets: BTreeMap<[u8; 16], u64>,
+    /// The event ids under which each row was received.
+    received: BTreeMap<u64, BTreeSet<Vec<u8>>>,
+    event_count: u64,
+    resync_count: u64,
+}
+
+impl ClientTask {
+    pub(super) async fn use_change_log(&mut self) {
+        if self.number == CONSUMER {
+            return drop(self.consume().await);
+        }
+        let mut consistency = ConsistencyModel::random_write_level(&self.random);
+        let (cql, rows) = match self.random.below(100) {
+            0..20 => {
+                // Causes read repairs.
+                let (p, c) = (self.random.below(PARTITIONS), self.write_count.saturating_sub(30));
+                let cql =
+                    format!("SELECT c FROM sim.changes WHERE p = {p} AND c > {}", c * CLIENTS_MAX);
+                return drop(self.execute(&cql, QueryParams::new(Consistency::Quorum)).await);
+            }
+            20..35 => {
+                let ((first, a), (second, b)) = (self.new_insert(), self.new_insert());
+                (format!("BEGIN BATCH {first}; {second}; APPLY BATCH"), vec![a, b])
+            }
+            35..45 => {
+                let (insert, row) = self.new_insert();
+                consistency = Consistency::Quorum;
+                (format!("{insert} IF NOT EXISTS"), vec![row])
+            }
+            _ => {
+                let (insert, row) = self.new_insert();
+                (insert, vec![row])
+            }
+        };
+        let result = self.execute(&cql, QueryParams::new(consistency)).await;
+        let changes = &mut locked(&self.context.oracle).changes;
+        match result {
+            Ok(_) if matches!(consistency, Consistency::Quorum | Consistency::All) => {
+                changes.acknowledged.extend(rows);
+            }
+            Err(QueryError::Rejected(_)) => changes.rejected.extend(rows),
+            _ => {}
+        }
+    }
+
+    fn new_insert(&mut self) -> (String, u64) {
+        self.write_count += 1;
+        let (p, c) = (self.random.below(PARTITIONS), self.write_count * CLIENTS_MAX + self.number);
+        (format!("INSERT INTO sim.changes (p, c) VALUES ({p}, {c})"), c)
+    }
+
+    /// Reads every stream up to its end offset.
+    async fn consume(&mut self) -> Result<(), QueryError> {
+        let quorum = QueryParams::new(Consistency::Quorum);
+        let cql = "SELECT stream_id, end_offset FROM sim.changes_cdc_streams WHERE bucket = 0";
+        for row in self.execute(cql, quorum).await?.iter() {
+            let stream: [u8; 16] = row[0].unwrap_or_default().try_into().unwrap_or_default();
+            loop {
+                let start =
+                    *locked(&self.context.oracle).changes.offsets.entry(stream).or_default();
+                let end = bigint(row[1]).unwrap_or(0).min(start + OFFSETS_PER_READ);
+                if start >= end {
+                    break;
+                }
+                let cql = format!(
+                    r#"SELECT "cdc$id", c FROM sim.changes_cdc_log WHERE "cdc$stream_id" = {}
+                       AND "cdc$segment" = {} AND "cdc$offset" >= {start} AND "cdc$offset" < {end}"#,
+                    helenus_common::HostId(stream),
+                    start / SEGMENT_OFFSETS,
+                );
+                let events = self.execute(&cql, quorum).await?;
+                let mut oracle = locked(&self.context.oracle);
+                if events.iter().count() as u64 != end - start {
+                    oracle.record_violation(format!("gap in the change log: {cql}"));
+                }
+                let changes = &mut oracle.changes;
+                changes.offsets.insert(stream, end);
+                for event in events.iter() {
+                    changes.event_count += 1;
+                    let id = event[0].unwrap_or_default().to_vec();
+                    match bigint(event[1]) {
+                        Some(c) => drop(changes.received.entry(c).or_default().insert(id)),
+                        None => changes.resync_count += 1,
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Consumes the log, and fails if it lacks a change.
+    async fn check_completeness(mut self, nodes: Vec<usize>) -> Result<(), String> {
+        let mut surviving = BTreeSet::new();
+        for node in nodes {
+            self.connect_to(node).await.map_err(|error| error.to_string())?;
+            let params = QueryParams::new(Consistency::NodeLocal);
+            let rows = self.execute_on_connection("SELECT c FROM sim.changes", params, true).await;
+            surviving.extend(rows.map_err(|e| e.to_string())?.iter().filter_map(|r| bigint(r[0])));
+        }
+        self.consume().await.map_err(|error| error.to_string())?;
+        let changes = &locked(&self.context.oracle).changes;
+        if changes.resync_count > 0 {
+            // The consumer has been told to read the table.
+            surviving.retain(|row| changes.acknowledged.contains(row));
+        }
+        let required = changes.acknowledged.union(&surviving);
+        let missing: Vec<_> = required.filter(|row| !changes.received.contains_key(row)).collect();
+        match missing.is_empty() {
+            true => Ok(()),
+            false => Err(format!("the change log lacks the rows {missing:?}")),
+        }
+    }
+}
+
+impl Simulation {
+    pub(in crate::cluster) fn check_change_log(&self) -> Result<(), String> {
+        self.retry_until_ok("checking the change log", || {
+            let seed = self.cluster.random.next_u64();
+            ClientTask::new(CONSUMER, seed, self.workload_context())
+                .check_completeness(self.members())
+        })?;
+        let changes = &locked(&self.oracle).changes;
+        self.count("changes acknowledged", changes.acknowledged.len() as u64);
+        self.count("changes received", changes.received.len() as u64);
+        self.count("change events", changes.event_count);
+        self.count("resync events", changes.resync_count);
+        if let Some(row) = changes.rejected.iter().find(|row| changes.received.contains_key(row)) {
+            return Err(format!("the change log has the rejected row {row}"));
+        }
+        // A read repair becomes an event if its source crashes or is lost.
+        let republished = changes.received.values().filter(|ids| ids.len() > 1).count();
+        self.count("changes with several ids", republished as u64);
+        if changes.resync_count > 0 && self.options.incidents == 0 {
+            return Err("the change log requires a resync, but no node was lost".to_owned());
+        }
+        Ok(())
+    }
+}

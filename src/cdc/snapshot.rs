@@ -1,0 +1,217 @@
+//! Scans a table and formats its rows as changes, with their write times and TTLs.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use cql_lite::types::names::maybe_quote;
+use cql_lite::types::serialization::{
+    CollectionBuilder, list_elements, map_entries, nullable_list_elements, put_length_prefixed,
+    udt_fields,
+};
+use cql_lite::types::{CqlType, ValueError};
+use cql_lite::wire::ResultBody;
+use helenus_driver::schema::{Column, ColumnKind};
+use helenus_driver::{Error, ErrorKind};
+
+use super::Result;
+use super::envelope::{Message, to_json};
+use super::pipeline::Pipeline;
+
+/// The write timestamp and remaining TTL of a cell.
+type Times = (Option<i64>, Option<i64>);
+
+const READ_FAILURES_MAX: u32 = 10;
+
+/// Publishes the `snapshot` signal, every row, and the `snapshot_end` signal.
+pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
+    let (log, name) = (pipeline.log, pipeline.name);
+    let generation = pipeline.stream.rewind().await.map_err(|error| error.to_string())?;
+    let columns = log.retry(|| log.columns()).await.map_err(|error| error.to_string())?;
+    if columns.iter().any(|column| column.cql_type == "counter") {
+        return Err(format!("{log} has counters, whose shards CQL cannot read; omit --snapshot"));
+    }
+    for Column { name, .. } in columns.iter().filter(|column| column.cql_type.starts_with("list<"))
+    {
+        tracing::warn!(column = name, "a snapshot lacks the element ids of a non-frozen list");
+    }
+    tracing::info!(table = %log, "snapshot started");
+    pipeline.sink.send(vec![pipeline.envelope.signal("snapshot", Some(generation))]).await?;
+    let of_kind = |kind| columns.iter().filter(move |c| c.kind == kind).map(|c| &*c.name);
+    let mut records = 0;
+    for kind in [ColumnKind::Static, ColumnKind::Regular] {
+        let scan = Scan {
+            partition_key: of_kind(ColumnKind::PartitionKey).collect(),
+            clustering: of_kind(ColumnKind::Clustering)
+                .filter(|_| kind == ColumnKind::Regular)
+                .collect(),
+            columns: of_kind(kind).collect(),
+            is_static: kind == ColumnKind::Static,
+            generation,
+        };
+        if scan.is_static && scan.columns.is_empty() {
+            continue;
+        }
+        let select =
+            scan.select(&format!("{}.{}", maybe_quote(&name.keyspace), maybe_quote(&name.table)));
+        let mut paging_state: Option<Vec<u8>> = None;
+        loop {
+            let page = read_page(pipeline, &select, paging_state.as_deref()).await;
+            let page = page.map_err(|error| format!("the snapshot of {log} failed: {error}"))?;
+            let messages;
+            (messages, paging_state) = scan.format(pipeline, page)?;
+            records += messages.len();
+            pipeline.sink.send(messages).await?;
+            if paging_state.is_none() {
+                break;
+            }
+        }
+    }
+    pipeline.sink.send(vec![pipeline.envelope.signal("snapshot_end", Some(generation))]).await?;
+    tracing::info!(table = %log, records, "snapshot completed");
+    Ok(())
+}
+
+/// Retries until the cluster is available. A replica failure that persists, such as too many
+/// tombstones, is an error.
+async fn read_page(
+    pipeline: &Pipeline<'_>,
+    select: &str,
+    paging_state: Option<&[u8]>,
+) -> helenus_driver::Result<ResultBody> {
+    let (nodes, failures) = (pipeline.nodes, &AtomicU32::new(0));
+    let attempt = || async move {
+        nodes.query(select, paging_state).await.map_err(|error| {
+            let persists = error.kind() == ErrorKind::Failed
+                && failures.fetch_add(1, Ordering::Relaxed) >= READ_FAILURES_MAX;
+            if persists { Error::new(ErrorKind::Invalid, error.to_string()) } else { error }
+        })
+    };
+    pipeline.log.retry(attempt).await
+}
+
+/// A scan of either the static or the regular columns.
+struct Scan<'a> {
+    partition_key: Vec<&'a str>,
+    clustering: Vec<&'a str>,
+    columns: Vec<&'a str>,
+    is_static: bool,
+    generation: i64,
+}
+
+impl Scan<'_> {
+    fn select(&self, table: &str) -> String {
+        let key = self.partition_key.iter().chain(&self.clustering).map(|name| maybe_quote(name));
+        let cells = self
+            .columns
+            .iter()
+            .map(|name| format!("{0}, WRITETIME({0}), TTL({0})", maybe_quote(name)));
+        let selectors = key.chain(cells).collect::<Vec<_>>().join(", ");
+        format!("SELECT {}{selectors} FROM {table}", if self.is_static { "DISTINCT " } else { "" })
+    }
+
+    /// Returns one message for each row and distinct [`Times`], and the next paging state.
+    fn format(
+        &self,
+        pipeline: &Pipeline<'_>,
+        page: ResultBody,
+    ) -> Result<(Vec<Message>, Option<Vec<u8>>)> {
+        let ResultBody::Rows(page) = page else {
+            return Err("the snapshot's query returned no rows result".to_owned());
+        };
+        let key_length = self.partition_key.len() + self.clustering.len();
+        let specs = page.metadata.columns.as_deref().unwrap_or_default();
+        if specs.len() != key_length + 3 * self.columns.len() {
+            return Err("the snapshot's result has an unexpected number of columns".to_owned());
+        }
+        let mut messages = Vec::with_capacity(page.len());
+        for row in page.iter() {
+            // A partition that has only static cells appears as a row with a null clustering.
+            if !self.clustering.is_empty()
+                && row[self.partition_key.len()..key_length].iter().all(Option::is_none)
+            {
+                continue;
+            }
+            let mut key = Vec::new();
+            for (spec, value) in specs.iter().zip(&row).take(key_length) {
+                key.push((&*spec.name, to_json(&spec.name, &spec.ty, *value)?));
+            }
+            let mut groups: BTreeMap<Times, Vec<(&str, String)>> = BTreeMap::new();
+            for (specs, values) in specs[key_length..].chunks(3).zip(row[key_length..].chunks(3)) {
+                let (name, ty) = (&*specs[0].name, &specs[0].ty);
+                let Some(value) = values[0] else { continue };
+                let parts = match specs[1].ty.unfrozen() {
+                    CqlType::List(_) => split(ty, value, values[1], values[2]),
+                    _ => Ok(vec![((integer(values[1]), integer(values[2])), value.to_vec())]),
+                };
+                for (times, part) in parts.map_err(|error| format!("{name}: {}", error.message))? {
+                    groups.entry(times).or_default().push((name, to_json(name, ty, Some(&part))?));
+                }
+            }
+            if groups.is_empty() && !self.is_static {
+                groups.insert((None, None), Vec::new());
+            }
+            let (partition_key, clustering) = key.split_at(self.partition_key.len());
+            messages.extend(groups.iter().map(|(&(timestamp, ttl), cells)| {
+                let fields = [partition_key, clustering, cells];
+                pipeline.envelope.snapshot_row(fields, self.generation, timestamp, ttl)
+            }));
+        }
+        Ok((messages, page.into_parts().0.paging_state))
+    }
+}
+
+fn integer(bytes: Option<&[u8]>) -> Option<i64> {
+    let bytes = bytes?;
+    let int = || bytes.try_into().map(i32::from_be_bytes).map(i64::from).ok();
+    bytes.try_into().map(i64::from_be_bytes).ok().or_else(int)
+}
+
+/// Splits a non-frozen collection or UDT into values whose elements have the same [`Times`].
+fn split(
+    ty: &CqlType,
+    value: &[u8],
+    timestamps: Option<&[u8]>,
+    ttls: Option<&[u8]>,
+) -> std::result::Result<Vec<(Times, Vec<u8>)>, ValueError> {
+    let timestamps = timestamps.map_or(Ok(Vec::new()), nullable_list_elements)?;
+    let ttls = ttls.map_or(Ok(Vec::new()), nullable_list_elements)?;
+    let times = |index: usize| {
+        let [timestamp, ttl] =
+            [&timestamps, &ttls].map(|list| integer(list.get(index).copied().flatten()));
+        (timestamp, ttl)
+    };
+    let mut parts: BTreeMap<Times, CollectionBuilder> = BTreeMap::new();
+    match ty.unfrozen() {
+        CqlType::Udt(udt) => {
+            let fields = udt_fields(value, udt)?;
+            let part = |wanted: Times| {
+                let mut part = Vec::new();
+                for (index, field) in fields.iter().enumerate() {
+                    put_length_prefixed(&mut part, field.filter(|_| times(index) == wanted));
+                }
+                (wanted, part)
+            };
+            let written = (0..fields.len()).filter(|&index| fields[index].is_some());
+            let parts: BTreeMap<_, _> = written.map(times).map(part).collect();
+            return Ok(parts.into_iter().collect());
+        }
+        CqlType::Map(..) => {
+            for (index, (key, value)) in map_entries(value)?.into_iter().enumerate() {
+                parts.entry(times(index)).or_default().entry(key, value);
+            }
+        }
+        CqlType::Set(_) => {
+            for (index, element) in list_elements(value)?.enumerate() {
+                parts.entry(times(index)).or_default().element(element?);
+            }
+        }
+        // Without element ids, only the whole list preserves the order.
+        _ => {
+            return Ok(vec![(
+                (0..timestamps.len()).map(times).max().unwrap_or_default(),
+                value.to_vec(),
+            )]);
+        }
+    }
+    Ok(parts.into_iter().map(|(times, part)| (times, part.finish())).collect())
+}
