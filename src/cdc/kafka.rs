@@ -46,6 +46,7 @@ enum Mechanism {
 pub(super) struct KafkaArgs {
     /// Bootstrap brokers, separated by commas
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required = true)]
+    #[arg(value_parser = parse_broker)]
     brokers: Vec<String>,
     /// Topic, which is created if it does not exist [default: KEYSPACE.TABLE]
     #[arg(long)]
@@ -77,6 +78,13 @@ pub(super) struct KafkaArgs {
     sasl_password_file: Option<PathBuf>,
 }
 
+fn parse_broker(text: &str) -> Result<String, &'static str> {
+    match text.rsplit_once(':') {
+        Some((host, port)) if !host.contains('/') && port.parse::<u16>().is_ok() => Ok(text.into()),
+        _ => Err("expected HOST:PORT, such as kafka1:9092"),
+    }
+}
+
 enum Failure {
     Transient(String),
     Permanent(String),
@@ -100,7 +108,6 @@ impl From<Error> for Failure {
             "Sasl handshake failed: API error",
             "invalid peer certificate",
             "received fatal alert",
-            "invalid socket address",
         ]
         .iter()
         .any(|cause| message.contains(cause));

@@ -46,7 +46,7 @@ pub(super) enum CdcCommand {
     Kafka(Box<BridgeArgs>),
     /// Show the offsets and the lag of a table's named consumers
     Consumers(ConsumersArgs),
-    /// Delete a stopped consumer's offsets, so that it starts anew
+    /// Delete a stopped consumer's offsets, so that it starts over
     Reset(ResetArgs),
 }
 
@@ -58,7 +58,7 @@ pub(super) struct TailArgs {
     /// Where to start without stored offsets
     #[arg(long, default_value = "latest")]
     from: Origin,
-    /// Print all rows first, and again after a restore or a drop
+    /// Print all rows first unless offsets are stored, and again after a restore or a drop
     #[arg(long, conflicts_with = "from")]
     snapshot: bool,
     #[command(flatten)]
@@ -73,7 +73,7 @@ pub(super) struct BridgeArgs {
     /// Where to start without stored offsets
     #[arg(long, default_value = "earliest")]
     from: Origin,
-    /// Publish all rows first, and again after a restore or a drop
+    /// Publish all rows first unless offsets are stored, and again after a restore or a drop
     #[arg(long, conflicts_with = "from")]
     snapshot: bool,
     /// Serve Prometheus metrics, including the lag, at this address
@@ -199,6 +199,12 @@ impl Client<'_> {
         };
         let stream = stream.map_err(|error| error.to_string())?;
         tracing::info!(table = %self.log, consumer, resumed = stream.is_resumed(), "reading changes");
+        if takes_snapshots && stream.is_resumed() {
+            tracing::warn!(
+                "resuming from stored offsets, without a snapshot; to take one, choose another \
+                 --consumer or run `helenus cdc reset` first"
+            );
+        }
         Ok(Pipeline {
             name: self.name,
             nodes: &self.nodes,
@@ -263,7 +269,8 @@ impl Client<'_> {
                 println!("{object}");
             } else {
                 let sum: i64 = offsets.values().sum();
-                println!("{name:width$}  {state:7}  {sum:>12}  {:>10}  {seconds:>9.1}", lag.rows);
+                let seconds = if state == "ok" { format!("{seconds:.1}") } else { "-".to_owned() };
+                println!("{name:width$}  {state:7}  {sum:>12}  {:>10}  {seconds:>9}", lag.rows);
             }
         }
         Ok(())
@@ -277,7 +284,9 @@ impl Client<'_> {
                 "{log} has no consumer {consumer}; see `helenus cdc consumers {log}`"
             ));
         }
-        log.reset(consumer).await.map_err(|error| error.to_string())
+        log.reset(consumer).await.map_err(|error| error.to_string())?;
+        println!("Deleted the offsets of {consumer}. If it is running, it will store them again.");
+        Ok(())
     }
 }
 

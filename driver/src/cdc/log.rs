@@ -155,7 +155,7 @@ impl ChangeLog {
     ///
     /// [`ErrorKind::Invalid`] if no table of the keyspace has ever had CDC.
     pub async fn consumers(&self) -> Result<Vec<Checkpoint>> {
-        self.checkpoints("").await
+        if self.has_consumers_table().await? { self.checkpoints("").await } else { Ok(Vec::new()) }
     }
 
     /// Deletes the checkpoint of `consumer`, if any. Stop the consumer first. Does not retry.

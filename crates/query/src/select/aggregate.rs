@@ -179,10 +179,17 @@ fn hash_groups(
             syntax = &aliased.selector;
         }
         let previous_count = compiler.aggregate_count;
-        key.push(compiler.compile(syntax, None)?);
+        let selector = compiler.compile(syntax, None)?;
         if compiler.aggregate_count != previous_count {
             return Err(Error::invalid(format!("Cannot group by the aggregate {syntax}")));
         }
+        // In SQL, a number is the position of a result column.
+        if is_constant(&selector) {
+            return Err(Error::invalid(format!(
+                "Cannot group by the constant {syntax}; name a column or an alias"
+            )));
+        }
+        key.push(selector);
     }
     Ok(key)
 }

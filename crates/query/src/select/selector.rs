@@ -350,7 +350,7 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
                     let aggregation = Aggregation::ApproxPercentile(rank);
                     return self.compile_aggregate_call(name, aggregation, slice::from_ref(value));
                 }
-                Err(usage("a number and a constant from 0 to 1"))
+                Err(usage("a numeric value, then a constant quantile from 0 to 1"))
             }
             _ => self.compile_aggregate_call(name, Aggregation::ApproxCountDistinct, arguments),
         }

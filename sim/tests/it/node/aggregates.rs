@@ -267,6 +267,7 @@ fn invalid_queries_name_the_remedy() {
         ("approx_count_distinct(v) FROM k.t", "only available with ALLOW FILTERING"),
         ("approx_percentile(v, 2) FROM k.t ALLOW FILTERING", "from 0 to 1"),
         ("g FROM k.t GROUP BY g ORDER BY sum(v) ALLOW FILTERING", "add it to the selection"),
+        ("g, count(*) FROM k.t GROUP BY 1 ALLOW FILTERING", "Cannot group by the constant 1"),
         ("g FROM k.t GROUP BY count(v) ALLOW FILTERING", "Cannot group by the aggregate"),
         ("g FROM k.t GROUP BY g PER PARTITION LIMIT 1 ALLOW FILTERING", "follows the PRIMARY KEY"),
         ("g FROM k.t ALLOW FILTERING USING SAMPLE 0.5", "require aggregates"),
