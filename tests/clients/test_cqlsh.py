@@ -159,7 +159,8 @@ def test_describe_round_trips(shell):
 def test_describe_in_all_forms(shell):
     shell.run(SCHEMA)
     assert "sh" in shell.run("DESCRIBE KEYSPACES").split()
-    assert shell.run("DESCRIBE TABLES", keyspace="sh").split() == ["counters", "every"]
+    tables = ["cdc_consumers", "counters", "every", "every_cdc_log", "every_cdc_streams"]
+    assert shell.run("DESCRIBE TABLES", keyspace="sh").split() == tables
     assert "Keyspace system_schema" in shell.run("DESC TABLES")
     assert shell.run("DESCRIBE TYPES", keyspace="sh").split() == ["inner", "outer_type"]
     assert shell.run("DESCRIBE FUNCTIONS", keyspace="sh").strip() in ("", "<empty>")

@@ -45,6 +45,9 @@ const LOOKAHEAD_BYTES: usize = 16 << 20;
 const SPLITS_PER_STEP: usize = 4;
 /// The fewest internal pages that justify a split of their own.
 const SPLIT_PAGES_MIN: f64 = 4.0;
+/// Until a scan has read this many rows, it prefers the local replica like any other read. That is
+/// faster, and at `ONE` it sees the writes that this node has acknowledged.
+const LOCAL_ROWS_MAX: u64 = 100_000;
 /// The time after which a step is also requested from the next node.
 const SPECULATION_DELAY: Duration = Duration::from_secs(2);
 /// The size up to which groups are merged and written without a worker thread.
@@ -286,6 +289,7 @@ impl RangeScan {
         // Peers would plan the statement differently once the table has been altered.
         let can_delegate = plan.text.len() <= REMOTE_STATEMENT_BYTES_MAX
             && schema.table_by_id(plan.table.id).is_some_and(|now| Arc::ptr_eq(now, &plan.table));
+        let is_small = self.stats.rows < LOCAL_ROWS_MAX;
         let mut busy_nodes: Vec<Option<HostId>> = (self.splits.iter())
             .filter_map(|split| match split.state {
                 SplitState::Running(node) => Some(node),
@@ -305,11 +309,12 @@ impl RangeScan {
             let load = |node: &Node| busy_nodes.iter().filter(|id| **id == peer_id(node)).count();
             let has_failed =
                 |node: &Node| peer_id(node).is_some_and(|id| self.failed_peers.contains(&id));
+            let stays_local = is_small && replicas.iter().any(|replica| replica.is_self);
             let mut nodes: Vec<Node> = (replicas.iter())
                 .filter(|replica| replica.is_self || can_delegate)
                 .map(|replica| (!replica.is_self).then(|| replica.clone()))
                 .collect();
-            nodes.sort_by_key(|node| (has_failed(node), load(node)));
+            nodes.sort_by_key(|node| (stays_local && node.is_some(), has_failed(node), load(node)));
             let is_replica = nodes.contains(&None);
             nodes.extend((!is_replica).then_some(None));
             let first_node = nodes.first().unwrap_or(&None);
