@@ -142,8 +142,9 @@ def test_full_disk_does_not_affect_clients(nodes):
     assert "the disk is full" in ready(full)[1]
     assert "disk is full" in full.command("status")
     local = nodes.session(full)
-    rows = SimpleStatement("SELECT count(*) FROM k.t", consistency_level=ConsistencyLevel.ONE)
-    local_count, acknowledged = local.execute(rows).one().count, sum(len(client.acknowledged) for client in clients)
+    # An aggregate would run on a replica that has not missed writes.
+    rows = SimpleStatement("SELECT p FROM k.t", consistency_level=ConsistencyLevel.ONE)
+    local_count, acknowledged = len(local.execute(rows).all()), sum(len(client.acknowledged) for client in clients)
     assert local_count < acknowledged - 100, f"the node has {local_count} of {acknowledged} rows, so its disk was not full"
     served = [len(client.acknowledged) - count for client, count in zip(clients, before)]
     assert min(served) > 50, f"rows written through each node while the disk was full: {served}"
@@ -160,7 +161,7 @@ def test_full_disk_does_not_affect_clients(nodes):
     assert full.log().count("the disk is full") == 1, full.log()
 
     acknowledged = {key for client in clients for key in client.acknowledged}
-    catch_up_seconds = wait_until("hints are delivered", lambda: local.execute(rows).one().count >= len(acknowledged))
+    catch_up_seconds = wait_until("hints are delivered", lambda: len(local.execute(rows).all()) >= len(acknowledged))
     select_all = SimpleStatement("SELECT p, v FROM k.t", consistency_level=ConsistencyLevel.ONE)
     actual = {row.p: row.v for row in local.execute(select_all)}
     missing = [key for key in acknowledged if actual.get(key) != value(key)]
