@@ -1,5 +1,7 @@
 //! Errors from publishing changes.
 
+use std::net::SocketAddr;
+
 use helenus_replica::ReplicaError;
 
 /// A failure to process a queue. The queue keeps its entries, and processing restarts.
@@ -9,6 +11,8 @@ pub(crate) enum CdcError {
     Outbox(#[from] ReplicaError),
     #[error("writing the log at QUORUM: {0}")]
     Log(#[from] helenus_common::error::Error),
+    #[error("waiting for {peer} to publish the changes that it has repaired or streamed: {reason}")]
+    Drain { peer: SocketAddr, reason: String },
     #[error(transparent)]
     Storage(#[from] helenus_storage::Error),
     #[error(transparent)]

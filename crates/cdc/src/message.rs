@@ -22,21 +22,32 @@ pub(crate) enum Message {
     Drain(TableId),
 }
 
-/// What a node's last shutdown may have cost it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The data loss that a shutdown may have caused, in order of severity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Recovery {
-    /// Nothing.
+    /// No writes were lost.
     Clean = 0,
-    /// Writes that it had not acknowledged.
+    /// Unacknowledged writes may have been lost.
     Crashed = 1,
-    /// Acknowledged writes too, as with a periodically synced or corrupt commit log.
+    /// Acknowledged writes may have been lost, as with a periodically synced or corrupt commit log.
     LostWrites = 2,
+}
+
+impl Recovery {
+    pub(crate) fn from_code(code: u64) -> Recovery {
+        match code {
+            0 => Recovery::Clean,
+            1 => Recovery::Crashed,
+            _ => Recovery::LostWrites,
+        }
+    }
 }
 
 /// Confirms that all changes to the table that the node's outbox held when the request arrived are
 /// in the log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Drained {
+    /// The most severe of all shutdowns, so that a clean restart does not hide an earlier crash.
     pub(crate) recovery: Recovery,
     pub(crate) uptime_micros: u64,
 }
@@ -50,11 +61,7 @@ impl Drained {
 
     pub(crate) fn decode(payload: &[u8]) -> Result<Drained, CodecError> {
         let mut reader = Reader::new(payload);
-        let recovery = match reader.u8()? {
-            0 => Recovery::Clean,
-            1 => Recovery::Crashed,
-            _ => Recovery::LostWrites,
-        };
+        let recovery = Recovery::from_code(reader.u8()?.into());
         Ok(Drained { recovery, uptime_micros: reader.varint()? })
     }
 }

@@ -14,7 +14,7 @@ use helenus_internode::{Request, Target, Verb};
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence};
 use helenus_storage::Flow;
 
-use crate::error::Result;
+use crate::error::{CdcError, Result};
 use crate::message::{Drained, Message, Recovery};
 use crate::service::{CdcService, RETRY_DELAY};
 
@@ -44,13 +44,12 @@ pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostI
                 let payload = Message::Drain(queue.table).encode();
                 let deadline = peers.internode.deadline(DRAIN_TIMEOUT);
                 let request = Request { verb: Verb::Cdc, payload, deadline, trace: None };
-                let response = peers.internode.request(&target, request).await.ok();
-                match response.and_then(|payload| Drained::decode(&payload).ok()) {
-                    None => {}
-                    Some(Drained { recovery: Recovery::Clean, .. }) => {
-                        outbox.trim(queue, pending.end)
-                    }
-                    Some(Drained { recovery, uptime_micros }) => {
+                let failed = |reason| CdcError::Drain { peer: target.address, reason };
+                let response = peers.internode.request(&target, request).await;
+                let payload = response.map_err(|error| failed(error.to_string()))?;
+                match Drained::decode(&payload).map_err(|error| failed(error.to_string()))? {
+                    Drained { recovery: Recovery::Clean, .. } => outbox.trim(queue, pending.end),
+                    Drained { recovery, uptime_micros } => {
                         let now = coordinator.clock.wall_micros();
                         let restarted_at = now.saturating_sub_unsigned(uptime_micros);
                         // A streamed file has only acknowledged writes, but a coordinator's read

@@ -18,7 +18,7 @@ use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::{NodeIndex, Placement, WriteOptions, WriteStart};
 use helenus_internode::Verb;
 use helenus_platform::signal::any_notified;
-use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence};
+use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence, Watermark};
 use helenus_storage::Flow;
 use helenus_storage::model::{LogPosition, MutationRef, TableId};
 
@@ -81,7 +81,8 @@ struct BatchReader {
 
 /// Publishes until the table has no change log.
 pub(crate) async fn run(service: &Arc<CdcService>, table: TableId) -> Result<()> {
-    let generation = service.on_worker(move |s| Ok(s.outbox.published_generation(table)?)).await?;
+    let generation =
+        service.on_worker(move |s| Ok(s.outbox.watermark(Watermark::Generation(table))?)).await?;
     let (queue, deferred) = (QueueId::changes(table), VecDeque::new());
     let next = service.outbox.pending(queue).start;
     Publisher { service, queue, next, deferred, generation, stream: None, schema: None }.run().await
@@ -216,7 +217,8 @@ impl Publisher<'_> {
         self.stream = Some(batch.stream);
         if batch.generation > self.generation {
             self.generation = batch.generation;
-            service.outbox.set_published_generation(table, batch.generation);
+            // After a failure, a restart publishes the truncation again, which consumers ignore.
+            drop(service.outbox.raise(Watermark::Generation(table), batch.generation));
         }
         for (node, ids) in batch.published {
             match (placement.node(node), coordinator.peers()) {

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{Either, OptionFuture, select};
+use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use helenus_coordinator::Coordinator;
-use helenus_internode::{HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
+use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::any_notified;
-use helenus_replica::ReplicaError;
-use helenus_replica::outbox::{Outbox, QueueId};
+use helenus_replica::outbox::{Outbox, QueueId, Watermark};
+use helenus_replica::{ReplicaError, failure};
 use helenus_storage::model::TableId;
 use helenus_telemetry::{Counter, LogRateLimiter, MetricKind, Registry};
 use parking_lot::Mutex;
@@ -38,6 +38,7 @@ pub struct CdcService {
     /// The capture time of the oldest change that each table's publisher is working on.
     backlogs: Arc<Mutex<BTreeMap<TableId, i64>>>,
     log_limiter: LogRateLimiter,
+    /// The outcome of this node's last shutdown.
     recovery: Recovery,
     started_at: Duration,
 }
@@ -124,13 +125,12 @@ impl CdcService {
         let queue = self.table_name(table).map(|_| QueueId::changes(table));
         let timeout = message.deadline.saturating_sub(now);
         Ok(HandlerOutcome::Pending(Box::pin(async move {
-            let drain = OptionFuture::from(queue.map(|queue| self.outbox.drain(queue)));
-            let drained = self.runtime.timeout(timeout, drain).await.map(|_| {
-                let uptime = self.coordinator.clock.monotonic().saturating_sub(self.started_at);
-                Drained { recovery: self.recovery, uptime_micros: uptime.as_micros() as u64 }
-            });
-            let result = drained.ok_or_else(|| ReplicaError::DeadlineExceeded.into());
-            Response { result: result.map(|drained| drained.encode()), hold_until: None }
+            let result = match self.runtime.timeout(timeout, self.drain(queue)).await {
+                Some(Ok(drained)) => Ok(drained.encode()),
+                Some(Err(error)) => Err(Failure::new(failure::ENGINE, error.to_string())),
+                None => Err(ReplicaError::DeadlineExceeded.into()),
+            };
+            Response { result, hold_until: None }
         })))
     }
 
@@ -149,9 +149,11 @@ impl CdcService {
         }
         let (mut running, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
         let mut schema_epoch = None;
+        let must_record = self.recovery > Recovery::Clean && metadata.schema().has_change_logs();
+        let mut is_recovered = outbox.is_recovered() && !must_record;
         loop {
             let changed = any_notified([outbox.signal(), metadata.signal()]);
-            let is_recovered = outbox.is_recovered() || self.recover().await;
+            is_recovered = is_recovered || self.recover().await;
             let mut queues = outbox.queues();
             queues.retain(|queue| !running.contains(queue) && !outbox.pending(*queue).is_empty());
             let schema = metadata.schema();
@@ -178,7 +180,13 @@ impl CdcService {
     }
 
     async fn recover(self: &Arc<Self>) -> bool {
-        let result = self.on_worker(|service| Ok(service.outbox.recover()?)).await;
+        let recover = |service: &CdcService| {
+            if service.recovery > Recovery::Clean {
+                service.outbox.raise(Watermark::Recovery, service.recovery as u64)?;
+            }
+            Ok(service.outbox.recover()?)
+        };
+        let result = self.on_worker(recover).await;
         result
             .inspect_err(|error| self.report_failure(helenus_replica::outbox::TABLE, error))
             .is_ok()
@@ -202,6 +210,17 @@ impl CdcService {
             self.set_backlog(queue.table, None);
         }
         queue
+    }
+
+    async fn drain(self: &Arc<Self>, queue: Option<QueueId>) -> Result<Drained> {
+        let mut recovery = self.recovery;
+        if let Some(queue) = queue {
+            self.outbox.drain(queue).await;
+            let stored = self.on_worker(|s| Ok(s.outbox.watermark(Watermark::Recovery)?)).await?;
+            recovery = recovery.max(Recovery::from_code(stored));
+        }
+        let uptime = self.coordinator.clock.monotonic().saturating_sub(self.started_at);
+        Ok(Drained { recovery, uptime_micros: uptime.as_micros() as u64 })
     }
 
     /// Runs `job` on a thread that may block on disk I/O.

@@ -45,8 +45,8 @@ const ENTRY_TIMESTAMP: i64 = 1;
 const DELETION_TIMESTAMP: i64 = 2;
 /// An upper bound for the size of an entry's record without its mutation.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
-/// The partition with each table's last published generation.
-const GENERATIONS_KEY: &[u8] = b"g";
+/// The partition of the [`Watermark`]s.
+const WATERMARKS_KEY: &[u8] = b"g";
 
 /// Returns the ids and options with which the engine opens the outbox table.
 pub fn engine_table() -> (TableId, KeyspaceId, TableOptions) {
@@ -82,6 +82,24 @@ impl QueueId {
         let (table, source) = key.split_first_chunk()?;
         let source = source.try_into().ok().map(HostId);
         Some(QueueId { table: TableId(u32::from_be_bytes(*table)), source })
+    }
+}
+
+/// A number that the outbox stores across restarts, and that only increases.
+#[derive(Clone, Copy, Debug)]
+pub enum Watermark {
+    /// The last generation of a table that this node has published.
+    Generation(TableId),
+    /// The most severe data loss that any of this node's shutdowns may have caused.
+    Recovery,
+}
+
+impl Watermark {
+    fn row(self) -> Sequence {
+        match self {
+            Watermark::Generation(table) => table.0.into(),
+            Watermark::Recovery => Sequence::from(u32::MAX) + 1,
+        }
     }
 }
 
@@ -444,25 +462,29 @@ impl Outbox {
         }
     }
 
-    /// Returns the last generation of `table` that this node has published. Blocks on disk I/O.
+    /// Returns a watermark, or 0 if it was never raised. Blocks on disk I/O.
     ///
     /// # Errors
     ///
     /// Fails if the table cannot be read.
-    pub fn published_generation(&self, table: TableId) -> Result<u64> {
-        let (row, mut generation) = (Sequence::from(table.0), 0);
-        self.read_rows(GENERATIONS_KEY, row..row + 1, |_, value| {
-            generation = value.try_into().map_or(0, u64::from_be_bytes);
+    pub fn watermark(&self, watermark: Watermark) -> Result<u64> {
+        let (row, mut number) = (watermark.row(), 0);
+        self.read_rows(WATERMARKS_KEY, row..row + 1, |_, value| {
+            number = value.try_into().map_or(0, u64::from_be_bytes);
             Flow::Stop
         })?;
-        Ok(generation)
+        Ok(number)
     }
 
-    /// Records a published generation. If that fails, a restart publishes the truncation again.
-    pub fn set_published_generation(&self, table: TableId, generation: u64) {
-        let (timestamp, value) = (generation.cast_signed(), generation.to_be_bytes());
-        let mutation = row_mutation(GENERATIONS_KEY, table.0.into(), timestamp, &value);
-        drop(mutation.map(|mutation| self.write(&[mutation])));
+    /// Raises a watermark to at least `number`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Outbox::append`].
+    pub fn raise(&self, watermark: Watermark, number: u64) -> Result<()> {
+        let (timestamp, value) = (number.cast_signed(), number.to_be_bytes());
+        let mutation = row_mutation(WATERMARKS_KEY, watermark.row(), timestamp, &value);
+        self.write(&[mutation.map_err(ReplicaError::Write)?]).map(drop)
     }
 }
 

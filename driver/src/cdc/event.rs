@@ -47,7 +47,7 @@ pub struct Change {
     pub batch_seq_no: i32,
     /// Whether this is the last of those changes.
     pub is_end_of_batch: bool,
-    /// What happened.
+    /// The kind of write or deletion.
     pub operation: Operation,
     /// The partition key columns.
     pub partition_key: Vec<Value>,

@@ -131,6 +131,7 @@ impl ReadExecutor {
         pages: Vec<Slice>,
         context: &ReadContext,
     ) -> Result<(), ReadError> {
+        self.sources.clone_from(&self.inputs);
         self.is_ownership_confirmed = true;
         if let [first, others @ ..] = pages.as_slice()
             && others.iter().all(|page| page == first)

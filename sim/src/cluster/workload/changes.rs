@@ -21,7 +21,7 @@ const CLIENTS_MAX: u64 = 16;
 const CONSUMER: u64 = 0;
 const OFFSETS_PER_READ: u64 = 200;
 
-/// What the clients have written and the consumer has received. Rows are identified by `c`.
+/// The outcomes of all writes, and the consumer's state. Rows are identified by `c`.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     acknowledged: BTreeSet<u64>,
@@ -129,7 +129,7 @@ impl ClientTask {
         self.consume().await.map_err(|error| error.to_string())?;
         let changes = &locked(&self.context.oracle).changes;
         if changes.resync_count > 0 {
-            // The consumer has been told to read the table.
+            // After a resync event, a snapshot covers the unacknowledged rows.
             surviving.retain(|row| changes.acknowledged.contains(row));
         }
         let required = changes.acknowledged.union(&surviving);

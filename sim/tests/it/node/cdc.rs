@@ -284,6 +284,18 @@ fn read_repair_is_published_if_its_source_is_lost() {
 }
 
 #[test]
+fn read_repair_of_a_serial_read_is_provisional() {
+    let read = |cluster: &SimCluster| {
+        // The quorum must include the node that has the row.
+        cluster.partition(&[2]);
+        let rows = cluster.execute(1, "SELECT a FROM k.t WHERE a = 7", Consistency::Serial);
+        assert!(!rows.unwrap().is_empty());
+        cluster.heal();
+    };
+    assert_eq!(lose_the_only_capture(read), ["a=7 operation=2"]);
+}
+
+#[test]
 fn streaming_requires_a_resync_if_its_source_is_lost() {
     let repair =
         |cluster: &SimCluster| drop(cluster.admin(1, Command::Repair(Default::default())).unwrap());
@@ -298,9 +310,16 @@ fn read_repair_is_published_if_its_source_loses_the_write() {
     });
     let cluster = start(cluster, 3, SIMPLE_TABLE);
     copy_unpublished_write_and_crash(&cluster, read_at_all);
+    // A clean restart before the peers reach the node must not hide the loss.
+    cluster.partition(&[0]);
     cluster.start(0);
+    cluster.await_serving([0]);
+    cluster.run_for(PUBLISH_TIME);
+    cluster.restart(0);
+    cluster.heal();
     await_members(&cluster, &[0, 1, 2]);
     assert_eq!(cluster.count_rows(0, "SELECT a FROM k.t", Consistency::NodeLocal), 0);
+    cluster.run_for(Duration::from_secs(15));
     assert_eq!(sorted_events(&cluster, 1)[0], "a=7 operation=2");
 }
 
