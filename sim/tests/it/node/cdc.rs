@@ -315,7 +315,8 @@ fn read_repair_is_published_if_its_source_loses_the_write() {
     cluster.start(0);
     cluster.await_serving([0]);
     cluster.run_for(PUBLISH_TIME);
-    cluster.restart(0);
+    cluster.stop(0);
+    cluster.start(0);
     cluster.heal();
     await_members(&cluster, &[0, 1, 2]);
     assert_eq!(cluster.count_rows(0, "SELECT a FROM k.t", Consistency::NodeLocal), 0);
