@@ -6,21 +6,23 @@
 //!
 //! A few bytes can denote a number with two billion digits (`1E+2147483647`), and formatting and
 //! division are quadratic in the number of digits. Values are therefore limited to
-//! [`NUMBER_BYTES_MAX`], and operations that would exceed the limit are rejected.
+//! [`NUMBER_DIGITS_MAX`], and operations that would exceed the limit are rejected.
 
 use std::cmp::Ordering;
 use std::fmt;
+use std::sync::LazyLock;
 
 use helenus_platform::codec::{Put, Reader};
 use num_bigint::{BigInt, Sign};
 
-/// Maximum serialized size of a `decimal` or `varint`, in bytes. Cassandra has no such limit.
+/// Maximum number of digits in a `varint` or in the unscaled value of a `decimal`, whether it is
+/// parsed, bound or computed. Cassandra has no such limit.
+///
 /// Formatting a number of this size takes a few milliseconds, and the cost is quadratic.
-pub const NUMBER_BYTES_MAX: usize = 8_192;
-
-/// Maximum number of digits in parsed, formatted or computed numbers. Slightly more than the
-/// largest serialized number has.
 pub const NUMBER_DIGITS_MAX: usize = 20_000;
+
+/// The serialized size of the largest integer of [`NUMBER_DIGITS_MAX`] digits.
+const INTEGER_BYTES_MAX: usize = 8_305;
 
 /// `unscaled × 10^-scale`.
 ///
@@ -65,9 +67,6 @@ impl Decimal {
         let unsigned = mantissa.strip_prefix(['+', '-']).unwrap_or(mantissa);
         let (integer_part, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
         let digits = format!("{integer_part}{fraction}");
-        if digits.is_empty() || digits.len() > NUMBER_DIGITS_MAX {
-            return None;
-        }
         let magnitude = parse_digits(&digits)?;
         let unscaled = if mantissa.starts_with('-') { -magnitude } else { magnitude };
         let scale = i32::try_from(fraction.len() as i64 - exponent).ok()?;
@@ -283,13 +282,29 @@ fn parse_exponent(text: &str) -> Option<i64> {
     Some(if text.starts_with('-') { -exponent } else { exponent })
 }
 
-/// Parses an unsigned integer of at most [`NUMBER_DIGITS_MAX`] digits.
+/// Parses an unsigned integer of at most [`NUMBER_DIGITS_MAX`] digits after its leading zeros.
 pub(super) fn parse_digits(digits: &str) -> Option<BigInt> {
     let all_digits = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    if !all_digits || digits.len() > NUMBER_DIGITS_MAX {
+    let significant = digits.trim_start_matches('0');
+    if !all_digits || significant.len() > NUMBER_DIGITS_MAX {
         return None;
     }
-    digits.parse().ok()
+    if significant.is_empty() {
+        return Some(BigInt::ZERO);
+    }
+    significant.parse().ok()
+}
+
+/// Returns whether a serialized `varint`, or the unscaled value of a `decimal`, is within
+/// [`NUMBER_DIGITS_MAX`].
+#[inline]
+pub(super) fn is_within_digit_limit(integer: &[u8]) -> bool {
+    static BOUND: LazyLock<BigInt> = LazyLock::new(|| power_of_ten(NUMBER_DIGITS_MAX));
+    match integer.len().cmp(&INTEGER_BYTES_MAX) {
+        Ordering::Less => true,
+        Ordering::Equal => BigInt::from_signed_bytes_be(integer).magnitude() < BOUND.magnitude(),
+        Ordering::Greater => false,
+    }
 }
 
 /// Returns 10 to the power of `exponent`.

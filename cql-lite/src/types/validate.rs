@@ -2,7 +2,7 @@
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use super::CqlType;
-use super::decimal::NUMBER_BYTES_MAX;
+use super::decimal::{NUMBER_DIGITS_MAX, is_within_digit_limit};
 use super::duration::Duration;
 use super::error::{Result, ValueError};
 use super::serialization;
@@ -76,14 +76,11 @@ fn validate_scalar(ty: &CqlType, bytes: &[u8]) -> Result<()> {
         CqlType::Date => check_length(&[4], "4 byte long for date"),
         CqlType::Time => check_length(&[8], "8 byte long for time"),
         CqlType::Timestamp => check_length(&[0, 8], "8 or 0 byte long for date"),
-        CqlType::Decimal | CqlType::Varint if length > NUMBER_BYTES_MAX => {
-            let message =
-                format!("A {ty} of {length} bytes is longer than maximum of {NUMBER_BYTES_MAX}");
-            Err(ValueError::invalid(message))
-        }
         CqlType::Decimal if (1..4).contains(&length) => {
             Err(ValueError::invalid(format!("Expected 0 or at least 4 bytes ({length})")))
         }
+        CqlType::Decimal => validate_digits(ty, bytes.get(4..).unwrap_or_default()),
+        CqlType::Varint => validate_digits(ty, bytes),
         CqlType::Duration => Duration::from_bytes(bytes).map(|_| ()),
         CqlType::Inet if ![0, 4, 16].contains(&length) => {
             let hex = super::text::hex(bytes);
@@ -98,6 +95,13 @@ fn validate_scalar(ty: &CqlType, bytes: &[u8]) -> Result<()> {
         }
         _ => Ok(()),
     }
+}
+
+fn validate_digits(ty: &CqlType, integer: &[u8]) -> Result<()> {
+    if is_within_digit_limit(integer) {
+        return Ok(());
+    }
+    Err(ValueError::invalid(format!("A {ty} cannot have more than {NUMBER_DIGITS_MAX} digits")))
 }
 
 fn validate_ascii(bytes: &[u8]) -> Result<()> {

@@ -356,6 +356,6 @@ fn constants_with_too_many_digits_are_rejected() {
     let digits = "9".repeat(200_000);
     assert!(encode_constant(LiteralKind::Integer, &digits, &CqlType::Varint).is_err());
     assert!(Decimal::parse(&digits).is_none());
-    let length_error = validate(&CqlType::Varint, &[1; 8_193]).unwrap_err().message;
-    assert_eq!(length_error, "A varint of 8193 bytes is longer than maximum of 8192");
+    let length_error = validate(&CqlType::Varint, &[1; 8_306]).unwrap_err().message;
+    assert_eq!(length_error, "A varint cannot have more than 20000 digits");
 }

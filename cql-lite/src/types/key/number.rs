@@ -20,7 +20,7 @@ use helenus_platform::codec::{Put, Reader};
 use num_bigint::{BigInt, Sign};
 
 use super::{END, KeyReader};
-use crate::types::decimal::{Decimal, NUMBER_BYTES_MAX, NUMBER_DIGITS_MAX, power_of_ten};
+use crate::types::decimal::{Decimal, NUMBER_DIGITS_MAX, is_within_digit_limit, power_of_ten};
 use crate::types::error::{Result, ValueError};
 
 /// Varint lengths below this are encoded in the header byte.
@@ -35,6 +35,9 @@ const EXPONENT_BIAS: i64 = 1 << 39;
 
 /// Integers with at most this many trailing zeros are decoded without an exponent.
 const TRAILING_ZEROS_MAX: i64 = 32;
+/// The canonical form has no trailing zeros if they would make it longer than this. Stored keys
+/// depend on the value.
+const EXPANDED_BYTES_MAX: u64 = 8_192;
 
 /// Strips redundant sign-extension bytes.
 fn strip_sign_extension(bytes: &[u8]) -> &[u8] {
@@ -91,7 +94,7 @@ fn invert(out: &mut [u8], start: usize) {
 
 pub(super) fn encode_decimal(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
     let length = bytes.len();
-    if length > NUMBER_BYTES_MAX {
+    if !is_within_digit_limit(bytes.get(4..).unwrap_or_default()) {
         return Err(ValueError::invalid(format!("a decimal of {length} bytes is too long")));
     }
     let Some(decimal) = Decimal::from_bytes(bytes) else {
@@ -173,7 +176,7 @@ fn canonical(unscaled: BigInt, scale: i64) -> Option<Decimal> {
     }
     let expanded = &unscaled * power_of_ten(zeros);
     // Expanding the zeros may exceed the size limit even though the encoded number did not.
-    let is_too_long = expanded.bits() / 8 + 5 > NUMBER_BYTES_MAX as u64;
+    let is_too_long = expanded.bits() / 8 + 5 > EXPANDED_BYTES_MAX;
     if let (true, Ok(scale)) = (is_too_long, i32::try_from(scale)) {
         return Some(Decimal { unscaled, scale });
     }

@@ -124,9 +124,20 @@ fn write_key(ty: &CqlType, key: &Value, non_finite: NonFiniteFormat, out: &mut S
     write(ty, key, non_finite, &mut text);
     if text.starts_with('"') {
         out.push_str(&text);
+    } else if text.contains(r"\\\") && has_nested_map_keys(ty) {
+        // Each level of keys would double the backslashes. These escapes keep their number.
+        out.push('"');
+        out.push_str(&text.replace('\\', r"\u005C").replace('"', r"\u0022"));
+        out.push('"');
     } else {
         out.push_str(&quote(&text));
     }
+}
+
+/// Returns whether `ty` contains a map whose keys contain a map.
+fn has_nested_map_keys(ty: &CqlType) -> bool {
+    let is_map = |ty: &CqlType| matches!(ty, CqlType::Map(..));
+    ty.any(&|ty| matches!(ty, CqlType::Map(key, _) if key.any(&is_map)))
 }
 
 fn write_udt(
