@@ -54,9 +54,16 @@ pub(crate) fn prepare(
         && grouping.is_some()
         && !statement.order_by.is_empty()
         && restrictions.nearest.is_none();
+    let has_groups_within_partitions = aggregates.as_ref().is_some_and(|a| !a.key.is_empty());
     let (reversed, sort) = match compile_ordering(table, statement, &restrictions) {
         ordering if !can_sort_groups => ordering?,
         Ok(ordering) if grouping != Some(Grouping::Hash) => ordering,
+        _ if statement.per_partition_limit.is_some() && has_groups_within_partitions => {
+            return Err(Error::invalid(
+                "PER PARTITION LIMIT cannot be combined with an ORDER BY that sorts groups; select \
+                 one partition and use LIMIT, or remove PER PARTITION LIMIT",
+            ));
+        }
         _ => (false, Some(compile_group_ordering(statement, &outputs, &names)?)),
     };
     if restrictions.index_usage == IndexUsage::Partial && !statement.allow_filtering {

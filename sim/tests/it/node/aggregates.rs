@@ -270,6 +270,11 @@ fn invalid_queries_name_the_remedy() {
         ("g, count(*) FROM k.t GROUP BY 1 ALLOW FILTERING", "Cannot group by the constant 1"),
         ("g FROM k.t GROUP BY count(v) ALLOW FILTERING", "Cannot group by the aggregate"),
         ("g FROM k.t GROUP BY g PER PARTITION LIMIT 1 ALLOW FILTERING", "follows the PRIMARY KEY"),
+        (
+            "sum(v) AS n FROM k.t GROUP BY k, c ORDER BY n DESC PER PARTITION LIMIT 1 \
+             ALLOW FILTERING",
+            "an ORDER BY that sorts groups",
+        ),
         ("g FROM k.t ALLOW FILTERING USING SAMPLE 0.5", "require aggregates"),
         ("sum(g) FROM k.t WHERE k = 1 ALLOW FILTERING USING SAMPLE 0.5", "require a token range"),
         ("sum(g) FROM k.t ALLOW FILTERING USING SAMPLE 0", "greater than 0"),
