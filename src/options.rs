@@ -71,7 +71,7 @@ pub(super) fn memory_bytes() -> u64 {
     memory_limit().unwrap_or(ASSUMED_MEMORY_BYTES)
 }
 
-/// Reads a small text file.
+/// Reads a small UTF-8 file, without its byte order mark.
 pub(super) fn read_text(path: &Path) -> Result<String, String> {
     let file = RealDisk::new().open(path).map_err(|error| error.to_string())?;
     let length = file.len().map_err(|error| error.to_string())?;
@@ -80,5 +80,5 @@ pub(super) fn read_text(path: &Path) -> Result<String, String> {
     }
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
     file.read_exact_at(0, &mut bytes).map_err(|error| error.to_string())?;
-    String::from_utf8(bytes).map_err(|error| error.to_string())
+    helenus_common::text::decode(&bytes).map(str::to_owned).map_err(|error| error.to_string())
 }

@@ -204,7 +204,10 @@ fn resetpassword(node: &NodeArgs, role: Option<String>, create: bool) -> Result<
         }
         password
     } else {
-        io::stdin().lines().next().transpose().map_err(read_error)?.unwrap_or_default()
+        let mut line = Vec::new();
+        io::BufRead::read_until(&mut io::stdin().lock(), b'\n', &mut line).map_err(read_error)?;
+        let text = helenus_common::text::decode(&line).map_err(io::Error::other);
+        text.map_err(read_error)?.trim_end_matches(['\r', '\n']).to_owned()
     };
     let command = Command::ResetPassword { role, create, password: Password(password) };
     node.execute_and_print(command, |out, role: String| {

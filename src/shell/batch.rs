@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
+use helenus_common::text::{BYTE_ORDER_MARK, EncodingError, decode};
+
 use super::command::{self, Command};
 use super::commands;
 use super::describe::describe;
@@ -42,7 +44,7 @@ impl Outcome {
 
 /// Runs every statement in `text`, including a final unterminated one.
 pub(super) fn run_text(session: &mut Session, text: &str) -> Outcome {
-    let statements = split(text);
+    let statements = split(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text));
     let mut outcome = Outcome::SUCCESS;
     for statement in statements.complete.into_iter().chain(statements.rest) {
         outcome = outcome.and(run_statement(session, statement, None));
@@ -60,7 +62,7 @@ pub(super) fn run_text(session: &mut Session, text: &str) -> Outcome {
 /// calls, so that a statement can read from the same input.
 pub(super) fn run_script(
     session: &mut Session,
-    read_line: &mut dyn FnMut(&mut String) -> std::io::Result<usize>,
+    read_line: &mut dyn FnMut(&mut Vec<u8>) -> std::io::Result<usize>,
     name: &str,
 ) -> Outcome {
     let mut outcome = Outcome::SUCCESS;
@@ -68,10 +70,10 @@ pub(super) fn run_script(
     let mut line = 1;
     loop {
         let previous_len = text.len();
-        let read_result = read_line(&mut text);
+        let read_result = append_line(read_line, &mut text);
         let error_message = match read_result {
-            Ok(_) if text.len() > STATEMENT_BYTES_MAX => Some("statement is too long".to_owned()),
-            Ok(_) => None,
+            Ok(()) if text.len() > STATEMENT_BYTES_MAX => Some("statement is too long".to_owned()),
+            Ok(()) => None,
             Err(error) => Some(error.to_string()),
         };
         if let Some(error_message) = error_message {
@@ -107,6 +109,23 @@ pub(super) fn run_script(
     }
 }
 
+/// Appends the next line to the incomplete statement in `text`.
+fn append_line(
+    read_line: &mut dyn FnMut(&mut Vec<u8>) -> std::io::Result<usize>,
+    text: &mut String,
+) -> std::io::Result<()> {
+    let mut bytes = Vec::new();
+    read_line(&mut bytes)?;
+    // In concatenated files, a byte order mark can precede any statement. Within one, it is data.
+    let line = if text.is_empty() {
+        decode(&bytes)
+    } else {
+        std::str::from_utf8(&bytes).map_err(|_| EncodingError::Invalid)
+    };
+    text.push_str(line.map_err(std::io::Error::other)?);
+    Ok(())
+}
+
 fn count_newlines(text: &str) -> usize {
     text.bytes().filter(|byte| *byte == b'\n').count()
 }
@@ -126,7 +145,7 @@ pub(super) fn run_file(session: &mut Session, path: &Path) -> Outcome {
     };
     session.sources.push(path.to_path_buf());
     let mut file = BufReader::new(file);
-    let mut read_line = |line: &mut String| file.read_line(line);
+    let mut read_line = |line: &mut Vec<u8>| file.read_until(b'\n', line);
     let outcome = run_script(session, &mut read_line, &path.display().to_string());
     session.sources.pop();
     outcome

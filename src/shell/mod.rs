@@ -29,7 +29,7 @@ mod target;
 mod trace;
 mod wait;
 
-use std::io::IsTerminal;
+use std::io::{BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -272,6 +272,6 @@ fn run_session(session: &mut Session, options: &ShellOptions) -> Result<Outcome,
         return Ok(Outcome::SUCCESS);
     }
     // Lock stdin per line, not for the whole script: `COPY FROM STDIN` reads its rows from it too.
-    let mut read_line = |line: &mut String| std::io::stdin().read_line(line);
+    let mut read_line = |line: &mut Vec<u8>| std::io::stdin().lock().read_until(b'\n', line);
     Ok(batch::run_script(session, &mut read_line, "<stdin>"))
 }

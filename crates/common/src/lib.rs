@@ -8,6 +8,7 @@ pub mod fault_injection;
 pub mod identity;
 pub mod suggest;
 pub mod task;
+pub mod text;
 
 pub use helenus_gossip::{ClusterId, HostId};
 

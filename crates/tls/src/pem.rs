@@ -40,7 +40,10 @@ impl PemFile {
                 return Err(io::Error::from(io::ErrorKind::FileTooLarge));
             }
             let mut bytes = vec![0; len as usize];
-            file.read_exact_at(0, &mut bytes).map(|()| bytes)
+            file.read_exact_at(0, &mut bytes)?;
+            helenus_common::text::reject_wide_encoding(&bytes).map_err(io::Error::other)?;
+            // A byte order mark would hide the first section.
+            Ok(helenus_common::text::strip_byte_order_mark(&bytes).to_vec())
         };
         let path = path.to_owned();
         match read() {

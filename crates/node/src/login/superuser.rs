@@ -47,7 +47,7 @@ fn read_password(disk: &dyn Disk, path: &Path) -> std::io::Result<String> {
     let file = disk.open(path)?;
     let mut bytes = vec![0; file.len()?.min(PASSWORD_FILE_BYTES_MAX) as usize];
     file.read_exact_at(0, &mut bytes)?;
-    let text = String::from_utf8(bytes).unwrap_or_default();
+    let text = helenus_common::text::decode(&bytes).map_err(std::io::Error::other)?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() || password.contains(['\n', '\0']) {
         return Err(std::io::Error::other("expected one non-empty line of UTF-8 text"));
