@@ -7,6 +7,7 @@ use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::types::names::maybe_quote;
 
 use super::builtins::{FUNCTIONS, MASKS, TYPES};
+use super::copy::format::FORMAT_NAMES;
 use super::copy::options::OPTION_NAMES;
 use super::help;
 use super::schema::{Column, Keyspace, Schema};
@@ -408,6 +409,9 @@ impl CompletionContext<'_> {
             "(" | "," => self.unlisted_columns(),
             "WITH" | "AND" => with_description(OPTION_NAMES, "option"),
             "TO" | "FROM" => Vec::new(),
+            "=" if self.words.iter().nth_back(1).is_some_and(|word| word.upper == "FORMAT") => {
+                with_description(FORMAT_NAMES, "format")
+            }
             _ if self.has_word("WITH") => keywords(["AND"]),
             _ if self.has_word("TO") || self.has_word("FROM") => keywords(["WITH"]),
             ")" => keywords(["FROM", "TO"]),
@@ -729,6 +733,7 @@ mod tests {
         );
         assert_eq!(candidates_at("CREATE KEYSPACE x WITH rep|"), ["replication"]);
         assert_eq!(candidates_at("COPY users TO 'x' WITH HEAD|"), ["HEADER"]);
+        assert_eq!(candidates_at("COPY users TO 'x' WITH FORMAT = R|"), ["RFC4180"]);
         assert!(candidates_at("SELECT * FROM users WHERE name = 'SEL|").is_empty());
     }
 

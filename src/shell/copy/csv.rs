@@ -3,10 +3,14 @@
 //! Fields are quoted only where necessary. Text that equals the null marker is also quoted, which
 //! distinguishes it from null.
 //!
+//! A byte order mark before a record is not part of it, since files may have been concatenated.
+//! Text that starts with that character is quoted.
+//!
 //! The `csv` crates cannot read this dialect: they honor the escape character only inside quotes,
 //! while cqlsh also writes it in unquoted fields.
 
 use cql_lite::types::CqlType;
+use helenus_common::text::{BYTE_ORDER_MARK, strip_byte_order_mark};
 
 use crate::shell::print::value::ValueStyle;
 
@@ -19,12 +23,14 @@ pub(in crate::shell) struct Dialect {
     pub(in crate::shell) quote: u8,
     /// Escapes a quote or itself within a field.
     pub(in crate::shell) escape: u8,
+    /// Ends a written record. The reader accepts both LF and CRLF.
+    pub(in crate::shell) line_ending: &'static str,
 }
 
 impl Default for Dialect {
     /// The spreadsheet convention: quotes within fields are doubled.
     fn default() -> Self {
-        Dialect { delimiter: b',', quote: b'"', escape: b'"' }
+        Dialect { delimiter: b',', quote: b'"', escape: b'"', line_ending: "\n" }
     }
 }
 
@@ -35,13 +41,22 @@ pub(in crate::shell) struct Field {
     pub(in crate::shell) text: Vec<u8>,
     /// Whether the field was quoted. A quoted field is never null.
     pub(in crate::shell) quoted: bool,
+    /// Whether the input ended before the closing quote.
+    pub(in crate::shell) is_unterminated: bool,
+    /// Whether the field has something that a writer of this dialect does not produce: text after
+    /// the closing quote, or an escape character before an ordinary one.
+    pub(in crate::shell) is_irregular: bool,
 }
 
 /// The scanner's state within a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(in crate::shell) enum ScanState {
-    /// At the start of a field, the only position where a quote opens a quoted field.
+    /// At the start of a record.
     #[default]
+    RecordStart,
+    /// After this many bytes of an incomplete byte order mark.
+    ByteOrderMark(usize),
+    /// At the start of a field, the only position where a quote opens a quoted field.
     Start,
     /// In an unquoted field.
     Unquoted,
@@ -73,7 +88,7 @@ impl Dialect {
             out.push_str(text);
             self.quote_if_needed(out, start, false);
         }
-        out.push('\n');
+        out.push_str(self.line_ending);
     }
 
     /// Appends a row.
@@ -96,7 +111,7 @@ impl Dialect {
             let looks_null = out.get(start..) == Some(style.null.as_str());
             self.quote_if_needed(out, start, looks_null);
         }
-        out.push('\n');
+        out.push_str(self.line_ending);
     }
 
     /// Returns whether `byte` needs quoting or escaping.
@@ -123,7 +138,8 @@ impl Dialect {
     /// Quotes the field that begins at `start` if it has special characters or `force` is set.
     fn quote_if_needed(&self, out: &mut String, start: usize, force: bool) {
         let field = out.as_bytes().get(start..).unwrap_or_default();
-        if !force && !field.iter().any(|byte| self.is_special(*byte)) {
+        let has_mark = field.starts_with(BYTE_ORDER_MARK.as_bytes());
+        if !force && !has_mark && !field.iter().any(|byte| self.is_special(*byte)) {
             return;
         }
         let field = out.split_off(start);
@@ -140,28 +156,35 @@ impl Dialect {
     /// Advances `state` by one byte and returns `true` if that byte ends a record.
     pub(in crate::shell) fn ends_record(&self, state: &mut ScanState, byte: u8) -> bool {
         let escapes = byte == self.escape && self.escape != self.quote;
+        let mark = BYTE_ORDER_MARK.as_bytes();
         *state = match *state {
+            ScanState::RecordStart if mark.first() == Some(&byte) => ScanState::ByteOrderMark(1),
+            ScanState::ByteOrderMark(1) if mark.get(1) == Some(&byte) => {
+                ScanState::ByteOrderMark(2)
+            }
+            ScanState::ByteOrderMark(2) if mark.get(2) == Some(&byte) => ScanState::Start,
             ScanState::Escaped { in_quotes: true } => ScanState::Quoted,
             ScanState::Escaped { in_quotes: false } => ScanState::Unquoted,
             ScanState::Quoted if escapes => ScanState::Escaped { in_quotes: true },
             ScanState::Quoted if byte == self.quote => ScanState::AfterQuote,
             ScanState::Quoted => ScanState::Quoted,
             _ if escapes => ScanState::Escaped { in_quotes: false },
-            ScanState::Start if byte == self.quote => ScanState::Quoted,
+            ScanState::RecordStart | ScanState::Start if byte == self.quote => ScanState::Quoted,
             ScanState::AfterQuote if byte == self.quote && self.escape == self.quote => {
                 ScanState::Quoted
             }
-            _ if byte == self.delimiter || byte == b'\n' => ScanState::Start,
+            _ if byte == self.delimiter => ScanState::Start,
+            _ if byte == b'\n' => ScanState::RecordStart,
             _ => ScanState::Unquoted,
         };
-        *state == ScanState::Start && byte == b'\n'
+        *state == ScanState::RecordStart
     }
 
     /// Parses the first record in `bytes` into `fields`, whose buffers are reused across calls.
     /// Returns the record's length, including the line terminator, and its number of fields.
     pub(in crate::shell) fn read(&self, bytes: &[u8], fields: &mut Vec<Field>) -> (usize, usize) {
         let mut count = 0;
-        let mut offset = 0;
+        let mut offset = bytes.len() - strip_byte_order_mark(bytes).len();
         loop {
             if fields.len() == count {
                 fields.push(Field::default());
@@ -169,6 +192,8 @@ impl Dialect {
             let Some(field) = fields.get_mut(count) else { return (offset, count) };
             field.text.clear();
             field.quoted = false;
+            field.is_unterminated = false;
+            field.is_irregular = false;
             count += 1;
             let (end, record_ended) = self.read_field(bytes, offset, field);
             offset = end;
@@ -188,7 +213,9 @@ impl Dialect {
             offset += 1;
             if byte == self.escape && self.escape != self.quote {
                 // A trailing escape character is literal.
-                field.text.push(bytes.get(offset).copied().unwrap_or(byte));
+                let escaped = bytes.get(offset).copied().unwrap_or(byte);
+                field.is_irregular |= !self.is_special(escaped);
+                field.text.push(escaped);
                 offset += 1;
                 literal_len = field.text.len();
             } else if byte == self.quote {
@@ -200,6 +227,8 @@ impl Dialect {
                     in_quotes = !in_quotes;
                     field.quoted = true;
                     literal_len = field.text.len();
+                    let ends_field = |next: &u8| [self.delimiter, b'\n', b'\r'].contains(next);
+                    field.is_irregular |= !in_quotes && !bytes.get(offset).is_none_or(ends_field);
                 } else {
                     field.text.push(byte);
                 }
@@ -216,6 +245,7 @@ impl Dialect {
                 field.text.push(byte);
             }
         }
+        field.is_unterminated = in_quotes;
         (bytes.len(), true)
     }
 }
@@ -224,7 +254,8 @@ impl Dialect {
 mod tests {
     use super::*;
 
-    const COPY: Dialect = Dialect { delimiter: b',', quote: b'"', escape: b'\\' };
+    const COPY: Dialect =
+        Dialect { delimiter: b',', quote: b'"', escape: b'\\', line_ending: "\n" };
 
     fn read_all(dialect: Dialect, text: &str) -> Vec<Vec<String>> {
         let (mut fields, mut offset, mut records) = (Vec::new(), 0, Vec::new());
@@ -293,7 +324,7 @@ mod tests {
     /// Checks every six-character string over the significant characters.
     #[test]
     fn scanner_and_parser_agree_on_record_boundaries() {
-        const CHARACTERS: &[u8] = b"a,\"\\\n\r";
+        const CHARACTERS: &[u8] = b",\"\\\n\r\xef\xbb\xbf";
         let count = CHARACTERS.len().pow(6);
         for dialect in [COPY, Dialect::default()] {
             let mut fields = Vec::new();

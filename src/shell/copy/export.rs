@@ -70,7 +70,7 @@ pub(super) fn run(
             (path, _) => ShellError::file(path.as_deref().unwrap_or("STDOUT".as_ref()), &error),
         })
     };
-    if options.header && !options.json {
+    if options.header && !options.is_json() {
         let mut line = String::new();
         options.dialect.write_record(&mut line, table.selected.iter().map(String::as_str));
         check_write(out.write_all(line.as_bytes()))?;
@@ -129,7 +129,7 @@ fn first_records<'a>(text: &'a str, count: u64, options: &CopyOptions) -> &'a st
     let mut fields = Vec::new();
     for _ in 0..count {
         let rest = text.as_bytes().get(offset..).unwrap_or_default();
-        offset += if options.json {
+        offset += if options.is_json() {
             rest.iter().position(|byte| *byte == b'\n').map_or(rest.len(), |end| end + 1)
         } else {
             options.dialect.read(rest, &mut fields).0
@@ -232,7 +232,7 @@ fn format_rows(
 ) -> Result<String, ShellError> {
     let mut text = String::new();
     for row in rows.iter() {
-        if plan.options.json {
+        if plan.options.is_json() {
             json_line(&mut text, columns, &row, to_json_with_nan)?;
         } else {
             let cells = columns.iter().map(|column| &column.ty).zip(row);

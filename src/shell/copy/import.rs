@@ -1,6 +1,7 @@
 //! COPY FROM: splits the input into chunks of whole records and distributes them to workers.
 #![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
 
+use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
@@ -10,10 +11,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::types::names::maybe_quote;
+use helenus_common::text::strip_byte_order_mark;
 use helenus_platform::channel::{Receiver, Sender, TrySendError, bounded};
 use helenus_platform::runtime::Runtime;
 
 use super::csv::{Dialect, ScanState};
+use super::format::{Format, check_content};
 use super::ingest::{Chunk, ImportPlan, ImportStats, run_worker};
 use super::options::{CopyCommand, CopyOptions};
 use super::pattern::matching_files;
@@ -47,11 +50,18 @@ pub(super) fn run(
     let mut source = InputFiles::open(command)?;
     let mut splitter =
         RecordSplitter { options, buffer: Vec::new(), state: ScanState::default(), scan_offset: 0 };
-    if options.header && !options.json {
+    if options.header && !options.is_json() {
         let names = splitter.read_header(&mut source)?;
         if command.columns.is_empty() {
+            source.expected_header = Some(names.clone());
             table.selected = names;
             table.validate_columns()?;
+        } else if names != table.selected && names.iter().all(|n| table.selected.contains(n)) {
+            eprintln!(
+                "Warning: fields are assigned in the order of the column list, which differs from \
+                 the header ({}); omit the list to use the header",
+                names.join(", ")
+            );
         }
     }
     let plan = Arc::new(build_plan(session, &table, options)?);
@@ -89,6 +99,7 @@ pub(super) fn run(
     let finish_result = importer.finish(&mut workers_done, source.bytes_read);
     let summary = importer.summary();
     Sink::print(&summary)?;
+    print_warnings(&stats, options);
     feed_result.and(finish_result)?;
     let fatal = stats.fatal.lock().take();
     let failed =
@@ -97,6 +108,30 @@ pub(super) fn run(
         Some(failure) => Err(failure),
         None if failed > 0 => Err(ShellError::Other(format!("{failed} rows were not imported"))),
         None => Ok(()),
+    }
+}
+
+/// Reports signs that the options do not match the input.
+fn print_warnings(stats: &ImportStats, options: &CopyOptions) {
+    let count = stats.irregular_records.load(Ordering::Relaxed);
+    if count > 0 && options.dialect.escape == options.dialect.quote {
+        eprintln!(
+            "Warning: {count} rows have text after a closing quote, and their values may be wrong. \
+             If the file escapes quotes with backslashes, import it again with FORMAT = 'CSV' and \
+             the default ESCAPE"
+        );
+    } else if count > 0 {
+        eprintln!(
+            "Warning: {count} rows have doubled quotes or backslashes that cqlsh does not write, \
+             and their values may be wrong. If the file is standard CSV, delete the imported rows \
+             and import it again WITH FORMAT = 'RFC4180'"
+        );
+    }
+    if stats.has_header_record.load(Ordering::Relaxed) {
+        eprintln!(
+            "Warning: a line with the column names was treated as data. Use HEADER = true to skip \
+             the first line of each file"
+        );
     }
 }
 
@@ -130,6 +165,9 @@ fn build_plan(
     };
     let key: Vec<bool> = names.iter().map(is_key).collect();
     let is_counter_table = table.columns.iter().any(|column| column.ty == "counter");
+    if is_counter_table && options.ttl.is_some() {
+        return Err(ShellError::Usage("counters cannot expire; remove the TTL option".to_owned()));
+    }
     let ttl = options.ttl.map_or(String::new(), |ttl| format!(" USING TTL {ttl}"));
     let statement = if is_counter_table {
         counter_update(table, &names, &key)
@@ -162,6 +200,7 @@ fn build_plan(
         let key = names.iter().map(is_key).collect();
         return Ok(ImportPlan {
             statement,
+            file_columns: table.selected.clone(),
             bind_indexes,
             names,
             is_key: key,
@@ -173,6 +212,7 @@ fn build_plan(
     }
     Ok(ImportPlan {
         statement,
+        file_columns: table.selected.clone(),
         bind_indexes,
         names,
         is_key: key,
@@ -352,32 +392,39 @@ impl ErrorFile {
     }
 }
 
+/// A file or standard input.
+struct Input {
+    name: String,
+    reader: Box<dyn Read>,
+    is_started: bool,
+}
+
 /// The concatenated input files, or standard input.
 struct InputFiles {
     /// All files are opened up front, because a path may refer to a different file later.
-    files: std::vec::IntoIter<File>,
-    current: Option<Box<dyn Read>>,
+    inputs: VecDeque<Input>,
     total_bytes: Option<u64>,
     bytes_read: u64,
     /// The dialect of each file's header line, if the files have headers.
     header: Option<Dialect>,
-    /// Scanner state while skipping the header of a file after the first.
-    header_scan: Option<ScanState>,
+    /// The first header, if it supplies the column names.
+    expected_header: Option<Vec<String>>,
+    has_content: bool,
 }
 
 impl InputFiles {
     fn open(command: &CopyCommand) -> Result<Self, ShellError> {
         let options = &command.options;
         let mut source = InputFiles {
-            files: Vec::new().into_iter(),
-            current: None,
+            inputs: VecDeque::new(),
             total_bytes: None,
             bytes_read: 0,
-            header: (options.header && !options.json).then_some(options.dialect),
-            header_scan: None,
+            header: (options.header && !options.is_json()).then_some(options.dialect),
+            expected_header: None,
+            has_content: false,
         };
         let Some(names) = &command.file else {
-            source.current = Some(Box::new(std::io::stdin()));
+            source.push("STDIN".to_owned(), Box::new(std::io::stdin()));
             return Ok(source);
         };
         let literal_path = expand_home(names);
@@ -388,58 +435,89 @@ impl InputFiles {
                 paths.extend(matching_files(&expand_home(name.trim()))?);
             }
         }
-        let (mut files, mut bytes) = (Vec::new(), 0);
+        let mut total_bytes = 0;
         for path in &paths {
+            if !command.has_explicit_format
+                && Format::from_path(path, false).map_err(ShellError::Usage)? != options.format
+            {
+                return Err(ShellError::Usage(format!(
+                    "the name {} implies another format than '{names}'; import CSV and JSON files \
+                     separately, or specify FORMAT",
+                    path.display()
+                )));
+            }
             let open_result = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
             let (length, file) = open_result.map_err(|error| ShellError::file(path, &error))?;
-            bytes += length;
-            files.push(file);
+            total_bytes += length;
+            source.push(path.display().to_string(), Box::new(file));
         }
-        (source.files, source.total_bytes) = (files.into_iter(), Some(bytes));
+        source.total_bytes = Some(total_bytes);
         Ok(source)
+    }
+
+    fn push(&mut self, name: String, reader: Box<dyn Read>) {
+        self.inputs.push_back(Input { name, reader, is_started: false });
     }
 
     /// Appends more input to `buffer`. Returns `false` at the end of the last file.
     fn read(&mut self, buffer: &mut Vec<u8>) -> Result<bool, ShellError> {
-        loop {
-            if self.current.is_none() {
-                let Some(file) = self.files.next() else { return Ok(false) };
-                self.current = Some(Box::new(file));
-                // Only the header of the first non-empty file supplies column names.
-                self.header_scan = (self.bytes_read > 0).then(ScanState::default);
-            }
-            let Some(current) = &mut self.current else { return Ok(false) };
+        while let Some(mut input) = self.inputs.pop_front() {
             let start = buffer.len();
-            let mut limited = current.take(READ_BYTES as u64);
-            let bytes_read = limited.read_to_end(buffer);
-            let bytes_read = bytes_read
-                .map_err(|error| ShellError::Other(format!("failed to read input: {error}")))?;
-            self.bytes_read += bytes_read as u64;
-            if bytes_read > 0 {
-                self.skip_header(buffer, start);
+            let failure = |message: String| ShellError::Other(format!("{}: {message}", input.name));
+            let length = input.reader.by_ref().take(READ_BYTES as u64).read_to_end(buffer);
+            let length = length.map_err(|error| failure(error.to_string()))?;
+            self.bytes_read += length as u64;
+            if length > 0 {
+                if !input.is_started {
+                    let bytes = buffer.get(start..).unwrap_or_default();
+                    let skipped = self.start_file(bytes).map_err(failure)?;
+                    buffer.drain(start..start + skipped);
+                    input.is_started = true;
+                }
+                self.inputs.push_front(input);
                 return Ok(true);
             }
-            self.current = None;
             // A file may lack a trailing newline.
             if !buffer.is_empty() && buffer.last() != Some(&b'\n') {
                 buffer.push(b'\n');
                 return Ok(true);
             }
         }
+        Ok(false)
     }
 
-    /// Removes the header being skipped from the bytes appended at `start`.
-    fn skip_header(&mut self, buffer: &mut Vec<u8>, start: usize) {
-        let (Some(dialect), Some(state)) = (&self.header, &mut self.header_scan) else { return };
-        let appended = buffer.get(start..).unwrap_or_default();
-        match appended.iter().position(|byte| dialect.ends_record(state, *byte)) {
-            Some(end) => {
-                buffer.drain(start..=start + end);
-                self.header_scan = None;
-            }
-            None => buffer.truncate(start),
+    /// Checks the first bytes of a file, and returns how many of them to skip.
+    fn start_file(&mut self, bytes: &[u8]) -> Result<usize, String> {
+        check_content(bytes)?;
+        if strip_byte_order_mark(bytes).is_empty() {
+            return Ok(bytes.len());
         }
+        // The header of the first non-empty file is read as a record.
+        let is_first = !std::mem::replace(&mut self.has_content, true);
+        let Some(dialect) = self.header else { return Ok(0) };
+        if is_first {
+            return Ok(0);
+        }
+        let (length, names) = parse_header(dialect, bytes);
+        if length == READ_BYTES {
+            return Err("the header is too long; check for an unclosed quote".to_owned());
+        }
+        if self.expected_header.as_ref().is_some_and(|expected| *expected != names) {
+            return Err(format!(
+                "the header ({}) differs from that of the first file; import this file separately",
+                names.join(", ")
+            ));
+        }
+        Ok(length)
     }
+}
+
+/// Returns the length of the first record of `bytes`, and its fields as column names.
+fn parse_header(dialect: Dialect, bytes: &[u8]) -> (usize, Vec<String>) {
+    let mut fields = Vec::new();
+    let (length, _) = dialect.read(bytes, &mut fields);
+    let names = fields.iter().map(|field| String::from_utf8_lossy(&field.text).trim().to_owned());
+    (length, names.collect())
 }
 
 /// Splits the input at record boundaries.
@@ -462,7 +540,7 @@ impl RecordSplitter<'_> {
             while rows < max_records {
                 let Some(byte) = self.buffer.get(self.scan_offset) else { break };
                 self.scan_offset += 1;
-                let record_ended = if self.options.json {
+                let record_ended = if self.options.is_json() {
                     *byte == b'\n'
                 } else {
                     self.options.dialect.ends_record(&mut self.state, *byte)
@@ -498,9 +576,6 @@ impl RecordSplitter<'_> {
     /// Reads the column names from the header line.
     fn read_header(&mut self, source: &mut InputFiles) -> Result<Vec<String>, ShellError> {
         let (line, _) = self.next(source, 1)?.unwrap_or_default();
-        let mut fields = Vec::new();
-        let (_, count) = self.options.dialect.read(&line, &mut fields);
-        let names = fields.iter().take(count);
-        Ok(names.map(|field| String::from_utf8_lossy(&field.text).trim().to_owned()).collect())
+        Ok(parse_header(self.options.dialect, &line).1)
     }
 }

@@ -12,6 +12,7 @@ use cql_lite::wire::{
     ProtocolVersion, QueryOptions, Request, Response, StatementSource, ValuesBuilder,
 };
 use helenus_client::{Connection, execute_request};
+use helenus_common::text::strip_byte_order_mark;
 use helenus_platform::channel::Receiver;
 use parking_lot::Mutex;
 
@@ -37,6 +38,8 @@ pub(super) struct Chunk {
 /// Describes how records map to the prepared statement.
 pub(super) struct ImportPlan {
     pub(super) statement: String,
+    /// The name of each column in the file.
+    pub(super) file_columns: Vec<String>,
     /// The bind marker index for each column in the file, or `None` if the column is skipped.
     pub(super) bind_indexes: Vec<Option<usize>>,
     /// The column name of each bind marker.
@@ -56,6 +59,10 @@ pub(super) struct ImportStats {
     pub(super) inserted: AtomicU64,
     pub(super) parse_errors: AtomicU64,
     pub(super) insert_errors: AtomicU64,
+    /// The number of records with an [irregular](Field::is_irregular) field.
+    pub(super) irregular_records: AtomicU64,
+    /// Whether a record consisted of the names of its columns.
+    pub(super) has_header_record: AtomicBool,
     /// Set when an error limit is exceeded or the user cancels; stops all workers.
     pub(super) stop: AtomicBool,
     /// Failed records and their errors, not yet written to the error file.
@@ -195,10 +202,10 @@ impl<'a> Worker<'a> {
 
     /// Parses one record. Returns its length and the row, which is `None` for a blank line.
     fn parse_record(&mut self, bytes: &[u8]) -> (usize, Result<Option<PendingRow>, String>) {
-        if self.plan.options.json {
+        if self.plan.options.is_json() {
             let end =
                 bytes.iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |end| end + 1);
-            let line = bytes.get(..end).unwrap_or_default().trim_ascii();
+            let line = strip_byte_order_mark(bytes.get(..end).unwrap_or_default()).trim_ascii();
             return (
                 end,
                 if line.is_empty() { Ok(None) } else { self.parse_json_row(line).map(Some) },
@@ -209,6 +216,13 @@ impl<'a> Worker<'a> {
         let record_fields = fields.get(..count).unwrap_or_default();
         let is_blank = matches!(record_fields, [field] if field.text.is_empty() && !field.quoted)
             && self.plan.bind_indexes.len() > 1;
+        if record_fields.iter().any(|field| field.is_irregular) {
+            self.stats.irregular_records.fetch_add(1, Ordering::Relaxed);
+        }
+        let names = self.plan.file_columns.iter().map(String::as_bytes);
+        if record_fields.iter().map(|field| field.text.as_slice()).eq(names) {
+            self.stats.has_header_record.store(true, Ordering::Relaxed);
+        }
         let row = if is_blank { Ok(None) } else { self.parse_csv_row(record_fields).map(Some) };
         self.fields = fields;
         (length, row)
@@ -216,6 +230,9 @@ impl<'a> Worker<'a> {
 
     fn parse_csv_row(&self, fields: &[Field]) -> Result<PendingRow, String> {
         let expected = self.plan.bind_indexes.len();
+        if fields.last().is_some_and(|field| field.is_unterminated) {
+            return Err("a quote is not closed before the end of the input".to_owned());
+        }
         if fields.len() != expected {
             return Err(format!("expected {expected} fields, found {}", fields.len()));
         }
@@ -223,14 +240,16 @@ impl<'a> Worker<'a> {
         let null = self.plan.options.style.null.as_bytes();
         for (field, bind_index) in fields.iter().zip(&self.plan.bind_indexes) {
             let Some(bind_index) = *bind_index else { continue };
-            if !field.quoted && field.text == null {
+            let ty = self.column_type(bind_index)?;
+            // Some writers quote every field, and only text can be empty without being null.
+            let is_empty = field.text.is_empty() && !matches!(ty, CqlType::Text | CqlType::Ascii);
+            if field.text == null && (!field.quoted || is_empty) {
                 continue;
             }
             let text = std::str::from_utf8(&field.text);
             let text =
                 text.map_err(|_| format!("{} is not UTF-8", self.column_name(bind_index)))?;
-            let parsed =
-                literal::parse(&self.plan.options.style, self.column_type(bind_index)?, text);
+            let parsed = literal::parse(&self.plan.options.style, ty, text);
             let parsed =
                 parsed.map_err(|message| format!("{}: {message}", self.column_name(bind_index)))?;
             if let Some(value) = values.get_mut(bind_index) {

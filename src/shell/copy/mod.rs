@@ -10,6 +10,7 @@
 
 pub(super) mod csv;
 mod export;
+pub(super) mod format;
 mod import;
 mod ingest;
 mod literal;
@@ -38,6 +39,9 @@ struct CopyTable {
 pub(super) fn run(session: &mut Session, text: &str) -> Result<(), ShellError> {
     let command = options::parse(text)?;
     let table = CopyTable::resolve(session, &command)?;
+    for warning in &command.warnings {
+        eprintln!("Warning: {warning}");
+    }
     if command.is_export {
         export::run(session, &command, &table)
     } else {
@@ -71,6 +75,12 @@ impl CopyTable {
             command.columns.clone()
         };
         table.validate_columns()?;
+        for name in &command.options.skip_columns {
+            // A JSON object may have members that the table lacks.
+            if !name.is_empty() && table.column(name).is_none() && !command.options.is_json() {
+                eprintln!("Warning: SKIPCOLS names {name}, which is not a column of the table");
+            }
+        }
         Ok(table)
     }
 

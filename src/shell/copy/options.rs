@@ -6,6 +6,7 @@ use std::time::Duration;
 use cql_lite::lexer::{Lexer, Symbol, TokenKind};
 
 use super::csv::Dialect;
+use super::format::{Format, extension};
 use crate::shell::error::ShellError;
 use crate::shell::print::datetime;
 use crate::shell::print::value::ValueStyle;
@@ -48,6 +49,9 @@ pub(in crate::shell) const OPTION_NAMES: [&str; 33] = [
     "TTL",
 ];
 
+const EXPORT_ONLY_OPTIONS: [&str; 2] = ["BEGINTOKEN", "ENDTOKEN"];
+const IMPORT_ONLY_OPTIONS: [&str; 3] = ["INGESTRATE", "SKIPROWS", "TTL"];
+
 /// A parsed COPY command.
 #[derive(Debug)]
 pub(super) struct CopyCommand {
@@ -59,12 +63,16 @@ pub(super) struct CopyCommand {
     /// The file path, or `None` for STDIN or STDOUT.
     pub(super) file: Option<String>,
     pub(super) options: CopyOptions,
+    /// Whether the format was specified, and not derived from the file name.
+    pub(super) has_explicit_format: bool,
+    /// Describes options that have no effect.
+    pub(super) warnings: Vec<String>,
 }
 
 /// Options from the WITH clause, with defaults applied.
 #[derive(Debug, Clone)]
 pub(super) struct CopyOptions {
-    pub(super) json: bool,
+    pub(super) format: Format,
     pub(super) header: bool,
     pub(super) dialect: Dialect,
     pub(super) style: ValueStyle,
@@ -92,7 +100,7 @@ pub(super) struct CopyOptions {
 impl Default for CopyOptions {
     fn default() -> Self {
         CopyOptions {
-            json: false,
+            format: Format::Csv,
             header: false,
             dialect: Dialect { escape: b'\\', ..Dialect::default() },
             style: ValueStyle::file(),
@@ -153,13 +161,36 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
         (_, "STDOUT") if is_export => None,
         _ => return Err(usage("expected a file name in single quotes, STDIN or STDOUT")),
     };
-    let json = file.as_deref().is_some_and(|file| {
-        let extension = Path::new(file).extension().and_then(|extension| extension.to_str());
-        matches!(extension, Some("json" | "jsonl" | "ndjson"))
-    });
-    let mut options = CopyOptions { json, ..CopyOptions::default() };
-    parser.options(&mut options)?;
-    Ok(CopyCommand { keyspace, table, columns, is_export, file, options })
+    let mut options = CopyOptions::default();
+    let names = parser.options(&mut options)?;
+    let is_specified = |option: &str| names.iter().any(|name| name == option);
+    let has_explicit_format = is_specified("FORMAT");
+    if let Some(path) = file.as_deref().map(Path::new) {
+        if !has_explicit_format {
+            options.format = Format::from_path(path, is_export).map_err(ShellError::Usage)?;
+        }
+        if is_export && extension(path) == "tsv" && !is_specified("DELIMITER") {
+            return Err(usage("the default delimiter is a comma; for .tsv, add DELIMITER = '\\t'"));
+        }
+    }
+    let mut warnings = Vec::new();
+    for name in &names {
+        if is_export && IMPORT_ONLY_OPTIONS.contains(&name.as_str()) {
+            warnings.push(format!("{name} has no effect on COPY TO"));
+        } else if !is_export && EXPORT_ONLY_OPTIONS.contains(&name.as_str()) {
+            warnings.push(format!("{name} has no effect on COPY FROM"));
+        }
+    }
+    Ok(CopyCommand {
+        keyspace,
+        table,
+        columns,
+        is_export,
+        file,
+        options,
+        has_explicit_format,
+        warnings,
+    })
 }
 
 fn usage(message: &str) -> ShellError {
@@ -201,7 +232,9 @@ impl CopyParser<'_> {
         }
     }
 
-    fn options(&mut self, options: &mut CopyOptions) -> Result<(), ShellError> {
+    /// Parses the WITH clause into `options`, and returns the names that it specifies.
+    fn options(&mut self, options: &mut CopyOptions) -> Result<Vec<String>, ShellError> {
+        let mut names = Vec::new();
         let mut expected = "WITH";
         while let Some((_, word)) = self.next_token() {
             if !word.eq_ignore_ascii_case(expected) {
@@ -216,6 +249,17 @@ impl CopyParser<'_> {
                 return Err(usage(&format!("missing value for {name}")));
             };
             options.set(&name, &value).map_err(|message| usage(&format!("{name}: {message}")))?;
+            names.push(name);
+        }
+        if options.format == Format::Rfc4180 {
+            if names.iter().any(|name| name == "ESCAPE") {
+                return Err(usage("FORMAT = 'RFC4180' doubles quotes and has no ESCAPE"));
+            }
+            options.dialect.escape = options.dialect.quote;
+            options.dialect.line_ending = "\r\n";
+        }
+        if options.begin_token > options.end_token {
+            return Err(usage("BEGINTOKEN must not be greater than ENDTOKEN"));
         }
         let dialect = options.dialect;
         if dialect.delimiter == dialect.quote || dialect.delimiter == dialect.escape {
@@ -226,7 +270,7 @@ impl CopyParser<'_> {
                 "a NULL marker with special characters needs an ESCAPE that differs from QUOTE",
             ));
         }
-        Ok(())
+        Ok(names)
     }
 }
 
@@ -266,15 +310,13 @@ fn parse_optional_char(value: &str) -> Result<Option<char>, String> {
 }
 
 impl CopyOptions {
+    pub(super) fn is_json(&self) -> bool {
+        self.format == Format::Json
+    }
+
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name {
-            "FORMAT" => {
-                self.json = match value.to_ascii_uppercase().as_str() {
-                    "CSV" => false,
-                    "JSON" => true,
-                    _ => return Err(format!("'{value}' is neither CSV nor JSON")),
-                }
-            }
+            "FORMAT" => self.format = Format::parse(value)?,
             "HEADER" => self.header = parse_bool(value)?,
             "DELIMITER" => self.dialect.delimiter = parse_ascii_byte(value)?,
             "QUOTE" => self.dialect.quote = parse_ascii_byte(value)?,
@@ -346,7 +388,8 @@ impl CopyOptions {
             "MAXINSERTERRORS" => self.insert_errors_max = parse_limit(value)?,
             "REPORTFREQUENCY" => {
                 let seconds = parse_number::<f64>(value)?.clamp(0.05, 3_600.0);
-                self.report_interval = Duration::from_secs_f64(seconds);
+                self.report_interval = Duration::try_from_secs_f64(seconds)
+                    .map_err(|_| format!("'{value}' is not a number"))?;
             }
             "CONFIGFILE" => {
                 return Err("not supported; specify options in the WITH clause".to_owned());
@@ -380,7 +423,7 @@ mod tests {
         assert!(command.options.header && command.options.dialect.delimiter == b'|');
         assert_eq!((command.options.style.null.as_str(), command.options.page_size), ("nil", 100));
         assert!(parse("COPY t FROM STDIN").unwrap().file.is_none());
-        assert!(parse("copy t from 'a.jsonl'").unwrap().options.json);
+        assert!(parse("copy t from 'a.jsonl'").unwrap().options.is_json());
     }
 
     #[test]
