@@ -83,7 +83,7 @@ pub(crate) struct RestoreArgs {
     /// Create missing keyspaces with this many replicas in each data center
     #[arg(long, value_name = "COUNT")]
     replication_factor: Option<NonZeroUsize>,
-    /// Merge into tables that are not empty; the newer write of each cell wins
+    /// Merge into tables that are not empty; newer writes and deletes remain
     #[arg(short, long)]
     force: bool,
     /// Accept too few intact replicas, such as one node's snapshot; writes may be missing

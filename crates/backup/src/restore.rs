@@ -65,7 +65,7 @@ pub struct RestoreSummary {
     pub roles: usize,
     /// Size of the SSTables that were added, summed over all nodes.
     pub bytes: u64,
-    /// Replication factors that were lowered to fit this cluster, and copies that were skipped.
+    /// Lowered replication factors, skipped copies, and tables that the backup was merged into.
     pub warnings: Vec<String>,
 }
 
@@ -106,6 +106,22 @@ struct Restore<'a> {
     task: &'a Task,
 }
 
+/// Describes the outcome of `--force` for the tables that exist before the restore, if any.
+fn merge_warning(state: &ClusterState, plan: &RestorePlan) -> Option<String> {
+    let existing = plan.targets.iter().filter(|table| state.schema.table_by_id(table.id).is_some());
+    let names: Vec<_> = existing.map(|t| format!("{}.{}", t.keyspace, t.name)).collect();
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "--force merged the backup into the existing data of {}. Newer writes and deletes remain, \
+         so rows that were deleted after the backup are still deleted. To get exactly the backup, \
+         TRUNCATE each table and restore again without --force, or restore under another name \
+         with --only and --as",
+        names.join(", ")
+    ))
+}
+
 impl Restore<'_> {
     async fn run(&mut self) -> Result<RestoreSummary> {
         let context = &self.service.context;
@@ -117,6 +133,9 @@ impl Restore<'_> {
         let roles = self.selected_roles(&state)?;
         let skipped = self.verify(&state, &plan).await?;
         let mut warnings = self.check_remaining_copies(&plan, &skipped)?;
+        if self.options.force {
+            warnings.extend(merge_warning(&state, &plan));
+        }
 
         self.task.set_activity("creating the schema");
         check_cancelled(self.task)?;

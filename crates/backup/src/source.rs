@@ -214,7 +214,7 @@ pub(crate) async fn verify(
         {
             return Err(BackupError::Rejected(format!(
                 "{}.{} is not empty: truncate it, restore under another name with --as, or merge \
-                 into its rows with --force",
+                 into its rows with --force, which keeps newer writes and deletes",
                 table.keyspace, table.name
             )));
         }
