@@ -22,8 +22,9 @@ use smallvec::SmallVec;
 
 use crate::error::{CdcError, Result};
 
-/// Limits the rows of one change, each of which repeats the partition key.
-const CHANGE_BYTES_MAX: usize = 64 << 20;
+/// A change is encoded in parts of about this size. Each of its rows repeats the partition key, so
+/// they can be thousands of times larger than its mutation.
+const PART_BYTES: usize = 4 << 20;
 
 /// Identifies a change on every replica and in every redelivery: a keyed hash of its mutation.
 pub(crate) type ChangeId = u128;
@@ -111,7 +112,7 @@ impl LogSchema {
 pub(crate) struct Encoder<'a> {
     schema: &'a LogSchema,
     /// The time at which the rows expire, in seconds since the Unix epoch.
-    expiry: i64,
+    pub(crate) expiry: i64,
     row_bytes_max: usize,
     /// The encoded log rows, in offset order. One buffer costs fewer cache misses than one per row.
     pub(crate) bytes: Vec<u8>,
@@ -170,14 +171,21 @@ impl<'a> Encoder<'a> {
         id: ChangeId,
         entry: &OutboxEntry<'_>,
     ) -> Result<()> {
-        self.add_events(id, entry, &[], &[Event::new(operation, entry.captured_micros)])
+        self.add_events(id, entry, &[], &[Event::new(operation, entry.captured_micros)], 0)?;
+        Ok(())
     }
 
-    /// Adds the events of a change. After an error, none of them has been added.
+    /// Adds one part of a change, starting with the event `first_event`, and returns the first event
+    /// of the next part, if any. After an error, nothing has been added.
     ///
     /// The number and order of the events depend only on the mutation, so their ids are stable
     /// across schema changes.
-    pub(crate) fn add_change(&mut self, id: ChangeId, entry: &OutboxEntry<'_>) -> Result<()> {
+    pub(crate) fn add_change(
+        &mut self,
+        id: ChangeId,
+        entry: &OutboxEntry<'_>,
+        first_event: usize,
+    ) -> Result<Option<usize>> {
         let mutation = MutationRef::parse(entry.mutation)?;
         let mut events = Events::new();
         for update in mutation.tables() {
@@ -210,11 +218,14 @@ impl<'a> Encoder<'a> {
             }
         }
         let key = partition_key::split(mutation.key().key, self.schema.base.partition_key.len())?;
-        let (row_count, bytes) = (self.rows.len(), self.bytes.len());
-        self.add_events(id, entry, &key, &events).inspect_err(|_| {
+        let row_count = self.rows.len();
+        let byte_count = self.bytes.len();
+        let result = self.add_events(id, entry, &key, &events, first_event);
+        if result.is_err() {
             self.rows.truncate(row_count);
-            self.bytes.truncate(bytes);
-        })
+            self.bytes.truncate(byte_count);
+        }
+        result
     }
 
     fn add_events(
@@ -223,10 +234,19 @@ impl<'a> Encoder<'a> {
         entry: &OutboxEntry<'_>,
         key: &[&[u8]],
         events: &[Event<'_>],
-    ) -> Result<()> {
-        let bytes_max = self.bytes.len() + CHANGE_BYTES_MAX;
+        first_event: usize,
+    ) -> Result<Option<usize>> {
+        let part_end = self.bytes.len() + PART_BYTES;
         let liveness = Liveness::expiring(entry.captured_micros, self.schema.ttl(), self.expiry);
-        for (index, event) in events.iter().enumerate() {
+        for (index, event) in events.iter().enumerate().skip(first_event) {
+            // Consumers expect both rows of a range deletion below the same end offset.
+            let is_range_end = matches!(
+                event.operation,
+                Operation::RangeEndInclusive | Operation::RangeEndExclusive
+            );
+            if self.bytes.len() >= part_end && !is_range_end {
+                return Ok(Some(index));
+            }
             let mut row = LogRow { row: RowBuilder::new(), liveness };
             row.set(LogColumn::Id, &event_id(id, index));
             row.set(LogColumn::Operation, &[event.operation as u8]);
@@ -253,13 +273,13 @@ impl<'a> Encoder<'a> {
             }
             let row = row.row.finish()?;
             let range = self.bytes.len()..self.bytes.len() + row.len();
-            if row.len() > self.row_bytes_max || range.end > bytes_max {
+            if row.len() > self.row_bytes_max {
                 return Err(CdcError::TooLarge);
             }
             self.bytes.extend_from_slice(&row);
             self.rows.push(range);
         }
-        Ok(())
+        Ok(None)
     }
 
     fn put_key(&self, row: &mut LogRow, column: &Column, value: &[u8]) {

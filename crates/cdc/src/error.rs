@@ -19,7 +19,7 @@ pub(crate) enum CdcError {
     Value(#[from] cql_lite::types::error::ValueError),
     #[error(transparent)]
     Key(#[from] cql_lite::types::partition_key::PartitionKeyError),
-    #[error("the events of the change exceed the size limit")]
+    #[error("an event of the change exceeds the maximum size of a write")]
     TooLarge,
 }
 

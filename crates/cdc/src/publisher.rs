@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cql_lite::types::text::hex;
 use cql_lite::wire::{Consistency, WriteType};
 use futures_util::future::try_join_all;
 use helenus_cluster::state::ClusterState;
@@ -26,7 +27,7 @@ use crate::encoder::{ChangeId, Encoder, LogSchema, Operation};
 use crate::error::Result;
 use crate::message::Message;
 use crate::service::{CdcService, RETRY_DELAY};
-use crate::stream::Stream;
+use crate::stream::{Append, Stream};
 
 /// The pause between batches that are not full.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
@@ -42,6 +43,15 @@ const DEFERRED_IDS_MAX: usize = 1 << 17;
 const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
 /// The space that a mutation needs besides one row.
 const MUTATION_OVERHEAD_BYTES: usize = 256;
+/// A log message shows this much of a partition key.
+const LOGGED_KEY_BYTES_MAX: usize = 128;
+
+/// The remainder of a change whose first parts have been encoded.
+#[derive(Clone, Copy)]
+struct Remainder {
+    sequence: Sequence,
+    first_event: usize,
+}
 
 /// Entries that have been read, of which some are not known to be published.
 struct DeferredBatch {
@@ -55,7 +65,9 @@ struct Batch {
     /// The range was read up to here.
     end: Sequence,
     position: LogPosition,
-    mutations: Vec<Vec<u8>>,
+    /// Set if the batch ends within the entry at `end`.
+    remainder: Option<Remainder>,
+    mutations: Append,
     event_count: usize,
     /// The state after the mutations.
     stream: Stream,
@@ -77,6 +89,8 @@ struct BatchReader {
     /// The epoch of the table's last truncation.
     truncated_at: u64,
     may_defer: bool,
+    /// If set, the batch consists of the next part of this change.
+    remainder: Option<Remainder>,
 }
 
 /// Publishes until the table has no change log.
@@ -181,7 +195,8 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    /// Publishes one batch from the start of `range`. Returns its end and the deferred changes.
+    /// Publishes one batch from the start of `range`, and the remaining parts of its last change.
+    /// Returns the end of what was read, and the deferred changes.
     async fn publish(
         &mut self,
         state: &Arc<ClusterState>,
@@ -189,6 +204,24 @@ impl Publisher<'_> {
         range: Range<Sequence>,
         may_defer: bool,
     ) -> Result<(Sequence, Vec<ChangeId>)> {
+        let mut batch = self.publish_batch(state, schema, range.clone(), may_defer, None).await?;
+        let mut deferred = std::mem::take(&mut batch.deferred);
+        while batch.remainder.is_some() {
+            let rest = batch.end..range.end;
+            batch = self.publish_batch(state, schema, rest, may_defer, batch.remainder).await?;
+            deferred.append(&mut batch.deferred);
+        }
+        Ok((batch.end, deferred))
+    }
+
+    async fn publish_batch(
+        &mut self,
+        state: &Arc<ClusterState>,
+        schema: &Arc<LogSchema>,
+        range: Range<Sequence>,
+        may_defer: bool,
+        remainder: Option<Remainder>,
+    ) -> Result<Batch> {
         let (service, table) = (self.service, self.queue.table);
         let coordinator = &service.coordinator;
         let placement = coordinator.locator.placement(state, schema.keyspace)?;
@@ -206,13 +239,14 @@ impl Publisher<'_> {
             generation: self.generation,
             truncated_at: state.truncated_at(table),
             may_defer,
+            remainder,
         };
         let range_end = range.end;
-        let batch = service.on_worker(move |_| reader.read(range)).await?;
+        let mut batch = service.on_worker(move |_| reader.read(range)).await?;
         service.set_backlog(table, batch.first_captured_micros);
         // An event must not describe a write that a power loss could revert.
         coordinator.replica.wait_until_logged(batch.position).await?;
-        self.write(schema, &batch.mutations).await?;
+        self.write(schema, std::mem::take(&mut batch.mutations)).await?;
         service.events_published.add(batch.event_count as u64);
         self.stream = Some(batch.stream);
         if batch.generation > self.generation {
@@ -220,7 +254,7 @@ impl Publisher<'_> {
             // After a failure, a restart publishes the truncation again, which consumers ignore.
             drop(service.outbox.raise(Watermark::Generation(table), batch.generation));
         }
-        for (node, ids) in batch.published {
+        for (node, ids) in std::mem::take(&mut batch.published) {
             match (placement.node(node), coordinator.peers()) {
                 (Some(node), Some(peers)) if !node.is_self => {
                     let report = Message::Published { is_backlogged: batch.end < range_end, ids };
@@ -230,16 +264,15 @@ impl Publisher<'_> {
                 _ => service.published.lock().extend(&ids),
             }
         }
-        Ok((batch.end, batch.deferred))
+        Ok(batch)
     }
 
     /// Writes the rows and then the end offset, retrying for a small part of the retention period.
-    async fn write(&self, schema: &LogSchema, mutations: &[Vec<u8>]) -> Result<()> {
+    async fn write(&self, schema: &LogSchema, mutations: Append) -> Result<()> {
         let coordinator = &self.service.coordinator;
         let retry_time = RETRY_TIME_MAX.min(Duration::from_secs(schema.ttl().into()) / 4);
         let deadline = coordinator.clock.monotonic() + retry_time;
-        let (rows, end_offset) = mutations.split_at(mutations.len().saturating_sub(1));
-        for group in [rows, end_offset] {
+        for group in [mutations.rows, mutations.end_offset] {
             while let Err(error) = try_join_all(group.iter().map(|m| self.write_once(m))).await {
                 let is_dropped = coordinator.metadata.schema().table_by_id(schema.log.id).is_none();
                 if is_dropped || coordinator.clock.monotonic() + RETRY_DELAY >= deadline {
@@ -275,7 +308,8 @@ impl BatchReader {
         let mut batch = Batch {
             end: range.end,
             position: LogPosition::START,
-            mutations: Vec::new(),
+            remainder: None,
+            mutations: Append::default(),
             event_count: 0,
             stream: self.stream,
             generation: self.generation,
@@ -292,9 +326,13 @@ impl BatchReader {
                 entry_count += 1;
                 let is_full =
                     entry_count >= BATCH_ENTRIES_MAX || encoder.bytes.len() >= BATCH_BYTES_MAX;
-                if is_full || result.is_err() { Flow::Stop } else { Flow::Continue }
+                let is_part = self.remainder.is_some() || batch.remainder.is_some();
+                if is_full || is_part || result.is_err() { Flow::Stop } else { Flow::Continue }
             })?;
         result?;
+        if let Some(remainder) = batch.remainder {
+            batch.end = remainder.sequence;
+        }
         if self.may_defer && batch.end == range.end {
             self.add_truncation(&mut encoder, self.truncated_at, now_micros)?;
         }
@@ -309,7 +347,8 @@ impl BatchReader {
             let host = coordinator.metadata.host_id();
             let rows = encoder.rows.iter().filter_map(|range| encoder.bytes.get(range.clone()));
             let rows: Vec<&[u8]> = rows.collect();
-            batch.mutations = batch.stream.append(&schema, &rows, self.generation, host)?;
+            batch.mutations =
+                batch.stream.append(&schema, &rows, self.generation, host, encoder.expiry)?;
         }
         Ok(batch)
     }
@@ -352,7 +391,10 @@ impl BatchReader {
             };
         }
         let id = self.schema.change_id(entry.generation, entry.mutation);
-        let replicas = self.placement.replicas(MutationRef::parse(entry.mutation)?.key().token.0);
+        let mutation = MutationRef::parse(entry.mutation)?;
+        let replicas = self.placement.replicas(mutation.key().token.0);
+        let remainder = self.remainder.filter(|remainder| remainder.sequence == sequence);
+        let first_event = remainder.map_or(0, |remainder| remainder.first_event);
         let local = self.placement.local_index();
         let is_shared = replicas.natural.iter().chain(&replicas.pending).any(|n| Some(*n) != local);
         if is_shared && self.service.published.lock().contains(id) {
@@ -365,21 +407,31 @@ impl BatchReader {
             })
         };
         let first_live = replicas.natural.iter().copied().find(&mut is_up);
-        if self.may_defer && first_live.is_some() && first_live != local {
+        if self.may_defer && remainder.is_none() && first_live.is_some() && first_live != local {
             batch.deferred.push(id);
             return Ok(());
         }
-        if let Err(error) = encoder.add_change(id, entry) {
-            tracing::error!(
-                table = format!("{}.{}", self.schema.base.keyspace, self.schema.base.name),
-                %error,
-                "cannot represent a change in the log; signalling consumers to resync"
-            );
-            encoder.add_signal(Operation::Resync, id, entry)?;
+        match encoder.add_change(id, entry, first_event) {
+            Ok(None) => {}
+            Ok(Some(first_event)) => batch.remainder = Some(Remainder { sequence, first_event }),
+            Err(error) => {
+                let key = mutation.key().key;
+                tracing::error!(
+                    table = format!("{}.{}", self.schema.base.keyspace, self.schema.base.name),
+                    key = hex(key.get(..LOGGED_KEY_BYTES_MAX).unwrap_or(key)),
+                    %error,
+                    "cannot represent a change in the log; signalling consumers to resync"
+                );
+                encoder.add_signal(Operation::Resync, id, entry)?;
+            }
         }
         if is_shared {
             for node in replicas.natural.iter().chain(&replicas.pending).copied().filter(is_up) {
-                batch.published.entry(node).or_default().push(id);
+                // Until the last part, the report has no id. It tells the peer to keep deferring.
+                let ids = batch.published.entry(node).or_default();
+                if batch.remainder.is_none() {
+                    ids.push(id);
+                }
             }
         }
         Ok(())

@@ -2,6 +2,10 @@
 //!
 //! A stream is never resumed after a restart or an abandoned write. An offset therefore has only
 //! one possible content, without any durable state on the node.
+//!
+//! The end offset is written to two partitions. In the one that consumers poll, it expires after
+//! the stream's last row, which *retires* the stream. The other keeps it, so that a consumer that
+//! was stopped can tell whether it has missed a row.
 
 use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::key::clustering::{self, KeyColumn};
@@ -18,8 +22,20 @@ use crate::error::Result;
 
 /// Rows are packed into mutations that fit in the CPU cache. A larger row has one of its own.
 const MUTATION_BYTES: usize = 64 << 10;
-/// The only partition of a streams table.
-const BUCKET: [u8; 4] = [0; 4];
+/// The partition of a streams table with the streams that are not retired.
+const CURRENT_BUCKET: i32 = 0;
+/// The partition with all streams.
+const HISTORY_BUCKET: i32 = 1;
+/// The time from the expiry of a stream's last row to its retirement.
+const RETIREMENT_DELAY_SECONDS: u32 = 5;
+
+/// The mutations that append rows to a stream.
+#[derive(Default)]
+pub(crate) struct Append {
+    pub(crate) rows: Vec<Vec<u8>>,
+    /// These may be written only after `rows` are acknowledged.
+    pub(crate) end_offset: Vec<Vec<u8>>,
+}
 
 #[derive(Clone, Copy)]
 pub(crate) struct Stream {
@@ -37,16 +53,17 @@ impl Stream {
         Stream { log: schema.log.id, ttl: schema.ttl(), id, end_offset: 0 }
     }
 
-    /// Assigns offsets to `rows` and returns their mutations, followed by the one that raises the
-    /// stream's end offset. That one may be written only after the others are acknowledged.
+    /// Assigns offsets to `rows`, which expire at the Unix second `expiry`.
     pub(crate) fn append(
         &mut self,
         schema: &LogSchema,
         rows: &[&[u8]],
         generation: u64,
         host: HostId,
-    ) -> Result<Vec<Vec<u8>>> {
-        let (mut mutations, mut rows) = (Vec::new(), rows.iter().peekable());
+        expiry: i64,
+    ) -> Result<Append> {
+        let mut append = Append::default();
+        let mut rows = rows.iter().peekable();
         while rows.peek().is_some() {
             let segment = self.end_offset / SEGMENT_OFFSETS;
             let key = partition_key::compose(&[&self.id, &segment.to_be_bytes()])?;
@@ -59,25 +76,33 @@ impl Stream {
                 self.end_offset += 1;
                 bytes += row.len();
             }
-            mutations.push(mutation.finish()?);
+            append.rows.push(mutation.finish()?);
         }
-        let mut row = RowBuilder::new();
+        // The offset serves as the timestamp, so the highest one wins whatever the clock says.
+        let timestamp = self.end_offset.cast_signed();
+        let ttl = self.ttl + RETIREMENT_DELAY_SECONDS;
+        let retired_at = expiry + i64::from(RETIREMENT_DELAY_SECONDS);
+        let mut current = RowBuilder::new();
+        let mut history = RowBuilder::new();
         for (column, value) in [
             (StreamColumn::EndOffset, &self.end_offset.to_be_bytes()[..]),
             (StreamColumn::Generation, &schema.encode_generation(generation)),
             (StreamColumn::HostId, &host.0),
         ] {
-            // The offset serves as the timestamp, so the highest one wins whatever the clock says.
-            row.cell(Cell::live(ColumnId(column as u32), self.end_offset.cast_signed(), value));
+            let column = ColumnId(column as u32);
+            current.cell(Cell::expiring(column, timestamp, ttl, retired_at, value));
+            history.cell(Cell::live(column, timestamp, value));
         }
-        mutations.push(MutationBuilder::single_row(
-            schema.keyspace,
-            partition(&BUCKET),
-            schema.streams,
-            &position(&CqlType::Timeuuid, &self.id)?,
-            &row.finish()?,
-        )?);
-        Ok(mutations)
+        for (bucket, row) in [(CURRENT_BUCKET, current), (HISTORY_BUCKET, history)] {
+            append.end_offset.push(MutationBuilder::single_row(
+                schema.keyspace,
+                partition(&bucket.to_be_bytes()),
+                schema.streams,
+                &position(&CqlType::Timeuuid, &self.id)?,
+                &row.finish()?,
+            )?);
+        }
+        Ok(append)
     }
 }
 

@@ -27,7 +27,7 @@ const LOG_SUFFIX: &str = "_cdc_log";
 const STREAMS_SUFFIX: &str = "_cdc_streams";
 const RESERVED_PREFIX: &str = "cdc$";
 const BASE_NAME_CHARS_MAX: usize = 222 - STREAMS_SUFFIX.len();
-/// Log rows are never deleted, so the grace period only bounds the lifetime of hints.
+/// Log and stream rows are never deleted, so the grace period only bounds the lifetime of hints.
 const LOG_GC_GRACE_SECONDS: i32 = 3 * 3600;
 const LOG_COMPACTION_WINDOWS: i32 = 24;
 
@@ -241,7 +241,9 @@ impl Planner<'_> {
             ("generation", Bigint),
             ("host_id", Uuid),
         ];
-        let streams = self.new_table(base, CdcRole::Streams, columns)?;
+        let mut streams = self.new_table(base, CdcRole::Streams, columns)?;
+        streams.options.gc_grace_seconds = LOG_GC_GRACE_SECONDS;
+        streams.options.tombstone_gc = TombstoneGc::Timeout;
         self.put(streams)?;
         let columns = vec![
             ("cdc$stream_id", Timeuuid),

@@ -193,6 +193,49 @@ fn largest_accepted_write_is_published() {
     assert_eq!(events(&cluster, 0, "generation timestamp v"), ["a=1 operation=2"]);
 }
 
+/// Every event repeats the partition key, so these 2,500 events have 75 MB.
+#[test]
+fn large_write_is_published_in_parts() {
+    let table = "CREATE TABLE k.t (p text, c int, v int, PRIMARY KEY (p, c)) WITH cdc = true";
+    let cluster = start(SimCluster::new(1, 1), 1, table);
+    let rows: Vec<String> = (0..2_500).map(|c| c.to_string()).collect();
+    let key = "x".repeat(30_000);
+    let update = format!("UPDATE k.t SET v = 1 WHERE p = '{key}' AND c IN ({})", rows.join(", "));
+    run(&cluster, "INSERT INTO k.t (p, c) VALUES ('before', -1)");
+    run(&cluster, &update);
+    run(&cluster, "INSERT INTO k.t (p, c) VALUES ('after', -2)");
+    let ends = "SELECT end_offset FROM k.t_cdc_streams WHERE bucket = 0";
+    cluster.run_for(4 * PUBLISH_TIME);
+    assert_eq!(describe(&cluster, 0, ends, ""), ["end_offset=2502"]);
+    let select = r#"SELECT c, "cdc$batch_seq_no", "cdc$end_of_batch" FROM k.t_cdc_log"#;
+    let mut expected = vec!["c=-1 batch_seq_no=0 end_of_batch=true".to_owned()];
+    expected.extend((0..2_499).map(|c| format!("c={c} batch_seq_no={c}")));
+    expected.push("c=2499 batch_seq_no=2499 end_of_batch=true".to_owned());
+    expected.push("c=-2 batch_seq_no=0 end_of_batch=true".to_owned());
+    assert_eq!(describe(&cluster, 0, select, ""), expected);
+}
+
+#[test]
+fn stream_is_retired_after_its_last_row_expires() {
+    let table = "CREATE TABLE k.t (a int PRIMARY KEY) WITH cdc = {'enabled': true, 'ttl': 60}";
+    let cluster = start(SimCluster::new(1, 1), 1, table);
+    let ends = |bucket: i32| {
+        let select = format!("SELECT end_offset FROM k.t_cdc_streams WHERE bucket = {bucket}");
+        describe(&cluster, 0, &select, "")
+    };
+    run(&cluster, "INSERT INTO k.t (a) VALUES (1)");
+    cluster.run_for(Duration::from_secs(59));
+    assert_eq!(ends(0), ["end_offset=1"]);
+    cluster.run_for(Duration::from_secs(10));
+    assert!(ends(0).is_empty());
+    assert_eq!(ends(1), ["end_offset=1"]);
+
+    // A stream that was only idle returns.
+    run(&cluster, "INSERT INTO k.t (a) VALUES (2)");
+    cluster.run_for(PUBLISH_TIME);
+    assert_eq!([ends(0), ends(1)], [["end_offset=2"]; 2]);
+}
+
 #[test]
 fn truncation_starts_a_generation_once() {
     let cluster = start(SimCluster::new(1, 1), 1, SIMPLE_TABLE);
