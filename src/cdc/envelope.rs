@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cql_lite::types::text::json::{quote, to_json_with_nan};
 use cql_lite::types::{CqlType, UdtType};
-use helenus_driver::cdc::{Bound, Cell, Change, Event, Operation, Value};
+use helenus_driver::cdc::{Bound, Cell, Change, Location, Operation, Value};
 use helenus_driver::{CollectionType, ColumnType, NativeType};
 use helenus_platform::clock::{Clock, RealClock};
 
@@ -16,6 +16,8 @@ pub(super) struct Message {
     /// The partition key as a JSON object, or `None` for a signal.
     pub(super) key: Option<String>,
     pub(super) value: String,
+    /// `None` for a signal or a snapshot row.
+    pub(super) location: Option<Location>,
 }
 
 /// Column names with their values in JSON.
@@ -32,7 +34,7 @@ fn object(members: impl Iterator<Item = String>) -> String {
     format!("{{{}}}", members.collect::<Vec<_>>().join(","))
 }
 
-fn plain_object(fields: &Fields<'_>) -> String {
+pub(super) fn plain_object(fields: &Fields<'_>) -> String {
     object(fields.iter().map(|(name, json)| format!("{}:{json}", quote(name))))
 }
 
@@ -67,19 +69,11 @@ impl Envelope {
     pub(super) fn signal(&self, name: &str, generation: Option<i64>) -> Message {
         let op = if name == "truncate" { "t" } else { "m" };
         let source = format!(r#","generation":{}"#, number(generation));
-        Message { key: None, value: self.format(op, &source, &format!(r#","signal":"{name}""#)) }
+        let value = self.format(op, &source, &format!(r#","signal":"{name}""#));
+        Message { key: None, value, location: None }
     }
 
-    pub(super) fn event(&self, event: &Event) -> Result<Message> {
-        Ok(match event {
-            Event::Change(change) => self.change(change)?,
-            Event::Truncate { generation } => self.signal("truncate", Some(*generation)),
-            Event::Dropped => self.signal("drop", None),
-            Event::Resync => self.signal("resync", None),
-        })
-    }
-
-    fn change(&self, change: &Change) -> Result<Message> {
+    pub(super) fn change(&self, change: &Change) -> Result<Message> {
         let scope = |name: &str| format!(r#","scope":"{name}""#);
         let (op, scope) = match &change.operation {
             Operation::Insert => ("i", String::new()),
@@ -104,7 +98,8 @@ impl Envelope {
             r#","snapshot":false,"id":"{id}","generation":{generation},"truncated":{is_truncated},{times},{batch}"#
         );
         let rest = format!(r#"{scope},"after":{}"#, object(after.into_iter()));
-        Ok(Message { key: Some(plain_object(&key)), value: self.format(op, &source, &rest) })
+        let value = self.format(op, &source, &rest);
+        Ok(Message { key: Some(plain_object(&key)), value, location: Some(change.location) })
     }
 
     /// Formats the `cells` of a snapshot's row that have the given timestamp and remaining TTL.
@@ -121,8 +116,17 @@ impl Envelope {
         let after =
             key.iter().chain(clustering).chain(cells).map(|(name, json)| written(name, json));
         let rest = format!(r#","after":{}"#, object(after));
-        Message { key: Some(plain_object(key)), value: self.format("r", &source, &rest) }
+        Message {
+            key: Some(plain_object(key)),
+            value: self.format("r", &source, &rest),
+            location: None,
+        }
     }
+}
+
+/// Returns the partition key of `change` as a JSON object, unless it cannot be formatted.
+pub(super) fn partition_key(change: &Change) -> Option<String> {
+    fields(&change.partition_key).ok().map(|key| plain_object(&key))
 }
 
 fn cell(cell: &Cell, timestamp: i64) -> Result<String> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use futures_util::future::{join_all, try_join_all};
+use helenus_driver::cdc::Location;
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::Runtime;
 use helenus_telemetry::{Counter, Registry};
@@ -20,6 +21,7 @@ use rskafka::record::Record;
 
 use super::Result;
 use super::envelope::Message;
+use super::skip::{SkipArgs, Undeliverable};
 use crate::connection::read_password;
 
 const HEADING: &str = "Kafka options";
@@ -88,6 +90,15 @@ fn parse_broker(text: &str) -> Result<String, &'static str> {
 enum Failure {
     Transient(String),
     Permanent(String),
+    /// Kafka rejects the first record of a queue, and it may not be skipped.
+    Rejected(String),
+}
+
+/// A record that Kafka has not acknowledged.
+#[derive(Clone)]
+struct PendingRecord {
+    record: Record,
+    location: Option<Location>,
 }
 
 impl From<Error> for Failure {
@@ -136,7 +147,7 @@ pub(super) struct Producer {
     runtime: Arc<dyn Runtime>,
     /// The unacknowledged records of each partition. Empty until the first connection, which fixes
     /// the number of partitions.
-    queues: Vec<VecDeque<Record>>,
+    queues: Vec<VecDeque<PendingRecord>>,
     /// A client for each partition, or none while disconnected.
     clients: Vec<PartitionClient>,
     records: Arc<Counter>,
@@ -187,13 +198,18 @@ impl Producer {
         })
     }
 
-    /// Returns once Kafka has acknowledged all of `messages`. Connects even if there are none.
-    pub(super) async fn send(&mut self, mut messages: Vec<Message>) -> Result<()> {
+    /// Returns once each of `messages` is acknowledged or skipped. Connects even if there are none.
+    pub(super) async fn send(
+        &mut self,
+        mut messages: Vec<Message>,
+        skips: &SkipArgs,
+    ) -> Result<()> {
         let mut delay = RETRY_DELAY_MIN;
         loop {
-            let error = match self.attempt(&mut messages).await {
+            let error = match self.attempt(&mut messages, skips).await {
                 Ok(()) => return Ok(()),
                 Err(Failure::Transient(error)) => error,
+                Err(Failure::Rejected(error)) => return Err(error),
                 Err(Failure::Permanent(error)) => {
                     return Err(format!(
                         "cannot publish to the Kafka topic {}: {error}",
@@ -209,7 +225,20 @@ impl Producer {
         }
     }
 
-    async fn attempt(&mut self, messages: &mut Vec<Message>) -> Result<(), Failure> {
+    /// Returns the locations of the records that a failed [`Self::send`] has left unacknowledged.
+    /// Returns `None` if they include one without a location, or if the producer is disconnected.
+    pub(super) fn unacknowledged(&self) -> Option<Vec<Location>> {
+        if self.clients.is_empty() {
+            return None;
+        }
+        self.queues.iter().flatten().map(|pending| pending.location).collect()
+    }
+
+    async fn attempt(
+        &mut self,
+        messages: &mut Vec<Message>,
+        skips: &SkipArgs,
+    ) -> Result<(), Failure> {
         if self.clients.is_empty() {
             self.clients = with_timeout(&*self.runtime, self.connect()).await??;
             self.queues.resize_with(self.clients.len(), VecDeque::new);
@@ -220,22 +249,25 @@ impl Producer {
             );
         }
         let timestamp = DateTime::from_timestamp_micros(RealClock::new().wall_micros());
-        for Message { key, value } in messages.drain(..) {
+        for Message { key, value, location } in messages.drain(..) {
             let record = Record {
                 key: key.map(String::into_bytes),
                 value: Some(value.into_bytes()),
                 headers: BTreeMap::new(),
                 timestamp: timestamp.unwrap_or_default(),
             };
-            match record.key.as_ref().map(|key| (murmur2(key) & 0x7fff_ffff) as usize) {
-                Some(hash) => self.queues[hash % self.clients.len()].push_back(record),
-                None => self.queues.iter_mut().for_each(|queue| queue.push_back(record.clone())),
+            let hash = record.key.as_ref().map(|key| (murmur2(key) & 0x7fff_ffff) as usize);
+            let pending = PendingRecord { record, location };
+            match hash {
+                Some(hash) => self.queues[hash % self.clients.len()].push_back(pending),
+                None => self.queues.iter_mut().for_each(|queue| queue.push_back(pending.clone())),
             }
         }
         let partitions = self.clients.iter().zip(&mut self.queues);
         let (runtime, records) = (&*self.runtime, &*self.records);
         // A request that is abandoned in flight could be appended after later records.
-        let drains = partitions.map(|(client, queue)| drain(client, queue, runtime, records));
+        let drains =
+            partitions.map(|(client, queue)| drain(client, queue, runtime, records, skips));
         join_all(drains).await.into_iter().collect()
     }
 
@@ -284,44 +316,56 @@ async fn with_timeout<F: Future>(
     output.ok_or_else(|| Failure::Transient(format!("no response within {REQUEST_TIMEOUT:?}")))
 }
 
-/// Produces the records of `queue` in order, and removes those that are acknowledged.
+/// Produces the records of `queue` in order, and removes those that are acknowledged or skipped.
 async fn drain(
     client: &PartitionClient,
-    queue: &mut VecDeque<Record>,
+    queue: &mut VecDeque<PendingRecord>,
     runtime: &(dyn Runtime + 'static),
     acknowledged: &Counter,
+    skips: &SkipArgs,
 ) -> Result<(), Failure> {
     let mut limit = REQUEST_BYTES_MAX;
     while let Some(first) = queue.front() {
+        let mut count = 0;
         let mut bytes = 0;
-        let fitting = queue.iter().take_while(|record| {
+        for PendingRecord { record, .. } in queue.iter() {
+            if count > 0 && bytes + record.approximate_size() > limit {
+                break;
+            }
+            count += 1;
             bytes += record.approximate_size();
-            bytes <= limit
-        });
-        let count = fitting.count().max(1);
-        let request =
-            client.produce(queue.range(..count).cloned().collect(), Compression::NoCompression);
+        }
+        let records = queue.range(..count).map(|pending| pending.record.clone()).collect();
+        let request = client.produce(records, Compression::NoCompression);
         let Err(error) = with_timeout(runtime, request).await? else {
             queue.drain(..count);
             acknowledged.add(count as u64);
             continue;
         };
-        match protocol_error(&error) {
-            Some(ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge)
-                if count > 1 =>
-            {
-                limit /= 2
-            }
-            Some(ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge) => {
-                return Err(Failure::Permanent(format!(
-                    "the record of {} bytes with the key {} exceeds the broker's limit; raise the \
-                     topic's max.message.bytes and start again",
-                    first.approximate_size(),
-                    String::from_utf8_lossy(first.key.as_deref().unwrap_or_default())
-                )));
-            }
+        let reason = match protocol_error(&error) {
+            Some(ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge) => format!(
+                "its record of {bytes} bytes exceeds Kafka's limit; raise the topic's \
+                 max.message.bytes"
+            ),
+            Some(ProtocolError::InvalidRecord) => format!("Kafka rejects its record: {error}"),
             _ => return Err(error.into()),
+        };
+        if count > 1 {
+            limit = bytes / 2;
+            continue;
         }
+        // Without a signal, a downstream copy would keep rows that are gone.
+        let Some(key) = &first.record.key else {
+            return Err(Failure::Permanent(format!(
+                "cannot deliver a signal: {reason}. Signals have no key, so the topic must not be \
+                 compacted"
+            )));
+        };
+        let key = String::from_utf8_lossy(key);
+        let event = Undeliverable { location: first.location, key: Some(&key), reason: &reason };
+        skips.skip_or_fail(&event).map_err(Failure::Rejected)?;
+        queue.pop_front();
+        limit = REQUEST_BYTES_MAX;
     }
     Ok(())
 }

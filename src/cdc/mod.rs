@@ -6,6 +6,7 @@
 mod envelope;
 mod kafka;
 mod pipeline;
+mod skip;
 mod snapshot;
 mod source;
 
@@ -24,6 +25,7 @@ use crate::connection::{ConnectionArgs, Host};
 use envelope::Envelope;
 use kafka::{KafkaArgs, Producer};
 use pipeline::{Acknowledged, Pipeline, Sink};
+use skip::SkipArgs;
 use source::Nodes;
 
 pub(super) const HELP: &str = "The table needs WITH cdc = true. Delivery is at least once; see \
@@ -62,6 +64,8 @@ pub(super) struct TailArgs {
     #[arg(long, conflicts_with = "from")]
     snapshot: bool,
     #[command(flatten)]
+    skips: SkipArgs,
+    #[command(flatten)]
     table: TableArgs,
 }
 
@@ -79,6 +83,8 @@ pub(super) struct BridgeArgs {
     /// Serve Prometheus metrics, including the lag, at this address
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
+    #[command(flatten)]
+    skips: SkipArgs,
     #[command(flatten)]
     table: TableArgs,
     #[command(flatten)]
@@ -161,9 +167,10 @@ pub(super) fn run(command: &CdcCommand) -> Result<()> {
         let log = ChangeLog::new(nodes.clone(), &table.name.keyspace, &table.name.table);
         let client = Client { name: &table.name, nodes, log, runtime: runtime.clone() };
         match command {
-            CdcCommand::Tail(TailArgs { consumer, from, snapshot, .. }) => {
-                let pipeline = client.pipeline(consumer.as_deref(), *from, *snapshot, Sink::Stdout);
-                pipeline.await?.run(&*runtime).await
+            CdcCommand::Tail(TailArgs { consumer, from, snapshot, skips, .. }) => {
+                let sink = Sink::stdout(&*runtime);
+                let pipeline = client.pipeline(consumer.as_deref(), *from, *snapshot, skips, sink);
+                pipeline.await?.run(&client.runtime).await
             }
             CdcCommand::Kafka(args) => client.bridge(args).await,
             CdcCommand::Consumers(args) => {
@@ -182,13 +189,14 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    async fn pipeline(
-        &self,
+    async fn pipeline<'a>(
+        &'a self,
         consumer: Option<&str>,
         from: Origin,
         takes_snapshots: bool,
+        skips: &'a SkipArgs,
         sink: Sink,
-    ) -> Result<Pipeline<'_>> {
+    ) -> Result<Pipeline<'a>> {
         let start = match from {
             Origin::Earliest => Start::Earliest,
             Origin::Latest => Start::Latest,
@@ -213,6 +221,7 @@ impl Client<'_> {
             envelope: Envelope::new(self.name),
             sink,
             takes_snapshots,
+            skips,
             acknowledged: Acknowledged::default(),
         })
     }
@@ -227,7 +236,9 @@ impl Client<'_> {
         let producer =
             Producer::new(&args.kafka, self.log.to_string(), runtime.clone(), &registry, &labels)?;
         let sink = Sink::Kafka(Box::new(producer));
-        let pipeline = self.pipeline(Some(&args.consumer), args.from, args.snapshot, sink).await?;
+        let pipeline = self
+            .pipeline(Some(&args.consumer), args.from, args.snapshot, &args.skips, sink)
+            .await?;
         if let Some(address) = args.metrics {
             let listener = TokioNetwork.bind(address).await;
             let listener =
@@ -236,7 +247,7 @@ impl Client<'_> {
             let server = helenus_console::serve_metrics(listener, registry, runtime.clone());
             runtime.spawn("http", Box::pin(server));
         }
-        pipeline.run(&**runtime).await
+        pipeline.run(runtime).await
     }
 
     async fn print_consumers(&self, json: bool) -> helenus_driver::Result<()> {

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{Either, select, select_all};
-use helenus_driver::cdc::{ChangeLog, ChangeStream, Checkpoint, Event};
+use helenus_driver::cdc::{ChangeLog, ChangeStream, Checkpoint, Event, Location};
+use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::{Runtime, shutdown_signal};
 use parking_lot::Mutex;
 
-use super::envelope::{Envelope, Message};
+use super::envelope::{Envelope, Message, partition_key};
 use super::kafka::Producer;
+use super::skip::{SkipArgs, Undeliverable};
 use super::source::Nodes;
 use super::{Result, TableName, snapshot};
 
@@ -20,6 +22,10 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The time allowed at shutdown for the batch in flight, and again for the last commit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time after which the process exits even if it is blocked, as by a full standard error.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(12);
+/// POSIX's `PIPE_BUF` on Linux: a write of up to this size to a pipe is all or nothing.
+const ATOMIC_WRITE_BYTES: usize = 4096;
 /// Not a failure: the reader of standard output has exited.
 const OUTPUT_CLOSED: &str = "standard output is closed";
 
@@ -27,23 +33,41 @@ const OUTPUT_CLOSED: &str = "standard output is closed";
 pub(super) type Acknowledged = Arc<Mutex<Option<Checkpoint>>>;
 
 pub(super) enum Sink {
-    Stdout,
+    /// A thread does the writing, because it blocks while a pipe is full.
+    Stdout(BlockingPool),
     Kafka(Box<Producer>),
 }
 
 impl Sink {
-    /// Returns once all of `messages` are acknowledged.
-    pub(super) async fn send(&mut self, messages: Vec<Message>) -> Result<()> {
-        let Sink::Kafka(producer) = self else {
-            let lines: String =
-                messages.iter().flat_map(|message| [&message.value, "\n"]).collect();
-            return io::stdout().write_all(lines.as_bytes()).map_err(|error| match error.kind() {
-                io::ErrorKind::BrokenPipe => OUTPUT_CLOSED.to_owned(),
-                _ => format!("failed to write output: {error}"),
-            });
-        };
-        producer.send(messages).await
+    pub(super) fn stdout(runtime: &dyn Runtime) -> Sink {
+        Sink::Stdout(BlockingPool::new(runtime, "stdout", 1, 1))
     }
+}
+
+/// Writes whole lines at a time, so that an exit leaves no partial line unless it is a long one.
+fn print_lines(messages: &[Message]) -> io::Result<()> {
+    let mut stdout = io::stdout().lock();
+    let mut lines = String::new();
+    for message in messages {
+        if lines.len() + message.value.len() >= ATOMIC_WRITE_BYTES {
+            stdout.write_all(lines.as_bytes())?;
+            lines.clear();
+        }
+        lines.push_str(&message.value);
+        lines.push('\n');
+    }
+    stdout.write_all(lines.as_bytes())
+}
+
+/// Events that are sent together.
+#[derive(Default)]
+struct Batch {
+    messages: Vec<Message>,
+    needs_snapshot: bool,
+    /// Why the event after `messages` cannot be delivered.
+    failure: Option<String>,
+    /// The location of that event, if the stream has already passed it.
+    failed_at: Option<Location>,
 }
 
 pub(super) struct Pipeline<'a> {
@@ -54,15 +78,18 @@ pub(super) struct Pipeline<'a> {
     pub(super) envelope: Envelope,
     pub(super) sink: Sink,
     pub(super) takes_snapshots: bool,
+    pub(super) skips: &'a SkipArgs,
     pub(super) acknowledged: Acknowledged,
 }
 
 impl Pipeline<'_> {
     /// Runs until SIGTERM, Ctrl-C or an error that a retry cannot fix.
-    pub(super) async fn run(mut self, runtime: &(dyn Runtime + 'static)) -> Result<()> {
+    pub(super) async fn run(mut self, runtime: &Arc<dyn Runtime>) -> Result<()> {
         let listen =
             || shutdown_signal().map_err(|error| format!("cannot handle signals: {error}"));
         let (stop, start_deadline) = (listen()?, listen()?);
+        exit_eventually(listen()?, runtime);
+        let runtime = &**runtime;
         let acknowledged = self.acknowledged.clone();
         let deadline = async {
             start_deadline.await;
@@ -95,7 +122,7 @@ impl Pipeline<'_> {
         let mut needs_snapshot = self.takes_snapshots && !self.stream.is_resumed();
         *self.acknowledged.lock() = (!needs_snapshot).then(|| self.stream.checkpoint());
         // Report an unusable sink at once, instead of with the first change.
-        self.sink.send(Vec::new()).await?;
+        self.send(Vec::new()).await?;
         loop {
             // Nothing is acknowledged until the snapshot is complete, so a restart repeats it.
             if needs_snapshot {
@@ -103,31 +130,121 @@ impl Pipeline<'_> {
                     Either::Left(_) => return Ok(()),
                     Either::Right((result, _)) => result?,
                 }
-                needs_snapshot = false;
             }
             *self.acknowledged.lock() = Some(self.stream.checkpoint());
             // Duplicates advance the checkpoint without an event, so wake up even when idle.
             let next = runtime.timeout(COMMIT_INTERVAL, self.stream.next());
-            let mut next = match select(stop.as_mut(), pin!(next)).await {
+            let next = match select(stop.as_mut(), pin!(next)).await {
                 Either::Left(_) => return Ok(()),
                 Either::Right((next, _)) => next.flatten(),
             };
-            let (mut messages, mut bytes) = (Vec::new(), 0);
-            while let Some(event) = next {
-                let event = event.map_err(|error| error.to_string())?;
-                let message = self.envelope.event(&event)?;
-                bytes += message.value.len();
-                messages.push(message);
-                needs_snapshot =
-                    self.takes_snapshots && matches!(event, Event::Resync | Event::Dropped);
-                if needs_snapshot || bytes >= BATCH_BYTES_MAX {
-                    break;
-                }
-                next = self.stream.next().now_or_never().flatten();
-            }
-            self.sink.send(messages).await?;
+            let batch = self.format_batch(next);
+            needs_snapshot = batch.needs_snapshot;
+            self.deliver(batch).await?;
         }
     }
+
+    /// Formats `next` and the buffered events after it, up to a signal or a failure.
+    fn format_batch(&mut self, mut next: Option<helenus_driver::Result<Event>>) -> Batch {
+        let mut batch = Batch::default();
+        let mut bytes = 0;
+        while let Some(event) = next {
+            match &event {
+                Ok(Event::Change(change)) => match self.envelope.change(change) {
+                    Ok(message) => {
+                        bytes += message.value.len();
+                        batch.messages.push(message);
+                    }
+                    Err(reason) => {
+                        let key = partition_key(change);
+                        let location = Some(change.location);
+                        let event =
+                            Undeliverable { location, key: key.as_deref(), reason: &reason };
+                        if let Err(failure) = self.skips.skip_or_fail(&event) {
+                            batch.failure = Some(failure);
+                            batch.failed_at = location;
+                        }
+                    }
+                },
+                Ok(Event::Truncate { generation }) => {
+                    batch.messages.push(self.envelope.signal("truncate", Some(*generation)));
+                    break;
+                }
+                Ok(signal @ (Event::Dropped | Event::Resync)) => {
+                    let name = if matches!(signal, Event::Dropped) { "drop" } else { "resync" };
+                    batch.messages.push(self.envelope.signal(name, None));
+                    batch.needs_snapshot = self.takes_snapshots;
+                    break;
+                }
+                Err(error) => batch.failure = self.skip_undecodable(error).err(),
+            }
+            if batch.failure.is_some() || bytes >= BATCH_BYTES_MAX {
+                break;
+            }
+            next = self.stream.next().now_or_never().flatten();
+        }
+        batch
+    }
+
+    /// Fails with the stream's `error`, unless its cause is an event that may be skipped.
+    fn skip_undecodable(&mut self, error: &helenus_driver::Error) -> Result<()> {
+        let reason = error.to_string();
+        let Some(location) = self.stream.undecodable() else { return Err(reason) };
+        let event = Undeliverable { location: Some(location), key: None, reason: &reason };
+        self.skips.skip_or_fail(&event)?;
+        self.stream.skip_undecodable();
+        Ok(())
+    }
+
+    /// Sends a batch. After a failure, acknowledges the events before the undelivered ones.
+    async fn deliver(&mut self, batch: Batch) -> Result<()> {
+        let has_signal = batch.messages.last().is_some_and(|message| message.key.is_none());
+        let (failure, undelivered) = match self.send(batch.messages).await {
+            Ok(()) => match batch.failure {
+                Some(failure) => (failure, Some(Vec::new())),
+                None => return Ok(()),
+            },
+            Err(failure) => match &self.sink {
+                // A checkpoint cannot be moved back across a signal.
+                Sink::Kafka(producer) if !has_signal => (failure, producer.unacknowledged()),
+                _ => (failure, None),
+            },
+        };
+        if let Some(undelivered) = undelivered {
+            let mut checkpoint = self.stream.checkpoint();
+            for location in undelivered.into_iter().chain(batch.failed_at) {
+                checkpoint.move_before(location);
+            }
+            *self.acknowledged.lock() = Some(checkpoint);
+        }
+        Err(failure)
+    }
+
+    /// Returns once each of `messages` is acknowledged or skipped.
+    pub(super) async fn send(&mut self, messages: Vec<Message>) -> Result<()> {
+        let writer = match &mut self.sink {
+            Sink::Kafka(producer) => return producer.send(messages, self.skips).await,
+            Sink::Stdout(writer) => writer,
+        };
+        let result = writer.run(move || print_lines(&messages)).await;
+        result.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
+            match error.kind() {
+                io::ErrorKind::BrokenPipe => OUTPUT_CLOSED.to_owned(),
+                _ => format!("failed to write output: {error}"),
+            }
+        })
+    }
+}
+
+/// Ends the process [`EXIT_TIMEOUT`] after `signal`.
+fn exit_eventually(signal: impl Future<Output = ()> + Send + 'static, runtime: &Arc<dyn Runtime>) {
+    let timer = runtime.clone();
+    let exit = async move {
+        signal.await;
+        timer.sleep(EXIT_TIMEOUT).await;
+        std::process::exit(1);
+    };
+    runtime.spawn_worker("exit", Box::pin(exit));
 }
 
 async fn commit(checkpoint: Option<&Checkpoint>) -> Result<()> {

@@ -9,13 +9,14 @@ use cql_lite::types::serialization::{
     udt_fields,
 };
 use cql_lite::types::{CqlType, ValueError};
-use cql_lite::wire::ResultBody;
+use cql_lite::wire::{ColumnSpec, ResultBody};
 use helenus_driver::schema::{Column, ColumnKind};
 use helenus_driver::{Error, ErrorKind};
 
 use super::Result;
-use super::envelope::{Message, to_json};
+use super::envelope::{Message, plain_object, to_json};
 use super::pipeline::Pipeline;
+use super::skip::Undeliverable;
 
 /// The write timestamp and remaining TTL of a cell.
 type Times = (Option<i64>, Option<i64>);
@@ -35,7 +36,7 @@ pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
         tracing::warn!(column = name, "a snapshot lacks the element ids of a non-frozen list");
     }
     tracing::info!(table = %log, "snapshot started");
-    pipeline.sink.send(vec![pipeline.envelope.signal("snapshot", Some(generation))]).await?;
+    pipeline.send(vec![pipeline.envelope.signal("snapshot", Some(generation))]).await?;
     let of_kind = |kind| columns.iter().filter(move |c| c.kind == kind).map(|c| &*c.name);
     let mut records = 0;
     for kind in [ColumnKind::Static, ColumnKind::Regular] {
@@ -60,13 +61,13 @@ pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
             let messages;
             (messages, paging_state) = scan.format(pipeline, page)?;
             records += messages.len();
-            pipeline.sink.send(messages).await?;
+            pipeline.send(messages).await?;
             if paging_state.is_none() {
                 break;
             }
         }
     }
-    pipeline.sink.send(vec![pipeline.envelope.signal("snapshot_end", Some(generation))]).await?;
+    pipeline.send(vec![pipeline.envelope.signal("snapshot_end", Some(generation))]).await?;
     tracing::info!(table = %log, records, "snapshot completed");
     Ok(())
 }
@@ -131,33 +132,63 @@ impl Scan<'_> {
             {
                 continue;
             }
-            let mut key = Vec::new();
-            for (spec, value) in specs.iter().zip(&row).take(key_length) {
-                key.push((&*spec.name, to_json(&spec.name, &spec.ty, *value)?));
-            }
-            let mut groups: BTreeMap<Times, Vec<(&str, String)>> = BTreeMap::new();
-            for (specs, values) in specs[key_length..].chunks(3).zip(row[key_length..].chunks(3)) {
-                let (name, ty) = (&*specs[0].name, &specs[0].ty);
-                let Some(value) = values[0] else { continue };
-                let parts = match specs[1].ty.unfrozen() {
-                    CqlType::List(_) => split(ty, value, values[1], values[2]),
-                    _ => Ok(vec![((integer(values[1]), integer(values[2])), value.to_vec())]),
-                };
-                for (times, part) in parts.map_err(|error| format!("{name}: {}", error.message))? {
-                    groups.entry(times).or_default().push((name, to_json(name, ty, Some(&part))?));
+            match self.format_row(pipeline, specs, &row) {
+                Ok(row_messages) => messages.extend(row_messages),
+                Err(reason) => {
+                    let key = key_fields(specs, &row, self.partition_key.len());
+                    let key = key.ok().map(|key| plain_object(&key));
+                    let row =
+                        Undeliverable { location: None, key: key.as_deref(), reason: &reason };
+                    pipeline.skips.skip_or_fail(&row)?;
                 }
             }
-            if groups.is_empty() && !self.is_static {
-                groups.insert((None, None), Vec::new());
-            }
-            let (partition_key, clustering) = key.split_at(self.partition_key.len());
-            messages.extend(groups.iter().map(|(&(timestamp, ttl), cells)| {
-                let fields = [partition_key, clustering, cells];
-                pipeline.envelope.snapshot_row(fields, self.generation, timestamp, ttl)
-            }));
         }
         Ok((messages, page.into_parts().0.paging_state))
     }
+
+    fn format_row(
+        &self,
+        pipeline: &Pipeline<'_>,
+        specs: &[ColumnSpec],
+        row: &[Option<&[u8]>],
+    ) -> Result<Vec<Message>> {
+        let key_length = self.partition_key.len() + self.clustering.len();
+        let key = key_fields(specs, row, key_length)?;
+        let mut groups: BTreeMap<Times, Vec<(&str, String)>> = BTreeMap::new();
+        for (specs, values) in specs[key_length..].chunks(3).zip(row[key_length..].chunks(3)) {
+            let ColumnSpec { name, ty, .. } = &specs[0];
+            let Some(value) = values[0] else { continue };
+            let parts = match specs[1].ty.unfrozen() {
+                CqlType::List(_) => split(ty, value, values[1], values[2]),
+                _ => Ok(vec![((integer(values[1]), integer(values[2])), value.to_vec())]),
+            };
+            for (times, part) in parts.map_err(|error| format!("{name}: {}", error.message))? {
+                groups.entry(times).or_default().push((name, to_json(name, ty, Some(&part))?));
+            }
+        }
+        if groups.is_empty() && !self.is_static {
+            groups.insert((None, None), Vec::new());
+        }
+        let (partition_key, clustering) = key.split_at(self.partition_key.len());
+        let messages = groups.iter().map(|(&(timestamp, ttl), cells)| {
+            let fields = [partition_key, clustering, cells];
+            pipeline.envelope.snapshot_row(fields, self.generation, timestamp, ttl)
+        });
+        Ok(messages.collect())
+    }
+}
+
+/// Formats the first `count` columns of `row`.
+fn key_fields<'a>(
+    specs: &'a [ColumnSpec],
+    row: &[Option<&[u8]>],
+    count: usize,
+) -> Result<Vec<(&'a str, String)>> {
+    let mut key = Vec::new();
+    for (spec, value) in specs.iter().zip(row).take(count) {
+        key.push((&*spec.name, to_json(&spec.name, &spec.ty, *value)?));
+    }
+    Ok(key)
 }
 
 fn integer(bytes: Option<&[u8]>) -> Option<i64> {

@@ -225,16 +225,36 @@ def test_consumer_behind_retention_fails_until_it_is_reset(cdc, node):
     assert keys(cdc.start("tail", "--consumer", "slow", "--snapshot").events(3)) == ["snapshot", 1, "snapshot_end"]
 
 
-def test_batches_are_split_but_an_oversized_record_stops_the_bridge(cdc, node, broker):
+def test_batches_are_split_and_an_oversized_record_can_be_skipped(cdc, node, broker):
+    def insert(key, length):
+        node.execute("INSERT INTO t (k, v) VALUES (%s, %s)", [key, "x" * length])
+
     execute(node, SIMPLE)
     for _ in range(10):
-        node.execute("INSERT INTO t (k, v) VALUES (1, %s)", ["x" * 30_000])
-    bridge, topic = cdc.bridge(), cdc.topic()
-    bridge.wait_for(lambda: len(topic.poll()) == 10)
-    node.execute("INSERT INTO t (k, v) VALUES (7, %s)", ["x" * 200_000])
+        insert(1, 30_000)
+    insert(7, 200_000)
+    wait_for(lambda: len(list(node.execute("SELECT k FROM t_cdc_log"))) == 11)
+    bridge = cdc.start("kafka", "--brokers", f"{BROKER}:9092")
     assert bridge.process.wait(60) == 1
-    assert re.search(r'key {"k":7} exceeds .* max.message.bytes', bridge.err.read_text())
+    error = r'key {"k":7}: .* exceeds .* max.message.bytes.* --skip (\S+:10),'
+    location = re.search(error, bridge.err.read_text())[1]
     assert cdc.consumers()["kafka"]["lag_rows"] == 1
+
+    insert(2, 1)
+    bridge, topic = cdc.bridge("--skip", location), cdc.topic()
+    bridge.wait_for(lambda: 2 in keys(topic.poll()))
+    assert sorted(keys(topic.poll())) == [1] * 10 + [2]
+    bridge.stop()
+    assert cdc.consumers()["kafka"]["lag_rows"] == 0
+
+    # A snapshot row has no offset.
+    snapshot = ["--consumer", "copy", "--snapshot"]
+    bridge = cdc.start("kafka", "--brokers", f"{BROKER}:9092", *snapshot)
+    assert bridge.process.wait(60) == 1
+    assert 'the snapshot row with the key {"k":7}' in bridge.err.read_text()
+    bridge = cdc.bridge(*snapshot, "--skip-undeliverable")
+    bridge.wait_for_log("snapshot completed")
+    bridge.wait_for_log(f"skipped the event at {location} with the key")
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use helenus_platform::runtime::block_on;
 
-use super::{Checkpoint, Event, Lag, Start};
+use super::{Checkpoint, Event, Lag, Location, Start};
 use crate::blocking::Session;
 use crate::error::Result;
 
@@ -77,6 +77,17 @@ impl ChangeStream {
     #[must_use]
     pub fn is_resumed(&self) -> bool {
         self.0.is_resumed()
+    }
+
+    /// See [`ChangeStream::undecodable`](super::ChangeStream::undecodable).
+    #[must_use]
+    pub fn undecodable(&self) -> Option<Location> {
+        self.0.undecodable()
+    }
+
+    /// See [`ChangeStream::skip_undecodable`](super::ChangeStream::skip_undecodable).
+    pub fn skip_undecodable(&mut self) {
+        self.0.skip_undecodable();
     }
 
     /// Blocking version of [`ChangeStream::rewind`](super::ChangeStream::rewind).

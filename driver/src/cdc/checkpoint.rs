@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use helenus_platform::clock::{Clock, RealClock};
 
+use super::event::Location;
 use super::log::ChangeLog;
 use crate::Uuid;
 use crate::error::{Error, ErrorKind, Result};
@@ -71,6 +72,14 @@ impl Checkpoint {
     #[must_use]
     pub fn offsets(&self) -> &BTreeMap<Uuid, i64> {
         &self.position.offsets
+    }
+
+    /// Moves the checkpoint back, so that a consumer that resumes from it reads the change at
+    /// `location` again. The stream must have returned no signal since that change.
+    pub fn move_before(&mut self, location: Location) {
+        if let Some(offset) = self.position.offsets.get_mut(&location.stream) {
+            *offset = location.offset.min(*offset);
+        }
     }
 
     /// Stores the checkpoint in the database, where [`ChangeLog::subscribe`] resumes from it.

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use scylla_cql_core::deserialize::row::ColumnIterator;
 
-use super::event::{Bound, Cell, Change, Event, Operation, Value};
+use super::event::{Bound, Cell, Change, Event, Location, Operation, Value};
 use crate::error::{Error, ErrorKind, Result};
 use crate::rows::Rows;
 use crate::schema::{Column, ColumnKind};
+use crate::value::CqlValue;
 use crate::{ColumnSpec, DeserializeValue, Uuid};
 
 const UPDATE: i8 = 1;
@@ -21,6 +22,8 @@ const END_INCLUSIVE: i8 = 7;
 const END_EXCLUSIVE: i8 = 8;
 const TRUNCATE: i8 = 16;
 const RESYNC: i8 = 17;
+/// An error message shows this many characters of each key column.
+const KEY_CHARS_MAX: usize = 200;
 
 pub(super) fn is_range_end(operation: i8) -> bool {
     matches!(operation, END_INCLUSIVE | END_EXCLUSIVE)
@@ -33,8 +36,18 @@ pub(super) struct Entry {
     pub(super) next_offset: i64,
     pub(super) generation: i64,
     pub(super) timestamp: i64,
-    /// `None` if the entry only skips expired rows.
-    pub(super) event: Option<Event>,
+    pub(super) content: Content,
+}
+
+pub(super) enum Content {
+    Event(Event),
+    /// The entry only skips expired rows.
+    Expired,
+    /// The rows from `offset` on are not a known event.
+    Undecodable {
+        offset: i64,
+        reason: String,
+    },
 }
 
 /// The cells of one row, in the order of [`Layout::specs`].
@@ -67,6 +80,8 @@ pub(super) struct Layout {
 /// The rows of one stream.
 pub(super) struct LogRows {
     pub(super) layout: Arc<Layout>,
+    /// The offset of the first row.
+    pub(super) first_offset: i64,
     pub(super) rows: Vec<Row>,
 }
 
@@ -144,13 +159,17 @@ impl Layout {
         cells.collect()
     }
 
-    /// Decodes the event that starts at `row`. A range deletion takes its end from `rest`.
-    fn entry<'a>(
-        &self,
-        stream: Uuid,
-        row: &'a Row,
-        rest: &mut impl Iterator<Item = &'a Row>,
-    ) -> Result<Entry> {
+    /// Describes the partition key of `row`, for an error message.
+    fn describe_key(&self, row: &Row) -> String {
+        let describe = |&index: &usize| {
+            let value = self.get::<CqlValue>(row, index).map_or("?".to_owned(), |v| v.to_string());
+            format!("{} = {value:.KEY_CHARS_MAX$}", self.specs[index].name())
+        };
+        self.partition_key.iter().map(describe).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Decodes the event that starts at `row`. A range deletion takes its end from `next_row`.
+    fn entry(&self, stream: Uuid, row: &Row, next_row: Option<&Row>) -> Result<Entry> {
         let (offset, code): (i64, i8) =
             (self.get(row, self.offset)?, self.get(row, self.operation)?);
         let generation = self.get(row, self.generation)?;
@@ -161,13 +180,12 @@ impl Layout {
                 next_offset: offset + rows,
                 generation,
                 timestamp,
-                event: Some(event),
+                content: Content::Event(event),
             })
         };
         let unexpected = || {
             let message = format!(
-                "unexpected cdc$operation {code} at offset {offset} of stream {stream}; \
-                 the driver may be older than the cluster"
+                "unexpected cdc$operation {code}; the driver may be older than the cluster"
             );
             Error::new(ErrorKind::Mismatch, message)
         };
@@ -180,7 +198,7 @@ impl Layout {
             DELETE_ROW => Operation::DeleteRow,
             DELETE_PARTITION => Operation::DeletePartition,
             START_INCLUSIVE | START_EXCLUSIVE => {
-                let end = *range_end.insert(rest.next().ok_or_else(unexpected)?);
+                let end = *range_end.insert(next_row.ok_or_else(unexpected)?);
                 let end_code = self.get(end, self.operation)?;
                 if !is_range_end(end_code) {
                     return Err(unexpected());
@@ -196,6 +214,7 @@ impl Layout {
         };
         let change = Change {
             id: self.get(row, self.id)?,
+            location: Location { stream, offset },
             generation,
             is_truncated: false,
             timestamp,
@@ -230,16 +249,31 @@ impl LogRows {
     }
 
     /// Returns whether the last row starts a range deletion.
-    pub(super) fn lacks_range_end(&self) -> Result<bool> {
+    pub(super) fn lacks_range_end(&self) -> bool {
         let code = self.rows.last().map(|row| self.layout.get(row, self.layout.operation));
-        Ok(matches!(code.transpose()?, Some(START_INCLUSIVE | START_EXCLUSIVE)))
+        matches!(code, Some(Ok(START_INCLUSIVE | START_EXCLUSIVE)))
     }
 
-    pub(super) fn entries(&self, stream: Uuid) -> Result<Vec<Entry>> {
-        let (mut rows, mut entries) = (self.rows.iter(), Vec::with_capacity(self.rows.len()));
-        while let Some(row) = rows.next() {
-            entries.push(self.layout.entry(stream, row, &mut rows)?);
+    /// Decodes the rows. One that cannot be decoded does not affect the others.
+    pub(super) fn entries(&self, stream: Uuid) -> Vec<Entry> {
+        let mut entries = Vec::with_capacity(self.rows.len());
+        let mut offset = self.first_offset;
+        while let Some([row, rest @ ..]) = self.rows.get((offset - self.first_offset) as usize..) {
+            let entry = self.layout.entry(stream, row, rest.first()).unwrap_or_else(|error| {
+                let key = self.layout.describe_key(row);
+                let reason = format!("cannot decode the row with the key {key}: {error}");
+                // These sort keys put the entry after those of the other streams.
+                Entry {
+                    stream,
+                    next_offset: offset + 1,
+                    generation: i64::MAX,
+                    timestamp: i64::MAX,
+                    content: Content::Undecodable { offset, reason },
+                }
+            });
+            offset = entry.next_offset;
+            entries.push(entry);
         }
-        Ok(entries)
+        entries
     }
 }

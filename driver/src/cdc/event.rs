@@ -1,11 +1,13 @@
 //! The events of a change stream.
 
+use std::fmt;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use scylla_cql_core::deserialize::FrameSlice;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::schema::Column;
 use crate::{ColumnSpec, ColumnType, DeserializeValue, Uuid};
 
@@ -27,12 +29,42 @@ pub enum Event {
     Resync,
 }
 
+/// The place of an event in a log. Its text form is `STREAM:OFFSET`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Location {
+    /// The `cdc$stream_id`.
+    pub stream: Uuid,
+    /// The `cdc$offset` of the event's first row.
+    pub offset: i64,
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}:{}", self.stream, self.offset)
+    }
+}
+
+impl FromStr for Location {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let invalid =
+            || Error::new(ErrorKind::Invalid, "expected a stream id, a colon and an offset");
+        let (stream, offset) = text.split_once(':').ok_or_else(invalid)?;
+        let stream = stream.parse().map_err(|_| invalid())?;
+        let offset = offset.parse().map_err(|_| invalid())?;
+        Ok(Location { stream, offset })
+    }
+}
+
 /// A write or deletion with a single timestamp and TTL. One statement may produce several.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Change {
     /// Identifies the change. A duplicate has the same id.
     pub id: Uuid,
+    /// Where the change was read. A duplicate has another location.
+    pub location: Location,
     /// Increases with every `TRUNCATE`.
     pub generation: i64,
     /// Whether an [`Event::Truncate`] that was already delivered has removed this change.

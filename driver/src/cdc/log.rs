@@ -19,6 +19,10 @@ use crate::{Consistency, Session, Statement, Uuid};
 
 /// The number of offsets in one partition of a log.
 const SEGMENT_OFFSETS: i64 = 65_536;
+/// The partition of the streams table with the streams that are not retired.
+const CURRENT_BUCKET: i32 = 0;
+/// The partition with all streams.
+const HISTORY_BUCKET: i32 = 1;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// [`Start::Earliest`] skips rows that expire within this many seconds.
@@ -88,6 +92,7 @@ pub struct ChangeLog {
 pub(super) struct StreamEnd {
     pub(super) offset: i64,
     pub(super) generation: i64,
+    pub(super) host_id: Option<Uuid>,
 }
 
 /// The result of a point read of the log.
@@ -263,17 +268,37 @@ impl ChangeLog {
         Ok(self.query(&select).await?.to_vec()?.into_iter().map(checkpoint).collect())
     }
 
+    /// Returns the ends of all streams, including the retired ones.
     pub(super) async fn stream_ends(&self) -> Result<BTreeMap<Uuid, StreamEnd>> {
+        // Either of the two writes of an end offset may be ahead.
+        self.select_ends(&format!("bucket IN ({CURRENT_BUCKET}, {HISTORY_BUCKET})")).await
+    }
+
+    /// Returns the ends of the streams that are not retired, starting with `first`.
+    pub(super) async fn current_stream_ends(
+        &self,
+        first: Option<CqlTimeuuid>,
+    ) -> Result<BTreeMap<Uuid, StreamEnd>> {
+        let bound = first.map_or(String::new(), |first| format!(" AND stream_id >= {first}"));
+        self.select_ends(&format!("bucket = {CURRENT_BUCKET}{bound}")).await
+    }
+
+    async fn select_ends(&self, restriction: &str) -> Result<BTreeMap<Uuid, StreamEnd>> {
+        type Row = (CqlTimeuuid, Option<i64>, Option<i64>, Option<Uuid>);
         let table = self.qualified(&format!("{}_cdc_streams", self.table));
-        let select =
-            format!("SELECT stream_id, end_offset, generation FROM {table} WHERE bucket = 0");
-        let rows =
-            self.query(&select).await?.to_vec::<(CqlTimeuuid, Option<i64>, Option<i64>)>()?;
-        let ends = rows.into_iter().map(|(stream, offset, generation)| {
-            let [offset, generation] = [offset, generation].map(Option::unwrap_or_default);
-            (stream.into(), StreamEnd { offset, generation })
-        });
-        Ok(ends.collect())
+        let select = format!(
+            "SELECT stream_id, end_offset, generation, host_id FROM {table} WHERE {restriction}"
+        );
+        let mut ends = BTreeMap::<Uuid, StreamEnd>::new();
+        for (stream, offset, generation, host_id) in self.query(&select).await?.to_vec::<Row>()? {
+            let stream = Uuid::from(stream);
+            let offset = offset.unwrap_or_default();
+            let generation = generation.unwrap_or_default();
+            if ends.get(&stream).is_none_or(|end| end.offset < offset) {
+                ends.insert(stream, StreamEnd { offset, generation, host_id });
+            }
+        }
+        Ok(ends)
     }
 
     /// Selects offsets from `start` up to `end`, or up to the end of the segment.

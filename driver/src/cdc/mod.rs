@@ -26,8 +26,9 @@ mod event;
 mod log;
 mod reader;
 mod stream;
+mod unread;
 
 pub use checkpoint::{Checkpoint, Lag};
-pub use event::{Bound, Cell, Change, Event, Operation, Value};
+pub use event::{Bound, Cell, Change, Event, Location, Operation, Value};
 pub use log::{ChangeLog, Source, Start};
 pub use stream::ChangeStream;

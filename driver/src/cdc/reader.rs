@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 
 use super::checkpoint::Checkpoint;
-use super::decode::{Entry, Layout, LogRows};
+use super::decode::{Content, Entry, Layout, LogRows};
 use super::log::is_transient;
+use super::unread::UnreadStreams;
 use crate::Uuid;
 use crate::error::{Error, ErrorKind, Result};
 use crate::rows::Rows;
@@ -30,6 +31,7 @@ pub(super) enum Batch {
         layout: Option<Arc<Layout>>,
         /// Whether the entries reach the end of every stream.
         is_caught_up: bool,
+        unread: UnreadStreams,
     },
     Dropped,
 }
@@ -42,6 +44,8 @@ pub(super) struct Reader {
     /// The layout of the previous batch.
     pub(super) cached_layout: Option<Arc<Layout>>,
     pub(super) is_caught_up: bool,
+    /// The result of the previous poll.
+    pub(super) unread: Option<UnreadStreams>,
 }
 
 /// Returns an error that causes a retry.
@@ -60,9 +64,13 @@ impl Reader {
             // A read may fail because of its size or its tombstones, so retries are minimal.
             let limit = AtomicI64::new(OFFSETS_PER_QUERY);
             match log.retry(|| self.attempt(limit.swap(1, Ordering::Relaxed))).await? {
+                Some(Batch::Entries { entries, unread, .. }) if entries.is_empty() => {
+                    self.unread = Some(unread);
+                }
                 Some(batch) => return Ok(batch),
-                None => self.is_caught_up = true,
+                None => {}
             }
+            self.is_caught_up = true;
         }
     }
 
@@ -94,30 +102,23 @@ impl Reader {
 
     async fn read_streams(&self, log_id: Uuid, limit: i64) -> Result<Option<Batch>> {
         let Checkpoint { log, position, .. } = &self.checkpoint;
-        let mut unread = Vec::new();
-        for (stream, end) in log.stream_ends().await? {
-            if position.offset(stream) < end.offset {
-                unread.push((stream, end.offset));
-            }
-        }
+        let unread = UnreadStreams::poll(self.unread.as_ref(), log, log_id, position).await?;
+        let ends: Vec<(Uuid, i64)> = unread.ends.iter().map(|(&id, &end)| (id, end)).collect();
         let (new_layout, mut pages) = (OnceLock::new(), Vec::new());
-        for chunk in unread.chunks(CONCURRENT_QUERIES_MAX) {
+        for chunk in ends.chunks(CONCURRENT_QUERIES_MAX) {
             let mut reads = Vec::new();
             for &(stream, end) in chunk {
                 reads.push(self.read_stream(stream, end, limit, &new_layout));
             }
             pages.extend(try_join_all(reads).await?);
         }
-        if pages.is_empty() {
-            return Ok(None);
-        }
         let is_caught_up = pages
             .iter()
-            .zip(&unread)
+            .zip(&ends)
             .all(|(page, (_, end))| page.last().is_none_or(|entry| entry.next_offset >= *end));
         let entries = interleave(pages);
         let layout = new_layout.into_inner().or_else(|| self.cached_layout.clone());
-        Ok(Some(Batch::Entries { log_id, entries, layout, is_caught_up }))
+        Ok(Some(Batch::Entries { log_id, entries, layout, is_caught_up, unread }))
     }
 
     async fn read_stream(
@@ -133,10 +134,10 @@ impl Reader {
             // `SELECT *` cannot miss a column that was added a moment ago.
             let select = log.select("*", stream, start, end.min(start + limit));
             let page = log.source.query_page(&select, None).await?;
-            let mut rows =
-                LogRows { layout: self.layout(&page, new_layout).await?, rows: Vec::new() };
+            let layout = self.layout(&page, new_layout).await?;
+            let mut rows = LogRows { layout, first_offset: start, rows: Vec::new() };
             let next = start + rows.extend(&page, start)? as i64;
-            if rows.lacks_range_end()? {
+            if rows.lacks_range_end() {
                 let page = log.query(&log.select("*", stream, next, next + 1)).await?;
                 if !rows.layout.matches(page.columns()) {
                     return Err(schema_changed());
@@ -146,7 +147,7 @@ impl Reader {
                 }
             }
             if next > start {
-                return rows.entries(stream);
+                return Ok(rows.entries(stream));
             }
             if log.probe(stream, start).await?.is_some() {
                 return Err(Error::new(ErrorKind::Timeout, "the node returned an empty page"));
@@ -158,7 +159,8 @@ impl Reader {
                 _ => return Err(self.expired(stream, start)),
             };
         }
-        Ok(vec![Entry { stream, next_offset: start, generation: 0, timestamp: 0, event: None }])
+        let content = Content::Expired;
+        Ok(vec![Entry { stream, next_offset: start, generation: 0, timestamp: 0, content }])
     }
 
     async fn layout(&self, page: &Rows, new_layout: &OnceLock<Arc<Layout>>) -> Result<Arc<Layout>> {

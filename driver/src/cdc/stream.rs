@@ -11,10 +11,11 @@ use futures_core::Stream;
 use helenus_platform::runtime::BoxFuture;
 
 use super::checkpoint::{Checkpoint, Position};
-use super::decode::{Entry, Layout};
-use super::event::Event;
+use super::decode::{Content, Entry, Layout};
+use super::event::{Event, Location};
 use super::log::{ChangeLog, Start, literal};
 use super::reader::{Batch, POLL_INTERVAL, Reader};
+use super::unread::UnreadStreams;
 use crate::Uuid;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -42,6 +43,8 @@ impl RecentIds {
 /// It buffers one page of each of the log's streams, and drops duplicates among the last 100,000
 /// changes. An error skips nothing: the next call tries the same position again.
 /// [`ErrorKind::Expired`] means that unread changes have passed the table's retention.
+/// [`ErrorKind::Mismatch`] names an event that cannot be decoded, after the events before it have
+/// been returned. [`ChangeStream::skip_undecodable`] continues without it.
 pub struct ChangeStream {
     /// Covers exactly the events returned so far. A read starts only when `buffer` is empty.
     checkpoint: Checkpoint,
@@ -50,6 +53,7 @@ pub struct ChangeStream {
     read: Option<BoxFuture<'static, Result<Batch>>>,
     is_caught_up: bool,
     layout: Option<Arc<Layout>>,
+    unread: Option<UnreadStreams>,
     recent_ids: RecentIds,
     /// The ends of the streams at the last rewind, whose snapshot may outlast the oldest rows. A
     /// stream is removed once it delivers a row, because from then on an expired row is a gap.
@@ -96,6 +100,7 @@ impl ChangeStream {
             read: None,
             is_caught_up: false,
             layout: None,
+            unread: None,
             recent_ids: RecentIds::default(),
             skippable: BTreeMap::new(),
             rewound_from: BTreeMap::new(),
@@ -176,11 +181,37 @@ impl ChangeStream {
         }
     }
 
+    /// Returns the location of the next event if it cannot be decoded, which makes
+    /// [`Self::next`] fail.
+    #[must_use]
+    pub fn undecodable(&self) -> Option<Location> {
+        match self.buffer.front()? {
+            Entry { stream, content: Content::Undecodable { offset, .. }, .. } => {
+                Some(Location { stream: *stream, offset: *offset })
+            }
+            _ => None,
+        }
+    }
+
+    /// Advances the position past the [undecodable](Self::undecodable) event, if there is one.
+    pub fn skip_undecodable(&mut self) {
+        if self.undecodable().is_some()
+            && let Some(entry) = self.buffer.pop_front()
+        {
+            self.checkpoint.position.offsets.insert(entry.stream, entry.next_offset);
+        }
+    }
+
     /// Returns the next buffered event, and advances the position past it.
-    fn pop_event(&mut self) -> Option<Event> {
+    fn pop_event(&mut self) -> Option<Result<Event>> {
         let position = &mut self.checkpoint.position;
         while let Some(entry) = self.buffer.pop_front() {
-            if let Some(event) = &entry.event {
+            if let Content::Undecodable { offset, reason } = &entry.content {
+                let message = format!("offset {offset} of stream {}: {reason}", entry.stream);
+                self.buffer.push_front(entry);
+                return Some(Err(Error::new(ErrorKind::Mismatch, message)));
+            }
+            if let Content::Event(event) = &entry.content {
                 self.skippable.remove(&entry.stream);
                 // Every node logs a truncation, and a later change may be read before any of them.
                 let is_truncation = match position.generation {
@@ -191,21 +222,21 @@ impl ChangeStream {
                 if is_truncation {
                     let generation = entry.generation;
                     self.buffer.push_front(entry);
-                    return Some(Event::Truncate { generation });
+                    return Some(Ok(Event::Truncate { generation }));
                 }
             }
             position.offsets.insert(entry.stream, entry.next_offset);
-            match entry.event {
-                Some(Event::Change(mut change))
+            match entry.content {
+                Content::Event(Event::Change(mut change))
                     if self.recent_ids.insert(change.id, change.generation) =>
                 {
                     change.is_truncated = Some(change.generation) < position.generation;
-                    return Some(Event::Change(change));
+                    return Some(Ok(Event::Change(change)));
                 }
-                Some(Event::Resync)
+                Content::Event(Event::Resync)
                     if self.rewound_from.get(&entry.stream) < Some(&entry.next_offset) =>
                 {
-                    return Some(Event::Resync);
+                    return Some(Ok(Event::Resync));
                 }
                 _ => {}
             }
@@ -221,7 +252,7 @@ impl Stream for ChangeStream {
         let this = self.get_mut();
         loop {
             if let Some(event) = this.pop_event() {
-                return Poll::Ready(Some(Ok(event)));
+                return Poll::Ready(Some(event));
             }
             let read = this.read.get_or_insert_with(|| {
                 let reader = Reader {
@@ -229,15 +260,19 @@ impl Stream for ChangeStream {
                     skippable: this.skippable.clone(),
                     cached_layout: this.layout.clone(),
                     is_caught_up: this.is_caught_up,
+                    unread: this.unread.clone(),
                 };
                 Box::pin(reader.read())
             });
             let batch = ready!(read.as_mut().poll(context));
             this.read = None;
             match batch? {
-                Batch::Entries { log_id, entries, layout, is_caught_up } => {
+                Batch::Entries { log_id, entries, layout, is_caught_up, unread } => {
                     this.checkpoint.position.log_id = Some(log_id);
-                    (this.buffer, this.layout, this.is_caught_up) = (entries, layout, is_caught_up);
+                    this.buffer = entries;
+                    this.layout = layout;
+                    this.is_caught_up = is_caught_up;
+                    this.unread = Some(unread);
                 }
                 Batch::Dropped => {
                     let position = Position::beginning(None);

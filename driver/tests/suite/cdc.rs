@@ -2,17 +2,25 @@
 #![expect(clippy::panic, reason = "tests report failure by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use helenus_driver::cdc::{Bound, Change, ChangeLog, ChangeStream, Event, Operation, Start};
+use helenus_driver::cdc::{
+    Bound, Change, ChangeLog, ChangeStream, Event, Operation, Source, Start,
+};
 use helenus_driver::value::CqlTimeuuid;
-use helenus_driver::{ErrorKind, Result, Session, blocking};
+use helenus_driver::{ErrorKind, PagingState, Result, Rows, Session, blocking};
+use helenus_platform::runtime::BoxFuture;
 
 use crate::both;
 
 both! {
     streams_are_merged_without_duplicates
     only_a_rewound_stream_skips_expired_rows_before_its_first_event
+    undecodable_event_follows_the_earlier_ones_and_can_be_skipped
+    finished_streams_are_not_polled
+    unread_rows_of_a_retired_stream_are_an_error
     events_describe_every_kind_of_write
     consumer_resumes_after_the_events_that_it_committed
     range_deletion_across_a_page_boundary_is_one_event
@@ -230,7 +238,7 @@ async fn expired_changes_are_an_error_until_the_consumer_is_reset(session: Sessi
 async fn handmade_log(session: &Session) -> Result<ChangeLog> {
     let tables = r#"
         CREATE TABLE t_cdc_streams (bucket int, stream_id timeuuid, end_offset bigint,
-            generation bigint, PRIMARY KEY (bucket, stream_id));
+            generation bigint, host_id uuid, PRIMARY KEY (bucket, stream_id));
         CREATE TABLE t_cdc_log ("cdc$stream_id" timeuuid, "cdc$segment" bigint, "cdc$offset" bigint,
             "cdc$id" uuid, "cdc$operation" tinyint, "cdc$timestamp" bigint, "cdc$ttl" bigint,
             "cdc$expiration" bigint, "cdc$generation" bigint, "cdc$batch_seq_no" int,
@@ -291,6 +299,79 @@ async fn streams_are_merged_without_duplicates(session: Session) -> Result<()> {
     }
     assert_eq!(keys, [1, 2, 3, 4].into());
     assert!(matches!(next_event(stream).await?, Event::Resync));
+    Ok(())
+}
+
+async fn undecodable_event_follows_the_earlier_ones_and_can_be_skipped(
+    session: Session,
+) -> Result<()> {
+    let stream = &mut handmade_log(&session).await?.read(Start::Latest).await?;
+    publish(&session, 1, 0, &[(2, 0, 1), (99, 0, 2), (2, 0, 3)]).await?;
+    stream.skip_undecodable();
+    assert_eq!(next_key(stream).await?, 1);
+    for _ in 0..2 {
+        let error = next_event(stream).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Mismatch);
+        assert!(error.message().contains("k = 2"), "{error}");
+    }
+    assert_eq!(stream.undecodable(), Some(format!("{}:1", uuid(1)).parse()?));
+    stream.skip_undecodable();
+    assert_eq!(next_key(stream).await?, 3);
+    Ok(())
+}
+
+/// Counts the queries of the streams table that return one row.
+struct CountingSource {
+    session: Session,
+    single_stream_polls: AtomicUsize,
+}
+
+impl Source for CountingSource {
+    fn query_page<'a>(
+        &'a self,
+        text: &'a str,
+        state: Option<&'a PagingState>,
+    ) -> BoxFuture<'a, Result<Rows>> {
+        Box::pin(async move {
+            let rows = self.session.query_page(text, state).await?;
+            if text.contains("t_cdc_streams") && rows.len() == 1 {
+                self.single_stream_polls.fetch_add(1, Ordering::Relaxed);
+            }
+            Ok(rows)
+        })
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'_, Result<()>> {
+        Source::sleep(&self.session, duration)
+    }
+}
+
+async fn finished_streams_are_not_polled(session: Session) -> Result<()> {
+    let name = handmade_log(&session).await?.to_string();
+    for stream in 1..=5 {
+        publish(&session, stream, 0, &[(2, 0, stream)]).await?;
+    }
+    let source = CountingSource { session: session.clone(), single_stream_polls: 0.into() };
+    let source = Arc::new(source);
+    let log = ChangeLog::new(source.clone(), name.trim_end_matches(".t"), "t");
+    let stream = &mut log.read(Start::Latest).await?;
+    for key in 1..=5 {
+        publish(&session, 5, key.into(), &[(2, 0, 10 + key)]).await?;
+        assert_eq!(next_key(stream).await?, 10 + key);
+    }
+    assert!(source.single_stream_polls.load(Ordering::Relaxed) > 0);
+
+    // A node whose clock is behind starts a stream that sorts before the finished ones.
+    publish(&session, 0, 0, &[(2, 0, 20)]).await?;
+    assert_eq!(next_key(stream).await?, 20);
+    Ok(())
+}
+
+async fn unread_rows_of_a_retired_stream_are_an_error(session: Session) -> Result<()> {
+    let stream = &mut handmade_log(&session).await?.read(Start::Latest).await?;
+    let history = "INSERT INTO t_cdc_streams (bucket, stream_id, end_offset)";
+    run(&session, &format!("{history} VALUES (1, {}, 3)", uuid(1))).await?;
+    assert_eq!(next_event(stream).await.unwrap_err().kind(), ErrorKind::Expired);
     Ok(())
 }
 
