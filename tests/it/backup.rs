@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use crate::admin::{helenus, helenus_ok};
 use crate::cluster::{run, session};
+use crate::copy::Fixture;
 use crate::process::{Node, TempDir};
 
 struct Cluster {
@@ -210,4 +211,25 @@ async fn snapshots_of_four_nodes_restore_as_one_cluster() {
     let arguments = ["restore"].into_iter().chain(snapshots.iter().map(String::as_str));
     target.json(&arguments.collect::<Vec<_>>());
     target.assert_contains(&(0..100).collect()).await;
+}
+
+#[test]
+fn forced_restore_says_that_it_merges_and_how_to_get_the_exact_backup() {
+    let fixture = Fixture::new("(k int PRIMARY KEY)");
+    let dir = fixture.dir.path();
+    let url = dir.join("backups").display().to_string();
+    let row_count = || fixture.run("SELECT * FROM k.t").lines().count();
+    fixture.run("INSERT INTO k.t (k) VALUES (1); INSERT INTO k.t (k) VALUES (2)");
+    helenus_ok(dir, &["backup", &url]);
+    fixture.run("DELETE FROM k.t WHERE k = 1");
+
+    let output = helenus_ok(dir, &["restore", &url, "--force"]);
+    for text in ["merged", "k.t. Newer writes and deletes remain", "TRUNCATE"] {
+        assert!(output.contains(text), "{output}");
+    }
+    assert_eq!(row_count(), 1);
+
+    fixture.run("TRUNCATE k.t");
+    assert!(!helenus_ok(dir, &["restore", &url]).contains("Warning"));
+    assert_eq!(row_count(), 2);
 }

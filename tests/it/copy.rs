@@ -1,0 +1,177 @@
+//! Black-box tests of the encodings and formats that the shell reads and writes.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use crate::process::{Node, TempDir};
+
+/// A node with the table `k.t`, and a directory in which the shell runs.
+pub(crate) struct Fixture {
+    pub(crate) node: Node,
+    pub(crate) dir: TempDir,
+}
+
+impl Fixture {
+    pub(crate) fn new(table: &str) -> Self {
+        let dir = TempDir::new();
+        let fixture = Fixture { node: Node::start(dir.path(), &[]), dir };
+        let replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
+        fixture.run(&format!("CREATE KEYSPACE k WITH replication = {replication}"));
+        fixture.run(&format!("CREATE TABLE k.t {table}"));
+        fixture
+    }
+
+    /// Returns whether the shell succeeded, its output and its error output.
+    pub(crate) fn shell(&self, arguments: &[&str], input: &[u8]) -> (bool, String, String) {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_helenus"));
+        command.args(["shell", &self.node.address.to_string(), "--output", "json"]).args(arguments);
+        command.current_dir(self.dir.path());
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        child.stdin.take().unwrap().write_all(input).unwrap();
+        let output = child.wait_with_output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        (output.status.success(), text(output.stdout), text(output.stderr))
+    }
+
+    /// Runs statements that must succeed without a warning, and returns their output.
+    pub(crate) fn run(&self, script: &str) -> String {
+        let (is_success, out, errors) = self.shell(&[], format!("{script};").as_bytes());
+        assert!(is_success && errors.is_empty(), "{script:.200}: {errors:.1000}");
+        out
+    }
+
+    /// Runs a statement that must have the given outcome, and print `message` as an error or warning.
+    fn expect(&self, statement: &str, succeeds: bool, message: &str) {
+        let (is_success, _, errors) = self.shell(&["-e", statement], b"");
+        assert!(is_success == succeeds && errors.contains(message), "{statement}: {errors}");
+    }
+
+    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        std::fs::write(self.dir.path().join(name), content).unwrap();
+    }
+
+    /// Empties the table, and returns the rows that it had as `key=value`.
+    fn take_rows(&self) -> Vec<String> {
+        let describe = |line: &str| {
+            let row: serde_json::Value = serde_json::from_str(line).unwrap();
+            format!("{}={}", row["k"].as_str().unwrap(), row["v"].as_str().unwrap_or("null"))
+        };
+        let output = self.run("SELECT * FROM k.t; TRUNCATE k.t");
+        let mut rows: Vec<String> = output.lines().map(describe).collect();
+        rows.sort();
+        rows
+    }
+}
+
+const TABLE: &str = "(k text PRIMARY KEY, v text)";
+
+#[test]
+fn byte_order_mark_is_not_data() {
+    let fixture = Fixture::new(TABLE);
+    fixture.write("1.csv", "\u{feff}a,1\n");
+    fixture.write("2.csv", "\u{feff}\"b\nb\",2");
+    fixture.write("3.csv", "\u{feff}");
+    fixture.run("COPY k.t FROM '?.csv' WITH CHUNKSIZE = 1");
+    assert_eq!(fixture.take_rows(), ["a=1", "b\nb=2"]);
+
+    fixture.write("h1.csv", "\u{feff}\"v\",k\r\n1,a\r\n");
+    fixture.write("h2.csv", "\u{feff}v,k\r\n2,b\r\n");
+    fixture.write("c.jsonl", "\u{feff}{\"k\": \"c\"}\n");
+    fixture.run("COPY k.t FROM '3.csv, h1.csv, h2.csv' WITH HEADER = true");
+    fixture.run("COPY k.t FROM 'c.jsonl'");
+    let concatenated = "\u{feff}d,4\n\u{feff}e,5\n".as_bytes();
+    assert!(fixture.shell(&["-e", "COPY k.t FROM STDIN"], concatenated).0);
+    assert_eq!(fixture.take_rows(), ["a=1", "b=2", "c=null", "d=4", "e=5"]);
+
+    // Within a statement, and in an exported value, the character is preserved.
+    fixture.write("s.cql", "\u{feff}INSERT INTO k.t (k, v) VALUES ('\u{feff}s', '\n\u{feff}');");
+    assert!(fixture.shell(&["-f", "s.cql"], b"").0);
+    fixture.run("\u{feff}SOURCE 's.cql'; COPY k.t TO 'o.csv'; TRUNCATE k.t; COPY k.t FROM 'o.csv'");
+    assert_eq!(fixture.take_rows(), ["\u{feff}s=\n\u{feff}"]);
+
+    fixture.write("wide", b"\xff\xfea\0,\x001\0\n\0");
+    fixture.expect("COPY k.t FROM 'wide'", false, "wide: the text is UTF-16");
+    fixture.expect("SOURCE 'wide'", false, "wide: the text is UTF-16");
+    assert!(fixture.take_rows().is_empty());
+}
+
+#[test]
+fn password_files_may_have_a_byte_order_mark() {
+    let dir = TempDir::new();
+    let file = dir.path().join("password").display().to_string();
+    std::fs::write(&file, "\u{feff}a long secret\r\n").unwrap();
+    let setting = format!("auth.superuser_password_file={file}");
+    let node =
+        Node::start(dir.path(), &["auth.authenticator=password", "auth.bcrypt_cost=4", &setting]);
+    let fixture = Fixture { node, dir };
+    fixture.write("plain", "a long secret");
+    for file in ["plain", "password"] {
+        let login = ["--username", "cassandra", "--password-file", file, "-e", "SHOW HOST"];
+        let (is_success, _, errors) = fixture.shell(&login, b"");
+        assert!(is_success, "{file}: {errors}");
+    }
+}
+
+#[test]
+fn standard_csv_has_an_option_and_a_warning() {
+    let fixture = Fixture::new(TABLE);
+    let expected = ["a=say \"hi\"", "b=C:\\dir\\new"];
+    let standard = ["a,\"say \"\"hi\"\"\"\r\n", "b,C:\\dir\\new\r\n"];
+    for line in standard {
+        fixture.write("line.csv", line);
+        fixture.expect("COPY k.t FROM 'line.csv'", true, "FORMAT = 'RFC4180'");
+    }
+    fixture.write("standard.csv", standard.concat());
+    fixture.run("COPY k.t FROM 'standard.csv' WITH FORMAT = 'RFC4180'");
+    let exported = fixture.run("COPY k.t TO STDOUT WITH FORMAT = rfc4180");
+    let mut lines: Vec<&str> = exported.split_inclusive('\n').collect();
+    lines.sort_unstable();
+    assert_eq!(lines, standard);
+    assert_eq!(fixture.take_rows(), expected);
+
+    fixture.write("cqlsh.csv", "a,say \\\"hi\\\"\r\nb,C:\\\\dir\\\\new\r\n");
+    fixture.run("COPY k.t FROM 'cqlsh.csv'");
+    assert_eq!(fixture.take_rows(), expected);
+
+    fixture.write("quoted.csv", "\"1\",\"\",\"\"\n");
+    fixture.run("CREATE TABLE k.n (k int PRIMARY KEY, n int, t text); COPY k.n FROM 'quoted.csv'");
+    assert_eq!(fixture.run("SELECT * FROM k.n"), "{\"k\": 1, \"n\": null, \"t\": \"\"}\n");
+}
+
+#[test]
+fn other_formats_are_never_treated_as_csv() {
+    let fixture = Fixture::new(TABLE);
+    for name in ["x.parquet", "x.csv.gz", "x.json.zst", "X.XLSX"] {
+        fixture.expect(&format!("COPY k.t TO '{name}'"), false, "COPY does not support");
+        assert!(!fixture.dir.path().join(name).exists());
+        fixture.write(name, "a,1\n");
+        fixture.expect(&format!("COPY k.t FROM '{name}'"), false, "COPY does not support");
+    }
+    fixture.expect("COPY k.t FROM 'x.*'", false, "COPY does not support");
+    fixture.expect("COPY k.t TO 'x.tsv'", false, "DELIMITER");
+    fixture.write("packed.csv", b"\x1f\x8b\x08\0");
+    fixture.expect("COPY k.t FROM 'packed.csv'", false, "gzip");
+    assert!(fixture.take_rows().is_empty());
+
+    fixture.run("COPY k.t FROM 'x.parquet' WITH FORMAT = 'CSV'; COPY k.t TO 'y.JSON'");
+    let json = std::fs::read_to_string(fixture.dir.path().join("y.JSON")).unwrap();
+    assert_eq!(json, "{\"k\": \"a\", \"v\": \"1\"}\n");
+    fixture.expect("COPY k.t FROM 'y.JSON, packed.csv'", false, "separately");
+}
+
+#[test]
+fn options_that_do_not_match_the_input_are_reported() {
+    let fixture = Fixture::new(TABLE);
+    fixture.write("kv.csv", "k,v\na,1\n");
+    fixture.write("vk.csv", "v,k\n2,b\n");
+    fixture.write("open.csv", "c,\"3\nd,4\n");
+    fixture.expect("COPY k.t FROM 'open.csv'", false, "a quote is not closed");
+    assert!(fixture.take_rows().is_empty());
+    fixture.expect("COPY k.t FROM 'kv.csv, vk.csv' WITH HEADER = true", false, "differs from");
+    fixture.expect("COPY k.t FROM 'kv.csv'", true, "Use HEADER = true");
+    fixture.expect("COPY k.t (k, v) FROM 'vk.csv' WITH HEADER = true", true, "omit the list");
+    fixture.expect("COPY k.t TO STDOUT WITH SKIPCOLS = 'w'", true, "SKIPCOLS names w");
+    fixture.expect("COPY k.t TO STDOUT WITH SKIPROWS = 1", true, "no effect");
+    fixture.expect("COPY k.t TO STDOUT WITH BEGINTOKEN = 2 AND ENDTOKEN = 1", false, "greater");
+}
