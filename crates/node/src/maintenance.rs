@@ -31,7 +31,7 @@ const CORES_PER_COMPACTOR: usize = 4;
 const COMPACTORS_MAX: usize = 8;
 /// Interval at which a caller that waits for a job checks whether the commit log has failed.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const CEILING_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CEILING_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The reason an operation that waits for background jobs did not complete.
 #[derive(Debug, thiserror::Error)]

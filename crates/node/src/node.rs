@@ -155,6 +155,7 @@ impl Node {
             let open_result =
                 open_member(&platform, &internode_network, &config, &registry, &mut on_wait).await;
             let (store, addresses, cluster) = open_result.map_err(explain_error)?;
+            store.wait_for_timestamp_ceiling(platform.runtime.as_ref()).await;
             let (messaging, seeds) = cluster.unzip();
             let node =
                 Node::new(platform, config, addresses, store.clone(), messaging, registry, tls)

@@ -12,6 +12,7 @@ use helenus_common::task::TaskRegistry;
 use helenus_coordinator::{LocalCounterId, TimestampGenerator};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::DiskLock;
+use helenus_platform::runtime::Runtime;
 use helenus_replica::outbox::{self, Outbox};
 use helenus_replica::{Workers, batchlog, paxos_table};
 use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
@@ -29,9 +30,11 @@ use crate::snapshots::Snapshots;
 /// Maximum number of tasks queued per worker pool before new ones are rejected.
 pub(super) const POOL_QUEUE_CAPACITY: usize = 4096;
 /// Distance by which the timestamp ceiling is set ahead of the latest timestamp. It is renewed once
-/// less than `CEILING_RENEW_MARGIN_MICROS` remains.
-const CEILING_AHEAD_MICROS: i64 = 5_000_000;
-const CEILING_RENEW_MARGIN_MICROS: i64 = 2_500_000;
+/// less than `CEILING_RENEW_MARGIN_MICROS` remains. A restart after a crash may wait this long.
+const CEILING_AHEAD_MICROS: i64 = 1_000_000;
+const CEILING_RENEW_MARGIN_MICROS: i64 = 500_000;
+/// A starting node does not wait for a ceiling that is further ahead: its clock has been set back.
+const CEILING_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// An open, locked data directory, with the thread pools that read it.
 pub(crate) struct LocalStore {
@@ -42,6 +45,7 @@ pub(crate) struct LocalStore {
     pub(crate) counter_id: Arc<LocalCounterId>,
     /// Generates write timestamps above the previous run's ceiling, which is stored in the identity.
     pub(crate) timestamps: Arc<TimestampGenerator>,
+    previous_ceiling: i64,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) workers: Arc<Workers>,
@@ -91,7 +95,6 @@ impl LocalStore {
             identity.announced_generation = identity.gossip_generation;
         }
         let previous_ceiling = identity.timestamp_ceiling;
-        identity.timestamp_ceiling = initial_ceiling(previous_ceiling, now);
         identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
 
         let engine = open_engine(platform, config, &identity, &metadata, applied_epoch)?;
@@ -137,6 +140,7 @@ impl LocalStore {
             identity,
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             timestamps: Arc::new(TimestampGenerator::new(platform.clock.clone(), previous_ceiling)),
+            previous_ceiling,
             snapshots,
             outbox,
             workers,
@@ -162,13 +166,30 @@ impl LocalStore {
         renew_counter_id(&self.identity, &self.counter_id, self.clock.wall_micros())
     }
 
+    /// Waits until the clock has passed the previous run's timestamps. Until then, this node's writes
+    /// would shadow later ones that a client or another node stamps.
+    pub(crate) async fn wait_for_timestamp_ceiling(&self, runtime: &dyn Runtime) {
+        let lead = self.previous_ceiling.saturating_sub(self.clock.wall_micros());
+        let Ok(lead @ 1..) = u64::try_from(lead) else { return };
+        let lead = Duration::from_micros(lead);
+        if lead > CEILING_WAIT_MAX {
+            tracing::warn!(
+                seconds = lead.as_secs(),
+                "the clock is behind the timestamps that this node has issued, so its writes will \
+                 shadow later ones until it catches up; check NTP"
+            );
+            return;
+        }
+        runtime.sleep(lead).await;
+    }
+
     /// Durably raises the upper bound for generated timestamps if they are close to it. Blocks on
     /// disk I/O.
     pub(crate) fn renew_timestamp_ceiling(&self) -> Result<(), IdentityError> {
         let last_timestamp = self.timestamps.last();
-        if self.identity.get().timestamp_ceiling.saturating_sub(last_timestamp)
-            >= CEILING_RENEW_MARGIN_MICROS
-        {
+        let margin = self.identity.get().timestamp_ceiling.saturating_sub(last_timestamp);
+        // A run that issues no timestamp keeps the ceiling, so that a crash loop does not raise it.
+        if last_timestamp == self.previous_ceiling || margin >= CEILING_RENEW_MARGIN_MICROS {
             return Ok(());
         }
         self.identity
@@ -200,14 +221,6 @@ impl LocalStore {
         }
         self.unlock();
     }
-}
-
-/// Returns the timestamp ceiling to record at startup.
-///
-/// It exceeds the previous run's ceiling by only one second, so that a crash loop does not push
-/// timestamps far into the future.
-fn initial_ceiling(previous_ceiling: i64, now: i64) -> i64 {
-    now.saturating_add(CEILING_AHEAD_MICROS).max(previous_ceiling.saturating_add(1_000_000))
 }
 
 fn engine_error(error: helenus_storage::Error) -> OpenError {
