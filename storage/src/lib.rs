@@ -58,5 +58,5 @@ pub use model::{Span, SpanBound};
 pub use options::{CompactionOptions, Compression, Durability, Options, TableOptions};
 pub use read::{
     BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadExplanation, ReadStatus,
-    RowSelection, Sink, SourceDecision,
+    RecentWrites, RowSelection, Sink, SourceDecision,
 };

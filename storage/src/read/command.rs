@@ -4,6 +4,7 @@ pub use helenus_platform::budget::Budget;
 
 use super::blocks::BlockList;
 use super::filter::RowSelection;
+use super::recent_writes::RecentWrites;
 use crate::error::{Error, Result};
 use crate::model::{
     ColumnSet, PartitionBound, PartitionKey, PositionRange, RowRef, Slice, TableId, Token,
@@ -166,6 +167,11 @@ pub trait Sink {
 
     /// Ends the current partition. Not called after `Flow::Stop`.
     fn end_partition(&mut self) -> Flow;
+
+    /// Returns the record in which the read collects recent data, live or not, if there is one.
+    fn recent_writes(&mut self) -> Option<&mut RecentWrites> {
+        None
+    }
 }
 
 /// A closure is a sink that receives rows and ignores partition boundaries.

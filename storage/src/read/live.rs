@@ -31,6 +31,8 @@ pub(crate) struct LiveRowState {
     pub(super) last_position: SmallVec<[u8; 32]>,
     pub(super) rows_emitted: u64,
     pub(super) tombstones: u64,
+    /// Whether [`Sink::recent_writes`] returned a record. Saves other reads a call per row.
+    records_recent_writes: bool,
     scratch: Vec<u8>,
 }
 
@@ -70,6 +72,10 @@ impl Consumer for LiveRows<'_> {
     #[inline(always)]
     fn partition(&mut self, header: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
         let LiveRows { state, command, columns, dropped_columns, sink } = self;
+        if let Some(recent_writes) = sink.recent_writes() {
+            state.records_recent_writes = true;
+            recent_writes.add_header(header)?;
+        }
         let (stats, static_row) =
             live_static_row(header, command.now, columns, dropped_columns, &mut state.scratch)?;
         state.tombstones += u64::from(!header.deletion.is_none()) + u64::from(stats.tombstones);
@@ -88,6 +94,11 @@ impl Consumer for LiveRows<'_> {
     #[inline(always)]
     fn row(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow> {
         let LiveRows { state, command, columns, dropped_columns, sink } = self;
+        if state.records_recent_writes
+            && let Some(recent_writes) = sink.recent_writes()
+        {
+            recent_writes.add_row(row.position, row.row)?;
+        }
         let (stats, live_row) = live_row_ref(
             row.row,
             row.covering,
@@ -121,7 +132,16 @@ impl Consumer for LiveRows<'_> {
         Ok(next_partition_if(state.partition_rows >= command.rows_per_partition_max, flow))
     }
 
-    fn marker(&mut self, _: &PartitionHeader, _: &[u8], _: Deletion, weight: u64) -> Flow {
+    fn marker(
+        &mut self,
+        _: &PartitionHeader,
+        position: &[u8],
+        open_deletion: Deletion,
+        weight: u64,
+    ) -> Flow {
+        if let Some(recent_writes) = self.sink.recent_writes() {
+            recent_writes.add_marker(position, open_deletion);
+        }
         self.state.tombstones += weight;
         Flow::Continue
     }

@@ -23,6 +23,7 @@ mod merge;
 mod nearest;
 mod overwrite;
 mod partitions;
+mod recent_writes;
 mod selection;
 mod source;
 mod unfiltered;
@@ -33,10 +34,12 @@ pub use cursor::Cursor;
 pub use filter::{
     FilterDecoder, IndexLookup, NearestNeighbors, RowFilter, RowKey, RowList, RowSelection,
 };
+pub use recent_writes::RecentWrites;
 pub use selection::{ReadExplanation, SourceDecision};
 
 pub(crate) use live::{LiveRowState, LiveRows};
 pub(crate) use merge::{MergeStep, RowMerger};
 pub(crate) use partitions::{PartitionScanner, ScanStatus};
+pub(crate) use recent_writes::newest_timestamp;
 pub(crate) use source::{Source, SourceAccess, SourceItem};
 pub(crate) use unfiltered::{Consumer, ReadContext, UnfilteredIterator, UnfilteredRow};

@@ -31,7 +31,8 @@
 //! - Range tombstones shadowed by the partition deletion are omitted, as are markers between equal
 //!   deletions, except at slice boundaries.
 //! - Tombstones with a local deletion time before `now - gc_grace_seconds` are omitted, unless they
-//!   wait for a repair.
+//!   wait for a repair. A read of all columns of one partition keeps those of a row or deletion
+//!   with a timestamp from `now` onwards.
 //! - Cells of dropped columns are omitted, so the coordinator need not filter them.
 //! - Empty partitions are omitted.
 

@@ -333,6 +333,9 @@ impl Reconciliation {
             }
             NextItem::Marker(position) => {
                 self.merge_markers(&mut current, &position)?;
+                if let Some(recent_writes) = sink.recent_writes() {
+                    recent_writes.add_marker(&position, current.open_deletion);
+                }
                 self.current = Some(current);
                 Ok(None)
             }

@@ -10,16 +10,19 @@ use super::page::{
 use crate::error::Result;
 use crate::model::mutation::put_deletion;
 use crate::model::{
-    CanonicalRowStats, Deletion, DroppedColumns, PartitionHeader, PartitionKey, RowRef,
+    CanonicalRowStats, ColumnSet, Deletion, DroppedColumns, PartitionHeader, PartitionKey, RowRef,
     canonical_row,
 };
-use crate::read::{PartitionProgress, UnfilteredRow};
+use crate::read::{PartitionProgress, Partitions, UnfilteredRow, newest_timestamp};
 
 /// Builds a page item by item.
 pub(super) struct PageWriter {
     out: Vec<u8>,
     /// Tombstones with an earlier local deletion time are purgeable.
     gc_before: i64,
+    /// Tombstones with this timestamp or a higher one are written even if they are purgeable,
+    /// because they would shadow a conditional update that follows the read.
+    retained_since: Option<i64>,
     dropped_columns: DroppedColumns,
     /// Whether the current partition's header has been written.
     is_partition_started: bool,
@@ -44,9 +47,12 @@ impl PageWriter {
         out.put_u8(PAGE_VERSION);
         out.put_varint(u64::from(command.read.table.0));
         out.put_u8(if command.read.reversed { REVERSED } else { 0 });
+        let may_precede_update = matches!(command.read.partitions, Partitions::Single(_))
+            && matches!(command.read.columns, ColumnSet::All);
         PageWriter {
             out,
             gc_before,
+            retained_since: may_precede_update.then(|| command.read.now.saturating_mul(1_000_000)),
             dropped_columns: dropped_columns.clone(),
             is_partition_started: false,
             partition_deletion: Deletion::NONE,
@@ -84,11 +90,12 @@ impl PageWriter {
         let mut row = std::mem::take(&mut self.scratch);
         row.clear();
         if let Some(static_row) = &header.static_row {
+            let static_row = RowRef::parse(static_row)?;
             stats = canonical_row(
-                RowRef::parse(static_row)?,
+                static_row,
                 header.deletion,
                 command.read.now,
-                self.gc_before,
+                self.gc_before_for(static_row)?,
                 &command.read.columns,
                 &self.dropped_columns,
                 &mut row,
@@ -112,8 +119,15 @@ impl PageWriter {
         let (now, columns, dropped) =
             (command.read.now, &command.read.columns, &self.dropped_columns);
         let start = self.out.len();
-        let stats =
+        let mut stats =
             canonical_row(row, covering, now, self.gc_before, columns, dropped, &mut self.out)?;
+        let has_omissions = self.out.len() - start != row.bytes().len();
+        if has_omissions && self.gc_before_for(row)? != self.gc_before {
+            self.out.truncate(start);
+            let retained =
+                canonical_row(row, covering, now, i64::MIN, columns, dropped, &mut self.out)?;
+            stats.is_non_empty = retained.is_non_empty;
+        }
         if !stats.is_non_empty {
             self.out.truncate(start);
             return Ok(stats);
@@ -189,7 +203,14 @@ impl PageWriter {
 
     fn unless_purgeable(&self, deletion: Deletion) -> Deletion {
         let is_past_grace = deletion.local_deletion_time < self.gc_before;
-        if is_past_grace { Deletion::NONE } else { deletion }
+        let is_retained = self.retained_since.is_some_and(|since| deletion.timestamp >= since);
+        if is_past_grace && !is_retained { Deletion::NONE } else { deletion }
+    }
+
+    /// Returns the deletion time below which the tombstones of `row` are omitted.
+    fn gc_before_for(&self, row: RowRef<'_>) -> Result<i64> {
+        let Some(since) = self.retained_since else { return Ok(self.gc_before) };
+        Ok(if newest_timestamp(row)? >= since { i64::MIN } else { self.gc_before })
     }
 
     fn start_item(&mut self, key: &PartitionKey) {
