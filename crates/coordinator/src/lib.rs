@@ -23,6 +23,7 @@ mod timestamps;
 mod truncate;
 mod update;
 mod write;
+mod write_order;
 
 pub use batchlog::Batchlog;
 pub use batchlog_replay::BatchlogReplayer;

@@ -1,13 +1,13 @@
 //! Row selection and results for read-before-write.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
-    ColumnId, ColumnSet, Entry, KeyspaceId, LogPosition, PartitionKey, PositionRange, RowRef,
-    TableId,
+    ColumnId, ColumnSet, Entry, KeyspaceId, LogPosition, MutationRef, PartitionKey, PositionRange,
+    RowRef, TableId,
 };
-use helenus_storage::{Flow, Partitions, ReadCommand, Sink};
+use helenus_storage::{Flow, Partitions, ReadCommand, RecentWrites, Sink};
 
 use helenus_common::error::Result;
 
@@ -59,6 +59,16 @@ impl ReadSelection {
         let ((table, key), (keyspace, rows)) = self.0.pop_first()?;
         Some((keyspace, rows.command(table, key, now_seconds, tombstones_max)))
     }
+
+    /// Like [`Self::pop`], but keeps the partition, so that it can be read again.
+    pub(crate) fn peek(
+        &self,
+        now_seconds: i64,
+        tombstones_max: u64,
+    ) -> Option<(KeyspaceId, ReadCommand)> {
+        let ((table, key), (keyspace, rows)) = self.0.first_key_value()?;
+        Some((*keyspace, rows.command(*table, key.clone(), now_seconds, tombstones_max)))
+    }
 }
 
 /// The rows read for a [`ReadSelection`].
@@ -87,6 +97,29 @@ impl SelectedRows {
         self.partitions.get(&(table, key.clone()))
     }
 
+    /// Returns the newest timestamp of the data that a conditional update read and that would
+    /// shadow a part of `mutation`, whose timestamp is `timestamp`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a row or the mutation is malformed.
+    pub(crate) fn shadowing_timestamp(
+        &self,
+        mutation: &[u8],
+        timestamp: i64,
+    ) -> Result<Option<i64>> {
+        // A conditional update reads and writes one partition of one table.
+        let recent_writes = self.partitions.values().find_map(|rows| rows.recent_writes.as_ref());
+        let Some(recent_writes) = recent_writes.filter(|writes| !writes.is_empty()) else {
+            return Ok(None);
+        };
+        let mut newest = None;
+        for update in MutationRef::parse(mutation)?.tables() {
+            newest = newest.max(recent_writes.newest_conflict(&update?)?);
+        }
+        Ok(newest.filter(|newest| *newest >= timestamp))
+    }
+
     /// Returns the encoded size of all rows.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -102,7 +135,7 @@ impl SelectedRows {
 #[derive(Debug, Default)]
 pub struct RowSelection {
     /// Clustering positions.
-    rows: Vec<Vec<u8>>,
+    rows: BTreeSet<Vec<u8>>,
     /// Whether to read the partition's first row.
     first_row: bool,
 }
@@ -110,9 +143,7 @@ pub struct RowSelection {
 impl RowSelection {
     /// Selects the row at `position`.
     pub fn select_row(&mut self, position: &[u8]) {
-        if !self.rows.iter().any(|selected| selected == position) {
-            self.rows.push(position.to_vec());
-        }
+        self.rows.insert(position.to_vec());
     }
 
     /// Selects the first row. Ignored if specific rows are selected.
@@ -122,13 +153,12 @@ impl RowSelection {
 
     /// Builds the read command, which scans at most `tombstones_max` tombstones.
     fn command(
-        mut self,
+        &self,
         table: TableId,
         key: PartitionKey,
         now_seconds: i64,
         tombstones_max: u64,
     ) -> ReadCommand {
-        self.rows.sort_unstable();
         let mut slices: Vec<PositionRange> = self.rows.iter().map(|row| row_range(row)).collect();
         let mut command = ReadCommand::new(table, Partitions::Single(key), now_seconds);
         if slices.is_empty() && self.first_row {
@@ -155,9 +185,17 @@ pub struct PartitionRows {
     pub static_row: Option<Vec<u8>>,
     /// Rows by clustering position.
     pub rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// For a conditional update, the data that may shadow its write.
+    recent_writes: Option<RecentWrites>,
 }
 
 impl PartitionRows {
+    /// Creates the sink for a conditional update whose timestamp will be at least `earliest`.
+    pub(crate) fn for_conditional_update(earliest: i64) -> PartitionRows {
+        let recent_writes = Some(RecentWrites::since(earliest));
+        PartitionRows { recent_writes, ..PartitionRows::default() }
+    }
+
     /// Returns the encoded row at `position`, or the static row for `None`.
     pub fn row(&self, position: Option<&[u8]>) -> Option<&[u8]> {
         match position {
@@ -202,5 +240,9 @@ impl Sink for PartitionRows {
 
     fn end_partition(&mut self) -> Flow {
         Flow::Continue
+    }
+
+    fn recent_writes(&mut self) -> Option<&mut RecentWrites> {
+        self.recent_writes.as_mut()
     }
 }

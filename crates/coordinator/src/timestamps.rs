@@ -27,8 +27,15 @@ impl TimestampGenerator {
 
     /// Returns the next timestamp.
     pub fn next(&self) -> i64 {
-        let now = self.clock.wall_micros();
-        let next_after = |last: i64| now.max(last.saturating_add(1));
+        self.next_from(self.clock.wall_micros())
+    }
+
+    /// Returns the next timestamp that is at least `earliest`.
+    ///
+    /// `earliest` must be a time that the clock has reached, or all later writes of this node get
+    /// timestamps in the future.
+    pub(crate) fn next_from(&self, earliest: i64) -> i64 {
+        let next_after = |last: i64| earliest.max(last.saturating_add(1));
         let previous = self
             .last
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next_after(last)));

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use cql_lite::wire::{Consistency, WriteType};
 use helenus_common::context::RequestContext;
@@ -16,7 +17,7 @@ use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 use crate::locks::{LockKey, PartitionGuard};
 use crate::paxos::message::Partition;
 use crate::paxos::{Proposer, TransactionKind};
-use crate::read::{Read, ReadParams, ReadTask, RequestMonitor, is_finished};
+use crate::read::{Read, ReadParams, ReadTask, RequestMonitor};
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
 use crate::write::{WriteOptions, WriteStart};
@@ -45,6 +46,9 @@ pub struct UpdateParams {
     pub write_type: WriteType,
     /// The write timestamp, in microseconds. Ignored for CAS, where the coordinator assigns it.
     pub timestamp: i64,
+    /// The default timestamp of the request, if the client sent one. CAS uses it to order its write
+    /// before the client's next one.
+    pub client_timestamp: Option<i64>,
     /// The time at which cells are considered expired, in seconds.
     pub now_seconds: i64,
     /// Maximum number of tombstones that the read of one partition may scan.
@@ -81,7 +85,13 @@ pub struct PendingUpdate<U: Update> {
     locks: Option<PartitionGuard>,
     /// For a conditional update, its partition and serial consistency level.
     condition: Option<(Partition, Consistency)>,
-    /// The partitions that have not been read yet.
+    /// For a conditional update that skips Paxos, the lowest timestamp that it may use.
+    earliest_timestamp: i64,
+    /// The time to wait before it reads again, because data from the future would shadow its write.
+    retry_delay: Duration,
+    /// The sum of its earlier delays.
+    conflict_wait: Duration,
+    /// The partitions that have not been read yet. That of a conditional update stays.
     selection: ReadSelection,
     current_read: Option<(Read, PartitionRows)>,
     rows: SelectedRows,
@@ -147,6 +157,9 @@ impl Coordinator {
             epoch: self.metadata.epoch(),
             locks: None,
             condition,
+            earliest_timestamp: i64::MIN,
+            retry_delay: Duration::ZERO,
+            conflict_wait: Duration::ZERO,
             selection,
             current_read: None,
             rows: SelectedRows::default(),
@@ -161,10 +174,10 @@ impl Coordinator {
         if pending.locks.is_some() {
             pending.status = pending.read_and_write(self, context, budget)?;
         }
-        match is_finished(&pending.status) {
-            true => pending.into_outcome().map(UpdateStart::Ready),
-            false => Ok(UpdateStart::Deferred(Box::new(pending))),
+        if pending.result.is_some() {
+            return pending.into_outcome().map(UpdateStart::Ready);
         }
+        Ok(UpdateStart::Deferred(Box::new(pending)))
     }
 }
 
@@ -185,23 +198,39 @@ impl<U: Update> PendingUpdate<U> {
         context: &RequestContext,
         monitor: &mut impl RequestMonitor,
     ) -> Result<UpdateOutcome<U>> {
-        if self.locks.is_none() && self.is_lockable(coordinator) {
-            context.trace_event(|| "Waiting for a partition lock".to_owned());
-            let keys: Vec<LockKey> = self.selection.lock_keys().collect();
-            let locks = coordinator.locks.lock(&keys).await;
-            self.locks = Some(locks).filter(|_| !needs_paxos(coordinator, &self.condition));
+        while self.result.is_none() {
+            if !self.retry_delay.is_zero() {
+                let delay = std::mem::take(&mut self.retry_delay);
+                coordinator.runtime.sleep(delay).await;
+                self.conflict_wait += delay;
+                self.status = Poll::Pending;
+            }
+            if self.locks.is_none() && self.is_lockable(coordinator) {
+                context.trace_event(|| "Waiting for a partition lock".to_owned());
+                let keys: Vec<LockKey> = self.selection.lock_keys().collect();
+                let locks = coordinator.locks.lock(&keys).await;
+                if !needs_paxos(coordinator, &self.condition) {
+                    self.locks = Some(locks);
+                }
+            }
+            let UpdateParams { now_seconds, tombstones_max, .. } = self.params;
+            if self.locks.is_none()
+                && let Some((partition, consistency)) = self.condition.take()
+                && let Some((_, command)) = self.selection.pop(now_seconds, tombstones_max)
+            {
+                let proposer = Proposer::new(
+                    coordinator,
+                    context,
+                    partition,
+                    consistency,
+                    TransactionKind::Write,
+                );
+                return proposer.write(command, self.update, self.params).await;
+            }
+            let status = std::mem::replace(&mut self.status, Poll::Pending);
+            self = coordinator.complete_read(context, self, status, monitor).await?;
         }
-        let UpdateParams { now_seconds, tombstones_max, .. } = self.params;
-        if self.locks.is_none()
-            && let Some((partition, consistency)) = self.condition.take()
-            && let Some((_, command)) = self.selection.pop(now_seconds, tombstones_max)
-        {
-            let proposer =
-                Proposer::new(coordinator, context, partition, consistency, TransactionKind::Write);
-            return proposer.write(command, self.update, self.params).await;
-        }
-        let status = std::mem::replace(&mut self.status, Poll::Pending);
-        coordinator.complete_read(context, self, status, monitor).await?.into_outcome()
+        self.into_outcome()
     }
 
     /// Returns whether this node's locks can serialize the update.
@@ -234,10 +263,15 @@ impl<U: Update> PendingUpdate<U> {
                 {
                     self.rows.insert(table, key, rows, position);
                 }
+                if self.condition.is_some() {
+                    break;
+                }
             }
-            let Some((keyspace, command)) = self.selection.pop(now_seconds, tombstones_max) else {
-                break;
+            let next = match self.condition {
+                Some(_) => self.selection.peek(now_seconds, tombstones_max),
+                None => self.selection.pop(now_seconds, tombstones_max),
             };
+            let Some((keyspace, command)) = next else { break };
             let read = match write_type {
                 // This node is the partition's only replica, or it updates only its own shards.
                 WriteType::Cas | WriteType::Counter => Read::local(keyspace, command),
@@ -256,25 +290,76 @@ impl<U: Update> PendingUpdate<U> {
                     coordinator.read(context, keyspace, command, params)?
                 }
             };
-            self.current_read = Some((read, PartitionRows::default()));
+            let mut rows = PartitionRows::default();
+            if self.condition.is_some() {
+                self.earliest_timestamp =
+                    coordinator.earliest_timestamp(self.params.client_timestamp);
+                rows = PartitionRows::for_conditional_update(self.earliest_timestamp);
+            }
+            self.current_read = Some((read, rows));
         }
-        let timestamp = match &self.condition {
-            // Assigned under the locks, so that a later conditional write always has a larger
-            // timestamp.
-            Some((partition, _)) => coordinator.sole_replica_timestamp(partition)?,
-            None => self.params.timestamp,
-        };
-        let (mutations, output) = self.update.apply(&self.rows, timestamp)?;
-        let records: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
-        let locks = self.locks.take();
-        let write = if records.is_empty() {
-            Ok(WriteStart::Local(self.rows.newest_position()))
+        if self.condition.is_some() {
+            self.write_conditional(coordinator, context)?;
         } else {
-            let options = WriteOptions::new(consistency, write_type, records.len());
-            coordinator.write_locked(context, &records, self.epoch, options, locks)
-        };
-        self.result = Some((output, write));
+            let (mutations, output) = self.update.apply(&self.rows, self.params.timestamp)?;
+            self.result = Some((output, self.write(coordinator, context, &mutations)));
+        }
         Ok(Poll::Ready(ReadStatus::Done))
+    }
+
+    /// Submits a conditional write with a timestamp above the data that it replaces. If the clock
+    /// has not reached that yet, releases the lock and sets `retry_delay` instead.
+    fn write_conditional(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        context: &RequestContext,
+    ) -> Result<()> {
+        while let Some((partition, _)) = &self.condition {
+            // Assigned under the lock, so that a later conditional write has a higher timestamp.
+            let timestamp =
+                coordinator.sole_replica_timestamp(partition, self.earliest_timestamp)?;
+            let (mutations, output) = self.update.apply(&self.rows, timestamp)?;
+            let conflict = match mutations.first() {
+                Some(mutation) => self.rows.shadowing_timestamp(mutation, timestamp)?,
+                None => None,
+            };
+            let Some(conflict) = conflict else {
+                let mut write = self.write(coordinator, context, &mutations);
+                if !mutations.is_empty() {
+                    let client = self.params.client_timestamp;
+                    write = write.map(|write| coordinator.delay_response(write, timestamp, client));
+                }
+                self.result = Some((output, write));
+                break;
+            };
+            context.trace_event(|| format!("Data with timestamp {conflict} shadows the update"));
+            self.retry_delay =
+                coordinator.conflict_delay(partition.table, conflict, self.conflict_wait)?;
+            if !self.retry_delay.is_zero() {
+                self.locks = None;
+                self.rows = SelectedRows::default();
+                break;
+            }
+            self.earliest_timestamp = conflict.saturating_add(1);
+        }
+        Ok(())
+    }
+
+    /// Submits `mutations`, and passes the locks to the write.
+    fn write(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        context: &RequestContext,
+        mutations: &[Vec<u8>],
+    ) -> Result<WriteStart> {
+        let locks = self.locks.take();
+        if mutations.is_empty() {
+            return Ok(WriteStart::Local(self.rows.newest_position()));
+        }
+        let UpdateParams { consistency, write_type, .. } = self.params;
+        let records: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
+        let options = WriteOptions::new(consistency, write_type, records.len());
+        coordinator.write_locked(context, &records, self.epoch, options, locks)
     }
 
     fn into_outcome(self) -> Result<UpdateOutcome<U>> {

@@ -119,6 +119,7 @@ impl CounterLeader {
             consistency: request.consistency,
             write_type: WriteType::Counter,
             timestamp: context.timestamp_micros,
+            client_timestamp: None,
             now_seconds: context.timestamp_micros.div_euclid(1_000_000),
             tombstones_max: self.tombstones_max,
         };

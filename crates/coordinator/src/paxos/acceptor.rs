@@ -277,13 +277,17 @@ impl Coordinator {
             )
     }
 
-    /// Returns the timestamp for a conditional write that skips Paxos. It exceeds those of all
-    /// earlier transactions on the partition.
-    pub(crate) fn sole_replica_timestamp(&self, partition: &Partition) -> Result<i64> {
+    /// Returns the timestamp for a conditional write that skips Paxos. It is at least `earliest`,
+    /// and exceeds those of all earlier transactions on the partition.
+    pub(crate) fn sole_replica_timestamp(
+        &self,
+        partition: &Partition,
+        earliest: i64,
+    ) -> Result<i64> {
         let store = &self.paxos.store;
         let bounds = store.bounds(&self.metadata.state(), partition.keyspace);
         let floor = store.sole_replica_floor(&bounds, partition.key.token);
-        let timestamp = floor.next().max(Ballot(self.timestamps.next()));
+        let timestamp = floor.next().max(Ballot(self.timestamps.next_from(earliest)));
         // A standalone node has no other coordinators.
         if self.peers().is_some() || timestamp == floor.next() {
             store.record_local_write(partition, timestamp)?;

@@ -46,6 +46,8 @@ const RESERVATION_ROUNDS: u32 = 4;
 const RESERVATION_MIN: Duration = Duration::from_millis(10);
 /// The longest backoff is this fraction of the request's timeout.
 const BACKOFFS_PER_TIMEOUT: u32 = 8;
+/// Maximum distance by which a ballot is put ahead of the clock to outrun concurrent plain writes.
+const BALLOT_LEAD_MAX_MICROS: i64 = 10_000;
 
 /// The first pages of a read, from a quorum of replicas. Together they contain every value that was
 /// chosen before the read.
@@ -82,6 +84,8 @@ enum Interruption {
     Round(RoundError),
     /// The attempt completed an earlier proposal, or a probe was inconclusive.
     Restart,
+    /// Data with this timestamp would shadow the value.
+    Shadowed(i64),
     Failed(Error),
 }
 
@@ -131,6 +135,8 @@ pub(crate) struct Proposer {
     backoffs: u32,
     /// Retries since the last backoff.
     immediate_retries: u32,
+    /// The time spent waiting for the clock to pass data that would shadow the value.
+    conflict_wait: Duration,
     /// The place at the head of this node's queue for the partition.
     turn: Option<PartitionGuard>,
 }
@@ -156,6 +162,7 @@ impl Proposer {
             contentions: 0,
             backoffs: 0,
             immediate_retries: 0,
+            conflict_wait: Duration::ZERO,
             turn: None,
         }
     }
@@ -267,8 +274,8 @@ impl Proposer {
         }
         // No candidate has been chosen, and the next proposal supersedes the remaining ones.
         candidates.retain(|candidate| candidate.proposal.origin > decided);
-        let rows = self.read_rows(command, pages).await?;
         let origin = ballot.unwrap_or_default();
+        let rows = self.read_rows(command, pages, origin).await?;
         let (mut mutations, output) = update.apply(&rows, origin.0)?;
         let mutation = Bytes::from(mutations.pop().unwrap_or_default());
         if mutation.is_empty() {
@@ -277,6 +284,10 @@ impl Proposer {
             return Ok((origin, Candidate { proposal, rows, output }));
         }
         self.check_committable(&electorate, &mutation, mutations.is_empty(), params.consistency)?;
+        if let Some(timestamp) = rows.shadowing_timestamp(&mutation, origin.0)? {
+            self.release(&electorate, ballot, history);
+            return Err(Interruption::Shadowed(timestamp));
+        }
         let proposal = self.proposal(&electorate, origin, history, mutation);
         let candidate = Candidate { proposal: proposal.clone(), rows, output };
         match self.propose(&electorate, origin, proposal).await {
@@ -332,14 +343,16 @@ impl Proposer {
         let commit = self.commit(ballot, proposal, params.consistency);
         // The next prepare follows the commit on every connection.
         self.turn = None;
-        commit.await.map_err(|error| match *error.kind {
+        let position = commit.await.map_err(|error| match *error.kind {
             ErrorKind::WriteTimeout { .. } | ErrorKind::WriteFailure { .. } => error,
             _ => {
                 let records = [&*proposal.mutation];
                 let counts = self.coordinator.initial_response_counts(&records, params.consistency);
                 indeterminate_error(&error.message, WriteType::Simple, counts)
             }
-        })
+        })?;
+        self.coordinator.wait_for_response_time(proposal.origin.0, params.client_timestamp).await;
+        Ok(position)
     }
 
     /// Sends a commit at once, and returns a future for its acknowledgement.
@@ -492,7 +505,12 @@ impl Proposer {
         QuorumPages { placement_epoch: electorate.state.required_epoch(), replicas, pages }
     }
 
-    async fn read_rows(&self, command: &ReadCommand, pages: QuorumPages) -> Result<SelectedRows> {
+    async fn read_rows(
+        &self,
+        command: &ReadCommand,
+        pages: QuorumPages,
+        ballot: Ballot,
+    ) -> Result<SelectedRows> {
         let params = ReadParams {
             consistency: self.consistency,
             speculative_retry: "99p",
@@ -504,7 +522,7 @@ impl Proposer {
         let (coordinator, context, Partition { keyspace, table, key }) =
             (&self.coordinator, &self.context, &self.partition);
         let read = coordinator.read_pages(context, *keyspace, command.clone(), params, pages)?;
-        let mut task = Box::new(RowsRead(read, PartitionRows::default()));
+        let mut task = Box::new(RowsRead(read, PartitionRows::for_conditional_update(ballot.0)));
         let status =
             task.advance(coordinator, context, &mut (), &mut Budget::new(SMALL_BUDGET_UNITS))?;
         let RowsRead(read, partition) =
@@ -630,8 +648,27 @@ impl Proposer {
             }
             Interruption::Round(RoundError::Preempted(ballot)) => self.back_off(ballot).await,
             Interruption::Restart => self.wait_for_turn().await?,
+            Interruption::Shadowed(timestamp) => self.pass_timestamp(timestamp).await?,
         }
         if self.time_remaining().is_zero() { Err(self.contention_timeout()) } else { Ok(()) }
+    }
+
+    /// Makes the next ballot exceed `timestamp`, once the clock has.
+    async fn pass_timestamp(&mut self, timestamp: i64) -> Result<()> {
+        self.context.trace_event(|| format!("Data with timestamp {timestamp} shadows the update"));
+        let Coordinator { clock, runtime, .. } = &*self.coordinator;
+        let delay =
+            self.coordinator.conflict_delay(self.partition.table, timestamp, self.conflict_wait)?;
+        self.conflict_wait += delay;
+        if !delay.is_zero() {
+            runtime.sleep(delay.min(self.time_remaining())).await;
+        }
+        // A stream of plain writes would overtake the next ballot by as much as this one.
+        let overtaken_by = timestamp.saturating_sub(self.highest.0);
+        let lead = overtaken_by.saturating_mul(2).min(BALLOT_LEAD_MAX_MICROS);
+        let ballot = timestamp.max(clock.wall_micros().saturating_add(lead));
+        self.highest = self.highest.max(Ballot(ballot));
+        Ok(())
     }
 
     fn record_preemption(&mut self, preempted_by: Ballot) {

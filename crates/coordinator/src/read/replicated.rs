@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use helenus_storage::model::{LogPosition, PartitionKey, RowRef, Slice};
 use helenus_storage::replica::PagingPosition;
-use helenus_storage::{Budget, Flow, ReadStatus, Sink};
+use helenus_storage::{Budget, Flow, ReadStatus, RecentWrites, Sink};
 
 use super::concurrency::ConcurrencyFactor;
 use super::context::ReadContext;
@@ -296,5 +296,9 @@ impl Sink for TrackingSink<'_> {
 
     fn end_partition(&mut self) -> Flow {
         self.sink.end_partition()
+    }
+
+    fn recent_writes(&mut self) -> Option<&mut RecentWrites> {
+        self.sink.recent_writes()
     }
 }

@@ -16,7 +16,7 @@ use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, RowRef, Slic
 use helenus_storage::replica::{PagingPosition, ReplicaCommand, ScanCounts};
 use helenus_storage::{
     BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadStatus, ReadTracker,
-    RowSelection, Sink,
+    RecentWrites, RowSelection, Sink,
 };
 use helenus_telemetry::Span;
 
@@ -115,6 +115,10 @@ impl Sink for HandoverSink<'_> {
 
     fn end_partition(&mut self) -> Flow {
         self.sink.end_partition()
+    }
+
+    fn recent_writes(&mut self) -> Option<&mut RecentWrites> {
+        self.sink.recent_writes()
     }
 }
 

@@ -153,6 +153,7 @@ impl WriteRequest<'_> {
             consistency: self.request.options.consistency,
             write_type,
             timestamp: self.timestamp,
+            client_timestamp: self.request.options.timestamp,
             now_seconds: self.request.now_seconds(),
             tombstones_max: self.request.services.guardrails.limits.tombstone.fail(),
         }
@@ -167,6 +168,10 @@ impl WriteRequest<'_> {
     ) -> Result<Execution> {
         let Request { services, context, options, .. } = *self.request;
         let is_conditional = write_type == WriteType::Cas;
+        // A conditional batch also reads the rows that it only writes, to see what would shadow
+        // them. With only static conditions, its result needs the partition's first row instead.
+        let reads_written_rows =
+            self.statements.iter().any(|statement| statement.plan.has_row_conditions());
         let mut selection = ReadSelection::default();
         let mut statements = Vec::with_capacity(self.statements.len());
         for WriteStatement { plan, bindings } in self.statements {
@@ -175,7 +180,8 @@ impl WriteRequest<'_> {
             }
             let keyspace = self.request.keyspace_id(&plan.table)?;
             if is_conditional || plan.requires_read() {
-                plan.select_reads(keyspace, &self.request.environment(bindings), &mut selection)?;
+                let environment = self.request.environment(bindings);
+                plan.select_reads(keyspace, &environment, reads_written_rows, &mut selection)?;
             }
             statements.push((Arc::clone(plan), bindings.to_owned(), keyspace));
         }

@@ -244,12 +244,13 @@ impl ModifyPlan {
         &self,
         keyspace: KeyspaceId,
         environment: &Environment<'_>,
+        reads_written_rows: bool,
         selection: &mut ReadSelection,
     ) -> Result<()> {
         let reads_rows = self.regulars.iter().any(|operation| operation.action.requires_read());
         for key in self.partition_keys(environment)? {
             let rows = selection.partition(keyspace, self.table.id, key);
-            if reads_rows || self.has_row_conditions() {
+            if reads_rows || reads_written_rows {
                 for position in self.positions(environment)? {
                     rows.select_row(&position);
                 }

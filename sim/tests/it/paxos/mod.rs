@@ -6,6 +6,7 @@ mod performance;
 mod range_movement;
 mod state;
 mod statements;
+mod timestamps;
 
 use std::cell::RefCell;
 use std::rc::Rc;
