@@ -329,6 +329,11 @@ fn compile_ordering(
                 definition.name
             )));
         }
+        if sort.iter().any(
+            |earlier: &SortColumn| matches!(earlier.key, SortKey::Column(other) if other == column),
+        ) {
+            continue;
+        }
         while next_column < column.index
             && restrictions.has_equality(ColumnRef { index: next_column, ..column })
         {
@@ -341,7 +346,9 @@ fn compile_ordering(
             ));
         }
         next_column += 1;
-        let descending = ordering.direction == Direction::Descending;
+        // As in Cassandra, a repeated column keeps its first place and takes its last direction.
+        let last = statement.order_by.iter().rfind(|other| other.selector == ordering.selector);
+        let descending = last.unwrap_or(ordering).direction == Direction::Descending;
         let is_reversed = descending != definition.descending;
         if reversed.is_some_and(|reversed| reversed != is_reversed) {
             return Err(Error::invalid("Unsupported order by relation"));
