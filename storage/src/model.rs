@@ -27,7 +27,8 @@ pub use ids::{ColumnId, KeyspaceId, LogPosition, SsTableId, TableId, Token};
 pub use key::{MAX_KEY_BYTES, PartitionBound, PartitionKey, PartitionKeyRef, PartitionLabel};
 pub(crate) use merge::is_permanently_live;
 pub use merge::{
-    CanonicalRowStats, LiveRowStats, canonical_row, live_row, live_row_ref, merge_rows, purge_row,
+    CanonicalRowStats, LiveRowStats, ReadTime, canonical_row, live_row, live_row_ref, merge_rows,
+    purge_row,
 };
 pub use mutation::{MutationBuilder, MutationRef, TableUpdateRef};
 pub use position::PositionRange;

@@ -80,7 +80,7 @@ use crate::error::{Error, Result};
 use crate::log::CommitLog;
 use crate::manifest::{Edit, Manifest};
 use crate::metrics::Metrics;
-use crate::model::{KeyspaceId, LogPosition, TableId, Token};
+use crate::model::{KeyspaceId, LogPosition, ReadTime, TableId, Token};
 use crate::options::{Options, TableOptions};
 use crate::read::{
     BlockList, Budget, Cursor, ReadCommand, ReadContext, ReadExplanation, ReadStatus, Sink,
@@ -341,7 +341,6 @@ impl Engine {
         budget: &mut Budget,
     ) -> Result<ReadStatus> {
         let inner = &self.inner;
-        let context = ReadContext { cache: &inner.cache, metrics: &inner.metrics };
         let tables = inner.tables.load();
         let table = tables.get(&command.table).ok_or_else(|| table_not_found(command.table))?;
         if !cursor.iterator.is_suspended() {
@@ -349,6 +348,7 @@ impl Engine {
             inner.metrics.reads.add(1);
         }
         table.begin_read(&mut cursor.tracker, &command.partitions, &*inner.clock);
+        let context = self.read_context(table, command);
         let outcome = cursor.run(&table.view, command, sink, budget, &context);
         if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
             let sstables = cursor.iterator.sstable_count();
@@ -362,7 +362,6 @@ impl Engine {
     /// The page is ready on `ReadStatus::Done` (complete) and `ReadStatus::Stopped` (a limit was reached).
     pub fn read_replica(&self, read: &mut ReplicaRead, budget: &mut Budget) -> Result<ReadStatus> {
         let inner = &self.inner;
-        let context = ReadContext { cache: &inner.cache, metrics: &inner.metrics };
         let tables = inner.tables.load();
         let id = read.command().read.table;
         let table = tables.get(&id).ok_or_else(|| table_not_found(id))?;
@@ -374,10 +373,10 @@ impl Engine {
             }
         }
         table.begin_read(&mut tracker, &read.command().read.partitions, &*inner.clock);
+        let context = self.read_context(table, &read.command().read);
         let gc_before = |read: &ReadCommand| {
             let (first, last) = read.partitions.token_bounds();
-            let past_grace = read.now.saturating_sub(table.options.load().gc_grace_seconds);
-            past_grace.min(table.repaired_before(first, last))
+            context.time.counted_from.min(table.repaired_before(first, last))
         };
         let outcome = read.run(&table.view, gc_before, budget, &context);
         if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
@@ -386,6 +385,13 @@ impl Engine {
         }
         read.tracker = tracker;
         self.record_read_outcome(table, outcome)
+    }
+
+    #[inline]
+    fn read_context(&self, table: &Table, command: &ReadCommand) -> ReadContext<'_> {
+        let counted_from = command.now.saturating_sub(table.options.load().gc_grace_seconds);
+        let time = ReadTime { now: command.now, counted_from };
+        ReadContext { cache: &self.inner.cache, metrics: &self.inner.metrics, time }
     }
 
     fn record_read_outcome(

@@ -12,8 +12,8 @@ use super::{Engine, EngineInner, Table, TableView};
 use crate::error::{Error, Result};
 use crate::model::{
     Cell, ColumnId, ColumnSet, Deletion, DroppedColumns, Entry, LogPosition, PartitionBound,
-    PartitionHeader, PositionRange, RowBuilder, RowRef, Slice, Span, SpanBound, TableId, Token,
-    UnfilteredRef, canonical_row, is_permanently_live,
+    PartitionHeader, PositionRange, ReadTime, RowBuilder, RowRef, Slice, Span, SpanBound, TableId,
+    Token, UnfilteredRef, canonical_row, is_permanently_live,
 };
 use crate::read::{
     BlockList, Budget, PartitionScanner, Partitions, ReadCommand, RowMerger, ScanStatus, Source,
@@ -415,8 +415,9 @@ impl RowFilter {
         if !is_unchanged {
             scratch.clear();
             let (ScanOptions { now, gc_before }, all) = (*options, &ColumnSet::All);
+            let time = ReadTime::at(now);
             let stats =
-                canonical_row(row, covering, now, gc_before, all, dropped_columns, scratch)?;
+                canonical_row(row, covering, time, gc_before, all, dropped_columns, scratch)?;
             if !stats.is_non_empty {
                 return Ok(None);
             }

@@ -16,6 +16,9 @@ use crate::read::{Budget, IndexLookup, Partitions, ReadCommand, RowKey, SourceAc
 use crate::sstable::{BlockAccess, ReadStop, SsTable};
 
 const SMALL_PARTITION_BYTES_MAX: u64 = 1 << 20;
+/// The keys that a join rejects before it proposes one anyway. A read can end its page only at a
+/// candidate, so lookups that rarely intersect would otherwise hold it for the whole range.
+const REJECTED_KEYS_MAX: u32 = 64;
 
 /// The reason that a search returned early. Unless it failed, repeating the call resumes it.
 pub(crate) enum Suspend {
@@ -85,6 +88,8 @@ pub(crate) struct IndexSearch {
     unions: Vec<Union>,
     /// The last target, and the key up to which no candidate follows it.
     skipped: Option<(RowKey, RowKey)>,
+    /// The keys rejected since the last candidate.
+    rejected_keys: u32,
 }
 
 /// The matches of one lookup in all sources.
@@ -163,7 +168,7 @@ impl IndexSearch {
         // A single term is cheapest, and may rule out every row before a range is evaluated.
         unions.sort_by_key(|union| !union.query.is_single_term());
         metrics.index_searches.add(u64::from(!unions.is_empty()));
-        (!unions.is_empty()).then_some(IndexSearch { unions, skipped: None })
+        (!unions.is_empty()).then_some(IndexSearch { unions, skipped: None, rejected_keys: 0 })
     }
 
     /// Returns whether candidates are single rows rather than whole partitions.
@@ -180,7 +185,7 @@ impl IndexSearch {
     }
 
     /// Returns the first candidate at or after `target` and before `end`. An empty position means
-    /// that the partition may have candidates.
+    /// that the partition may have candidates. A few candidates satisfy only some of the lookups.
     pub(crate) fn seek(
         &mut self,
         target: &RowKey,
@@ -193,7 +198,8 @@ impl IndexSearch {
         };
         let (mut agreeing, mut next_union) = (0, 0);
         while !end.is_before(candidate.partition.as_ref()) {
-            if agreeing == self.unions.len() {
+            if agreeing == self.unions.len() || self.rejected_keys >= REJECTED_KEYS_MAX {
+                self.rejected_keys = 0;
                 return Ok(Some(candidate.clone()));
             }
             let Some(next) = self.unions[next_union].seek(candidate, end, access)? else { break };
@@ -202,9 +208,11 @@ impl IndexSearch {
                 agreeing += 1;
             } else {
                 (*candidate, agreeing) = (next, 1);
+                self.rejected_keys += 1;
                 access.advance()?;
             }
         }
+        self.rejected_keys = 0;
         Ok(None)
     }
 }

@@ -59,6 +59,12 @@ impl MemPartition {
         }
     }
 
+    /// Returns whether `deletion` is known to shadow every row and range tombstone.
+    pub(crate) fn is_shadowed_by(&self, deletion: Deletion) -> bool {
+        let StoredPartition::Wide(wide) = &self.slot else { return false };
+        wide.rows_shadowed_above.max(wide.range_timestamp_max) < deletion.timestamp
+    }
+
     /// Iterates over the rows and range tombstone markers in `range`, in either direction. See
     /// [`Unfiltered`] for how range tombstones are clipped.
     pub fn iter(&self, range: &PositionRange, reversed: bool) -> MemIter {
@@ -74,6 +80,7 @@ impl MemPartition {
                     rows,
                     is_row_consumed: false,
                     markers: markers.peekable(),
+                    open_deletion: Deletion::NONE,
                 };
                 Inner::Wide(Box::new(iter))
             }
@@ -99,9 +106,31 @@ struct WideIter {
     /// can be borrowed.
     is_row_consumed: bool,
     markers: Peekable<Markers>,
+    /// The range deletion that the last marker opened.
+    open_deletion: Deletion,
 }
 
 impl MemIter {
+    /// Seeks to the next marker if the open range tombstone shadows all rows before it. The
+    /// iterator must belong to `partition`, and end where `range` does.
+    pub(crate) fn skip_shadowed(&mut self, partition: &MemPartition, range: &PositionRange) {
+        let (Inner::Wide(iter), StoredPartition::Wide(wide)) = (&mut self.0, &partition.slot)
+        else {
+            return;
+        };
+        if wide.survivors_shadowed_above >= iter.open_deletion.timestamp {
+            return;
+        }
+        let Some(marker) = iter.markers.peek() else { return };
+        let position = marker.position().clone();
+        iter.rows = if iter.reversed {
+            wide.rows.range(range.start.clone(), position, true)
+        } else {
+            wide.rows.range(position, range.end.clone(), false)
+        };
+        iter.is_row_consumed = false;
+    }
+
     /// Borrows the next item, with a flag that is set if it is known to be the last. An item that
     /// cannot be borrowed from the memtable is stored in `slot`.
     #[inline]
@@ -166,7 +195,11 @@ impl WideIter {
 
     fn next(&mut self) -> Option<Result<Unfiltered>> {
         if self.is_marker_next() {
-            return self.markers.next().map(Ok);
+            let marker = self.markers.next()?;
+            if let Unfiltered::Marker { before, after, .. } = marker {
+                self.open_deletion = if self.reversed { before } else { after };
+            }
+            return Some(Ok(marker));
         }
         let entry = self.rows.peek()?;
         let item = entry.row().map(|row| Unfiltered::Row { position: entry.position_slice(), row });

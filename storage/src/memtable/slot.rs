@@ -6,7 +6,7 @@ use helenus_platform::codec::{Put, Reader};
 
 use crate::error::{Error, Result};
 use crate::memtable::row::{RowEntry, replace_block};
-use crate::memtable::summary::UpdateSummary;
+use crate::memtable::summary::{UpdateSummary, shadowed_above};
 use crate::model::tree::Tree;
 use crate::model::{
     Deletion, LogPosition, PositionRange, RangeTombstones, RowRef, Slice, TableUpdateRef, memory,
@@ -16,6 +16,9 @@ use crate::model::{
 /// Size above which a packed partition becomes wide, so that a large row is not copied on every
 /// write.
 const PACKED_BYTES_MAX: usize = 4096;
+
+/// The rows from which a partition deletion that shadows them all frees them. Reads walk fewer.
+const DELETED_ROWS_FREED_MIN: usize = 64;
 
 /// A validated update to one partition.
 #[derive(Clone, Copy, Debug)]
@@ -91,7 +94,7 @@ impl StoredPartition {
                 replace_block(&mut packed.0, scratch);
                 return Ok(());
             }
-            *self = StoredPartition::Wide(Arc::new(WidePartition::unpack(packed, scratch)));
+            *self = StoredPartition::Wide(Arc::new(WidePartition::unpack(packed, scratch)?));
         }
         match self {
             StoredPartition::Wide(wide) => Arc::make_mut(wide).apply(write, scratch),
@@ -217,6 +220,13 @@ pub(super) struct WidePartition {
     pub(super) static_row: Option<RowEntry>,
     pub(super) rows: Tree<RowEntry>,
     pub(super) range_tombstones: RangeTombstones,
+    /// A deletion with a higher timestamp shadows all of `rows`.
+    pub(super) rows_shadowed_above: i64,
+    /// The highest timestamp in `range_tombstones`.
+    pub(super) range_timestamp_max: i64,
+    /// Like `rows_shadowed_above`, for the rows that lie under a range tombstone but may be too new
+    /// for it. One of `range_tombstones` with a higher timestamp shadows every row under it.
+    pub(super) survivors_shadowed_above: i64,
     /// Heap bytes referenced by `rows` and `static_row`.
     row_heap_bytes: usize,
 }
@@ -230,25 +240,33 @@ impl WidePartition {
             static_row: None,
             rows: Tree::default(),
             range_tombstones: RangeTombstones::new(),
+            rows_shadowed_above: i64::MIN,
+            range_timestamp_max: i64::MIN,
+            survivors_shadowed_above: i64::MIN,
             row_heap_bytes: 0,
         }
     }
 
-    fn unpack(packed: &PackedPartition, scratch: &mut Vec<u8>) -> WidePartition {
+    fn unpack(packed: &PackedPartition, scratch: &mut Vec<u8>) -> Result<WidePartition> {
         let row = RowEntry::new(packed.position(), packed.row(), scratch);
         let mut wide = WidePartition::new(Slice::copy(packed.key()));
         wide.newest_log_position = packed.newest_log_position();
         wide.row_heap_bytes = row.heap_bytes();
+        wide.rows_shadowed_above = shadowed_above(packed.row())?;
         wide.rows.insert(row);
-        wide
+        Ok(wide)
     }
 
     fn apply(&mut self, write: &PartitionWrite<'_>, scratch: &mut Vec<u8>) -> Result<()> {
         self.newest_log_position = self.newest_log_position.max(write.position);
-        self.deletion = self.deletion.newer(write.update.partition_deletion());
+        if write.summary.has_partition_deletion {
+            self.delete(write.update.partition_deletion());
+        }
         for range in write.update.range_tombstones() {
             let (start, end, deletion) = range?;
             self.range_tombstones.add(&PositionRange::new(start.into(), end.into()), deletion);
+            self.range_timestamp_max = self.range_timestamp_max.max(deletion.timestamp);
+            self.record_covered_rows(self.rows_shadowed_above, deletion);
         }
         if let Some(row) = write.update.static_row().filter(|_| write.summary.has_static_row) {
             let row = RowRef::parse(row)?;
@@ -268,9 +286,32 @@ impl WidePartition {
         }
         for row in write.rows() {
             let (position, row) = row?;
+            let timestamp = write.summary.rows_shadowed_above;
+            self.rows_shadowed_above = self.rows_shadowed_above.max(timestamp);
+            if !self.range_tombstones.is_empty() {
+                self.record_covered_rows(timestamp, self.range_tombstones.covering(position));
+            }
             self.add_row(position, row, scratch)?;
         }
         Ok(())
+    }
+
+    /// Applies a partition deletion. Reads could not skip its rows once newer ones lie among them.
+    fn delete(&mut self, deletion: Deletion) {
+        self.deletion = self.deletion.newer(deletion);
+        if self.rows.len() >= DELETED_ROWS_FREED_MIN
+            && self.rows_shadowed_above < deletion.timestamp
+        {
+            std::mem::take(&mut self.rows).free();
+            self.row_heap_bytes = self.static_row.as_ref().map_or(0, RowEntry::heap_bytes);
+        }
+    }
+
+    /// Records that rows with timestamps up to `timestamp` may lie under a range `deletion`.
+    fn record_covered_rows(&mut self, timestamp: i64, deletion: Deletion) {
+        if !deletion.is_none() && timestamp >= deletion.timestamp {
+            self.survivors_shadowed_above = self.survivors_shadowed_above.max(timestamp);
+        }
     }
 
     fn add_row(&mut self, position: &[u8], row: RowRef<'_>, scratch: &mut Vec<u8>) -> Result<()> {

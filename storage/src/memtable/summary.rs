@@ -17,6 +17,8 @@ pub(crate) struct UpdateSummary<'a> {
     pub(super) has_partition_deletion: bool,
     pub(super) has_range_tombstones: bool,
     pub(super) timestamps: TimestampRange,
+    /// A deletion with a higher timestamp shadows all rows of the update.
+    pub(super) rows_shadowed_above: i64,
 }
 
 impl<'a> UpdateSummary<'a> {
@@ -38,7 +40,6 @@ impl<'a> UpdateSummary<'a> {
             false => check_row(row, timestamps),
         };
         let mut timestamps = TimestampRange::NONE;
-        timestamps.add_deletion(update.partition_deletion());
         let mut has_static_row = false;
         if let Some(row) = update.static_row() {
             let row = RowRef::parse(row)?;
@@ -69,6 +70,8 @@ impl<'a> UpdateSummary<'a> {
             has_range_tombstones = true;
             Ok(())
         })?;
+        let rows_shadowed_above = timestamps.shadowed_above();
+        timestamps.add_deletion(update.partition_deletion());
         timestamps.merge(range_timestamps);
         let has_partition_deletion = !update.partition_deletion().is_none();
         Ok(UpdateSummary {
@@ -78,6 +81,7 @@ impl<'a> UpdateSummary<'a> {
             has_partition_deletion,
             has_range_tombstones,
             timestamps,
+            rows_shadowed_above,
         })
     }
 
@@ -100,6 +104,13 @@ impl<'a> UpdateSummary<'a> {
             !self.has_partition_deletion && !self.has_static_row && !self.has_range_tombstones;
         self.last_row.filter(|_| self.rows == 1 && has_only_rows)
     }
+}
+
+/// Returns the timestamp that a deletion must exceed to shadow all of `row`.
+pub(super) fn shadowed_above(row: &[u8]) -> Result<i64> {
+    let mut timestamps = TimestampRange::NONE;
+    check_row(&RowRef::parse(row)?, &mut timestamps)?;
+    Ok(timestamps.shadowed_above())
 }
 
 /// Checks the invariants required to apply a row.

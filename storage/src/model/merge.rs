@@ -20,11 +20,13 @@ use crate::model::{ColumnId, Deletion, Slice, counter};
 mod filter;
 #[cfg(test)]
 mod tests;
+mod tombstones;
 
 pub(crate) use filter::is_permanently_live;
 pub use filter::{
     CanonicalRowStats, LiveRowStats, canonical_row, live_row, live_row_ref, purge_row,
 };
+pub use tombstones::ReadTime;
 
 /// Number of versions that can be merged without allocating.
 const INLINE_ROWS: usize = 4;

@@ -127,11 +127,17 @@ pub(crate) struct TimestampRange {
     /// The earliest local deletion time of a tombstone or write time of an expiring cell, in
     /// seconds; `i64::MAX` if there is none.
     pub(crate) deletion_time_min: i64,
+    /// Whether there is a counter tombstone, which no deletion shadows.
+    pub(crate) has_counter_tombstone: bool,
 }
 
 impl TimestampRange {
-    pub(crate) const NONE: TimestampRange =
-        TimestampRange { min: i64::MAX, max: i64::MIN, deletion_time_min: i64::MAX };
+    pub(crate) const NONE: TimestampRange = TimestampRange {
+        min: i64::MAX,
+        max: i64::MIN,
+        deletion_time_min: i64::MAX,
+        has_counter_tombstone: false,
+    };
 
     #[inline]
     pub(crate) fn add(&mut self, timestamp: i64) {
@@ -153,10 +159,17 @@ impl TimestampRange {
         Ok(())
     }
 
+    /// Returns the timestamp that a deletion must exceed to shadow everything.
+    #[inline]
+    pub(crate) fn shadowed_above(&self) -> i64 {
+        if self.has_counter_tombstone { i64::MAX } else { self.max }
+    }
+
     pub(crate) fn merge(&mut self, other: TimestampRange) {
         self.min = self.min.min(other.min);
         self.max = self.max.max(other.max);
         self.add_deletion_time(other.deletion_time_min);
+        self.has_counter_tombstone |= other.has_counter_tombstone;
     }
 
     #[inline]
@@ -175,6 +188,8 @@ impl TimestampRange {
     #[inline]
     pub(crate) fn add_entry(&mut self, entry: &Entry<'_>) {
         self.add(entry.timestamp());
+        self.has_counter_tombstone |=
+            matches!(entry, Entry::Cell(Cell { kind: CellKind::CounterTombstone { .. }, .. }));
         self.add_deletion_time(match entry {
             Entry::Cell(cell) => cell.local_deletion_time().unwrap_or(i64::MAX),
             Entry::ColumnDeletion(_, deletion) => deletion.local_deletion_time,

@@ -47,7 +47,13 @@ impl Candidates {
             }
             Candidates::Listed(list) => {
                 let next = list.rows.get(list.rows.partition_point(|key| *key < target));
-                next.map(|key| key.partition.clone()).filter(|key| !end.is_before(key.as_ref()))
+                let is_in_range = |key: &&PartitionKey| {
+                    start.is_before((*key).as_ref()) && !end.is_before((*key).as_ref())
+                };
+                // The next page does not repeat the deletion and static row of the partition in
+                // which the list ends, so it is visited even if none of its rows is listed.
+                let last = list.end.as_ref().map(|end| &end.key).filter(is_in_range);
+                next.map(|key| &key.partition).filter(is_in_range).or(last).cloned()
             }
         })
     }

@@ -159,7 +159,7 @@ impl PartitionProgress {
 /// Receives the results of a read, in order.
 pub trait Sink {
     /// Starts a partition that has a live static row or a live row. If a read resumes in the middle
-    /// of a partition, this is called only if another row follows.
+    /// of a partition that has already returned a row, this is called only if another row follows.
     fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow;
 
     /// Receives a live row, containing only the live cells of the selected columns.
@@ -206,7 +206,7 @@ pub enum Flow {
 pub enum ReadStatus {
     /// All selected data has been passed to the sink.
     Done,
-    /// The sink returned `Flow::Stop`.
+    /// The sink returned `Flow::Stop`, or the read has paused; see `Cursor::pause`.
     Stopped,
     /// These blocks must be fetched with `Engine::fetch` before the read can resume.
     NeedsBlocks(BlockList),

@@ -10,6 +10,10 @@ use crate::error::Result;
 use crate::model::{LogPosition, PartitionBound, PartitionKey, Slice};
 use crate::replica::PagingPosition;
 
+/// The work that a read still does once it is asked to pause. It takes the read past the position
+/// at which it resumed, however soon it is asked.
+const PAUSE_WORK_UNITS: u64 = 64;
+
 /// The state of a read, held by the caller between calls to `Engine::read`.
 ///
 /// Once a read has ended, another call with the same cursor starts a new page after the last
@@ -62,7 +66,25 @@ impl Cursor {
 
     /// Returns the number of tombstones scanned so far.
     pub fn tombstones(&self) -> u64 {
-        self.live_rows.tombstones
+        self.live_rows.tombstones.total
+    }
+
+    /// Returns the count that the tombstone thresholds apply to: that of the range, or the highest
+    /// of any listed partition.
+    pub fn threshold_tombstones(&self) -> u64 {
+        self.live_rows.tombstones.max
+    }
+
+    /// Asks the read to end soon with [`ReadStatus::Stopped`], even if it finds no more live rows.
+    pub fn pause(&mut self) {
+        self.iterator.limit_work(PAUSE_WORK_UNITS);
+    }
+
+    /// Returns how far the read has come, if it has ended because of [`Cursor::pause`].
+    pub fn paused_at(&self) -> Option<PagingPosition> {
+        let (key, progress) = self.iterator.paused_at()?;
+        let partition_rows = self.live_rows.partition_rows;
+        Some(PagingPosition { key: key.clone(), progress: progress.clone(), partition_rows })
     }
 
     /// Returns the read's metrics state, for continuing it as a replica read.
@@ -70,9 +92,9 @@ impl Cursor {
         self.tracker
     }
 
-    /// Resets the tombstone count, as at the start of a new page.
+    /// Resets [`Cursor::threshold_tombstones`], as at the start of a new page.
     pub fn reset_tombstone_count(&mut self) {
-        self.live_rows.tombstones = 0;
+        self.live_rows.tombstones.begin_page();
     }
 
     /// Returns the current or most recent partition.
@@ -129,7 +151,8 @@ impl Cursor {
         }
         let view = iterator.view(view);
         let (columns, dropped_columns) = (&command.columns, &view.dropped_columns);
-        let mut consumer = LiveRows { state, command, columns, dropped_columns, sink };
+        let time = context.time;
+        let mut consumer = LiveRows { state, command, time, columns, dropped_columns, sink };
         let outcome = iterator.run(&view, command, &mut consumer, budget, context);
         context.metrics.read_rows.add(std::mem::take(&mut state.rows_emitted));
         outcome

@@ -2,11 +2,15 @@
 
 use smallvec::SmallVec;
 
-use super::command::{Flow, ReadCommand, Sink};
+use super::command::{Flow, PartitionProgress, ReadCommand, Sink};
+use super::filter::RowSelection;
+use super::tombstones::{Marker, TombstoneCount, uses_index};
 use super::unfiltered::{Consumer, UnfilteredRow};
 use crate::error::Result;
+use crate::index::IndexedRow;
 use crate::model::{
-    ColumnSet, Deletion, DroppedColumns, LiveRowStats, PartitionHeader, RowRef, live_row_ref,
+    ColumnSet, Deletion, DroppedColumns, LiveRowStats, PartitionHeader, ReadTime, RowRef,
+    live_row_ref,
 };
 
 /// A [`Consumer`] that removes deleted and expired data, applies the column selection and the
@@ -14,6 +18,7 @@ use crate::model::{
 pub(crate) struct LiveRows<'a> {
     pub(crate) state: &'a mut LiveRowState,
     pub(crate) command: &'a ReadCommand,
+    pub(crate) time: ReadTime,
     /// The columns to emit, which may be fewer than the command selects.
     pub(crate) columns: &'a ColumnSet,
     pub(crate) dropped_columns: &'a DroppedColumns,
@@ -30,7 +35,9 @@ pub(crate) struct LiveRowState {
     /// Position of the last row emitted from an unfinished partition. Empty if there is none.
     pub(super) last_position: SmallVec<[u8; 32]>,
     pub(super) rows_emitted: u64,
-    pub(super) tombstones: u64,
+    pub(super) tombstones: TombstoneCount,
+    /// Whether the current partition matches the filter, once a tombstone has raised the question.
+    partition_matches: Option<bool>,
     /// Whether [`Sink::recent_writes`] returned a record. Saves other reads a call per row.
     records_recent_writes: bool,
     scratch: Vec<u8>,
@@ -40,13 +47,13 @@ pub(crate) struct LiveRowState {
 #[inline(always)]
 fn live_static_row<'a>(
     header: &'a PartitionHeader,
-    now: i64,
+    time: ReadTime,
     columns: &ColumnSet,
     dropped_columns: &DroppedColumns,
     scratch: &'a mut Vec<u8>,
 ) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
     let Some(row) = &header.static_row else { return Ok((LiveRowStats::default(), None)) };
-    filter_static_row(row, header.deletion, now, columns, dropped_columns, scratch)
+    filter_static_row(row, header.deletion, time, columns, dropped_columns, scratch)
 }
 
 /// Keeps the filter, which is always inlined, out of the loop over partitions without a static row.
@@ -54,12 +61,12 @@ fn live_static_row<'a>(
 fn filter_static_row<'a>(
     row: &'a [u8],
     deletion: Deletion,
-    now: i64,
+    time: ReadTime,
     columns: &ColumnSet,
     dropped_columns: &DroppedColumns,
     scratch: &'a mut Vec<u8>,
 ) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
-    live_row_ref(RowRef::parse(row)?, deletion, now, columns, dropped_columns, scratch)
+    live_row_ref(RowRef::parse(row)?, deletion, time, columns, dropped_columns, scratch)
 }
 
 /// Turns `Flow::Continue` into `Flow::NextPartition` if `is_complete`.
@@ -71,29 +78,33 @@ fn next_partition_if(is_complete: bool, flow: Flow) -> Flow {
 impl Consumer for LiveRows<'_> {
     #[inline(always)]
     fn partition(&mut self, header: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
-        let LiveRows { state, command, columns, dropped_columns, sink } = self;
+        let LiveRows { state, command, time, columns, dropped_columns, sink } = self;
         if let Some(recent_writes) = sink.recent_writes() {
             state.records_recent_writes = true;
             recent_writes.add_header(header)?;
         }
         let (stats, static_row) =
-            live_static_row(header, command.now, columns, dropped_columns, &mut state.scratch)?;
-        state.tombstones += u64::from(!header.deletion.is_none()) + u64::from(stats.tombstones);
-        let mut flow = Flow::Continue;
-        // A resumed partition is started only if another row follows.
+            live_static_row(header, *time, columns, dropped_columns, &mut state.scratch)?;
+        state.tombstones.begin_partition(command);
+        state.partition_matches = None;
+        if stats.exists && matches!(command.selection, RowSelection::All) {
+            state.tombstones.add(stats.tombstones);
+        }
         if !is_resumed {
             state.partition_rows = 0;
-            if static_row.is_some() {
-                state.is_partition_started = true;
-                flow = next_partition_if(command.distinct, sink.partition(&header.key, static_row));
-            }
+        }
+        let mut flow = Flow::Continue;
+        // A partition that has already returned a row is started only if another row follows.
+        if state.partition_rows == 0 && static_row.is_some() {
+            state.is_partition_started = true;
+            flow = next_partition_if(command.distinct, sink.partition(&header.key, static_row));
         }
         Ok(next_partition_if(state.partition_rows >= command.rows_per_partition_max, flow))
     }
 
     #[inline(always)]
     fn row(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow> {
-        let LiveRows { state, command, columns, dropped_columns, sink } = self;
+        let LiveRows { state, command, time, columns, dropped_columns, sink } = self;
         if state.records_recent_writes
             && let Some(recent_writes) = sink.recent_writes()
         {
@@ -102,17 +113,24 @@ impl Consumer for LiveRows<'_> {
         let (stats, live_row) = live_row_ref(
             row.row,
             row.covering,
-            command.now,
+            *time,
             columns,
             dropped_columns,
             &mut state.scratch,
         )?;
-        state.tombstones += u64::from(stats.tombstones);
+        if stats.tombstones > 0 {
+            let scope = FilterScope { command, time: *time, dropped_columns };
+            if scope.includes_partition(header, &mut state.partition_matches)?
+                && scope.includes_row(header, row.position, live_row)?
+            {
+                state.tombstones.add(stats.tombstones);
+            }
+        }
         let Some(live_row) = live_row else { return Ok(Flow::Continue) };
         if !state.is_partition_started {
             let mut scratch = Vec::new();
             let (_, static_row) =
-                live_static_row(header, command.now, columns, dropped_columns, &mut scratch)?;
+                live_static_row(header, *time, columns, dropped_columns, &mut scratch)?;
             state.is_partition_started = true;
             let flow = next_partition_if(command.distinct, sink.partition(&header.key, static_row));
             if flow != Flow::Continue {
@@ -123,7 +141,7 @@ impl Consumer for LiveRows<'_> {
         state.partition_rows = state.partition_rows.saturating_add(1);
         let flow = sink.row(row.position, live_row);
         // The last row's position is needed only if the read ends on it.
-        if !row.is_last || flow == Flow::Stop || state.tombstones > command.tombstones_max {
+        if !row.is_last || flow == Flow::Stop || state.tombstones.max > command.tombstones_max {
             if state.last_position.len() != row.position.len() {
                 state.last_position.resize(row.position.len(), 0);
             }
@@ -132,18 +150,18 @@ impl Consumer for LiveRows<'_> {
         Ok(next_partition_if(state.partition_rows >= command.rows_per_partition_max, flow))
     }
 
-    fn marker(
-        &mut self,
-        _: &PartitionHeader,
-        position: &[u8],
-        open_deletion: Deletion,
-        weight: u64,
-    ) -> Flow {
+    fn marker(&mut self, header: &PartitionHeader, marker: Marker<'_>) -> Result<Flow> {
         if let Some(recent_writes) = self.sink.recent_writes() {
-            recent_writes.add_marker(position, open_deletion);
+            recent_writes.add_marker(marker.position, marker.opened);
         }
-        self.state.tombstones += weight;
-        Flow::Continue
+        let LiveRows { state, command, time, dropped_columns, .. } = self;
+        let scope = FilterScope { command, time: *time, dropped_columns };
+        if marker.counts(header, command, *time)
+            && scope.includes_partition(header, &mut state.partition_matches)?
+        {
+            state.tombstones.add(1);
+        }
+        Ok(Flow::Continue)
     }
 
     #[inline]
@@ -155,14 +173,60 @@ impl Consumer for LiveRows<'_> {
         }
     }
 
-    #[inline]
-    fn tombstones(&self) -> u64 {
-        self.state.tombstones
+    fn pause(&mut self, header: &PartitionHeader, progress: &PartitionProgress) -> Result<Flow> {
+        if *progress == PartitionProgress::Complete {
+            return Ok(self.end_partition(header));
+        }
+        Ok(Flow::Continue)
     }
 
-    /// Shadowed markers do not count towards the tombstone limit of a `distinct` read.
     #[inline]
-    fn accepts_shadowed_markers(&self) -> bool {
-        !self.command.distinct
+    fn tombstones(&self) -> TombstoneCount {
+        self.state.tombstones
+    }
+}
+
+/// Decides whose tombstones count in a filtered read, although the sink does the filtering.
+struct FilterScope<'a> {
+    command: &'a ReadCommand,
+    time: ReadTime,
+    dropped_columns: &'a DroppedColumns,
+}
+
+impl FilterScope<'_> {
+    #[inline]
+    fn includes_partition(
+        &self,
+        header: &PartitionHeader,
+        cached: &mut Option<bool>,
+    ) -> Result<bool> {
+        let RowSelection::Filter(filter) = &self.command.selection else { return Ok(true) };
+        if let Some(is_match) = *cached {
+            return Ok(is_match);
+        }
+        let mut scratch = Vec::new();
+        let columns = &self.command.columns;
+        let (_, row) =
+            live_static_row(header, self.time, columns, self.dropped_columns, &mut scratch)?;
+        let partition = IndexedRow { key: &header.key.key, position: &[], row };
+        let is_match = filter.matches_partition(partition)?;
+        *cached = Some(is_match);
+        Ok(is_match)
+    }
+
+    #[inline]
+    fn includes_row(
+        &self,
+        header: &PartitionHeader,
+        position: &[u8],
+        row: Option<RowRef<'_>>,
+    ) -> Result<bool> {
+        match &self.command.selection {
+            RowSelection::Filter(filter) if uses_index(&**filter) => {
+                let indexed_row = IndexedRow { key: &header.key.key, position, row };
+                Ok(row.is_some() && filter.matches_row(indexed_row)?)
+            }
+            _ => Ok(true),
+        }
     }
 }

@@ -9,14 +9,17 @@
 //! that advanced is reinserted from that end, which takes one comparison as long as its head still
 //! sorts first. That is the common case for the runs of an LSM tree. Heads stay in their sources,
 //! which advance only at the next step, so the current item is borrowed rather than copied.
+//!
+//! A read may *park* the sources that are entirely older than the open deletion. They leave the
+//! merge, and seek to the position at which a marker ends that deletion.
 
 use std::cmp::Ordering;
 
 use smallvec::SmallVec;
 
-use super::source::{FillStatus, Source, SourceAccess, SourceItem};
+use super::source::{FillStatus, PartitionRows, Source, SourceAccess, SourceItem};
 use crate::error::Result;
-use crate::model::{Deletion, RowRef, Slice, Unfiltered, UnfilteredRef, merge_rows};
+use crate::model::{Deletion, PositionRange, RowRef, Slice, Unfiltered, UnfilteredRef, merge_rows};
 
 /// The result of a merge step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +51,11 @@ pub(crate) struct RowMerger {
     /// The merged row, if more than one source contained it.
     merged: Vec<u8>,
     is_merged: bool,
+    /// See [`RowMerger::yield_shadowed_items`].
+    yields_shadowed_items: bool,
+    parked_sources: Vec<usize>,
+    /// The slice that parked sources return to.
+    parked_slice: Option<PositionRange>,
 }
 
 impl RowMerger {
@@ -56,11 +64,39 @@ impl RowMerger {
         self.partition_deletion = deletion;
     }
 
+    /// Makes the merge yield the items that it would drop, so that the caller can bound its work:
+    /// one version of an entirely shadowed row, and markers between equal deletions.
+    pub(super) fn yield_shadowed_items(&mut self) {
+        self.yields_shadowed_items = true;
+    }
+
+    /// Parks the sources that the open deletion shadows entirely, and lets the others skip what
+    /// their own deletions shadow. The current item must have been consumed.
+    pub(super) fn skip_shadowed(&mut self, sources: &mut [Source], slice: &PositionRange) {
+        let covering = self.covering();
+        for &index in &self.participants {
+            let source = &mut sources[index];
+            if self.parked_sources.contains(&index) {
+                continue;
+            }
+            if !source.is_shadowed_by(covering) {
+                source.cursor.skip_shadowed(slice);
+                continue;
+            }
+            source.open_deletion = Deletion::NONE;
+            self.sorted_sources.retain(|other| *other != index);
+            self.unfilled.retain(|other| *other != index);
+            self.parked_sources.push(index);
+            self.parked_slice = Some(slice.clone());
+        }
+    }
+
     /// Starts a slice over `participants`, which must already be positioned on it.
     pub(crate) fn begin(&mut self, participants: &[usize], reversed: bool) {
         self.reversed = reversed;
         self.open_deletion = Deletion::NONE;
         self.sorted_sources.clear();
+        self.parked_sources.clear();
         self.participants.clear();
         self.participants.extend_from_slice(participants);
         self.unfilled.clone_from(&self.participants);
@@ -180,13 +216,57 @@ impl RowMerger {
                 self.unfilled.push(next);
             }
             let is_visible = match head {
-                UnfilteredRef::Marker { .. } => self.merge_markers(sources),
+                UnfilteredRef::Marker { .. } => {
+                    let open_deletion = self.apply_markers(sources);
+                    if self.unpark_sources(sources, open_deletion) {
+                        continue;
+                    }
+                    self.previous_open_deletion = self.open_deletion;
+                    self.open_deletion = open_deletion;
+                    self.open_deletion != self.previous_open_deletion
+                }
                 UnfilteredRef::Row { .. } => self.merge_row_versions(sources)?,
             };
             if is_visible {
                 return Ok(MergeStep::Item);
             }
+            if self.yields_shadowed_items {
+                self.is_merged = false;
+                return Ok(MergeStep::Item);
+            }
         }
+    }
+
+    /// Restarts, at the current marker, the parked sources that `open_deletion` does not shadow.
+    /// Returns whether there were any. They may have range tombstones open at this position, so the
+    /// current markers then return to the merge.
+    fn unpark_sources(&mut self, sources: &mut [Source], open_deletion: Deletion) -> bool {
+        let covering = self.partition_deletion.newer(open_deletion);
+        if self.parked_sources.iter().all(|&index| sources[index].is_shadowed_by(covering)) {
+            return false;
+        }
+        let (Some(marker), Some(slice)) = (sources[self.current].head(), &self.parked_slice) else {
+            unreachable!("sources are parked within a slice, and unparked at a marker");
+        };
+        let mut remainder = slice.clone();
+        if self.reversed {
+            remainder.end = Slice::copy(marker.position());
+        } else {
+            remainder.start = Slice::copy(marker.position());
+        }
+        if remainder.is_empty() {
+            return false;
+        }
+        self.sorted_sources.append(&mut self.unfilled);
+        for index in std::mem::take(&mut self.parked_sources) {
+            if sources[index].is_shadowed_by(covering) {
+                self.parked_sources.push(index);
+            } else {
+                sources[index].start_slice(&remainder, self.reversed);
+                self.unfilled.push(index);
+            }
+        }
+        true
     }
 
     /// Loads a head for every source that is not exhausted. Returns `false` if blocks are missing.
@@ -227,20 +307,16 @@ impl RowMerger {
         if self.reversed { order.reverse() } else { order }
     }
 
-    /// Applies the markers at the current position. Returns whether the newest range deletion
-    /// changed.
-    fn merge_markers(&mut self, sources: &mut [Source]) -> bool {
+    /// Applies the markers at the current position. Returns the range deletion that follows them.
+    fn apply_markers(&self, sources: &mut [Source]) -> Deletion {
         for &source in &self.unfilled {
             if let Some(UnfilteredRef::Marker { before, after, .. }) = sources[source].head() {
                 sources[source].open_deletion = if self.reversed { before } else { after };
             }
         }
-        self.previous_open_deletion = self.open_deletion;
         let open_deletions = self.participants.iter().map(|&source| sources[source].open_deletion);
         let newest = open_deletions.fold(Deletion::NONE, Deletion::newer);
-        self.open_deletion =
-            if self.partition_deletion.deletes(newest.timestamp) { Deletion::NONE } else { newest };
-        self.open_deletion != self.previous_open_deletion
+        if self.partition_deletion.deletes(newest.timestamp) { Deletion::NONE } else { newest }
     }
 
     /// Merges the versions of the current row. Returns whether anything remains.

@@ -26,6 +26,7 @@ mod partitions;
 mod recent_writes;
 mod selection;
 mod source;
+mod tombstones;
 mod unfiltered;
 
 pub use blocks::BlockList;
@@ -42,4 +43,5 @@ pub(crate) use merge::{MergeStep, RowMerger};
 pub(crate) use partitions::{PartitionScanner, ScanStatus};
 pub(crate) use recent_writes::newest_timestamp;
 pub(crate) use source::{Source, SourceAccess, SourceItem};
+pub(crate) use tombstones::{Marker, TombstoneCount, uses_index};
 pub(crate) use unfiltered::{Consumer, ReadContext, UnfilteredIterator, UnfilteredRow};

@@ -20,7 +20,7 @@ use crate::index::{
     Suspend, decode_vector, rank_candidates,
 };
 use crate::metrics::Metrics;
-use crate::model::{LogPosition, PartitionBound, PartitionKey, RowRef, Slice};
+use crate::model::{LogPosition, PartitionBound, PartitionKey, ReadTime, RowRef, Slice};
 
 /// A filter with up to this many candidates per requested row is evaluated without the graph.
 const EXHAUSTIVE_CANDIDATES_PER_ROW: usize = 100;
@@ -190,7 +190,9 @@ impl NearestSearch {
                     let ((scan, state), command) = (&mut **read, &self.command);
                     let (columns, dropped_columns) = (&command.columns, &view.dropped_columns);
                     let sink = &mut self.ranking;
-                    let mut rows = LiveRows { state, command, columns, dropped_columns, sink };
+                    let time = ReadTime::at(command.now);
+                    let mut rows =
+                        LiveRows { state, command, time, columns, dropped_columns, sink };
                     let status = scan.run(view, command, &mut rows, metrics, access)?;
                     self.newest_log_position =
                         self.newest_log_position.max(scan.newest_log_position());

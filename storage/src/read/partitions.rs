@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::command::ReadCommand;
 use super::overwrite::{Overwrite, overwritable_slice};
 use super::selection::{SourceDecision, select_sstables};
-use super::source::{SeekStatus, Source, SourceAccess};
+use super::source::{SeekStatus, Source, SourceAccess, is_fully_shadowed};
 use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
@@ -358,13 +358,6 @@ fn merge_headers<'a>(
     let is_non_empty = !rows.is_empty() && merge_rows(&rows, deletion, &mut merged)?;
     let static_row = is_non_empty.then(|| Slice::from(merged));
     Ok(PartitionHeader { key: key.clone(), deletion, static_row })
-}
-
-/// Returns whether a partition deletion shadows everything that the SSTable could contain for the
-/// partition. Counter tombstones are never shadowed.
-fn is_fully_shadowed(table: &SsTable, deletion: Deletion) -> bool {
-    let stats = table.stats();
-    stats.max_timestamp < deletion.timestamp && !stats.may_have_counter_tombstones()
 }
 
 fn first_key(table: &SsTable) -> Option<&PartitionKey> {

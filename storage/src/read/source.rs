@@ -146,6 +146,17 @@ impl Source {
         self.partition.as_ref().map_or(Deletion::NONE, |header| header.deletion)
     }
 
+    /// Returns whether `deletion` shadows every row and range tombstone of the current partition.
+    pub(super) fn is_shadowed_by(&self, deletion: Deletion) -> bool {
+        match &self.cursor {
+            SourceCursor::Memtable(source) => source
+                .partition
+                .as_ref()
+                .is_some_and(|partition| partition.is_shadowed_by(deletion)),
+            SourceCursor::SsTable(cursor) => is_fully_shadowed(cursor.table(), deletion),
+        }
+    }
+
     /// Returns the newest log position in the current partition, or the start of the log for an
     /// SSTable.
     #[inline]
@@ -259,11 +270,22 @@ impl Source {
     }
 }
 
+/// Returns whether `deletion` shadows everything that the SSTable could contain in its scope.
+/// Counter tombstones are never shadowed.
+pub(super) fn is_fully_shadowed(table: &SsTable, deletion: Deletion) -> bool {
+    let stats = table.stats();
+    stats.max_timestamp < deletion.timestamp && !stats.may_have_counter_tombstones()
+}
+
 /// The rows and markers of one partition, from one source or merged from several.
 pub(super) trait PartitionRows {
     fn start_slice(&mut self, range: &PositionRange, reversed: bool);
 
     fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>>;
+
+    /// Seeks past rows that the open deletion is known to shadow entirely, if there are any.
+    /// `slice` must end, in read order, where the current one does.
+    fn skip_shadowed(&mut self, slice: &PositionRange);
 }
 
 impl PartitionRows for SourceCursor {
@@ -297,6 +319,16 @@ impl PartitionRows for SourceCursor {
             Some((item, true)) => SourceItem::Last(item),
             None => SourceItem::End,
         })
+    }
+
+    fn skip_shadowed(&mut self, slice: &PositionRange) {
+        // Flushes and compactions drop the rows that an SSTable's own deletions would shadow.
+        if let SourceCursor::Memtable(source) = self
+            && let Some(partition) = &source.partition
+            && let Some(rows) = &mut source.rows
+        {
+            rows.skip_shadowed(partition, slice);
+        }
     }
 }
 

@@ -22,15 +22,21 @@ use super::nearest::NearestSearch;
 use super::partitions::{PartitionScanner, ScanStatus};
 use super::selection::sources_for_key;
 use super::source::{PartitionRows, SeekStatus, Source, SourceAccess, SourceItem};
+use super::tombstones::{Marker, TombstoneCount};
 use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::Result;
 use crate::index::{IndexAccess, Suspend};
 use crate::metrics::Metrics;
 use crate::model::{
-    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange, RowRef,
-    UnfilteredRef,
+    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange, ReadTime,
+    RowRef, Slice, UnfilteredRef,
 };
 use crate::sstable::{Admission, BlockCache};
+
+/// The work of looking up one candidate partition or row, in the units of a [`Budget`].
+const CANDIDATE_WORK_UNITS: u64 = 8;
+/// The items under a deletion after which sources seek past it. Walking fewer is cheaper.
+const COVERED_ITEMS_BEFORE_SEEK: u32 = 8;
 
 /// Receives the items of an [`UnfilteredIterator`], in read order.
 ///
@@ -43,27 +49,19 @@ pub(crate) trait Consumer {
     /// Receives a row with all its versions merged.
     fn row(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow>;
 
-    /// Receives a marker. `open_deletion` is the range deletion that follows it in read order.
-    /// `weight` is its share of the tombstone limit.
-    fn marker(
-        &mut self,
-        header: &PartitionHeader,
-        position: &[u8],
-        open_deletion: Deletion,
-        weight: u64,
-    ) -> Flow;
+    /// Receives a marker. It may be shadowed by the partition deletion, or change nothing.
+    fn marker(&mut self, header: &PartitionHeader, marker: Marker<'_>) -> Result<Flow>;
 
     /// Ends the partition.
     fn end_partition(&mut self, header: &PartitionHeader) -> Flow;
 
-    /// Returns the number of tombstones that count towards the command's limit.
-    fn tombstones(&self) -> u64;
+    /// Ends the read at its work limit, instead of `end_partition`. If no source has the partition,
+    /// `header` is empty and was not passed to `partition`. [`Flow::Stop`] means that the consumer
+    /// has ended the read for a reason of its own.
+    fn pause(&mut self, header: &PartitionHeader, progress: &PartitionProgress) -> Result<Flow>;
 
-    /// Returns whether the consumer accepts markers that are shadowed by the partition deletion.
-    /// Only the merge removes them, so `false` disables the single-source optimizations.
-    fn accepts_shadowed_markers(&self) -> bool {
-        true
-    }
+    /// Returns the tombstones scanned so far.
+    fn tombstones(&self) -> TombstoneCount;
 }
 
 /// A row that may contain tombstones, expired cells and shadowed cells.
@@ -81,6 +79,7 @@ pub(crate) struct UnfilteredRow<'a> {
 pub(crate) struct ReadContext<'a> {
     pub(crate) cache: &'a BlockCache,
     pub(crate) metrics: &'a Metrics,
+    pub(crate) time: ReadTime,
 }
 
 /// A resumable, budgeted iterator over the data that a [`ReadCommand`] selects.
@@ -101,7 +100,6 @@ pub(super) struct ScanState {
 }
 
 /// The state that outlives a [`Scan`], and from which the next one starts.
-#[derive(Default)]
 struct ScanProgress {
     /// The current or most recent partition.
     key: Option<PartitionKey>,
@@ -109,6 +107,24 @@ struct ScanProgress {
     consumed: Option<PartitionProgress>,
     newest_log_position: LogPosition,
     sstable_count: usize,
+    /// The work after which the read pauses, in the units of a [`Budget`]. Unlike a budget, it
+    /// counts only merged items, so that replicas with equal data tend to pause at the same one.
+    work_remaining: u64,
+    /// Whether the read has ended at `consumed` because no work remained.
+    is_paused: bool,
+}
+
+impl Default for ScanProgress {
+    fn default() -> ScanProgress {
+        ScanProgress {
+            key: None,
+            consumed: None,
+            newest_log_position: LogPosition::START,
+            sstable_count: 0,
+            work_remaining: u64::MAX,
+            is_paused: false,
+        }
+    }
 }
 
 /// The open sources of one table snapshot.
@@ -146,6 +162,17 @@ struct SliceCursor {
     visited: Option<PartitionProgress>,
     /// The open range deletion.
     open_deletion: Deletion,
+    /// The items passed under a deletion since the sources last tried to seek past one.
+    covered_items: u32,
+}
+
+impl SliceCursor {
+    /// Returns the current slice.
+    #[inline]
+    fn slice<'c>(&self, command: &'c ReadCommand) -> &'c PositionRange {
+        let slices = &command.slices;
+        &slices[if command.reversed { slices.len() - 1 - self.index } else { self.index }]
+    }
 }
 
 impl UnfilteredIterator {
@@ -162,6 +189,18 @@ impl UnfilteredIterator {
     pub(crate) fn skip(&mut self, consumed: PartitionProgress) {
         debug_assert!(!self.is_suspended());
         self.state.progress.consumed = Some(consumed);
+    }
+
+    /// Makes the read end with [`ReadStatus::Stopped`] after at most about `units` more work.
+    pub(crate) fn limit_work(&mut self, units: u64) {
+        let remaining = &mut self.state.progress.work_remaining;
+        *remaining = units.min(*remaining);
+    }
+
+    /// Returns how far the read has come, if it has ended at its work limit.
+    pub(crate) fn paused_at(&self) -> Option<(&PartitionKey, &PartitionProgress)> {
+        let ScanProgress { key, consumed, is_paused, .. } = &self.state.progress;
+        key.as_ref().zip(consumed.as_ref()).filter(|_| *is_paused)
     }
 
     /// Returns whether the last run yielded or needs blocks.
@@ -218,11 +257,12 @@ impl UnfilteredIterator {
         let admission = self.state.scan.as_ref().map_or(Admission::Lookup, |scan| scan.admission);
         let blocks = PinnedAccess::new(&self.pinned, context.cache, admission);
         let mut missing = BlockList::default();
-        let (mut has_advanced, tombstones) = (false, consumer.tombstones());
+        let mut has_advanced = false;
+        let tombstones = consumer.tombstones().total;
         let sources = &mut SourceAccess { blocks: &blocks, missing: &mut missing };
         let access = &mut IndexAccess { sources, budget, has_advanced: &mut has_advanced };
         let mut outcome = self.state.run(view, command, consumer, context.metrics, access);
-        context.metrics.read_tombstones.add(consumer.tombstones() - tombstones);
+        context.metrics.read_tombstones.add(consumer.tombstones().total - tombstones);
         // A step may need several blocks at once, so they stay pinned until it succeeds.
         if has_advanced || !matches!(outcome, Ok(ReadStatus::NeedsBlocks(_))) {
             self.pinned.clear();
@@ -304,6 +344,11 @@ impl ScanProgress {
         self.consumed = None;
     }
 
+    #[inline(always)]
+    fn spend_work(&mut self, units: u64) {
+        self.work_remaining = self.work_remaining.saturating_sub(units);
+    }
+
     fn observe_log_position(&mut self, position: LogPosition) {
         self.newest_log_position = self.newest_log_position.max(position);
     }
@@ -366,6 +411,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
     ) -> Result<ReadStatus> {
         let command = self.command;
         view.check_complete(&command.partitions)?;
+        self.progress.is_paused = false;
         let key_index = self.progress.first_key_index(command.partitions.keys());
         if (self.candidates.is_some() || !matches!(command.selection, RowSelection::All))
             && let Some(stage) = self.start_selection(view)?
@@ -378,7 +424,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
             Partitions::Single(key) if key_index == 0 => {
                 let mut sources = SmallVec::<[Source; 1]>::new();
                 sources_for_key(view, key, command, self.metrics, |source| sources.push(source))?;
-                if sources.len() <= 1 && self.consumer.accepts_shadowed_markers() {
+                if sources.len() <= 1 {
                     self.metrics.reads_fast.add(1);
                     let Some(source) = sources.pop() else { return Ok(ReadStatus::Done) };
                     return self.point_read(view, key, source, scan_slot);
@@ -538,14 +584,19 @@ impl<C: Consumer> ScanDriver<'_, C> {
                         if self.is_range_scan() {
                             return Ok(ReadStatus::Done);
                         }
+                        if self.is_pause_due_after_partition()
+                            && let Some(key) = self.progress.key.clone()
+                        {
+                            let header =
+                                PartitionHeader { key, deletion: Deletion::NONE, static_row: None };
+                            return self.pause(&header, PartitionProgress::Complete);
+                        }
                     }
                 },
                 ScanStage::Reading(slices) => {
                     let status = match scan.partitions.only_participant() {
-                        Some(source) if self.consumer.accepts_shadowed_markers() => {
-                            self.read_source(source, slices)?
-                        }
-                        _ => self.read_merged(&mut scan.partitions, &mut scan.merger, slices)?,
+                        Some(source) => self.read_source(source, slices)?,
+                        None => self.read_merged(&mut scan.partitions, &mut scan.merger, slices)?,
                     };
                     if let Some(status) = status {
                         return Ok(status);
@@ -608,6 +659,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
     ) -> Result<Option<ReadStatus>> {
         let Some(header) = partitions.header_mut().take() else { return Ok(None) };
         merger.set_partition_deletion(header.deletion);
+        merger.yield_shadowed_items();
         let status = self.read_partition(&header, &mut MergedRows { partitions, merger }, slices);
         *partitions.header_mut() = Some(header);
         status
@@ -649,37 +701,43 @@ impl<C: Consumer> ScanDriver<'_, C> {
                     self.has_advanced = true;
                     slices.index += usize::from(!has_candidates);
                     slices.is_in_slice = false;
+                    if let Some(visited) = &slices.visited {
+                        self.progress.spend_work(CANDIDATE_WORK_UNITS);
+                        if self.progress.work_remaining == 0 {
+                            return self.pause(header, visited.clone()).map(Some);
+                        }
+                    }
                     continue;
                 }
             };
             self.has_advanced = true;
-            flow = match item {
-                UnfilteredRef::Row { position, row } => {
-                    self.budget.spend_row(row.len());
-                    let covering = match slices.open_deletion {
-                        Deletion::NONE => header.deletion,
-                        open_deletion => header.deletion.newer(open_deletion),
-                    };
-                    let row = RowRef::parse(row)?;
-                    self.consumer.row(header, UnfilteredRow { position, row, covering, is_last })?
-                }
-                UnfilteredRef::Marker { position, before, after } => {
-                    self.budget.spend_row(0);
-                    slices.open_deletion = if self.command.reversed { before } else { after };
-                    // One range tombstone yields a pair of markers for every candidate it covers.
-                    let weight = u64::from(!has_candidates);
-                    self.consumer.marker(header, position, slices.open_deletion, weight)
-                }
-            };
-            match flow {
-                Flow::NextPartition | Flow::Stop => break,
-                _ if self.exceeds_tombstone_limit() => return Ok(Some(ReadStatus::TombstoneLimit)),
-                _ if is_last => break,
-                _ if self.budget.is_exhausted() => return Ok(Some(ReadStatus::Yield)),
-                Flow::Continue => {}
+            flow = self.consume(header, item, is_last, slices)?;
+            if flow != Flow::Continue {
+                break;
+            }
+            if self.exceeds_tombstone_limit() {
+                return Ok(Some(ReadStatus::TombstoneLimit));
+            }
+            if self.progress.work_remaining == 0
+                && let Some(progress) = self.progress_after(item)
+            {
+                return self.pause(header, progress).map(Some);
+            }
+            if is_last {
+                break;
+            }
+            if slices.covered_items >= COVERED_ITEMS_BEFORE_SEEK {
+                slices.covered_items = 0;
+                rows.skip_shadowed(slices.slice(self.command));
+            }
+            if self.budget.is_exhausted() {
+                return Ok(Some(ReadStatus::Yield));
             }
         }
         if flow != Flow::Stop {
+            if self.is_pause_due_after_partition() && !self.exceeds_tombstone_limit() {
+                return self.pause(header, PartitionProgress::Complete).map(Some);
+            }
             self.progress.consumed = Some(PartitionProgress::Complete);
             flow = self.consumer.end_partition(header);
         }
@@ -687,6 +745,77 @@ impl<C: Consumer> ScanDriver<'_, C> {
             Flow::Stop => Some(ReadStatus::Stopped),
             _ => self.exceeds_tombstone_limit().then_some(ReadStatus::TombstoneLimit),
         })
+    }
+
+    /// Passes a row or marker to the consumer, and charges for it.
+    #[inline(always)]
+    fn consume(
+        &mut self,
+        header: &PartitionHeader,
+        item: UnfilteredRef<'_>,
+        is_last: bool,
+        slices: &mut SliceCursor,
+    ) -> Result<Flow> {
+        match item {
+            UnfilteredRef::Row { position, row } => {
+                self.budget.spend_row(row.len());
+                self.progress.spend_work(1 + row.len() as u64 / 64);
+                let covering = match slices.open_deletion {
+                    Deletion::NONE => header.deletion,
+                    open_deletion => header.deletion.newer(open_deletion),
+                };
+                slices.covered_items += u32::from(!covering.is_none());
+                let row = RowRef::parse(row)?;
+                self.consumer.row(header, UnfilteredRow { position, row, covering, is_last })
+            }
+            UnfilteredRef::Marker { position, before, after } => {
+                self.budget.spend_row(0);
+                self.progress.spend_work(1);
+                let opened = if self.command.reversed { before } else { after };
+                let closed = std::mem::replace(&mut slices.open_deletion, opened);
+                if opened == closed {
+                    slices.covered_items += 1;
+                } else {
+                    slices.covered_items = 0;
+                }
+                self.consumer.marker(header, Marker { position, closed, opened })
+            }
+        }
+    }
+
+    /// Returns the progress just after `item`, unless the read resumed there.
+    #[cold]
+    fn progress_after(&self, item: UnfilteredRef<'_>) -> Option<PartitionProgress> {
+        let progress = match item {
+            UnfilteredRef::Row { position, .. } => {
+                PartitionProgress::after_row(position, self.command.reversed)
+            }
+            UnfilteredRef::Marker { position, .. } => {
+                PartitionProgress::UpTo(Slice::copy(position))
+            }
+        };
+        (self.progress.consumed.as_ref() != Some(&progress)).then_some(progress)
+    }
+
+    /// Charges for a partition that is complete or absent. Returns whether to pause before the next.
+    #[inline(always)]
+    fn is_pause_due_after_partition(&mut self) -> bool {
+        self.progress.spend_work(if self.candidates.is_some() { CANDIDATE_WORK_UNITS } else { 1 });
+        self.progress.work_remaining == 0
+            && !matches!(self.command.partitions, Partitions::Single(_))
+    }
+
+    /// Ends the read at its work limit.
+    #[cold]
+    fn pause(
+        &mut self,
+        header: &PartitionHeader,
+        progress: PartitionProgress,
+    ) -> Result<ReadStatus> {
+        self.progress.is_paused = self.consumer.pause(header, &progress)? != Flow::Stop;
+        self.progress.consumed = Some(progress);
+        self.progress.work_remaining = u64::MAX;
+        Ok(ReadStatus::Stopped)
     }
 
     /// Starts the unread part of the next slice, or its next candidate. Returns `false` if there is
@@ -700,12 +829,10 @@ impl<C: Consumer> ScanDriver<'_, C> {
     ) -> Result<bool, Suspend> {
         let ReadCommand { slices, reversed, .. } = self.command;
         while cursor.index < slices.len() {
-            let slice_index =
-                if *reversed { slices.len() - 1 - cursor.index } else { cursor.index };
+            let slice = cursor.slice(self.command);
             let consumed = cursor.visited.as_ref().or(self.progress.consumed.as_ref());
-            let mut unread =
-                consumed.map(|consumed| consumed.remaining_slice(&slices[slice_index], *reversed));
-            let mut range = unread.as_ref().unwrap_or(&slices[slice_index]);
+            let mut unread = consumed.map(|consumed| consumed.remaining_slice(slice, *reversed));
+            let mut range = unread.as_ref().unwrap_or(slice);
             if let Some(candidates) = self.candidates.as_mut().filter(|_| !range.is_empty()) {
                 let (budget, has_advanced) = (&mut *self.budget, &mut self.has_advanced);
                 let access = &mut IndexAccess { sources: &mut self.access, budget, has_advanced };
@@ -719,7 +846,9 @@ impl<C: Consumer> ScanDriver<'_, C> {
             }
             if !range.is_empty() {
                 rows.start_slice(range, *reversed);
-                (cursor.is_in_slice, cursor.open_deletion) = (true, Deletion::NONE);
+                cursor.is_in_slice = true;
+                cursor.open_deletion = Deletion::NONE;
+                cursor.covered_items = 0;
                 return Ok(true);
             }
             cursor.index += 1;
@@ -729,7 +858,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
 
     #[inline]
     fn exceeds_tombstone_limit(&self) -> bool {
-        self.consumer.tombstones() > self.command.tombstones_max
+        self.consumer.tombstones().max > self.command.tombstones_max
     }
 
     fn needs_blocks(&mut self) -> ReadStatus {
@@ -751,5 +880,9 @@ impl PartitionRows for MergedRows<'_> {
     #[inline(always)]
     fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
         self.merger.next(&mut self.partitions.sources, access)
+    }
+
+    fn skip_shadowed(&mut self, slice: &PositionRange) {
+        self.merger.skip_shadowed(&mut self.partitions.sources, slice);
     }
 }

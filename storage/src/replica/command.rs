@@ -1,6 +1,7 @@
 //! Replica read commands and paging positions.
 
-use crate::model::{PartitionKey, Slice};
+use crate::model::position::ROW;
+use crate::model::{PartitionKey, PositionRange, Slice};
 use crate::read::{PartitionProgress, ReadCommand};
 
 /// A read sent to one replica.
@@ -17,13 +18,21 @@ pub struct ReplicaCommand {
     /// Size at which the page ends. It may be exceeded by one row or range tombstone, plus the
     /// partition header if that item is the partition's first.
     pub bytes_max: usize,
+    /// Work after which the page ends, in the units of a `Budget`. Tombstones and rows that the
+    /// page omits count too, so it may end before it holds any row.
+    pub work_max: u64,
 }
 
 impl ReplicaCommand {
     /// Creates a command that returns all of `read` in one page.
     pub fn new(read: ReadCommand) -> ReplicaCommand {
-        let (rows_max, bytes_max) = (u64::MAX, usize::MAX);
-        ReplicaCommand { read, resume_from: None, rows_max, bytes_max }
+        ReplicaCommand {
+            read,
+            resume_from: None,
+            rows_max: u64::MAX,
+            bytes_max: usize::MAX,
+            work_max: u64::MAX,
+        }
     }
 }
 
@@ -52,5 +61,23 @@ impl PagingPosition {
             Some(position) => PartitionProgress::after_row(position, reversed),
         };
         PagingPosition { key, progress, partition_rows }
+    }
+
+    /// Returns a position for [`PagingPosition::after_row`] that leaves the same rows unread, or
+    /// `None` if the partition is complete. There need not be a row at that position.
+    pub fn last_position(&self, reversed: bool) -> Option<Slice> {
+        let bound = match &self.progress {
+            PartitionProgress::Complete => return None,
+            PartitionProgress::UpTo(bound) => bound.clone(),
+            PartitionProgress::BeforeRows if reversed => PositionRange::full().end,
+            PartitionProgress::BeforeRows => PositionRange::full().start,
+        };
+        match bound.split_last() {
+            // A row at the bound is unread. No component begins with the next lower byte.
+            Some((&ROW, components)) if !reversed => {
+                Some(Slice::from([components, &[ROW - 1]].concat()))
+            }
+            _ => Some(bound),
+        }
     }
 }

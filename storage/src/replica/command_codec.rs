@@ -6,7 +6,8 @@
 //! u8      flags: 01 REVERSED  02 DISTINCT  08 SOME_COLUMNS  10 FROM  20 FILTER
 //!         40 LISTED (others: 0)
 //! zigzag  now
-//! varint  rows_per_partition_max; varint tombstones_max; varint rows_max; varint bytes_max
+//! varint  rows_per_partition_max; varint tombstones_max; varint rows_max; varint bytes_max;
+//!         varint work_max
 //! u8      partitions: 1 ONE, a key; 2 MANY, varint count, keys;
 //!         3 RANGE, a bound, a bound
 //! varint  count, slices: each varint length, bytes of its start, and of its end
@@ -92,6 +93,7 @@ impl ReplicaCommand {
         out.put_varint(read.tombstones_max);
         out.put_varint(self.rows_max);
         out.put_varint(self.bytes_max as u64);
+        out.put_varint(self.work_max);
         put_partitions(out, &read.partitions);
         out.put_varint(read.slices.len() as u64);
         for slice in &read.slices {
@@ -228,6 +230,7 @@ impl Decoder<'_> {
         let tombstones_max = self.reader.varint()?;
         let rows_max = self.reader.varint()?;
         let bytes_max = usize::try_from(self.reader.varint()?).unwrap_or(usize::MAX);
+        let work_max = self.reader.varint()?;
         let mut read = ReadCommand {
             table,
             partitions: self.partitions()?,
@@ -248,7 +251,7 @@ impl Decoder<'_> {
         };
         let resume_from =
             if flags & FROM != 0 { Some(self.paging_position(&read.partitions)?) } else { None };
-        Ok(ReplicaCommand { read, resume_from, rows_max, bytes_max })
+        Ok(ReplicaCommand { read, resume_from, rows_max, bytes_max, work_max })
     }
 
     fn partitions(&mut self) -> Result<Partitions> {

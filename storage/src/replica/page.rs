@@ -34,7 +34,7 @@
 //!   wait for a repair. A read of all columns of one partition keeps those of a row or deletion
 //!   with a timestamp from `now` onwards.
 //! - Cells of dropped columns are omitted, so the coordinator need not filter them.
-//! - Empty partitions are omitted.
+//! - Empty partitions are omitted, unless the page stops in them.
 
 use twox_hash::XxHash3_128;
 
@@ -62,7 +62,8 @@ pub(super) const STATIC_ROW: u8 = 0x02;
 /// Returns the XXH3-128 digest of a page.
 ///
 /// Replicas with equal data produce equal pages for the same command, even with limits, because a
-/// page's end is determined by its contents.
+/// page's end is determined by its contents. The exception is a page that ends at its work limit
+/// on replicas that have compacted different data. Reconciliation then finds no difference.
 pub fn digest(page: &[u8]) -> u128 {
     XxHash3_128::oneshot(page)
 }

@@ -24,6 +24,7 @@ type PartitionOrder = (usize, PartitionKey);
 pub struct FilteringProtection {
     /// The filter that replicas evaluate; see [`RowFilter::relax`].
     filter: Arc<dyn RowFilter>,
+    is_relaxed: bool,
     /// The rows that match on any replica.
     rows: Option<Arc<RowList>>,
     /// While a round collects `rows`, the pages that the reconciliation is waiting for.
@@ -35,9 +36,16 @@ impl FilteringProtection {
     pub fn new(command: &ReadCommand, replica_count: usize) -> Option<FilteringProtection> {
         let RowSelection::Filter(filter) = &command.selection else { return None };
         (replica_count > 1).then(|| {
-            let filter = filter.relax().unwrap_or_else(|| filter.clone());
-            FilteringProtection { filter, rows: None, postponed_pages: None }
+            let relaxed = filter.relax();
+            let is_relaxed = relaxed.is_some();
+            let filter = relaxed.unwrap_or_else(|| filter.clone());
+            FilteringProtection { filter, is_relaxed, rows: None, postponed_pages: None }
         })
+    }
+
+    /// Returns whether replicas evaluate only a part of the read's filter.
+    pub fn is_relaxed(&self) -> bool {
+        self.is_relaxed
     }
 
     /// Returns the pages to request: `needed_pages`, or first a filtered page from every replica.

@@ -149,7 +149,10 @@ impl MutationBatcher {
                 true => PositionRange { start: position, end: start },
             };
             let bytes = range.start.len() + range.end.len();
-            self.update(key, bytes).range_tombstone(&range, deletion);
+            // A page can end at the marker that opens a range.
+            if !range.is_empty() {
+                self.update(key, bytes).range_tombstone(&range, deletion);
+            }
         }
         self.open_range = (!deletion.is_none()).then(|| (position.clone(), deletion));
     }

@@ -11,8 +11,8 @@ use super::input::{NeededPage, Peek, ReplicaStream, StreamItem};
 use super::read_repair::{MutationBatcher, PurgeHorizon, ReadRepair};
 use crate::error::{Error, Result};
 use crate::model::{
-    ColumnSet, Deletion, DroppedColumns, KeyspaceId, PartitionHeader, PartitionKey, RowRef, Slice,
-    merge_rows,
+    ColumnSet, Deletion, DroppedColumns, KeyspaceId, PartitionHeader, PartitionKey, ReadTime,
+    RowRef, Slice, merge_rows,
 };
 use crate::read::{
     Consumer, Flow, LiveRowState, LiveRows, PartitionProgress, Partitions, ReadCommand, Sink,
@@ -216,6 +216,19 @@ impl Reconciliation {
         }
     }
 
+    /// Ends the read at the start of the pages that `run` has just requested, and completes the
+    /// read repairs up to there.
+    pub fn stop_at(&mut self, position: &PagingPosition) {
+        if let PartitionProgress::UpTo(bound) = &position.progress {
+            let reversed = self.command.reversed;
+            for batcher in &mut self.repair_batchers {
+                batcher.set_range_deletion(&position.key, bound, Deletion::NONE, reversed);
+            }
+        }
+        self.current = None;
+        self.is_finished = true;
+    }
+
     /// Takes the read repair mutations for the data emitted so far. Up-to-date replicas have none.
     pub fn take_read_repairs(&mut self) -> Result<Vec<ReadRepair>> {
         let mut repairs = Vec::new();
@@ -293,7 +306,10 @@ impl Reconciliation {
     fn live_rows<'a>(&'a mut self, sink: &'a mut dyn Sink) -> LiveRows<'a> {
         let Reconciliation { live_row_state: state, command, output_columns: columns, .. } = self;
         // Replicas omit the cells of dropped columns.
-        LiveRows { state, command, columns, dropped_columns: const { &DroppedColumns::NONE }, sink }
+        let dropped_columns = const { &DroppedColumns::NONE };
+        // They also count the tombstones.
+        let time = ReadTime { now: command.now, counted_from: i64::MAX };
+        LiveRows { state, command, time, columns, dropped_columns, sink }
     }
 
     /// Merges the versions of the static row and records their differences.

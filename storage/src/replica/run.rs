@@ -9,11 +9,12 @@ use crate::engine::{ReadTracker, TableView};
 use crate::error::{Error, Result};
 use crate::index::IndexedRow;
 use crate::model::{
-    Deletion, DroppedColumns, LogPosition, PartitionHeader, RowRef, Slice, live_row_ref,
+    Deletion, DroppedColumns, LogPosition, PartitionHeader, ReadTime, RowRef, Slice, live_row_ref,
 };
 use crate::read::{
-    Budget, Consumer, Flow, PartitionProgress, Partitions, ReadCommand, ReadContext, ReadStatus,
-    RowFilter, RowSelection, UnfilteredIterator, UnfilteredRow,
+    Budget, Consumer, Flow, Marker, PartitionProgress, Partitions, ReadCommand, ReadContext,
+    ReadStatus, RowFilter, RowSelection, TombstoneCount, UnfilteredIterator, UnfilteredRow,
+    uses_index,
 };
 
 /// A replica read in progress and, once it finishes, its page.
@@ -48,7 +49,7 @@ struct PageProgress {
     live_rows: u64,
     /// Live rows that the filter rejected.
     filtered_rows: u64,
-    tombstones: u64,
+    tombstones: TombstoneCount,
     /// Live rows in the current partition, including earlier pages.
     partition_rows: u32,
     /// Whether the partition has a live static row and no live row so far.
@@ -62,7 +63,7 @@ impl ReplicaRead {
     /// Creates a read for `command`.
     pub fn new(mut command: ReplicaCommand) -> ReplicaRead {
         let mut progress = PageProgress::default();
-        let iterator = match command.resume_from.take() {
+        let mut iterator = match command.resume_from.take() {
             None => UnfilteredIterator::default(),
             Some(from) if from.partition_rows >= command.read.rows_per_partition_max => {
                 UnfilteredIterator::resume(from.key, PartitionProgress::Complete)
@@ -72,6 +73,7 @@ impl ReplicaRead {
                 UnfilteredIterator::resume(from.key, from.progress)
             }
         };
+        iterator.limit_work(command.work_max);
         let (page, tracker) = (PageState::NotStarted, ReadTracker::default());
         ReplicaRead { command, iterator, page, progress, tracker }
     }
@@ -97,15 +99,16 @@ impl ReplicaRead {
         self.progress.live_rows
     }
 
-    /// Returns the number of tombstones scanned so far.
+    /// Returns the count that the tombstone thresholds apply to: that of the range, or the highest
+    /// of any listed partition.
     pub fn tombstones(&self) -> u64 {
-        self.progress.tombstones
+        self.progress.tombstones.max
     }
 
     /// Returns the rows and tombstones scanned so far.
     pub fn scanned(&self) -> ScanCounts {
         let PageProgress { live_rows, filtered_rows, tombstones, .. } = self.progress;
-        ScanCounts { rows: live_rows + filtered_rows, tombstones }
+        ScanCounts { rows: live_rows + filtered_rows, tombstones: tombstones.total }
     }
 
     /// Returns the position at which a limit ended the page, or `None` if the read is in progress
@@ -141,7 +144,8 @@ impl ReplicaRead {
         let ReplicaRead { command, iterator, page, progress, .. } = self;
         let view = iterator.view(view);
         if matches!(page, PageState::NotStarted) {
-            let writer = PageWriter::new(command, gc_before(&command.read), &view.dropped_columns);
+            let gc_before = gc_before(&command.read);
+            let writer = PageWriter::new(command, context.time, gc_before, &view.dropped_columns);
             *page = PageState::Writing(writer);
         }
         let PageState::Writing(writer) = page else {
@@ -156,6 +160,7 @@ impl ReplicaRead {
         };
         let mut consumer = PageConsumer {
             command,
+            time: context.time,
             filter,
             omits_tombstones: filter.is_some_and(RowFilter::has_row_predicates),
             list_end,
@@ -184,6 +189,7 @@ impl ReplicaRead {
 /// A [`Consumer`] that writes a page and ends it at the command's limits.
 struct PageConsumer<'a> {
     command: &'a ReplicaCommand,
+    time: ReadTime,
     filter: Option<&'a dyn RowFilter>,
     /// Whether the page holds only matching rows and the headers of their partitions.
     omits_tombstones: bool,
@@ -203,24 +209,27 @@ impl PageConsumer<'_> {
     }
 
     /// Tests the live part of a row, or of the static row if `position` is empty. Counts the
-    /// tombstones of a row that does not match.
+    /// tombstones of a clustered row that does not match.
     fn matches(
         &mut self,
         filter: &dyn RowFilter,
         header: &PartitionHeader,
         (position, row, covering): (&[u8], Option<RowRef<'_>>, Deletion),
     ) -> Result<bool> {
-        let (ReadCommand { now, columns, .. }, progress) =
-            (&self.command.read, &mut *self.progress);
+        let time = self.time;
+        let columns = &self.command.read.columns;
+        let progress = &mut *self.progress;
         let (dropped, scratch) = (self.dropped_columns, &mut progress.scratch);
-        let live = row.map(|row| live_row_ref(row, covering, *now, columns, dropped, scratch));
+        let live = row.map(|row| live_row_ref(row, covering, time, columns, dropped, scratch));
         let (stats, row) = live.transpose()?.unwrap_or_default();
         let live = IndexedRow { key: &header.key.key, position, row };
         let is_match = match position.is_empty() {
             true => filter.matches_partition(live)?,
             false => row.is_some() && filter.matches_row(live)?,
         };
-        progress.tombstones += if is_match { 0 } else { u64::from(stats.tombstones) };
+        if stats.tombstones > 0 && !is_match && !position.is_empty() && !uses_index(filter) {
+            progress.tombstones.add(stats.tombstones);
+        }
         progress.filtered_rows += u64::from(!is_match && row.is_some());
         Ok(is_match)
     }
@@ -231,18 +240,20 @@ impl Consumer for PageConsumer<'_> {
         if !is_resumed {
             self.progress.partition_rows = 0;
         }
+        self.progress.tombstones.begin_partition(&self.command.read);
         if let Some(filter) = self.filter {
             let static_row = header.static_row.as_deref().map(RowRef::parse).transpose()?;
             let is_match = self.matches(filter, header, (&[], static_row, header.deletion))?;
             if !is_match || self.omits_tombstones {
-                self.progress.tombstones += u64::from(!header.deletion.is_none());
                 self.progress.is_static_only = false;
                 return Ok(if is_match { Flow::Continue } else { Flow::NextPartition });
             }
         }
         let (progress, read) = (&mut *self.progress, &self.command.read);
         let stats = self.writer.begin_partition(header, self.command)?;
-        progress.tombstones += u64::from(!header.deletion.is_none()) + u64::from(stats.tombstones);
+        if stats.exists && self.filter.is_none() {
+            progress.tombstones.add(stats.tombstones);
+        }
         progress.is_static_only = stats.exists && !is_resumed;
         Ok(match progress.is_static_only && read.distinct {
             true if read.slices.is_empty() => Flow::NextPartition,
@@ -262,7 +273,9 @@ impl Consumer for PageConsumer<'_> {
         }
         let (progress, read) = (&mut *self.progress, &self.command.read);
         let stats = self.writer.write_row(&header.key, row, self.command)?;
-        progress.tombstones += u64::from(stats.tombstones);
+        if stats.tombstones > 0 && (stats.exists || !self.filter.is_some_and(uses_index)) {
+            progress.tombstones.add(stats.tombstones);
+        }
         if stats.exists {
             progress.partition_rows = progress.partition_rows.saturating_add(1);
             progress.is_static_only = false;
@@ -278,20 +291,17 @@ impl Consumer for PageConsumer<'_> {
         Ok(Flow::Continue)
     }
 
-    fn marker(
-        &mut self,
-        header: &PartitionHeader,
-        position: &[u8],
-        open_deletion: Deletion,
-        weight: u64,
-    ) -> Flow {
-        self.progress.tombstones += weight;
-        if !self.omits_tombstones
-            && self.writer.write_marker(&header.key, position, open_deletion, self.command)
-        {
-            return self.end_partition_at(PartitionProgress::UpTo(Slice::copy(position)));
+    fn marker(&mut self, header: &PartitionHeader, marker: Marker<'_>) -> Result<Flow> {
+        if marker.counts(header, &self.command.read, self.time) {
+            self.progress.tombstones.add(1);
         }
-        Flow::Continue
+        let Marker { position, opened, .. } = marker;
+        if !self.omits_tombstones
+            && self.writer.write_marker(&header.key, position, opened, self.command)
+        {
+            return Ok(self.end_partition_at(PartitionProgress::UpTo(Slice::copy(position))));
+        }
+        Ok(Flow::Continue)
     }
 
     /// Ends the partition, and the page if it is full.
@@ -318,7 +328,27 @@ impl Consumer for PageConsumer<'_> {
         Flow::Stop
     }
 
-    fn tombstones(&self) -> u64 {
+    fn pause(&mut self, header: &PartitionHeader, progress: &PartitionProgress) -> Result<Flow> {
+        let mut progress = progress.clone();
+        if progress == PartitionProgress::Complete {
+            let list_end = self.list_end.filter(|end| end.key == header.key);
+            if self.partition_progress != PartitionProgress::Complete {
+                progress = self.partition_progress.clone();
+            } else if let Some(end) = list_end {
+                progress = end.progress.clone();
+            }
+        } else if self.omits_tombstones && !self.writer.is_partition_started() {
+            // The coordinator takes the deletion and the static row from a partition's first page.
+            self.writer.begin_partition(header, self.command)?;
+        }
+        self.writer.end_partition_for_stop(&header.key, &progress);
+        let partition_rows = self.progress.partition_rows;
+        self.progress.stopped_at =
+            Some(PagingPosition { key: header.key.clone(), progress, partition_rows });
+        Ok(Flow::Continue)
+    }
+
+    fn tombstones(&self) -> TombstoneCount {
         self.progress.tombstones
     }
 }

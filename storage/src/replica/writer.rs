@@ -10,14 +10,15 @@ use super::page::{
 use crate::error::Result;
 use crate::model::mutation::put_deletion;
 use crate::model::{
-    CanonicalRowStats, ColumnSet, Deletion, DroppedColumns, PartitionHeader, PartitionKey, RowRef,
-    canonical_row,
+    CanonicalRowStats, ColumnSet, Deletion, DroppedColumns, PartitionHeader, PartitionKey,
+    ReadTime, RowRef, canonical_row,
 };
 use crate::read::{PartitionProgress, Partitions, UnfilteredRow, newest_timestamp};
 
 /// Builds a page item by item.
 pub(super) struct PageWriter {
     out: Vec<u8>,
+    time: ReadTime,
     /// Tombstones with an earlier local deletion time are purgeable.
     gc_before: i64,
     /// Tombstones with this timestamp or a higher one are written even if they are purgeable,
@@ -40,6 +41,7 @@ pub(super) struct PageWriter {
 impl PageWriter {
     pub(super) fn new(
         command: &ReplicaCommand,
+        time: ReadTime,
         gc_before: i64,
         dropped_columns: &DroppedColumns,
     ) -> PageWriter {
@@ -51,6 +53,7 @@ impl PageWriter {
             && matches!(command.read.columns, ColumnSet::All);
         PageWriter {
             out,
+            time,
             gc_before,
             retained_since: may_precede_update.then(|| command.read.now.saturating_mul(1_000_000)),
             dropped_columns: dropped_columns.clone(),
@@ -94,7 +97,7 @@ impl PageWriter {
             stats = canonical_row(
                 static_row,
                 header.deletion,
-                command.read.now,
+                self.time,
                 self.gc_before_for(static_row)?,
                 &command.read.columns,
                 &self.dropped_columns,
@@ -116,16 +119,23 @@ impl PageWriter {
         UnfilteredRow { position, row, covering, .. }: UnfilteredRow<'_>,
         command: &ReplicaCommand,
     ) -> Result<CanonicalRowStats> {
-        let (now, columns, dropped) =
-            (command.read.now, &command.read.columns, &self.dropped_columns);
+        let columns = &command.read.columns;
+        let dropped = &self.dropped_columns;
         let start = self.out.len();
-        let mut stats =
-            canonical_row(row, covering, now, self.gc_before, columns, dropped, &mut self.out)?;
+        let mut stats = canonical_row(
+            row,
+            covering,
+            self.time,
+            self.gc_before,
+            columns,
+            dropped,
+            &mut self.out,
+        )?;
         let has_omissions = self.out.len() - start != row.bytes().len();
         if has_omissions && self.gc_before_for(row)? != self.gc_before {
             self.out.truncate(start);
             let retained =
-                canonical_row(row, covering, now, i64::MIN, columns, dropped, &mut self.out)?;
+                canonical_row(row, covering, self.time, i64::MIN, columns, dropped, &mut self.out)?;
             stats.is_non_empty = retained.is_non_empty;
         }
         if !stats.is_non_empty {

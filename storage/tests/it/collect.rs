@@ -136,7 +136,7 @@ pub(crate) struct Paging {
     pub(crate) page_size: usize,
     /// Budget units per call.
     pub(crate) budget_units: u64,
-    /// Whether to resume each page with a new cursor.
+    /// Whether to resume each page with a new cursor. Pages then also end at the first yield.
     pub(crate) fresh_cursors: bool,
 }
 
@@ -162,10 +162,15 @@ pub(crate) fn read(
                 assert!(!blocks.is_empty());
                 engine.fetch(blocks, &mut cursor)?;
             }
+            ReadStatus::Yield if paging.fresh_cursors => cursor.pause(),
             ReadStatus::Yield => {}
             ReadStatus::TombstoneLimit => panic!("no limit was set"),
             ReadStatus::Stopped => {
-                if paging.fresh_cursors {
+                if let Some(paused_at) = cursor.paused_at() {
+                    let position = paused_at.last_position(command.reversed);
+                    cursor = Cursor::resume(paused_at.key, position)
+                        .with_rows_emitted(paused_at.partition_rows);
+                } else if paging.fresh_cursors {
                     cursor = resume_cursor(&collector);
                 }
                 collector.begin_page(paging.page_size);

@@ -174,6 +174,7 @@ fn command_example_matches_codec() {
         resume_from: from,
         rows_max: 101,
         bytes_max: 1 << 20,
+        work_max: 50_000,
         ..ReplicaCommand::new(read)
     };
     assert_eq!(format!("{command:?}"), format!("{expected:?}"));

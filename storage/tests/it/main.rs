@@ -41,5 +41,6 @@ mod strategies;
 mod strategy_model;
 mod table_stats;
 mod threads;
+mod tombstones;
 mod truncation;
 mod user_compaction;

@@ -128,7 +128,7 @@ fn page_size_is_capped_by_protocol_limit() {
 #[test]
 fn failures_carry_specific_codes() {
     let cluster = two_nodes(3, workload::COLUMNS);
-    write(&cluster, "DELETE FROM k.t WHERE p = 1");
+    write(&cluster, "DELETE FROM k.t WHERE p = 1 AND a = 1");
     let mut command = full_scan(&cluster);
     command.read.tombstones_max = 0;
     assert_eq!(

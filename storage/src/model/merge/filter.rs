@@ -5,6 +5,7 @@
 
 use crate::error::Result;
 use crate::model::cell::{Cell, CellKind, Liveness};
+use crate::model::merge::tombstones::{ReadTime, RowTombstones};
 use crate::model::merge::{ShadowFilter, newest_original_key};
 use crate::model::row::{Entry, RowProjector, RowRef, RowWriter};
 use crate::model::{ColumnSet, Deletion, DroppedColumns};
@@ -16,19 +17,19 @@ pub struct LiveRowStats {
     pub exists: bool,
     /// Number of live cells written.
     pub cells: u32,
-    /// Number of deletions, tombstones and expired cells scanned.
+    /// Number of dead cells within their grace period, or 1 for a dead row without any.
     pub tombstones: u32,
 }
 
-/// Appends to `out` the part of a merged row that is visible at `now` (seconds since the Unix
-/// epoch) under the range or partition deletion `covering`.
+/// Appends to `out` the part of a merged row that is visible at `time` under the range or
+/// partition deletion `covering`.
 ///
 /// The output has the live cells of `columns`, the liveness if it is live, and the original key.
 /// Nothing is appended if the row does not exist.
 pub fn live_row(
     row: RowRef<'_>,
     covering: Deletion,
-    now: i64,
+    time: ReadTime,
     columns: &ColumnSet,
     dropped_columns: &DroppedColumns,
     out: &mut Vec<u8>,
@@ -39,7 +40,7 @@ pub fn live_row(
             out.extend_from_slice(row.bytes());
             stats
         }
-        None => write_live(row, covering, now, columns, dropped_columns, out)?,
+        None => write_live(row, covering, time, columns, dropped_columns, out)?,
     };
     if !stats.exists {
         out.truncate(start);
@@ -54,11 +55,12 @@ pub fn live_row(
 pub fn live_row_ref<'a>(
     row: RowRef<'a>,
     covering: Deletion,
-    now: i64,
+    time: ReadTime,
     columns: &ColumnSet,
     dropped_columns: &DroppedColumns,
     scratch: &'a mut Vec<u8>,
 ) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
+    let now = time.now;
     // Fast path: nothing is deleted or expired, so only unselected cells are removed.
     'all_live: {
         let is_expired = row.liveness().is_some_and(|liveness| !liveness.is_live(now));
@@ -84,7 +86,7 @@ pub fn live_row_ref<'a>(
         return Ok((stats, stats.exists.then_some(row.projected(prefix_len, scratch))));
     }
     scratch.clear();
-    let stats = write_live(row, covering, now, columns, dropped_columns, scratch)?;
+    let stats = write_live(row, covering, time, columns, dropped_columns, scratch)?;
     let live = if stats.exists { Some(RowRef::parse(scratch)?) } else { None };
     Ok((stats, live))
 }
@@ -121,22 +123,16 @@ fn fully_live_stats(
 fn write_live(
     row: RowRef<'_>,
     covering: Deletion,
-    now: i64,
+    time: ReadTime,
     columns: &ColumnSet,
     dropped_columns: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<LiveRowStats> {
     let mut stats = LiveRowStats::default();
-    if !row.deletion().is_none() {
-        stats.tombstones += 1;
-    }
     let deletion = covering.newer(row.deletion());
-    let mut liveness =
-        row.liveness().filter(|liveness_info| !deletion.deletes(liveness_info.timestamp));
-    if liveness.is_some_and(|liveness_info| !liveness_info.is_live(now)) {
-        stats.tombstones += 1;
-        liveness = None;
-    }
+    let liveness = row.liveness().filter(|liveness| !deletion.deletes(liveness.timestamp));
+    let mut tombstones = RowTombstones::new(time, row.deletion(), covering, liveness);
+    let liveness = liveness.filter(|liveness| liveness.is_live(time.now));
     stats.exists = liveness.is_some();
     let mut writer = RowWriter::new(out, liveness, Deletion::NONE, row.original_key());
     let mut shadow_filter = ShadowFilter::new(deletion);
@@ -144,18 +140,20 @@ fn write_live(
     for entry in row.entries() {
         match shadow_filter.apply(entry?, &mut scratch)? {
             Some(entry) if dropped_columns.hides(&entry) => {}
-            Some(Entry::Cell(cell)) if cell.is_live(now) => {
+            Some(Entry::Cell(cell)) if cell.is_live(time.now) => {
                 stats.exists = true;
                 if columns.contains(cell.column) {
                     stats.cells += 1;
                     writer.push(&Entry::Cell(cell));
                 }
             }
-            Some(_) => stats.tombstones += 1,
+            Some(Entry::Cell(cell)) => tombstones.add_dead_cell(&cell, columns),
+            Some(Entry::ColumnDeletion(_, deletion)) => tombstones.add_column_deletion(deletion),
             None => {}
         }
     }
     writer.finish_allow_empty();
+    stats.tombstones = tombstones.total(stats.exists);
     Ok(stats)
 }
 
@@ -230,8 +228,8 @@ pub struct CanonicalRowStats {
     pub tombstones: u32,
 }
 
-/// Appends to `out` the canonical form of a merged row, which replicas compare, at `now` (seconds
-/// since the Unix epoch) under the deletion `covering`.
+/// Appends to `out` the canonical form of a merged row, which replicas compare, at `time` under
+/// the deletion `covering`.
 ///
 /// It omits shadowed data, the values of expired cells, and tombstones with a local deletion time
 /// before `gc_before`. Unlike [`purge_row`], it does not depend on other SSTables, so equal
@@ -242,7 +240,7 @@ pub struct CanonicalRowStats {
 pub fn canonical_row(
     row: RowRef<'_>,
     covering: Deletion,
-    now: i64,
+    time: ReadTime,
     gc_before: i64,
     columns: &ColumnSet,
     dropped_columns: &DroppedColumns,
@@ -256,21 +254,19 @@ pub fn canonical_row(
         }
         return Ok(CanonicalRowStats { is_non_empty: exists, exists, tombstones: 0 });
     }
+    let now = time.now;
     let is_past_grace = |local_deletion_time: i64| local_deletion_time < gc_before;
     let mut stats = CanonicalRowStats::default();
     let mut deletion = row.deletion();
     let effective_deletion = covering.newer(deletion);
-    if !deletion.is_none() {
-        stats.tombstones += 1;
-        if deletion <= covering || is_past_grace(deletion.local_deletion_time) {
-            deletion = Deletion::NONE;
-        }
+    if deletion <= covering || is_past_grace(deletion.local_deletion_time) {
+        deletion = Deletion::NONE;
     }
     let mut liveness =
         row.liveness().filter(|liveness_info| !effective_deletion.deletes(liveness_info.timestamp));
+    let mut tombstones = RowTombstones::new(time, row.deletion(), covering, liveness);
     if let Some(liveness_info) = liveness {
         stats.exists = liveness_info.is_live(now);
-        stats.tombstones += u32::from(!stats.exists);
         if !stats.exists
             && is_past_grace(liveness_info.expiry.saturating_sub(i64::from(liveness_info.ttl)))
         {
@@ -290,13 +286,13 @@ pub fn canonical_row(
                 writer.push(&Entry::Cell(if keeps_value { cell } else { without_value(cell) }));
             }
             Some(Entry::Cell(cell)) => {
-                stats.tombstones += 1;
+                tombstones.add_dead_cell(&cell, columns);
                 if let Some(retained) = purge_cell(cell, now, &|_, time| is_past_grace(time)) {
                     writer.push(&Entry::Cell(retained));
                 }
             }
             Some(entry @ Entry::ColumnDeletion(_, deletion)) => {
-                stats.tombstones += 1;
+                tombstones.add_column_deletion(deletion);
                 if !is_past_grace(deletion.local_deletion_time) {
                     writer.push(&entry);
                 }
@@ -305,6 +301,7 @@ pub fn canonical_row(
         }
     }
     stats.is_non_empty = writer.finish();
+    stats.tombstones = tombstones.total(stats.exists);
     Ok(stats)
 }
 

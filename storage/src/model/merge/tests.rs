@@ -138,8 +138,15 @@ fn merged(rows: &[Vec<u8>], covering: Deletion) -> Vec<u8> {
 fn live(row: &[u8], covering: Deletion, now: i64) -> (LiveRowStats, Vec<u8>) {
     let mut out = Vec::new();
     let row = RowRef::parse(row).unwrap();
-    let stats =
-        live_row(row, covering, now, &ColumnSet::All, &DroppedColumns::NONE, &mut out).unwrap();
+    let stats = live_row(
+        row,
+        covering,
+        ReadTime::at(now),
+        &ColumnSet::All,
+        &DroppedColumns::NONE,
+        &mut out,
+    )
+    .unwrap();
     (LiveRowStats { tombstones: 0, ..stats }, out)
 }
 
@@ -184,10 +191,11 @@ proptest! {
         let row = RowRef::parse(&row).unwrap();
         let columns = ColumnSet::new(selected.iter().map(|index| ColumnId(index * 50)));
         let (dropped, mut encoded, mut scratch) = (DroppedColumns::NONE, Vec::new(), vec![1]);
+        let time = ReadTime::at(now);
         let expected =
-            live_row(row, Deletion::NONE, now, &columns, &dropped, &mut encoded).unwrap();
+            live_row(row, Deletion::NONE, time, &columns, &dropped, &mut encoded).unwrap();
         let (stats, projected) =
-            live_row_ref(row, Deletion::NONE, now, &columns, &dropped, &mut scratch).unwrap();
+            live_row_ref(row, Deletion::NONE, time, &columns, &dropped, &mut scratch).unwrap();
         prop_assert_eq!((stats, projected.is_some()), (expected, expected.exists));
         if let Some(projected) = projected {
             let expected = RowRef::parse(&encoded).unwrap();
@@ -420,7 +428,8 @@ fn unselected_live_column_keeps_row_alive() {
     let mut out = Vec::new();
     let columns = ColumnSet::new([ColumnId(2)]);
     let stats =
-        live_row(row, Deletion::NONE, 5, &columns, &DroppedColumns::NONE, &mut out).unwrap();
+        live_row(row, Deletion::NONE, ReadTime::at(5), &columns, &DroppedColumns::NONE, &mut out)
+            .unwrap();
     assert_eq!(stats, LiveRowStats { exists: true, cells: 0, tombstones: 1 });
     assert_eq!(RowRef::parse(&out).unwrap().entries().count(), 0);
 }

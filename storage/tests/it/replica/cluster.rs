@@ -213,6 +213,12 @@ impl TestCluster {
         (0..count).map(|replica| self.page(replica, &command).digest().unwrap()).collect()
     }
 
+    /// Like `with_random_limits`, with a work limit too, at which pages need not be canonical.
+    pub(crate) fn with_random_work_limit(&self, read: ReadCommand) -> ReplicaCommand {
+        let work_max = if self.random.next_bool(0.4) { u64::MAX } else { self.random.below(25) };
+        ReplicaCommand { work_max, ..self.with_random_limits(read) }
+    }
+
     /// Wraps `read` in a command with random page limits.
     pub(crate) fn with_random_limits(&self, read: ReadCommand) -> ReplicaCommand {
         let random = &self.random;

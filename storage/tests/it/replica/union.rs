@@ -27,7 +27,7 @@ fn compare(cluster: &mut TestCluster, op: &ReadOp, seed: u64) {
     let now = cluster.now();
     let model = &cluster.models[&op.table];
     let (read, expected) = (read_command(op, model, now), expected(op, model, now));
-    let command = cluster.with_random_limits(read);
+    let command = cluster.with_random_work_limit(read);
     let (actual, read_repairs) = cluster.read(&command, op.page_size);
     assert_eq!(actual, expected, "seed {seed}: {command:#?}");
     if cluster.random.next_bool(0.3) {
@@ -44,7 +44,7 @@ fn compare_filtered(cluster: &mut TestCluster, op: &ReadOp, seed: u64) {
         (ReadOp { table: WIDE, ..without_limits(op) }, TestFilter::random(&cluster.random));
     let (now, model) = (cluster.now(), &cluster.models[&WIDE]);
     let (read, expected) = (read_command(&op, model, now), expected(&op, model, now));
-    let command = cluster.with_random_limits(filter.restrict(read));
+    let command = cluster.with_random_work_limit(filter.restrict(read));
     let (actual, read_repairs) = cluster.read(&command, op.page_size);
     assert_eq!(filter.apply(actual), filter.apply(expected), "seed {seed}: {command:#?}");
     if cluster.random.next_bool(0.3) {
@@ -58,7 +58,7 @@ fn read_repair_all(cluster: &mut TestCluster, seed: u64) {
         let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
         let mut read = ReadCommand::new(table, all, cluster.now());
         read.reversed = cluster.random.next_bool(0.5);
-        let command = cluster.with_random_limits(read.clone());
+        let command = cluster.with_random_work_limit(read.clone());
         let (before, read_repairs) = cluster.read(&command, usize::MAX);
         cluster.apply(&read_repairs);
         let digests = cluster.digests(&read);
