@@ -176,7 +176,7 @@ fn batch_and_schema_guardrails_warn_and_fail() {
     };
     assert_eq!(setting("tables_fail_threshold").as_deref(), Some("2"));
     assert_eq!(setting("batch_size_fail_threshold").as_deref(), Some("8KiB"));
-    assert_eq!(setting("tombstone_failure_threshold").as_deref(), Some("100000"));
+    assert_eq!(setting("tombstone_failure_threshold").as_deref(), Some("-1"));
     assert_eq!(setting("unlogged_batch_across_partitions_warn_threshold").as_deref(), Some("-1"));
     assert_eq!(setting("allow_filtering_enabled").as_deref(), Some("true"));
     assert_eq!(node.stop().code(), Some(0));

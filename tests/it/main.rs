@@ -31,6 +31,7 @@ mod remote_admin;
 mod repair;
 mod scylla_driver;
 mod shell;
+mod short_pages;
 mod streaming;
 mod tasks;
 mod tls;

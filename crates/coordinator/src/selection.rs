@@ -161,13 +161,16 @@ impl RowSelection {
     ) -> ReadCommand {
         let mut slices: Vec<PositionRange> = self.rows.iter().map(|row| row_range(row)).collect();
         let mut command = ReadCommand::new(table, Partitions::Single(key), now_seconds);
+        command.tombstones_max = tombstones_max;
         if slices.is_empty() && self.first_row {
+            // The row only shows that the partition exists. Deleted cells of the rows before it do
+            // not concern the statement.
+            command.tombstones_max = u64::MAX;
             slices.push(PositionRange::full());
             command.rows_per_partition_max = 1;
         }
         command.slices = slices;
         command.columns = ColumnSet::All;
-        command.tombstones_max = tombstones_max;
         command
     }
 }

@@ -111,7 +111,8 @@ pub struct Guardrails {
 impl Default for Guardrails {
     fn default() -> Self {
         Guardrails {
-            tombstone: Threshold::new(1000, 100_000),
+            // Cassandra fails above 100,000. Here tombstones cost time but no memory.
+            tombstone: Threshold::new(1000, OFF),
             // Disabled in Cassandra. Without a limit, one unpaged SELECT could exhaust memory.
             coordinator_read_size: Threshold::new(OFF, 64 << 20),
             aggregate_groups: 100_000,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use helenus_common::HostId;
 use helenus_storage::ReadTracker;
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef};
-use helenus_storage::replica::ScanCounts;
+use helenus_storage::replica::{PagingPosition, ScanCounts};
 
 use super::response_queue::{ReplicaResponse, ResponseQueue, TaggedResponses};
 use super::{Planner, ReadOptions, ReadReplica, ReadServices, SpeculativeRetryPolicy};
@@ -20,6 +20,18 @@ use helenus_replica::{ReplicaError, WriteOrigin, failure};
 
 /// The read pauses while more than this many bytes of read repair are unacknowledged.
 const READ_REPAIR_BYTES_IN_FLIGHT_MAX: usize = 4 << 20;
+
+/// The work of a replica's page per millisecond of the timeout. A unit takes well under a
+/// microsecond, which leaves a margin for slow disks and busy replicas.
+const PAGE_WORK_UNITS_PER_MILLI: u64 = 10;
+const PAGE_WORK_UNITS_MIN: u64 = 64;
+const PAGE_WORK_UNITS_MAX: u64 = 100_000;
+
+/// Returns the work after which a replica ends its page, in a read with this timeout.
+pub(super) fn page_work_max(timeout: Duration) -> u64 {
+    let millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+    millis.saturating_mul(PAGE_WORK_UNITS_PER_MILLI).clamp(PAGE_WORK_UNITS_MIN, PAGE_WORK_UNITS_MAX)
+}
 
 /// A mutation that brings a stale replica up to date.
 struct ReadRepair {
@@ -46,7 +58,7 @@ pub(super) struct ReadContext {
     /// The client request, with the deadline of the current page.
     pub(super) request: RequestContext,
     /// The read's full timeout.
-    timeout: Duration,
+    pub(super) timeout: Duration,
     speculation: SpeculativeRetryPolicy,
     /// Resolves pending replicas.
     planner: Option<Arc<dyn Planner>>,
@@ -58,8 +70,12 @@ pub(super) struct ReadContext {
     pub(super) deferred: bool,
     /// Commit log position that the client response must wait for.
     pub(super) hold_until: LogPosition,
-    /// Tombstones scanned locally.
-    pub(super) tombstones: u64,
+    /// Whether to end the read instead of requesting further pages.
+    pub(super) should_pause: bool,
+    /// How far the read had come when it ended because of `should_pause`.
+    pub(super) paused_at: Option<PagingPosition>,
+    /// Whether the read has consumed a page and needed another.
+    pub(super) has_continued: bool,
     /// The work of all rounds. Each counts with its busiest replica.
     pub(super) scanned: ScanCounts,
     /// Unacknowledged read repairs by request tag.
@@ -90,7 +106,9 @@ impl ReadContext {
             tracker: options.tracker,
             deferred: options.deferred,
             hold_until: LogPosition::START,
-            tombstones: 0,
+            should_pause: false,
+            paused_at: None,
+            has_continued: false,
             scanned: ScanCounts::default(),
             read_repairs: BTreeMap::new(),
             read_repair_bytes: 0,
@@ -103,10 +121,13 @@ impl ReadContext {
         self.services.clock.monotonic()
     }
 
-    /// Resets the tombstone count and the deadline for a new page.
-    pub(super) fn begin_page(&mut self) {
-        self.tombstones = 0;
-        self.request.deadline = self.now() + self.timeout;
+    /// Records that the read needs more than the pages that it has consumed. An aggregate cannot
+    /// return a part of its result, so it has the full timeout for each page.
+    pub(super) fn on_page_consumed(&mut self) {
+        self.has_continued = true;
+        if self.yield_per_page {
+            self.request.deadline = self.now() + self.timeout;
+        }
     }
 
     /// Counts the work of one replica, as far as it exceeds `round_max`, the most in its round.

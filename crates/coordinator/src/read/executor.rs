@@ -4,14 +4,14 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use helenus_storage::model::{ColumnSet, RowRef, Slice};
+use helenus_storage::model::{ColumnSet, PartitionBound, PartitionKey, RowRef, Slice, Token};
 use helenus_storage::replica::{
-    FilteringProtection, PageRequest, PagingPosition, ReconcileStatus, Reconciliation,
-    ReplicaCommand, ReplicaRead, ScanCounts,
+    FilteringProtection, PageRequest, PagingPosition, PartitionProgress, ReconcileStatus,
+    Reconciliation, ReplicaCommand, ReplicaRead, ScanCounts,
 };
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
-use super::context::ReadContext;
+use super::context::{ReadContext, page_work_max};
 use super::local::LocalRead;
 use super::response_queue::RemoteResult;
 use super::round::{Indexes, ReplicaPageRequest, RequestState, Round, RoundStatus};
@@ -57,6 +57,11 @@ pub(super) struct ReadExecutor {
     is_plan_stale: bool,
     /// The error of a replica whose data is corrupt or incomplete.
     storage_failure: Option<String>,
+    /// Tombstones scanned locally for the pages consumed so far. For listed partitions, which are
+    /// counted separately, it is the highest count of any page.
+    tombstones: u64,
+    /// Whether the sink has consumed a whole page.
+    has_continued: bool,
     /// Tombstones scanned locally in this round.
     round_tombstones: u64,
     /// The most work that any replica has reported for the current round.
@@ -68,8 +73,6 @@ pub(super) struct ReadExecutor {
     has_yielded: bool,
     /// Outcome reached during prefetch, returned once this subread is active.
     deferred_status: Option<ReadStatus>,
-    /// Tombstones scanned locally during prefetch.
-    prefetch_tombstones: u64,
 }
 
 impl ReadExecutor {
@@ -80,7 +83,7 @@ impl ReadExecutor {
         bytes_max: usize,
         context: &ReadContext,
     ) -> ReadExecutor {
-        let Subread { command, contacts } = subread;
+        let Subread { mut command, contacts } = subread;
         let block_for = contacts.block_for.max(1);
         let mutation_bytes_max = READ_REPAIR_MUTATION_BYTES_MAX
             .min(context.services.replica.engine().write_bytes_max() / 2);
@@ -92,7 +95,12 @@ impl ReadExecutor {
             mutation_bytes_max,
         );
         let protection = FilteringProtection::new(&command, block_for);
+        if protection.as_ref().is_some_and(FilteringProtection::is_relaxed) {
+            // The replicas scan rows and partitions that the query does not concern.
+            command.tombstones_max = u64::MAX;
+        }
         let base = ReplicaCommand {
+            work_max: page_work_max(context.timeout),
             rows_max: context.rows_hint,
             bytes_max,
             ..ReplicaCommand::new(command)
@@ -115,13 +123,14 @@ impl ReadExecutor {
             is_ownership_confirmed: false,
             is_plan_stale: false,
             storage_failure: None,
+            tombstones: 0,
+            has_continued: false,
             round_tombstones: 0,
             round_scanned: ScanCounts::default(),
             client_columns: None,
             merge_cost: 0,
             has_yielded: false,
             deferred_status: None,
-            prefetch_tombstones: 0,
         }
     }
 
@@ -188,24 +197,39 @@ impl ReadExecutor {
         if self.deferred_status.is_some() {
             return true;
         }
-        // Prefetched tombstones count only once the subread is active.
-        let previous_tombstones = context.tombstones;
-        let status = self.advance_local_read(context, budget);
-        self.prefetch_tombstones +=
-            std::mem::replace(&mut context.tombstones, previous_tombstones) - previous_tombstones;
-        match status {
+        match self.advance_local_read(context, budget) {
             Some(ReadStatus::Yield) => return false,
             status => self.deferred_status = status,
         }
         true
     }
 
-    /// Makes this the active subread.
-    pub(super) fn activate(&mut self, context: &mut ReadContext) {
-        context.tombstones += std::mem::take(&mut self.prefetch_tombstones);
-        if context.tombstones > self.base_command.read.tombstones_max {
-            self.deferred_status = Some(ReadStatus::TombstoneLimit);
+    /// Returns the count that the tombstone warning threshold applies to.
+    pub(super) fn tombstones(&self) -> u64 {
+        if self.protection.as_ref().is_some_and(FilteringProtection::is_relaxed) {
+            return 0;
         }
+        self.tombstones
+    }
+
+    pub(super) fn reset_tombstone_count(&mut self) {
+        self.tombstones = 0;
+    }
+
+    fn has_listed_partitions(&self) -> bool {
+        matches!(self.base_command.read.partitions, Partitions::Many(_))
+    }
+
+    /// Returns the position after the whole subread, from which the next one can resume.
+    pub(super) fn end_position(&self) -> Option<PagingPosition> {
+        let key = match &self.base_command.read.partitions {
+            // No partition has an empty key, so this precedes all that have the next token.
+            Partitions::Range { end: PartitionBound::After(token), .. } => {
+                PartitionKey { token: Token(token.0.checked_add(1)?), key: Slice::default() }
+            }
+            partitions => partitions.keys().last()?.clone(),
+        };
+        Some(PagingPosition { key, progress: PartitionProgress::Complete, partition_rows: 0 })
     }
 
     /// Returns whether `tag` belongs to a request of the current round.
@@ -256,7 +280,22 @@ impl ReadExecutor {
             }
             self.has_yielded = false;
             budget.units = budget.units.saturating_sub(std::mem::take(&mut self.merge_cost));
-            let status = self.reconciliation.run(sink)?;
+            let mut status = self.reconciliation.run(sink)?;
+            self.count_round_tombstones(&status, context);
+            if let ReconcileStatus::NeedsPages(needed_pages) = &status
+                && self.is_ownership_confirmed
+            {
+                self.has_continued = true;
+                context.on_page_consumed();
+                if context.should_pause
+                    && let Some(from) = needed_pages.first().and_then(|page| page.from.as_ref())
+                    && from.progress != PartitionProgress::BeforeRows
+                {
+                    self.reconciliation.stop_at(from);
+                    context.paused_at = Some(from.clone());
+                    status = ReconcileStatus::Stopped;
+                }
+            }
             self.send_read_repairs(context)?;
             match status {
                 ReconcileStatus::Done => return Ok(Poll::Ready(ReadStatus::Done)),
@@ -268,6 +307,20 @@ impl ReadExecutor {
                     }
                 }
             }
+        }
+    }
+
+    /// Counts the tombstones of the page that has just been reconciled, unless the sink stopped in
+    /// a page that may extend far beyond the rows that it needed.
+    fn count_round_tombstones(&mut self, status: &ReconcileStatus, context: &ReadContext) {
+        let tombstones = std::mem::take(&mut self.round_tombstones);
+        if *status == ReconcileStatus::Stopped && (self.has_continued || context.yield_per_page) {
+            return;
+        }
+        if self.has_listed_partitions() {
+            self.tombstones = self.tombstones.max(tombstones);
+        } else {
+            self.tombstones += tombstones;
         }
     }
 
@@ -389,6 +442,7 @@ impl ReadExecutor {
         kind: ReadKind,
         context: &mut ReadContext,
     ) {
+        let earlier_tombstones = if self.has_listed_partitions() { 0 } else { self.tombstones };
         let (Some(round), Some(replica)) = (&mut self.round, self.contacts.replicas.get(contact))
         else {
             return;
@@ -418,18 +472,11 @@ impl ReadExecutor {
             let span = context.services.replica.trace_read(&context.request, &command.read);
             let mut command = command.into_owned();
             let limit = &mut command.read.tombstones_max;
-            *limit = limit.saturating_sub(context.tombstones);
+            *limit = limit.saturating_sub(earlier_tombstones);
             let read = ReplicaRead::new(command).with_tracker(std::mem::take(&mut context.tracker));
             let (read, host_id) = (Box::new(read), replica.host_id);
-            self.local_read = Some(LocalRead {
-                tag,
-                read,
-                pool_result: None,
-                tombstones_reported: 0,
-                host_id,
-                sent_at,
-                span,
-            });
+            self.local_read =
+                Some(LocalRead { tag, read, pool_result: None, host_id, sent_at, span });
             return;
         }
         let (epoch, is_initial) = (context.placement_epoch, !self.is_ownership_confirmed);
@@ -553,10 +600,7 @@ impl ReadExecutor {
                 is_intact.and_then(|()| replica.read_page(&mut local.read, budget))
             }
         };
-        let tombstones = local.read.tombstones() - local.tombstones_reported;
-        local.tombstones_reported += tombstones;
-        self.round_tombstones += tombstones;
-        context.tombstones += tombstones;
+        self.round_tombstones = local.read.tombstones();
         context.add_scanned(&mut self.round_scanned, local.read.scanned());
         context.hold_until = context.hold_until.max(local.read.newest_log_position());
         let request =
@@ -648,7 +692,6 @@ impl ReadExecutor {
                     context.request.trace_event(|| {
                         "Requesting the rows that match on any replica from all of them".to_owned()
                     });
-                    context.tombstones = context.tombstones.saturating_sub(self.round_tombstones);
                     self.begin_round(needed_pages, context)?;
                     return Ok(true);
                 }
@@ -662,8 +705,6 @@ impl ReadExecutor {
                 context.request.trace_event(|| "Digest mismatch: requesting full data".to_owned());
                 self.assign_inputs(&contacts);
                 self.has_diverged = true;
-                // The local page is read again, so do not count its tombstones twice.
-                context.tombstones = context.tombstones.saturating_sub(self.round_tombstones);
                 self.request_all_columns();
                 let needed_pages = self.end_round(context);
                 self.begin_round(needed_pages, context)?;

@@ -24,8 +24,6 @@ pub(super) struct LocalRead {
     pub(super) read: Box<ReplicaRead>,
     /// Result of the last step on the pool. Set only just after the read returns from it.
     pub(super) pool_result: Option<ReadStatus>,
-    /// Tombstones already added to the statement's count.
-    pub(super) tombstones_reported: u64,
     /// This node's id, for latency tracking.
     pub(super) host_id: HostId,
     pub(super) sent_at: Duration,

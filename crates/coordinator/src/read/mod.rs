@@ -26,6 +26,9 @@
 //! While a subread waits, the first pages of later subreads are prefetched, as many as the rows
 //! seen so far suggest. They are reconciled, repaired and emitted in order.
 //!
+//! A replica's page also ends after a bounded amount of work, even if it holds no row. The read then
+//! requests the next one, unless its caller has asked it to pause because the deadline is near.
+//!
 //! A spare can replace a failed or slow replica at any point. Rows already emitted are on the other
 //! replicas, and repairs for the replaced replica go to its substitute, so every emitted row is on
 //! as many replicas as the consistency level requires.
@@ -169,8 +172,8 @@ pub struct ReadOptions {
     /// Planner and consistency level for replanning. Without one, a read planned on a stale ring
     /// fails.
     pub planner: Option<(Arc<dyn Planner>, Consistency)>,
-    /// Whether to yield after each page, so that the caller can reset the tombstone count and
-    /// deadline ([`ReplicatedRead::begin_page`]).
+    /// Whether to yield after each page, so that the caller can reset the tombstone count
+    /// ([`ReplicatedRead::begin_page`]). Each page then has the full timeout.
     pub yield_per_page: bool,
     /// Statistics already recorded if the read started as a local one.
     pub tracker: ReadTracker,

@@ -36,6 +36,8 @@ pub struct ReplicatedRead {
     is_subread_done: bool,
     /// The last partition emitted.
     last_partition: Option<PartitionKey>,
+    /// The highest tombstone count of the subreads before the active one.
+    earlier_tombstones: u64,
     replanner: Replanner,
     /// When `readable` returns even without a response.
     wake_at: Option<Duration>,
@@ -64,6 +66,7 @@ impl ReplicatedRead {
             final_status: None,
             is_subread_done: true,
             last_partition: None,
+            earlier_tombstones: 0,
             replanner: Replanner::new(options.planner),
             wake_at: None,
         }
@@ -158,6 +161,7 @@ impl ReplicatedRead {
                 Poll::Ready(ReadStatus::Done) => {
                     self.is_subread_done = true;
                     self.concurrency.subreads_completed += 1;
+                    self.end_subread();
                 }
                 Poll::Ready(ReadStatus::Stopped) => {
                     self.is_subread_done = true;
@@ -187,6 +191,21 @@ impl ReplicatedRead {
         }
     }
 
+    /// Pauses after the active subread, if that was requested and another one follows.
+    fn end_subread(&mut self) {
+        if self.prefetched.is_empty() && self.remaining_subreads.as_slice().is_empty() {
+            return;
+        }
+        self.context.on_page_consumed();
+        if self.context.should_pause
+            && let Some(end) = self.active_subread.as_ref().and_then(ReadExecutor::end_position)
+        {
+            self.context.paused_at = Some(end);
+            self.final_status = Some(ReadStatus::Stopped);
+            self.prefetched.clear();
+        }
+    }
+
     /// Routes responses to their subreads and drops those that are no longer needed.
     fn dispatch_responses(&mut self) {
         for (tag, reply) in self.context.take_responses() {
@@ -210,7 +229,8 @@ impl ReplicatedRead {
     fn activate_next_subread(&mut self) -> bool {
         let next = self.prefetched.pop_front().or_else(|| self.next_executor(PAGE_BYTES_MAX));
         let Some(subread) = next else { return false };
-        self.active_subread.insert(subread).activate(&mut self.context);
+        self.earlier_tombstones = self.tombstones();
+        self.active_subread = Some(subread);
         self.is_subread_done = false;
         true
     }
@@ -260,14 +280,33 @@ impl ReplicatedRead {
         self.context.scanned
     }
 
-    /// Returns the number of tombstones scanned locally.
+    /// Returns the most tombstones that the local replica has scanned for one subread.
     pub fn tombstones(&self) -> u64 {
-        self.context.tombstones
+        let active = self.active_subread.as_ref().map_or(0, ReadExecutor::tombstones);
+        active.max(self.earlier_tombstones)
     }
 
-    /// Resets the tombstone count and the deadline for a new page.
+    /// Resets the tombstone count for a new page.
     pub fn begin_page(&mut self) {
-        self.context.begin_page();
+        self.earlier_tombstones = 0;
+        if let Some(subread) = &mut self.active_subread {
+            subread.reset_tombstone_count();
+        }
+    }
+
+    /// Asks the read to end with [`ReadStatus::Stopped`] once it has consumed the current pages.
+    pub fn pause(&mut self) {
+        self.context.should_pause = true;
+    }
+
+    /// Returns how far the read has come, if it has ended because of [`Self::pause`].
+    pub fn paused_at(&self) -> Option<&PagingPosition> {
+        self.context.paused_at.as_ref()
+    }
+
+    /// Returns whether the read has consumed a page and needed another.
+    pub fn has_continued(&self) -> bool {
+        self.context.has_continued
     }
 
     /// Returns the last partition emitted.

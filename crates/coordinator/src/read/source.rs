@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, Failures, ResponseCounts, failure_reason};
 use futures_util::future::try_join_all;
@@ -20,6 +21,7 @@ use helenus_storage::{
 };
 use helenus_telemetry::Span;
 
+use super::context::page_work_max;
 use super::plan::{ReadPlan, parse_speculation};
 use super::{Planner, ReadError, ReadOptions, ReplicaCandidates, ReplicatedRead, Subread};
 use crate::paxos::message::Partition;
@@ -79,6 +81,7 @@ pub struct Read {
     _span: Option<Span>,
 }
 
+#[expect(clippy::large_enum_variant, reason = "a local read does not allocate its cursor")]
 enum Source {
     Local(Cursor),
     Replicas(Box<ReplicatedRead>, Handover),
@@ -216,25 +219,64 @@ impl Read {
         self.command
     }
 
-    /// Returns the number of tombstones scanned locally for the current page.
+    /// Returns the count that the tombstone thresholds apply to: the most that the local replica has
+    /// scanned for one range or listed partition of the current page.
     pub fn tombstones(&self) -> u64 {
         match &self.source {
-            Source::Local(cursor) => cursor.tombstones(),
+            Source::Local(cursor) => cursor.threshold_tombstones(),
             Source::Replicas(read, _) => read.tombstones(),
             Source::Paxos(_) => 0,
         }
     }
 
-    /// Returns the work that the replicas have reported. It is zero for a local read, which passes
-    /// every live row to the sink and reports [`Read::tombstones`].
-    pub fn scanned_by_replicas(&self) -> ScanCounts {
+    /// Returns the work of all pages. A local read reports no rows, since its sink sees them all.
+    pub fn scanned(&self) -> ScanCounts {
         match &self.source {
+            Source::Local(cursor) => ScanCounts { rows: 0, tombstones: cursor.tombstones() },
             Source::Replicas(read, _) => read.scanned(),
-            Source::Local(_) | Source::Paxos(_) => ScanCounts::default(),
+            Source::Paxos(_) => ScanCounts::default(),
         }
     }
 
-    /// Resets the tombstone count and the timeout, as if a new page had started.
+    /// Returns the configured timeout for this kind of read.
+    pub fn timeout(&self, coordinator: &Coordinator) -> Duration {
+        coordinator.read_timeout(&self.command)
+    }
+
+    /// Asks the read to end soon with [`ReadStatus::Stopped`], even if it finds no more live rows.
+    /// It still advances first, so a sequence of paused reads always completes.
+    pub fn pause(&mut self) {
+        match &mut self.source {
+            Source::Local(cursor) => cursor.pause(),
+            Source::Replicas(read, _) => read.pause(),
+            Source::Paxos(_) => {}
+        }
+    }
+
+    /// Returns the partition and position after which to resume, as for a [`ResumePoint`], if the
+    /// read has ended because of [`Read::pause`]. Neither need exist.
+    pub fn paused_at(&self) -> Option<(PartitionKey, Option<Slice>)> {
+        let paused_at = match &self.source {
+            Source::Local(cursor) => cursor.paused_at()?,
+            Source::Replicas(read, _) => read.paused_at()?.clone(),
+            Source::Paxos(_) => return None,
+        };
+        let position = paused_at.last_position(self.command.reversed);
+        Some((paused_at.key, position))
+    }
+
+    /// Returns whether this node's engine serves the read directly. Such a read has no deadline of
+    /// its own.
+    pub fn is_local(&self) -> bool {
+        matches!(self.source, Source::Local(_))
+    }
+
+    /// Returns whether replicas have returned a page that did not complete the read.
+    pub fn has_continued(&self) -> bool {
+        matches!(&self.source, Source::Replicas(read, _) if read.has_continued())
+    }
+
+    /// Resets the tombstone count, as if a new page had started.
     pub fn begin_page(&mut self) {
         match &mut self.source {
             Source::Local(cursor) => cursor.reset_tombstone_count(),
@@ -365,6 +407,7 @@ impl Coordinator {
                     resume_from: from.clone(),
                     rows_max: rows_hint.max(1),
                     bytes_max: PAGE_BYTES_MAX,
+                    work_max: page_work_max(coordinator.timeouts.read),
                 };
                 let pages = proposer(partition).read(Some(first_page)).await?;
                 return coordinator
@@ -472,10 +515,7 @@ impl Coordinator {
         tracker: ReadTracker,
     ) -> Result<Box<ReplicatedRead>> {
         let peers = self.require_peers()?;
-        let timeout = match &command.partitions {
-            Partitions::Range { .. } => self.timeouts.range,
-            Partitions::Single(_) | Partitions::Many(_) => self.timeouts.read,
-        };
+        let timeout = self.read_timeout(command);
         let options = ReadOptions {
             request: context.with_deadline(self.clock.monotonic() + timeout),
             keyspace: plan.keyspace,
@@ -489,6 +529,13 @@ impl Coordinator {
             deferred: params.deferred,
         };
         Ok(Box::new(ReplicatedRead::new(peers.reads.clone(), plan.subreads, options)))
+    }
+
+    fn read_timeout(&self, command: &ReadCommand) -> Duration {
+        match &command.partitions {
+            Partitions::Range { .. } => self.timeouts.range,
+            Partitions::Single(_) | Partitions::Many(_) => self.timeouts.read,
+        }
     }
 
     /// Builds a `READ_FAILURE` that names this node as the only replica contacted.

@@ -8,7 +8,9 @@ use std::time::Duration;
 use cql_lite::types::duration::Duration as CqlDuration;
 use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_platform::codec::Reader;
-use helenus_storage::model::{LogPosition, PartitionBound, PositionRange, Slice, Token};
+use helenus_storage::model::{
+    LogPosition, PartitionBound, PartitionKey, PositionRange, Slice, Token,
+};
 use helenus_storage::read::{NearestNeighbors, RowFilter};
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
@@ -36,6 +38,7 @@ use helenus_telemetry::{PartitionAccess, RowCounts};
 
 use super::aggregate::Grouping;
 use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
+use super::deadline::{Deadline, local_timeout};
 use super::evaluate::BoundTerms;
 use super::groups::groups_too_large;
 use super::paging::PagingState;
@@ -49,6 +52,7 @@ use super::{ScanLimitTerm, SelectPlan};
 /// Maximum `LIMIT` of an `ANN OF` query, as in Cassandra.
 const TOP_K_MAX: u64 = 1000;
 
+#[expect(clippy::large_enum_variant, reason = "a read that completes inline is not boxed")]
 enum RowSource {
     Stored(Read),
     /// A virtual table, with the rows that other nodes have yet to contribute.
@@ -68,6 +72,8 @@ pub(crate) struct SelectExecution {
     /// The page size, in rows.
     page_size: u64,
     pages: InternalPages,
+    /// Set once the read is deferred. An aggregate has none: only its internal pages time out.
+    deadline: Option<Deadline>,
     /// The rows of the result, once it is complete.
     rows_returned: u64,
     now: i64,
@@ -180,6 +186,7 @@ impl SelectExecution {
             consistency,
             page_size,
             pages: InternalPages::default(),
+            deadline: None,
             rows_returned: 0,
             now: context.timestamp_micros,
             now_seconds,
@@ -198,10 +205,22 @@ impl SelectExecution {
             RowSource::Virtual(_, Some(_)) | RowSource::Scan(_) => Poll::Pending,
             _ => self.write_rows(services, context, budget, writer)?,
         };
-        Ok(match is_finished(&status) {
-            true => Execution::Complete { hold_until: self.newest_position() },
-            false => Execution::deferred(RemainingWork::Select(Box::new(self), status)),
-        })
+        if is_finished(&status) {
+            return Ok(Execution::Complete { hold_until: self.newest_position() });
+        }
+        if let RowSource::Stored(read) = &self.source
+            && self.aggregator.is_none()
+        {
+            self.deadline = Some(Deadline::start(&services.coordinator, read, self.can_page()));
+        }
+        Ok(Execution::deferred(RemainingWork::Select(Box::new(self), status)))
+    }
+
+    /// Returns whether the response may have a paging state.
+    fn can_page(&self) -> bool {
+        let masks = self.progress.masks.as_ref();
+        self.progress.limits.page_rows != u64::MAX
+            && masks.is_none_or(|masks| masks.check_paging(&self.plan.table).is_ok())
     }
 
     /// Writes the rest of a page after [`Self::start`] deferred it with `status`.
@@ -256,6 +275,9 @@ impl SelectExecution {
         let status = match &mut self.source {
             RowSource::Virtual(read, _) => Poll::Ready(read.read(sink(&mut rows, aggregator))?),
             RowSource::Stored(read) => {
+                if let Some(deadline) = self.deadline {
+                    deadline.pause_if_due(coordinator, read);
+                }
                 let mut status = read.try_read(coordinator, sink(&mut rows, aggregator), budget);
                 // If the disk is merely slow, range reads switch replicas between pages, and other
                 // reads only before their first row.
@@ -269,7 +291,15 @@ impl SelectExecution {
                         status = read.try_read(coordinator, sink(&mut rows, aggregator), budget);
                     }
                 }
-                status?
+                match (status, self.deadline) {
+                    (Err(error), Some(deadline)) => return Err(deadline.explain(read, error)),
+                    (Ok(status), Some(deadline))
+                        if !is_finished(&status) && deadline.has_expired(coordinator, read) =>
+                    {
+                        return Err(local_timeout(self.consistency));
+                    }
+                    (status, _) => status?,
+                }
             }
             RowSource::Scan(scan) => {
                 scan.merge(services)?;
@@ -394,6 +424,7 @@ impl SelectExecution {
         if writer.body_bytes() as u64 > warn_threshold {
             writer.warn(result_size_warning(&self.plan.table, warn_threshold, self.token()));
         }
+        self.end_short_page();
         let state = self.paging_state();
         if let (Some(_), Some(masks)) = (&state, &self.progress.masks) {
             masks.check_paging(&self.plan.table)?;
@@ -401,6 +432,18 @@ impl SelectExecution {
         writer.finish_rows(state.as_deref());
         self.rows_returned = rows;
         Ok(())
+    }
+
+    /// Makes the next page resume where the read has paused, if it has.
+    fn end_short_page(&mut self) {
+        let RowSource::Stored(read) = &self.source else { return };
+        let Some((key, position)) = read.paused_at() else { return };
+        let progress = &mut self.progress;
+        if progress.last_emitted.as_ref().is_none_or(|(last, _)| *last != key) {
+            progress.last_partition_rows = 0;
+        }
+        progress.last_emitted = Some((key, position));
+        progress.is_page_full = true;
     }
 
     fn paging_state(&self) -> Option<Vec<u8>> {
@@ -417,6 +460,7 @@ impl SelectExecution {
         let state = PagingState {
             table: self.plan.table.id,
             key: key.key.to_vec(),
+            token: Some(key.token).filter(|token| *token != decorate_key(&key.key).token),
             position: position.as_ref().map(|position| position.to_vec()),
             remaining_limit,
             rows_returned: u32::try_from(progress.last_partition_rows).unwrap_or(u32::MAX),
@@ -610,7 +654,10 @@ fn resume(progress: &mut SelectProgress, partitions: &mut Partitions, state: Pag
     let key = match partitions {
         // As in Cassandra, a single-partition query uses only the clustering position.
         Partitions::Single(key) => key.clone(),
-        _ => decorate_key(&state.key),
+        _ => {
+            let key = decorate_key(&state.key);
+            PartitionKey { token: state.token.unwrap_or(key.token), ..key }
+        }
     };
     match partitions {
         _ if partitions.contains(&key) => {}

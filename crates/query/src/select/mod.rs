@@ -12,6 +12,7 @@ mod aggregator;
 mod cell_info;
 mod client_addresses;
 mod columns;
+mod deadline;
 mod evaluate;
 mod execute;
 mod groups;

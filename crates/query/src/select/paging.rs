@@ -5,13 +5,16 @@
 //! ```text
 //! u8      version: 2
 //! varint  table id
-//! u8      flags: 01 a position follows, 02 a remaining limit follows
+//! u8      flags: 01 a position follows, 02 a remaining limit follows, 04 a token follows
 //! varint  length, bytes: the partition key of the last row
+//! if 04:  i64 BE: the token, if it is not that of the key
 //! if 01:  varint length, bytes: the position of the last row; else its partition is finished
 //! if 02:  varint: remaining LIMIT, in rows
 //! varint  rows of that partition in earlier pages, for PER PARTITION LIMIT
 //! u32 LE  CRC-32 of all preceding bytes, salted with "page"
 //! ```
+//!
+//! A short page ends wherever its read has paused, so there need not be such a row or partition.
 //!
 //! The state refers to no node or file, so any node can resume from it. As in Cassandra, another
 //! query of the same table can too: Temporal lists its Nexus endpoints that way.
@@ -19,7 +22,7 @@
 
 use helenus_platform::checksum::crc32_salted;
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_storage::model::{MAX_KEY_BYTES, TableId};
+use helenus_storage::model::{MAX_KEY_BYTES, TableId, Token};
 
 use helenus_common::error::{Error, Result};
 
@@ -27,6 +30,7 @@ const VERSION: u8 = 2;
 const SALT: u32 = 0x7061_6765;
 const HAS_POSITION: u8 = 1;
 const HAS_LIMIT: u8 = 2;
+const HAS_TOKEN: u8 = 4;
 /// Each clustering component is below 64 KiB before escaping, as in Cassandra, so no valid position
 /// approaches this limit.
 const POSITION_BYTES_MAX: usize = 16 << 20;
@@ -38,6 +42,8 @@ pub(crate) struct PagingState {
     pub(crate) table: TableId,
     /// The partition key of the last row.
     pub(crate) key: Vec<u8>,
+    /// Set if the page ended between partitions, at a token that is not that of `key`.
+    pub(crate) token: Option<Token>,
     /// The clustering position of the last row, or `None` if its partition is finished.
     pub(crate) position: Option<Vec<u8>>,
     /// The remaining `LIMIT`, in rows.
@@ -54,8 +60,12 @@ impl PagingState {
         out.put_varint(u64::from(self.table.0));
         let position_flag = if self.position.is_some() { HAS_POSITION } else { 0 };
         let limit_flag = if self.remaining_limit.is_some() { HAS_LIMIT } else { 0 };
-        out.put_u8(position_flag | limit_flag);
+        let token_flag = if self.token.is_some() { HAS_TOKEN } else { 0 };
+        out.put_u8(position_flag | limit_flag | token_flag);
         out.put_bytes_varint(&self.key);
+        if let Some(token) = self.token {
+            out.put_i64_be(token.0);
+        }
         if let Some(position) = &self.position {
             out.put_bytes_varint(position);
         }
@@ -93,6 +103,7 @@ impl PagingState {
         let table = u32::try_from(reader.varint()?).map_err(|_| reader.error("a table id"))?;
         let flags = reader.u8()?;
         let key = reader.bytes_varint(MAX_KEY_BYTES)?.to_vec();
+        let token = if flags & HAS_TOKEN == 0 { None } else { Some(Token(reader.i64_be()?)) };
         let position = match flags & HAS_POSITION {
             0 => None,
             _ => Some(reader.bytes_varint(POSITION_BYTES_MAX)?.to_vec()),
@@ -102,11 +113,11 @@ impl PagingState {
         }
         let remaining_limit = if flags & HAS_LIMIT == 0 { None } else { Some(reader.varint()?) };
         let rows_returned = u32::try_from(reader.varint()?).map_err(|_| reader.error("a count"))?;
-        if !reader.is_empty() || flags & !(HAS_POSITION | HAS_LIMIT) != 0 {
+        if !reader.is_empty() || flags & !(HAS_POSITION | HAS_LIMIT | HAS_TOKEN) != 0 {
             return Err(reader.error("the end of a paging state"));
         }
         let table = TableId(table);
-        Ok(PagingState { table, key, position, remaining_limit, rows_returned })
+        Ok(PagingState { table, key, token, position, remaining_limit, rows_returned })
     }
 }
 
@@ -118,6 +129,7 @@ mod tests {
         PagingState {
             table: TableId(1030),
             key: b"key".to_vec(),
+            token: Some(Token(-5)),
             position: Some(vec![0x30, 1, 2, 0x80]),
             remaining_limit: Some(300),
             rows_returned: 7,
@@ -132,7 +144,8 @@ mod tests {
         assert!(PagingState::decode(&bytes, TableId(1)).is_err());
         let empty = PagingState { position: Some(Vec::new()), ..sample() }.encode();
         assert!(PagingState::decode(&empty, state.table).is_err());
-        let minimal = PagingState { position: None, remaining_limit: None, ..sample() };
+        let minimal =
+            PagingState { token: None, position: None, remaining_limit: None, ..sample() };
         assert_eq!(PagingState::decode(&minimal.encode(), minimal.table).unwrap(), minimal);
     }
 

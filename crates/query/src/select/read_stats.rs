@@ -27,32 +27,33 @@ impl ReadStats {
     }
 }
 
-/// Divides a read into internal pages, each with its own tombstone limit and timeout.
+/// Divides a read into internal pages, each with its own tombstone count.
 #[derive(Debug, Default)]
 pub(super) struct InternalPages {
     /// The rows read before the current page.
     earlier_rows: u64,
-    earlier_tombstones: u64,
     max_page_tombstones: u64,
 }
 
 impl InternalPages {
     /// Starts a new page if the current one has reached `page_rows` rows.
     pub(super) fn update(&mut self, read: &mut Read, rows_read: u64, page_rows: u64) {
-        self.max_page_tombstones = self.max_page_tombstones.max(read.tombstones());
-        if rows_read - self.earlier_rows >= page_rows {
+        let rows = rows_read - self.earlier_rows;
+        // One turn can read several pages. At least one of them has their average count.
+        let tombstones = read.tombstones() / rows.div_ceil(page_rows.max(1)).max(1);
+        self.max_page_tombstones = self.max_page_tombstones.max(tombstones);
+        if rows >= page_rows {
             self.earlier_rows = rows_read;
-            self.earlier_tombstones += read.tombstones();
             read.begin_page();
         }
     }
 
     /// Returns the work of `read`, which has passed `rows_read` rows to its sink.
     pub(super) fn stats(&self, read: &Read, rows_read: u64) -> ReadStats {
-        let replicas = read.scanned_by_replicas();
+        let scanned = read.scanned();
         ReadStats {
-            rows: rows_read.max(replicas.rows),
-            tombstones: (self.earlier_tombstones + read.tombstones()).max(replicas.tombstones),
+            rows: rows_read.max(scanned.rows),
+            tombstones: scanned.tombstones,
             max_page_tombstones: self.max_page_tombstones,
             token: read.partition().map(|key| key.token),
         }

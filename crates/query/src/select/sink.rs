@@ -132,7 +132,8 @@ impl RowSink<'_, '_> {
         }
         progress.key = Some(key.clone());
         progress.rows_read += u64::from(static_row.is_some());
-        progress.partition_has_rows = is_resumed;
+        // A short page can end in a partition that has returned nothing yet.
+        progress.partition_has_rows = progress.partition_rows > 0;
         if let Some(filter) = &progress.filter {
             let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
             progress.partition_matches = filter.matches_partition(partition)?;

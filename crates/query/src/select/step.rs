@@ -128,8 +128,8 @@ impl Step {
     ) -> Result<(Partial, LogPosition)> {
         let coordinator = &services.coordinator;
         let mut command = self.command.clone();
-        // A filtering replica responds only once its page is full, which may take longer than the
-        // timeout. Unfiltered pages cost little here, since the other replicas send only digests.
+        // A step can pause only at a row that reaches its sink. Unfiltered pages cost little here,
+        // since the other replicas send only digests.
         if is_replica && self.query.filter.as_ref().is_some_and(|f| f.lookups().is_empty()) {
             command.selection = RowSelection::All;
         }

@@ -11,6 +11,7 @@ mod reconciliation;
 mod replica;
 mod resumption;
 mod scan;
+mod short_pages;
 mod workload;
 
 use std::cell::{Cell, RefCell};

@@ -1,0 +1,75 @@
+//! The deadline of a `SELECT` that returns rows rather than aggregates.
+//!
+//! Tombstones or a selective filter can keep a read from filling its page in time. A paged read then
+//! returns a short page, and an unpaged one fails. Short pages are a last resort, because some
+//! applications read only the first page.
+
+use std::time::Duration;
+
+use cql_lite::wire::{Consistency, ErrorKind};
+use helenus_common::error::Error;
+use helenus_coordinator::Coordinator;
+use helenus_coordinator::read::{Read, ReadError};
+
+/// When a deferred read must end, on the monotonic clock.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Deadline {
+    /// From this time, the read pauses at its next opportunity.
+    ShortPage(Duration),
+    /// At this time, the read fails.
+    Timeout(Duration),
+}
+
+impl Deadline {
+    /// Starts the timeout of `read`. A short page ends after half of it, which leaves time for the
+    /// replicas' current pages and for read repairs.
+    pub(super) fn start(coordinator: &Coordinator, read: &Read, can_page: bool) -> Deadline {
+        let now = coordinator.clock.monotonic();
+        let timeout = read.timeout(coordinator);
+        if can_page {
+            Deadline::ShortPage(now + timeout / 2)
+        } else {
+            Deadline::Timeout(now + timeout)
+        }
+    }
+
+    /// Asks `read` to pause if a short page is due.
+    pub(super) fn pause_if_due(self, coordinator: &Coordinator, read: &mut Read) {
+        if let Deadline::ShortPage(at) = self
+            && coordinator.clock.monotonic() >= at
+        {
+            read.pause();
+        }
+    }
+
+    /// Returns whether an unfinished local read must fail. A replicated one fails by itself.
+    pub(super) fn has_expired(self, coordinator: &Coordinator, read: &Read) -> bool {
+        let Deadline::Timeout(at) = self else { return false };
+        read.is_local() && coordinator.clock.monotonic() >= at
+    }
+
+    /// Adds the remedy to the timeout of a read whose replicas did respond, but had too much to read.
+    pub(super) fn explain(self, read: &Read, error: Error) -> Error {
+        let is_timeout = matches!(*error.kind, ErrorKind::ReadTimeout { .. });
+        if is_timeout && matches!(self, Deadline::Timeout(_)) && read.has_continued() {
+            return with_remedy(error);
+        }
+        error
+    }
+}
+
+/// Returns the error for a local read that has passed its deadline.
+#[cold]
+pub(super) fn local_timeout(consistency: Consistency) -> Error {
+    let timeout = ReadError::Timeout { received: 0, block_for: 1, data_present: false };
+    with_remedy(timeout.into_error(consistency))
+}
+
+fn with_remedy(error: Error) -> Error {
+    let message = format!(
+        "{} The query scans too many rows or tombstones for one request; enable paging, or narrow \
+         the query if it cannot be paged.",
+        error.message
+    );
+    Error::new(*error.kind, message)
+}
