@@ -28,7 +28,15 @@ pub(super) fn execute(session: &mut Session, text: &str) -> Result<(), ShellErro
         let options = session.options(paging_state.as_deref());
         let tracing = session.settings.tracing;
         let body = session.call(&Request::Query(Query { text, options }), tracing)?;
+        let mut is_empty_page = false;
         match body.response {
+            // The server ran out of time before it found a row.
+            Response::Result(ResultBody::Rows(rows))
+                if rows.is_empty() && rows.metadata.paging_state.is_some() =>
+            {
+                is_empty_page = true;
+                paging_state = rows.metadata.paging_state;
+            }
             Response::Result(ResultBody::Rows(rows)) => {
                 let is_first_page = printer.is_none();
                 let printer = printer.get_or_insert_with(|| ResultPrinter::new(session, &rows));
@@ -57,7 +65,7 @@ pub(super) fn execute(session: &mut Session, text: &str) -> Result<(), ShellErro
             break;
         }
         let should_prompt = session.settings.interactive && session.sink.is_terminal();
-        if should_prompt && !sink::prompt_more()? {
+        if should_prompt && !is_empty_page && !sink::prompt_more()? {
             break;
         }
     }

@@ -103,6 +103,10 @@ class Result {
     let response;
     try {
       response = await api.call('cql', { ...this.request, paging_state: pages.at(-1).state });
+      // A page is empty if the server ran out of time before it found a row.
+      while (response.result.paging_state && !response.result.rows.length && !this.signal.aborted) {
+        response = await api.call('cql', { ...this.request, paging_state: response.result.paging_state });
+      }
     } catch (error) {
       const isUnknown = error.kind === 'unreachable';
       this.#show(h('div', { role: 'alert' },
