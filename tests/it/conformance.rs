@@ -26,7 +26,8 @@ fn recorded_cases() -> Vec<(String, Case)> {
 #[test]
 fn recorded_cases_pass() {
     let dir = TempDir::new();
-    let node = Node::start(dir.path(), &[]);
+    // The cases were recorded with Cassandra's default threshold.
+    let node = Node::start(dir.path(), &["guardrails.tombstone_failure_threshold=100000"]);
     let mut failures = Vec::new();
     for (path, case) in recorded_cases() {
         let reports = check(&node.address.to_string(), Server::Helenus, &case).unwrap();

@@ -94,6 +94,10 @@ pub struct Stats {
     pub statements: usize,
     /// Statements that succeeded on Cassandra.
     pub succeeded: usize,
+    /// Statements for which Cassandra warned about tombstones.
+    pub cassandra_warnings: usize,
+    /// Statements for which Helenus did.
+    pub helenus_warnings: usize,
     /// Known differences, by identifier.
     pub known: BTreeMap<String, usize>,
     /// Differences that no rule explains.
@@ -145,7 +149,19 @@ pub fn compare(
                 )),
             }
         }
-        if reports.len() == MAX_REPORTS_PER_CASE {
+        stats.cassandra_warnings += usize::from(cassandra.tombstone_warning().is_some());
+        stats.helenus_warnings += usize::from(helenus.tombstone_warning().is_some());
+        if let Some(warning) = helenus.tombstone_warning()
+            && cassandra.tombstone_warning().is_none()
+            && expected.error_class().is_none()
+        {
+            let line = step.last_line;
+            reports.push(format!(
+                "{line}: {}\n{request}\n  Only Helenus warns: {warning}\n",
+                case.name
+            ));
+        }
+        if reports.len() >= MAX_REPORTS_PER_CASE {
             break;
         }
         if !is_read {

@@ -143,7 +143,13 @@ fn permissions(cassandra: &str, helenus: &str, file: &str, known: &str) -> Resul
 
 /// Prints the totals, and returns the percentage of statements that succeeded on Cassandra.
 fn summarize(stats: Stats) -> Result<usize> {
-    let Stats { statements, succeeded, known, unexplained } = stats;
+    let Stats { statements, succeeded, cassandra_warnings, helenus_warnings, known, unexplained } =
+        stats;
+    if cassandra_warnings > 0 {
+        println!(
+            "tombstone warnings: {cassandra_warnings} by Cassandra, {helenus_warnings} by Helenus"
+        );
+    }
     let percent = 100 * succeeded / statements.max(1);
     known.iter().for_each(|(id, count)| println!("{count:7} known difference {id}"));
     println!(

@@ -111,6 +111,12 @@ impl Session {
         Ok(Outcome(lines.iter().map(normalize).collect()))
     }
 
+    /// Returns the first warning about tombstones for the last step.
+    pub(crate) fn tombstone_warning(&self) -> Option<&str> {
+        let mut warnings = self.warnings.iter().map(String::as_str);
+        warnings.find(|warning| warning.contains("tombstone_warn_threshold"))
+    }
+
     /// Runs statements without bind markers, separated by "; ", as a protocol-level batch.
     pub(crate) fn execute_batch(&mut self, cql: &str, is_prepared: bool) -> Result<Outcome> {
         let (cql, mut batch) = (cql.replace("$ks", &self.keyspace), BatchBuilder::new());
