@@ -16,6 +16,8 @@ pub struct RequestContext {
     /// A client request starts without a deadline (`Duration::MAX`), because each of its phases has
     /// a timeout of its own. The coordinator applies those with [`Self::with_deadline`].
     pub deadline: Duration,
+    /// How long the client's driver waits by default, if that is known to be short.
+    pub driver_timeout: Option<Duration>,
     /// When this node received the request, in microseconds since the Unix epoch.
     pub timestamp_micros: i64,
     /// The client or peer that sent the request, or `None` for background work.
@@ -27,7 +29,13 @@ pub struct RequestContext {
 impl RequestContext {
     /// Creates an untraced context with no deadline and no origin.
     pub fn new(timestamp_micros: i64) -> RequestContext {
-        RequestContext { deadline: Duration::MAX, timestamp_micros, origin: None, trace: None }
+        RequestContext {
+            deadline: Duration::MAX,
+            driver_timeout: None,
+            timestamp_micros,
+            origin: None,
+            trace: None,
+        }
     }
 
     /// Returns the context for a phase of the request that must end by `deadline`.

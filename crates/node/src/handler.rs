@@ -345,6 +345,7 @@ impl RequestHandler {
         F: FnOnce(&RequestContext, &mut Budget, &mut ResponseWriter<'_>) -> Result<Execution>,
     {
         let context = RequestContext {
+            driver_timeout: connection.client.driver_timeout,
             origin: Some(connection.client.address),
             trace: connection.observation.span.clone(),
             ..RequestContext::new(self.services().clock.wall_micros())

@@ -41,6 +41,7 @@ pub fn request_context(
 ) -> RequestContext {
     let context = RequestContext {
         deadline: message.deadline,
+        driver_timeout: None,
         timestamp_micros: clock.wall_micros(),
         origin: Some(from.address),
         trace: message.trace.clone(),

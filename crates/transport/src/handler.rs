@@ -8,6 +8,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use cql_lite::wire::frame::{HEADER_BYTES, flags};
@@ -230,4 +231,6 @@ pub struct Client {
     pub options: Arc<[(String, String)]>,
     /// How the client learns that a prepared statement's metadata has changed.
     pub metadata_refresh: MetadataRefresh,
+    /// How long the client's driver waits by default, if that is known to be short.
+    pub driver_timeout: Option<Duration>,
 }

@@ -76,6 +76,7 @@ impl Embedded {
             keyspace: None,
             options: Arc::default(),
             metadata_refresh: Default::default(),
+            driver_timeout: None,
         };
         let client = ArcSwap::from_pointee(client);
         Self {

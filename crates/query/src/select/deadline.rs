@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind};
+use helenus_common::context::RequestContext;
 use helenus_common::error::Error;
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadError};
@@ -21,16 +22,21 @@ pub(super) enum Deadline {
 }
 
 impl Deadline {
-    /// Starts the timeout of `read`. A short page ends after half of it, which leaves time for the
-    /// replicas' current pages and for read repairs.
-    pub(super) fn start(coordinator: &Coordinator, read: &Read, can_page: bool) -> Deadline {
+    /// Starts the timeout of `read`. A short page ends after half of it, or half of the driver's,
+    /// which leaves time for the replicas' current pages and for read repairs.
+    pub(super) fn start(
+        coordinator: &Coordinator,
+        context: &RequestContext,
+        read: &Read,
+        can_page: bool,
+    ) -> Deadline {
         let now = coordinator.clock.monotonic();
         let timeout = read.timeout(coordinator);
-        if can_page {
-            Deadline::ShortPage(now + timeout / 2)
-        } else {
-            Deadline::Timeout(now + timeout)
+        if !can_page {
+            return Deadline::Timeout(now + timeout);
         }
+        let driver_timeout = context.driver_timeout.unwrap_or(timeout);
+        Deadline::ShortPage(now + timeout.min(driver_timeout) / 2)
     }
 
     /// Asks `read` to pause if a short page is due.

@@ -211,7 +211,8 @@ impl SelectExecution {
         if let RowSource::Stored(read) = &self.source
             && self.aggregator.is_none()
         {
-            self.deadline = Some(Deadline::start(&services.coordinator, read, self.can_page()));
+            let deadline = Deadline::start(&services.coordinator, context, read, self.can_page());
+            self.deadline = Some(deadline);
         }
         Ok(Execution::deferred(RemainingWork::Select(Box::new(self), status)))
     }

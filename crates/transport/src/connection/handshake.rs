@@ -1,6 +1,8 @@
 //! Connection setup: OPTIONS and STARTUP (§4.1.1, §4.1.3). Messages match Cassandra's where drivers
 //! may depend on them.
 
+use std::time::Duration;
+
 use cql_lite::wire::frame::{Opcode, put_legacy_frame};
 use cql_lite::wire::{
     Compression, ErrorBody, ProtocolVersion, ResponseWriter, unsupported_version_message,
@@ -84,6 +86,13 @@ fn check_cql_version(text: &str) -> Result<(), ErrorBody> {
         ))),
         Some(_) => Ok(()),
     }
+}
+
+/// Returns the default request timeout of the client's driver, if it is below the node's own. The
+/// keys of the STARTUP options must be upper case.
+pub(super) fn driver_timeout(options: &[(String, String)]) -> Option<Duration> {
+    let (_, name) = options.iter().rfind(|(key, _)| key == "DRIVER_NAME")?;
+    name.to_ascii_lowercase().contains("java driver").then_some(Duration::from_secs(2))
 }
 
 /// Rejects an unsupported version in a frame that the client can parse: its own format for versions

@@ -225,6 +225,7 @@ impl Connection {
                 keyspace: None,
                 options: Arc::new([]),
                 metadata_refresh: Default::default(),
+                driver_timeout: None,
             },
             stage: ConnectionStage::AwaitingStartup,
             login: Login::default(),
@@ -696,6 +697,7 @@ impl Connection {
         self.client.version = version;
         self.throws_on_overload = negotiated.throws_on_overload;
         self.client.metadata_refresh = MetadataRefresh::for_client(version, &negotiated.options);
+        self.client.driver_timeout = handshake::driver_timeout(&negotiated.options);
         self.client.options = negotiated.options.into();
         self.registration.set_options(version, &self.client.options);
         self.output.set_framing(negotiated.framing, negotiated.compression);
