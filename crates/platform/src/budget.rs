@@ -29,6 +29,19 @@ impl Budget {
         self.spend(1 + bytes as u64 / 64);
     }
 
+    /// Runs `work`, in which each unit costs `weight` units of this budget. It gets at least one.
+    #[inline]
+    pub fn with_weight<T>(&mut self, weight: u64, work: impl FnOnce(&mut Budget) -> T) -> T {
+        if weight <= 1 {
+            return work(self);
+        }
+        let units = (self.units / weight).max(1);
+        let mut scaled = Budget::new(units);
+        let output = work(&mut scaled);
+        self.spend(units.saturating_sub(scaled.units).saturating_mul(weight));
+        output
+    }
+
     /// Returns whether the budget is used up.
     #[inline]
     pub fn is_exhausted(&self) -> bool {

@@ -17,6 +17,7 @@ pub mod held_responses;
 pub mod histogram;
 pub mod memory;
 pub mod memory_limit;
+pub mod meter;
 pub mod murmur3;
 pub mod net;
 pub mod open_files;

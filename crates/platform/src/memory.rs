@@ -21,6 +21,9 @@ pub struct MemoryPool {
     /// Set when a reservation fails; cleared by a release to `resume_threshold` or below.
     exhausted: CachePadded<AtomicBool>,
     freed: Signal,
+    /// Bytes beyond `limit` that only [`MemoryPermit::try_grow_with_reserve`] can obtain.
+    reserve_limit: usize,
+    reserve_used: AtomicUsize,
 }
 
 impl MemoryPool {
@@ -32,7 +35,19 @@ impl MemoryPool {
     /// Creates a pool of `limit` bytes that wakes its waiters only once usage has fallen to
     /// `resume_threshold`.
     pub fn with_resume_threshold(limit: usize, resume_threshold: usize) -> Arc<MemoryPool> {
+        MemoryPool::with_reserve(limit, resume_threshold, 0)
+    }
+
+    /// Like [`MemoryPool::with_resume_threshold`], with a separate reserve of `reserve_limit` bytes
+    /// for small consumers, which large ones therefore cannot starve.
+    pub fn with_reserve(
+        limit: usize,
+        resume_threshold: usize,
+        reserve_limit: usize,
+    ) -> Arc<MemoryPool> {
         Arc::new(MemoryPool {
+            reserve_limit,
+            reserve_used: AtomicUsize::new(0),
             limit,
             resume_threshold,
             reserved: CachePadded::default(),
@@ -43,12 +58,16 @@ impl MemoryPool {
 
     /// Returns a permit for zero bytes.
     pub fn empty_permit(self: &Arc<Self>) -> MemoryPermit {
-        MemoryPermit { pool: self.clone(), bytes: 0 }
+        MemoryPermit { pool: self.clone(), bytes: 0, reserve_bytes: 0 }
     }
 
     /// Returns a permit for `bytes`, or `None` if the pool has insufficient capacity.
     pub fn try_acquire(self: &Arc<Self>, bytes: usize) -> Option<MemoryPermit> {
-        self.try_reserve(bytes).then(|| MemoryPermit { pool: self.clone(), bytes })
+        self.try_reserve(bytes).then(|| MemoryPermit {
+            pool: self.clone(),
+            bytes,
+            reserve_bytes: 0,
+        })
     }
 
     /// Returns the size of the pool in bytes.
@@ -56,7 +75,12 @@ impl MemoryPool {
         self.limit
     }
 
-    /// Returns the bytes held by permits.
+    /// Returns the size of the reserve in bytes.
+    pub fn reserve_limit(&self) -> usize {
+        self.reserve_limit
+    }
+
+    /// Returns the bytes held by permits, excluding those from the reserve.
     #[inline]
     pub fn reserved(&self) -> usize {
         self.reserved.0.load(Ordering::SeqCst)
@@ -109,6 +133,8 @@ impl MemoryPool {
 pub struct MemoryPermit {
     pool: Arc<MemoryPool>,
     bytes: usize,
+    /// The part of `bytes` that came from the pool's reserve.
+    reserve_bytes: usize,
 }
 
 impl MemoryPermit {
@@ -128,6 +154,24 @@ impl MemoryPermit {
         self.bytes >= bytes
     }
 
+    /// Like [`MemoryPermit::try_grow`], but uses the pool's reserve if the pool is exhausted.
+    #[inline]
+    #[must_use]
+    pub fn try_grow_with_reserve(&mut self, bytes: usize) -> bool {
+        if self.try_grow(bytes) {
+            return true;
+        }
+        let missing = bytes - self.bytes;
+        let limit = self.pool.reserve_limit;
+        let add = |used: usize| used.checked_add(missing).filter(|sum| *sum <= limit);
+        if self.pool.reserve_used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).is_err() {
+            return false;
+        }
+        self.reserve_bytes += missing;
+        self.bytes = bytes;
+        true
+    }
+
     /// Grows the permit to at least `bytes`, even beyond the limit. Use this to account for memory
     /// that is already allocated.
     #[inline]
@@ -141,10 +185,17 @@ impl MemoryPermit {
     /// Shrinks the permit to at most `bytes`.
     #[inline]
     pub fn shrink(&mut self, bytes: usize) {
-        if bytes < self.bytes {
-            self.pool.release(self.bytes - bytes);
-            self.bytes = bytes;
+        if bytes >= self.bytes {
+            return;
         }
+        let excess = self.bytes - bytes;
+        let from_reserve = excess.min(self.reserve_bytes);
+        if from_reserve > 0 {
+            self.pool.reserve_used.fetch_sub(from_reserve, Ordering::SeqCst);
+            self.reserve_bytes -= from_reserve;
+        }
+        self.pool.release(excess - from_reserve);
+        self.bytes = bytes;
     }
 }
 
@@ -157,6 +208,20 @@ impl Drop for MemoryPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reserve_outlasts_an_overdrawn_pool() {
+        let pool = MemoryPool::with_reserve(100, 100, 10);
+        let mut large = pool.empty_permit();
+        large.force_grow(500);
+        let mut small = pool.empty_permit();
+        assert!(!small.try_grow(8));
+        assert!(small.try_grow_with_reserve(8));
+        assert!(!pool.empty_permit().try_grow_with_reserve(3));
+        drop(small);
+        assert!(pool.empty_permit().try_grow_with_reserve(10));
+        assert_eq!(pool.reserved(), 500);
+    }
 
     #[test]
     fn permits_share_the_limit_and_release_wakes_waiters() {

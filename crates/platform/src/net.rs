@@ -89,6 +89,11 @@ pub trait Stream: Send {
     /// Shuts down the write half.
     fn poll_shutdown(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>>;
 
+    /// Returns whether the peer is known to have closed the stream, even if data remains unread.
+    fn is_closed_by_peer(&self) -> bool {
+        false
+    }
+
     /// Returns the TLS session, or `None` if the stream is plaintext or still in its handshake.
     fn tls(&self) -> Option<&TlsSession> {
         None

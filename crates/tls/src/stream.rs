@@ -225,6 +225,10 @@ impl Stream for TlsStream {
         self.inner.poll_shutdown(context)
     }
 
+    fn is_closed_by_peer(&self) -> bool {
+        self.inner.is_closed_by_peer()
+    }
+
     fn tls(&self) -> Option<&TlsSession> {
         self.session.as_ref()
     }
@@ -377,6 +381,14 @@ impl Stream for AcceptedStream {
             AcceptedStream::Plaintext { inner, .. }
             | AcceptedStream::Undetermined { inner, .. } => inner.poll_shutdown(context),
             AcceptedStream::Closed => Poll::Ready(Ok(())),
+        }
+    }
+
+    fn is_closed_by_peer(&self) -> bool {
+        match self {
+            AcceptedStream::Tls(stream) => stream.is_closed_by_peer(),
+            AcceptedStream::Plaintext { inner, .. } => inner.is_closed_by_peer(),
+            _ => false,
         }
     }
 

@@ -43,6 +43,7 @@ impl TokioRuntime {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(threads.max(1))
             .thread_name("helenus")
+            .on_thread_start(|| IS_EXECUTOR_THREAD.set(true))
             .enable_all()
             .build()?;
         Ok(TokioRuntime {
@@ -173,6 +174,21 @@ impl Runtime for TokioRuntime {
         self.start_worker(name, future, move || lower_priority(name));
     }
 
+    fn run_in_place(&self, work: &mut dyn FnMut()) {
+        // An application's runtime may not support this.
+        if IS_EXECUTOR_THREAD.get() {
+            tokio::task::block_in_place(work);
+        } else {
+            work();
+        }
+    }
+
+    fn yield_to_io(&self, context: &mut Context<'_>) {
+        // A task that wakes itself stays runnable, and tokio then polls for I/O only once in 61
+        // turns. The first poll of `yield_now` defers the wake-up until after that poll.
+        let _ = pin!(tokio::task::yield_now()).poll(context);
+    }
+
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         Box::pin(Sleep {
             id: NEXT_SLEEP_ID.fetch_add(1, Ordering::Relaxed),
@@ -285,6 +301,8 @@ struct Timer {
 static NEXT_SLEEP_ID: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
+    /// Whether this thread belongs to a tokio runtime that [`TokioRuntime::new`] started.
+    static IS_EXECUTOR_THREAD: Cell<bool> = const { Cell::new(false) };
     /// The pending sleeps of this thread's [`block_on`]; `None` outside of it.
     static TIMERS: RefCell<Option<Vec<Timer>>> = const { RefCell::new(None) };
     /// Reused across [`block_on`] calls. A late wake-up from an earlier call causes only a spurious
