@@ -185,6 +185,11 @@ pub enum MetadataError {
          unused schema objects"
     )]
     StateTooLarge { bytes: usize, max: usize },
+    #[error(
+        "the schema would have {columns} columns and fields, above the limit of {max}; drop unused \
+         tables or types"
+    )]
+    TooManyColumns { columns: usize, max: usize },
     #[error(transparent)]
     Membership(#[from] MembershipError),
     #[error(transparent)]
@@ -229,6 +234,7 @@ impl From<MetadataError> for ClientError {
             | MetadataError::FieldTooLarge(_)
             | MetadataError::ChangeTooLarge(_)
             | MetadataError::StateTooLarge { .. }
+            | MetadataError::TooManyColumns { .. }
             | MetadataError::Membership(_) => ClientError::invalid(error.to_string()),
             _ => ClientError::server(error.to_string()),
         }

@@ -49,8 +49,16 @@ impl RowProjection {
         columns: &[ColumnRef],
         metadata_columns: &[ColumnRef],
     ) -> RowProjection {
+        let sorted = |columns: &[ColumnRef]| {
+            let mut sorted = columns.to_vec();
+            sorted.sort_unstable();
+            sorted
+        };
+        let columns = sorted(columns);
+        let metadata_columns = sorted(metadata_columns);
         let build_slots = |kind: ColumnKind, list: &[Column]| {
-            let is_needed = |index: usize| columns.contains(&ColumnRef { kind, index });
+            let is_needed =
+                |index: usize| columns.binary_search(&ColumnRef { kind, index }).is_ok();
             let mut selected: Vec<(usize, &Column)> =
                 list.iter().enumerate().filter(|(index, _)| is_needed(*index)).collect();
             selected.sort_by_key(|(_, column)| column.id);
@@ -63,7 +71,9 @@ impl RowProjection {
             let slot = |(index, column): &(usize, &Column)| ColumnSlot {
                 id: column.id,
                 ty: column.ty.clone(),
-                needs_cell_metadata: metadata_columns.contains(&ColumnRef { kind, index: *index }),
+                needs_cell_metadata: metadata_columns
+                    .binary_search(&ColumnRef { kind, index: *index })
+                    .is_ok(),
             };
             (selected.iter().map(slot).collect::<Vec<ColumnSlot>>(), slots)
         };

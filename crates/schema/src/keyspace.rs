@@ -47,6 +47,18 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
+    /// Returns the number of columns, dropped columns and fields of all tables and types.
+    pub fn column_count(&self) -> usize {
+        let mut count = 0;
+        for table in self.tables.values() {
+            count += table.column_count() + table.dropped.len();
+        }
+        for udt in self.types.values() {
+            count += udt.fields.len();
+        }
+        count
+    }
+
     /// Creates an empty keyspace.
     pub fn new(id: KeyspaceId, name: String, kind: KeyspaceKind, options: KeyspaceOptions) -> Self {
         Keyspace { id, name, kind, options, tables: BTreeMap::new(), types: BTreeMap::new() }

@@ -132,6 +132,11 @@ impl Schema {
         self.has_change_logs
     }
 
+    /// Returns the sum of [`Keyspace::column_count`] over all keyspaces.
+    pub fn column_count(&self) -> usize {
+        self.keyspaces.values().map(|keyspace| keyspace.column_count()).sum()
+    }
+
     /// Looks up a user-defined type by name.
     pub fn user_type(&self, keyspace: &str, name: &str) -> Option<&Arc<UdtType>> {
         self.keyspaces.get(keyspace)?.types.get(name)

@@ -1,6 +1,6 @@
 //! Table definitions: columns, options and dropped columns.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
 
@@ -66,7 +66,24 @@ pub struct Table {
 impl Table {
     /// Looks up a column by name.
     pub fn column(&self, name: &str) -> Option<&Column> {
-        self.columns().find(|column| column.name == name)
+        self.find_column(name).map(|(_, column)| column)
+    }
+
+    /// Looks up a column by name, and returns it with its index among the columns of its kind.
+    pub fn find_column(&self, name: &str) -> Option<(usize, &Column)> {
+        for sorted in [&self.regulars, &self.statics] {
+            if let Ok(index) = sorted.binary_search_by(|column| column.name.as_str().cmp(name)) {
+                return Some((index, sorted.get(index)?));
+            }
+        }
+        let partition_key = self.partition_key.iter().enumerate();
+        let mut primary_key = partition_key.chain(self.clustering.iter().enumerate());
+        primary_key.find(|(_, column)| column.name == name)
+    }
+
+    /// Returns the number of columns.
+    pub fn column_count(&self) -> usize {
+        self.partition_key.len() + self.clustering.len() + self.statics.len() + self.regulars.len()
     }
 
     /// Looks up a column by id.
@@ -127,11 +144,12 @@ impl Table {
 
     /// Returns the storage engine's configuration for this table.
     pub fn engine_options(&self) -> helenus_storage::TableOptions {
+        let column_ids: BTreeSet<ColumnId> = self.columns().map(|column| column.id).collect();
         let drops = self.dropped.values().map(|dropped| ColumnDrop {
             column: dropped.column.id,
             // A counter column cannot be added again, so all of its cells can be purged.
             timestamp: if self.counter { i64::MAX } else { dropped.dropped_at },
-            is_readded: self.column_by_id(dropped.column.id).is_some(),
+            is_readded: column_ids.contains(&dropped.column.id),
         });
         let dropped_columns = DroppedColumns::new(drops);
         let name = Some(format!("{}.{}", self.keyspace, self.name).into());

@@ -79,13 +79,45 @@ fn encode_and_validate_payload(
 /// Limits the encoded state, which a joining or lagging node receives in a single message.
 const STATE_BYTES_MAX: usize = 16 << 20;
 
-/// Rejects changes that grow the state beyond [`STATE_BYTES_MAX`]. Shrinking it is always allowed.
+/// Limits the columns and fields of all definitions, since every driver reads them when it connects.
+const COLUMNS_MAX: usize = 400_000;
+
+/// Rejects changes that grow the state beyond its limits. Shrinking it is always allowed.
 fn check_size(old_state: &ClusterState, new_state: &ClusterState) -> Result<()> {
+    let columns = new_state.schema.column_count();
+    if columns > COLUMNS_MAX && columns > old_state.schema.column_count() {
+        return Err(MetadataError::TooManyColumns { columns, max: COLUMNS_MAX });
+    }
     let bytes = new_state.encode().len();
     if bytes <= STATE_BYTES_MAX || bytes <= old_state.encode().len() {
         return Ok(());
     }
     Err(MetadataError::StateTooLarge { bytes, max: STATE_BYTES_MAX })
+}
+
+/// Changes that are valid on the state that they were planned against.
+struct ValidatedChanges {
+    schema_delta: Vec<helenus_schema::Change>,
+    payload: Bytes,
+    new_state: ClusterState,
+}
+
+/// Encodes `changes` and applies them to a copy of `state`. Returns `None` if there are none.
+fn validate(
+    state: &ClusterState,
+    id: ProposalId,
+    changes: &[Change],
+) -> Result<Option<ValidatedChanges>> {
+    if changes.is_empty() {
+        return Ok(None);
+    }
+    let schema_delta = schema_changes(changes);
+    let payload = Bytes::from(encode_and_validate_payload(&id, changes, &schema_delta)?);
+    let new_state = state.with_changes(state.epoch + 1, id, changes)?;
+    if !schema_delta.is_empty() || !Arc::ptr_eq(&state.roles, &new_state.roles) {
+        check_size(state, &new_state)?;
+    }
+    Ok(Some(ValidatedChanges { schema_delta, payload, new_state }))
 }
 
 /// Commits changes through the leader and tracks which members have applied them.
@@ -156,18 +188,15 @@ impl<'a> Proposer<'a> {
             if remaining.is_zero() || inner.is_stopping() {
                 return Err(self.commit_timeout_error(proposed, timeout).into());
             }
-            let changes = plan(&old_state)?;
-            if changes.is_empty() {
+            // This takes time in proportion to the whole schema. The permit admits one at a time.
+            let validated = runtime.block_in_place(|| -> Result<_, E> {
+                let changes = plan(&old_state)?;
+                Ok(validate(&old_state, id, &changes)?)
+            })?;
+            let Some(ValidatedChanges { schema_delta, payload, new_state }) = validated else {
                 return Ok(None);
-            }
-            let schema_delta = schema_changes(&changes);
-            let payload = Bytes::from(encode_and_validate_payload(&id, &changes, &schema_delta)?);
+            };
             let base = old_state.epoch;
-            let new_state =
-                old_state.with_changes(base + 1, id, &changes).map_err(MetadataError::from)?;
-            if !schema_delta.is_empty() || !Arc::ptr_eq(&old_state.roles, &new_state.roles) {
-                check_size(&old_state, &new_state)?;
-            }
             if prepared_changes.as_ref() != Some(&schema_delta) && !schema_delta.is_empty() {
                 let prepare = self.prepare(old_state.clone(), schema_delta.clone(), id);
                 match runtime.timeout(remaining, prepare).await {

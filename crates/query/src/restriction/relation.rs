@@ -84,13 +84,8 @@ pub(crate) enum TuplePredicate {
 
 /// Looks up a column by name, failing with Cassandra's error if it does not exist.
 pub(crate) fn find_column<'t>(table: &'t Table, name: &str) -> Result<(ColumnRef, &'t Column)> {
-    let lists = [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
-    for list in lists {
-        if let Some(index) = list.iter().position(|column| column.name == name)
-            && let Some(column) = list.get(index)
-        {
-            return Ok((ColumnRef { kind: column.kind, index }, column));
-        }
+    if let Some((index, column)) = table.find_column(name) {
+        return Ok((ColumnRef { kind: column.kind, index }, column));
     }
     Err(Error::invalid(format!(
         "Undefined column name {} in table {}.{}",
