@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select, select_all};
 use helenus_driver::cdc::{ChangeLog, ChangeStream, Checkpoint, Event, Location};
+use helenus_platform::clock::RealClock;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::{Runtime, shutdown_signal};
 use parking_lot::Mutex;
@@ -40,7 +41,7 @@ pub(super) enum Sink {
 
 impl Sink {
     pub(super) fn stdout(runtime: &dyn Runtime) -> Sink {
-        Sink::Stdout(BlockingPool::new(runtime, "stdout", 1, 1))
+        Sink::Stdout(BlockingPool::new(runtime, Arc::new(RealClock::new()), "stdout", 1, 1))
     }
 }
 

@@ -46,6 +46,7 @@ impl<'a> Planner<'a> {
             uuid: u128::from(epoch).to_be_bytes(),
             datacenters: self.datacenters,
             limits: &Guardrails::default(),
+            meter: &helenus_platform::meter::Meter::unlimited(),
         };
         let plan = ddl::plan(&self.schema, &context, &statement).map_err(|error| error.message)?;
         let schema = self.schema.apply_all(&plan.changes, epoch);

@@ -70,7 +70,7 @@ def test_stats_tables_match_cassandra_columns(session):
     chunks = session.execute("SELECT * FROM system_views.caches WHERE name = 'chunks'").one()
     assert chunks.capacity_bytes > 0 and chunks.request_count >= chunks.hit_count
     pools = {row.name: row for row in session.execute("SELECT * FROM system_views.thread_pools")}
-    assert set(pools) == {"compute", "disk", "scan"}
+    assert set(pools) == {"compute", "disk", "expensive", "scan"}
     assert all(pool.completed_tasks >= 0 and pool.active_tasks_limit > 0 for pool in pools.values())
     assert columns(session, "system_views", "sstable_tasks")["task_id"] == "timeuuid"
     assert session.execute("SELECT value FROM system_views.system_properties WHERE name = 'os.name'").one().value

@@ -21,6 +21,7 @@ mod copy;
 mod corruption;
 mod data_directory;
 mod demo;
+mod expensive;
 mod full_disk;
 mod guardrails;
 mod indexes;

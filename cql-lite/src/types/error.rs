@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use helenus_platform::meter::LimitExceeded;
+
 /// The category of a [`ValueError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueErrorKind {
@@ -37,6 +39,13 @@ impl ValueError {
     /// Creates a [`Corrupt`](ValueErrorKind::Corrupt) error.
     pub fn corrupt(message: impl Into<String>) -> ValueError {
         ValueError { kind: ValueErrorKind::Corrupt, message: message.into() }
+    }
+}
+
+impl From<LimitExceeded> for ValueError {
+    /// The meter remembers the limit, so its owner can report it in place of this error.
+    fn from(_: LimitExceeded) -> ValueError {
+        ValueError::execution("the request has exceeded its limits")
     }
 }
 

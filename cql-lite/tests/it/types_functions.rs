@@ -10,8 +10,10 @@ use cql_lite::types::functions::{
 };
 use cql_lite::types::text::{encode_constant, parse, to_literal};
 use cql_lite::types::{CqlType, Value, compare, encode, validate};
+use helenus_platform::meter::Meter;
 
-struct FixedEnvironment;
+#[derive(Default)]
+struct FixedEnvironment(Meter);
 
 impl Environment for FixedEnvironment {
     fn now_micros(&self) -> i64 {
@@ -24,6 +26,10 @@ impl Environment for FixedEnvironment {
 
     fn random_uuid(&self) -> [u8; 16] {
         [0x44; 16]
+    }
+
+    fn meter(&self) -> &Meter {
+        &self.0
     }
 }
 
@@ -43,7 +49,8 @@ fn run(function: &ScalarFunction, values: &[&str]) -> Result<String, String> {
         )
         .collect();
     let values: Vec<_> = bytes.iter().map(|bytes| Some(bytes.as_slice())).collect();
-    let result = function.call(&values, &FixedEnvironment).map_err(|error| error.message)?;
+    let result =
+        function.call(&values, &FixedEnvironment::default()).map_err(|error| error.message)?;
     Ok(to_literal(&function.returns, result.as_deref()).unwrap())
 }
 
@@ -175,7 +182,7 @@ fn time_functions() {
     assert_eq!(call("currentdate", &[]).as_deref(), Ok("'2023-11-14'"));
     assert_eq!(call("current_time", &[]).as_deref(), Ok("'22:13:20.123456000'"));
     assert_eq!(call("uuid", &[]).as_deref(), Ok("44444444-4444-4444-4444-444444444444"));
-    assert_eq!(timeuuid_millis(&FixedEnvironment.timeuuid()), 1_700_000_000_123);
+    assert_eq!(timeuuid_millis(&FixedEnvironment::default().timeuuid()), 1_700_000_000_123);
     assert!(!resolve("now", &[], None).unwrap().unwrap().pure);
 }
 
@@ -237,7 +244,7 @@ fn decimal_functions_handle_extreme_exponents() {
 fn concatenation_is_bounded() {
     let add = operation(Operator::Add, &CqlType::Text, &CqlType::Text).unwrap();
     let half = vec![0; 33 << 20];
-    assert!(add.call(&[Some(&half), Some(&half)], &FixedEnvironment).is_err());
+    assert!(add.call(&[Some(&half), Some(&half)], &FixedEnvironment::default()).is_err());
 }
 
 #[test]
@@ -284,11 +291,13 @@ fn json_and_similarity() {
     let function = function.unwrap().unwrap();
     let unit_vector = [0x3f, 0x80, 0, 0, 0, 0, 0, 0];
     let similarity = function
-        .call(&[Some(&unit_vector), Some(&unit_vector)], &FixedEnvironment)
+        .call(&[Some(&unit_vector), Some(&unit_vector)], &FixedEnvironment::default())
         .unwrap()
         .unwrap();
     assert_eq!(similarity, [0x3f, 0x80, 0, 0]);
-    assert!(function.call(&[Some(&[0; 8]), Some(&unit_vector)], &FixedEnvironment).is_err());
+    assert!(
+        function.call(&[Some(&[0; 8]), Some(&unit_vector)], &FixedEnvironment::default()).is_err()
+    );
 }
 
 #[test]

@@ -1,8 +1,10 @@
 //! Per-request state that is passed through every layer and across the network.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_telemetry::{Span, SpanKind};
 
 /// The deadline, timestamp, origin and trace of one request.
@@ -24,6 +26,10 @@ pub struct RequestContext {
     pub origin: Option<SocketAddr>,
     /// The span in which this node serves the request, if it is traced.
     pub trace: Option<Span>,
+    /// The kind of thread on which the request's computation runs.
+    pub class: WorkClass,
+    /// The memory and liveness of the client, if the request came over a connection.
+    pub account: Option<Arc<ClientAccount>>,
 }
 
 impl RequestContext {
@@ -35,7 +41,21 @@ impl RequestContext {
             timestamp_micros,
             origin: None,
             trace: None,
+            class: WorkClass::Exempt,
+            account: None,
         }
+    }
+
+    /// Returns a meter for one stretch of the request's work.
+    #[inline]
+    pub fn meter(&self) -> Meter {
+        Meter::new(self.class, self.account.clone())
+    }
+
+    /// Returns whether the request must do its computation on the workers for expensive requests.
+    #[inline]
+    pub fn is_expensive(&self) -> bool {
+        self.class == WorkClass::Expensive
     }
 
     /// Returns the context for a phase of the request that must end by `deadline`.

@@ -8,6 +8,7 @@ use std::fmt;
 use cql_lite::types::error::ValueError;
 pub use cql_lite::wire::ErrorKind;
 use cql_lite::wire::{ErrorBody, WireError};
+use helenus_platform::meter::LimitExceeded;
 
 /// An error returned to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,6 +17,7 @@ pub struct Error {
     pub kind: Box<ErrorKind>,
     /// The human-readable message.
     pub message: String,
+    needs_restart: bool,
 }
 
 /// A result whose error can be returned to a client.
@@ -24,7 +26,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     /// Creates an error of the given kind.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
-        Error { kind: Box::new(kind), message: message.into() }
+        Error { kind: Box::new(kind), message: message.into(), needs_restart: false }
     }
 
     /// Creates an InvalidRequest error: the statement is well-formed but invalid.
@@ -68,6 +70,11 @@ impl Error {
         matches!(*self.kind, ErrorKind::Overloaded)
     }
 
+    /// Returns whether the request has had no effect and must restart as an expensive one.
+    pub fn needs_restart(&self) -> bool {
+        self.needs_restart
+    }
+
     /// Creates an Unauthorized error.
     pub fn unauthorized(message: impl Into<String>) -> Error {
         Error::new(ErrorKind::Unauthorized, message)
@@ -87,7 +94,7 @@ const MESSAGE_BYTES_MAX: usize = 4096;
 
 impl From<Error> for ErrorBody {
     fn from(error: Error) -> ErrorBody {
-        let Error { kind, mut message } = error;
+        let Error { kind, mut message, .. } = error;
         if message.len() > MESSAGE_BYTES_MAX {
             message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
             message.push_str("...");
@@ -99,6 +106,30 @@ impl From<Error> for ErrorBody {
 impl From<ValueError> for Error {
     fn from(error: ValueError) -> Error {
         Error::invalid(error.message)
+    }
+}
+
+impl From<LimitExceeded> for Error {
+    fn from(limit: LimitExceeded) -> Error {
+        match limit {
+            LimitExceeded::Allowance => Error {
+                needs_restart: true,
+                ..Error::overloaded("The statement is too expensive for this thread")
+            },
+            LimitExceeded::Cost => Error::invalid(
+                "The statement needs too much computation for one row or page; shorten it, select \
+                 fewer expressions, use a smaller page size, or compute the values in the client",
+            ),
+            LimitExceeded::Memory(bytes_max) => Error::invalid(format!(
+                "The statement needs more than {bytes_max} bytes of memory; shorten it, select \
+                 fewer or smaller values, or raise limits.bytes_in_flight"
+            )),
+            LimitExceeded::MemoryInUse => Error::overloaded(
+                "Other requests hold the memory that this statement needs; retry it, or raise \
+                 limits.bytes_in_flight",
+            ),
+            LimitExceeded::Cancelled => Error::overloaded("The client has disconnected"),
+        }
     }
 }
 

@@ -10,6 +10,7 @@ mod statement_stats;
 mod statements;
 mod traced;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,8 @@ use cql_lite::wire::{
     Batch, ErrorBody, ErrorKind, Execute, Prepare, Query, QueryOptions, ResponseWriter,
     StatementSource, Values,
 };
+use helenus_platform::memory::MemoryPermit;
+use helenus_platform::meter::Meter;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::LogPosition;
 use helenus_storage::{Budget, Engine};
@@ -61,6 +64,10 @@ const WORKER_BACKLOG_MAX: usize = 256;
 /// Page size from which a read is expected to exceed one turn's work budget, unless its rows are
 /// tiny.
 const LONG_PAGE_ROWS: i32 = 1_000;
+/// A deferred request whose plan and values take at most this much needs no reservation for them.
+const UNRESERVED_BYTES: usize = 16 << 10;
+/// The cost of looking up a statement of a batch, in nanoseconds.
+const LOOKUP_COST: usize = 200;
 
 /// Executes the CQL requests of a node's clients. Clones share the same state.
 #[derive(Clone)]
@@ -115,13 +122,14 @@ impl Handler for RequestHandler {
         let keyspace = query.options.keyspace.or(context.client.keyspace.as_deref());
         let schema = self.metadata().schema();
         let trace = context.observation.span.as_ref();
-        match self.plan(context.client, &schema, keyspace, query.text, trace) {
+        let meter = context.meter();
+        match self.plan(context.client, &schema, keyspace, query.text, trace, &meter) {
             Ok(prepared) => {
                 let params =
                     StatementParams { options: &query.options, keyspace, metadata_id: None };
-                self.start_statement(context, &Arc::new(prepared), params, out)
+                self.start_statement(context, &Arc::new(prepared), params, &meter, out)
             }
-            Err(error) => self.reject(out, error),
+            Err(error) => self.reject_or_restart(context, out, error),
         }
     }
 
@@ -135,15 +143,16 @@ impl Handler for RequestHandler {
         let trace = context.observation.span.as_ref();
         let keyspace = prepare.keyspace.or(context.client.keyspace.as_deref());
         // Preparing needs no permission, but it reveals the schema, so it needs a valid login.
-        let cached = self
-            .check_login(context.client)
-            .and_then(|()| self.prepare_and_cache(context.client, keyspace, prepare.text, trace));
+        let meter = context.meter();
+        let cached = self.check_login(context.client).and_then(|()| {
+            self.prepare_and_cache(context.client, keyspace, prepare.text, trace, &meter)
+        });
         match cached {
             Ok(cached) => {
                 out.prepared(&cached.prepare_response(context.client));
                 HandlerOutcome::RESPONDED
             }
-            Err(error) => self.reject(out, error),
+            Err(error) => self.reject_or_restart(context, out, error),
         }
     }
 
@@ -154,14 +163,16 @@ impl Handler for RequestHandler {
         out: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
         let mut options = execute.options;
-        let prepared =
-            match self.lookup_statement(context.client, execute.id, options.skip_metadata) {
-                Ok(prepared) => prepared,
-                Err(error) => {
-                    out.error(&error);
-                    return HandlerOutcome::RESPONDED;
-                }
-            };
+        let meter = context.meter();
+        let prepared = match self.lookup_statement(
+            context.client,
+            execute.id,
+            options.skip_metadata,
+            &meter,
+        ) {
+            Ok(prepared) => prepared,
+            Err(error) => return reject_lookup(context, out, error),
+        };
         self.start_trace(context, ClientRequest::Execute(execute, &prepared), out);
         let keyspace = prepared.keyspace.clone();
         if prepared.has_changeable_columns && execute.result_metadata_id.is_none() {
@@ -173,7 +184,7 @@ impl Handler for RequestHandler {
             keyspace: keyspace.as_deref(),
             metadata_id: execute.result_metadata_id,
         };
-        self.start_statement(context, &prepared, params, out)
+        self.start_statement(context, &prepared, params, &meter, out)
     }
 
     fn batch(
@@ -185,20 +196,22 @@ impl Handler for RequestHandler {
         let keyspace = batch.options.keyspace.or(context.client.keyspace.as_deref());
         let schema = self.metadata().schema();
         let mut statements = Vec::with_capacity(batch.statements.len());
+        let meter = context.meter();
+        if let Err(limit) = meter.charge(LOOKUP_COST * batch.statements.len()) {
+            return reject_lookup(context, out, limit.into());
+        }
         for statement in batch.statements.iter() {
             let prepared = match statement.source {
-                StatementSource::Prepared(id) => self.lookup_statement(context.client, id, false),
-                StatementSource::Text(text) => self
-                    .plan(context.client, &schema, keyspace, text, None)
-                    .map(Arc::new)
-                    .map_err(ErrorBody::from),
+                StatementSource::Prepared(id) => {
+                    self.lookup_statement(context.client, id, false, &meter)
+                }
+                StatementSource::Text(text) => {
+                    self.plan(context.client, &schema, keyspace, text, None, &meter).map(Arc::new)
+                }
             };
             match prepared {
                 Ok(prepared) => statements.push((prepared, statement.values)),
-                Err(error) => {
-                    out.error(&error);
-                    return HandlerOutcome::RESPONDED;
-                }
+                Err(error) => return reject_lookup(context, out, error),
             }
         }
         if !self.shared.status.is_serving() {
@@ -220,12 +233,13 @@ impl Handler for RequestHandler {
             is_long: false,
         });
         let identity = &context.client.identity;
-        self.run(context, summary, out, |context, budget, out| {
+        self.run(context, summary, &meter, out, |context, budget, out| {
             let (services, schema, options) = (self.services(), &*schema, &batch.options);
             let request = Request {
                 services,
                 schema,
                 context,
+                meter: &meter,
                 identity,
                 options,
                 keyspace,
@@ -250,6 +264,12 @@ impl Handler for RequestHandler {
                 })
             }
             _ => false,
+        }
+    }
+
+    fn run_expensive(&self, client: SocketAddr, job: Box<dyn FnOnce() + Send>) {
+        if let Err(error) = self.workers().expensive().submit(Some(client), job) {
+            tracing::debug!(%client, %error, "cannot queue an expensive request");
         }
     }
 
@@ -310,6 +330,7 @@ impl RequestHandler {
         context: &mut ConnectionContext<'_>,
         prepared: &Arc<Prepared>,
         params: StatementParams<'_>,
+        meter: &Meter,
         out: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
         if !self.shared.status.is_serving() {
@@ -324,10 +345,18 @@ impl RequestHandler {
         let summary =
             RequestSummary { prepared, rest_of_batch: &[], values: &options.values, is_long };
         let identity = &context.client.identity;
-        self.run(context, Some(summary), out, |context, budget, out| {
+        self.run(context, Some(summary), meter, out, |context, budget, out| {
             let (services, schema) = (self.services(), &*self.metadata().schema());
-            let request =
-                Request { services, schema, context, identity, options, keyspace, metadata_id };
+            let request = Request {
+                services,
+                schema,
+                context,
+                meter,
+                identity,
+                options,
+                keyspace,
+                metadata_id,
+            };
             helenus_query::execute(&request, prepared, budget, out)
         })
     }
@@ -338,6 +367,7 @@ impl RequestHandler {
         &self,
         connection: &mut ConnectionContext<'_>,
         summary: Option<RequestSummary<'_>>,
+        meter: &Meter,
         out: &mut ResponseWriter<'_>,
         execute: F,
     ) -> HandlerOutcome
@@ -348,6 +378,8 @@ impl RequestHandler {
             driver_timeout: connection.client.driver_timeout,
             origin: Some(connection.client.address),
             trace: connection.observation.span.clone(),
+            class: connection.class,
+            account: connection.memory.map(|memory| memory.client().clone()),
             ..RequestContext::new(self.services().clock.wall_micros())
         };
         // If the previous request was rejected for lack of memory, any large one will be too. Limit
@@ -364,6 +396,12 @@ impl RequestHandler {
         let mut budget = Budget::new(units.max(1));
         let execution = execute(&context, &mut budget, out);
         connection.budget.spend(1 + units.saturating_sub(budget.units));
+        if let Err(error) = &execution
+            && error.needs_restart()
+        {
+            connection.needs_restart = true;
+            return HandlerOutcome::RESPONDED;
+        }
         let audit = self.audit(connection.client, summary.as_ref(), &execution);
         match execution {
             Ok(Execution::Complete { hold_until: hold }) => {
@@ -377,7 +415,13 @@ impl RequestHandler {
                 reject_overloaded(audit, out)
             }
             Ok(Execution::Deferred(deferred)) => {
-                self.defer(connection, summary, context, deferred, audit, out)
+                connection.may_restart = deferred.may_restart();
+                let mut memory = None;
+                if meter.allocated() > UNRESERVED_BYTES {
+                    memory = meter.retain();
+                }
+                let request = DeferredRequest { context, deferred, audit, memory };
+                self.defer(connection, summary, request, out)
             }
             Err(error) => {
                 if let Some(span) = &context.trace {
@@ -396,11 +440,10 @@ impl RequestHandler {
         &self,
         connection: &ConnectionContext<'_>,
         summary: Option<RequestSummary<'_>>,
-        context: RequestContext,
-        deferred: Deferred,
-        audit: Option<Box<StatementAudit>>,
+        request: DeferredRequest,
         out: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
+        let DeferredRequest { context, deferred, audit, memory } = request;
         let mut reservation = connection.memory.map(|memory| memory.reserve());
         let try_reserve = |reservation: &mut ResponseReservation| {
             reservation.try_grow(out.body_bytes())
@@ -429,6 +472,7 @@ impl RequestHandler {
         let future = Box::pin(async move {
             // `pending` is borrowed, because passing it by value would store it twice in this future.
             let result = deferred.complete(handler.services(), &context, &mut pending).await;
+            drop(memory);
             let response = handler.finish_deferred(result, pending, audit);
             if let Some(timer) = &timer {
                 handler.log_if_slow(timer);
@@ -452,14 +496,15 @@ impl RequestHandler {
         client: &Client,
         id: &[u8],
         skip_metadata: bool,
-    ) -> std::result::Result<Arc<Prepared>, ErrorBody> {
+        meter: &Meter,
+    ) -> Result<Arc<Prepared>> {
         let (key, digest) = id.split_first_chunk().ok_or_else(|| unprepared(id))?;
         let cached = self.shared.state.statements.get(key, &client.identity);
         let mut cached = cached.ok_or_else(|| unprepared(id))?;
         let prepared = &cached.prepared;
         if !prepared.is_current(&self.metadata().schema()) {
             let keyspace = prepared.keyspace.as_deref();
-            cached = self.prepare_and_cache(client, keyspace, &prepared.text, None)?;
+            cached = self.prepare_and_cache(client, keyspace, &prepared.text, None, meter)?;
         }
         if cached.is_stale_for(client, digest, skip_metadata) {
             return Err(unprepared(id));
@@ -479,8 +524,9 @@ impl RequestHandler {
         keyspace: Option<&str>,
         text: &str,
         trace: Option<&Span>,
+        meter: &Meter,
     ) -> Result<Prepared> {
-        prepare_statement(schema, keyspace, text, trace)
+        prepare_statement(schema, keyspace, text, trace, meter)
             .map_err(|error| self.check_login(client).err().unwrap_or(error))
     }
 
@@ -490,10 +536,24 @@ impl RequestHandler {
         keyspace: Option<&str>,
         text: &str,
         trace: Option<&Span>,
+        meter: &Meter,
     ) -> Result<CachedStatement> {
         let schema = self.metadata().schema();
-        let prepared = self.plan(client, &schema, keyspace, text, trace)?;
-        Ok(self.shared.state.statements.put(prepared, &client.identity, schema.epoch))
+        let prepared = self.plan(client, &schema, keyspace, text, trace, meter)?;
+        self.shared.state.statements.put(prepared, &client.identity, schema.epoch)
+    }
+
+    fn reject_or_restart(
+        &self,
+        context: &mut ConnectionContext<'_>,
+        out: &mut ResponseWriter<'_>,
+        error: Error,
+    ) -> HandlerOutcome {
+        if error.needs_restart() {
+            context.needs_restart = true;
+            return HandlerOutcome::RESPONDED;
+        }
+        self.reject(out, error)
     }
 
     fn reject(&self, out: &mut ResponseWriter<'_>, error: Error) -> HandlerOutcome {
@@ -517,6 +577,15 @@ impl RequestHandler {
     fn workers(&self) -> &Workers {
         &self.shared.workers
     }
+}
+
+/// A request that could not complete inline.
+struct DeferredRequest {
+    context: RequestContext,
+    deferred: Deferred,
+    audit: Option<Box<StatementAudit>>,
+    /// Covers the plan and the evaluated terms.
+    memory: Option<MemoryPermit>,
 }
 
 /// The client's parameters for one statement. See [`Request`].
@@ -550,11 +619,22 @@ fn reject_overloaded(
     HandlerOutcome::RESPONDED
 }
 
-fn unprepared(id: &[u8]) -> ErrorBody {
+/// Responds to a failure to find or plan a statement, which does not count as a rejection.
+fn reject_lookup(
+    context: &mut ConnectionContext<'_>,
+    out: &mut ResponseWriter<'_>,
+    error: Error,
+) -> HandlerOutcome {
+    context.needs_restart = error.needs_restart();
+    out.error(&ErrorBody::from(error));
+    HandlerOutcome::RESPONDED
+}
+
+fn unprepared(id: &[u8]) -> Error {
     let message = format!(
         "Prepared query with ID {} not found (it was not prepared on this host, was evicted from \
          the cache, or must be prepared again to refresh its metadata)",
         hex(id)
     );
-    ErrorBody::new(ErrorKind::Unprepared { id: id.to_vec() }, message)
+    Error::new(ErrorKind::Unprepared { id: id.to_vec() }, message)
 }

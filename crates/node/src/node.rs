@@ -311,6 +311,7 @@ impl Node {
             audit: crate::audit::start(&platform, &config, &registry)?,
             partitions: requests.partitions.clone(),
             aggregate_metrics: helenus_query::AggregateMetrics::new(&registry),
+            memory: crate::serve::limits(&platform, &config).memory_pool(),
             page_bytes_max: config.page_bytes_max,
             virtual_tables: Arc::new(virtual_tables),
         };

@@ -35,6 +35,7 @@ pub(crate) fn queue_usage(
         name: match pool_name {
             "disk" => "requests queued for the disk pool",
             "scan" => "requests queued for the scan pool",
+            "expensive" => "requests queued for the expensive pool",
             _ => "requests queued for the compute pool",
         },
         size: pool.pending,

@@ -91,40 +91,43 @@ impl ClientServer {
     }
 
     fn services(&self, platform: &Platform, config: &Config) -> Services {
-        let threads = match config.worker_threads {
-            0 => platform.runtime.parallelism(),
-            threads => threads,
-        };
-        let defaults = Limits::default();
-        let limits = Limits {
-            // One running and one queued batch per thread, so that none waits for the connection.
-            offloaded_batches_max: if threads > 1 { 2 * threads } else { 0 },
-            connections_max: config.connections_max,
-            connections_per_address_max: config.connections_per_address_max,
-            frame_bytes_max: config.frame_bytes_max,
-            statement_bytes_max: config.statement_bytes_max,
-            bytes_in_flight_max: config.bytes_in_flight_max,
-            connection_bytes_in_flight_max: config.connection_bytes_in_flight_max,
-            node_deferred_max: config.requests_max,
-            deferred_max: config.connection_requests_max,
-            startup_timeout: config.startup_timeout,
-            stall_timeout: config.stall_timeout,
-            // Drivers wait at least this long, even if the replica timeouts are shorter.
-            read_timeout: config.timeouts.read.max(defaults.write_timeout),
-            write_timeout: config.timeouts.write.max(defaults.write_timeout),
-            ..defaults
-        };
-        let memory = limits.memory_pool();
         Services {
             handler: Arc::new(self.handler.clone()),
             authenticator: self.login.clone().map(|login| login as _),
             events: self.events.clone(),
             clients: self.clients.clone(),
-            limits: Arc::new(limits),
-            memory,
+            limits: Arc::new(limits(platform, config)),
+            memory: self.handler.services().memory.clone(),
             metrics: self.metrics.clone(),
             clock: platform.clock.clone(),
         }
+    }
+}
+
+/// Returns the limits of client connections.
+pub(crate) fn limits(platform: &Platform, config: &Config) -> Limits {
+    let threads = match config.worker_threads {
+        0 => platform.runtime.parallelism(),
+        threads => threads,
+    };
+    let defaults = Limits::default();
+    Limits {
+        // One running and one queued batch per thread, so that none waits for the connection.
+        offloaded_batches_max: if threads > 1 { 2 * threads } else { 0 },
+        connections_max: config.connections_max,
+        connections_per_address_max: config.connections_per_address_max,
+        frame_bytes_max: config.frame_bytes_max,
+        statement_bytes_max: config.statement_bytes_max,
+        bytes_in_flight_max: config.bytes_in_flight_max,
+        connection_bytes_in_flight_max: config.connection_bytes_in_flight_max,
+        node_deferred_max: config.requests_max,
+        deferred_max: config.connection_requests_max,
+        startup_timeout: config.startup_timeout,
+        stall_timeout: config.stall_timeout,
+        // Drivers wait at least this long, even if the replica timeouts are shorter.
+        read_timeout: config.timeouts.read.max(defaults.write_timeout),
+        write_timeout: config.timeouts.write.max(defaults.write_timeout),
+        ..defaults
     }
 }
 

@@ -117,7 +117,13 @@ impl LocalStore {
         );
 
         let runtime = platform.runtime.as_ref();
-        let workers = Arc::new(Workers::new(runtime, config.fetch_threads, POOL_QUEUE_CAPACITY));
+        let workers = Workers::new(
+            runtime,
+            platform.clock.clone(),
+            config.fetch_threads,
+            POOL_QUEUE_CAPACITY,
+        );
+        let workers = Arc::new(workers);
         let counter_id =
             CounterId { host: identity.host_id.0, generation: identity.counter_generation };
         let (clock, start_count) = (platform.clock.clone(), identity.gossip_generation);

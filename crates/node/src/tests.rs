@@ -114,7 +114,13 @@ pub(super) fn run_with(
     cql: &str,
     options: QueryOptions<'_>,
 ) -> helenus_common::error::Result<ResultBody> {
-    let prepared = Arc::new(prepare(&node.metadata().schema(), options.keyspace, cql, None)?);
+    let prepared = Arc::new(prepare(
+        &node.metadata().schema(),
+        options.keyspace,
+        cql,
+        None,
+        &Default::default(),
+    )?);
     execute_as(node, &helenus_common::identity::Identity::Internal, &prepared, options)
 }
 
@@ -133,6 +139,7 @@ fn execute_as(
         services: &services,
         schema: &schema,
         context: &context,
+        meter: &context.meter(),
         options: &options,
         keyspace: options.keyspace,
         metadata_id: None,

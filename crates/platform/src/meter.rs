@@ -114,7 +114,6 @@ impl Meter {
             WorkClass::Worker => WORKER_ALLOWANCE,
             WorkClass::Exempt | WorkClass::Expensive => u64::MAX,
         };
-        // The rest of the pool is left to requests and responses in transit.
         let bytes_max = match &account {
             Some(account) => account.memory.limit() / 4 * 3,
             None => UNACCOUNTED_BYTES_MAX,
@@ -210,7 +209,9 @@ impl Meter {
         }
         let wanted = total.next_multiple_of(RESERVATION_STEP_BYTES).min(self.bytes_max);
         let held_by_others = account.memory.reserved().saturating_sub(permit.bytes());
-        if held_by_others + wanted > self.bytes_max || !permit.try_grow(wanted) {
+        // The last eighth is left to requests and responses in transit.
+        let total_max = account.memory.limit() / 8 * 7;
+        if held_by_others + wanted > total_max || !permit.try_grow(wanted) {
             return self.fail(LimitExceeded::MemoryInUse);
         }
         Ok(())
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn meters_share_three_quarters_of_the_pool() {
+    fn meters_leave_part_of_the_pool_to_connections() {
         let pool = MemoryPool::new(40 * MIB);
         let account = ClientAccount::new(pool.clone());
         let new_meter = || Meter::new(WorkClass::Expensive, Some(account.clone()));
@@ -306,7 +307,7 @@ mod tests {
         let first = new_meter();
         assert_eq!(first.allocate(20 * MIB), Ok(()));
         assert_eq!(pool.reserved(), 20 * MIB);
-        assert_eq!(new_meter().allocate(11 * MIB), Err(LimitExceeded::MemoryInUse));
+        assert_eq!(new_meter().allocate(16 * MIB), Err(LimitExceeded::MemoryInUse));
         assert!(!pool.is_exhausted(), "connections are not paused");
         first.release(19 * MIB);
         let permit = first.retain();

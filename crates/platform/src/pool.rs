@@ -1,17 +1,31 @@
 //! A worker pool for blocking work, such as reading uncached blocks or syncing files for a request.
 //! The queue is bounded, and excess jobs are rejected so that callers can report overload.
+//!
+//! Clients share the workers' time equally, however many jobs each has queued, by start-time fair
+//! queuing (Goyal, Vin and Cheng, SIGCOMM 1996). The jobs of one client run in FIFO order.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::clock::Clock;
 use crate::runtime::Runtime;
 use crate::signal::Signal;
 
 type Job = Box<dyn FnOnce() + Send>;
+
+/// The connection on whose behalf a job runs, or `None` for background work.
+type ClientId = Option<SocketAddr>;
+
+/// Charged when a job starts, so that the concurrent jobs of one client do not precede all others.
+const START_CHARGE: Duration = Duration::from_micros(100);
+/// The number of clients above which idle ones are forgotten.
+const IDLE_CLIENTS_MIN: usize = 64;
 
 /// The reason a job did not complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +41,7 @@ pub enum PoolError {
 impl std::fmt::Display for PoolError {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str(match self {
-            PoolError::Full => "the disk I/O queue is full",
+            PoolError::Full => "the worker queue is full",
             PoolError::Closed => "the node is stopping",
             PoolError::Panicked => "the job panicked",
         })
@@ -37,12 +51,62 @@ impl std::fmt::Display for PoolError {
 impl std::error::Error for PoolError {}
 
 #[derive(Default)]
+struct ClientQueue {
+    jobs: VecDeque<Job>,
+    /// The virtual time at which the client's next job is due.
+    due_at: Duration,
+}
+
+#[derive(Default)]
 struct Queue {
-    pending: VecDeque<Job>,
+    clients: BTreeMap<ClientId, ClientQueue>,
+    /// The clients that have queued jobs, ordered by `due_at`.
+    schedule: BTreeSet<(Duration, ClientId)>,
+    /// The `due_at` of the job that started last.
+    virtual_time: Duration,
+    len: usize,
+    /// The size of `clients` after idle ones were last removed.
+    retained_clients: usize,
     closed: bool,
 }
 
+impl Queue {
+    fn push(&mut self, id: ClientId, job: Job) {
+        if self.clients.len() > IDLE_CLIENTS_MIN + 2 * self.retained_clients {
+            self.clients.retain(|_, client| !client.jobs.is_empty());
+            self.retained_clients = self.clients.len();
+        }
+        let client = self.clients.entry(id).or_default();
+        if client.jobs.is_empty() {
+            // An idle client earns no credit.
+            client.due_at = client.due_at.max(self.virtual_time);
+            self.schedule.insert((client.due_at, id));
+        }
+        client.jobs.push_back(job);
+        self.len += 1;
+    }
+
+    fn pop(&mut self) -> Option<(ClientId, Job)> {
+        let (due_at, id) = self.schedule.pop_first()?;
+        let job = self.clients.get_mut(&id)?.jobs.pop_front()?;
+        self.virtual_time = due_at;
+        self.len -= 1;
+        self.charge(id, START_CHARGE);
+        Some((id, job))
+    }
+
+    fn charge(&mut self, id: ClientId, time: Duration) {
+        let Some(client) = self.clients.get_mut(&id) else { return };
+        self.schedule.remove(&(client.due_at, id));
+        client.due_at += time;
+        if !client.jobs.is_empty() {
+            self.schedule.insert((client.due_at, id));
+        }
+    }
+}
+
 struct Shared {
+    clock: Arc<dyn Clock>,
     workers: usize,
     active: AtomicU64,
     completed: AtomicU64,
@@ -60,18 +124,24 @@ impl Shared {
     }
 
     async fn run_worker(&self) {
+        let mut last_job = None;
         loop {
             let version = self.not_empty.version();
             let (job, closed) = {
                 let mut queue = self.lock();
-                let job = queue.pending.pop_front();
-                self.pending.store(queue.pending.len(), Ordering::Relaxed);
+                if let Some((client, run_time)) = last_job.take() {
+                    queue.charge(client, run_time);
+                }
+                let job = queue.pop();
+                self.pending.store(queue.len, Ordering::Relaxed);
                 (job, queue.closed)
             };
             match job {
-                Some(job) => {
+                Some((client, job)) => {
                     self.active.fetch_add(1, Ordering::Relaxed);
+                    let started_at = self.clock.monotonic();
                     job();
+                    last_job = Some((client, self.clock.monotonic().saturating_sub(started_at)));
                     self.active.fetch_sub(1, Ordering::Relaxed);
                     self.completed.fetch_add(1, Ordering::Relaxed);
                 }
@@ -97,7 +167,7 @@ pub struct PoolStats {
     pub rejected: u64,
 }
 
-/// Workers that run jobs from one FIFO queue. Queued jobs still run after the pool is dropped.
+/// Workers that run the jobs of all clients fairly. Queued jobs still run after the pool is dropped.
 pub struct BlockingPool {
     shared: Arc<Shared>,
 }
@@ -109,11 +179,19 @@ impl std::fmt::Debug for BlockingPool {
 }
 
 impl BlockingPool {
-    /// Starts `workers` workers (at least one) with a queue of `capacity` jobs.
-    pub fn new(runtime: &dyn Runtime, name: &'static str, workers: usize, capacity: usize) -> Self {
+    /// Starts `workers` workers (at least one) with a queue of `capacity` jobs. `clock` measures
+    /// each client's use of them.
+    pub fn new(
+        runtime: &dyn Runtime,
+        clock: Arc<dyn Clock>,
+        name: &'static str,
+        workers: usize,
+        capacity: usize,
+    ) -> Self {
         let queue = Mutex::new(Queue::default());
         let workers = workers.max(1);
         let shared = Arc::new(Shared {
+            clock,
             workers,
             active: AtomicU64::new(0),
             completed: AtomicU64::new(0),
@@ -147,30 +225,47 @@ impl BlockingPool {
         }
     }
 
-    /// Runs `job` on a worker and returns its result. Dropping the future does not cancel the job.
+    /// Runs background work; see [`BlockingPool::run_for`].
     ///
     /// # Errors
     ///
-    /// See [`PoolError`]. `Full` and `Closed` are returned immediately.
+    /// See [`PoolError`].
     pub async fn run<T, F>(&self, job: F) -> Result<T, PoolError>
     where
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
+        self.run_for(None, job).await
+    }
+
+    /// Runs `job` for `client` and returns its result. Dropping the future does not cancel the job.
+    ///
+    /// # Errors
+    ///
+    /// See [`PoolError`]. `Full` and `Closed` are returned immediately.
+    pub async fn run_for<T, F>(&self, client: Option<SocketAddr>, job: F) -> Result<T, PoolError>
+    where
+        T: Send + 'static,
+        F: FnOnce() -> T + Send + 'static,
+    {
         let (sender, mut receiver) = crate::channel::bounded(1);
-        self.submit(move || {
+        self.submit(client, move || {
             // The caller may have stopped waiting.
             drop(sender.try_send(job()));
         })?;
         receiver.recv().await.ok_or(PoolError::Panicked)
     }
 
-    /// Queues `job` without waiting for its result.
+    /// Queues `job` for `client` without waiting for its result.
     ///
     /// # Errors
     ///
     /// Returns [`PoolError::Full`] or [`PoolError::Closed`] if the job was not queued.
-    pub fn submit(&self, job: impl FnOnce() + Send + 'static) -> Result<(), PoolError> {
+    pub fn submit(
+        &self,
+        client: Option<SocketAddr>,
+        job: impl FnOnce() + Send + 'static,
+    ) -> Result<(), PoolError> {
         // The job owns everything it touches, so a panic cannot leave shared state inconsistent.
         let boxed: Job = Box::new(move || drop(catch_unwind(AssertUnwindSafe(job))));
         {
@@ -178,12 +273,12 @@ impl BlockingPool {
             if queue.closed {
                 return Err(PoolError::Closed);
             }
-            if queue.pending.len() >= self.shared.capacity {
+            if queue.len >= self.shared.capacity {
                 self.shared.rejected.fetch_add(1, Ordering::Relaxed);
                 return Err(PoolError::Full);
             }
-            queue.pending.push_back(boxed);
-            self.shared.pending.store(queue.pending.len(), Ordering::Relaxed);
+            queue.push(client, boxed);
+            self.shared.pending.store(queue.len, Ordering::Relaxed);
         }
         self.shared.not_empty.notify_all();
         Ok(())
@@ -205,12 +300,50 @@ impl Drop for BlockingPool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::ManualClock;
     use crate::runtime::TokioRuntime;
+
+    #[test]
+    fn clients_get_equal_time_regardless_of_their_queue_length() {
+        let heavy = Some(SocketAddr::from(([127, 0, 0, 1], 1)));
+        let light = Some(SocketAddr::from(([127, 0, 0, 1], 2)));
+        let mut queue = Queue::default();
+        for _ in 0..64 {
+            queue.push(heavy, Box::new(|| {}));
+        }
+        for _ in 0..10 {
+            queue.push(light, Box::new(|| {}));
+        }
+        let mut heavy_jobs = 0;
+        let mut light_jobs = 0;
+        while light_jobs < 10 {
+            let (client, _) = queue.pop().unwrap();
+            if client == heavy {
+                heavy_jobs += 1;
+                queue.charge(client, Duration::from_millis(5));
+            } else {
+                light_jobs += 1;
+                queue.charge(client, Duration::from_micros(900));
+            }
+        }
+        assert_eq!(heavy_jobs, 2);
+        assert_eq!(queue.len, 62);
+    }
+
+    #[test]
+    fn idle_clients_are_forgotten() {
+        let mut queue = Queue::default();
+        for port in 0..10_000 {
+            queue.push(Some(SocketAddr::from(([127, 0, 0, 1], port))), Box::new(|| {}));
+            assert!(queue.pop().is_some());
+        }
+        assert!(queue.clients.len() <= IDLE_CLIENTS_MIN + 1);
+    }
 
     #[test]
     fn runs_jobs_reports_panics_and_rejects_after_close() {
         let runtime = TokioRuntime::new(1).unwrap();
-        let pool = BlockingPool::new(&runtime, "test", 1, 1);
+        let pool = BlockingPool::new(&runtime, Arc::new(ManualClock::new(0)), "test", 1, 1);
         let result = runtime.block_on(async {
             assert_eq!(
                 pool.run(|| panic!("expected panic")).await,

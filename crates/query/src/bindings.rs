@@ -1,5 +1,7 @@
 //! Bound values of a statement, in bind marker order.
 
+use std::collections::BTreeMap;
+
 use cql_lite::wire::{BoundValue, ColumnSpec, Values};
 
 use helenus_common::error::{Error, Result};
@@ -39,11 +41,14 @@ impl<'a> Bindings<'a> {
     /// Looks up each marker's value by name. Markers with the same name share a value.
     fn by_name(values: &Values<'a>, markers: &[ColumnSpec]) -> Result<Bindings<'a>> {
         let mut bindings = Bindings::EMPTY;
+        let mut values_by_name = BTreeMap::new();
+        for (name, value) in values.iter() {
+            values_by_name.entry(name).or_insert(value);
+        }
         let mut matched_count = 0;
         for marker in markers {
-            let has_name = |(name, _): &(Option<&str>, _)| *name == Some(marker.name.as_str());
-            if let Some((_, value)) = values.iter().find(has_name) {
-                bindings.push(value);
+            if let Some(value) = values_by_name.get(&Some(marker.name.as_str())) {
+                bindings.push(*value);
                 matched_count += 1;
             }
         }
@@ -97,6 +102,15 @@ impl OwnedBindings {
 }
 
 impl Bindings<'_> {
+    /// Returns the total size of the values. One that several markers share counts for each.
+    pub(crate) fn bytes(&self) -> usize {
+        let value_bytes = |marker| match self.get(marker) {
+            BoundValue::Bytes(bytes) => bytes.len(),
+            BoundValue::Null | BoundValue::Unset => 0,
+        };
+        (0..self.count).map(value_bytes).sum()
+    }
+
     pub(crate) fn to_owned(&self) -> OwnedBindings {
         let to_owned_value = |value: BoundValue<'_>| match value {
             BoundValue::Unset => None,

@@ -97,6 +97,12 @@ impl Deferred {
         }
     }
 
+    /// Returns whether the statement may fail with an error that
+    /// [needs a restart](helenus_common::error::Error::needs_restart).
+    pub fn may_restart(&self) -> bool {
+        matches!(self.0, RemainingWork::Select(..))
+    }
+
     /// Returns the memory that the statement holds, excluding its response.
     pub fn buffered_bytes(&self) -> usize {
         match &self.0 {

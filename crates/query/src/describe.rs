@@ -10,6 +10,7 @@ use cql_lite::types::{CqlType, UdtType};
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ResponseWriter};
 
 use helenus_common::error::{Error, Result};
+use helenus_platform::meter::Meter;
 use helenus_schema::print::create_type;
 use helenus_schema::{Index, Keyspace, KeyspaceKind, Schema, Table};
 
@@ -26,6 +27,41 @@ struct Element {
     kind: &'static str,
     name: String,
     statement: Option<String>,
+}
+
+/// The cost of printing a column, in nanoseconds.
+const COLUMN_COST: usize = 500;
+/// The memory of a printed column and its copy in the response.
+const COLUMN_BYTES: usize = 128;
+/// The options of a table take as much text as this many columns.
+const COLUMNS_PER_TABLE: usize = 32;
+
+/// Charges for a DESCRIBE by the size of the keyspaces that it may print.
+pub(super) fn charge(
+    schema: &Schema,
+    current_keyspace: Option<&str>,
+    describe: &Describe,
+    meter: &Meter,
+) -> Result<()> {
+    let only_keyspace = match &describe.target {
+        DescribeTarget::Cluster | DescribeTarget::Keyspaces => return Ok(()),
+        DescribeTarget::Table(name) => {
+            name.keyspace.as_ref().map(|name| name.as_str()).or(current_keyspace)
+        }
+        _ => None,
+    };
+    for keyspace in schema.keyspaces().values() {
+        if only_keyspace.is_some_and(|name| name != keyspace.name) {
+            continue;
+        }
+        let columns = keyspace.column_count() + COLUMNS_PER_TABLE * keyspace.tables.len();
+        // Types are ordered by comparing all pairs.
+        let type_pairs = keyspace.types.len() * keyspace.types.len();
+        meter.anticipate(COLUMN_COST * type_pairs)?;
+        meter.charge(COLUMN_COST * columns)?;
+        meter.allocate(COLUMN_BYTES * columns)?;
+    }
+    Ok(())
 }
 
 /// Writes the result of a DESCRIBE.

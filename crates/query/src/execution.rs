@@ -31,6 +31,7 @@ pub fn execute(
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Execution> {
     let Request { services, schema, options, .. } = *request;
+    request.meter.charge(prepared.execution_cost)?;
     let bindings = Bindings::new(&options.values, &prepared.markers)?;
     let masks = authorize_statement(request, &prepared.plan)?;
     match &prepared.plan {
@@ -45,7 +46,7 @@ pub fn execute(
             let new_metadata_id = is_stale.then_some(prepared.metadata_id.as_slice());
             let columns = prepared.encoded_columns(writer.version());
             writer.begin_rows(columns, options.skip_metadata, new_metadata_id);
-            select.start(services, request.context, budget, writer)
+            select.start(request, budget, writer)
         }
         Plan::Modify(plan) => {
             let statements = [WriteStatement { plan, bindings }];
@@ -69,6 +70,7 @@ pub fn execute(
             Ok(Execution::COMPLETE)
         }
         Plan::Describe(describe) => {
+            describe::charge(schema, request.keyspace, describe, request.meter)?;
             describe::execute(services, schema, request.keyspace, describe, writer)?;
             Ok(Execution::COMPLETE)
         }
@@ -83,6 +85,7 @@ pub fn execute(
                 prepared: Arc::clone(prepared),
                 identity: request.identity.clone(),
                 keyspace: request.keyspace.map(str::to_owned),
+                account: request.context.account.clone(),
                 now: services.timestamps.next(),
             }))))
         }
@@ -108,6 +111,8 @@ pub fn execute_batch(
                 "Invalid statement in batch: only UPDATE, INSERT and DELETE statements are allowed.",
             ));
         };
+        request.meter.charge(prepared.execution_cost)?;
+        request.meter.allocate(size_of::<WriteStatement<'_>>())?;
         write_statements
             .push(WriteStatement { plan, bindings: Bindings::new(values, &prepared.markers)? });
     }
@@ -138,7 +143,7 @@ fn start_write(
     let timestamp = batch.and_then(|batch| batch.timestamp);
     if services.guardrails.checks_writes {
         let now = context.timestamp_micros;
-        check_modifications(services, statements, timestamp, options, now, writer)?;
+        check_modifications(services, statements, timestamp, options, now, request.meter, writer)?;
     }
     let timestamp = timestamp.or(options.timestamp).unwrap_or_else(|| services.timestamps.next());
     let batch = batch.map(|batch| batch.kind);

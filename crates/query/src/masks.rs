@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use helenus_common::error::{Error, Result};
+use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 use helenus_schema::{ColumnKind, Table};
 
@@ -50,7 +51,9 @@ impl ColumnMasks {
         column: ColumnRef,
         value: Option<&'v [u8]>,
         random: &dyn Random,
+        meter: &Meter,
     ) -> Result<Option<Cow<'v, [u8]>>> {
+        meter.charge(self.masks.len())?;
         let mask = self.masks.iter().find(|mask| mask.column == column);
         let Some(mask) = mask.filter(|_| value.is_some() || !self.keeps_nulls) else {
             return Ok(value.map(Cow::Borrowed));
@@ -58,7 +61,7 @@ impl ColumnMasks {
         let mut arguments = vec![value];
         arguments.extend(mask.arguments.iter().map(Option::as_deref));
         // Masking functions are pure, so they ignore the time.
-        Ok(mask.function.call(&arguments, 0, random)?.map(Cow::Owned))
+        Ok(mask.function.call(&arguments, 0, random, meter)?.map(Cow::Owned))
     }
 
     /// Returns the names of the masked columns among `columns`.

@@ -4,9 +4,12 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use cql_lite::ast::{self, Modification, Selection, Statement};
+use cql_lite::lexer::{Lexer, TokenKind};
+use cql_lite::parser::TOKENS_MAX;
 use cql_lite::types::CqlType;
 use cql_lite::wire::{BatchKind, ColumnSpec, EncodedColumns, ProtocolVersion, class_name};
 use cql_lite::{parse, redact_passwords};
+use helenus_platform::meter::Meter;
 use helenus_storage::model::TableId;
 use md5::{Digest, Md5};
 
@@ -24,6 +27,15 @@ use super::term::{Markers, Term, TermCompiler};
 
 /// Maximum length of a statement's text.
 pub const STATEMENT_BYTES_MAX: usize = 16 << 20;
+
+/// The cost of lexing, hashing and copying a byte of a statement, in nanoseconds.
+const TEXT_BYTE_COST: usize = 16;
+/// The cost of parsing a token, in nanoseconds.
+const TOKEN_COST: usize = 100;
+/// The memory of a token in the syntax tree.
+const TOKEN_BYTES: usize = 160;
+/// The syntax tree of a statement of up to this length is too small to account for.
+const SHORT_STATEMENT_BYTES: usize = 2 << 10;
 
 /// The execution plan of a statement.
 #[derive(Debug)]
@@ -60,6 +72,10 @@ pub struct Prepared {
     pub text: Arc<str>,
     /// The length of the original text.
     pub text_bytes: usize,
+    /// The estimated memory of the plan, excluding the text.
+    pub plan_bytes: usize,
+    /// The cost of visiting every part of the plan, in nanoseconds.
+    pub(crate) execution_cost: usize,
     /// Whether the statement contains a password, which can be guessed from [`Prepared::id`].
     pub has_password: bool,
     /// The bind markers.
@@ -211,12 +227,57 @@ pub(crate) fn parse_statement(text: &str) -> Result<Statement> {
     })
 }
 
+/// Charges for parsing `text`, and returns the memory of its syntax tree.
+fn charge_parsing(text: &str, meter: &Meter) -> Result<usize> {
+    meter.charge(TEXT_BYTE_COST * text.len().min(STATEMENT_BYTES_MAX))?;
+    if text.len() <= SHORT_STATEMENT_BYTES {
+        return Ok(0);
+    }
+    let mut lexer = Lexer::new(text);
+    let mut tokens = 0;
+    while tokens < TOKENS_MAX && lexer.next_token().is_ok_and(|token| token.kind != TokenKind::End)
+    {
+        tokens += 1;
+        meter.charge(TOKEN_COST)?;
+    }
+    meter.allocate(tokens * TOKEN_BYTES)?;
+    Ok(tokens * TOKEN_BYTES)
+}
+
 /// Prepares a statement. `keyspace` is the connection's current keyspace.
+///
+/// # Errors
+///
+/// Fails if the statement is invalid or exceeds a limit of `meter`, in which the plan remains
+/// allocated.
 pub fn prepare(
     schema: &Schema,
     keyspace: Option<&str>,
     text: &str,
     trace: Option<&Span>,
+    meter: &Meter,
+) -> Result<Prepared> {
+    let mark = meter.allocated();
+    let tree_bytes = charge_parsing(text, meter)?;
+    let parsing_cost = meter.cost();
+    let result = parse_and_plan(schema, keyspace, text, trace, meter);
+    // The planner tries alternatives after some errors, so it may have hidden this one.
+    meter.check()?;
+    let mut prepared = result?;
+    if !matches!(prepared.plan, Plan::Ddl(_) | Plan::Role(_)) {
+        meter.release(tree_bytes);
+    }
+    prepared.plan_bytes = meter.allocated().saturating_sub(mark);
+    prepared.execution_cost = (meter.cost() - parsing_cost) / 4;
+    Ok(prepared)
+}
+
+fn parse_and_plan(
+    schema: &Schema,
+    keyspace: Option<&str>,
+    text: &str,
+    trace: Option<&Span>,
+    meter: &Meter,
 ) -> Result<Prepared> {
     if let Some(trace) = trace {
         trace.private_event(|| format!("Parsing {}", redact_passwords(text)));
@@ -240,7 +301,7 @@ pub fn prepare(
     let plan = match statement {
         Statement::Select(select) => {
             let table = find_table(schema, keyspace, &select.table)?;
-            let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name);
+            let mut compiler = new_compiler(schema, &table, meter)?;
             let plan = select::prepare(&mut compiler, &table, &select, &shared_text)?;
             key_indexes = compiler.markers.key_indexes(&table);
             markers = marker_specs(compiler.markers)?;
@@ -255,6 +316,7 @@ pub fn prepare(
             &Modification::Insert(*insert),
             &mut markers,
             &mut key_indexes,
+            meter,
         )?,
         Statement::Update(update) => prepare_modification(
             schema,
@@ -262,6 +324,7 @@ pub fn prepare(
             &Modification::Update(*update),
             &mut markers,
             &mut key_indexes,
+            meter,
         )?,
         Statement::Delete(delete) => prepare_modification(
             schema,
@@ -269,6 +332,7 @@ pub fn prepare(
             &Modification::Delete(*delete),
             &mut markers,
             &mut key_indexes,
+            meter,
         )?,
         Statement::Use(name) => Plan::Use(name.name),
         Statement::Truncate(name) => {
@@ -282,7 +346,7 @@ pub fn prepare(
             Plan::Truncate(table)
         }
         Statement::Batch(batch) => {
-            prepare_batch(schema, keyspace, batch, &mut markers, &mut key_indexes)?
+            prepare_batch(schema, keyspace, batch, &mut markers, &mut key_indexes, meter)?
         }
         Statement::Describe(describe) => Plan::Describe(describe),
         statement if is_role_statement(&statement) => Plan::Role(Box::new(statement)),
@@ -294,6 +358,8 @@ pub fn prepare(
         keyspace: keyspace.map(str::to_owned),
         text: shared_text,
         text_bytes: text.len(),
+        plan_bytes: 0,
+        execution_cost: 0,
         has_password: matches!(shown_text, Cow::Owned(_)),
         markers,
         key_indexes,
@@ -305,6 +371,19 @@ pub fn prepare(
         encoded_columns_by_version: [const { OnceLock::new() }; 3],
         stats: OnceLock::new(),
     })
+}
+
+/// Creates the compiler of a statement on `table`. Every plan has a slot for each of its columns.
+fn new_compiler<'a>(
+    schema: &'a Schema,
+    table: &'a Table,
+    meter: &'a Meter,
+) -> Result<TermCompiler<'a>> {
+    let key_columns = table.partition_key.len() + table.clustering.len();
+    // Restrictions on the primary key are matched by linear searches.
+    meter.charge(16 * table.column_count() + 8 * key_columns * key_columns)?;
+    meter.allocate(size_of::<usize>() * table.column_count() + size_of::<ModifyPlan>())?;
+    Ok(TermCompiler::new(schema, &table.keyspace, &table.name, meter))
 }
 
 fn marker_specs(markers: Markers) -> Result<Vec<ColumnSpec>> {
@@ -354,9 +433,10 @@ fn prepare_modification(
     statement: &Modification,
     markers: &mut Vec<ColumnSpec>,
     key_indexes: &mut Vec<u16>,
+    meter: &Meter,
 ) -> Result<Plan> {
     let table = find_table(schema, keyspace, table_name(statement))?;
-    let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name);
+    let mut compiler = new_compiler(schema, &table, meter)?;
     let plan = plan_modification(&mut compiler, &table, statement)?;
     *key_indexes = compiler.markers.key_indexes(&table);
     *markers = marker_specs(compiler.markers)?;
@@ -377,17 +457,18 @@ fn prepare_batch(
     batch: ast::Batch,
     markers: &mut Vec<ColumnSpec>,
     key_indexes: &mut Vec<u16>,
+    meter: &Meter,
 ) -> Result<Plan> {
     let mut batch_markers = Markers::default();
     let mut statements = Vec::with_capacity(batch.statements.len());
     for statement in &batch.statements {
         let table = find_table(schema, keyspace, table_name(statement))?;
-        let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name);
+        let mut compiler = new_compiler(schema, &table, meter)?;
         compiler.markers = batch_markers;
         statements.push(Arc::new(plan_modification(&mut compiler, &table, statement)?));
         batch_markers = compiler.markers;
     }
-    let mut compiler = TermCompiler::new(schema, "[batch]", "[batch]");
+    let mut compiler = TermCompiler::new(schema, "[batch]", "[batch]", meter);
     compiler.markers = batch_markers;
     let (timestamp, ttl) = compile_attributes(&mut compiler, &batch.attributes)?;
     if ttl.is_some() {

@@ -6,6 +6,7 @@ use cql_lite::wire::QueryOptions;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_common::identity::Identity;
+use helenus_platform::meter::Meter;
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::KeyspaceId;
 
@@ -22,6 +23,8 @@ pub struct Request<'a> {
     pub schema: &'a Schema,
     /// The request's time, origin and trace.
     pub context: &'a RequestContext,
+    /// Bounds the work that is done before the statement completes or is deferred.
+    pub meter: &'a Meter,
     /// The client on whose behalf the statement runs.
     pub identity: &'a Identity,
     /// Bound values, consistency level and paging options.
@@ -41,7 +44,12 @@ impl<'a> Request<'a> {
 
     /// Returns the environment in which a statement's terms are evaluated.
     pub(crate) fn environment(&self, bindings: &'a Bindings<'a>) -> Environment<'a> {
-        Environment::new(bindings, self.context.timestamp_micros, &*self.services.random)
+        Environment::new(
+            bindings,
+            self.context.timestamp_micros,
+            &*self.services.random,
+            self.meter,
+        )
     }
 
     pub(crate) fn keyspace_id(&self, table: &Table) -> Result<KeyspaceId> {

@@ -8,6 +8,7 @@ use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
 use helenus_common::identity::Identity;
+use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_schema::Table;
 
 use crate::authorize::Authorizer;
@@ -21,6 +22,8 @@ use crate::services::Services;
 pub(crate) struct SchemaChange {
     pub(crate) prepared: Arc<Prepared>,
     pub(crate) identity: Identity,
+    /// The account that pays for the planning.
+    pub(crate) account: Option<Arc<ClientAccount>>,
     /// The connection's current keyspace.
     pub(crate) keyspace: Option<String>,
     /// The statement's timestamp, in microseconds.
@@ -53,6 +56,7 @@ impl SchemaChange {
                         uuid,
                         datacenters: &datacenters,
                         limits,
+                        meter: &Meter::new(WorkClass::Exempt, self.account.clone()),
                     };
                     let plan = ddl::plan(&state.schema, &context, statement)?;
                     ddl::check_cdc_tables(&state.schema, &plan)?;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use helenus_platform::clock::Clock;
+use helenus_platform::memory::MemoryPool;
 use helenus_platform::random::Random;
 
 use helenus_auth::HashPool;
@@ -30,6 +31,8 @@ pub struct Services {
     pub random: Arc<dyn Random>,
     /// Generates timestamps for writes without a client timestamp.
     pub timestamps: Arc<TimestampGenerator>,
+    /// The pool from which client connections and statements reserve memory.
+    pub memory: Arc<MemoryPool>,
     /// The response size at which a page ends.
     pub page_bytes_max: usize,
     /// The name of this node's data center.

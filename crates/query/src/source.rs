@@ -21,6 +21,7 @@ use helenus_common::error::{Error, Result};
 use helenus_coordinator::Coordinator;
 use helenus_schema::{Column, Schema, Table};
 
+use super::request::Request;
 use super::restriction::decorate_key;
 
 /// A virtual table row: serialized values in the order of [`Table::columns`].
@@ -50,6 +51,43 @@ pub trait VirtualTableProvider: Send + Sync {
     ) -> Option<RemoteRows> {
         None
     }
+}
+
+/// The cost of computing and sorting the row that describes a column, in nanoseconds.
+const SCHEMA_ROW_COST: usize = 1_000;
+/// The memory of that row.
+const SCHEMA_ROW_BYTES: usize = 384;
+/// The row of a table is as large as those of this many columns.
+const SCHEMA_ROWS_PER_TABLE: usize = 8;
+
+/// Charges for computing the rows of `table`, if they grow with the schema. They are computed at
+/// once for the keyspaces in `keys`, or for all.
+pub(crate) fn charge_schema_rows(
+    request: &Request<'_>,
+    table: &Table,
+    keys: Option<&[PartitionKey]>,
+) -> Result<()> {
+    if table.keyspace != "system_schema" {
+        return Ok(());
+    }
+    request.meter.charge(keys.map_or(0, <[_]>::len) * request.schema.keyspaces().len())?;
+    for keyspace in request.schema.keyspaces().values() {
+        if keys.is_some_and(|keys| !keys.iter().any(|key| *key.key == *keyspace.name.as_bytes())) {
+            continue;
+        }
+        let tables = keyspace.tables.values();
+        let rows = match table.name.as_str() {
+            "columns" => tables.map(|table| table.column_count()).sum(),
+            "dropped_columns" => tables.map(|table| table.dropped.len()).sum(),
+            "column_masks" => tables.map(|table| table.masks.len()).sum(),
+            "types" => keyspace.types.values().map(|udt| udt.fields.len()).sum(),
+            "tables" => SCHEMA_ROWS_PER_TABLE * tables.len(),
+            _ => 1,
+        };
+        request.meter.charge(SCHEMA_ROW_COST * rows)?;
+        request.meter.allocate(SCHEMA_ROW_BYTES * rows)?;
+    }
+    Ok(())
 }
 
 /// One partition of a virtual table.

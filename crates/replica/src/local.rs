@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use helenus_cluster::metadata::Metadata;
 use helenus_internode::{CommitLog, Failure, Position};
+use helenus_platform::clock::Clock;
 use helenus_platform::signal::{Signal, any_notified};
 use helenus_storage::model::{LogPosition, MutationRef};
 use helenus_storage::replica::ReplicaRead;
@@ -438,6 +439,7 @@ impl LocalReplica {
     /// Fails like [`LocalReplica::read_page`], and on I/O errors.
     pub fn resume_page(
         &self,
+        clock: &dyn Clock,
         read: &mut ReplicaRead,
         previous_status: ReadStatus,
     ) -> Result<ReadStatus, ReplicaError> {
@@ -445,7 +447,7 @@ impl LocalReplica {
             self.engine.fetch_replica(blocks, read).map_err(ReplicaError::Read)?;
         }
         let run_slice = |units| self.read_page(read, &mut Budget::new(units));
-        Workers::run_in_slices(run_slice, |status| matches!(status, Ok(ReadStatus::Yield)))
+        Workers::run_in_slices(clock, run_slice, |status| matches!(status, Ok(ReadStatus::Yield)))
     }
 }
 

@@ -41,10 +41,9 @@ pub fn request_context(
 ) -> RequestContext {
     let context = RequestContext {
         deadline: message.deadline,
-        driver_timeout: None,
-        timestamp_micros: clock.wall_micros(),
         origin: Some(from.address),
         trace: message.trace.clone(),
+        ..RequestContext::new(clock.wall_micros())
     };
     context.trace_event(|| {
         format!("{} message received from /{}", message.verb.name().to_uppercase(), from.address)
@@ -286,8 +285,7 @@ impl ReplicaVerbHandler {
     ) -> Response {
         span.iter().for_each(|span| crate::trace_resume(span, &status));
         let mut out = Vec::new();
-        let finish =
-            self.workers.finish_page(&self.replica, &self.clock, context.deadline, read, status);
+        let finish = self.workers.finish_page(&self.replica, &context, read, status);
         let result = finish.await;
         drop(span);
         let result =

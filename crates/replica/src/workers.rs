@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_common::context::RequestContext;
 use helenus_platform::clock::Clock;
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::pool::{BlockingPool, PoolError, PoolStats};
@@ -19,28 +20,53 @@ use crate::local::LocalReplica;
 const POOL_BACKLOG_MAX: usize = 1024;
 /// Work units that a request may run on a worker before it is requeued.
 const ROUND_UNITS: u64 = 100_000;
+/// The time after which a request is requeued, even if it has work units left.
+const ROUND_TIME: Duration = Duration::from_millis(2);
 /// Work units between CPU yields: 100 to 500 rows of a scan, or at most 0.1 ms.
 const SLICE_UNITS: u64 = 500;
 
 /// Separate pools for disk I/O and computation, so that a hung disk does not block work such as
 /// merging remote responses. Scans have their own pool for disk I/O, so that the cache misses of
-/// point reads never queue behind them.
-#[derive(Debug)]
+/// point reads never queue behind them. So do expensive requests, which may compute for up to a
+/// second without yielding.
 pub struct Workers {
+    clock: Arc<dyn Clock>,
     disk: BlockingPool,
     compute: BlockingPool,
     scan: BlockingPool,
+    expensive: BlockingPool,
+}
+
+impl std::fmt::Debug for Workers {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Workers").finish_non_exhaustive()
+    }
 }
 
 impl Workers {
     /// Creates the pools, each with `threads` threads and a queue of `queue_capacity` tasks.
-    pub fn new(runtime: &dyn Runtime, threads: usize, queue_capacity: usize) -> Workers {
-        let pool = |name| BlockingPool::new(runtime, name, threads, queue_capacity);
+    /// Expensive requests get at most one thread per core.
+    pub fn new(
+        runtime: &dyn Runtime,
+        clock: Arc<dyn Clock>,
+        threads: usize,
+        queue_capacity: usize,
+    ) -> Workers {
+        let pool = |name, threads| {
+            BlockingPool::new(runtime, clock.clone(), name, threads, queue_capacity)
+        };
         Workers {
-            disk: pool("helenus-disk"),
-            compute: pool("helenus-compute"),
-            scan: pool("helenus-scan"),
+            disk: pool("helenus-disk", threads),
+            compute: pool("helenus-compute", threads),
+            scan: pool("helenus-scan", threads),
+            expensive: pool("helenus-expensive", threads.min(runtime.parallelism())),
+            clock,
         }
+    }
+
+    /// Returns the pool for requests that exceed their allowance on other threads.
+    pub fn expensive(&self) -> &BlockingPool {
+        &self.expensive
     }
 
     /// Returns the pool for work that may block on disk I/O.
@@ -66,12 +92,11 @@ impl Workers {
     ///
     /// # Errors
     ///
-    /// Fails if the read fails, a pool is backlogged, or the monotonic time passes `deadline`.
+    /// Fails if the read fails, a pool is backlogged, or the request's deadline passes.
     pub async fn finish_page(
         &self,
         replica: &LocalReplica,
-        clock: &Arc<dyn Clock>,
-        deadline: Duration,
+        context: &RequestContext,
         mut read: ReplicaRead,
         mut status: ReadStatus,
     ) -> Result<(ReplicaRead, ReadStatus), ReplicaError> {
@@ -80,12 +105,14 @@ impl Workers {
             if pool.pending() >= POOL_BACKLOG_MAX {
                 return Err(ReplicaError::Pool(PoolError::Full));
             }
-            let (replica, clock) = (replica.clone(), clock.clone());
-            let round = pool.run(move || {
+            let replica = replica.clone();
+            let clock = self.clock.clone();
+            let deadline = context.deadline;
+            let round = pool.run_for(context.origin, move || {
                 if clock.monotonic() >= deadline {
                     return Err(ReplicaError::DeadlineExceeded);
                 }
-                let status = replica.resume_page(&mut read, status)?;
+                let status = replica.resume_page(&*clock, &mut read, status)?;
                 Ok((read, status))
             });
             (read, status) = round.await.map_err(ReplicaError::Pool)??;
@@ -98,12 +125,14 @@ impl Workers {
     /// Calls `slice` with a budget while `should_continue` holds for its result, and returns the
     /// last result.
     pub fn run_in_slices<T>(
+        clock: &dyn Clock,
         mut slice: impl FnMut(u64) -> T,
         should_continue: impl Fn(&T) -> bool,
     ) -> T {
+        let ends_at = clock.monotonic() + ROUND_TIME;
         for _ in 1..ROUND_UNITS / SLICE_UNITS {
             let outcome = slice(SLICE_UNITS);
-            if !should_continue(&outcome) {
+            if !should_continue(&outcome) || clock.monotonic() >= ends_at {
                 return outcome;
             }
             yield_cpu();
@@ -121,9 +150,14 @@ impl Workers {
     }
 
     /// Returns each pool's name and statistics.
-    pub fn stats(&self) -> [(&'static str, PoolStats); 3] {
-        [("disk", &self.disk), ("compute", &self.compute), ("scan", &self.scan)]
-            .map(|(name, pool)| (name, pool.stats()))
+    pub fn stats(&self) -> [(&'static str, PoolStats); 4] {
+        let pools = [
+            ("disk", &self.disk),
+            ("compute", &self.compute),
+            ("scan", &self.scan),
+            ("expensive", &self.expensive),
+        ];
+        pools.map(|(name, pool)| (name, pool.stats()))
     }
 
     /// Stops accepting tasks. Queued tasks still run.
@@ -131,5 +165,6 @@ impl Workers {
         self.disk.close();
         self.compute.close();
         self.scan.close();
+        self.expensive.close();
     }
 }

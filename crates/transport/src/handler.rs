@@ -5,6 +5,9 @@
 //! connection continues with the next request. A response may name a commit log position: the
 //! connection holds it until the watermark reaches that position, with no task or wake-up per
 //! request.
+//!
+//! A request that proves too expensive for that thread is abandoned before it has any effect, and
+//! dispatched again on a worker.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,6 +22,7 @@ use cql_lite::wire::{
 use helenus_common::identity::Identity;
 use helenus_platform::budget::Budget;
 use helenus_platform::codec::Reader;
+use helenus_platform::meter::{Meter, WorkClass};
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
 
@@ -71,6 +75,12 @@ pub trait Handler: Send + Sync {
     /// concurrently with the connection's later requests.
     fn is_read(&self, _client: &Client, _request: &Request<'_>) -> bool {
         false
+    }
+
+    /// Runs `job`, which dispatches an expensive request of `client`, on a thread that serves no
+    /// connections. Dropping the job closes the connection.
+    fn run_expensive(&self, _client: SocketAddr, job: Box<dyn FnOnce() + Send>) {
+        job();
     }
 
     /// Returns the commit log position up to which held responses may be sent.
@@ -140,6 +150,9 @@ pub struct DeferredResponse {
     pub keyspace: Option<String>,
     /// The memory reserved for the frame, if the handler reserved it.
     pub reservation: Option<ResponseReservation>,
+    /// Whether to discard the response and restart the request as an expensive one. It requires
+    /// [`ConnectionContext::may_restart`].
+    pub needs_restart: bool,
 }
 
 impl DeferredResponse {
@@ -153,6 +166,7 @@ impl DeferredResponse {
             hold_until,
             keyspace: finished.keyspace,
             reservation: None,
+            needs_restart: false,
         }
     }
 }
@@ -190,6 +204,13 @@ pub struct ConnectionContext<'a> {
     pub budget: &'a mut Budget,
     /// The memory account for deferred responses; `None` if the caller bounds memory itself.
     pub memory: Option<&'a Arc<ResponseMemory>>,
+    /// The kind of thread on which the handler is called.
+    pub class: WorkClass,
+    /// Set by the handler if the request exceeded the allowance of [`WorkClass::Inline`] and has had
+    /// no effect. Its response is discarded, and it restarts as an expensive request.
+    pub needs_restart: bool,
+    /// Set by the handler if a deferred read may end with [`DeferredResponse::needs_restart`].
+    pub may_restart: bool,
     /// The operation type, set by the handler for latency metrics.
     pub operation_type: OperationType,
     /// The tables accessed, set by the handler together with `operation_type`.
@@ -209,10 +230,19 @@ impl<'a> ConnectionContext<'a> {
             trace_parent: None,
             budget,
             memory: None,
+            class: WorkClass::Exempt,
+            needs_restart: false,
+            may_restart: false,
             operation_type: OperationType::default(),
             tables: RequestTables::None,
             observation: RequestObservation::default(),
         }
+    }
+
+    /// Returns a meter for the work of the handler's call.
+    #[inline]
+    pub fn meter(&self) -> Meter {
+        Meter::new(self.class, self.memory.map(|memory| memory.client().clone()))
     }
 }
 

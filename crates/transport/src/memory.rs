@@ -9,13 +9,15 @@
 //! A connection reserves memory beyond its base allowance from the shared pool, in fixed
 //! increments. A lightly loaded connection thus never touches a shared counter and always makes
 //! progress, and a busy one touches it rarely. While the pool is exhausted, a connection that needs
-//! more memory waits or receives OVERLOADED.
+//! more memory waits or receives OVERLOADED, unless it needs little: the base allowances of absent
+//! connections form a reserve, so that heavy clients cannot fail the pages of light ones.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use cql_lite::wire::{ErrorBody, ErrorKind};
 use helenus_platform::memory::{MemoryPermit, MemoryPool};
+use helenus_platform::meter::ClientAccount;
 
 use super::limits::Limits;
 use helenus_common::config::CONNECTION_BYTES;
@@ -28,6 +30,19 @@ const RESERVATION_STEP_BYTES: usize = 64 << 10;
 /// be undone. The limit can therefore be exceeded by this much per in-flight request.
 pub(super) const SMALL_RESPONSE_BYTES: usize = 4 << 10;
 
+/// A connection may use the reserve while it needs at most this much: a full page in a buffer that
+/// has doubled.
+const LIGHT_CLIENT_BYTES: usize = 2 << 20;
+
+/// Grows `permit` to `bytes`, for a connection that then uses `connection_bytes` in all.
+#[inline]
+fn try_grow_permit(permit: &mut MemoryPermit, bytes: usize, connection_bytes: usize) -> bool {
+    if connection_bytes <= LIGHT_CLIENT_BYTES {
+        return permit.try_grow_with_reserve(bytes);
+    }
+    permit.try_grow(bytes)
+}
+
 /// Returns Cassandra's OVERLOADED error.
 pub fn overloaded_error() -> ErrorBody {
     let message = "Server is in overloaded state. Cannot accept more requests at this point";
@@ -39,7 +54,7 @@ impl Limits {
     pub fn memory_pool(&self) -> Arc<MemoryPool> {
         let base_total = self.connections_max.saturating_mul(BASE_BYTES);
         let limit = self.bytes_in_flight_max.saturating_sub(base_total);
-        MemoryPool::with_resume_threshold(limit, limit - limit / 8)
+        MemoryPool::with_reserve(limit, limit - limit / 8, base_total / 4)
     }
 }
 
@@ -65,7 +80,8 @@ impl ConnectionReservation {
     /// Grows the capacity to at least `bytes`. Returns `false` if the pool has too little left.
     #[inline]
     pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
-        self.0.try_grow(shared_bytes_for(bytes))
+        let shared_bytes = shared_bytes_for(bytes);
+        try_grow_permit(&mut self.0, shared_bytes, shared_bytes)
     }
 
     /// Grows the capacity to `bytes` that are already in use, even beyond the limit.
@@ -83,6 +99,7 @@ impl ConnectionReservation {
 #[derive(Debug)]
 pub struct ResponseMemory {
     memory: Arc<MemoryPool>,
+    client: Arc<ClientAccount>,
     bytes: AtomicUsize,
     bytes_max: usize,
     /// Whether the last large response was rejected.
@@ -94,12 +111,19 @@ pub struct ResponseMemory {
 impl ResponseMemory {
     pub(super) fn new(memory: Arc<MemoryPool>, bytes_max: usize) -> Arc<Self> {
         Arc::new(ResponseMemory {
+            client: ClientAccount::new(memory.clone()),
             memory,
             bytes: AtomicUsize::new(0),
             bytes_max,
             was_last_rejected: AtomicBool::new(false),
             has_rejection: AtomicBool::new(false),
         })
+    }
+
+    /// Returns the account against which the connection's statements are metered.
+    #[inline]
+    pub fn client(&self) -> &Arc<ClientAccount> {
+        &self.client
     }
 
     /// Records that a response was rejected.
@@ -152,10 +176,11 @@ impl ResponseReservation {
             return true;
         }
         let (account, total) = (&*self.account, self.permit.bytes() + additional);
+        let connection_bytes = account.bytes.load(Ordering::Relaxed) + additional;
         if bytes <= SMALL_RESPONSE_BYTES {
             self.permit.force_grow(total);
-        } else if account.bytes.load(Ordering::Relaxed) + additional <= account.bytes_max
-            && self.permit.try_grow(total)
+        } else if connection_bytes <= account.bytes_max
+            && try_grow_permit(&mut self.permit, total, connection_bytes)
         {
             account.set_last_rejected(false);
         } else {
@@ -185,7 +210,10 @@ impl ResponseReservation {
     /// Returns whether the response is large while memory is low. It would be rejected on
     /// completion, so further work on it is wasted.
     pub fn cannot_be_satisfied(&self) -> bool {
-        let would_be_rejected = self.bytes > SMALL_RESPONSE_BYTES && self.account.memory.is_low();
+        let would_be_rejected = self.bytes > SMALL_RESPONSE_BYTES
+            && self.account.memory.is_low()
+            && self.account.bytes.load(Ordering::Relaxed)
+                > self.account.memory.reserve_limit().min(LIGHT_CLIENT_BYTES);
         if would_be_rejected {
             self.account.record_rejection();
         }
@@ -221,14 +249,23 @@ impl Drop for ResponseReservation {
 mod tests {
     use super::*;
 
-    /// Returns a pool of ten steps for ten connections.
+    /// Returns a pool of ten steps, without a reserve.
     fn memory() -> Arc<MemoryPool> {
-        Limits {
-            connections_max: 10,
-            bytes_in_flight_max: 10 * BASE_BYTES + 10 * RESERVATION_STEP_BYTES,
-            ..Limits::default()
-        }
-        .memory_pool()
+        let bytes_in_flight_max = 10 * RESERVATION_STEP_BYTES;
+        Limits { connections_max: 0, bytes_in_flight_max, ..Limits::default() }.memory_pool()
+    }
+
+    #[test]
+    fn light_client_gets_a_page_while_heavy_ones_exhaust_the_pool() {
+        let memory = Limits::default().memory_pool();
+        let mut heavy = ConnectionReservation::new(&memory);
+        heavy.force_grow(2 * memory.limit());
+        let account = ResponseMemory::new(memory.clone(), usize::MAX);
+        let mut page = account.reserve();
+        assert!(page.try_grow(1 << 20));
+        assert!(!page.cannot_be_satisfied());
+        assert!(ConnectionReservation::new(&memory).try_grow(1 << 20));
+        assert!(!page.try_grow(3 << 20));
     }
 
     #[test]

@@ -19,11 +19,15 @@ use helenus_platform::signal::WaiterSlot;
 use helenus_platform::stop::StopFlag;
 
 use super::connection::{
-    CompletedRequest, Connection, DeferredRequest, ReadBatch, ReadCapacity, TurnOutcome,
+    CompletedRequest, Connection, DeferredRequest, ExpensiveRequest, ReadBatch, ReadCapacity,
+    TURN_TIME_MAX, TurnOutcome,
 };
 
 /// Execute and read rounds per poll before yielding.
 const ROUNDS_MAX: usize = 4;
+
+/// How often a connection that is not reading checks whether its client has left.
+const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The task that drives one connection.
 pub(super) struct ConnectionTask {
@@ -36,6 +40,10 @@ pub(super) struct ConnectionTask {
     completed: VecDeque<CompletedRequest>,
     /// Batches running on other tasks. `None` means that the task panicked or was dropped.
     batches: FuturesUnordered<BoxFuture<'static, Option<ReadBatch>>>,
+    /// The expensive request that is on a worker. `None` means that the worker dropped it.
+    expensive: Option<BoxFuture<'static, Option<Box<ExpensiveRequest>>>>,
+    /// Set once a paused connection has requests in flight.
+    disconnect_timer: Option<BoxFuture<'static, ()>>,
     /// Triggered when the server stops.
     server_stop: Arc<StopFlag>,
     stop_slot: WaiterSlot,
@@ -81,6 +89,8 @@ impl ConnectionTask {
             deferred: FuturesUnordered::new(),
             completed: VecDeque::new(),
             batches: FuturesUnordered::new(),
+            expensive: None,
+            disconnect_timer: None,
             server_stop,
             stop_slot: WaiterSlot::default(),
             stop_waker: None,
@@ -116,6 +126,7 @@ impl ConnectionTask {
         }
         self.poll_deferred(context);
         self.poll_batches(context)?;
+        self.poll_expensive(context)?;
         self.connection.forward_events(context.waker());
         Ok(())
     }
@@ -168,6 +179,51 @@ impl ConnectionTask {
             has_spawned = true;
         }
         has_spawned
+    }
+
+    fn poll_expensive(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if let Some(running) = &mut self.expensive
+            && let Poll::Ready(request) = running.as_mut().poll(context)
+        {
+            self.expensive = None;
+            let request = request.ok_or_else(|| io::Error::other("no worker is available"))?;
+            self.connection.complete_expensive(*request);
+        }
+        Ok(())
+    }
+
+    /// Passes the next expensive request to a worker, and returns whether there was one.
+    fn start_expensive(&mut self) -> bool {
+        let Some(mut request) = self.connection.next_expensive() else { return false };
+        let (handler, client) = request.destination();
+        let (sender, mut receiver) = bounded(1);
+        let job = move || {
+            if !sender.is_closed() {
+                request.run();
+                // The connection may have closed in the meantime.
+                drop(sender.try_send(request));
+            }
+        };
+        handler.run_expensive(client, Box::new(job));
+        self.expensive = Some(Box::pin(async move { receiver.recv().await }));
+        true
+    }
+
+    /// Fails if the client of a paused connection has left. Such a connection does not read, so it
+    /// would otherwise notice only when it next writes.
+    fn check_disconnect(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        while self.is_paused && self.connection.has_requests_in_flight() {
+            let timer = (self.disconnect_timer)
+                .get_or_insert_with(|| self.runtime.sleep(DISCONNECT_CHECK_INTERVAL));
+            if timer.as_mut().poll(context).is_pending() {
+                break;
+            }
+            self.disconnect_timer = None;
+            if self.stream.is_closed_by_peer() {
+                return Err(io::ErrorKind::ConnectionReset.into());
+            }
+        }
+        Ok(())
     }
 
     /// Writes as much as possible and returns whether the output is empty.
@@ -238,12 +294,14 @@ impl ConnectionTask {
 
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.is_paused = false;
+        let mut busy_time = Duration::ZERO;
         for _ in 0..ROUNDS_MAX {
             self.poll_notifications(context)?;
             // With a full output, responses and events stay queued and no waker is registered for
             // them, so poll again once there is capacity.
             let was_output_full = !self.connection.can_accept_responses();
             let turn = self.connection.run_turn();
+            busy_time += self.connection.turn_time();
             self.connection.poll_login(context);
             self.start_deferred(context);
             self.connection.end_turn();
@@ -257,7 +315,8 @@ impl ConnectionTask {
                 .read_ahead(turn, |chunk, max| self.stream.poll_read(context, chunk, max))?;
             // Yield after spawning: tokio reserves the last spawned task for this thread, and lets
             // another thread take over the connection. The next poll also registers the waker.
-            if self.spawn_batches() {
+            let has_spawned = self.spawn_batches();
+            if self.start_expensive() || has_spawned || busy_time >= TURN_TIME_MAX {
                 break;
             }
             match turn {
@@ -295,7 +354,11 @@ impl ConnectionTask {
                 }
             }
         }
-        context.waker().wake_by_ref();
+        if busy_time >= TURN_TIME_MAX / 2 {
+            self.runtime.yield_to_io(context);
+        } else {
+            context.waker().wake_by_ref();
+        }
         Poll::Pending
     }
 }
@@ -306,6 +369,7 @@ impl Future for ConnectionTask {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.poll_io(context);
         if polled.is_pending() {
+            self.check_disconnect(context)?;
             self.check_idle(context)?;
         }
         polled

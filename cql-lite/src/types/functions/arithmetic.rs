@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use num_bigint::{BigInt, Sign};
 
 use super::number::Number;
-use super::{NUMERIC, ScalarFunction, check_text_length};
+use super::{NUMERIC, ScalarFunction};
 use crate::types::calendar::{DAY_MILLIS, date_from_millis, days_from_date};
 use crate::types::decimal::{Decimal, NUMBER_DIGITS_MAX};
 use crate::types::duration::Duration;
@@ -102,7 +102,6 @@ fn concatenation(left: &CqlType, right: &CqlType) -> ScalarFunction {
     let arguments = vec![left.clone(), right.clone()];
     ScalarFunction::new(Operator::Add.function_name(), arguments, returns, |values| {
         let [Some(left), Some(right)] = values else { return Ok(None) };
-        check_text_length(left.len() + right.len())?;
         Ok(Some([*left, *right].concat()))
     })
 }

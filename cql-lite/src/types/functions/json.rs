@@ -1,27 +1,29 @@
 //! `to_json` and `from_json`.
 
-use super::{ScalarFunction, check_text_length};
-use crate::types::CqlType;
+use super::ScalarFunction;
 use crate::types::error::{Result, ValueError, ValueErrorKind};
-use crate::types::text::json::{from_json, parse_json, to_json};
+use crate::types::text::json::{JsonWriter, from_json, parse_json};
+use crate::types::{CqlType, cost};
 
 /// Returns `to_json` for an argument of type `ty`.
 pub(super) fn to_json_function(name: &str, ty: &CqlType) -> ScalarFunction {
     let argument = ty.clone();
-    ScalarFunction::new(name, vec![ty.clone()], CqlType::Text, move |values| {
-        let value = values.first().copied().flatten();
+    ScalarFunction::metered(name, ty.clone(), CqlType::Text, move |value, meter| {
         let value = value.filter(|bytes| !bytes.is_empty() || argument.is_empty_meaningful());
-        let json = to_json(&argument, value)?;
-        check_text_length(json.len())?;
-        Ok(Some(json.into_bytes()))
+        let mut writer = JsonWriter::new(meter);
+        writer.value(&argument, value)?;
+        Ok(Some(writer.finish().into_bytes()))
     })
 }
 
 /// Returns `from_json` for a result of type `ty`.
 pub(super) fn from_json_function(name: &str, ty: &CqlType) -> ScalarFunction {
-    let (target, function_name) = (ty.clone(), name.to_owned());
-    ScalarFunction::new(name, vec![CqlType::Text], ty.clone(), move |values| {
-        let Some(bytes) = values.first().copied().flatten() else { return Ok(None) };
+    let target = ty.clone();
+    let function_name = name.to_owned();
+    let components = cost::component_count(ty);
+    ScalarFunction::metered(name, CqlType::Text, ty.clone(), move |value, meter| {
+        let Some(bytes) = value else { return Ok(None) };
+        cost::charge_json(meter, bytes, components)?;
         parse_json_value(&target, bytes).map_err(|error| {
             let message = format!("execution of 'system.{function_name}[text]' failed: {error}");
             ValueError { kind: ValueErrorKind::Execution, message }

@@ -182,7 +182,7 @@ fn check_length(mask: &[u8]) -> Result<()> {
 
 /// Returns the fixed value that `mask_default` yields for a type.
 fn default_mask(ty: &CqlType) -> Result<Vec<u8>> {
-    let mask_components = |components: &mut dyn Iterator<Item = &CqlType>| {
+    let mask_components = |components: &mut dyn Iterator<Item = &CqlType>| -> Result<Vec<u8>> {
         let mut out = Vec::new();
         for component in components {
             put_length_prefixed(&mut out, Some(&default_mask(component)?));

@@ -23,8 +23,10 @@ mod vectors;
 use std::fmt;
 use std::sync::Arc;
 
-use super::CqlType;
-use super::error::{Result, ValueError};
+use helenus_platform::meter::Meter;
+
+use super::error::Result;
+use super::{CqlType, cost};
 
 pub use cast::{cast, reinterpret};
 pub use resolve::{Argument, ArgumentKind, common_type, resolve};
@@ -34,15 +36,12 @@ const NUMERIC: [CqlType; 9] = {
     [Tinyint, Smallint, Int, Float, Bigint, Double, Varint, Decimal, Counter]
 };
 
-/// Maximum length of a function's text result. Each nested `to_json` can double the length.
-const TEXT_BYTES_MAX: usize = 64 << 20;
-
-fn check_text_length(length: usize) -> Result<()> {
-    if length <= TEXT_BYTES_MAX {
-        return Ok(());
-    }
-    Err(ValueError::execution(format!("the result is longer than {TEXT_BYTES_MAX} bytes")))
-}
+/// The cost of a call, apart from its arguments, in nanoseconds.
+const CALL_COST: usize = 100;
+/// The cost of a power series in arbitrary precision, in nanoseconds.
+const SERIES_COST: usize = 200_000;
+/// The temporary memory of a call per byte of its arguments. JSON functions account for theirs.
+const BYTES_PER_ARGUMENT_BYTE: usize = 4;
 
 /// The clock and randomness available to functions. The time is constant within a request.
 pub trait Environment {
@@ -52,6 +51,8 @@ pub trait Environment {
     fn timeuuid(&self) -> [u8; 16];
     /// Returns a random version 4 UUID.
     fn random_uuid(&self) -> [u8; 16];
+    /// Returns the meter that bounds the request.
+    fn meter(&self) -> &Meter;
 }
 
 /// A function implementation, which maps nullable serialized arguments to a serialized result.
@@ -84,6 +85,21 @@ impl ScalarFunction {
         ScalarFunction { name: name.to_owned(), arguments, returns, pure: true, body }
     }
 
+    /// Creates a pure unary function whose result can be far larger than its argument, so that it
+    /// must charge for it as it goes.
+    fn metered(
+        name: &str,
+        argument: CqlType,
+        returns: CqlType,
+        body: impl Fn(Option<&[u8]>, &Meter) -> Result<Option<Vec<u8>>> + Send + Sync + 'static,
+    ) -> ScalarFunction {
+        let body = Arc::new(move |values: &[Option<&[u8]>], environment: &dyn Environment| {
+            body(values.first().copied().flatten(), environment.meter())
+        });
+        let arguments = vec![argument];
+        ScalarFunction { name: name.to_owned(), arguments, returns, pure: true, body }
+    }
+
     /// Creates a pure unary function that returns null for a null or empty argument.
     fn unary(
         name: &str,
@@ -110,12 +126,29 @@ impl ScalarFunction {
     }
 
     /// Calls the function. `values` must match the argument types in number and be valid for them.
+    ///
+    /// The work is charged to the environment's meter, in which the result remains allocated.
     pub fn call(
         &self,
         values: &[Option<&[u8]>],
         environment: &dyn Environment,
     ) -> Result<Option<Vec<u8>>> {
-        (self.body)(values, environment)
+        let meter = environment.meter();
+        let mark = meter.allocated();
+        meter.charge(CALL_COST)?;
+        for (ty, value) in self.arguments.iter().zip(values) {
+            let Some(value) = value else { continue };
+            meter.allocate(BYTES_PER_ARGUMENT_BYTE * value.len())?;
+            meter.charge(cost::argument(ty, value))?;
+            let is_big_number = matches!(ty, CqlType::Varint | CqlType::Decimal);
+            if is_big_number && matches!(self.name.as_str(), "exp" | "log" | "log10") {
+                meter.charge(SERIES_COST)?;
+            }
+        }
+        let result = (self.body)(values, environment)?;
+        meter.release_to(mark);
+        meter.allocate(result.as_ref().map_or(0, Vec::capacity))?;
+        Ok(result)
     }
 }
 

@@ -226,13 +226,7 @@ impl Coordinator {
         let mut read = Box::new(ReplicaRead::new(command.clone()));
         let mut status = self.replica.read_page(&mut read, &mut Budget::new(SMALL_BUDGET_UNITS))?;
         if status.is_suspended() {
-            let finish = self.workers.finish_page(
-                &self.replica,
-                &self.clock,
-                context.deadline,
-                *read,
-                status,
-            );
+            let finish = self.workers.finish_page(&self.replica, context, *read, status);
             (*read, status) = Box::pin(finish).await?;
         }
         if matches!(status, ReadStatus::TombstoneLimit) {

@@ -617,7 +617,9 @@ impl ReadExecutor {
                     request.speculate_at = context.speculation_deadline(contact, request.sent_at);
                 }
                 let can_shed = !self.spares.is_empty() && context.speculation_enabled();
-                let result = local.submit(status, &context.services, &context.responses, can_shed);
+                let client = context.request.origin;
+                let result =
+                    local.submit(status, &context.services, &context.responses, client, can_shed);
                 if let Err(error) = result {
                     self.on_local_failure(tag, error, context);
                 }

@@ -1,5 +1,6 @@
 //! The local replica's side of a replicated read.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,6 +45,7 @@ impl LocalRead {
         status: ReadStatus,
         services: &Arc<ReadServices>,
         queue: &Arc<ResponseQueue>,
+        client: Option<SocketAddr>,
         can_shed: bool,
     ) -> Result<(), ReplicaError> {
         let pool = services.workers.for_read(&status);
@@ -51,7 +53,8 @@ impl LocalRead {
             return Err(ReplicaError::Pool(PoolError::Full));
         }
         let (services, queue) = (services.clone(), queue.clone());
-        pool.submit(move || self.run_on_pool(status, &services, queue)).map_err(ReplicaError::Pool)
+        pool.submit(client, move || self.run_on_pool(status, &services, queue))
+            .map_err(ReplicaError::Pool)
     }
 
     fn run_on_pool(
@@ -65,7 +68,7 @@ impl LocalRead {
         }
         let mut guard = CompletionGuard { queue, tag: self.tag, result: None };
         self.span.iter().for_each(|span| helenus_replica::trace_resume(span, &status));
-        let pool_result = services.replica.resume_page(&mut self.read, status);
+        let pool_result = services.replica.resume_page(&*services.clock, &mut self.read, status);
         if guard.queue.is_closed() {
             self.record_abandoned(services);
         }

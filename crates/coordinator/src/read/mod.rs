@@ -70,7 +70,7 @@ pub use metrics::ReadMetrics;
 pub use plan::ScanRange;
 pub use replicated::ReplicatedRead;
 pub use source::{Read, ReadParams, ResumePoint};
-pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, is_finished};
+pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, is_finished, pool_error};
 
 /// Node services used by replicated reads.
 #[derive(Clone)]

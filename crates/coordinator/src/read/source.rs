@@ -28,6 +28,10 @@ use crate::paxos::message::Partition;
 use crate::paxos::{Proposer, QuorumPages, TransactionKind};
 use crate::requests::Coordinator;
 
+/// The size of a replica page for an expensive request, which evaluates a whole page without
+/// yielding.
+const EXPENSIVE_PAGE_ROWS: u64 = 64;
+
 /// Maximum number of partitions of one serial read whose Paxos rounds run at a time.
 const CONCURRENT_SERIAL_READS_MAX: usize = 32;
 
@@ -315,8 +319,11 @@ impl Coordinator {
         context: &RequestContext,
         keyspace: KeyspaceId,
         mut command: ReadCommand,
-        params: ReadParams<'_>,
+        mut params: ReadParams<'_>,
     ) -> Result<Read> {
+        if context.is_expensive() {
+            params.rows_hint = params.rows_hint.min(EXPENSIVE_PAGE_ROWS);
+        }
         #[cfg(feature = "fault-injection")]
         if InjectedFault::RejectReads.is_active() {
             return Err(Error::new(ErrorKind::Bootstrapping, "injected fault"));

@@ -12,6 +12,7 @@ use cql_lite::wire::ErrorKind;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_platform::cpu::yield_cpu;
+use helenus_platform::meter::{LimitExceeded, WorkClass};
 use helenus_platform::pool::PoolError;
 use helenus_replica::Workers;
 use helenus_storage::{Budget, ReadStatus};
@@ -48,7 +49,13 @@ pub trait ReadTask<M>: Send + 'static {
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>>;
 
-    /// Called on the request's own task after each round of work.
+    /// Returns whether the next [`Self::advance`] may compute for long without yielding, so that it
+    /// must run on the workers for expensive requests.
+    fn is_expensive(&self) -> bool {
+        false
+    }
+
+    /// Called after each round of work, on the thread that ran it.
     ///
     /// # Errors
     ///
@@ -85,7 +92,8 @@ impl Coordinator {
     /// Runs `task` to completion, given the `status` of its last advance. Use `Pending` for a task
     /// that has not advanced yet.
     ///
-    /// If the future is dropped, a round that is already queued for a worker still runs.
+    /// If the future is dropped, a round that is already queued for a worker still runs, unless the
+    /// client has disconnected.
     ///
     /// # Errors
     ///
@@ -103,19 +111,30 @@ impl Coordinator {
                     if let Some(read) = task.read() {
                         read.readable().await;
                     }
+                    if context.is_expensive() || task.is_expensive() {
+                        status = Poll::Ready(ReadStatus::Yield);
+                        continue;
+                    }
                     // Usually little work remains, so try to finish without a worker thread.
                     let mut budget = Budget::new(SMALL_BUDGET_UNITS);
                     status = task.advance(self, context, monitor, &mut budget)?;
+                    task.end_round(monitor)?;
                 }
                 Poll::Ready(reason) => {
                     monitor.on_queued(self.clock.monotonic())?;
-                    let pool = self.workers.for_read(&reason);
-                    let (coordinator, context, mut worker_monitor) =
-                        (self.clone(), context.clone(), monitor.take());
+                    let is_expensive = context.is_expensive() || task.is_expensive();
+                    let pool = if is_expensive && matches!(reason, ReadStatus::Yield) {
+                        self.workers.expensive()
+                    } else {
+                        self.workers.for_read(&reason)
+                    };
+                    let coordinator = self.clone();
+                    let context = context.clone();
+                    let mut worker_monitor = monitor.take();
                     // Boxed to keep this future small for reads that only wait for replicas.
-                    let round = Box::pin(pool.run(move || {
+                    let round = Box::pin(pool.run_for(context.origin, move || {
                         let result =
-                            coordinator.run_round(&context, &mut task, reason, &mut worker_monitor);
+                            coordinator.run_round(context, &mut task, reason, &mut worker_monitor);
                         (task, worker_monitor, result)
                     }));
                     let result;
@@ -123,7 +142,6 @@ impl Coordinator {
                     status = result?;
                 }
             }
-            task.end_round(monitor)?;
         }
         Ok(task)
     }
@@ -131,29 +149,53 @@ impl Coordinator {
     /// Runs one round of work on a pool thread, which may block on disk I/O.
     fn run_round<M: RequestMonitor>(
         self: &Arc<Self>,
-        context: &RequestContext,
+        mut context: RequestContext,
         task: &mut impl ReadTask<M>,
         reason: ReadStatus,
         monitor: &mut M,
     ) -> Result<Poll<ReadStatus>> {
+        if context.account.as_ref().is_some_and(|account| account.is_closed()) {
+            return Err(LimitExceeded::Cancelled.into());
+        }
         monitor.on_running(self.clock.monotonic());
-        context.trace.iter().for_each(|span| helenus_replica::trace_resume(span, &reason));
+        if let Some(span) = &context.trace {
+            helenus_replica::trace_resume(span, &reason);
+        }
+        // One row of an expensive request may take as long as any slice may.
+        let units_max = if context.is_expensive() { 1 } else { u64::MAX };
+        let is_expensive = context.is_expensive() || task.is_expensive();
         if let (ReadStatus::NeedsBlocks(blocks), Some(read)) = (reason, task.read()) {
             let _span = context.span("storage.fetch_blocks");
             read.fetch(self, blocks);
+            if is_expensive {
+                return Ok(Poll::Ready(ReadStatus::Yield));
+            }
         } else {
             // A frequently woken worker tends to preempt the thread that woke it, which has other
             // connections to serve.
             yield_cpu();
         }
-        Workers::run_in_slices(
-            |units| task.advance(self, context, monitor, &mut Budget::new(units)),
-            |result| matches!(result, Ok(Poll::Ready(ReadStatus::Yield))),
-        )
+        if is_expensive {
+            context.class = WorkClass::Expensive;
+        } else if context.class == WorkClass::Inline {
+            context.class = WorkClass::Worker;
+        }
+        let run_slice = |units: u64| {
+            let mut budget = Budget::new(units.min(units_max));
+            let status = task.advance(self, &context, monitor, &mut budget);
+            (status, task.is_expensive() && !is_expensive)
+        };
+        let (status, _) = Workers::run_in_slices(&*self.clock, run_slice, |(status, must_move)| {
+            matches!(status, Ok(Poll::Ready(ReadStatus::Yield))) && !must_move
+        });
+        let status = status?;
+        task.end_round(monitor)?;
+        Ok(status)
     }
 }
 
-fn pool_error(error: PoolError) -> Error {
+/// Converts the failure of a worker pool to the client's error.
+pub fn pool_error(error: PoolError) -> Error {
     match error {
         PoolError::Full => Error::overloaded(error.to_string()),
         PoolError::Closed => Error::new(ErrorKind::Bootstrapping, error.to_string()),

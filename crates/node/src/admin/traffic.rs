@@ -373,6 +373,7 @@ pub(super) fn pool_stats(
         let name = match name {
             "disk" => "DiskReads",
             "scan" => "ScanDiskReads",
+            "expensive" => "ExpensiveRequests",
             _ => "LongRequests",
         };
         pools.push(PoolRow {

@@ -47,6 +47,11 @@ impl StatementAudit {
         self.error = error.filter(|_| is_safe).map(ToString::to_string);
     }
 
+    /// Records nothing, because the request will be executed again.
+    pub(super) fn discard(mut self) {
+        self.events.clear();
+    }
+
     pub(super) fn may_change_metadata(&self) -> bool {
         !self.is_data_access
     }

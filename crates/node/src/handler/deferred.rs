@@ -80,6 +80,19 @@ impl RequestHandler {
         pending: PendingResponse,
         audit: Option<Box<StatementAudit>>,
     ) -> DeferredResponse {
+        if let Err(error) = &result
+            && error.needs_restart()
+        {
+            if let Some(audit) = audit {
+                audit.discard();
+            }
+            let mut response = pending.response;
+            response.with_writer(|out| out.error(&ErrorBody::from(error.clone())));
+            return DeferredResponse {
+                needs_restart: true,
+                ..DeferredResponse::new(response, None)
+            };
+        }
         if let Some(audit) = audit {
             audit.finish(result.as_ref().err(), pending.has_changed_metadata);
         }

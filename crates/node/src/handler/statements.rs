@@ -2,15 +2,20 @@
 
 use std::sync::Arc;
 
-use quick_cache::Weighter;
 use quick_cache::sync::Cache;
+use quick_cache::{OptionsBuilder, Weighter};
 
+use helenus_common::error::{Error, Result};
 use helenus_common::identity::Identity;
 use helenus_query::Prepared;
 use helenus_transport::{Client, MetadataRefresh};
 
-/// Estimated size of a plan and its statistics, excluding its text.
+/// Estimated size of a small plan and its statistics, excluding its text.
 const PLAN_BYTES: u64 = 3072;
+/// A statement must fit in one shard, so their number must not grow with the cores.
+const SHARDS: usize = 2;
+/// A statement of at most this weight fits in any cache.
+const SMALL_STATEMENT_BYTES: u64 = 64 << 10;
 
 /// A plan, with the state needed to detect clients that have cached stale metadata for it.
 #[derive(Clone)]
@@ -67,7 +72,8 @@ struct StatementWeighter;
 impl Weighter<Key, CachedStatement> for StatementWeighter {
     fn weight(&self, _key: &Key, cached: &CachedStatement) -> u64 {
         // The syntax tree of an unplanned statement is several times its text.
-        PLAN_BYTES + 4 * cached.prepared.text_bytes as u64
+        let prepared = &cached.prepared;
+        PLAN_BYTES.max(prepared.plan_bytes as u64) + 4 * prepared.text_bytes as u64
     }
 }
 
@@ -80,7 +86,13 @@ impl StatementCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
         let bytes_max = bytes_max as u64;
         let items = usize::try_from(bytes_max / PLAN_BYTES).unwrap_or(1).max(1);
-        Self { statements: Cache::with_weighter(items, bytes_max, StatementWeighter) }
+        let mut options = OptionsBuilder::new();
+        options.estimated_items_capacity(items).weight_capacity(bytes_max).shards(SHARDS);
+        #[expect(clippy::expect_used, reason = "the required options are set")]
+        let options = options.build().expect("the cache options are complete");
+        let statements =
+            Cache::with_options(options, StatementWeighter, Default::default(), Default::default());
+        Self { statements }
     }
 
     pub(crate) fn get(&self, id: &[u8; 16], identity: &Identity) -> Option<CachedStatement> {
@@ -89,12 +101,14 @@ impl StatementCache {
     }
 
     /// Caches a statement that was planned against `schema_version`.
+    ///
+    /// Fails if it is too large, since its client would otherwise prepare it again forever.
     pub(crate) fn put(
         &self,
         mut prepared: Prepared,
         identity: &Identity,
         schema_version: u64,
-    ) -> CachedStatement {
+    ) -> Result<CachedStatement> {
         let metadata_digest = prepared.metadata_digest();
         let mut has_changeable_markers = prepared.has_udt_markers();
         let previous = self.get(&prepared.id, identity);
@@ -114,8 +128,15 @@ impl StatementCache {
             has_changeable_markers,
             prepared: Arc::new(prepared),
         };
-        self.statements.insert(key, cached.clone());
-        cached
+        let bytes = StatementWeighter.weight(&key, &cached);
+        self.statements.insert(key.clone(), cached.clone());
+        if bytes > SMALL_STATEMENT_BYTES && !self.statements.contains_key(&key) {
+            return Err(Error::invalid(format!(
+                "Prepared statement of size {bytes} bytes does not fit in the cache; shorten it, \
+                 execute it without preparing, or raise cache.prepared_statements_cache_size"
+            )));
+        }
+        Ok(cached)
     }
 
     /// Returns the statements that contain no password, in no particular order.

@@ -49,7 +49,9 @@ impl SecuredNode {
     }
 
     fn prepare(&self, cql: &str) -> Arc<helenus_query::Prepared> {
-        Arc::new(prepare(&self.node.metadata().schema(), None, cql, None).unwrap())
+        Arc::new(
+            prepare(&self.node.metadata().schema(), None, cql, None, &Default::default()).unwrap(),
+        )
     }
 
     fn run(&self, cql: &str) -> Result<ResultBody> {
@@ -156,6 +158,7 @@ fn queued_ddl_is_authorized_against_the_state_that_it_commits_on() {
         services: &services,
         schema: &services.metadata.schema(),
         context: &context,
+        meter: &context.meter(),
         identity: &secured.client,
         options: &QueryOptions::default(),
         keyspace: None,

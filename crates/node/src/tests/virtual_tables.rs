@@ -51,7 +51,8 @@ fn running_requests_track_queue_time() {
     let fixture = Fixture::new();
     let node = fixture.open().unwrap();
     let cql = "SELECT key FROM system.local";
-    let statement = Arc::new(prepare(&node.metadata().schema(), None, cql, None).unwrap());
+    let statement =
+        Arc::new(prepare(&node.metadata().schema(), None, cql, None, &Default::default()).unwrap());
     let running: Arc<RunningRequests> = Arc::default();
     let client: SocketAddr = ([10, 0, 0, 1], 40_000).into();
     let ms = Duration::from_millis;

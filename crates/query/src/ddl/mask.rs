@@ -36,7 +36,7 @@ pub(super) fn set_mask(
             "Not-masking function {name} cannot be used for masking table columns"
         )));
     }
-    let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name);
+    let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name, context.meter);
     let kind = ArgumentKind::Typed(column.ty.clone());
     let mut described = vec![Argument { kind, text: column.name.clone() }];
     for term in &mask.arguments {
@@ -62,7 +62,7 @@ pub(super) fn set_mask(
     // Planning is a pure function of the context.
     let random = &SeededRandom::new(u128::from_le_bytes(context.uuid) as u64);
     let bindings = Bindings::EMPTY;
-    let environment = Environment::new(&bindings, context.now, random);
+    let environment = Environment::new(&bindings, context.now, random, context.meter);
     let mut arguments = Vec::with_capacity(terms.len());
     for term in &terms {
         arguments.push(term.evaluate(&environment)?.bytes().map(<[u8]>::to_vec));
@@ -76,7 +76,7 @@ pub(super) fn set_mask(
     }
     // A trial call rejects an unknown hash algorithm or an invalid padding.
     let values: Vec<_> = [None].into_iter().chain(arguments.iter().map(Option::as_deref)).collect();
-    function.call(&values, context.now, random)?;
+    function.call(&values, context.now, random, context.meter)?;
     table.masks.insert(id, ColumnMask { function: name.to_owned(), arguments });
     Ok(())
 }

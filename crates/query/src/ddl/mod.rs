@@ -19,14 +19,19 @@ mod user_type;
 use std::collections::BTreeMap;
 
 use cql_lite::ast::{self, QualifiedName, Statement};
+use cql_lite::types::{CqlType, cost};
 use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
 
 use helenus_common::config::Guardrails as Limits;
 use helenus_common::error::{Error, Result};
+use helenus_platform::meter::Meter;
 use helenus_schema::{Change, Keyspace, KeyspaceKind, Properties, Property, Schema, Table};
 
 /// Cassandra's limit.
 const KEYSPACE_NAME_CHARS_MAX: usize = 48;
+
+/// The cost of checking one component of a type, in nanoseconds.
+const TYPE_COMPONENT_COST: usize = 100;
 
 /// The inputs to DDL planning other than the schema and statement.
 #[derive(Debug, Clone)]
@@ -42,6 +47,23 @@ pub struct DdlContext<'a> {
     pub datacenters: &'a BTreeMap<String, usize>,
     /// Guardrails on schema size and permitted changes.
     pub limits: &'a Limits,
+    /// Bounds the planning.
+    pub meter: &'a Meter,
+}
+
+impl DdlContext<'_> {
+    /// Resolves a type name. A short name can denote a type with thousands of components, which
+    /// later checks traverse several times.
+    fn resolve_type(
+        &self,
+        schema: &Schema,
+        keyspace: &str,
+        name: &ast::TypeName,
+    ) -> Result<CqlType> {
+        let ty = crate::type_name::resolve(schema, keyspace, name)?;
+        self.meter.charge(TYPE_COMPONENT_COST * cost::component_count(&ty))?;
+        Ok(ty)
+    }
 }
 
 /// The result of planning a DDL statement.

@@ -9,7 +9,6 @@ use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::SchemaChangeKind;
 
 use crate::guardrails::definition::DefinitionGuard;
-use crate::type_name;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Change, Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
 
@@ -18,6 +17,9 @@ use super::index::check_not_indexed;
 use super::mask::set_mask;
 use super::table_create::check_non_frozen_udt;
 use super::{DdlContext, DdlPlan, check_modifiable, properties, resolve_keyspace};
+
+/// The cost of moving a column when another is inserted or removed before it, in nanoseconds.
+const SHIFT_COST: usize = 4;
 
 pub(super) fn alter(
     schema: &Schema,
@@ -50,6 +52,7 @@ pub(super) fn alter(
         }
         TableAlteration::Add { if_not_exists, columns } => {
             for column in columns {
+                context.meter.charge(SHIFT_COST * table.column_count())?;
                 add_column(schema, context, &mut table, column, *if_not_exists, &mut guard)?;
             }
             guard.check_columns(name, table.columns().count())?;
@@ -58,6 +61,7 @@ pub(super) fn alter(
             let dropped_at = timestamp.unwrap_or(context.now);
             let mut seen = BTreeSet::new();
             for column in columns.iter().filter(|column| seen.insert(column.as_str())) {
+                context.meter.charge(SHIFT_COST * table.column_count())?;
                 drop_column(&mut table, column, *if_exists, dropped_at)?;
             }
         }
@@ -115,7 +119,7 @@ fn add_column(
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<()> {
     let name = definition.name.as_str();
-    let ty = type_name::resolve(schema, &table.keyspace, &definition.type_name)?;
+    let ty = context.resolve_type(schema, &table.keyspace, &definition.type_name)?;
     guard.check_vectors(&format!("Column {name}"), &ty)?;
     if table.column(name).is_some() {
         if if_not_exists {

@@ -9,7 +9,6 @@ use cql_lite::types::CqlType;
 use cql_lite::wire::SchemaChangeKind;
 
 use crate::guardrails::definition::DefinitionGuard;
-use crate::type_name;
 use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_schema::{
     Change, Column, ColumnKind, Properties, Schema, Table, TableOptions, TableSource,
@@ -56,7 +55,7 @@ pub(super) fn create(
     guard.check_new_table(schema, name)?;
     let options = TableOptions::new(&table_properties)?;
     guard.check_options(&options)?;
-    let types = column_types(schema, keyspace, statement, name)?;
+    let types = column_types(schema, context, keyspace, statement, name)?;
     for column in &statement.columns {
         let column = column.name.as_str();
         types
@@ -99,18 +98,26 @@ pub(super) fn create(
 struct PrimaryKeyNames<'a> {
     partition: Vec<&'a Identifier>,
     clustering: Vec<&'a Identifier>,
+    names: BTreeSet<&'a str>,
 }
 
 impl<'a> PrimaryKeyNames<'a> {
+    fn new(partition: Vec<&'a Identifier>, clustering: Vec<&'a Identifier>) -> PrimaryKeyNames<'a> {
+        let names = partition.iter().chain(&clustering).map(|column| column.as_str()).collect();
+        PrimaryKeyNames { partition, clustering, names }
+    }
+
     fn from_statement(statement: &'a CreateTable, name: &str) -> Result<PrimaryKeyNames<'a>> {
         let mut keys: Vec<PrimaryKeyNames<'a>> = Vec::new();
         for column in statement.columns.iter().filter(|column| column.primary_key) {
-            keys.push(PrimaryKeyNames { partition: vec![&column.name], clustering: Vec::new() });
+            keys.push(PrimaryKeyNames::new(vec![&column.name], Vec::new()));
         }
-        keys.extend(statement.primary_keys.iter().map(|key| PrimaryKeyNames {
-            partition: key.partition.iter().collect(),
-            clustering: key.clustering.iter().collect(),
-        }));
+        for key in &statement.primary_keys {
+            keys.push(PrimaryKeyNames::new(
+                key.partition.iter().collect(),
+                key.clustering.iter().collect(),
+            ));
+        }
         if keys.len() > 1 {
             return Err(Error::invalid(format!(
                 "Multiple PRIMARY KEY specified for table '{name}' (exactly one required)"
@@ -129,7 +136,7 @@ impl<'a> PrimaryKeyNames<'a> {
     }
 
     fn contains(&self, name: &str) -> bool {
-        self.columns().any(|column| column.as_str() == name)
+        self.names.contains(name)
     }
 }
 
@@ -160,6 +167,7 @@ fn table_uuid(table_properties: &Properties, context: &DdlContext<'_>) -> Result
 
 fn column_types<'a>(
     schema: &Schema,
+    context: &DdlContext<'_>,
     keyspace: &str,
     statement: &'a CreateTable,
     table: &str,
@@ -175,7 +183,7 @@ fn column_types<'a>(
     }
     let mut types = BTreeMap::new();
     for column in &statement.columns {
-        let ty = type_name::resolve(schema, keyspace, &column.type_name)?;
+        let ty = context.resolve_type(schema, keyspace, &column.type_name)?;
         types.insert(column.name.as_str(), ty);
     }
     for ty in types.values() {
@@ -196,12 +204,18 @@ pub(super) fn check_non_frozen_udt(ty: &CqlType, suffix: &str) -> Result<()> {
     Ok(())
 }
 
+fn static_names(statement: &CreateTable) -> BTreeSet<&str> {
+    let statics = statement.columns.iter().filter(|column| column.is_static);
+    statics.map(|column| column.name.as_str()).collect()
+}
+
 fn check_primary_key(
     key: &PrimaryKeyNames<'_>,
     types: &BTreeMap<&str, CqlType>,
     statement: &CreateTable,
     table: &str,
 ) -> Result<()> {
+    let statics = static_names(statement);
     let mut seen = BTreeSet::new();
     for column in key.columns().map(Identifier::as_str) {
         let Some(ty) = types.get(column) else {
@@ -230,7 +244,7 @@ fn check_primary_key(
                 "duration type is not supported for PRIMARY KEY column '{column}'"
             )));
         }
-        if statement.columns.iter().any(|c| c.is_static && c.name.as_str() == column) {
+        if statics.contains(column) {
             return Err(Error::invalid(format!(
                 "Static column '{column}' cannot be part of the PRIMARY KEY"
             )));
@@ -246,11 +260,12 @@ fn clustering_order(
     table: &str,
 ) -> Result<Vec<bool>> {
     let mut order: Vec<(&str, bool)> = Vec::new();
+    let mut ordered_names = BTreeSet::new();
     for option in &statement.options {
         let TableOption::ClusteringOrder { columns, .. } = option else { continue };
         for (column, direction) in columns {
             let name = column.as_str();
-            if order.iter().any(|(seen, _)| *seen == name) {
+            if !ordered_names.insert(name) {
                 return Err(Error::invalid(format!(
                     "Duplicate column '{name}' in CLUSTERING ORDER BY clause for table '{table}'"
                 )));
@@ -258,9 +273,12 @@ fn clustering_order(
             order.push((name, *direction == Direction::Descending));
         }
     }
-    let is_clustering = |name: &str| clustering.iter().any(|column| column.as_str() == name);
-    let non_clustering: Vec<&str> =
-        order.iter().map(|(name, _)| *name).filter(|name| !is_clustering(name)).collect();
+    let clustering_names: BTreeSet<&str> = clustering.iter().map(|name| name.as_str()).collect();
+    let non_clustering: Vec<&str> = order
+        .iter()
+        .map(|(name, _)| *name)
+        .filter(|name| !clustering_names.contains(name))
+        .collect();
     if !non_clustering.is_empty() {
         return Err(Error::invalid(format!(
             "Only clustering key columns can be defined in CLUSTERING ORDER directive: [{}] are \
@@ -331,12 +349,12 @@ fn add_columns(
             table.insert_column(Column { id, name, ty: ty.clone(), kind, position, descending });
         }
     }
+    let statics = static_names(statement);
     for (name, ty) in types {
         if key.contains(name) {
             continue;
         }
-        let is_static = statement.columns.iter().any(|c| c.is_static && c.name.as_str() == name);
-        let kind = if is_static { ColumnKind::Static } else { ColumnKind::Regular };
+        let kind = if statics.contains(name) { ColumnKind::Static } else { ColumnKind::Regular };
         let id = table.allocate_column_id();
         let name = name.to_owned();
         table.insert_column(Column { id, name, ty, kind, position: 0, descending: false });

@@ -46,7 +46,7 @@ pub(super) fn create(
         check_field_type(ty)?;
     }
     let field = |(field, ty): &(Identifier, TypeName)| -> Result<(String, CqlType)> {
-        Ok((field.name.clone(), type_name::resolve(schema, keyspace, ty)?))
+        Ok((field.name.clone(), context.resolve_type(schema, keyspace, ty)?))
     };
     let fields: Vec<(String, CqlType)> =
         statement.fields.iter().map(field).collect::<Result<_>>()?;

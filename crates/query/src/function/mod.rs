@@ -13,6 +13,7 @@ use cql_lite::types::functions::arithmetic::Operator;
 use cql_lite::types::functions::{self, Argument, ScalarFunction, time};
 use cql_lite::types::{CqlType, partition_key};
 use helenus_platform::codec::Put;
+use helenus_platform::meter::Meter;
 use helenus_platform::murmur3;
 use helenus_platform::random::Random;
 
@@ -20,6 +21,9 @@ use helenus_common::error::{Error, ErrorKind, Result};
 
 /// Maximum length of an argument quoted in an error message.
 const ARGUMENT_TEXT_BYTES_MAX: usize = 1000;
+
+/// The cost of `token()`, apart from its arguments, in nanoseconds.
+const TOKEN_COST: usize = 100;
 
 /// Formats an argument for error messages, truncating it if long.
 ///
@@ -51,6 +55,8 @@ pub(crate) struct FunctionContext<'a> {
     pub(crate) now: i64,
     /// Source of UUIDs.
     pub(crate) random: &'a dyn Random,
+    /// Bounds the request.
+    pub(crate) meter: &'a Meter,
 }
 
 impl functions::Environment for FunctionContext<'_> {
@@ -72,6 +78,10 @@ impl functions::Environment for FunctionContext<'_> {
 
     fn random_uuid(&self) -> [u8; 16] {
         self.random.uuid_v4()
+    }
+
+    fn meter(&self) -> &Meter {
+        self.meter
     }
 }
 
@@ -109,22 +119,25 @@ impl Function {
         }
     }
 
-    /// Invokes the function.
+    /// Invokes the function. Its result remains allocated in `meter`.
     pub(crate) fn call(
         &self,
         arguments: &[Option<&[u8]>],
         now: i64,
         random: &dyn Random,
+        meter: &Meter,
     ) -> Result<Option<Vec<u8>>> {
-        match self {
-            Function::Scalar(function) => function
-                .call(arguments, &FunctionContext { now, random })
-                .map_err(|error| match error.kind {
-                    ValueErrorKind::Execution => function_failure(function, error.message),
-                    _ => Error::from(error),
-                }),
-            Function::Token(_) => token(arguments),
-        }
+        let Function::Scalar(function) = self else {
+            let bytes: usize = arguments.iter().flatten().map(|value| value.len()).sum();
+            meter.charge(TOKEN_COST + 2 * bytes)?;
+            return token(arguments);
+        };
+        let result = function.call(arguments, &FunctionContext { now, random, meter });
+        meter.check()?;
+        result.map_err(|error| match error.kind {
+            ValueErrorKind::Execution => function_failure(function, error.message),
+            _ => Error::from(error),
+        })
     }
 }
 

@@ -17,6 +17,13 @@ use super::{
     Call, Function, check_result, format_argument, native_name, operator_function, resolve,
 };
 
+/// The cost of choosing among a function's overloads, in nanoseconds.
+const RESOLUTION_COST: usize = 4_000;
+/// The cost of describing an argument, apart from its text, in nanoseconds.
+const DESCRIPTION_COST: usize = 200;
+/// The most that the result of `mask_default`, which is built when it is resolved, can take.
+const DEFAULT_MASK_BYTES_MAX: usize = 1 << 20;
+
 impl TermCompiler<'_> {
     /// Describes a term for overload resolution.
     pub(crate) fn describe_argument(&self, term: &ast::Term) -> Result<Argument> {
@@ -29,6 +36,7 @@ impl TermCompiler<'_> {
             },
             other => format_argument(other),
         };
+        self.meter.charge(DESCRIPTION_COST + 8 * text.len())?;
         Ok(Argument { kind: self.argument_kind(term)?, text })
     }
 
@@ -42,9 +50,7 @@ impl TermCompiler<'_> {
             ast::Term::Literal(literal) => Constant(literal.kind),
             ast::Term::Marker(_) => Untyped,
             ast::Term::Null(_) | ast::Term::Udt(_) => Contextual(None),
-            ast::Term::TypeHint(hint) => {
-                Typed(type_name::resolve(self.schema, self.keyspace, &hint.type_name)?)
-            }
+            ast::Term::TypeHint(hint) => Typed(self.resolve_type(&hint.type_name)?),
             ast::Term::Cast(cast) => Typed(type_name::native_type(cast.target)),
             ast::Term::Function(call) => self
                 .result_kind(native_name(&call.name)?, &self.describe_arguments(&call.arguments)?),
@@ -127,11 +133,21 @@ impl TermCompiler<'_> {
         arguments: &[Argument],
         receiver: Option<&Receiver>,
     ) -> Result<Function> {
-        let table = self.schema.table(self.keyspace, self.table);
-        let columns = table.iter().flat_map(|table| &table.partition_key);
-        let partition_key_types: Vec<_> = columns.map(|column| column.ty.clone()).collect();
+        self.meter.charge(RESOLUTION_COST)?;
+        let mut partition_key_types = Vec::new();
+        if name == "token"
+            && let Some(table) = self.schema.table(self.keyspace, self.table)
+        {
+            for column in &table.partition_key {
+                self.charge_type(&column.ty)?;
+                partition_key_types.push(column.ty.clone());
+            }
+        }
         let function =
             resolve(name, arguments, receiver.map(|receiver| &receiver.ty), &partition_key_types)?;
+        if name == "mask_default" && function.return_type().any(&CqlType::is_vector) {
+            self.meter.allocate(DEFAULT_MASK_BYTES_MAX)?;
+        }
         if let Some(receiver) = receiver {
             check_result(&function, &receiver.name, &receiver.ty)?;
         }
@@ -150,6 +166,7 @@ impl TermCompiler<'_> {
         for (index, term) in terms.iter().enumerate() {
             arguments.push(self.compile(term, &parameter_receiver(&function, index)?)?);
         }
+        self.count_call(&function);
         Ok(call_term(function, arguments, receiver))
     }
 
@@ -172,9 +189,16 @@ impl TermCompiler<'_> {
         let mut left = self.compile(&chain.first, &receiver)?;
         for (function, operand, receiver) in resolved.into_iter().rev() {
             let right = self.compile(operand, &parameter_receiver(&function, 1)?)?;
+            self.count_call(&function);
             left = call_term(function, vec![left, right], &receiver);
         }
         Ok(left)
+    }
+
+    fn count_call(&mut self, function: &Function) {
+        if function.return_type().fixed_length().is_none() {
+            self.size.growing_calls += 1;
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use crate::services::Services;
 use crate::term::Environment;
 use helenus_common::config::Guardrails as Limits;
 use helenus_common::error::Result;
+use helenus_platform::meter::Meter;
 use helenus_schema::{Table, TableSource};
 
 use super::{Guardrail, Violation};
@@ -132,6 +133,7 @@ pub(crate) fn check_modifications(
     batch_timestamp: Option<i64>,
     options: &QueryOptions<'_>,
     now: i64,
+    meter: &Meter,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<()> {
     let limits = &services.guardrails.limits;
@@ -149,7 +151,7 @@ pub(crate) fn check_modifications(
         let timestamp = match &plan.timestamp {
             None => batch_timestamp,
             Some(term) => {
-                let environment = Environment::new(bindings, now, &*services.random);
+                let environment = Environment::new(bindings, now, &*services.random, meter);
                 timestamp_value(term, &environment)?.or(Some(now))
             }
         };

@@ -136,11 +136,12 @@ impl ColumnWriter<'_> {
         if *operand == TermValue::Unset {
             return Ok(());
         }
-        let Environment { now, random, .. } = *self.context.environment;
-        let sum = add.call(&[Some(current), operand.bytes()], now, random)?.ok_or_else(|| {
-            let column = &self.column.name;
-            Error::invalid(format!("Invalid null or empty operand in addition to {column}"))
-        })?;
+        let Environment { now, random, meter, .. } = *self.context.environment;
+        let sum =
+            add.call(&[Some(current), operand.bytes()], now, random, meter)?.ok_or_else(|| {
+                let column = &self.column.name;
+                Error::invalid(format!("Invalid null or empty operand in addition to {column}"))
+            })?;
         self.context.guard.check_value(self.column, &sum)?;
         self.push(self.live_cell(&sum))
     }

@@ -85,6 +85,7 @@ pub(crate) fn prepare(
     regulars.sort_by_key(|operation| operation.column.id);
     statics.sort_by_key(|operation| operation.column.id);
     Ok(ModifyPlan {
+        term_size: compiler.size,
         table: Arc::clone(table),
         kind: ModifyKind::Delete,
         timestamp,

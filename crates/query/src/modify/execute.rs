@@ -10,7 +10,7 @@ use helenus_storage::Budget;
 
 use super::plan::ModifyPlan;
 use super::read::ReadSet;
-use super::update_function::Modification;
+use super::update_function::{Modification, STORED_COLUMN_COST};
 use super::write::{MutationSet, WriteContext};
 use crate::bindings::Bindings;
 use crate::deferred::{Execution, RemainingWork};
@@ -166,7 +166,7 @@ impl WriteRequest<'_> {
         budget: &mut Budget,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
-        let Request { services, context, options, .. } = *self.request;
+        let Request { services, context, options, meter, .. } = *self.request;
         let is_conditional = write_type == WriteType::Cas;
         // A conditional batch also reads the rows that it only writes, to see what would shadow
         // them. With only static conditions, its result needs the partition's first row instead.
@@ -178,6 +178,11 @@ impl WriteRequest<'_> {
             if is_conditional {
                 check_conditional(plan, self.batch.is_some())?;
             }
+            // The terms are evaluated after the read, when the request can no longer restart.
+            let bound_bytes = bindings.bytes();
+            meter.anticipate(plan.term_size.evaluation_cost(bound_bytes))?;
+            meter.charge(STORED_COLUMN_COST * plan.table.column_count())?;
+            meter.allocate(bound_bytes)?;
             let keyspace = self.request.keyspace_id(&plan.table)?;
             if is_conditional || plan.requires_read() {
                 let environment = self.request.environment(bindings);
@@ -195,6 +200,8 @@ impl WriteRequest<'_> {
             statements,
             batch: self.batch,
             masks: self.masks.clone(),
+            account: context.account.clone(),
+            is_expensive: context.is_expensive(),
             conditional_key: selection
                 .partitions()
                 .next()

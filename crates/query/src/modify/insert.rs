@@ -1,9 +1,10 @@
 //! Validates and plans `INSERT`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::ast::{self, Identifier, Insert, InsertSource, JsonDefault, JsonValue};
-use cql_lite::types::CqlType;
+use cql_lite::types::{CqlType, cost};
 
 use crate::restriction::{ClusteringRestriction, ColumnRef, KeyComponentRestriction, find_column};
 use crate::term::{JsonColumn, JsonSource, Receiver, Term, TermCompiler};
@@ -63,9 +64,9 @@ impl Assignments {
         if columns.len() != values.len() {
             return Err(Error::invalid("Unmatched column names/values"));
         }
-        for (index, (name, value)) in columns.iter().zip(values).enumerate() {
-            let mut preceding_columns = columns.iter().take(index);
-            if preceding_columns.any(|other| other.as_str() == name.as_str()) {
+        let mut names = BTreeSet::new();
+        for (name, value) in columns.iter().zip(values) {
+            if !names.insert(name.as_str()) {
                 return Err(Error::invalid(format!(
                     "The column names contains duplicates: {}",
                     name.as_str()
@@ -95,8 +96,14 @@ impl Assignments {
             }
             JsonValue::Marker(marker) => compiler.compile_marker(marker, &receiver),
         };
-        let columns = table.columns().map(|column| column.name.clone()).collect();
-        let source = Arc::new(JsonSource { term, columns });
+        let mut columns = BTreeSet::new();
+        let mut type_components = 0;
+        for column in table.columns() {
+            compiler.charge_node(&column.name, &column.ty)?;
+            columns.insert(column.name.clone());
+            type_components = type_components.max(cost::component_count(&column.ty));
+        }
+        let source = Arc::new(JsonSource { term, columns, type_components });
         let column_groups =
             [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
         for (index, column) in column_groups.into_iter().flat_map(|list| list.iter().enumerate()) {
@@ -176,6 +183,7 @@ pub(crate) fn prepare(
     regulars.sort_by_key(|operation| operation.column.id);
     statics.sort_by_key(|operation| operation.column.id);
     Ok(ModifyPlan {
+        term_size: compiler.size,
         table: Arc::clone(table),
         kind: ModifyKind::Insert,
         timestamp,

@@ -6,7 +6,7 @@ use cql_lite::ast;
 use cql_lite::types::CqlType;
 
 use crate::restriction::{ClusteringRestriction, KeyComponentRestriction};
-use crate::term::{Receiver, Term, TermCompiler};
+use crate::term::{Receiver, Term, TermCompiler, TermSize};
 use helenus_common::error::{Error, Result};
 use helenus_schema::Table;
 
@@ -58,6 +58,8 @@ pub(crate) struct ModifyPlan {
     pub(crate) statics: Vec<Operation>,
     /// The `IF` clause.
     pub(crate) conditions: Conditions,
+    /// The size of all terms.
+    pub(crate) term_size: TermSize,
 }
 
 /// Compiles `USING TIMESTAMP … AND TTL …`, registering bind markers in textual order.

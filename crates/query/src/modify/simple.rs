@@ -227,12 +227,13 @@ mod tests {
         let timestamps = TimestampGenerator::new(clock, 0);
         let random = SeededRandom::new(1);
         let guardrails = Guardrails::default();
+        let meter = helenus_platform::meter::Meter::default();
         for text in statements {
-            let prepared = prepare(&schema, None, text, None).unwrap();
+            let prepared = prepare(&schema, None, text, None, &meter).unwrap();
             let Plan::Modify(plan) = &prepared.plan else { panic!("{text}") };
             assert!(plan.is_simple(), "{text}");
             let bindings = Bindings::EMPTY;
-            let environment = Environment::new(&bindings, 1_000_000, &random);
+            let environment = Environment::new(&bindings, 1_000_000, &random, &meter);
             let context = WriteContext {
                 environment: &environment,
                 timestamp: 99,

@@ -12,6 +12,7 @@ use cql_lite::wire::{BatchKind, ColumnSpec, EncodedColumns, ResponseWriter};
 use helenus_common::context::RequestContext;
 use helenus_common::error::Result;
 use helenus_coordinator::{SelectedRows, Update, UpdateOutcome, WriteStart};
+use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_schema::{ColumnKind, Table};
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey};
 
@@ -28,12 +29,18 @@ use crate::restriction::{ColumnRef, find_column, slices};
 use crate::services::Services;
 use crate::term::Environment;
 
+/// The cost of decoding one column of a stored row, in nanoseconds.
+pub(super) const STORED_COLUMN_COST: usize = 50;
+
 /// The statements of a read-before-write request.
 pub(crate) struct Modification {
     pub(super) services: Arc<Services>,
     pub(super) statements: Vec<(Arc<ModifyPlan>, OwnedBindings, KeyspaceId)>,
     pub(super) batch: Option<BatchKind>,
     pub(super) masks: Option<Arc<ColumnMasks>>,
+    pub(super) account: Option<Arc<ClientAccount>>,
+    /// Whether evaluating the statements may take too long for a thread that serves connections.
+    pub(super) is_expensive: bool,
     /// The partition of a conditional request, or `None` if it has no conditions.
     pub(super) conditional_key: Option<PartitionKey>,
     /// The request time, in microseconds.
@@ -51,8 +58,19 @@ impl Update for Modification {
     type Output = Evaluation;
 
     fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
+        if !self.is_expensive {
+            return self.evaluate(rows, timestamp);
+        }
+        // A Paxos round calls this on the connection's task.
+        self.services.coordinator.runtime.block_in_place(|| self.evaluate(rows, timestamp))
+    }
+}
+
+impl Modification {
+    fn evaluate(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
+        let meter = &self.meter();
         let (services, is_conditional) = (&*self.services, self.conditional_key.is_some());
-        if is_conditional && !self.conditions_satisfied(rows)? {
+        if is_conditional && !self.conditions_satisfied(rows, meter)? {
             return Ok((Vec::new(), Evaluation::ConditionFailed));
         }
         let guard = ValueGuard::new(&services.guardrails);
@@ -61,7 +79,7 @@ impl Update for Modification {
         let list_operations = is_conditional.then_some(&list_operations);
         for (plan, bindings, keyspace) in &self.statements {
             let bindings = bindings.borrow();
-            let environment = self.environment(&bindings);
+            let environment = self.environment(&bindings, meter);
             let context =
                 WriteContext::new(services, &environment, &guard, timestamp, self.now_seconds);
             let context = WriteContext { is_conditional, list_operations, ..context };
@@ -112,18 +130,23 @@ impl Modification {
         Ok((write?, Some(rows.newest_position())))
     }
 
-    fn environment<'a>(&'a self, bindings: &'a Bindings<'a>) -> Environment<'a> {
-        let mut environment = Environment::new(bindings, self.now, &*self.services.random);
+    /// Returns a meter without an allowance, since the update may already have had an effect.
+    fn meter(&self) -> Meter {
+        Meter::new(WorkClass::Exempt, self.account.clone())
+    }
+
+    fn environment<'a>(&'a self, bindings: &'a Bindings<'a>, meter: &'a Meter) -> Environment<'a> {
+        let mut environment = Environment::new(bindings, self.now, &*self.services.random, meter);
         environment.partition_key = self.conditional_key.as_ref();
         environment
     }
 
-    fn conditions_satisfied(&self, rows: &SelectedRows) -> Result<bool> {
+    fn conditions_satisfied(&self, rows: &SelectedRows, meter: &Meter) -> Result<bool> {
         let mut row_conditions = RowConditions::default();
         let mut all_satisfied = true;
         for (plan, bindings, _) in &self.statements {
             let bindings = bindings.borrow();
-            let environment = self.environment(&bindings);
+            let environment = self.environment(&bindings, meter);
             let Some(key) = plan.partition_keys(&environment)?.pop() else { continue };
             let position = plan.positions(&environment)?.pop();
             row_conditions.add(position.as_deref(), &plan.conditions)?;
@@ -131,6 +154,7 @@ impl Modification {
                 // Invalid bounds are an error even if the batch is not applied.
                 slices(restrictions, &plan.table.clustering, &environment)?;
             }
+            meter.charge(STORED_COLUMN_COST * plan.table.column_count())?;
             let row = StoredRow::new(&plan.table, rows, &key, position.as_deref())?;
             let satisfied = match &plan.conditions {
                 Conditions::None => true,
@@ -140,6 +164,7 @@ impl Modification {
                     let mut satisfied = true;
                     for condition in conditions {
                         let value = row.value(condition.column);
+                        meter.charge(4 * value.map_or(0, <[u8]>::len))?;
                         satisfied &= condition.is_satisfied_by(value, &environment)?;
                     }
                     satisfied
@@ -169,7 +194,8 @@ impl Modification {
         let table = &first_plan.table;
         let static_columns = self.reported_statics(table);
         let reports_regular_columns = self.statements.iter().any(|(plan, ..)| plan.targets_rows());
-        let rows = self.current_rows(stored_rows, table, &static_columns)?;
+        let meter = &self.meter();
+        let rows = self.current_rows(stored_rows, table, &static_columns, meter)?;
         if rows.is_empty() {
             Self::respond_applied_only(table, false, writer);
             return Ok(());
@@ -188,9 +214,9 @@ impl Modification {
                 };
                 let value = row.value(*column).filter(|_| is_reported);
                 match self.masks.as_ref().filter(|_| is_reported) {
-                    Some(masks) => {
-                        writer.cell(masks.apply(*column, value, &*self.services.random)?.as_deref())
-                    }
+                    Some(masks) => writer.cell(
+                        masks.apply(*column, value, &*self.services.random, meter)?.as_deref(),
+                    ),
                     None => writer.cell(value),
                 }
             }
@@ -209,12 +235,13 @@ impl Modification {
         rows: &'r SelectedRows,
         table: &Table,
         statics: &[ColumnRef],
+        meter: &Meter,
     ) -> Result<Vec<StoredRow<'r>>> {
         let (mut key, mut condition_positions) = (None, BTreeSet::new());
         // All statements are on the same partition.
         for (plan, bindings, _) in &self.statements {
             let bindings = bindings.borrow();
-            let environment = self.environment(&bindings);
+            let environment = self.environment(&bindings, meter);
             key = plan.partition_keys(&environment)?.pop();
             if plan.has_row_conditions() {
                 condition_positions.extend(plan.positions(&environment)?);

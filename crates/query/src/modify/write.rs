@@ -68,6 +68,13 @@ impl<'a> WriteContext<'a> {
     }
 }
 
+/// The cost of adding a row or partition to a mutation, in nanoseconds.
+const ROW_COST: usize = 500;
+/// The cost of applying one operation to a row, apart from its value, in nanoseconds.
+const OPERATION_COST: usize = 50;
+/// The memory of a partition's mutation before any row is added.
+const PARTITION_BYTES: usize = 512;
+
 /// Above this many partitions, lookups use a map instead of a linear search.
 const LINEAR_SEARCH_MAX: usize = 16;
 
@@ -187,11 +194,12 @@ enum BoundTarget {
 }
 
 impl BoundTarget {
-    fn is_empty(&self) -> bool {
+    /// Returns the number of rows or ranges in each partition.
+    fn len(&self) -> usize {
         match self {
-            BoundTarget::Rows(rows) => rows.is_empty(),
-            BoundTarget::Ranges(ranges) => ranges.is_empty(),
-            BoundTarget::Partition | BoundTarget::Static => false,
+            BoundTarget::Rows(rows) => rows.len(),
+            BoundTarget::Ranges(ranges) => ranges.len(),
+            BoundTarget::Partition | BoundTarget::Static => 1,
         }
     }
 }
@@ -229,12 +237,18 @@ impl ModifyPlan {
             Target::Static => BoundTarget::Static,
         };
         // An empty IN writes nothing, not even static columns.
-        if target.is_empty() {
+        if target.len() == 0 {
             return Ok(());
         }
         let times = self.cell_times(context)?;
+        let row_cost = ROW_COST + OPERATION_COST * (self.regulars.len() + self.statics.len());
+        environment.meter.charge(keys.len() * target.len() * row_cost)?;
         for key in &keys {
+            let previous_bytes = mutations.bytes;
             self.write_partition((keyspace, key), &target, times, context, reads, mutations)?;
+            // The size of the rows is limited, so it need not be known beforehand.
+            environment.meter.charge(2 * (mutations.bytes - previous_bytes))?;
+            environment.meter.allocate(PARTITION_BYTES + 2 * key.key.len())?;
         }
         Ok(())
     }
@@ -362,6 +376,9 @@ impl ModifyPlan {
                     }
                     let row = row.finish()?;
                     bytes += position.len() + row.len();
+                    if !is_single_row {
+                        context.environment.meter.allocate(position.len() + row.len())?;
+                    }
                     check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
                     check_indexed_values(&self.table, &key.key, &position, &row, context.guard)?;
                     table.row(&position, &row);

@@ -173,7 +173,10 @@ pub(super) fn evaluate_operand(
     environment: &Environment<'_>,
 ) -> Result<Vec<u8>> {
     let value = match term.evaluate(environment)? {
-        TermValue::Bytes(bytes) => return Ok(bytes.into_owned()),
+        TermValue::Bytes(bytes) => {
+            environment.meter.allocate(bytes.len())?;
+            return Ok(bytes.into_owned());
+        }
         TermValue::Null => "null",
         TermValue::Unset => "unset",
     };

@@ -13,8 +13,7 @@ use helenus_common::error::{Error, Result};
 use helenus_schema::Table;
 
 use super::{
-    KeyComponentRestriction, TokenBounds, null_value_error, product_exceeds_limits,
-    too_many_combinations_error, unset_value_error,
+    KeyComponentRestriction, TokenBounds, charge_product, null_value_error, unset_value_error,
 };
 
 /// Builds a partition key, computing its token.
@@ -84,9 +83,7 @@ pub(crate) fn partition_keys(
         values.sort_by(|a, b| compare(&column.ty, a, b).then_with(|| a.cmp(b)));
         values.dedup();
         let prefix_sizes = keys.iter().map(|key| key.iter().map(Vec::len).sum());
-        if product_exceeds_limits(prefix_sizes, values.iter().map(Vec::len)) {
-            return Err(too_many_combinations_error("partitions"));
-        }
+        charge_product(prefix_sizes, values.iter().map(Vec::len), "partitions", environment)?;
         let extended_keys = keys.iter().flat_map(|key| {
             values.iter().map(|value| {
                 let mut key = key.clone();

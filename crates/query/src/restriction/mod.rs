@@ -14,9 +14,9 @@ mod nearest;
 mod relation;
 mod slices;
 
-use cql_lite::types::CqlType;
 use cql_lite::types::normalize::normalize;
 use cql_lite::types::validate::validate;
+use cql_lite::types::{CqlType, cost};
 
 use super::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
@@ -81,6 +81,7 @@ impl InTerms {
                     if value == TermValue::Unset {
                         return Err(unset_value_error(column));
                     }
+                    environment.meter.allocate(value.bytes().map_or(0, <[u8]>::len))?;
                     Ok(value.bytes().map(<[u8]>::to_vec))
                 })
                 .collect(),
@@ -91,6 +92,8 @@ impl InTerms {
                 ))),
                 TermValue::Bytes(bytes) => {
                     check_in_values(&bytes, column)?;
+                    environment.meter.charge(8 * bytes.len() + cost::scan(element, bytes.len()))?;
+                    environment.meter.allocate(2 * bytes.len())?;
                     let elements = cql_lite::types::serialization::nullable_list_elements(&bytes)?;
                     let validated = elements.into_iter().map(|value| {
                         let Some(value) = value else { return Ok(None) };
@@ -109,18 +112,30 @@ const COMBINATION_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of such keys or positions.
 const COMBINATIONS_MAX: usize = 65_535;
 
-/// Returns whether the cartesian product of `prefixes` and `suffixes`, given as byte lengths,
-/// exceeds the limits. The product of two long lists is far larger than the request itself.
-fn product_exceeds_limits(
+/// The cost of building and sorting one combination, in nanoseconds.
+const COMBINATION_COST: usize = 500;
+/// The memory of one combination, apart from its values.
+const COMBINATION_BYTES: usize = 192;
+
+/// Checks and charges for the cartesian product of `prefixes` and `suffixes`, given as byte lengths.
+/// The product of two long lists is far larger than the request itself.
+fn charge_product(
     prefixes: impl ExactSizeIterator<Item = usize>,
     suffixes: impl ExactSizeIterator<Item = usize>,
-) -> bool {
-    let (prefix_count, suffix_count) = (prefixes.len(), suffixes.len());
-    let (prefix_bytes, suffix_bytes) = (prefixes.sum::<usize>(), suffixes.sum::<usize>());
-    let bytes = prefix_bytes
-        .saturating_mul(suffix_count)
-        .saturating_add(suffix_bytes.saturating_mul(prefix_count));
-    prefix_count.saturating_mul(suffix_count) > COMBINATIONS_MAX || bytes > COMBINATION_BYTES_MAX
+    subject: &str,
+    environment: &Environment<'_>,
+) -> Result<()> {
+    let prefix_count = prefixes.len();
+    let suffix_count = suffixes.len();
+    let prefix_bytes = prefixes.sum::<usize>().saturating_mul(suffix_count);
+    let suffix_bytes = suffixes.sum::<usize>().saturating_mul(prefix_count);
+    let bytes = prefix_bytes.saturating_add(suffix_bytes);
+    let count = prefix_count.saturating_mul(suffix_count);
+    if count > COMBINATIONS_MAX || bytes > COMBINATION_BYTES_MAX {
+        return Err(too_many_combinations_error(subject));
+    }
+    environment.meter.charge(count * COMBINATION_COST)?;
+    Ok(environment.meter.allocate(count * COMBINATION_BYTES + 2 * bytes)?)
 }
 
 /// Rejects a serialized `IN` list with too many values before it is decoded.

@@ -19,10 +19,7 @@ use helenus_common::error::{Error, Result};
 use helenus_schema::{Column, IndexOperator, IndexTarget};
 
 use super::relation::TupleTerm;
-use super::{
-    InTerms, check_in_values, null_value_error, product_exceeds_limits,
-    too_many_combinations_error, unset_value_error,
-};
+use super::{InTerms, charge_product, check_in_values, null_value_error, unset_value_error};
 
 /// A restriction on consecutive clustering columns.
 #[derive(Debug, Clone)]
@@ -165,7 +162,10 @@ fn tuple_values(
         TupleTerm::Components(terms) => {
             let values = terms.iter().enumerate().map(|(index, component)| {
                 match component.evaluate(environment)? {
-                    TermValue::Bytes(bytes) => Ok(bytes.into_owned()),
+                    TermValue::Bytes(bytes) => {
+                        environment.meter.allocate(bytes.len())?;
+                        Ok(bytes.into_owned())
+                    }
                     TermValue::Null => Err(null_value_error(name(index))),
                     TermValue::Unset => Err(unset_value_error(name(index))),
                 }
@@ -272,12 +272,12 @@ pub(crate) fn slices(
         if tuples.is_empty() {
             return Ok(Vec::new());
         }
-        if product_exceeds_limits(
+        charge_product(
             prefixes.iter().map(Vec::len),
             tuples.iter().map(|tuple| total_len(tuple)),
-        ) {
-            return Err(too_many_combinations_error("rows"));
-        }
+            "rows",
+            environment,
+        )?;
         let mut extended_prefixes = Vec::with_capacity(prefixes.len() * tuples.len());
         for prefix in &prefixes {
             for tuple in &tuples {
@@ -312,12 +312,12 @@ pub(crate) fn row_keys(
             row.extend(tuples.swap_remove(0));
             continue;
         }
-        if product_exceeds_limits(
+        charge_product(
             rows.iter().map(|row| total_len(row)),
             tuples.iter().map(|tuple| total_len(tuple)),
-        ) {
-            return Err(too_many_combinations_error("rows"));
-        }
+            "rows",
+            environment,
+        )?;
         let extended_rows = rows.iter().flat_map(|row| {
             tuples.iter().map(|tuple| row.iter().chain(tuple).cloned().collect::<Vec<_>>())
         });

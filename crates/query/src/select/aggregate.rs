@@ -1,5 +1,7 @@
 //! Plans aggregates and `GROUP BY`.
 
+use std::collections::BTreeSet;
+
 use cql_lite::ast;
 use cql_lite::types::CqlType;
 use cql_lite::types::functions::aggregates::{Accumulator, AggregateFunction};
@@ -56,7 +58,7 @@ pub(super) struct Aggregates {
     /// Whether a filter tests the partition key or static columns.
     pub(super) filters_partitions: bool,
     /// The columns of a group's first row that the result shows.
-    pub(super) first_row_columns: Vec<ColumnId>,
+    pub(super) first_row_columns: BTreeSet<ColumnId>,
 }
 
 impl Aggregates {
@@ -88,7 +90,7 @@ impl Aggregates {
                 "A query cannot have more than {SKETCHES_MAX} approximate aggregates"
             )));
         }
-        let mut shown = NeededColumns { skips_aggregates: true, ..NeededColumns::default() };
+        let mut shown = NeededColumns::outside_aggregates();
         outputs.iter().for_each(|output| shown.add_selector(output));
         restrictions.nearest.iter().for_each(|ordering| shown.add(ordering.column));
         let shown = shown.columns.iter().filter_map(|column| column.definition(compiler.table));

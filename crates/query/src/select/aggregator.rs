@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use cql_lite::types::functions::aggregates::Accumulator;
 use cql_lite::types::key::encode_component;
+use cql_lite::types::{CqlType, cost};
 use helenus_common::error::{Error, Result};
 use helenus_platform::codec::Put;
+use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{Entry, PartitionKey, RowBuilder, RowRef, Slice};
@@ -21,17 +23,21 @@ use crate::row::{CurrentRow, PooledRow};
 use super::SelectPlan;
 use super::aggregate::{Aggregates, Grouping};
 use super::evaluate::{BoundTerms, Evaluator};
+use super::filter_cost::FilterCost;
 use super::groups::{FirstRow, Group, Groups};
 use super::selector::Selector;
 
-/// Column values up to this size bypass the evaluator and its limit on the size of operands.
+/// Column values up to this size bypass the evaluator.
 const SMALL_VALUE_BYTES: usize = 64;
+/// The cost of adding a small value to an aggregate, in nanoseconds.
+const ACCUMULATION_COST: usize = 10;
 
 /// An aggregate query with its bound values. It is the same on all nodes that take part.
 pub(super) struct AggregateQuery {
     pub(super) plan: Arc<SelectPlan>,
     pub(super) aggregates: Arc<Aggregates>,
     pub(super) filter: Option<Arc<dyn RowFilter>>,
+    pub(super) filter_cost: FilterCost,
     /// The terms of [`Aggregates::inputs`].
     pub(super) terms: BoundTerms,
     /// Applied to the arguments of aggregates. Group keys use the clear values.
@@ -48,7 +54,12 @@ pub(super) struct AggregateQuery {
 
 impl AggregateQuery {
     #[inline]
-    fn evaluator<'a>(&'a self, current: &'a CurrentRow, row: &'a [u8]) -> Evaluator<'a> {
+    fn evaluator<'a>(
+        &'a self,
+        current: &'a CurrentRow,
+        row: &'a [u8],
+        meter: &'a Meter,
+    ) -> Evaluator<'a> {
         Evaluator {
             projection: &self.plan.projection,
             current,
@@ -59,7 +70,7 @@ impl AggregateQuery {
             now: self.now,
             random: &*self.random,
             aggregates: &[],
-            operand_bytes: 0.into(),
+            meter,
         }
     }
 
@@ -71,23 +82,41 @@ impl AggregateQuery {
         current: &CurrentRow,
         row: &[u8],
         mut next_term: usize,
+        meter: &Meter,
     ) -> Result<()> {
+        meter.charge(ACCUMULATION_COST * accumulators.len())?;
+        let mark = meter.allocated();
         let mut evaluator = None;
         for (call, accumulator) in self.aggregates.calls.iter().zip(accumulators) {
             let Some(argument) = &call.argument else {
                 accumulator.add(None)?;
                 continue;
             };
-            if let (Selector::Column { column, .. }, None) = (argument, &self.masks) {
+            let is_decimal = matches!(call.function.returns, CqlType::Decimal);
+            if let (Selector::Column { column, .. }, None, false) =
+                (argument, &self.masks, is_decimal)
+            {
                 let value = current.value(&self.plan.projection, row, *column);
                 if value.is_none_or(|value| value.len() <= SMALL_VALUE_BYTES) {
                     accumulator.add(value)?;
                     continue;
                 }
             }
-            let evaluator = evaluator.get_or_insert_with(|| self.evaluator(current, row));
-            accumulator.add(evaluator.operand(argument, &mut next_term)?.as_deref())?;
+            let evaluator = evaluator.get_or_insert_with(|| self.evaluator(current, row, meter));
+            let value = evaluator.evaluate(argument, &mut next_term)?;
+            let bytes = value.as_deref().unwrap_or_default();
+            // `min` and `max` keep a copy.
+            meter.allocate(bytes.len())?;
+            meter.charge(bytes.len())?;
+            if is_decimal {
+                let sum_digits = (accumulator.bytes() - size_of::<Accumulator>()) * 5 / 2;
+                meter.charge(cost::arithmetic(
+                    sum_digits + cost::digits(&CqlType::Decimal, bytes),
+                ))?;
+            }
+            accumulator.add(value.as_deref())?;
         }
+        meter.release_to(mark);
         Ok(())
     }
 }
@@ -107,6 +136,8 @@ pub(super) struct Checkpoint {
 /// Consumes the rows of one read.
 pub(super) struct Aggregator {
     query: Arc<AggregateQuery>,
+    /// Replaced before each call that passes rows to this sink.
+    pub(super) meter: Meter,
     pub(super) groups: Groups,
     /// Rows read, including those that the filter rejected.
     pub(super) rows_read: u64,
@@ -141,6 +172,7 @@ impl Aggregator {
         Aggregator {
             groups: Groups::new(query.aggregates.grouping),
             query,
+            meter: Meter::default(),
             rows_read: 0,
             rows_max: u64::MAX,
             bytes_max: usize::MAX,
@@ -234,10 +266,11 @@ impl Aggregator {
         self.needs_static_row = false;
         self.rows_read += 1;
         let AggregateQuery { plan, aggregates, filter, .. } = &*self.query;
-        if let (Some(filter), Some(key)) = (filter, &self.key)
-            && !filter.matches_row(IndexedRow { key: &key.key, position, row: Some(row) })?
-        {
-            return Ok(Flow::Continue);
+        if let (Some(filter), Some(key)) = (filter, &self.key) {
+            self.meter.charge(self.query.filter_cost.of_row(row.bytes()))?;
+            if !filter.matches_row(IndexedRow { key: &key.key, position, row: Some(row) })? {
+                return Ok(Flow::Continue);
+            }
         }
         if aggregates.reads_clustering {
             self.current.load_row(&plan.projection, position, row)?;
@@ -258,7 +291,7 @@ impl Aggregator {
         if self.query.aggregates.grouping == Grouping::Single
             && let Some(group) = self.groups.only_mut()
         {
-            self.query.accumulate(&mut group.accumulators, &self.current, row, 0)?;
+            self.query.accumulate(&mut group.accumulators, &self.current, row, 0, &self.meter)?;
             return Ok(Flow::Continue);
         }
         self.add_by_key(position, row)
@@ -287,7 +320,13 @@ impl Aggregator {
             if grouping == Grouping::PrimaryKey {
                 position.clone_into(&mut group.last_position);
             }
-            self.query.accumulate(&mut group.accumulators, &self.current, row, next_term)
+            self.query.accumulate(
+                &mut group.accumulators,
+                &self.current,
+                row,
+                next_term,
+                &self.meter,
+            )
         })?;
         if grouping != Grouping::Single && self.groups.bytes() > self.bytes_max {
             self.rows_max = 0;
@@ -305,12 +344,17 @@ impl Aggregator {
         if let (Grouping::PrimaryKey, Some(key)) = (aggregates.grouping, &self.key) {
             self.group_key.put_bytes_varint(&key.key);
         }
-        let evaluator = Evaluator { masks: None, ..self.query.evaluator(&self.current, row) };
+        let evaluator =
+            Evaluator { masks: None, ..self.query.evaluator(&self.current, row, &self.meter) };
+        let mark = self.meter.allocated();
         let mut next_term = 0;
         for (selector, ty) in &aggregates.key {
-            let value = evaluator.operand(selector, &mut next_term)?;
+            let value = evaluator.evaluate(selector, &mut next_term)?;
+            // The key is built here, and copied to its group and the index.
+            evaluator.charge_search(ty, value.as_deref())?;
             encode_component(ty, value.as_deref(), false, &mut self.group_key)?;
         }
+        self.meter.release_to(mark);
         Ok(next_term)
     }
 

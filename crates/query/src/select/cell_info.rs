@@ -32,6 +32,7 @@ impl<'a> Evaluator<'a> {
             Selector::Column { column, ty } => {
                 let infos = self.current.cell_metadata(self.projection, *column).to_vec();
                 let value = self.evaluate(selector, next_term)?;
+                self.charge_search(ty, value.as_deref())?;
                 return Ok(CellSelection {
                     value,
                     metadata: infos,

@@ -1,5 +1,7 @@
 //! Collects the columns that selectors read, and those whose timestamps or TTLs they need.
 
+use std::collections::BTreeSet;
+
 use crate::restriction::ColumnRef;
 
 use super::selector::Selector;
@@ -11,14 +13,20 @@ pub(super) struct NeededColumns {
     pub(super) columns: Vec<ColumnRef>,
     /// The columns whose timestamps or TTLs are selected.
     pub(super) metadata_columns: Vec<ColumnRef>,
+    seen: BTreeSet<ColumnRef>,
     /// Whether the arguments of aggregates are left out.
-    pub(super) skips_aggregates: bool,
+    skips_aggregates: bool,
 }
 
 impl NeededColumns {
+    /// Creates an empty set that leaves out the arguments of aggregates.
+    pub(super) fn outside_aggregates() -> NeededColumns {
+        NeededColumns { skips_aggregates: true, ..NeededColumns::default() }
+    }
+
     /// Adds a column.
     pub(super) fn add(&mut self, column: ColumnRef) {
-        if !self.columns.contains(&column) {
+        if self.seen.insert(column) {
             self.columns.push(column);
         }
     }
@@ -29,9 +37,7 @@ impl NeededColumns {
             Selector::Column { column, .. } => self.add(*column),
             Selector::CellMetadata { column, .. } => {
                 self.add(*column);
-                if !self.metadata_columns.contains(column) {
-                    self.metadata_columns.push(*column);
-                }
+                self.metadata_columns.push(*column);
             }
             Selector::Term { .. } => {}
             Selector::Call(call) => call.arguments.iter().for_each(|a| self.add_selector(a)),

@@ -1,18 +1,18 @@
 //! Evaluates selectors against the current row.
 
 use std::borrow::Cow;
-use std::cell::Cell;
 use std::cmp::Ordering;
 
 use cql_lite::types::functions::aggregates::Accumulator;
 use cql_lite::types::order::compare;
-use cql_lite::types::{CqlType, serialization};
+use cql_lite::types::{CqlType, cost, serialization};
 use helenus_platform::codec::Put;
+use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 
 use crate::masks::ColumnMasks;
 use crate::row::{CurrentRow, RowProjection};
-use crate::term::{Environment, Term, TermValue, serialize_components};
+use crate::term::{Environment, Term, TermValue, charge_composite, serialize_components};
 use helenus_common::error::{Error, Result};
 
 use super::selector::Selector;
@@ -42,6 +42,7 @@ impl BoundTerms {
                 Err(Error::invalid("Invalid unset value for a term in the selection clause"))
             }
             value => {
+                environment.meter.allocate(value.bytes().map_or(0, <[u8]>::len))?;
                 self.values.push(value.bytes().map(<[u8]>::to_vec));
                 Ok(())
             }
@@ -59,7 +60,10 @@ impl BoundTerms {
         let invalid =
             |kind| Error::invalid(format!("Invalid {kind} value for {selection} selection"));
         self.values.push(match term.evaluate(environment)? {
-            TermValue::Bytes(bytes) => Some(bytes.into_owned()),
+            TermValue::Bytes(bytes) => {
+                environment.meter.allocate(bytes.len())?;
+                Some(bytes.into_owned())
+            }
             TermValue::Unset if is_slice_bound => None,
             TermValue::Unset => return Err(invalid("unset")),
             TermValue::Null => return Err(invalid("null")),
@@ -112,11 +116,16 @@ pub(super) struct Evaluator<'a> {
     pub(super) random: &'a dyn Random,
     /// The aggregate results of the group being finished.
     pub(super) aggregates: &'a [Accumulator],
-    /// Bytes of the operands that aggregates and enclosing expressions hold.
-    pub(super) operand_bytes: Cell<usize>,
+    /// Computed values remain allocated in it until the caller releases them.
+    pub(super) meter: &'a Meter,
 }
 
-const OPERAND_BYTES_MAX: usize = 128 << 20;
+/// The cost of evaluating a selector, apart from its functions, in nanoseconds.
+const SELECTOR_COST: usize = 30;
+/// The cost of encoding the write time or TTL of one cell, in nanoseconds.
+const CELL_METADATA_COST: usize = 50;
+/// The memory of the write time or TTL of one cell while it is encoded.
+const CELL_METADATA_BYTES: usize = 64;
 
 pub(super) type SelectorValue<'a> = Option<Cow<'a, [u8]>>;
 
@@ -141,55 +150,64 @@ impl<'a> Evaluator<'a> {
         value.and_then(|value| value.as_deref().map(Cow::Borrowed))
     }
 
-    /// Evaluates an operand and charges it against the limit for the row.
-    pub(super) fn operand(
-        &self,
-        selector: &Selector,
-        next_term: &mut usize,
-    ) -> Result<SelectorValue<'a>> {
-        let value = self.evaluate(selector, next_term)?;
-        self.operand_bytes.update(|bytes| bytes + value.as_deref().map_or(0, <[u8]>::len));
-        if self.operand_bytes.get() > OPERAND_BYTES_MAX {
-            return Err(Error::invalid(format!(
-                "The operands of the selected expressions exceed {OPERAND_BYTES_MAX} bytes; select \
-                 the columns and combine them in the client"
-            )));
-        }
-        Ok(value)
-    }
-
     fn operands(
         &self,
         selectors: &[Selector],
         next_term: &mut usize,
     ) -> Result<Vec<SelectorValue<'a>>> {
-        let enclosing_bytes = self.operand_bytes.get();
-        let values = selectors.iter().map(|selector| self.operand(selector, next_term)).collect();
-        self.operand_bytes.set(enclosing_bytes);
-        values
+        selectors.iter().map(|selector| self.evaluate(selector, next_term)).collect()
     }
 
+    /// Evaluates a collection or UDT, and charges for searching it and copying a part of it.
+    fn container(
+        &self,
+        selector: &Selector,
+        ty: &CqlType,
+        next_term: &mut usize,
+    ) -> Result<SelectorValue<'a>> {
+        let value = self.evaluate(selector, next_term)?;
+        self.charge_search(ty, value.as_deref())?;
+        Ok(value)
+    }
+
+    pub(super) fn charge_search(&self, ty: &CqlType, value: Option<&[u8]>) -> Result<()> {
+        let bytes = value.map_or(0, <[u8]>::len);
+        self.meter.charge(cost::scan(ty, bytes))?;
+        Ok(self.meter.allocate(4 * bytes)?)
+    }
+
+    /// Evaluates `selector`. Of the memory that this takes, only the result remains allocated.
     pub(super) fn evaluate(
         &self,
         selector: &Selector,
         next_term: &mut usize,
     ) -> Result<SelectorValue<'a>> {
+        self.meter.charge(SELECTOR_COST)?;
+        let mark = self.meter.allocated();
+        let value = self.compute(selector, next_term)?;
+        self.meter.release_to(mark);
+        if let Some(Cow::Owned(bytes)) = &value {
+            self.meter.allocate(bytes.capacity())?;
+        }
+        Ok(value)
+    }
+
+    fn compute(&self, selector: &Selector, next_term: &mut usize) -> Result<SelectorValue<'a>> {
         match selector {
             Selector::Column { column, .. } => {
                 let value = self.current.value(self.projection, self.row, *column);
                 match self.masks {
-                    Some(masks) => masks.apply(*column, value, self.random),
+                    Some(masks) => masks.apply(*column, value, self.random, self.meter),
                     None => Ok(value.map(Cow::Borrowed)),
                 }
             }
             Selector::Term { .. } => Ok(self.next_term_value(next_term)),
             Selector::CellMetadata { kind, column, sub_selector: part, is_list: list } => {
+                let cells = self.current.cell_metadata(self.projection, *column);
+                self.meter.charge(CELL_METADATA_COST * cells.len())?;
+                self.meter.allocate(CELL_METADATA_BYTES * cells.len())?;
                 let value = match part {
-                    None => self.cell_metadata(
-                        *kind,
-                        self.current.cell_metadata(self.projection, *column),
-                        *list,
-                    ),
+                    None => self.cell_metadata(*kind, cells, *list),
                     Some(part) => self.cell_metadata(
                         *kind,
                         &self.select_cells(part, next_term)?.metadata,
@@ -202,25 +220,28 @@ impl<'a> Evaluator<'a> {
                 let arguments = self.operands(&call.arguments, next_term)?;
                 let arguments: Vec<Option<&[u8]>> =
                     arguments.iter().map(Option::as_deref).collect();
-                let result = call.function.call(&arguments, self.now, self.random)?;
+                let result = call.function.call(&arguments, self.now, self.random, self.meter)?;
                 Ok(result.map(Cow::Owned))
             }
             Selector::Composite { ty, components: parts } => {
                 let values = self.operands(parts, next_term)?;
                 let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
+                charge_composite(ty, &values, self.meter)?;
                 Ok(Some(Cow::Owned(serialize_composite(ty, &values)?)))
             }
             Selector::Field { base, index, .. } => {
-                let value = self.evaluate(base, next_term)?;
-                udt_field(&base.ty(), value, *index)
+                let ty = base.ty();
+                let value = self.container(base, &ty, next_term)?;
+                udt_field(&ty, value, *index)
             }
             Selector::Element { base, .. } => {
-                let value = self.evaluate(base, next_term)?;
+                let ty = base.ty();
+                let value = self.container(base, &ty, next_term)?;
                 let key = self.next_term_value(next_term);
-                collection_element(&base.ty(), value, key.as_deref())
+                collection_element(&ty, value, key.as_deref())
             }
             Selector::Slice { base, from, to, ty, is_multi_cell } => {
-                let value = self.evaluate(base, next_term)?;
+                let value = self.container(base, ty, next_term)?;
                 let bounds = self.bounds(from.is_some(), to.is_some(), next_term);
                 collection_slice(ty, value, &bounds, *is_multi_cell)
             }

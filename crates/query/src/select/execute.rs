@@ -8,6 +8,7 @@ use std::time::Duration;
 use cql_lite::types::duration::Duration as CqlDuration;
 use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_platform::codec::Reader;
+use helenus_platform::meter::Meter;
 use helenus_storage::model::{
     LogPosition, PartitionBound, PartitionKey, PositionRange, Slice, Token,
 };
@@ -26,7 +27,7 @@ use crate::restriction::{
 };
 use crate::row::PooledRow;
 use crate::services::Services;
-use crate::source::{RemoteRows, VirtualTableRead};
+use crate::source::{RemoteRows, VirtualTableRead, charge_schema_rows};
 use crate::term::{Environment, Term, TermValue};
 use helenus_common::config::Guardrails as GuardrailConfig;
 use helenus_common::context::RequestContext;
@@ -36,21 +37,24 @@ use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_fini
 use helenus_schema::{BoundFilter, TableSource};
 use helenus_telemetry::{PartitionAccess, RowCounts};
 
-use super::aggregate::Grouping;
 use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
 use super::deadline::{Deadline, local_timeout};
 use super::evaluate::BoundTerms;
+use super::filter_cost::FilterCost;
 use super::groups::groups_too_large;
 use super::paging::PagingState;
 use super::read_stats::{AGGREGATE_PAGE_ROWS, InternalPages, ReadStats};
 use super::scan::{RangeScan, ScanLimit};
-use super::sink::{RowSink, SelectLimits, SelectProgress, write_cells};
+use super::sink::{RowSink, SelectLimits, SelectProgress, uncharged_bytes};
 use super::sort::Sorter;
 use super::step::Step;
 use super::{ScanLimitTerm, SelectPlan};
 
 /// Maximum `LIMIT` of an `ANN OF` query, as in Cassandra.
 const TOP_K_MAX: u64 = 1000;
+
+/// Writing more buffered groups or rows than this takes longer than ordinary reads should wait.
+const EXPENSIVE_BUFFER_BYTES: usize = 2 << 20;
 
 #[expect(clippy::large_enum_variant, reason = "a read that completes inline is not boxed")]
 enum RowSource {
@@ -134,12 +138,8 @@ impl SelectExecution {
             ));
         }
         let mut progress = new_progress(plan, limits, sort_limit, masks, &environment)?;
-        if let (Some(filter), TableSource::Stored) = (&progress.filter, plan.table.source) {
-            command.selection = RowSelection::Filter(filter.clone());
-            #[cfg(feature = "fault-injection")]
-            if helenus_common::fault_injection::InjectedFault::SkipPostFilter.is_active() {
-                progress.filter = None;
-            }
+        if plan.table.source == TableSource::Stored {
+            push_down_filter(&mut command, &mut progress);
         }
         if let Some(state) = state {
             resume(&mut progress, &mut command.partitions, state);
@@ -196,15 +196,18 @@ impl SelectExecution {
     /// Writes as much of the page as `budget` allows without waiting.
     pub(crate) fn start(
         mut self,
-        services: &Services,
-        context: &RequestContext,
+        request: &Request<'_>,
         budget: &mut Budget,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
+        let Request { services, context, meter, .. } = *request;
+        let mark = meter.allocated();
         let status = match self.source {
             RowSource::Virtual(_, Some(_)) | RowSource::Scan(_) => Poll::Pending,
-            _ => self.write_rows(services, context, budget, writer)?,
+            _ => self.write_rows(services, context, meter, budget, writer)?,
         };
+        // The caller reserves the response and the buffered rows.
+        meter.release_to(mark);
         if is_finished(&status) {
             return Ok(Execution::Complete { hold_until: self.newest_position() });
         }
@@ -260,11 +263,35 @@ impl SelectExecution {
         &mut self,
         services: &Services,
         context: &RequestContext,
+        meter: &Meter,
+        budget: &mut Budget,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<Poll<ReadStatus>> {
+        if let Some(aggregator) = &mut self.aggregator {
+            aggregator.meter = context.meter();
+        }
+        let weight = self.plan.row_weight + self.progress.filter_cost.weight();
+        let status = budget.with_weight(weight, |budget| {
+            self.write_slice(services, context, meter, budget, writer)
+        });
+        if let Some(aggregator) = &mut self.aggregator {
+            aggregator.meter = Meter::default();
+        }
+        status
+    }
+
+    fn write_slice(
+        &mut self,
+        services: &Services,
+        context: &RequestContext,
+        meter: &Meter,
         budget: &mut Budget,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Poll<ReadStatus>> {
         let coordinator = &services.coordinator;
         let mut rows = RowSink {
+            meter,
+            charged_bytes: uncharged_bytes(writer),
             plan: &self.plan,
             progress: &mut self.progress,
             writer,
@@ -326,7 +353,7 @@ impl SelectExecution {
             self.pages.update(read, self.progress.rows_read, page_rows);
         }
         if is_finished(&status) {
-            self.finish(services, writer)?;
+            self.finish(services, meter, writer)?;
             if let Some(span) = &context.trace {
                 let RowCounts { read, returned, tombstones } = self.row_counts();
                 span.event(format!(
@@ -374,7 +401,12 @@ impl SelectExecution {
         result_too_large(services, self.consistency, &self.plan.table, self.token())
     }
 
-    fn finish(&mut self, services: &Services, writer: &mut ResponseWriter<'_>) -> Result<()> {
+    fn finish(
+        &mut self,
+        services: &Services,
+        meter: &Meter,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<()> {
         let (mut fraction, mut rows_read) = (1.0, self.progress.rows_read);
         if let RowSource::Scan(scan) = &self.source {
             (fraction, rows_read) = (scan.scanned_fraction(), scan.stats.rows);
@@ -386,35 +418,19 @@ impl SelectExecution {
                 fraction * 100.0
             ));
         }
-        // Without `GROUP BY` there is always exactly one group, even if it is empty.
-        if let Some(aggregates) = &self.plan.aggregates
-            && aggregates.grouping == Grouping::Single
-            && self.progress.rows_emitted == 0
-        {
-            let mut sink = RowSink {
-                plan: &self.plan,
-                progress: &mut self.progress,
-                writer,
-                now: self.now,
-                now_seconds: self.now_seconds,
-                random: &*services.random,
-            };
-            sink.emit_group(None, &mut aggregates.new_accumulators(false), fraction)?;
-            if self.progress.is_too_large {
-                return Err(self.result_too_large_error(services));
-            }
-        }
-        let mut rows = self.progress.rows_emitted;
-        if self.plan.sort.is_some() {
-            rows = 0;
-            let sorter = std::mem::take(&mut self.progress.sorter);
-            for cells in sorter.finish(&self.plan) {
-                write_cells(&self.plan, writer, &cells)?;
-                rows += 1;
-                if self.progress.limits.are_exceeded(writer) {
-                    return Err(self.result_too_large_error(services));
-                }
-            }
+        let mut sink = RowSink {
+            meter,
+            charged_bytes: uncharged_bytes(writer),
+            plan: &self.plan,
+            progress: &mut self.progress,
+            writer,
+            now: self.now,
+            now_seconds: self.now_seconds,
+            random: &*services.random,
+        };
+        let rows = sink.finish(fraction)?;
+        if self.progress.is_too_large {
+            return Err(self.result_too_large_error(services));
         }
         let guardrails = &services.guardrails.limits;
         let tombstones = self.read_stats().max_page_tombstones;
@@ -526,7 +542,7 @@ impl<O: DeferredOutput> ReadTask<O> for SelectTask {
     ) -> Result<Poll<ReadStatus>> {
         let response = output.response();
         let status = response.with_writer(|writer| {
-            self.select.write_rows(&self.services, context, budget, writer)
+            self.select.write_rows(&self.services, context, &context.meter(), budget, writer)
         })?;
         if is_finished(&status) {
             // Shrinking copies the buffer. A large response completes on a worker thread, so the
@@ -540,8 +556,25 @@ impl<O: DeferredOutput> ReadTask<O> for SelectTask {
         })
     }
 
+    fn is_expensive(&self) -> bool {
+        self.select.buffered_bytes() > EXPENSIVE_BUFFER_BYTES
+    }
+
     fn end_round(&mut self, output: &mut O) -> Result<()> {
         output.reserve(self.select.buffered_bytes())
+    }
+}
+
+/// Lets the replicas skip rows that do not match the filter.
+fn push_down_filter(command: &mut ReadCommand, progress: &mut SelectProgress) {
+    let Some(filter) = &progress.filter else { return };
+    let uses_index = !filter.lookups().is_empty() || filter.nearest().is_some();
+    if uses_index || progress.filter_cost.suits_replicas() {
+        command.selection = RowSelection::Filter(filter.clone());
+    }
+    #[cfg(feature = "fault-injection")]
+    if helenus_common::fault_injection::InjectedFault::SkipPostFilter.is_active() {
+        progress.filter = None;
     }
 }
 
@@ -591,6 +624,7 @@ fn bind_aggregates(
         plan: Arc::clone(plan),
         aggregates: Arc::clone(aggregates),
         filter: progress.filter.take().map(|filter| filter as Arc<dyn RowFilter>),
+        filter_cost: progress.filter_cost,
         terms: BoundTerms::new(aggregates.inputs(), environment)?,
         masks: progress.masks.clone(),
         now: environment.now,
@@ -712,10 +746,13 @@ fn open_virtual_table(
         keys.iter().filter(|key| visibility.includes_partition(&key.key)).cloned().collect()
     });
     let keys = keys.as_deref();
+    charge_schema_rows(request, &plan.table, keys)?;
     let mut rows = virtual_tables.rows(request.schema, &plan.table, keys)?;
     rows.retain(|row| visibility.includes_row(row));
     super::client_addresses::translate(request, &plan.table, &mut rows);
     let remote = keys.and_then(|keys| virtual_tables.remote_rows(coordinator, &plan.table, keys));
+    // Each row is compared with each slice.
+    request.meter.charge(8 * rows.len() * command.slices.len())?;
     let read = VirtualTableRead::new(&plan.table, command, rows, progress.last_emitted.clone())?;
     Ok(RowSource::Virtual(read, remote))
 }
@@ -879,6 +916,7 @@ fn new_progress(
     }
     Ok(SelectProgress {
         current: PooledRow::take(),
+        filter_cost: filter.as_deref().map(FilterCost::new).unwrap_or_default(),
         filter,
         partition_matches: true,
         query_vector,

@@ -15,6 +15,7 @@ mod columns;
 mod deadline;
 mod evaluate;
 mod execute;
+mod filter_cost;
 mod groups;
 mod literal;
 mod name;
@@ -69,6 +70,9 @@ pub(crate) struct SelectPlan {
     selectors: Vec<Selector>,
     /// The selected columns, if every selector is a plain column.
     plain_columns: Option<Vec<ColumnRef>>,
+    /// The work units to charge for each unit that the read spends, so that a wide selection yields
+    /// after fewer rows.
+    row_weight: u64,
     /// Present if there are aggregates or groups.
     aggregates: Option<Arc<Aggregates>>,
     scan_limit: Option<ScanLimitTerm>,

@@ -21,6 +21,12 @@ use super::selector::{Selector, SelectorCompiler};
 use super::sort::{SortColumn, SortKey};
 use super::{ScanLimitTerm, SelectPlan};
 
+/// A selection whose planning has this cost, in nanoseconds, takes about as long to evaluate as a
+/// row takes to read. That is 32 columns or two function calls.
+const PLANNING_COST_PER_WEIGHT: usize = 12_000;
+/// Formatting a column as JSON counts like a function call.
+const JSON_COLUMN_COST: usize = 4_000;
+
 /// Plans a `SELECT`. `text` is the full statement text.
 pub(crate) fn prepare(
     compiler: &mut TermCompiler<'_>,
@@ -28,7 +34,13 @@ pub(crate) fn prepare(
     statement: &ast::Select,
     text: &Arc<str>,
 ) -> Result<SelectPlan> {
+    let initial_cost = compiler.meter.cost();
     let (outputs, names) = compile_selection(compiler, table, statement)?;
+    let json_cost = if statement.json { JSON_COLUMN_COST * outputs.len() } else { 0 };
+    let selection_cost = compiler.meter.cost() - initial_cost + json_cost;
+    // Relations and the elements of GROUP BY and ORDER BY are matched by linear searches.
+    let clauses = statement.relations.len() + statement.group_by.len() + statement.order_by.len();
+    compiler.meter.charge(2 * clauses * (clauses + outputs.len()))?;
     let only_static = selects_only_static(table, &outputs);
     let mut builder =
         RestrictionsBuilder::new(table, StatementKind::Select, statement.allow_filtering);
@@ -100,6 +112,7 @@ pub(crate) fn prepare(
             &needed_columns.metadata_columns,
         ),
         plain_columns,
+        row_weight: 1 + (selection_cost / PLANNING_COST_PER_WEIGHT) as u64,
         json_keys: statement.json.then(|| names.iter().map(|name| json_name(name)).collect()),
         text: Arc::clone(text),
         table: Arc::clone(table),
@@ -128,6 +141,9 @@ fn compile_selection(
 ) -> Result<(Vec<Selector>, Vec<String>)> {
     let list = match &statement.selection {
         Selection::All => {
+            for column in table.columns() {
+                compiler.charge_node(&column.name, &column.ty)?;
+            }
             let lists = [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
             let columns = lists.into_iter().flat_map(|list| list.iter().enumerate());
             let (outputs, names) = columns

@@ -241,7 +241,7 @@ impl RangeScan {
     /// Returns the memory of all groups.
     pub(super) fn bytes(&self) -> usize {
         let slice_bytes = self.slice_groups.as_ref().map_or(0, Groups::bytes);
-        self.groups.bytes() + slice_bytes + self.lookahead_bytes()
+        self.groups.bytes() + slice_bytes + self.lookahead_bytes() + self.outcome_bytes()
     }
 
     fn lookahead_bytes(&self) -> usize {
@@ -250,12 +250,16 @@ impl RangeScan {
 
     /// Returns whether the next [`Self::merge`] is too much work for the connection's task.
     pub(super) fn needs_worker(&self) -> bool {
-        let step_bytes = match self.outcome.as_ref().map(|outcome| &outcome.result) {
+        self.bytes() > INLINE_BYTES_MAX
+    }
+
+    /// Returns the memory of the step that has completed but is not merged.
+    fn outcome_bytes(&self) -> usize {
+        match self.outcome.as_ref().map(|outcome| &outcome.result) {
             Some(Ok(StepOutput::Local(partial, _))) => partial.groups.bytes(),
             Some(Ok(StepOutput::Remote(payload, _))) => payload.len(),
             Some(Err(_)) | None => 0,
-        };
-        step_bytes + self.bytes() > INLINE_BYTES_MAX
+        }
     }
 
     /// Runs steps until one completes or the time limit passes.
@@ -283,11 +287,15 @@ impl RangeScan {
     }
 
     fn start_steps(&mut self, services: &Arc<Services>, context: &RequestContext) {
-        let (horizon, has_memory) = (self.horizon(), self.lookahead_bytes() < LOOKAHEAD_BYTES);
+        let horizon = self.horizon();
+        let has_memory = self.lookahead_bytes() < LOOKAHEAD_BYTES && !services.memory.is_low();
         let plan = &self.template.query.plan;
         let schema = services.metadata.schema();
         // Peers would plan the statement differently once the table has been altered.
-        let can_delegate = plan.text.len() <= REMOTE_STATEMENT_BYTES_MAX
+        // They also cannot tell when the client of an expensive statement leaves.
+        let can_delegate = !context.is_expensive()
+            && self.template.query.filter_cost.suits_replicas()
+            && plan.text.len() <= REMOTE_STATEMENT_BYTES_MAX
             && schema.table_by_id(plan.table.id).is_some_and(|now| Arc::ptr_eq(now, &plan.table));
         let is_small = self.stats.rows < LOCAL_ROWS_MAX;
         let mut busy_nodes: Vec<Option<HostId>> = (self.splits.iter())
@@ -392,7 +400,7 @@ impl RangeScan {
             return Ok(());
         };
         let aggregates = &self.template.query.aggregates;
-        let Partial { groups, checkpoint, stats } = match result {
+        let Partial { groups, checkpoint, stats, .. } = match result {
             Ok(StepOutput::Local(partial, position)) => {
                 self.hold_until = self.hold_until.max(position);
                 partial
@@ -526,7 +534,12 @@ impl Attempts {
                         .is_active()
                     {
                         let groups = Groups::new(self.step.query.aggregates.grouping);
-                        let empty = Partial { groups, checkpoint: None, stats: Default::default() };
+                        let empty = Partial {
+                            groups,
+                            checkpoint: None,
+                            stats: Default::default(),
+                            _memory: None,
+                        };
                         let result = Ok(StepOutput::Local(empty, LogPosition::START));
                         return StepOutcome { split, result, failed_peers };
                     }

@@ -148,6 +148,16 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         selector: &ast::Selector,
         expected: Option<&CqlType>,
     ) -> Result<Selector> {
+        let compiled = self.compile_selector(selector, expected)?;
+        self.terms.charge_node("", &compiled.ty())?;
+        Ok(compiled)
+    }
+
+    fn compile_selector(
+        &mut self,
+        selector: &ast::Selector,
+        expected: Option<&CqlType>,
+    ) -> Result<Selector> {
         match selector {
             ast::Selector::Column(name) => {
                 let (column, definition) = find_column(self.table, name.as_str())?;
@@ -240,7 +250,7 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
     }
 
     fn compile_type_hint(&mut self, hint: &ast::SelectorTypeHint) -> Result<Selector> {
-        let ty = type_name::resolve(self.terms.schema, self.terms.keyspace, &hint.type_name)?;
+        let ty = self.terms.resolve_type(&hint.type_name)?;
         self.compile_as(&hint.selector, &ty.frozen())
     }
 

@@ -1,8 +1,10 @@
 //! Writes the response: the filtered rows of a read, or the groups of an aggregate query.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use cql_lite::wire::{RESPONSE_BYTES_MAX, ResponseWriter};
+use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
@@ -10,6 +12,7 @@ use helenus_storage::read::RowFilter;
 use helenus_storage::{Flow, Sink};
 
 use cql_lite::types::functions::aggregates::Accumulator;
+use cql_lite::types::text::json::JsonWriter;
 
 use crate::masks::ColumnMasks;
 use crate::restriction::{decorate_key, vector_components};
@@ -18,7 +21,9 @@ use helenus_common::error::Result;
 use helenus_schema::BoundFilter;
 
 use super::SelectPlan;
+use super::aggregate::Grouping;
 use super::evaluate::{BoundTerms, Evaluator};
+use super::filter_cost::FilterCost;
 use super::groups::{FirstRow, Group};
 use super::sort::{SortColumn, SortKey, Sorter};
 
@@ -51,6 +56,7 @@ pub(super) struct SelectProgress {
     pub(super) current: PooledRow,
     /// The post-filter. A read may return rows that do not match.
     pub(super) filter: Option<Arc<BoundFilter>>,
+    pub(super) filter_cost: FilterCost,
     /// Whether the current partition satisfies the filter.
     pub(super) partition_matches: bool,
     /// The operand of `ANN OF`; otherwise empty.
@@ -89,7 +95,13 @@ pub(super) struct RowSink<'a, 'w> {
     pub(super) now: i64,
     pub(super) now_seconds: i64,
     pub(super) random: &'a dyn Random,
+    pub(super) meter: &'a Meter,
+    /// The size up to which the response may grow before more is charged to `meter`.
+    pub(super) charged_bytes: usize,
 }
+
+/// A response is charged for in steps of this size.
+const RESPONSE_STEP_BYTES: usize = 16 << 10;
 
 impl Sink for RowSink<'_, '_> {
     fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
@@ -135,6 +147,8 @@ impl RowSink<'_, '_> {
         // A short page can end in a partition that has returned nothing yet.
         progress.partition_has_rows = progress.partition_rows > 0;
         if let Some(filter) = &progress.filter {
+            let static_bytes = static_row.map_or(&[][..], |row| row.bytes());
+            self.meter.charge(progress.filter_cost.of_row(static_bytes))?;
             let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
             progress.partition_matches = filter.matches_partition(partition)?;
             if !progress.partition_matches {
@@ -151,10 +165,11 @@ impl RowSink<'_, '_> {
     fn process_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
         self.progress.partition_has_rows = true;
         self.progress.rows_read += 1;
-        if let (Some(filter), Some(key)) = (&self.progress.filter, &self.progress.key)
-            && !filter.matches_row(IndexedRow { key: &key.key, position, row: Some(row) })?
-        {
-            return Ok(Flow::Continue);
+        if let (Some(filter), Some(key)) = (&self.progress.filter, &self.progress.key) {
+            self.meter.charge(self.progress.filter_cost.of_row(row.bytes()))?;
+            if !filter.matches_row(IndexedRow { key: &key.key, position, row: Some(row) })? {
+                return Ok(Flow::Continue);
+            }
         }
         self.progress.current.load_row(&self.plan.projection, position, row)?;
         self.try_emit(Some(position), row.bytes())
@@ -275,8 +290,35 @@ impl RowSink<'_, '_> {
         Ok(self.flow_after_emit() != Flow::Stop)
     }
 
+    /// Writes the rows that depend on all of the input, and returns the number of rows in the page.
+    #[inline]
+    pub(super) fn finish(&mut self, fraction: f64) -> Result<u64> {
+        // Without `GROUP BY` there is always exactly one group, even if it is empty.
+        if let Some(aggregates) = &self.plan.aggregates
+            && aggregates.grouping == Grouping::Single
+            && self.progress.rows_emitted == 0
+        {
+            self.emit_group(None, &mut aggregates.new_accumulators(false), fraction)?;
+        }
+        if self.plan.sort.is_none() {
+            return Ok(self.progress.rows_emitted);
+        }
+        let sorter = std::mem::take(&mut self.progress.sorter);
+        self.meter.charge(sorter.bytes())?;
+        let mut rows = 0;
+        for cells in sorter.finish(self.plan) {
+            self.write_cells(&cells)?;
+            rows += 1;
+            self.progress.is_too_large |= self.progress.limits.are_exceeded(self.writer);
+            if self.progress.is_too_large {
+                break;
+            }
+        }
+        Ok(rows)
+    }
+
     /// Emits a group whose first row has been loaded, or a group without rows.
-    pub(super) fn emit_group(
+    fn emit_group(
         &mut self,
         first_row: Option<&[u8]>,
         accumulators: &mut [Accumulator],
@@ -287,13 +329,10 @@ impl RowSink<'_, '_> {
         let masks = self.progress.masks.as_deref().filter(|_| first_row.is_some());
         let row = first_row.unwrap_or_default();
         let evaluator = Evaluator { masks, ..self.evaluator(row, accumulators) };
-        let Some(cells) = evaluate_outputs(self.plan, &evaluator)? else {
-            self.progress.is_too_large = true;
-            return Ok(());
-        };
-        let keys = sort_keys(self.plan, &self.progress.current, row, &cells);
-        self.write_or_buffer(keys, cells)?;
-        self.progress.is_too_large = self.progress.limits.are_exceeded(self.writer);
+        let outputs = evaluate_outputs(self.plan, &evaluator)?;
+        let keys = sort_keys(self.plan, &self.progress.current, row, &outputs.cells);
+        self.write_or_buffer(keys, outputs)?;
+        self.progress.is_too_large |= self.progress.limits.are_exceeded(self.writer);
         self.progress.rows_emitted += 1;
         Ok(())
     }
@@ -309,7 +348,7 @@ impl RowSink<'_, '_> {
             now: self.now,
             random: self.random,
             aggregates,
-            operand_bytes: 0.into(),
+            meter: self.meter,
         }
     }
 
@@ -321,11 +360,14 @@ impl RowSink<'_, '_> {
         {
             for column in columns {
                 let value = self.progress.current.value(&self.plan.projection, row, *column);
-                self.writer.cell(value);
-                if self.writer.body_bytes() > RESPONSE_BYTES_HARD_MAX {
+                let end = self.writer.body_bytes() + value.map_or(0, <[u8]>::len);
+                if end >= self.charged_bytes
+                    && !charge_response(self.meter, &mut self.charged_bytes, end)?
+                {
                     self.progress.is_too_large = true;
                     return Ok(false);
                 }
+                self.writer.cell(value);
             }
             self.writer.end_row();
             return Ok(true);
@@ -344,21 +386,67 @@ impl RowSink<'_, '_> {
                 Some(vec![Some(ordering.similarity.score(query, &vector).to_be_bytes().to_vec())])
             }
         };
-        let Some(cells) = evaluate_outputs(self.plan, &self.evaluator(row, &[]))? else {
-            self.progress.is_too_large = true;
-            return Ok(false);
-        };
-        self.write_or_buffer(keys, cells)?;
-        Ok(true)
+        let outputs = evaluate_outputs(self.plan, &self.evaluator(row, &[]))?;
+        self.write_or_buffer(keys, outputs)?;
+        Ok(!self.progress.is_too_large)
     }
 
     /// Writes a row, or buffers it if the result is sorted.
-    fn write_or_buffer(&mut self, keys: Option<RowValues>, cells: RowValues) -> Result<()> {
-        match keys {
-            Some(keys) => self.progress.sorter.push(self.plan, keys, cells),
-            None => write_cells(self.plan, self.writer, &cells),
+    fn write_or_buffer(&mut self, keys: Option<RowValues>, outputs: Outputs) -> Result<()> {
+        if let Some(keys) = keys {
+            return self.progress.sorter.push(self.plan, keys, outputs.cells);
         }
+        self.write_cells(&outputs.cells)?;
+        self.meter.release(outputs.allocated_bytes);
+        Ok(())
     }
+
+    /// Writes a result row, as JSON for `SELECT JSON`. Sets `is_too_large` instead if the row cannot
+    /// fit in any response.
+    fn write_cells(&mut self, cells: &[Option<Vec<u8>>]) -> Result<()> {
+        let Some(names) = &self.plan.json_keys else { return self.write_row(cells) };
+        let mark = self.meter.allocated();
+        let result = json_row(self.plan, names, cells, self.meter);
+        self.meter.check()?;
+        let json_bytes = self.meter.allocated() - mark;
+        self.write_row(&[Some(result?.into_bytes())])?;
+        self.meter.release(json_bytes);
+        Ok(())
+    }
+
+    fn write_row(&mut self, cells: &[Option<Vec<u8>>]) -> Result<()> {
+        let row_bytes: usize = cells.iter().map(|cell| 4 + cell.as_ref().map_or(0, Vec::len)).sum();
+        let end = self.writer.body_bytes() + row_bytes;
+        if end >= self.charged_bytes && !charge_response(self.meter, &mut self.charged_bytes, end)?
+        {
+            self.progress.is_too_large = true;
+            return Ok(());
+        }
+        for cell in cells {
+            self.writer.cell(cell.as_deref());
+        }
+        self.writer.end_row();
+        Ok(())
+    }
+}
+
+/// Returns the size up to which the response of `writer` may grow without a charge.
+pub(super) fn uncharged_bytes(writer: &ResponseWriter<'_>) -> usize {
+    writer.body_bytes() + RESPONSE_STEP_BYTES
+}
+
+/// Charges for growing a response to `end` bytes, and raises `charged_bytes` above that. Returns
+/// `false` if no client accepts such a response.
+#[cold]
+fn charge_response(meter: &Meter, charged_bytes: &mut usize, end: usize) -> Result<bool> {
+    if end > RESPONSE_BYTES_MAX {
+        return Ok(false);
+    }
+    let target = end + RESPONSE_STEP_BYTES;
+    // The buffer doubles when it is full.
+    meter.allocate(2 * (target - *charged_bytes))?;
+    *charged_bytes = target;
+    Ok(true)
 }
 
 /// Returns a row's sort key, or `None` if the result is not sorted.
@@ -375,52 +463,48 @@ fn sort_keys(
     plan.sort.as_ref().map(|columns| columns.iter().map(key).collect())
 }
 
-/// The hard limit on a response's size, including its last row.
-const RESPONSE_BYTES_HARD_MAX: usize = 2 * RESPONSE_BYTES_MAX;
-
 /// The values of one row's outputs.
 type RowValues = Vec<Option<Vec<u8>>>;
 
-/// Evaluates the selectors. Returns `None` if their values cannot fit in any response.
-fn evaluate_outputs(plan: &SelectPlan, evaluator: &Evaluator<'_>) -> Result<Option<RowValues>> {
-    let mut cells = Vec::with_capacity(plan.selectors.len());
-    let mut bytes = 0;
-    evaluator.evaluate_all(&plan.selectors, &mut |_, value| {
-        bytes += value.as_ref().map_or(0, |value| value.len());
-        cells.push(
-            value.filter(|_| bytes <= RESPONSE_BYTES_HARD_MAX).map(|value| value.into_owned()),
-        );
-        Ok(())
-    })?;
-    Ok((bytes <= RESPONSE_BYTES_HARD_MAX).then_some(cells))
+/// The evaluated selectors of one row.
+struct Outputs {
+    cells: RowValues,
+    /// The memory of `cells` in the meter.
+    allocated_bytes: usize,
 }
 
-/// Writes a result row, as JSON for `SELECT JSON`.
-pub(super) fn write_cells(
-    plan: &SelectPlan,
-    writer: &mut ResponseWriter<'_>,
-    cells: &[Option<Vec<u8>>],
-) -> Result<()> {
-    match &plan.json_keys {
-        None => cells.iter().for_each(|cell| writer.cell(cell.as_deref())),
-        Some(names) => {
-            let mut text = String::from("{");
-            let outputs = names.iter().zip(&plan.selectors).zip(cells);
-            for (index, ((name, output), cell)) in outputs.enumerate() {
-                if index > 0 {
-                    text.push_str(", ");
-                }
-                text.push_str(&cql_lite::types::text::json::quote(name));
-                text.push_str(": ");
-                text.push_str(&cql_lite::types::text::json::to_json(
-                    &output.ty(),
-                    cell.as_deref(),
-                )?);
-            }
-            text.push('}');
-            writer.cell(Some(text.as_bytes()));
+fn evaluate_outputs(plan: &SelectPlan, evaluator: &Evaluator<'_>) -> Result<Outputs> {
+    let meter = evaluator.meter;
+    let mark = meter.allocated();
+    let mut cells = Vec::with_capacity(plan.selectors.len());
+    evaluator.evaluate_all(&plan.selectors, &mut |_, value| {
+        if let Some(Cow::Borrowed(bytes)) = value {
+            meter.allocate(bytes.len())?;
         }
+        cells.push(value.map(Cow::into_owned));
+        Ok(())
+    })?;
+    Ok(Outputs { cells, allocated_bytes: meter.allocated() - mark })
+}
+
+/// Formats a result row as the object of `SELECT JSON`.
+fn json_row(
+    plan: &SelectPlan,
+    names: &[String],
+    cells: &[Option<Vec<u8>>],
+    meter: &Meter,
+) -> Result<String> {
+    let mut json = JsonWriter::new(meter);
+    json.raw("{")?;
+    let outputs = names.iter().zip(&plan.selectors).zip(cells);
+    for (index, ((name, output), cell)) in outputs.enumerate() {
+        if index > 0 {
+            json.raw(", ")?;
+        }
+        json.string(name)?;
+        json.raw(": ")?;
+        json.value(&output.ty(), cell.as_deref())?;
     }
-    writer.end_row();
-    Ok(())
+    json.raw("}")?;
+    Ok(json.finish())
 }

@@ -15,6 +15,8 @@ use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint};
 use helenus_internode::{Failure, HandlerOutcome, Response, Verb, VerbRegistry};
 use helenus_platform::codec::{Put, Reader};
+use helenus_platform::memory::MemoryPermit;
+use helenus_platform::meter::{Meter, WorkClass};
 use helenus_schema::decode_filter;
 use helenus_storage::model::{KeyspaceId, LogPosition, Slice, Token};
 use helenus_storage::replica::ReplicaCommand;
@@ -29,6 +31,7 @@ use crate::services::Services;
 use super::aggregate::Aggregates;
 use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
 use super::evaluate::BoundTerms;
+use super::filter_cost::FilterCost;
 use super::groups::{Groups, malformed, read_bytes};
 use super::read_stats::{InternalPages, ReadStats};
 
@@ -40,6 +43,9 @@ const STEP_FAILED: u16 = Failure::FIRST_VERB_CODE + 1;
 pub(super) const STEP_DURATION: Duration = Duration::from_millis(250);
 /// The size of its groups at which a step pauses.
 const STEP_BYTES: usize = 4 << 20;
+
+/// Groups up to this size need no reservation.
+const UNRESERVED_BYTES: usize = 16 << 10;
 
 /// Metrics of aggregates over token ranges.
 #[derive(Debug)]
@@ -101,6 +107,8 @@ pub(super) struct Partial {
     /// `None` if the step reached the end of its range or [`Step::groups_max`].
     pub(super) checkpoint: Option<Checkpoint>,
     pub(super) stats: ReadStats,
+    /// Covers the groups of a step that ran on this node.
+    pub(super) _memory: Option<MemoryPermit>,
 }
 
 impl Step {
@@ -139,10 +147,12 @@ impl Step {
         aggregator.bytes_max = STEP_BYTES;
         aggregator.groups_remaining = self.groups_max;
         let pages = InternalPages::default();
-        let task = Box::new(StepTask { step: self, read, aggregator, pages, pause_at: None });
+        let memory = services.memory.empty_permit();
+        let task =
+            Box::new(StepTask { step: self, read, aggregator, pages, pause_at: None, memory });
         let status = Poll::Ready(ReadStatus::Yield);
         let task = coordinator.complete_read(context, task, status, &mut ()).await?;
-        let StepTask { read, aggregator, pages, .. } = *task;
+        let StepTask { read, aggregator, pages, memory, .. } = *task;
         let stats = pages.stats(&read, aggregator.rows_read);
         services.aggregate_metrics.steps.increment();
         services.aggregate_metrics.rows.add(stats.rows);
@@ -150,7 +160,7 @@ impl Step {
             format!("Aggregated {} rows into {} groups", stats.rows, aggregator.groups.len())
         });
         let Aggregator { groups, checkpoint, .. } = aggregator;
-        Ok((Partial { groups, checkpoint, stats }, read.newest_position()))
+        Ok((Partial { groups, checkpoint, stats, _memory: Some(memory) }, read.newest_position()))
     }
 
     /// Encodes the request. The statement must have the same plan at `schema_epoch`.
@@ -192,7 +202,9 @@ impl Step {
         let keyspace = String::from_utf8_lossy(read_bytes(reader)?);
         let text = String::from_utf8_lossy(read_bytes(reader)?);
         let not_an_aggregate = || Error::server("the statement is not an aggregate query");
-        let Plan::Select(plan) = prepare(&schema, Some(&keyspace), &text, None)?.plan else {
+        let meter = Meter::new(WorkClass::Inline, None);
+        let Plan::Select(plan) = prepare(&schema, Some(&keyspace), &text, None, &meter)?.plan
+        else {
             return Err(not_an_aggregate());
         };
         let aggregates = plan.aggregates.clone().ok_or_else(not_an_aggregate)?;
@@ -217,6 +229,8 @@ impl Step {
                 RowSelection::Filter(filter) => Some(Arc::clone(filter)),
                 RowSelection::All | RowSelection::Listed(_) => None,
             },
+            // The coordinator delegates only cheap filters.
+            filter_cost: FilterCost::default(),
             terms: BoundTerms { values },
             masks: masks.transpose()?,
             now,
@@ -251,7 +265,7 @@ impl Partial {
         if !reader.is_empty() {
             return Err(malformed(reader.error("the end of a partial aggregate")));
         }
-        Ok(Partial { groups, checkpoint, stats })
+        Ok(Partial { groups, checkpoint, stats, _memory: None })
     }
 }
 
@@ -288,6 +302,8 @@ struct StepTask {
     aggregator: Aggregator,
     pages: InternalPages,
     pause_at: Option<Duration>,
+    /// Covers the groups.
+    memory: MemoryPermit,
 }
 
 impl ReadTask<()> for Box<StepTask> {
@@ -302,10 +318,21 @@ impl ReadTask<()> for Box<StepTask> {
         (): &mut (),
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>> {
-        let StepTask { step, read, aggregator, pages, pause_at } = &mut **self;
-        let mut status = read.try_read(coordinator, aggregator, budget);
+        let StepTask { step, read, aggregator, pages, pause_at, memory } = &mut **self;
+        let weight = step.query.plan.row_weight + step.query.filter_cost.weight();
+        aggregator.meter = context.meter();
+        let mut status =
+            budget.with_weight(weight, |budget| read.try_read(coordinator, aggregator, budget));
         if status.is_err() && coordinator.fail_over(context, read, step.read_params())? {
-            status = read.try_read(coordinator, aggregator, budget);
+            status =
+                budget.with_weight(weight, |budget| read.try_read(coordinator, aggregator, budget));
+        }
+        aggregator.meter = Meter::default();
+        let group_bytes = aggregator.groups.bytes();
+        if group_bytes > UNRESERVED_BYTES && !memory.try_grow(group_bytes) {
+            // The coordinator merges what there is, and fails the query if that does not fit.
+            memory.force_grow(group_bytes);
+            aggregator.rows_max = 0;
         }
         let status = aggregator.failure.take().map_or(status, Err)?;
         if let Poll::Ready(ReadStatus::TombstoneLimit) = status {
@@ -329,7 +356,9 @@ pub fn register_verbs(services: &Arc<Services>, verbs: &VerbRegistry) {
     // The services own internode messaging, which owns the handler.
     let (services, clock) = (Arc::downgrade(services), Arc::clone(&services.clock));
     verbs.register(Verb::Aggregate, move |from, message, _| {
-        let context = helenus_replica::request_context(from, &message, &*clock);
+        let mut context = helenus_replica::request_context(from, &message, &*clock);
+        // A step that exceeds its allowance fails, and its coordinator runs it instead.
+        context.class = WorkClass::Inline;
         let services = Weak::clone(&services);
         HandlerOutcome::Pending(Box::pin(async move {
             match respond(services, &context, &message.payload).await {
@@ -355,7 +384,7 @@ async fn respond(
     let response = runtime.timeout(timeout, async {
         let step = Step::decode(&services, payload, timeout).await?;
         let (partial, position) = step.run(&services, context, true).await?;
-        let payload = workers.compute().run(move || partial.encode()).await;
+        let payload = workers.compute().run_for(context.origin, move || partial.encode()).await;
         Ok((payload.map_err(|error| Error::overloaded(error.to_string()))??, position))
     });
     response.await.unwrap_or_else(|| Err(Error::server("the step has timed out")))

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::slice;
 
 use cql_lite::ast;
-use cql_lite::types::CqlType;
 use cql_lite::types::functions::arithmetic::NEGATE;
 use cql_lite::types::text::{accepts_constant, encode_constant};
+use cql_lite::types::{CqlType, cost};
 use cql_lite::wire::ColumnSpec;
+use helenus_platform::meter::Meter;
 
 use crate::{function, type_name};
 use helenus_common::error::{Error, Result};
@@ -15,6 +16,30 @@ use helenus_schema::{Column, ColumnKind, Schema, Table};
 
 use super::Term;
 use super::evaluate::serialize_components;
+
+/// The cost of planning one term, selector or column, in nanoseconds.
+const NODE_COST: usize = 300;
+/// The memory of a planned term, selector or column, apart from its type and name.
+const NODE_BYTES: usize = 256;
+/// The memory of the copies that a plan holds of each component of a type.
+const TYPE_COMPONENT_BYTES: usize = 96;
+
+/// The size of a statement's terms, from which the cost of evaluating them is estimated.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct TermSize {
+    /// The total length of the literals.
+    literal_bytes: usize,
+    /// The calls whose results have no fixed length.
+    pub(crate) growing_calls: u32,
+}
+
+impl TermSize {
+    /// Returns a generous estimate of the cost of evaluating the terms, in nanoseconds.
+    pub(crate) fn evaluation_cost(&self, bound_bytes: usize) -> usize {
+        let input_cost = 32 * (64 + self.literal_bytes + bound_bytes);
+        input_cost.saturating_mul(4_usize.saturating_pow(self.growing_calls))
+    }
+}
 
 /// The target of a term's value: a column, or a pseudo-column such as `[limit]`.
 #[derive(Debug, Clone)]
@@ -82,16 +107,61 @@ pub(crate) struct TermCompiler<'a> {
     pub(crate) table: &'a str,
     /// The bind markers compiled so far.
     pub(crate) markers: Markers,
+    /// Bounds the planning.
+    pub(crate) meter: &'a Meter,
+    /// The terms compiled so far.
+    pub(crate) size: TermSize,
 }
 
 impl<'a> TermCompiler<'a> {
     /// Creates a compiler for a statement on this table.
-    pub(crate) fn new(schema: &'a Schema, keyspace: &'a str, table: &'a str) -> TermCompiler<'a> {
-        TermCompiler { schema, keyspace, table, markers: Markers::default() }
+    pub(crate) fn new(
+        schema: &'a Schema,
+        keyspace: &'a str,
+        table: &'a str,
+        meter: &'a Meter,
+    ) -> TermCompiler<'a> {
+        let markers = Markers::default();
+        TermCompiler { schema, keyspace, table, markers, meter, size: TermSize::default() }
+    }
+
+    /// Charges for a part of the plan that holds `name` and a value of type `ty`.
+    pub(crate) fn charge_node(&self, name: &str, ty: &CqlType) -> Result<()> {
+        self.meter.charge(NODE_COST)?;
+        self.meter
+            .allocate(NODE_BYTES + 2 * (name.len() + self.keyspace.len() + self.table.len()))?;
+        self.charge_type(ty)
+    }
+
+    /// Charges for copying and printing `ty`, which may have thousands of components.
+    pub(crate) fn charge_type(&self, ty: &CqlType) -> Result<()> {
+        let nested_components = cost::component_count(ty) - 1;
+        self.meter.charge(nested_components * NODE_COST / 4)?;
+        Ok(self.meter.allocate(nested_components * TYPE_COMPONENT_BYTES)?)
+    }
+
+    /// Resolves the type of a type hint.
+    pub(crate) fn resolve_type(&self, name: &ast::TypeName) -> Result<CqlType> {
+        let ty = type_name::resolve(self.schema, self.keyspace, name)?;
+        self.charge_type(&ty)?;
+        Ok(ty)
     }
 
     /// Compiles a term for a receiver.
     pub(crate) fn compile(&mut self, term: &ast::Term, receiver: &Receiver) -> Result<Term> {
+        let mark = self.meter.allocated();
+        self.charge_node(&receiver.name, &receiver.ty)?;
+        let compiled = self.compile_term(term, receiver)?;
+        // Of a constant, the plan retains only the value.
+        if let Term::Constant(value) = &compiled {
+            self.meter.release_to(mark);
+            let bytes = value.as_ref().map_or(0, |value| value.len());
+            self.meter.allocate(size_of::<Term>() + bytes)?;
+        }
+        Ok(compiled)
+    }
+
+    fn compile_term(&mut self, term: &ast::Term, receiver: &Receiver) -> Result<Term> {
         match term {
             ast::Term::Null(_) => Ok(Term::Constant(None)),
             ast::Term::Marker(marker) => Ok(self.compile_marker(marker, receiver)),
@@ -153,6 +223,11 @@ impl<'a> TermCompiler<'a> {
         }
         if *ty == CqlType::Timestamp && compile_literal.text.eq_ignore_ascii_case("now") {
             return self.compile_call("current_timestamp", &[], receiver);
+        }
+        let length = compile_literal.text.len();
+        self.size.literal_bytes += length;
+        if matches!(ty, CqlType::Varint | CqlType::Decimal) {
+            self.meter.charge(cost::arithmetic(length))?;
         }
         let bytes = encode_constant(compile_literal.kind, &compile_literal.text, ty)?;
         Ok(Term::Constant(Some(bytes.into())))
@@ -314,6 +389,8 @@ impl<'a> TermCompiler<'a> {
                 receiver.name, receiver.ty
             )));
         };
+        // Fields are matched by linear searches.
+        self.meter.charge(4 * udt.fields.len() * literal.fields.len())?;
         let mut components = Vec::with_capacity(udt.fields.len());
         for (name, ty) in &udt.fields {
             let entry = literal.fields.iter().rfind(|(field, _)| field.as_str() == name);
@@ -343,7 +420,7 @@ impl<'a> TermCompiler<'a> {
     }
 
     fn compile_type_hint(&mut self, hint: &ast::TypeHint, receiver: &Receiver) -> Result<Term> {
-        let hinted_type = type_name::resolve(self.schema, self.keyspace, &hint.type_name)?;
+        let hinted_type = self.resolve_type(&hint.type_name)?;
         if !self.is_assignable(&hint.term, &hinted_type) {
             return Err(Error::invalid(format!(
                 "Cannot cast value {} to type {}",

@@ -1,13 +1,15 @@
 //! Evaluates terms at execution time.
 
 use std::borrow::Cow;
-use std::cell::{Cell, OnceCell};
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 
 use cql_lite::types::normalize::normalize;
 use cql_lite::types::text::json::{Json, from_json, key_to_identifier, parse_json};
 use cql_lite::types::validate::validate;
-use cql_lite::types::{CqlType, serialization};
+use cql_lite::types::{CqlType, cost, serialization};
 use cql_lite::wire::BoundValue;
+use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 use helenus_storage::model::PartitionKey;
 
@@ -28,14 +30,10 @@ pub(crate) struct Environment<'a> {
     /// as `uuid()` yield a different one each time.
     pub(crate) partition_key: Option<&'a PartitionKey>,
     /// The lazily parsed `INSERT JSON` object, by column name.
-    json: OnceCell<Vec<(String, Json)>>,
-    /// Total size of the function results so far.
-    computed_bytes: Cell<usize>,
+    json: OnceCell<BTreeMap<String, Json>>,
+    /// Bounds the request.
+    pub(crate) meter: &'a Meter,
 }
-
-/// Maximum total size of function results. Nested calls such as `to_json` can grow the result of a
-/// short statement exponentially.
-const COMPUTED_BYTES_MAX: usize = 128 << 20;
 
 impl<'a> Environment<'a> {
     /// Creates an environment. `now` is in microseconds since the Unix epoch.
@@ -43,15 +41,9 @@ impl<'a> Environment<'a> {
         bindings: &'a Bindings<'a>,
         now: i64,
         random: &'a dyn Random,
+        meter: &'a Meter,
     ) -> Environment<'a> {
-        Environment {
-            bindings,
-            now,
-            random,
-            partition_key: None,
-            json: OnceCell::new(),
-            computed_bytes: Cell::new(0),
-        }
+        Environment { bindings, now, random, partition_key: None, json: OnceCell::new(), meter }
     }
 }
 
@@ -123,6 +115,7 @@ impl Term {
                 BoundValue::Null => Ok(TermValue::Null),
                 BoundValue::Unset => Ok(TermValue::Unset),
                 BoundValue::Bytes(bytes) => {
+                    environment.meter.charge(cost::scan(ty, bytes.len()))?;
                     validate(ty, bytes)?;
                     Ok(TermValue::Bytes(normalize(ty, bytes)?))
                 }
@@ -132,6 +125,7 @@ impl Term {
             }
             Term::Retyped { term, ty } => match term.evaluate(environment)? {
                 TermValue::Bytes(bytes) => {
+                    environment.meter.charge(cost::scan(ty, bytes.len()))?;
                     validate(ty, &bytes)?;
                     Ok(TermValue::Bytes(normalize(ty, &bytes)?).into_owned())
                 }
@@ -152,16 +146,8 @@ impl Term {
                     });
                 }
                 let values: Vec<Option<&[u8]>> = arguments.iter().map(TermValue::bytes).collect();
-                let result = call.function.call(&values, environment.now, environment.random)?;
-                environment
-                    .computed_bytes
-                    .update(|bytes| bytes + result.as_ref().map_or(0, Vec::len));
-                if environment.computed_bytes.get() > COMPUTED_BYTES_MAX {
-                    return Err(Error::invalid(format!(
-                        "The function results of this statement exceed {COMPUTED_BYTES_MAX} \
-                         bytes; compute the values in the client"
-                    )));
-                }
+                let Environment { now, random, meter, .. } = *environment;
+                let result = call.function.call(&values, now, random, meter)?;
                 Ok(result.map_or(TermValue::Null, |bytes| TermValue::Bytes(Cow::Owned(bytes))))
             }
         }
@@ -177,8 +163,7 @@ fn json_value(column: &JsonColumn, environment: &Environment<'_>) -> Result<Term
             environment.json.get_or_init(|| parsed)
         }
     };
-    let entry = values.iter().rev().find(|(name, _)| *name == column.name);
-    let Some((_, json)) = entry else {
+    let Some(json) = values.get(&column.name) else {
         return Ok(if column.default_unset { TermValue::Unset } else { TermValue::Null });
     };
     match from_json(&column.ty, json) {
@@ -191,11 +176,15 @@ fn json_value(column: &JsonColumn, environment: &Environment<'_>) -> Result<Term
     }
 }
 
-fn json_object(source: &JsonSource, environment: &Environment<'_>) -> Result<Vec<(String, Json)>> {
+fn json_object(
+    source: &JsonSource,
+    environment: &Environment<'_>,
+) -> Result<BTreeMap<String, Json>> {
     let text = source.term.evaluate(environment)?;
     let Some(bytes) = text.bytes() else {
         return Err(Error::invalid("Got null for INSERT JSON values"));
     };
+    cost::charge_json(environment.meter, bytes, source.type_components)?;
     let text = String::from_utf8_lossy(bytes);
     let decode_error = |reason: &str| {
         Error::invalid(format!(
@@ -207,7 +196,7 @@ fn json_object(source: &JsonSource, environment: &Environment<'_>) -> Result<Vec
         Json::Null => return Err(Error::invalid("Got null for INSERT JSON values")),
         _ => return Err(decode_error(&text)),
     };
-    let mut values = Vec::with_capacity(entries.len());
+    let mut values = BTreeMap::new();
     for (key, value) in entries {
         let name = key_to_identifier(&key);
         if !source.columns.contains(&name) {
@@ -215,7 +204,7 @@ fn json_object(source: &JsonSource, environment: &Environment<'_>) -> Result<Vec
                 "JSON values map contains unrecognized column: {name}"
             )));
         }
-        values.push((name, value));
+        values.insert(name, value);
     }
     Ok(values)
 }
@@ -236,7 +225,19 @@ fn evaluate_composite<'a>(
         }
     }
     let values: Vec<Option<&[u8]>> = values.iter().map(TermValue::bytes).collect();
+    charge_composite(ty, &values, environment.meter)?;
     Ok(TermValue::Bytes(Cow::Owned(serialize_components(ty, &values)?)))
+}
+
+/// Charges for serializing a composite value, whose components may all be the same large value.
+pub(crate) fn charge_composite(
+    ty: &CqlType,
+    components: &[Option<&[u8]>],
+    meter: &Meter,
+) -> Result<()> {
+    let bytes: usize = components.iter().map(|value| 4 + value.map_or(0, <[u8]>::len)).sum();
+    meter.allocate(2 * bytes)?;
+    Ok(meter.charge(cost::scan(ty, bytes))?)
 }
 
 fn unset_component_error(ty: &CqlType, index: usize) -> Error {

@@ -7,14 +7,15 @@ mod assign;
 mod compile;
 mod evaluate;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
 
 use super::function::Call;
 
-pub(crate) use compile::{Markers, Receiver, TermCompiler};
-pub(crate) use evaluate::{Environment, TermValue, serialize_components};
+pub(crate) use compile::{Markers, Receiver, TermCompiler, TermSize};
+pub(crate) use evaluate::{Environment, TermValue, charge_composite, serialize_components};
 
 /// A compiled term.
 #[derive(Debug, Clone)]
@@ -68,7 +69,9 @@ pub(crate) struct JsonSource {
     /// The JSON text.
     pub(crate) term: Term,
     /// The table's column names. The object may not contain other keys.
-    pub(crate) columns: Vec<String>,
+    pub(crate) columns: BTreeSet<String>,
+    /// The number of components of the largest column type.
+    pub(crate) type_components: usize,
 }
 
 impl Term {

@@ -180,7 +180,7 @@ impl TestNode {
             clock: shared_clock.clone(),
             random: random.clone(),
             runtime: Arc::new(runtime.clone()),
-            workers: Arc::new(Workers::new(&runtime, 1, 16)),
+            workers: Arc::new(Workers::new(&runtime, shared_clock.clone(), 1, 16)),
             timestamps: timestamps.clone(),
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             address: ([127, 0, 0, 1], 7000).into(),
@@ -205,6 +205,7 @@ impl TestNode {
             internal_clients: Default::default(),
             auth: Default::default(),
             data_center: "datacenter1".to_owned(),
+            memory: helenus_platform::memory::MemoryPool::new(256 << 20),
             page_bytes_max: 1 << 20,
             guardrails: Guardrails::new(limits),
             aggregate_metrics: crate::AggregateMetrics::new(&Default::default()),
@@ -229,7 +230,7 @@ impl TestNode {
     pub(super) fn prepare(&self, cql: &str) -> Result<Arc<Prepared>> {
         let keyspace = self.keyspace.lock().clone();
         let schema = self.services.metadata.schema();
-        prepare(&schema, keyspace.as_deref(), cql, None).map(Arc::new)
+        prepare(&schema, keyspace.as_deref(), cql, None, &Default::default()).map(Arc::new)
     }
 
     pub(super) fn run(&self, cql: &str) -> Result<QueryResult> {
@@ -278,6 +279,7 @@ impl TestNode {
             services,
             schema: &schema,
             context: &context,
+            meter: &context.meter(),
             identity: &helenus_common::identity::Identity::Anonymous,
             options,
             keyspace: keyspace.as_deref(),

@@ -64,12 +64,12 @@ fn repeated_operands_and_list_reads_are_bounded() {
         ))
     };
     select(3).unwrap();
-    assert!(select(200).unwrap_err().message.contains("operands"));
+    assert!(select(200).unwrap_err().message.starts_with("The statement needs"));
     let aggregates = format!("SELECT {} FROM t", vec!["max(l)"; 200].join(", "));
-    assert!(node.run(&aggregates).unwrap_err().message.contains("operands"));
+    assert!(node.run(&aggregates).unwrap_err().message.contains("memory"));
     let nested_to_json = format!("{}(text)'a'{}", "to_json(".repeat(22), ")".repeat(22));
-    let terms = format!("UPDATE t SET l = [{}] WHERE k = 1", vec![nested_to_json; 24].join(", "));
-    assert!(node.run(&terms).unwrap_err().message.contains("function results"));
+    let terms = format!("UPDATE t SET l = [{}] WHERE k = 1", vec![nested_to_json; 48].join(", "));
+    assert!(node.run(&terms).unwrap_err().message.starts_with("The statement needs"));
 }
 
 /// Not a recorded conformance case, because Cassandra's results depend on hash order (see

@@ -302,6 +302,20 @@ impl BoundFilter {
         BoundFilter { predicates, lookups, nearest }
     }
 
+    /// Returns the number of comparisons that testing one value of each column can take.
+    pub fn comparisons(&self) -> usize {
+        let comparisons = |predicate: &Predicate| match &predicate.condition {
+            Condition::In(operands) => operands.len(),
+            _ => 1,
+        };
+        self.predicates.iter().map(comparisons).sum()
+    }
+
+    /// Returns the number of predicates, each of which may search the whole row.
+    pub fn predicate_count(&self) -> usize {
+        self.predicates.len()
+    }
+
     fn matches(&self, row: IndexedRow<'_>, partition_level: bool) -> Result<bool> {
         for predicate in &self.predicates {
             if predicate.reader.is_partition_level() == partition_level

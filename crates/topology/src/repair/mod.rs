@@ -213,6 +213,7 @@ impl RepairService {
         let state_file = RepairStateFile::open(context.disk, &config.data_dir)?;
         let pool = BlockingPool::new(
             runtime.as_ref(),
+            coordinator.clock.clone(),
             "helenus-repair",
             SCAN_THREADS,
             SCAN_QUEUE_CAPACITY,

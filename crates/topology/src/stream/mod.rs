@@ -64,8 +64,13 @@ impl StreamService {
         bytes_per_second: u64,
         registry: &Registry,
     ) -> Arc<StreamService> {
-        let workers =
-            BlockingPool::new(&*runtime, "helenus-sstable", WORKER_THREADS, WORKER_QUEUE_CAPACITY);
+        let workers = BlockingPool::new(
+            &*runtime,
+            coordinator.clock.clone(),
+            "helenus-sstable",
+            WORKER_THREADS,
+            WORKER_QUEUE_CAPACITY,
+        );
         let workers = Arc::new(workers);
         let context = Arc::new(TopologyContext::new(coordinator, runtime.clone()));
         let sender = StreamSender::new(context.clone(), runtime.clone(), workers.clone(), registry);

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use cql_lite::wire::{DetachedResponse, ErrorBody, ProtocolVersion};
 use helenus_platform::runtime::BoxFuture;
 
+use super::expensive::SavedRequest;
 use crate::handler::DeferredResponse;
 use crate::memory::{ConnectionReservation, ResponseMemory, overloaded_error};
 use crate::metrics::{RequestTiming, ServerMetrics};
@@ -25,6 +26,8 @@ pub(crate) struct DeferredRequest {
     pub(super) memory: Arc<ResponseMemory>,
     /// Memory reserved for the request's own state.
     pub(super) reservation: Option<ConnectionReservation>,
+    /// Present if the request may have to restart as an expensive one.
+    pub(super) saved: Option<SavedRequest>,
     pub(super) future: BoxFuture<'static, DeferredResponse>,
 }
 
@@ -32,6 +35,8 @@ pub(crate) struct DeferredRequest {
 pub(crate) struct CompletedRequest {
     pub(super) response: DeferredResponse,
     pub(super) timing: RequestTiming,
+    /// If present, the response is discarded and this request is dispatched again.
+    pub(super) restart: Option<Box<SavedRequest>>,
 }
 
 impl fmt::Debug for DeferredRequest {
@@ -51,8 +56,13 @@ impl Future for DeferredRequest {
             Ok(Poll::Ready(response)) => {
                 debug_assert_eq!(response.stream, stream);
                 self.reservation = None;
+                let mut restart = None;
+                if response.needs_restart {
+                    debug_assert!(self.saved.is_some(), "the handler did not set may_restart");
+                    restart = self.saved.take().map(Box::new);
+                }
                 let response = self.reserve_or_reject(DeferredResponse { stream, ..response });
-                Poll::Ready(CompletedRequest { response, timing: self.timing.clone() })
+                Poll::Ready(CompletedRequest { response, timing: self.timing.clone(), restart })
             }
             Ok(Poll::Pending) => Poll::Pending,
             Err(panic) => {
@@ -60,7 +70,11 @@ impl Future for DeferredRequest {
                 let error = panic_error(panic.as_ref(), self.client, &self.metrics);
                 detached.with_writer(|writer| writer.error(&error));
                 let response = DeferredResponse::new(detached, None);
-                Poll::Ready(CompletedRequest { response, timing: self.timing.clone() })
+                Poll::Ready(CompletedRequest {
+                    response,
+                    timing: self.timing.clone(),
+                    restart: None,
+                })
             }
         }
     }

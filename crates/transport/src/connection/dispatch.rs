@@ -1,25 +1,26 @@
-//! Calls the [`Handler`](crate::Handler) for one request, on the connection's task or in an
-//! offloaded batch.
+//! Calls the [`Handler`](crate::Handler) for one request, on the connection's task, in an
+//! offloaded batch or on a worker.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use cql_lite::wire::{ErrorBody, Request, RequestBody, ResponseWriter};
+use cql_lite::wire::{ErrorBody, Opcode, Request, RequestBody, ResponseWriter, decode_request};
 use helenus_platform::budget::Budget;
-use helenus_telemetry::TraceParent;
+use helenus_platform::meter::WorkClass;
+use helenus_telemetry::{OperationType, RequestObservation, RequestTables, TraceParent};
 
 use super::Services;
 use super::deferred::{DeferredRequest, panic_error};
+use super::expensive::SavedRequest;
 use crate::handler::{Client, ConnectionContext, HandlerOutcome, Position};
 use crate::memory::{BASE_BYTES, ConnectionReservation, ResponseMemory};
 use crate::metrics::{RequestKind, RequestTiming};
 
-/// Estimated memory that a deferred request retains per frame byte. Bound values are stored as they
-/// are, while literals expand into terms. Small requests are not tracked.
-const RETAINED_PER_BOUND_BYTE: usize = 2;
-const RETAINED_PER_TEXT_BYTE: usize = 8;
+/// Estimated memory that a deferred request retains per frame byte. The handler accounts for what
+/// the request expands to. Small requests are not tracked.
+const RETAINED_PER_FRAME_BYTE: usize = 3;
 const UNTRACKED_REQUEST_BYTES: usize = 4 << 10;
 
 /// A request that has passed admission control, without its body.
@@ -27,6 +28,8 @@ const UNTRACKED_REQUEST_BYTES: usize = 4 << 10;
 pub(super) struct AdmittedRequest {
     pub(super) stream: i16,
     pub(super) kind: RequestKind,
+    pub(super) flags: u8,
+    pub(super) opcode: Opcode,
     pub(super) body_bytes: usize,
     pub(super) started_at: Duration,
 }
@@ -36,6 +39,8 @@ pub(super) struct AdmittedRequest {
 pub(super) enum Dispatched {
     Responded(WrittenResponse),
     Deferred(DeferredRequest),
+    /// The request has had no effect and must run on a worker.
+    Expensive(Box<SavedRequest>),
 }
 
 /// Describes a response frame that has been written to a buffer.
@@ -52,20 +57,58 @@ pub(super) struct Dispatcher<'a> {
     pub(super) services: &'a Services,
     pub(super) client: &'a Client,
     pub(super) memory: &'a Arc<ResponseMemory>,
+    pub(super) class: WorkClass,
 }
 
 impl Dispatcher<'_> {
+    /// Like [`Self::dispatch`], for a copy of a body that the connection has already decoded once.
+    pub(super) fn dispatch_saved(
+        &self,
+        request: AdmittedRequest,
+        bytes: &[u8],
+        budget: &mut Budget,
+        output: &mut BytesMut,
+    ) -> Dispatched {
+        #[expect(clippy::expect_used, reason = "decoding is deterministic")]
+        let body = decode_request(self.client.version, request.flags, request.opcode, bytes)
+            .expect("the connection has decoded this request");
+        self.dispatch(request, bytes, &body, budget, output)
+    }
+
+    /// Responds with `error` without executing the request.
+    pub(super) fn reject(
+        &self,
+        request: AdmittedRequest,
+        error: &ErrorBody,
+        output: &mut BytesMut,
+    ) -> Dispatched {
+        let AdmittedRequest { stream, kind, started_at, .. } = request;
+        let mut out = ResponseWriter::new(output, self.client.version, stream);
+        out.error(error);
+        out.finish();
+        let timing = RequestTiming {
+            kind,
+            operation_type: OperationType::default(),
+            tables: RequestTables::None,
+            observation: RequestObservation::default(),
+            started_at,
+        };
+        Dispatched::Responded(WrittenResponse { stream, hold_until: None, keyspace: None, timing })
+    }
+
     /// Executes a request and appends its response to `output`, unless it is deferred. A panic
-    /// becomes an error response.
+    /// becomes an error response. `body` is the decoded form of `bytes`.
     #[inline]
     pub(super) fn dispatch(
         &self,
-        AdmittedRequest { stream, kind, body_bytes, started_at }: AdmittedRequest,
+        request: AdmittedRequest,
+        bytes: &[u8],
         body: &RequestBody<'_>,
         budget: &mut Budget,
         output: &mut BytesMut,
     ) -> Dispatched {
-        let Dispatcher { services, client, memory } = *self;
+        let AdmittedRequest { stream, kind, started_at, .. } = request;
+        let Dispatcher { services, client, memory, class } = *self;
         let handler = &*services.handler;
         let mut out = ResponseWriter::new(output, client.version, stream);
         let trace_parent = body.custom_payload.as_ref().and_then(|payload| {
@@ -76,6 +119,7 @@ impl Dispatcher<'_> {
             tracing: body.tracing,
             trace_parent: trace_parent.as_ref(),
             memory: Some(memory),
+            class,
             ..ConnectionContext::new(client, budget)
         };
         let outcome = catch_unwind(AssertUnwindSafe(|| match &body.request {
@@ -89,6 +133,13 @@ impl Dispatcher<'_> {
             | Request::Register(_)
             | Request::AuthResponse(_) => HandlerOutcome::RESPONDED,
         }));
+        if context.needs_restart {
+            debug_assert_eq!(class, WorkClass::Inline, "only inline requests have an allowance");
+            out.discard();
+            let is_read = handler.is_read(client, &body.request);
+            return Dispatched::Expensive(Box::new(self.save(request, bytes, is_read)));
+        }
+        let may_restart = context.may_restart && class == WorkClass::Inline;
         let timing = RequestTiming {
             kind,
             operation_type: context.operation_type,
@@ -112,7 +163,8 @@ impl Dispatcher<'_> {
                     timing,
                     metrics: services.metrics.clone(),
                     memory: memory.clone(),
-                    reservation: self.reserve_request(body, body_bytes),
+                    reservation: self.reserve_request(bytes.len()),
+                    saved: may_restart.then(|| self.save(request, bytes, true)),
                     future,
                 });
             }
@@ -125,21 +177,19 @@ impl Dispatcher<'_> {
         Dispatched::Responded(WrittenResponse { stream, hold_until, keyspace, timing })
     }
 
+    fn save(&self, request: AdmittedRequest, bytes: &[u8], is_read: bool) -> SavedRequest {
+        let keyspace = self.client.keyspace.clone();
+        SavedRequest { request, body: bytes.to_vec(), keyspace, is_read }
+    }
+
     /// Reserves the memory that a deferred request retains. The request has already started, so
     /// this never fails; instead, connections stop reading large requests while memory is low.
-    fn reserve_request(
-        &self,
-        body: &RequestBody<'_>,
-        body_bytes: usize,
-    ) -> Option<ConnectionReservation> {
-        let factor = match body.request {
-            Request::Execute(_) => RETAINED_PER_BOUND_BYTE,
-            _ => RETAINED_PER_TEXT_BYTE,
-        };
-        (body_bytes > UNTRACKED_REQUEST_BYTES).then(|| {
-            let mut reservation = ConnectionReservation::new(&self.services.memory);
-            reservation.force_grow(BASE_BYTES.saturating_add(body_bytes.saturating_mul(factor)));
-            reservation
-        })
+    fn reserve_request(&self, body_bytes: usize) -> Option<ConnectionReservation> {
+        if body_bytes <= UNTRACKED_REQUEST_BYTES {
+            return None;
+        }
+        let mut reservation = ConnectionReservation::new(&self.services.memory);
+        reservation.force_grow(BASE_BYTES + body_bytes * RETAINED_PER_FRAME_BYTE);
+        Some(reservation)
     }
 }

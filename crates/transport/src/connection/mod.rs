@@ -2,7 +2,7 @@
 //!
 //! Bytes enter through [`Connection::input`], are processed by [`Connection::run_turn`] and leave
 //! through [`Connection::output`]. Requests start in order, except for the reads of a saturated
-//! connection (`offload.rs`). A response is sent:
+//! connection (`offload.rs`) and expensive reads (`expensive.rs`). A response is sent:
 //! - immediately, after the responses that are already ready,
 //! - when the commit log watermark reaches its position (held in `output.rs`), or
 //! - when its deferred request completes ([`Connection::complete`]).
@@ -17,6 +17,7 @@
 mod backlog;
 mod deferred;
 mod dispatch;
+mod expensive;
 mod handshake;
 mod input;
 mod login;
@@ -41,10 +42,12 @@ use cql_lite::wire::{
 use helenus_platform::budget::Budget;
 use helenus_platform::clock::Clock;
 use helenus_platform::memory::MemoryPool;
+use helenus_platform::meter::WorkClass;
 use helenus_platform::signal::WaiterSlot;
 use helenus_telemetry::TableRecorder;
 
 pub(super) use deferred::{CompletedRequest, DeferredRequest};
+pub(super) use expensive::ExpensiveRequest;
 pub use handshake::CQL_VERSION;
 pub(super) use offload::ReadBatch;
 
@@ -60,6 +63,7 @@ use crate::metadata_refresh::MetadataRefresh;
 use crate::metrics::{RequestKind, RequestTiming, ServerMetrics};
 use backlog::Backlog;
 use dispatch::{AdmittedRequest, Dispatched, Dispatcher, WrittenResponse};
+use expensive::ExpensiveQueue;
 use input::{Decoded, Framing, Input};
 use login::{LOGIN_FRAME_BYTES_MAX, Login};
 use offload::Offload;
@@ -68,6 +72,9 @@ use shedding::{ConcurrencyLimit, LoadShedder};
 
 /// Fixed budget cost of every request.
 const REQUEST_WORK_UNITS: u64 = 16;
+
+/// The time after which a turn ends, even if it has work units left.
+pub(super) const TURN_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// All connections share the queue delay histogram, so recording every request would contend.
 const QUEUE_DELAY_SAMPLE_INTERVAL: u8 = 16;
@@ -160,6 +167,7 @@ pub struct Connection {
     /// Buffered input behind the current request.
     pipelined_bytes: usize,
     offload: Offload,
+    expensive: ExpensiveQueue,
     backlog: Backlog,
     shedder: LoadShedder,
     /// Wraps around. Selects the statements whose queue delay is recorded.
@@ -171,6 +179,7 @@ pub struct Connection {
     new_deferred: Vec<DeferredRequest>,
     /// The time at which the current request started.
     now: Duration,
+    turn_started_at: Duration,
     /// No requests are accepted before this time while memory is low.
     backoff_until: Duration,
     subscription: Option<(Subscription, Vec<EventKind>)>,
@@ -234,12 +243,14 @@ impl Connection {
             scratch: Vec::new(),
             pipelined_bytes: 0,
             offload: Offload::default(),
+            expensive: ExpensiveQueue::default(),
             backlog: Backlog::default(),
             shedder: LoadShedder::default(),
             statement_count: 0,
             deferred_count: 0,
             new_deferred: Vec::new(),
             now: Duration::ZERO,
+            turn_started_at: Duration::ZERO,
             backoff_until: Duration::ZERO,
             subscription: None,
             watermark_slot: WaiterSlot::default(),
@@ -286,6 +297,7 @@ impl Connection {
     /// Executes buffered requests, up to the limits of one turn.
     pub fn run_turn(&mut self) -> TurnOutcome {
         self.now = self.services.clock.monotonic();
+        self.turn_started_at = self.now;
         self.reserved_read_bytes = 0;
         self.backlog.resume(self.now);
         self.offload.start_turn(self.now);
@@ -323,7 +335,7 @@ impl Connection {
                 inline_requests += 1;
                 budget.spend(REQUEST_WORK_UNITS);
             }
-            if budget.is_exhausted() {
+            if budget.is_exhausted() || self.turn_time() >= TURN_TIME_MAX {
                 break;
             }
         }
@@ -353,6 +365,16 @@ impl Connection {
         self.now
     }
 
+    /// Returns how long the latest turn has run.
+    pub(super) fn turn_time(&self) -> Duration {
+        self.now.saturating_sub(self.turn_started_at)
+    }
+
+    /// Returns whether any request is deferred or running on another thread.
+    pub(super) fn has_requests_in_flight(&self) -> bool {
+        self.deferred_count > 0
+    }
+
     pub(super) fn metrics(&self) -> &ServerMetrics {
         &self.services.metrics
     }
@@ -373,10 +395,14 @@ impl Connection {
     }
 
     /// Accepts the response of a deferred request.
-    pub(super) fn complete(&mut self, CompletedRequest { response, timing }: CompletedRequest) {
+    pub(super) fn complete(&mut self, request: CompletedRequest) {
+        let CompletedRequest { response, timing, restart } = request;
         self.deferred_count = self.deferred_count.saturating_sub(1);
         self.services.metrics.deferred.add(-1);
         self.now = self.services.clock.monotonic();
+        if let Some(saved) = restart {
+            return self.queue_expensive(*saved);
+        }
         let latency = self.now.saturating_sub(timing.started_at);
         self.concurrency.record(&self.services.limits, self.now, latency, self.deferred_count + 1);
         self.update_response_estimate(response.frame.len());
@@ -640,10 +666,16 @@ impl Connection {
                 self.admit(&decoded.request)?;
                 let Some(kind) = RequestKind::from_opcode(opcode) else { return Ok(()) };
                 self.registration.count_request();
-                let (stream, body_bytes) = (header.stream, body.len());
-                let request = AdmittedRequest { stream, kind, body_bytes, started_at: self.now };
-                if !self.try_offload(request, header, opcode, body, &decoded.request) {
-                    self.execute_inline(request, &decoded, budget);
+                let request = AdmittedRequest {
+                    stream: header.stream,
+                    kind,
+                    flags: header.flags,
+                    opcode,
+                    body_bytes: body.len(),
+                    started_at: self.now,
+                };
+                if !self.try_offload(request, header, body, &decoded.request) {
+                    self.execute_inline(request, body, &decoded, budget);
                 } else if self.has_offloaded_backlog(header.frame_bytes()) {
                     *budget = Budget::new(0);
                 }
@@ -720,18 +752,21 @@ impl Connection {
     fn execute_inline(
         &mut self,
         request: AdmittedRequest,
+        bytes: &[u8],
         body: &RequestBody<'_>,
         budget: &mut Budget,
     ) {
         let start = self.output.ready.len();
         let (services, client, memory) = (&self.services, &self.client, &self.response_memory);
-        let dispatcher = Dispatcher { services, client, memory };
-        let result = dispatcher.dispatch(request, body, budget, &mut self.output.ready);
+        let dispatcher = Dispatcher { services, client, memory, class: WorkClass::Inline };
+        let result = dispatcher.dispatch(request, bytes, body, budget, &mut self.output.ready);
         self.now = self.services.clock.monotonic();
-        let (Dispatched::Responded(WrittenResponse { timing, .. })
-        | Dispatched::Deferred(DeferredRequest { timing, .. })) = &result;
-        let elapsed = self.now.saturating_sub(request.started_at);
-        self.offload.record_inline(timing.operation_type, elapsed);
+        if let Dispatched::Responded(WrittenResponse { timing, .. })
+        | Dispatched::Deferred(DeferredRequest { timing, .. }) = &result
+        {
+            let elapsed = self.now.saturating_sub(request.started_at);
+            self.offload.record_inline(timing.operation_type, elapsed);
+        }
         self.accept(start, result);
     }
 
@@ -744,6 +779,7 @@ impl Connection {
                 self.services.metrics.deferred.add(1);
                 self.new_deferred.push(request);
             }
+            Dispatched::Expensive(saved) => self.queue_expensive(*saved),
             Dispatched::Responded(WrittenResponse { stream, hold_until, keyspace, timing }) => {
                 if self.try_reserve_response(start) {
                     return self.finish_response(start, stream, hold_until, keyspace, timing);
@@ -868,6 +904,7 @@ impl Connection {
     fn is_blocked(&self) -> bool {
         self.is_output_full()
             || self.login.is_pending()
+            || self.expensive.blocks_connection()
             || self.is_waiting_for_batches()
             || self.is_at_concurrency_limit()
             || (!self.throws_on_overload && (self.is_at_memory_limit() || self.is_backing_off()))
@@ -1027,6 +1064,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        self.response_memory.client().close();
         self.services.handler.watermark_signal().unregister(&mut self.watermark_slot);
         self.services.memory.freed().unregister(&mut self.memory_slot);
         self.services.metrics.deferred.add(-(self.deferred_count as i64));

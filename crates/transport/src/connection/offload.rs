@@ -13,8 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use cql_lite::wire::{FrameHeader, Opcode, Request, decode_request};
+use cql_lite::wire::{FrameHeader, Request};
 use helenus_platform::budget::Budget;
+use helenus_platform::meter::WorkClass;
 use helenus_telemetry::OperationType;
 
 use super::dispatch::{AdmittedRequest, Dispatched, Dispatcher};
@@ -102,13 +103,6 @@ impl Offload {
     }
 }
 
-#[derive(Debug)]
-struct QueuedRead {
-    request: AdmittedRequest,
-    flags: u8,
-    opcode: Opcode,
-}
-
 /// Reads of one connection that execute together on another task.
 #[derive(Debug)]
 pub(crate) struct ReadBatch {
@@ -117,7 +111,7 @@ pub(crate) struct ReadBatch {
     response_memory: Arc<ResponseMemory>,
     /// Covers `bodies` and `output`.
     reservation: ConnectionReservation,
-    queued: VecDeque<QueuedRead>,
+    queued: VecDeque<AdmittedRequest>,
     /// The uncompressed bodies of `queued`.
     bodies: BytesMut,
     /// The results of the last run, each with the length of its frame in `output`.
@@ -130,21 +124,18 @@ impl ReadBatch {
     /// Executes queued reads without blocking. Pass the batch to [`Connection::complete_batch`].
     pub(crate) fn run(&mut self) {
         let (services, client, memory) = (&self.services, &self.client, &self.response_memory);
-        let dispatcher = Dispatcher { services, client, memory };
+        let dispatcher = Dispatcher { services, client, memory, class: WorkClass::Inline };
         let started_at = services.clock.monotonic();
         self.run_time = Duration::ZERO;
         self.results.reserve(self.queued.len());
         while self.run_time < RUN_TIME_MAX
             && self.output.len() < RUN_OUTPUT_BYTES_MAX
-            && let Some(QueuedRead { request, flags, opcode }) = self.queued.pop_front()
+            && let Some(request) = self.queued.pop_front()
         {
             let body = self.bodies.get(..request.body_bytes).unwrap_or_default();
-            #[expect(clippy::expect_used, reason = "decoding is deterministic")]
-            let body = decode_request(client.version, flags, opcode, body)
-                .expect("the connection has decoded this request");
             let mut budget = Budget::new(services.limits.turn_work_units);
             let start = self.output.len();
-            let result = dispatcher.dispatch(request, &body, &mut budget, &mut self.output);
+            let result = dispatcher.dispatch_saved(request, body, &mut budget, &mut self.output);
             self.results.push((result, self.output.len() - start));
             self.bodies.advance(request.body_bytes);
             self.run_time = services.clock.monotonic().saturating_sub(started_at);
@@ -168,7 +159,6 @@ impl Connection {
         &mut self,
         request: AdmittedRequest,
         header: &FrameHeader,
-        opcode: Opcode,
         body: &[u8],
         decoded: &Request<'_>,
     ) -> bool {
@@ -192,7 +182,7 @@ impl Connection {
             output: BytesMut::new(),
             run_time: Duration::ZERO,
         });
-        batch.queued.push_back(QueuedRead { request, flags: header.flags, opcode });
+        batch.queued.push_back(request);
         batch.bodies.extend_from_slice(body);
         self.offload.total_requests += 1;
         if batch.queued.len() >= batch_requests || batch.bodies.len() >= BATCH_REQUEST_BYTES_MAX {

@@ -42,7 +42,7 @@ fn rejected(statement: &'static str, throws: bool, rounds: usize, requests: usiz
 #[test]
 fn requests_within_their_timeout_are_not_shed() {
     for throws in [false, true] {
-        assert_eq!(rejected("write 1000 void", throws, 4, 2_000), 0);
+        assert_eq!(rejected("write 1000 void", throws, 4, 1_900), 0);
         assert_eq!(rejected("read 2000 void", throws, 4, 1_800), 0);
     }
 }

@@ -6,7 +6,7 @@ mod write;
 
 pub use parser::{DEPTH_MAX, VALUES_MAX, parse_json};
 pub use read::{from_json, key_to_identifier};
-pub use write::{quote, to_json, to_json_with_nan};
+pub use write::{JsonWriter, quote, to_json, to_json_with_nan};
 
 use std::fmt;
 

@@ -1,13 +1,22 @@
 //! Formats serialized values as JSON.
 
+use helenus_platform::meter::Meter;
+
 use crate::types::error::Result;
 use crate::types::value::{Value, decode_result};
-use crate::types::{CqlType, UdtType};
+use crate::types::{CqlType, UdtType, cost, serialization};
 
 use super::super::{
     hex, java_double, java_float, print_date, print_inet, print_time, print_timestamp_json,
     print_uuid,
 };
+
+/// The cost of formatting a value, apart from its length, in nanoseconds.
+const VALUE_COST: usize = 100;
+/// The cost of escaping a byte of text or formatting one of a blob, in nanoseconds.
+const BYTE_COST: usize = 4;
+/// Long strings are converted in pieces of this size, to bound the temporary copies.
+const CHUNK_BYTES: usize = 16 << 10;
 
 /// Formats a serialized value as JSON, like `toJson`. `None` becomes `null`.
 pub fn to_json(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
@@ -28,12 +37,10 @@ enum NonFiniteFormat {
 }
 
 fn print(ty: &CqlType, value: Option<&[u8]>, non_finite: NonFiniteFormat) -> Result<String> {
-    let mut out = String::new();
-    match value {
-        Some(bytes) => write(ty, &decode_result(ty, bytes)?, non_finite, &mut out),
-        None => out.push_str("null"),
-    }
-    Ok(out)
+    let meter = Meter::unlimited();
+    let mut writer = JsonWriter { non_finite, ..JsonWriter::new(&meter) };
+    writer.value(ty, value)?;
+    Ok(writer.finish())
 }
 
 /// Formats `text` as an escaped JSON string.
@@ -63,74 +70,173 @@ fn escape(text: &str) -> String {
     out
 }
 
-fn write(ty: &CqlType, value: &Value, non_finite: NonFiniteFormat, out: &mut String) {
-    match (value, ty.unfrozen()) {
-        (Value::List(elements) | Value::Set(elements), CqlType::List(ty) | CqlType::Set(ty)) => {
-            write_array(elements.iter().map(|element| (&**ty, Some(element))), non_finite, out);
+/// Builds JSON text within the limits of a [`Meter`], in which the text remains allocated.
+///
+/// The text can be far longer than the value, since it names every field of every UDT. Each method
+/// fails if a value is malformed or exceeds a limit.
+pub struct JsonWriter<'a> {
+    out: String,
+    non_finite: NonFiniteFormat,
+    meter: &'a Meter,
+}
+
+impl<'a> JsonWriter<'a> {
+    /// Creates a writer that formats like [`to_json`].
+    pub fn new(meter: &'a Meter) -> JsonWriter<'a> {
+        JsonWriter { out: String::new(), non_finite: NonFiniteFormat::Null, meter }
+    }
+
+    /// Returns the text.
+    pub fn finish(self) -> String {
+        self.out
+    }
+
+    /// Appends `text` unchanged.
+    pub fn raw(&mut self, text: &str) -> Result<()> {
+        let required = self.out.len() + text.len();
+        if required > self.out.capacity() {
+            let capacity = required.max(2 * self.out.capacity()).max(32);
+            self.meter.allocate(capacity - self.out.capacity())?;
+            self.out.reserve_exact(capacity - self.out.len());
         }
-        (Value::Vector(elements), CqlType::Vector(ty, _)) => {
-            write_array(elements.iter().map(|element| (&**ty, Some(element))), non_finite, out);
+        self.out.push_str(text);
+        Ok(())
+    }
+
+    /// Appends `text` as an escaped string.
+    pub fn string(&mut self, mut text: &str) -> Result<()> {
+        self.raw("\"")?;
+        while !text.is_empty() {
+            let (chunk, rest) = text.split_at(text.floor_char_boundary(CHUNK_BYTES));
+            let escaped = escape(chunk);
+            self.meter.charge(BYTE_COST * escaped.len())?;
+            self.raw(&escaped)?;
+            text = rest;
         }
-        (Value::Tuple(components), CqlType::Tuple(types)) => {
-            write_array(types.iter().zip(components.iter().map(Option::as_ref)), non_finite, out);
-        }
-        (Value::Map(entries), CqlType::Map(key, value)) => {
-            out.push('{');
-            for (index, (k, v)) in entries.iter().enumerate() {
-                if index > 0 {
-                    out.push_str(", ");
-                }
-                write_key(key, k, non_finite, out);
-                out.push_str(": ");
-                write(value, v, non_finite, out);
+        self.raw("\"")
+    }
+
+    /// Appends a serialized value. `None` becomes `null`.
+    pub fn value(&mut self, ty: &CqlType, value: Option<&[u8]>) -> Result<()> {
+        self.meter.charge(VALUE_COST)?;
+        let Some(bytes) = value else { return self.raw("null") };
+        let ty = ty.unfrozen();
+        let is_container = matches!(
+            ty,
+            CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..) | CqlType::Vector(..)
+        );
+        // The list of elements takes 16 bytes for each, which takes at least four in the value.
+        let temporary_bytes = if is_container { 4 * bytes.len() } else { bytes.len() };
+        self.meter.allocate(temporary_bytes)?;
+        match ty {
+            CqlType::List(element) | CqlType::Set(element) => {
+                let elements = serialization::nullable_list_elements(bytes)?;
+                self.array(elements.into_iter().map(|value| (&**element, value)))?;
             }
-            out.push('}');
+            CqlType::Vector(element, dimension) => {
+                let elements = serialization::vector_elements(bytes, element, *dimension)?;
+                self.array(elements.into_iter().map(|value| (&**element, Some(value))))?;
+            }
+            CqlType::Tuple(types) => {
+                self.array(types.iter().zip(serialization::tuple_components(bytes, types.len())?))?;
+            }
+            CqlType::Map(key, value) => self.map(key, value, bytes)?,
+            CqlType::Udt(udt) => self.udt(udt, bytes)?,
+            scalar => self.scalar(scalar, bytes)?,
         }
-        (Value::Udt(fields), CqlType::Udt(udt)) => write_udt(udt, fields, non_finite, out),
-        (scalar, _) => write_scalar(scalar, non_finite, out),
+        self.meter.release(temporary_bytes);
+        Ok(())
     }
-}
 
-fn write_array<'a>(
-    elements: impl Iterator<Item = (&'a CqlType, Option<&'a Value>)>,
-    non_finite: NonFiniteFormat,
-    out: &mut String,
-) {
-    out.push('[');
-    for (index, (ty, element)) in elements.enumerate() {
-        if index > 0 {
-            out.push_str(", ");
+    fn array<'v>(
+        &mut self,
+        elements: impl Iterator<Item = (&'v CqlType, Option<&'v [u8]>)>,
+    ) -> Result<()> {
+        self.raw("[")?;
+        for (index, (ty, element)) in elements.enumerate() {
+            if index > 0 {
+                self.raw(", ")?;
+            }
+            self.value(ty, element)?;
         }
-        write_nullable(ty, element, non_finite, out);
+        self.raw("]")
     }
-    out.push(']');
-}
 
-fn write_nullable(
-    ty: &CqlType,
-    value: Option<&Value>,
-    non_finite: NonFiniteFormat,
-    out: &mut String,
-) {
-    match value {
-        Some(value) => write(ty, value, non_finite, out),
-        None => out.push_str("null"),
+    fn map(&mut self, key_type: &CqlType, value_type: &CqlType, bytes: &[u8]) -> Result<()> {
+        let elements = serialization::map_elements(bytes)?.collect_nullable()?;
+        self.raw("{")?;
+        for (index, [key, value]) in elements.as_chunks().0.iter().enumerate() {
+            if index > 0 {
+                self.raw(", ")?;
+            }
+            self.key(key_type, *key)?;
+            self.raw(": ")?;
+            self.value(value_type, *value)?;
+        }
+        self.raw("}")
     }
-}
 
-/// Writes a map key. JSON keys must be strings, so other values are quoted.
-fn write_key(ty: &CqlType, key: &Value, non_finite: NonFiniteFormat, out: &mut String) {
-    let mut text = String::new();
-    write(ty, key, non_finite, &mut text);
-    if text.starts_with('"') {
-        out.push_str(&text);
-    } else if text.contains(r"\\\") && has_nested_map_keys(ty) {
-        // Each level of keys would double the backslashes. These escapes keep their number.
-        out.push('"');
-        out.push_str(&text.replace('\\', r"\u005C").replace('"', r"\u0022"));
-        out.push('"');
-    } else {
-        out.push_str(&quote(&text));
+    /// Appends a map key. JSON keys must be strings, so other values are quoted.
+    fn key(&mut self, ty: &CqlType, key: Option<&[u8]>) -> Result<()> {
+        let mut writer = JsonWriter { out: String::new(), ..*self };
+        writer.value(ty, key)?;
+        let text = writer.finish();
+        if text.starts_with('"') {
+            self.raw(&text)?;
+        } else if text.contains(r"\\\") && has_nested_map_keys(ty) {
+            // Each level of keys would double the backslashes. These escapes keep their number.
+            self.meter.allocate(12 * text.len())?;
+            self.raw("\"")?;
+            self.raw(&text.replace('\\', r"\u005C").replace('"', r"\u0022"))?;
+            self.raw("\"")?;
+            self.meter.release(12 * text.len());
+        } else {
+            self.string(&text)?;
+        }
+        self.meter.release(text.capacity());
+        Ok(())
+    }
+
+    fn udt(&mut self, udt: &UdtType, bytes: &[u8]) -> Result<()> {
+        let values = serialization::udt_fields(bytes, udt)?;
+        self.raw("{")?;
+        for (index, ((name, ty), value)) in udt.fields.iter().zip(values).enumerate() {
+            if index > 0 {
+                self.raw(", ")?;
+            }
+            // A name that is not all lower case keeps its own quotes inside the JSON string.
+            if *name == name.to_lowercase() {
+                self.string(name)?;
+            } else {
+                self.string(&format!("\"{name}\""))?;
+            }
+            self.raw(": ")?;
+            self.value(ty, value)?;
+        }
+        self.raw("}")
+    }
+
+    fn scalar(&mut self, ty: &CqlType, bytes: &[u8]) -> Result<()> {
+        if matches!(ty, CqlType::Varint | CqlType::Decimal) {
+            // A large scale is printed as an exponent.
+            self.meter.charge(cost::arithmetic(cost::digits(&CqlType::Varint, bytes)))?;
+        }
+        match decode_result(ty, bytes)? {
+            Value::Ascii(text) | Value::Text(text) => self.string(&text),
+            Value::Blob(blob) => {
+                self.raw("\"0x")?;
+                for chunk in blob.chunks(CHUNK_BYTES) {
+                    self.meter.charge(2 * BYTE_COST * chunk.len())?;
+                    self.raw(&hex(chunk))?;
+                }
+                self.raw("\"")
+            }
+            value => {
+                let mut text = String::new();
+                write_scalar(&value, self.non_finite, &mut text);
+                self.raw(&text)
+            }
+        }
     }
 }
 
@@ -140,30 +246,8 @@ fn has_nested_map_keys(ty: &CqlType) -> bool {
     ty.any(&|ty| matches!(ty, CqlType::Map(key, _) if key.any(&is_map)))
 }
 
-fn write_udt(
-    udt: &UdtType,
-    fields: &[Option<Value>],
-    non_finite: NonFiniteFormat,
-    out: &mut String,
-) {
-    out.push('{');
-    for (index, ((name, ty), value)) in udt.fields.iter().zip(fields).enumerate() {
-        if index > 0 {
-            out.push_str(", ");
-        }
-        // A name that is not all lower case keeps its own quotes inside the JSON string.
-        let is_lowercase = *name == name.to_lowercase();
-        out.push_str(&if is_lowercase { quote(name) } else { quote(&format!("\"{name}\"")) });
-        out.push_str(": ");
-        write_nullable(ty, value.as_ref(), non_finite, out);
-    }
-    out.push('}');
-}
-
 fn write_scalar(value: &Value, non_finite: NonFiniteFormat, out: &mut String) {
     match value {
-        Value::Ascii(text) | Value::Text(text) => out.push_str(&quote(text)),
-        Value::Blob(bytes) => out.push_str(&format!("\"0x{}\"", hex(bytes))),
         Value::Boolean(value) => out.push_str(&value.to_string()),
         Value::Tinyint(value) => out.push_str(&value.to_string()),
         Value::Smallint(value) => out.push_str(&value.to_string()),

@@ -134,7 +134,7 @@ fn large_request_waits_for_full_reservation() {
 #[test]
 fn deferred_request_memory_is_reserved_until_completion() {
     let mut harness = open(ProtocolVersion::V4, false, tight_limits());
-    harness.query(1, &format!("later{}", " ".repeat(200 * KIB)));
+    harness.query(1, &format!("later{}", " ".repeat(400 * KIB)));
     harness.run();
     harness.connection.release_buffers();
     assert!(harness.connection.services.memory.reserved() > 1024 * KIB);

@@ -1,0 +1,83 @@
+//! Estimates of the CPU time that operations on values take, in nanoseconds, for a [`Meter`].
+
+use helenus_platform::codec::Reader;
+use helenus_platform::meter::{LimitExceeded, Meter};
+
+use super::decimal::NUMBER_DIGITS_MAX;
+use super::text::json::VALUES_MAX;
+use super::{CqlType, serialization};
+
+/// The memory of one parsed JSON value, excluding its text.
+const JSON_VALUE_BYTES: usize = 96;
+
+/// Returns the number of types that `ty` consists of, which is 1 for a native type.
+#[inline]
+pub fn component_count(ty: &CqlType) -> usize {
+    match ty {
+        CqlType::List(inner)
+        | CqlType::Set(inner)
+        | CqlType::Vector(inner, _)
+        | CqlType::Frozen(inner) => 1 + component_count(inner),
+        CqlType::Map(key, value) => 1 + component_count(key) + component_count(value),
+        CqlType::Tuple(types) => 1 + types.iter().map(component_count).sum::<usize>(),
+        CqlType::Udt(udt) => {
+            1 + udt.fields.iter().map(|(_, ty)| component_count(ty)).sum::<usize>()
+        }
+        _ => 1,
+    }
+}
+
+/// Returns the cost of validating or searching a value of `bytes` bytes.
+#[inline]
+pub fn scan(ty: &CqlType, bytes: usize) -> usize {
+    let components = component_count(ty);
+    if components == 1 {
+        return bytes;
+    }
+    // Every tuple or UDT expands to all of its fields, even if it is four bytes long.
+    components + bytes.saturating_mul(8 + components / 8)
+}
+
+/// Returns the cost of formatting or dividing a number of `digits` digits, which is quadratic.
+pub fn arithmetic(digits: usize) -> usize {
+    let digits = digits.min(NUMBER_DIGITS_MAX);
+    300 + digits * digits / 64
+}
+
+/// Returns the number of digits that arithmetic on a `varint` or `decimal` may involve.
+pub fn digits(ty: &CqlType, value: &[u8]) -> usize {
+    let digits = value.len() * 5 / 2;
+    if *ty != CqlType::Decimal {
+        return digits;
+    }
+    let scale = Reader::new(value).i32_be().unwrap_or(0);
+    digits + scale.unsigned_abs() as usize
+}
+
+/// Returns the cost of passing `value` to a function.
+pub(super) fn argument(ty: &CqlType, value: &[u8]) -> usize {
+    match ty.unfrozen() {
+        CqlType::Varint | CqlType::Decimal => arithmetic(digits(ty, value)),
+        CqlType::List(element) | CqlType::Set(element) if **element == CqlType::Decimal => {
+            // A running sum is as long as its longest element.
+            let elements = serialization::nullable_list_elements(value).unwrap_or_default();
+            let longest = elements.iter().flatten().map(|value| digits(element, value)).max();
+            elements.len() * arithmetic(longest.unwrap_or(0))
+        }
+        _ => 2 * scan(ty, value.len()),
+    }
+}
+
+/// Charges for parsing `text` as JSON and encoding it as types of at most `components` components.
+///
+/// # Errors
+///
+/// Fails if that exceeds a limit of `meter`.
+pub fn charge_json(meter: &Meter, text: &[u8], components: usize) -> Result<(), LimitExceeded> {
+    meter.charge(16 * text.len())?;
+    let separators = text.iter().filter(|byte| matches!(byte, b',' | b':' | b'[' | b'{')).count();
+    meter.allocate(2 * text.len() + separators.min(VALUES_MAX) * JSON_VALUE_BYTES)?;
+    // An empty object encodes a null for every field.
+    let objects = text.iter().filter(|byte| matches!(byte, b'[' | b'{')).count();
+    meter.allocate(objects.saturating_mul(4 * components))
+}
