@@ -7,15 +7,17 @@
 //! cargo test --release --test load -- --full --only scan --binary PATH
 //! ```
 //!
-//! Scenarios are `idle`, `active`, `unread`, `storm`, `overload`, `scan` and `crowded`. Each prints
-//! its stats and PASS or FAIL. The small size checks only properties that are independent of
-//! machine speed. The node runs as a separate process on the same machine as the generator, so
-//! timings are comparable only within a run.
+//! Scenarios are `idle`, `active`, `unread`, `storm`, `overload`, `scan`, `crowded` and `hostile`,
+//! whose duration `--seconds` sets. Each prints its stats and PASS or FAIL. The small size checks
+//! only properties that are independent of machine speed. The node runs as a separate process on
+//! the same machine as the generator, so timings are comparable only within a run.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 #![expect(clippy::print_stdout, reason = "the harness prints its results")]
 #![expect(clippy::disallowed_methods, reason = "the load generator bypasses the platform traits")]
 
 mod generator;
+mod hostile;
+mod hostile_statements;
 mod node;
 mod probe;
 
@@ -51,6 +53,7 @@ struct Settings {
     is_full_size: bool,
     only_scenario: Option<String>,
     binary: PathBuf,
+    seconds: Option<f64>,
 }
 
 impl Settings {
@@ -511,13 +514,14 @@ fn main() {
     let settings = Settings {
         is_full_size: arguments.iter().any(|argument| argument == "--full"),
         only_scenario: flag_value("--only"),
+        seconds: flag_value("--seconds").map(|seconds| seconds.parse().unwrap()),
         binary: flag_value("--binary").map_or(env!("CARGO_BIN_EXE_helenus").into(), PathBuf::from),
     };
     // Each connection also uses a file descriptor in this process.
     helenus_platform::open_files::raise_open_file_limit();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let scenarios: [(&str, Scenario); 7] = [
+    let scenarios: [(&str, Scenario); 8] = [
         ("idle", idle_connections),
         ("active", active_connections),
         ("unread", unread_responses),
@@ -525,6 +529,7 @@ fn main() {
         ("overload", overload),
         ("scan", reads_during_scan),
         ("crowded", scan_under_saturation),
+        ("hostile", hostile::hostile_statements),
     ];
     println!("load average {}", load_average());
     let mut report = Report { settings, failed_scenarios: Vec::new() };
