@@ -1,6 +1,8 @@
 //! `helenus cert`: creates a certificate authority (CA), and node and client certificates.
 
+use std::fs::Permissions;
 use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -269,10 +271,10 @@ fn write(path: &Path, text: &str, content: Content) -> Result<(), String> {
         if RealDisk.exists(&temporary)? {
             RealDisk.remove(&temporary)?;
         }
-        let file = match content {
-            Content::Private => RealDisk.create_private(&temporary)?,
-            Content::Public => RealDisk.create(&temporary)?,
-        };
+        let file = RealDisk.create(&temporary)?;
+        if matches!(content, Content::Public) {
+            std::fs::set_permissions(&temporary, Permissions::from_mode(0o644))?;
+        }
         file.write_all_at(0, text.as_bytes())?;
         file.sync_data()?;
         RealDisk.rename(&temporary, path)?;

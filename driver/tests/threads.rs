@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "tests report failure by panicking")]
 #![expect(clippy::disallowed_methods, reason = "inspects the process through /proc")]
 
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 use helenus_driver::blocking::Session;
@@ -42,5 +43,17 @@ fn closing_a_session_releases_threads_and_files() {
         }
         assert_eq!(wait_for_counts(baseline), baseline, "round {round}");
     }
+
+    // A failed open releases everything too, including the lock.
+    let current = dir.join("engine/CURRENT");
+    let original = std::fs::read(&current).unwrap();
+    std::fs::write(&current, "corrupt").unwrap();
+    for path in [&dir, &current] {
+        assert!(Session::open(path).is_err());
+        assert_eq!(wait_for_counts(baseline), baseline);
+    }
+    std::fs::write(&current, original).unwrap();
+    Session::open(&dir).unwrap().close().unwrap();
+    assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o700);
     std::fs::remove_dir_all(dir).unwrap();
 }

@@ -159,7 +159,7 @@ impl Checkpoint {
             self.disk.remove(&temporary)?;
         }
         // Paging states contain primary keys.
-        let file = self.disk.create_private(&temporary)?;
+        let file = self.disk.create(&temporary)?;
         file.write_all_at(0, &bytes)?;
         file.sync_data()?;
         self.disk.rename(&temporary, &self.path)?;

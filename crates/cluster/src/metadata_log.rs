@@ -437,7 +437,7 @@ fn write_atomically(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Re
         }
     }
     // The log holds password hashes.
-    let file = disk.create_private(&temporary).map_err(io_or_disk_full("creating", &temporary))?;
+    let file = disk.create(&temporary).map_err(io_or_disk_full("creating", &temporary))?;
     if let Err(error) = file.write_all_at(0, bytes) {
         // On a full disk, the partial file would hold space needed for more important writes. If
         // removal fails, the next attempt removes it.

@@ -1,6 +1,7 @@
 //! Opening and initializing a data directory. ARCHITECTURE.md describes the sequence.
 
 use std::error::Error as _;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
@@ -59,6 +60,12 @@ pub enum OpenError {
         dir: String,
         /// The operation that failed.
         source: Box<OpenError>,
+    },
+    /// The path, or one of its ancestors, is a file.
+    #[error("cannot use {path} as the data directory: it or a parent is not a directory")]
+    NotADirectory {
+        /// The configured path.
+        path: String,
     },
     /// The directory is neither empty nor a data directory.
     #[error(
@@ -120,8 +127,7 @@ pub(super) fn explain_write_denied(dir: &Path, error: OpenError) -> OpenError {
         OpenError::Engine(engine) => engine.source().and_then(|cause| cause.downcast_ref()),
         _ => None,
     };
-    let write_denied_kinds =
-        [std::io::ErrorKind::PermissionDenied, std::io::ErrorKind::ReadOnlyFilesystem];
+    let write_denied_kinds = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
     if cause.is_some_and(|cause: &std::io::Error| write_denied_kinds.contains(&cause.kind())) {
         let dir = dir.display().to_string();
         return OpenError::NotWritable { dir, source: Box::new(error) };
@@ -170,10 +176,40 @@ pub(super) fn lock_directory(
 ) -> Result<(LockedDirectory, Option<Identity>), OpenError> {
     let started_at = platform.clock.monotonic();
     let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
-    create_dir_durably(disk, dir).map_err(io_error("cannot create", dir))?;
+    if let Err(error) = create_dir_durably(disk, dir) {
+        if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotADirectory) {
+            return Err(OpenError::NotADirectory { path: dir.display().to_string() });
+        }
+        return Err(io_error("cannot create", dir)(error));
+    }
     let lock = disk.lock(&dir.join("LOCK"), "helenus").map_err(OpenError::Locked)?;
     let identity = Identity::load(disk, dir).map_err(OpenError::Identity)?;
+    if identity.is_some() {
+        make_private(disk, dir)?;
+    }
     Ok((LockedDirectory { lock, started_at }, identity))
+}
+
+/// Revokes the access of other users to `dir`. It must be known to be a data directory, so that a
+/// mistyped path does not change the mode of an unrelated one.
+fn make_private(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
+    let Err(error) = disk.make_private(dir) else { return Ok(()) };
+    // The root of a volume often belongs to another user. Its entries can still be private.
+    tracing::warn!(
+        dir = %dir.display(), %error,
+        "cannot make the data directory private, so other users may list it or, if it is writable \
+         for them, delete its files; make the node's user its owner, or use a subdirectory"
+    );
+    for entry in disk.list(dir).map_err(io_error("cannot list", dir))? {
+        let path = dir.join(&entry.name);
+        if let Err(error) = disk.make_private(&path) {
+            tracing::warn!(
+                path = %path.display(), %error,
+                "other users may read this part of the data directory; make the node's user its owner"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Opens the metadata log of an initialized directory.
@@ -207,6 +243,7 @@ pub(super) fn prepare_empty_directory(
         let (path, entry) = (dir.display().to_string(), unexpected_entry.name.clone());
         return Err(OpenError::NotADataDirectory { path, entry });
     }
+    make_private(disk, dir)?;
     if entries.iter().any(|entry| entry.name == INIT_PROGRESS_FILE) {
         let path = dir.join(INIT_PROGRESS_FILE);
         disk.remove(&path).map_err(io_error("cannot remove", &path))?;

@@ -35,14 +35,15 @@ pub struct Entry {
     pub is_dir: bool,
 }
 
-/// A file system.
+/// A file system. If it has permissions, only the owner may access what it creates.
 pub trait Disk: Send + Sync {
     /// Creates a file for reading and writing; it must not exist.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
 
-    /// Like [`Disk::create`], but only the owner may access the file, if the disk has permissions.
-    fn create_private(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        self.create(path)
+    /// Revokes the access of other users to an existing file or directory, if the disk has
+    /// permissions. Fails if `path` belongs to another user or is a shared directory like `/tmp`.
+    fn make_private(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
     }
 
     /// Opens an existing file for reading.

@@ -3,6 +3,7 @@
 //! seeded, deterministic scheduler.
 
 pub mod real;
+mod shutdown;
 #[cfg(feature = "simulation")]
 pub mod simulated;
 
@@ -15,7 +16,10 @@ use futures_util::future::{Either, select};
 
 use crate::fork_join::ForkJoin;
 
-pub use real::{Interrupts, TokioRuntime, block_on, shutdown_signal};
+pub use real::{Interrupts, TokioRuntime, block_on};
+pub use shutdown::{
+    SHUTDOWN_TIMEOUT_DEFAULT, request_shutdown, set_shutdown_timeout, shutdown_signal,
+};
 #[cfg(feature = "simulation")]
 pub use simulated::{SimGroup, SimRuntime, Stalled};
 

@@ -47,7 +47,7 @@ impl RotatingFile {
     ) -> io::Result<RotatingFile> {
         let (number, file) = match file_numbers(&*disk, directory, series)?.pop() {
             Some(number) => (number, disk.open_write(&file_path(directory, series, number))?),
-            None => (1, disk.create_private(&file_path(directory, series, 1))?),
+            None => (1, disk.create(&file_path(directory, series, 1))?),
         };
         disk.sync_dir(directory)?;
         let mut len = file.len()?;
@@ -102,7 +102,7 @@ impl RotatingFile {
     fn rotate(&mut self) -> io::Result<()> {
         self.file.sync_data()?;
         let number = self.number.saturating_add(1);
-        self.file = self.disk.create_private(&file_path(&self.directory, self.series, number))?;
+        self.file = self.disk.create(&file_path(&self.directory, self.series, number))?;
         (self.number, self.len) = (number, 0);
         let numbers = file_numbers(&*self.disk, &self.directory, self.series)?;
         for number in numbers.into_iter().rev().skip(self.files_max) {

@@ -38,7 +38,7 @@ impl DirectoryStore {
         let dir = path.parent().unwrap_or(&self.root);
         self.create_dir(dir).map_err(failed)?;
         // Manifests contain password hashes.
-        let file = self.disk.create_private(temp_path).map_err(failed)?;
+        let file = self.disk.create(temp_path).map_err(failed)?;
         let mut offset = 0;
         while let Some(chunk) = chunks.next().await.transpose()? {
             file.write_all_at(offset, &chunk).map_err(failed)?;

@@ -5,9 +5,11 @@
 //! `None`, so the caller reads the block on a thread that may block.
 #![expect(clippy::disallowed_methods, reason = "this module implements the Disk trait")]
 
-use std::fs::{self, OpenOptions, TryLockError};
+use std::fs::{self, DirBuilder, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,6 +17,10 @@ use super::{Disk, DiskLock, Entry, File, LockError};
 
 /// Maximum number of bytes read from a lock file to identify its holder.
 const LOCK_OWNER_BYTES_MAX: u64 = 256;
+const FILE_MODE: u32 = 0o600;
+const DIRECTORY_MODE: u32 = 0o700;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
+const STICKY_BIT: u32 = 0o1000;
 
 /// A [`Disk`] backed by the operating system.
 #[derive(Debug, Clone, Copy, Default)]
@@ -32,13 +38,26 @@ fn wrap_file(file: io::Result<fs::File>) -> io::Result<Arc<dyn File>> {
     Ok(Arc::new(RealFile(file?)))
 }
 
+fn private_file() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).mode(FILE_MODE);
+    options
+}
+
 impl Disk for RealDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        wrap_file(OpenOptions::new().read(true).write(true).create_new(true).open(path))
+        wrap_file(private_file().create_new(true).open(path))
     }
 
-    fn create_private(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        wrap_file(OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path))
+    fn make_private(&self, path: &Path) -> io::Result<()> {
+        let mode = fs::metadata(path)?.permissions().mode();
+        if mode & GROUP_AND_OTHER_BITS == 0 {
+            return Ok(());
+        }
+        if mode & STICKY_BIT != 0 {
+            return Err(io::Error::other("it is a shared directory (sticky bit)"));
+        }
+        fs::set_permissions(path, Permissions::from_mode(mode & !GROUP_AND_OTHER_BITS))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -83,7 +102,7 @@ impl Disk for RealDisk {
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        fs::create_dir_all(dir)
+        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(dir)
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -100,8 +119,7 @@ impl Disk for RealDisk {
 
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
         let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
-        let open_result =
-            OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
+        let open_result = private_file().create(true).truncate(false).open(path);
         let mut file = open_result.map_err(|error| lock_error(None, Some(error)))?;
         match file.try_lock() {
             Ok(()) => {}

@@ -109,21 +109,6 @@ impl TokioRuntime {
     }
 }
 
-/// Returns a future that completes on SIGTERM or SIGINT (Ctrl-C). The handlers are installed by
-/// this call rather than on first poll, and replace the default termination. Must be called within
-/// tokio.
-pub fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    })
-}
-
 /// A stream of Ctrl-C signals, for programs that cancel the current operation instead of exiting.
 /// Once one is created, SIGINT no longer terminates the process.
 #[derive(Debug)]
