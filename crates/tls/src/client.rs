@@ -14,7 +14,8 @@ use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::pem::PemFile;
+use crate::pem::{Credentials, PemFile};
+use crate::remedy::Owner;
 use crate::stream::TlsStream;
 use crate::{TlsError, provider};
 
@@ -69,8 +70,13 @@ impl ClientTls {
         let mut config = match (&self.certificate_file, &self.key_file) {
             (None, None) => builder.with_no_client_auth(),
             (Some(certificate), Some(key)) => {
-                let certificate = PemFile::read(&RealDisk, certificate)?;
-                let key = certificate.certified_key(&PemFile::read(&RealDisk, key)?, now)?;
+                let credentials = Credentials {
+                    certificate: &PemFile::read(&RealDisk, certificate)?,
+                    key: &PemFile::read(&RealDisk, key)?,
+                    owner: Owner::Client,
+                    ca_file: self.ca_file.as_deref(),
+                };
+                let key = credentials.certified_key(now)?;
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key.value)))
             }
             _ => {

@@ -8,6 +8,7 @@ mod client;
 mod node;
 mod node_verifier;
 mod pem;
+mod remedy;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use rustls::crypto::CryptoProvider;
 
 pub use client::ClientTls;
 pub use node::NodeTls;
+pub use remedy::explain_server_certificate_error;
 
 /// A failure to load certificates.
 #[derive(Debug, thiserror::Error)]

@@ -155,6 +155,7 @@ mod tests {
         let names = AlternativeNames {
             uris: vec!["urn:a".into(), "uri.example.com".into()],
             dns_names: vec!["N1.db.example.com".into(), "urn:b".into()],
+            addresses: Vec::new(),
         };
         for identity in ["urn:a", "n1.db.example.com", "*.DB.example.com"] {
             assert!(has_identity(&names, identity), "{identity}");

@@ -2,16 +2,18 @@
 
 use std::fmt::Display;
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_platform::disk::Disk;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
-use x509_parser::prelude::{FromDer, GeneralName, Validity, X509Certificate};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::sign::{CertifiedKey, SigningKey};
+use x509_parser::prelude::{FromDer, GeneralName, Validity, X509Certificate, X509Version};
 
+use crate::remedy::{self, Owner, Reissue, quote_path};
 use crate::{TlsError, provider};
 
 /// Several times the size of an operating system's CA bundle.
@@ -73,7 +75,13 @@ impl PemFile {
             .map(parse)
             .collect::<Result<_, TlsError>>()?;
         if certificates.is_empty() {
-            return Err(self.error("it contains no PEM certificate"));
+            let file = quote_path(&self.path);
+            let converted = quote_path(&self.path.with_added_extension("pem"));
+            return Err(self.error(format!(
+                "it contains no PEM certificate; convert DER with `openssl x509 -inform DER -in \
+                 {file} -out {converted}`, or PKCS #12 with `openssl pkcs12 -in {file} -nokeys \
+                 -out {converted}`, and use the new file"
+            )));
         }
         Ok(certificates)
     }
@@ -93,37 +101,140 @@ impl PemFile {
         Ok(Loaded { value: Arc::new(roots), expires_at })
     }
 
-    /// Parses a certificate chain that is valid at `now` and belongs to the private key in `key`.
-    pub(crate) fn certified_key(
-        &self,
-        key: &PemFile,
-        now: i64,
-    ) -> Result<Loaded<CertifiedKey>, TlsError> {
-        let (mut chain, mut expires_at) = (Vec::new(), i64::MAX);
-        for (der, Validity { not_before, not_after }) in self.certificates()? {
+    fn signing_key(&self) -> Result<Arc<dyn SigningKey>, TlsError> {
+        let file = quote_path(&self.path);
+        let converted = quote_path(&self.path.with_extension("plain.key"));
+        // PKCS #8 has the word in its label, and the older formats have it in a header.
+        let text = String::from_utf8_lossy(&self.bytes);
+        if text.contains("BEGIN ENCRYPTED") || text.contains("4,ENCRYPTED") {
+            return Err(self.error(format!(
+                "the key is encrypted; decrypt it with `openssl pkey -in {file} -out {converted}`, \
+                 and use the new file"
+            )));
+        }
+        let key = PrivateKeyDer::from_pem_slice(&self.bytes).map_err(|_| {
+            self.error(format!(
+                "it contains no unencrypted PEM private key; convert DER or PKCS #12 with `openssl \
+                 pkey -in {file} -out {converted}`, and use the new file"
+            ))
+        })?;
+        provider().key_provider.load_private_key(key).map_err(|_| {
+            self.error(format!(
+                "the key is not RSA with 2048 to 4096 bits, ECDSA on P-256 or P-384, or Ed25519; \
+                 create one with `openssl genpkey -algorithm RSA -out {converted}`, and use the \
+                 new file with a new certificate"
+            ))
+        })
+    }
+}
+
+/// The files with which a node or a client identifies itself.
+pub(crate) struct Credentials<'a> {
+    pub(crate) certificate: &'a PemFile,
+    pub(crate) key: &'a PemFile,
+    pub(crate) owner: Owner<'a>,
+    /// The CA that has probably signed the certificate, for error messages.
+    pub(crate) ca_file: Option<&'a Path>,
+}
+
+impl Credentials<'_> {
+    /// Parses a certificate chain that is valid at `now` and belongs to the private key.
+    pub(crate) fn certified_key(&self, now: i64) -> Result<Loaded<CertifiedKey>, TlsError> {
+        let mut chain = Vec::new();
+        let mut expires_at = i64::MAX;
+        for (der, Validity { not_before, not_after }) in self.certificate.certificates()? {
             if now > not_after.timestamp() {
-                return Err(self.error(format!("the certificate expired on {not_after}; renew it")));
+                let reason = format!("the certificate expired on {not_after}; renew it");
+                return Err(self.certificate.error(reason));
             }
             if now < not_before.timestamp() {
                 let reason = format!("the certificate is not valid until {not_before}");
-                return Err(self.error(reason + "; check this machine's clock"));
+                return Err(self.certificate.error(reason + "; check this machine's clock"));
             }
             expires_at = expires_at.min(not_after.timestamp());
             chain.push(der);
         }
-        let private_key = PrivateKeyDer::from_pem_slice(&key.bytes)
-            .map_err(|_| key.error("it contains no unencrypted PEM private key"))?;
-        let private_key =
-            provider().key_provider.load_private_key(private_key).map_err(|e| key.error(e))?;
-        let certified_key = CertifiedKey::new(chain, private_key);
-        certified_key.keys_match().map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => key.error(format!(
-                "the key does not match the first certificate in {}",
-                self.path.display()
-            )),
-            error => self.error(error),
-        })?;
+        let certified_key = CertifiedKey::new(chain, self.key.signing_key()?);
+        let leaf = certified_key.end_entity_cert()?;
+        let parsed = self.parse(leaf)?;
+        if parsed.version() == X509Version::V1 {
+            return Err(self.reissue_error(leaf, remedy::IS_VERSION_1));
+        }
+        match certified_key.keys_match() {
+            Ok(()) => {}
+            Err(rustls::Error::InconsistentKeys(_)) => {
+                return Err(self.key.error(format!(
+                    "the key does not match the first certificate in {}; use that certificate's \
+                     key, put this key's certificate first, or {}",
+                    self.certificate.path.display(),
+                    self.reissue(&parsed, leaf).instructions(self.owner)
+                )));
+            }
+            Err(error) => return Err(self.certificate.error(error)),
+        }
+        match self.owner {
+            Owner::Client if parsed.is_ca() => return Err(self.reissue_error(leaf, remedy::IS_CA)),
+            Owner::Client => {}
+            // Many drivers accept these certificates, so the node still starts.
+            Owner::Node { .. } if parsed.is_ca() => self.warn(leaf, remedy::IS_CA),
+            Owner::Node { .. } if AlternativeNames::of(leaf).hosts().is_empty() => {
+                self.warn(leaf, "it has no DNS name or IP address in subjectAltName");
+            }
+            Owner::Node { .. } => {}
+        }
         Ok(Loaded { value: Arc::new(certified_key), expires_at })
+    }
+
+    /// Returns an error that gives `cause` and the command that replaces the certificate `leaf`.
+    pub(crate) fn reissue_error(&self, leaf: &CertificateDer<'_>, cause: &str) -> TlsError {
+        match self.parse(leaf) {
+            Ok(parsed) => {
+                let instructions = self.reissue(&parsed, leaf).instructions(self.owner);
+                self.certificate.error(format!("{cause}; {instructions}"))
+            }
+            Err(error) => error,
+        }
+    }
+
+    fn warn(&self, leaf: &CertificateDer<'_>, cause: &str) {
+        let error = self.reissue_error(leaf, cause);
+        tracing::warn!("the shell, admin commands and other strict TLS clients {error}");
+    }
+
+    fn parse<'d>(&self, der: &'d CertificateDer<'_>) -> Result<X509Certificate<'d>, TlsError> {
+        match X509Certificate::from_der(der) {
+            Ok((_, certificate)) => Ok(certificate),
+            Err(error) => Err(self.certificate.error(format!("malformed certificate: {error}"))),
+        }
+    }
+
+    /// Returns the arguments for a certificate that keeps the names and the issuer of `leaf`.
+    fn reissue(&self, parsed: &X509Certificate<'_>, leaf: &CertificateDer<'_>) -> Reissue {
+        let is_plain =
+            |name: &&str| name.chars().all(|c| c.is_ascii_alphanumeric() || " *._-".contains(c));
+        let common_name = parsed.subject().iter_common_name().next();
+        let common_name = common_name.and_then(|name| name.as_str().ok()).filter(is_plain);
+        let names = AlternativeNames::of(leaf);
+        let mut hosts = names.hosts();
+        if hosts.is_empty() && matches!(self.owner, Owner::Node { .. }) {
+            hosts = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
+            if let Some(name) = common_name
+                && ServerName::try_from(name).is_ok()
+                && !hosts.iter().any(|host| host == name)
+            {
+                hosts.push(name.to_owned());
+            }
+        }
+        let default_ca = || self.certificate.path.with_file_name("ca.pem");
+        let ca_file = self.ca_file.map_or_else(default_ca, Path::to_owned);
+        Reissue {
+            certificate_file: self.certificate.path.clone(),
+            key_file: self.key.path.clone(),
+            ca_file: (parsed.issuer() != parsed.subject()).then_some(ca_file),
+            common_name: common_name.unwrap_or("helenus").to_owned(),
+            hosts,
+            uris: names.uris,
+        }
     }
 }
 
@@ -132,6 +243,7 @@ impl PemFile {
 pub(crate) struct AlternativeNames {
     pub(crate) uris: Vec<String>,
     pub(crate) dns_names: Vec<String>,
+    pub(crate) addresses: Vec<IpAddr>,
 }
 
 impl AlternativeNames {
@@ -144,9 +256,20 @@ impl AlternativeNames {
             match name {
                 GeneralName::URI(uri) => names.uris.push((*uri).to_owned()),
                 GeneralName::DNSName(name) => names.dns_names.push((*name).to_owned()),
+                GeneralName::IPAddress(bytes) => {
+                    let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+                    let v6 = <[u8; 16]>::try_from(*bytes).map(IpAddr::from);
+                    names.addresses.extend(v4.or(v6).ok());
+                }
                 _ => {}
             }
         }
         names
+    }
+
+    /// Returns the DNS names and IP addresses.
+    fn hosts(&self) -> Vec<String> {
+        let addresses = self.addresses.iter().map(ToString::to_string);
+        self.dns_names.iter().cloned().chain(addresses).collect()
     }
 }

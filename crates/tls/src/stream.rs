@@ -10,11 +10,12 @@ use bytes::{Buf, BytesMut};
 use helenus_platform::net::{Stream, TlsSession};
 use rustls::pki_types::ServerName;
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, ClientConnection, Connection,
-    ProtocolVersion, ServerConfig, ServerConnection,
+    AlertDescription, ClientConfig, ClientConnection, Connection, ProtocolVersion, ServerConfig,
+    ServerConnection,
 };
 
 use crate::pem::AlternativeNames;
+use crate::remedy;
 
 /// The first byte of a TLS connection. No plaintext protocol of a node starts with it.
 const HANDSHAKE_RECORD: u8 = 0x16;
@@ -45,6 +46,8 @@ pub(crate) struct TlsStream {
     unreported_bytes: usize,
     handshake_bytes: usize,
     session: Option<TlsSession>,
+    /// The name that was connected to; `None` on the server's side.
+    server_name: Option<ServerName<'static>>,
     /// Kept until data arrives: in TLS 1.3, a client learns only after its side of the handshake
     /// that the server has rejected its certificate.
     on_failure: Option<FailureObserver>,
@@ -68,6 +71,7 @@ impl TlsStream {
             unreported_bytes: 0,
             handshake_bytes: 0,
             session: None,
+            server_name: None,
             on_failure,
         }
     }
@@ -79,9 +83,11 @@ impl TlsStream {
         name: ServerName<'static>,
         on_failure: Option<FailureObserver>,
     ) -> io::Result<Box<dyn Stream>> {
-        let connection = ClientConnection::new(config, name).map_err(io_error)?;
+        let connection =
+            ClientConnection::new(config, name.clone()).map_err(|e| io_error(e, None))?;
         let mut stream =
             Box::new(TlsStream::new(inner, connection.into(), BytesMut::new(), on_failure));
+        stream.server_name = Some(name);
         poll_fn(|context| stream.poll_handshake(context)).await?;
         Ok(stream)
     }
@@ -144,7 +150,8 @@ impl TlsStream {
         if let Err(error) = self.connection.process_new_packets() {
             // The alert only informs the peer, so do not wait until it is sent.
             let _ = self.poll_send(context);
-            return Err(self.report_failure(io_error(error)));
+            let error = io_error(error, self.server_name.as_ref());
+            return Err(self.report_failure(error));
         }
         Ok(consumed)
     }
@@ -253,26 +260,14 @@ fn session(connection: &Connection) -> TlsSession {
     }
 }
 
-/// Describes why a certificate is invalid.
-pub(crate) fn describe_certificate_error(error: &CertificateError) -> String {
-    match error {
-        // The signature is bad if a trusted CA merely has the issuer's name.
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "it is not signed by a trusted CA; check --ca-file, or a node's CA files".to_owned()
-        }
-        CertificateError::Other(cause) => cause.to_string(),
-        error => error.to_string(),
-    }
-}
-
-fn io_error(error: rustls::Error) -> io::Error {
+fn io_error(error: rustls::Error, server_name: Option<&ServerName<'_>>) -> io::Error {
     use AlertDescription::{
         BadCertificate, CertificateExpired, CertificateRequired, CertificateUnknown, DecryptError,
         UnknownCA, UnsupportedCertificate,
     };
     io::Error::other(match error {
         rustls::Error::InvalidCertificate(error) => {
-            format!("rejected the peer's TLS certificate: {}", describe_certificate_error(&error))
+            format!("rejected the peer's TLS certificate: {}", remedy::explain(&error, server_name))
         }
         rustls::Error::AlertReceived(CertificateRequired) => {
             "the peer requires a TLS client certificate".to_owned()
@@ -322,7 +317,8 @@ impl AcceptedStream {
                 // A port probe, which is not a failed handshake.
                 (None, _) => {}
                 (Some(&HANDSHAKE_RECORD), _) => {
-                    let connection = ServerConnection::new(config).map_err(io_error)?;
+                    let connection =
+                        ServerConnection::new(config).map_err(|e| io_error(e, None))?;
                     let stream = TlsStream::new(inner, connection.into(), prefix, Some(on_failure));
                     *self = AcceptedStream::Tls(Box::new(stream));
                 }

@@ -70,6 +70,12 @@ fn from_attempt(error: RequestAttemptError) -> Error {
 
 /// Converts a failure to establish a session.
 pub(super) fn from_new_session(error: NewSessionError, nodes: &[String]) -> Error {
+    #[cfg(feature = "tls")]
+    if let Some(cause) = explain_certificate_error(&error, nodes) {
+        let nodes = nodes.join(", ");
+        let message = format!("cannot connect to {nodes}: rejected the TLS certificate: {cause}");
+        return Error::with_source(ErrorKind::Authentication, message, error);
+    }
     let (kind, code) = match &error {
         NewSessionError::EmptyKnownNodesList | NewSessionError::IllegalConfig(_) => {
             (ErrorKind::Invalid, None)
@@ -86,15 +92,27 @@ pub(super) fn from_new_session(error: NewSessionError, nodes: &[String]) -> Erro
     }
 }
 
+/// Returns the cause and the remedy if this client rejected the certificate of a node.
+#[cfg(feature = "tls")]
+fn explain_certificate_error(error: &NewSessionError, nodes: &[String]) -> Option<String> {
+    let NewSessionError::MetadataError(MetadataError::ConnectionPoolError(
+        ConnectionPoolError::Broken { last_connection_error: ConnectionError::IoError(error) },
+    )) = error
+    else {
+        return None;
+    };
+    let rustls::Error::InvalidCertificate(error) = error.get_ref()?.downcast_ref()? else {
+        return None;
+    };
+    // The driver verifies the address that it connects to, not the configured name.
+    let node = nodes.first()?;
+    let ip = node.parse::<std::net::SocketAddr>().map(|address| address.ip());
+    let host = ip.or_else(|_| node.parse()).map_or("ADDRESS".to_owned(), |ip| ip.to_string());
+    Some(helenus_tls::explain_server_certificate_error(error, &host))
+}
+
 /// Returns the error kind and server code of the last connection attempt.
 fn classify_setup_error(error: &ConnectionError) -> (ErrorKind, Option<i32>) {
-    #[cfg(feature = "tls")]
-    if let ConnectionError::IoError(error) = error
-        && let Some(rustls::Error::InvalidCertificate(_)) =
-            error.get_ref().and_then(|cause| cause.downcast_ref())
-    {
-        return (ErrorKind::Authentication, None);
-    }
     let ConnectionError::ConnectionSetupRequestError(error) = error else {
         return (ErrorKind::Unavailable, None);
     };

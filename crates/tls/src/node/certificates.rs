@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::config::{InternodeTlsMode, TlsConfig};
+use helenus_common::config::{InternodeTlsMode, NODE_IDENTITY, TlsConfig};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use rustls::client::Resumption;
@@ -19,8 +19,8 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, DEFAULT_VERSIONS, ServerConfig, SupportedProtocolVersion};
 
 use crate::node_verifier::NodeVerifier;
-use crate::pem::PemFile;
-use crate::stream::describe_certificate_error;
+use crate::pem::{Credentials, PemFile};
+use crate::remedy::{self, Owner};
 use crate::{TlsError, provider};
 
 /// The content of the files that the configuration uses.
@@ -70,7 +70,14 @@ impl Certificates {
     ) -> Result<Certificates, TlsError> {
         let time = Arc::new(PlatformTime(clock.clone()));
         let now = clock.wall_micros() / 1_000_000;
-        let key = files.certificate.certified_key(&files.key, now)?;
+        let identity = config.node_identities.first().map_or(NODE_IDENTITY, String::as_str);
+        let credentials = Credentials {
+            certificate: &files.certificate,
+            key: &files.key,
+            owner: Owner::Node { identity },
+            ca_file: config.ca_file.as_deref(),
+        };
+        let key = credentials.certified_key(now)?;
         let mut expiries = BTreeMap::from([(files.certificate.path.clone(), key.expires_at)]);
         let mut load_roots = |file: &PemFile| {
             let roots = file.roots(now)?;
@@ -113,12 +120,15 @@ impl Certificates {
             // A certificate that peers reject would isolate this node as its connections expire.
             let (leaf, intermediates) = (key.value.end_entity_cert()?, &key.value.cert[1..]);
             verifier.verify(leaf, intermediates, time.now()).map_err(|error| {
-                let cause = match &error {
-                    rustls::Error::InvalidCertificate(error) => describe_certificate_error(error),
-                    error => error.to_string(),
+                let prefix = format!("nodes that trust {} would reject it", file.path.display());
+                let rustls::Error::InvalidCertificate(error) = error else {
+                    return files.certificate.error(format!("{prefix}: {error}"));
                 };
-                let cas = file.path.display();
-                files.certificate.error(format!("nodes that trust {cas} would reject it: {cause}"))
+                let cause = format!("{prefix}: {}", remedy::describe(&error));
+                if remedy::needs_reissue(&error) {
+                    return credentials.reissue_error(leaf, &cause);
+                }
+                files.certificate.error(cause)
             })?;
             let mut outbound = ClientConfig::builder_with_details(provider(), time.clone())
                 .with_protocol_versions(&[&TLS13])?
