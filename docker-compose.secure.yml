@@ -4,7 +4,8 @@
 #   docker compose -f docker-compose.secure.yml cp node1:/var/lib/cassandra/tls/ca.pem .
 #   helenus shell 127.0.0.1 --username cassandra --ca-file ca.pem
 # The password only creates the first superuser; change it later with ALTER ROLE. Every `up` renews
-# the node certificates for a year. The CA's key stays in a volume that no node mounts.
+# the node certificates for a year. The CA's key stays in a volume that no node mounts. The nodes
+# prove their membership with these certificates, so they need no cluster.secret.
 x-tool: &tool
   image: ${HELENUS_IMAGE:-helenus:latest}
   pull_policy: never

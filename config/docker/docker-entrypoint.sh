@@ -108,7 +108,8 @@ translate_environment() {
   warn "ignoring $yaml: use HELENUS_* variables, which 'helenus config' lists"
   if [[ -z ${HELENUS_AUTH_AUTHENTICATOR:-} ]] && grep -q '^[^#]*PasswordAuthenticator' $yaml; then
     fail "$yaml requires a login, but Helenus does not read it: set" \
-      "HELENUS_AUTH_AUTHENTICATOR=password and HELENUS_AUTH_SUPERUSER_PASSWORD"
+      "HELENUS_AUTH_AUTHENTICATOR=password and HELENUS_AUTH_SUPERUSER_PASSWORD, and with" \
+      "several nodes the same HELENUS_CLUSTER_SECRET on each"
   fi
 }
 

@@ -110,6 +110,7 @@ fn hello() -> BytesMut {
         channel,
         lz4: false,
         cluster_name_crc: 0,
+        nonce: None,
     };
     Handshake::Hello(hello).encode(&mut out);
     out

@@ -44,7 +44,7 @@ def nodes(tmp_path_factory):
     nodes = Nodes(directory, arguments=[f"--set={setting}" for setting in [
         "auth.authenticator=password", "auth.superuser_password=root-secret", "auth.bcrypt_cost=4",
         "tls.client=required", f"tls.certificate_file={directory}/node.pem",
-        f"tls.key_file={directory}/node.key",
+        f"tls.key_file={directory}/node.key", "cluster.secret=a secret of the test cluster",
     ]])
     for kind in [["ca"], ["node", "node", *[f"--host={address}" for address in nodes.seeds]]]:
         subprocess.run([BINARY, "cert", *kind, "--dir", directory], check=True)

@@ -23,7 +23,12 @@ def render(tmp_path):
     }))
     values = ["--values", tmp_path / "values.yaml"]
     run("helm", "lint", "--strict", CHART, *values)
-    return {item["kind"]: item for item in yaml.safe_load_all(run("helm", "template", "db", CHART, *values))}
+    items = yaml.safe_load_all(run("helm", "template", "db", CHART, *values))
+    return {item["metadata"]["name"] if item["kind"] == "Secret" else item["kind"]: item for item in items}
+
+
+def decode(secret):
+    return {key: base64.b64decode(value).decode() for key, value in secret["data"].items()}
 
 
 def write_volumes(tmp_path, objects):
@@ -34,7 +39,8 @@ def write_volumes(tmp_path, objects):
     names = {"tls.crt": "node.pem", "tls.key": "node.key", "ca.crt": "ca.pem"}
     for volume, files in {
         "tls": {name: (tmp_path / "ca" / source).read_text() for name, source in names.items()},
-        "superuser": {key: base64.b64decode(value).decode() for key, value in objects["Secret"]["data"].items()},
+        "superuser": decode(objects["db-helenus-superuser"]),
+        "cluster": decode(objects["db-helenus-cluster"]),
         "init": objects["ConfigMap"]["data"],
     }.items():
         (tmp_path / volume).mkdir()

@@ -28,6 +28,7 @@ async fn revocations_and_trace_owners_apply_on_every_node() {
         "auth.authenticator=password",
         "auth.superuser_password=password",
         "auth.bcrypt_cost=4",
+        "cluster.secret=a secret of the test cluster",
     ]);
     let nodes = cluster.start([0, 1, 2], Duration::ZERO);
     (0..NODES).for_each(|node| await_status(&cluster, node, NODES, 0));

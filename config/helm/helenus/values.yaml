@@ -25,6 +25,11 @@ auth:
   # the password itself. Change it later with ALTER ROLE.
   existingSecret: ""
   password: ""
+  # A Secret with the key `secret`, with which the pods prove to each other that they belong to the
+  # cluster. If empty, the chart generates one and keeps it across upgrades. Set it if you render
+  # the chart without access to the cluster (`helm template`, Argo CD), which would generate a new
+  # secret every time.
+  existingClusterSecret: ""
 
 tls:
   # A Secret with tls.crt, tls.key and ca.crt. If set, clients and peers must use TLS.

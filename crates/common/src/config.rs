@@ -19,14 +19,16 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use helenus_platform::runtime::SHUTDOWN_TIMEOUT_DEFAULT;
+
 pub use backup_url::BackupUrl;
 pub use guardrails::{Guardrails, Threshold};
 pub use key::{Key, ValueRange, keys};
 pub use memory::AutoSizes;
 pub use policies::{CommitFailurePolicy, DiskFailurePolicy};
 pub use security::{
-    AuditConfig, AuditDataAccess, AuthConfig, Authenticator, InternodeTlsMode, NODE_IDENTITY,
-    Secret, TlsConfig, TlsMode,
+    AuditConfig, AuditDataAccess, AuthConfig, Authenticator, ClusterSecretConfig, InternodeTlsMode,
+    NODE_IDENTITY, Secret, TlsConfig, TlsMode,
 };
 pub use seed::{InternalClients, Seed};
 pub use units::{parse_duration, parse_size};
@@ -112,10 +114,11 @@ pub struct Config {
     pub data_center: String,
     pub rack: String,
     pub worker_threads: usize,
+    pub shutdown_timeout: Duration,
     pub disk_failure_policy: DiskFailurePolicy,
     pub commit_failure_policy: CommitFailurePolicy,
     pub timeouts: Timeouts,
-    pub http_address: IpAddr,
+    pub http_address: Option<IpAddr>,
     pub http_port: u16,
     pub http_console: bool,
     pub http_allowed_hosts: Vec<String>,
@@ -155,6 +158,7 @@ pub struct Config {
     pub slow_query_threshold: Duration,
     pub trace_probability: f64,
     pub otlp_endpoint: String,
+    pub cluster_secret: ClusterSecretConfig,
     pub auth: AuthConfig,
     pub tls: TlsConfig,
     pub audit: AuditConfig,
@@ -189,10 +193,11 @@ impl Default for Config {
             data_center: "datacenter1".into(),
             rack: "rack1".into(),
             worker_threads: 0,
+            shutdown_timeout: SHUTDOWN_TIMEOUT_DEFAULT,
             disk_failure_policy: DiskFailurePolicy::Ignore,
             commit_failure_policy: CommitFailurePolicy::StopCommit,
             timeouts: Timeouts::default(),
-            http_address: loopback,
+            http_address: None,
             http_port: 9180,
             http_console: true,
             http_allowed_hosts: Vec::new(),
@@ -232,6 +237,7 @@ impl Default for Config {
             slow_query_threshold: Duration::from_millis(500),
             trace_probability: 0.0,
             otlp_endpoint: String::new(),
+            cluster_secret: ClusterSecretConfig::default(),
             auth: AuthConfig::default(),
             tls: TlsConfig::default(),
             audit: AuditConfig::default(),

@@ -109,10 +109,12 @@ pub enum RejectReason {
     Left = 10,
     /// The initiator is being replaced or removed, or was declared lost.
     Fenced = 11,
+    /// One of the nodes did not prove that it belongs to the cluster.
+    Unauthenticated = 12,
 }
 
 impl RejectReason {
-    const ALL: [RejectReason; 11] = [
+    const ALL: [RejectReason; 12] = [
         RejectReason::VersionMismatch,
         RejectReason::ClusterMismatch,
         RejectReason::HostIdMismatch,
@@ -124,6 +126,7 @@ impl RejectReason {
         RejectReason::UnknownChannel,
         RejectReason::Left,
         RejectReason::Fenced,
+        RejectReason::Unauthenticated,
     ];
 
     pub(super) fn from_code(code: u8) -> Option<Self> {

@@ -1,13 +1,17 @@
 //! Connection handshake: exchanges node identities and negotiates the protocol version.
 //!
 //! ```text
-//! "HMNN" | u8 kind: 1 HELLO, 2 WELCOME, 3 REJECTED | u16_be length | content | u32_be CRC-32 of preceding bytes
+//! "HMNN" | u8 kind | u16_be length | content | u32_be CRC-32 of preceding bytes
+//! kind     1 HELLO, 2 WELCOME, 3 REJECTED, 4 CHALLENGE, 5 PROOF
 //!
-//! HELLO    u8 lowest, u8 highest version | identity | u8 flags: 01 LZ4
+//! HELLO    u8 lowest, u8 highest version | identity | u8 flags: 01 LZ4, 02 nonce
 //!          | u8 channel | 16 bytes expected host id, zero for any
-//!          | u32_be CRC-32 of the cluster name, omitted if zero
+//!          | u32_be CRC-32 of the cluster name, omitted if zero and last
+//!          | 32 bytes nonce, with flag 02 only
 //! WELCOME  u8 negotiated version | identity | u8 flags: 01 LZ4 is used
 //! REJECTED u8 reason | u64_be epoch, for reason 11 only | text: the rest, UTF-8, at most 1024 bytes
+//! CHALLENGE 32 bytes nonce
+//! PROOF    u8 count | 32 bytes HMAC-SHA256 each | the rest: the acceptor's WELCOME or REJECTED
 //! identity 16 bytes cluster id, zero for none | 16 bytes host id | u64_be instance
 //!          | u32_be feature level | u8 4 or 6 | 4 or 16 bytes IP address | u16_be port
 //! ```
@@ -16,6 +20,7 @@
 //! follows a REJECTED. The layout is the same in all versions: newer ones append to HELLO and
 //! WELCOME, and readers ignore unknown trailing bytes and flags. The instance id is chosen randomly
 //! at startup and distinguishes a node from a clone of its data directory.
+//! `authentication.rs` describes CHALLENGE and PROOF.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::net::{IpAddr, SocketAddr};
@@ -32,7 +37,10 @@ const MAGIC: &[u8; 4] = b"HMNN";
 const HELLO: u8 = 1;
 const WELCOME: u8 = 2;
 const REJECTED: u8 = 3;
+const CHALLENGE: u8 = 4;
+const PROOF: u8 = 5;
 const FLAG_LZ4: u8 = 1;
+const FLAG_NONCE: u8 = 2;
 /// Magic, kind and length.
 const PREFIX_BYTES: usize = 7;
 const CRC_BYTES: usize = 4;
@@ -90,6 +98,8 @@ pub struct Hello {
     pub lz4: bool,
     /// The CRC-32 of the initiator's cluster name.
     pub cluster_name_crc: u32,
+    /// A random challenge, if the initiator has a cluster secret and the connection has no TLS.
+    pub nonce: Option<[u8; 32]>,
 }
 
 /// The response to an accepted HELLO.
@@ -114,6 +124,15 @@ pub enum Handshake {
     Welcome(Welcome),
     /// Sent by the acceptor on rejection.
     Rejected(Rejection),
+    /// The acceptor's nonce, sent in response to a HELLO that has one.
+    Challenge([u8; 32]),
+    /// Sent by each side after a CHALLENGE, first by the initiator.
+    Proof {
+        /// One HMAC of the handshake for each of the sender's secrets.
+        tags: Vec<[u8; 32]>,
+        /// The acceptor's encoded WELCOME or REJECTED. Empty in the initiator's proof.
+        response: Vec<u8>,
+    },
 }
 
 impl Handshake {
@@ -125,11 +144,16 @@ impl Handshake {
                 content.put_u8(hello.versions.lowest);
                 content.put_u8(hello.versions.highest);
                 put_identity(&mut content, &hello.identity, hello.instance);
-                content.put_u8(if hello.lz4 { FLAG_LZ4 } else { 0 });
+                let lz4_flag = if hello.lz4 { FLAG_LZ4 } else { 0 };
+                let nonce_flag = if hello.nonce.is_some() { FLAG_NONCE } else { 0 };
+                content.put_u8(lz4_flag | nonce_flag);
                 content.put_u8(hello.channel);
                 content.put_bytes(&hello.expected_host_id.unwrap_or(HostId::NIL).0);
-                if hello.cluster_name_crc != 0 {
+                if hello.cluster_name_crc != 0 || hello.nonce.is_some() {
                     content.put_u32_be(hello.cluster_name_crc);
+                }
+                if let Some(nonce) = &hello.nonce {
+                    content.put_bytes(nonce);
                 }
                 HELLO
             }
@@ -147,6 +171,16 @@ impl Handshake {
                 let text_len = rejection.text.floor_char_boundary(TEXT_BYTES_MAX);
                 content.put_bytes(rejection.text.get(..text_len).unwrap_or_default().as_bytes());
                 REJECTED
+            }
+            Handshake::Challenge(nonce) => {
+                content.put_bytes(nonce);
+                CHALLENGE
+            }
+            Handshake::Proof { tags, response } => {
+                content.put_u8(tags.len() as u8);
+                content.put_bytes(tags.as_flattened());
+                content.put_bytes(response);
+                PROOF
             }
         };
         let mut encoded = MAGIC.to_vec();
@@ -240,16 +274,20 @@ fn parse(kind: u8, content: &[u8]) -> Result<Handshake, CodecError> {
         HELLO => {
             let versions = VersionRange { lowest: reader.u8()?, highest: reader.u8()? };
             let (identity, instance) = read_identity(&mut reader)?;
-            let (lz4, channel) = (reader.u8()? & FLAG_LZ4 != 0, reader.u8()?);
+            let flags = reader.u8()?;
+            let channel = reader.u8()?;
             let expected = HostId(reader.array()?).non_nil();
+            let cluster_name_crc = reader.u32_be().unwrap_or(0);
+            let nonce = if flags & FLAG_NONCE == 0 { None } else { Some(reader.array()?) };
             Ok(Handshake::Hello(Hello {
                 versions,
                 identity,
                 instance,
                 expected_host_id: expected,
                 channel,
-                lz4,
-                cluster_name_crc: reader.u32_be().unwrap_or(0),
+                lz4: flags & FLAG_LZ4 != 0,
+                cluster_name_crc,
+                nonce,
             }))
         }
         WELCOME => {
@@ -269,6 +307,14 @@ fn parse(kind: u8, content: &[u8]) -> Result<Handshake, CodecError> {
             // The text is logged, so strip control characters to prevent log injection.
             let text = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
             Ok(Handshake::Rejected(Rejection { reason, text, epoch }))
+        }
+        CHALLENGE => Ok(Handshake::Challenge(reader.array()?)),
+        PROOF => {
+            let mut tags = Vec::new();
+            for _ in 0..reader.u8()? {
+                tags.push(reader.array()?);
+            }
+            Ok(Handshake::Proof { tags, response: reader.rest().to_vec() })
         }
         _ => Err(reader.error("a known handshake kind")),
     }
@@ -354,6 +400,7 @@ pub(super) fn validate_welcome(hello: &Hello, welcome: &Welcome) -> Result<(), R
         channel: hello.channel,
         lz4: welcome.lz4,
         cluster_name_crc: 0,
+        nonce: None,
     };
     validate_hello(&hello.identity, hello.instance, hello.lz4, &as_hello)?;
     match hello.expected_host_id {
@@ -398,6 +445,7 @@ mod tests {
             expected_host_id: Some(HostId([2; 16])),
             channel: 200,
             cluster_name_crc: 7,
+            nonce: None,
             lz4: true,
         };
         let unjoined = NodeIdentity { cluster_id: None, ..identity_at("[2001:db8::1]:7001") };
@@ -411,6 +459,9 @@ mod tests {
             }),
             Handshake::Welcome(Welcome { version: 1, identity: unjoined, instance: 5, lz4: true }),
             Handshake::Rejected(Rejection::new(RejectReason::ClusterMismatch, "wrong cluster")),
+            Handshake::Hello(Hello { cluster_name_crc: 0, nonce: Some([3; 32]), ..hello }),
+            Handshake::Challenge([4; 32]),
+            Handshake::Proof { tags: vec![[5; 32], [6; 32]], response: b"response".to_vec() },
         ]
     }
 
@@ -493,6 +544,7 @@ mod tests {
             channel: 1,
             lz4: true,
             cluster_name_crc: 0,
+            nonce: None,
         }
     }
 

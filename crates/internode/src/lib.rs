@@ -19,7 +19,8 @@
 //!   are rejected immediately. An overloaded receiver stops reading, which fills the sender's
 //!   queue.
 //! - **Identity.** Both sides exchange identities (`handshake.rs`) and learn the reason for a
-//!   rejection. Without TLS, identities are not authenticated.
+//!   rejection. They can prove their membership by TLS or by a shared secret
+//!   (`authentication.rs`).
 //! - **Failures.** When a connection breaks or its peer ignores probes, in-flight requests fail.
 //!   The next message reconnects: immediately if the connection had been stable, otherwise after a
 //!   backoff during which requests fail fast.
@@ -33,6 +34,7 @@
 //! address.
 
 mod admission;
+mod authentication;
 mod error;
 #[cfg(feature = "fault-injection")]
 pub mod fault_injection;
@@ -67,6 +69,7 @@ use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 
 pub use admission::{AddressClaim, Admission};
+pub use authentication::PeerAuthentication;
 pub use error::{Failure, RejectReason, Rejection, RequestError};
 pub use frame::{FRAME_BYTES_TARGET, FRAME_HEADER_BYTES, FrameError};
 pub use handler::{

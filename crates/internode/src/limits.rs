@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use super::authentication::PeerAuthentication;
+
 /// Limits for a node's internode connections. All are finite.
 #[derive(Debug, Clone)]
 pub struct Limits {
+    /// Which peers may connect, and be connected to.
+    pub authentication: PeerAuthentication,
     /// Whether to offer LZ4 compression. It is used if both sides offer it.
     pub compression: bool,
     /// Maximum payload size. Must match on all nodes: a receiver closes the connection on an
@@ -60,6 +64,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Limits {
+            authentication: PeerAuthentication::default(),
             compression: false,
             // A 16 MiB mutation plus its envelope.
             message_bytes_max: (16 << 20) + (64 << 10),

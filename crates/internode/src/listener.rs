@@ -4,11 +4,11 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::Poll;
 
 use bytes::BytesMut;
-use helenus_platform::net::{ConnectionSlot, Listener, Stream, accept_until, write_all};
+use helenus_platform::net::{ConnectionSlot, Listener, Stream, accept_until};
 
+use super::authentication::Initiator;
 use super::error::{RejectReason, Rejection};
 use super::handler::{MessageHandler, Peer};
 use super::handshake::{Handshake, Hello, Welcome, validate_hello};
@@ -16,9 +16,6 @@ use super::inbound::InboundConnection;
 use super::registry::{Registration, register};
 use super::shared::Shared;
 use super::verb::Channel;
-
-/// Size of one socket read during the handshake.
-const READ_BYTES: usize = 4 << 10;
 
 /// Accepts connections until shutdown.
 pub(super) async fn accept(
@@ -43,10 +40,16 @@ async fn serve(
     slot: ConnectionSlot,
 ) {
     let mut input = BytesMut::new();
-    let result = slot.run(read_hello(&mut *stream, &mut input, &shared)).await;
+    let authentication = &shared.limits.authentication;
+    let handshake = authentication.accept(&mut *stream, &mut input, &*shared.random);
+    let result = slot.run(shared.runtime.timeout(shared.limits.connect_timeout, handshake)).await;
+    let result = result.map(|result| result.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())));
     let evicted = || Err(io::Error::other("too many pending handshakes"));
-    let hello = match result.unwrap_or_else(evicted) {
-        Ok(hello) => hello,
+    let (hello, transcript, admitted) = match result.unwrap_or_else(evicted) {
+        Ok(Initiator::Trusted(hello, transcript)) => {
+            (hello, transcript, admit(&shared, remote, &hello))
+        }
+        Ok(Initiator::Untrusted(hello, rejection)) => (hello, None, Err(rejection)),
         Err(error) => {
             shared.metrics.rejected.increment();
             // A liveness probe connects and sends nothing.
@@ -61,7 +64,7 @@ async fn serve(
             return;
         }
     };
-    let (response, accepted) = match admit(&shared, remote, &hello) {
+    let (response, accepted) = match admitted {
         Ok((welcome, registration)) => {
             (Handshake::Welcome(welcome), Some((registration, welcome.lz4)))
         }
@@ -71,10 +74,8 @@ async fn serve(
             (Handshake::Rejected(rejection), None)
         }
     };
-    let mut out = BytesMut::new();
-    response.encode(&mut out);
     // The response fits into the socket buffer, so this does not block.
-    let sent = write_all(&mut *stream, &out).await;
+    let sent = authentication.respond(&mut *stream, transcript.as_ref(), response).await;
     let (Some((registration, lz4)), Ok(())) = (accepted, sent) else {
         // An error means that the peer has already disconnected.
         let _ = poll_fn(|context| stream.poll_shutdown(context)).await;
@@ -91,33 +92,6 @@ async fn serve(
         InboundConnection::new(shared.clone(), handler, registration, stream, input, lz4);
     if let Err(error) = connection.await {
         log_disconnect(&shared, &peer, &error);
-    }
-}
-
-/// Reads the HELLO within the connect timeout.
-async fn read_hello(
-    stream: &mut dyn Stream,
-    input: &mut BytesMut,
-    shared: &Shared,
-) -> io::Result<Hello> {
-    let mut timeout = shared.runtime.sleep(shared.limits.connect_timeout);
-    loop {
-        let decoded = Handshake::decode(input)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
-        match decoded {
-            Some(Handshake::Hello(hello)) => return Ok(hello),
-            Some(_) => return Err(io::ErrorKind::InvalidData.into()),
-            None => {}
-        }
-        let read = poll_fn(|context| {
-            if timeout.as_mut().poll(context).is_ready() {
-                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-            }
-            stream.poll_read(context, input, READ_BYTES)
-        });
-        if read.await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
     }
 }
 

@@ -126,6 +126,7 @@ impl Shared {
             channel: channel as u8,
             lz4: self.limits.compression,
             cluster_name_crc: self.admission.cluster_name_crc(),
+            nonce: None,
         }
     }
 

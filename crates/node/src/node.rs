@@ -106,7 +106,8 @@ impl Node {
             .map_err(|error| explain_write_denied(&config.data_dir, error))?;
         let password = superuser::first_password(&config.auth, &*platform.disk, &store.metadata)
             .inspect_err(|_| store.close_after_failed_start())?;
-        let node = Node::new(platform, config, addresses, store, None, registry, tls)?;
+        let node = Node::new(platform, config, addresses, store.clone(), None, registry, tls)
+            .inspect_err(|_| store.close_after_failed_start())?;
         node.start_local_services();
         if let Some(password) = password {
             superuser::create(node.services(), &node.shared.tasks, password);

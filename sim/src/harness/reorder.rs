@@ -104,7 +104,6 @@ struct ReorderingStream {
     /// Delayed single-message frames and their delivery times.
     delayed: Vec<(Duration, Bytes)>,
     timer: Option<(Duration, BoxFuture<'static, ()>)>,
-    handshake_done: bool,
     /// Set once a multi-part response is seen. Its order matters, so reordering stops.
     has_multipart_response: bool,
     is_eof: bool,
@@ -119,7 +118,6 @@ impl ReorderingStream {
             output: BytesMut::new(),
             delayed: Vec::new(),
             timer: None,
-            handshake_done: false,
             has_multipart_response: false,
             is_eof: false,
         })
@@ -127,7 +125,9 @@ impl ReorderingStream {
 
     /// Processes all complete frames.
     fn process_frames(&mut self, now: Duration) {
-        if !self.handshake_done {
+        // A handshake has up to two messages in each direction. No frame is long enough to start
+        // with their magic.
+        while self.input.starts_with(b"HMNN") {
             let Some(header) = self.input.get(..HANDSHAKE_HEADER_BYTES) else { return };
             let content_len = usize::from(u16::from_be_bytes([header[5], header[6]]));
             let total_len = HANDSHAKE_HEADER_BYTES + content_len + CHECKSUM_BYTES;
@@ -135,7 +135,6 @@ impl ReorderingStream {
                 return;
             }
             self.output.extend_from_slice(&self.input.split_to(total_len));
-            self.handshake_done = true;
         }
         while let Some(header) = self.input.get(..FRAME_HEADER_BYTES) {
             let total_len = FRAME_HEADER_BYTES + u32_at(header, 0);

@@ -21,3 +21,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- if $ordinal }},{{ end }}{{ $name }}-{{ $ordinal }}.{{ $name }}-nodes
 {{- end -}}
 {{- end }}
+
+{{- define "helenus.clusterSecret" -}}
+{{- .Values.auth.existingClusterSecret | default (printf "%s-cluster" (include "helenus.name" .)) -}}
+{{- end }}

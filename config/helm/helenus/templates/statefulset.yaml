@@ -85,6 +85,8 @@ spec:
               value: password
             - name: HELENUS_AUTH_SUPERUSER_PASSWORD_FILE
               value: /etc/helenus/superuser/password
+            - name: HELENUS_CLUSTER_SECRET_FILE
+              value: /etc/helenus/cluster/secret
             {{- end }}
             {{- if .Values.tls.existingSecret }}
             - { name: HELENUS_TLS_CLIENT, value: required }
@@ -125,6 +127,7 @@ spec:
             - { name: data, mountPath: /var/lib/cassandra }
             {{- if .Values.auth.enabled }}
             - { name: superuser, mountPath: /etc/helenus/superuser, readOnly: true }
+            - { name: cluster, mountPath: /etc/helenus/cluster, readOnly: true }
             {{- end }}
             {{- if .Values.tls.existingSecret }}
             - { name: tls, mountPath: /etc/helenus/tls, readOnly: true }
@@ -138,6 +141,10 @@ spec:
         - name: superuser
           secret:
             secretName: {{ .Values.auth.existingSecret | default (printf "%s-superuser" $name) }}
+            defaultMode: 288 # 0440
+        - name: cluster
+          secret:
+            secretName: {{ include "helenus.clusterSecret" . }}
             defaultMode: 288 # 0440
         {{- end }}
         {{- with .Values.tls.existingSecret }}

@@ -343,6 +343,14 @@ const NODE_KEYS: &[Key] = &[
         1024,
         "Number of request threads; 0 means one per core."
     ),
+    time!(
+        "shutdown_timeout",
+        shutdown_timeout,
+        Duration::from_millis(100),
+        Duration::from_secs(3600),
+        "Time allowed for a graceful shutdown. After it, the process exits with code 1, and the \
+         next start replays the commit log. No acknowledged write is lost."
+    ),
     policies::DISK_FAILURE_POLICY,
     policies::COMMIT_FAILURE_POLICY,
     Key {
@@ -479,6 +487,11 @@ const NODE_KEYS: &[Key] = &[
         },
         show: |config| if config.internode_compression { "all" } else { "none" }.to_owned(),
     },
+    security::CLUSTER_SECRET,
+    security::CLUSTER_SECRET_FILE,
+    security::CLUSTER_PREVIOUS_SECRET,
+    security::CLUSTER_PREVIOUS_SECRET_FILE,
+    security::CLUSTER_REQUIRE_SECRET,
     memory::SEND_QUEUE,
     time!(
         "cluster.max_hint_window",
@@ -548,7 +561,19 @@ const NODE_KEYS: &[Key] = &[
         "How long TRUNCATE waits to be committed to the metadata log, and then to be \
          applied, including its snapshot, by every live node."
     ),
-    address!("http.address", http_address, "IP address of the HTTP server."),
+    Key {
+        name: "http.address",
+        help: "IP address of the HTTP server.",
+        range: ValueRange::AddressOr("listen.address if it is a loopback address, else 127.0.0.1"),
+        set: |config, text| {
+            config.http_address = match text {
+                "" => None,
+                address => Some(address.parse().ok()?),
+            };
+            Some(())
+        },
+        show: |config| config.http_address.map(|a| a.to_string()).unwrap_or_default(),
+    },
     number!(
         "http.port",
         http_port,

@@ -1,4 +1,4 @@
-//! The `[auth]`, `[tls]` and `[audit]` sections.
+//! The `[auth]`, `[tls]` and `[audit]` sections, and the cluster secret.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -70,6 +70,40 @@ impl Default for AuthConfig {
             superuser_password: None,
             superuser_password_file: None,
             bcrypt_cost: 10,
+        }
+    }
+}
+
+/// The shared secret with which nodes prove that they belong to the cluster.
+#[derive(Clone, Debug)]
+pub struct ClusterSecretConfig {
+    /// The secret.
+    pub secret: Option<Secret>,
+    /// A file that contains the secret.
+    pub secret_file: Option<PathBuf>,
+    /// The secret that is being replaced.
+    pub previous_secret: Option<Secret>,
+    /// A file that contains the secret that is being replaced.
+    pub previous_secret_file: Option<PathBuf>,
+    /// Whether peers that have neither a secret nor a certificate are rejected.
+    pub is_required: bool,
+}
+
+impl ClusterSecretConfig {
+    /// Returns whether the node has a secret.
+    pub fn is_set(&self) -> bool {
+        self.secret.is_some() || self.secret_file.is_some()
+    }
+}
+
+impl Default for ClusterSecretConfig {
+    fn default() -> Self {
+        ClusterSecretConfig {
+            secret: None,
+            secret_file: None,
+            previous_secret: None,
+            previous_secret_file: None,
+            is_required: true,
         }
     }
 }
@@ -223,7 +257,64 @@ macro_rules! optional_path {
     };
 }
 
+macro_rules! secret {
+    ($name:literal, $section:ident.$field:ident, $help:literal) => {
+        Key {
+            name: $name,
+            help: $help,
+            range: ValueRange::Secret,
+            set: |config, text| {
+                // Reusing the output of `helenus config` must not set a well-known secret.
+                if text == REDACTED {
+                    return None;
+                }
+                config.$section.$field = (!text.is_empty()).then(|| Secret::new(text));
+                Some(())
+            },
+            show: |config| config.$section.$field.as_ref().map_or("", |_| REDACTED).to_owned(),
+        }
+    };
+}
+
 const DAY: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) const CLUSTER_SECRET: Key = secret!(
+    "cluster.secret",
+    cluster_secret.secret,
+    "Secret that all nodes share, and with which they prove to each other that they belong to the \
+     cluster. A cluster with authentication needs it or internode TLS. It does not encrypt \
+     traffic. Prefer cluster.secret_file: other users of a machine can see command lines."
+);
+
+pub(super) const CLUSTER_SECRET_FILE: Key = optional_path!(
+    "cluster.secret_file",
+    cluster_secret.secret_file,
+    "File that contains the cluster secret, optionally followed by a newline."
+);
+
+pub(super) const CLUSTER_PREVIOUS_SECRET: Key = secret!(
+    "cluster.previous_secret",
+    cluster_secret.previous_secret,
+    "A second secret that is accepted and proven, while the nodes change to a new cluster.secret."
+);
+
+pub(super) const CLUSTER_PREVIOUS_SECRET_FILE: Key = optional_path!(
+    "cluster.previous_secret_file",
+    cluster_secret.previous_secret_file,
+    "File that contains the previous secret, optionally followed by a newline."
+);
+
+pub(super) const CLUSTER_REQUIRE_SECRET: Key = Key {
+    name: "cluster.require_secret",
+    help: "With false, a node that has a secret also accepts peers that have none, so anyone can \
+        join. Use it only while you add the secret to a running cluster.",
+    range: ValueRange::Switch,
+    set: |config, text| {
+        config.cluster_secret.is_required = text.parse().ok()?;
+        Some(())
+    },
+    show: |config| config.cluster_secret.is_required.to_string(),
+};
 
 pub(super) const KEYS: &[Key] = &[
     choice!(
@@ -246,20 +337,13 @@ pub(super) const KEYS: &[Key] = &[
         set: |config, text| name(text).map(|name| config.auth.superuser_name = name),
         show: |config| config.auth.superuser_name.clone(),
     },
-    Key {
-        name: "auth.superuser_password",
-        help: "Password of that superuser. There is no default password. Ignored once the cluster \
-            has roles. Prefer auth.superuser_password_file: other users of a machine can see \
-            command lines.",
-        range: ValueRange::Secret,
-        set: |config, text| {
-            // Reusing the output of `helenus config` must not set a well-known password.
-            (text != REDACTED).then(|| {
-                config.auth.superuser_password = (!text.is_empty()).then(|| Secret::new(text));
-            })
-        },
-        show: |config| config.auth.superuser_password.as_ref().map_or("", |_| REDACTED).to_owned(),
-    },
+    secret!(
+        "auth.superuser_password",
+        auth.superuser_password,
+        "Password of that superuser. There is no default password. Ignored once the cluster has \
+         roles. Prefer auth.superuser_password_file: other users of a machine can see command \
+         lines."
+    ),
     optional_path!(
         "auth.superuser_password_file",
         auth.superuser_password_file,
@@ -292,8 +376,8 @@ pub(super) const KEYS: &[Key] = &[
             "required" => InternodeTlsMode::Required
         ],
         "Mutual TLS between nodes. optional and preferred accept both TLS and plaintext; optional \
-         connects in plaintext, and preferred with TLS. Only required keeps unknown peers out. On \
-         a running cluster, advance all nodes one mode at a time."
+         connects in plaintext, and preferred with TLS. On a running cluster, advance all nodes \
+         one mode at a time."
     ),
     choice!(
         "tls.http",
@@ -394,9 +478,26 @@ pub(super) const KEYS: &[Key] = &[
 
 /// Rejects combinations that would not provide the protection that they suggest.
 pub(super) fn validate(config: &Config) -> Result<(), String> {
-    let Config { auth, tls, audit, .. } = config;
+    let Config { cluster_secret: cluster, auth, tls, audit, .. } = config;
+    let has_previous = cluster.previous_secret.is_some() || cluster.previous_secret_file.is_some();
     let has_internode_tls = tls.internode != InternodeTlsMode::Disabled;
     let violations = [
+        (
+            cluster.secret.is_some() && cluster.secret_file.is_some(),
+            "set only one of cluster.secret and cluster.secret_file",
+        ),
+        (
+            cluster.previous_secret.is_some() && cluster.previous_secret_file.is_some(),
+            "set only one of cluster.previous_secret and cluster.previous_secret_file",
+        ),
+        (
+            has_previous && !cluster.is_set(),
+            "a previous secret requires cluster.secret or cluster.secret_file",
+        ),
+        (
+            !cluster.is_required && !cluster.is_set(),
+            "cluster.require_secret = false requires cluster.secret or cluster.secret_file",
+        ),
         (
             auth.superuser_password.is_some() && auth.superuser_password_file.is_some(),
             "set only one of auth.superuser_password and auth.superuser_password_file",

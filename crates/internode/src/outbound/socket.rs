@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use helenus_platform::net::{Stream, write_all};
+use helenus_platform::net::Stream;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::WaiterSlot;
 
@@ -18,7 +18,7 @@ use crate::error::{Failure, Rejection, RequestError};
 use crate::fragment::Reassembler;
 use crate::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
 use crate::handler::Peer;
-use crate::handshake::{Handshake, validate_welcome};
+use crate::handshake::validate_welcome;
 use crate::message::{self, Message, MessageHeader, MessageReader};
 use crate::pending::PendingRequest;
 use crate::shared::Shared;
@@ -143,47 +143,21 @@ async fn connect(connection: &OutboundConnection) -> Result<EstablishedConnectio
         Err(error) => return Err(CloseReason::io("cannot connect", &error)),
     };
     let hello = shared.hello(connection.target.host_id, connection.channel);
-    let mut out = BytesMut::new();
-    Handshake::Hello(hello).encode(&mut out);
-    write_all(&mut *stream, &out)
-        .await
-        .map_err(|e| CloseReason::io("cannot send handshake", &e))?;
     let mut input = BytesMut::new();
-    let response = loop {
-        let decoded = Handshake::decode(&mut input).map_err(|error| {
-            let context = "invalid handshake response; check the peer's address and port";
-            CloseReason::Corrupt(Arc::from(format!("{context} ({error})")))
-        })?;
-        if let Some(response) = decoded {
-            break response;
-        }
-        let read_result =
-            poll_fn(|context| stream.poll_read(context, &mut input, READ_BYTES)).await;
-        match read_result {
-            Ok(0) => {
-                return Err(CloseReason::Failed(Arc::from(
-                    "peer closed the connection during the handshake",
-                )));
-            }
-            Ok(_) => {}
-            Err(error) => {
-                return Err(CloseReason::io(
-                    "peer closed the connection during the handshake",
-                    &error,
-                ));
-            }
-        }
-    };
+    let authentication = &shared.limits.authentication;
+    let response = authentication.initiate(&mut *stream, &mut input, hello, &*shared.random).await;
     let welcome = match response {
-        Handshake::Welcome(welcome) => welcome,
-        Handshake::Rejected(rejection) => {
+        Ok(Ok(welcome)) => welcome,
+        Ok(Err(rejection)) => {
             shared.admission.observe_rejection(&rejection);
             return Err(CloseReason::Rejected(rejection));
         }
-        Handshake::Hello(_) => {
-            return Err(CloseReason::Corrupt(Arc::from(
-                "unexpected HELLO in response to the handshake",
-            )));
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            let context = "invalid handshake response; check the peer's address and port";
+            return Err(CloseReason::Corrupt(Arc::from(format!("{context} ({error})"))));
+        }
+        Err(error) => {
+            return Err(CloseReason::io("peer closed the connection during the handshake", &error));
         }
     };
     validate_welcome(&hello, &welcome).map_err(CloseReason::Rejected)?;

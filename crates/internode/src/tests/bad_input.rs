@@ -19,6 +19,7 @@ fn hello(node: u8) -> Hello {
         expected_host_id,
         channel: 2,
         cluster_name_crc: 0,
+        nonce: None,
         lz4,
     }
 }

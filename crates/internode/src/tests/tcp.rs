@@ -113,6 +113,7 @@ fn documented_example_matches_encoding() {
         },
         instance: 42,
         cluster_name_crc: 0,
+        nonce: None,
         expected_host_id: Some(HostId::from_u128(0x7654_3210_fedc_4ba9_8877_6655_4433_2211)),
         channel: Channel::Normal as u8,
         lz4: true,

@@ -102,6 +102,11 @@ impl Discovery<'_> {
                 return Err(OpenError::Cluster("the node is stopping".to_owned()));
             };
             self.check_registration_not_aborted()?;
+            // Seeds that reject this node look as if they were down, and it might initialize a
+            // second cluster. One misconfigured seed among others must not stop it.
+            if report.responses.is_empty() {
+                messaging.check_authenticated(1)?;
+            }
             let mut action = next_action(addresses.internode, &seeds, &report);
             let is_empty = report.responses.iter().all(|response| response.cluster_id.is_none());
             if is_empty && !config.seed_timeout.is_zero() {

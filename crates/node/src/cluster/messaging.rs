@@ -1,5 +1,6 @@
 //! Startup of the internode listener, gossip and message dispatch.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use helenus_gossip::ClusterId;
 use helenus_platform::net::Network;
 use helenus_platform::runtime::Runtime;
 
-use super::Addresses;
+use super::{Addresses, authentication};
 use crate::{OpenError, Platform};
 use helenus_cluster::gossip_service::{GossipOptions, GossipService};
 use helenus_cluster::internode_transport::InternodeTransport;
@@ -67,6 +68,7 @@ impl Messaging {
         };
         let metrics = InternodeMetrics::new(registry);
         let limits = Limits {
+            authentication: authentication::load(config, platform.disk.as_ref())?,
             compression: config.internode_compression,
             // There are four connections per peer, so one stalled peer uses at most half of the
             // memory. Two stalled peers may exhaust it.
@@ -113,6 +115,25 @@ impl Messaging {
             )
         };
         rejections.find(is_conflict).map(|rejection| rejection.text)
+    }
+
+    /// Fails if at least `peers_min` peers, and at least one, could not be authenticated or refused
+    /// to authenticate this node in their last handshake.
+    pub(super) fn check_authenticated(&self, peers_min: usize) -> Result<(), OpenError> {
+        let mut reasons = BTreeMap::new();
+        for connection in self.internode.connections() {
+            if let Some(rejection) = connection.rejection
+                && rejection.reason == Some(RejectReason::Unauthenticated)
+            {
+                reasons.insert(connection.address, rejection.text);
+            }
+        }
+        match reasons.first_key_value() {
+            Some((peer, reason)) if reasons.len() >= peers_min => {
+                Err(OpenError::Cluster(format!("cannot connect to the node at {peer}: {reason}")))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Waits briefly for connections opened before the node became a member to close. Messages

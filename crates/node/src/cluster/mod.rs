@@ -14,6 +14,7 @@
 //! ```
 
 mod addresses;
+mod authentication;
 mod clock_skew;
 mod discovery;
 pub(crate) mod fencing;

@@ -16,7 +16,7 @@ use helenus_telemetry::Registry;
 use super::addresses::Seeds;
 use super::discovery::Discovery;
 use super::membership::peer_addresses;
-use super::{Addresses, Messaging, discovery, fencing};
+use super::{Addresses, Messaging, authentication, discovery, fencing};
 use crate::open::{
     LockedDirectory, init_cluster, lock_directory, prepare_empty_directory, read_metadata,
 };
@@ -48,6 +48,9 @@ pub(crate) async fn open_member(
     let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
     let provisional_fence = fencing::check_recorded_fence(disk, dir)?;
     let former_peer = fencing::prepare_rejoin(platform, config, identity.as_ref())?;
+    let needs_peers = former_peer.is_some()
+        || authentication::is_isolated(config)
+            && has_other_seeds(platform, network.as_ref(), config, &addresses).await;
     let listen = |host_id, cluster_id| {
         Messaging::listen(
             platform,
@@ -70,6 +73,7 @@ pub(crate) async fn open_member(
             init_cluster(platform, config, &addresses, None)?
         }
         None => {
+            authentication::check_isolation(config, needs_peers)?;
             let host_id = discovery::load_or_create_host_id(platform, config)?;
             let messaging = listen(host_id, None).await?;
             let discovery = Discovery {
@@ -92,6 +96,8 @@ pub(crate) async fn open_member(
         }
     };
     check_num_tokens(config, &directory.identity)?;
+    let has_peers = needs_peers || !peer_addresses(&directory.metadata).is_empty();
+    authentication::check_isolation(config, has_peers)?;
     let Identity { host_id, cluster_id, .. } = directory.identity;
     let listen = listen(host_id, Some(cluster_id));
     // Opening the engine can take minutes. Peers must see meanwhile that this node is alive, and a
@@ -110,6 +116,17 @@ pub(crate) async fn open_member(
         result.await.inspect_err(|_| store.close_after_failed_start())?;
     }
     Ok((store, addresses, connection))
+}
+
+/// Returns whether any seed is not known to be this node.
+async fn has_other_seeds(
+    platform: &Platform,
+    network: &dyn Network,
+    config: &Config,
+    addresses: &Addresses,
+) -> bool {
+    let seeds = Seeds::resolve(config, addresses, network, &platform.runtime).await;
+    !seeds.unresolved.is_empty() || seeds.addresses.iter().any(|seed| *seed != addresses.internode)
 }
 
 /// Returns the addresses of the seeds and of the other members.
@@ -147,14 +164,7 @@ async fn connect(
         }
         return Ok(None);
     }
-    let messaging = match listen.await {
-        Ok(messaging) => messaging,
-        Err(error) if is_standalone => {
-            tracing::warn!("running standalone, other nodes cannot join: {error}");
-            return Ok(None);
-        }
-        Err(error) => return Err(error),
-    };
+    let messaging = listen.await?;
     let seeds =
         Seeds::resolve(config, addresses, messaging.network.as_ref(), &platform.runtime).await;
     let contacts = gossip_contacts(seeds.addresses, metadata, addresses);
@@ -165,6 +175,8 @@ async fn connect(
     let pings: Vec<_> = contacts.iter().map(ping).collect();
     join_all(pings).await;
     check_fence(platform, config, &messaging)?;
+    // A node with the wrong secret must not become ready, or a rolling restart would continue.
+    messaging.check_authenticated(contacts.len() / 2 + 1)?;
     Ok(Some((messaging, contacts)))
 }
 

@@ -43,7 +43,8 @@ pub(crate) fn first_password(
     }
 }
 
-fn read_password(disk: &dyn Disk, path: &Path) -> std::io::Result<String> {
+/// Reads a file that holds one line of text, such as a password.
+pub(crate) fn read_password(disk: &dyn Disk, path: &Path) -> std::io::Result<String> {
     let file = disk.open(path)?;
     let mut bytes = vec![0; file.len()?.min(PASSWORD_FILE_BYTES_MAX) as usize];
     file.read_exact_at(0, &mut bytes)?;

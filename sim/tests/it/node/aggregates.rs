@@ -499,6 +499,7 @@ fn replicas_apply_the_masks_of_the_client() {
         ("auth.authenticator", "transitional"),
         ("auth.superuser_password", "secret"),
         ("auth.bcrypt_cost", "4"),
+        ("cluster.secret", "a secret of the test cluster"),
     ];
     let cluster = start(12, 3, 1, &settings);
     let rows = populate(&cluster).len() as i64;

@@ -23,6 +23,7 @@ fn secured(seed: u64, nodes: usize, password: &str) -> SimCluster {
         config.auth.authenticator = Authenticator::Password;
         config.auth.superuser_password = Some(Secret::new(password));
         config.auth.bcrypt_cost = 4;
+        config.cluster_secret.secret = Some(Secret::new("a secret of the test cluster"));
     })
 }
 
