@@ -65,7 +65,7 @@ def main():
         csv, out = f"{directory}/in.csv", f"{directory}/out.csv"
         write_rows(csv, options.rows)
         command = [options.helenus, "serve", "--data-dir", f"{directory}/data", "--cql-port", str(port)]
-        command += ["--set", "http.port=0"]
+        command += ["--set", "http.port=0", "--set", "listen.storage_port=0"]
         node = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
         try:
             node.stdout.readline()

@@ -1,29 +1,29 @@
 //! `helenus serve`: runs a node until it receives a shutdown signal.
 
-use std::future::poll_fn;
-use std::io::Write;
-use std::net::SocketAddr;
+use std::io::{self, Write};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::ControlFlow;
-use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 
-use futures_util::future::join;
+use futures_util::future::{Either, select, try_join};
 use helenus_platform::channel::bounded;
 use helenus_platform::clock::RealClock;
-use helenus_platform::disk::RealDisk;
+use helenus_platform::disk::{Disk, RealDisk};
 use helenus_platform::memory_limit::disable_huge_pages;
-use helenus_platform::net::{TokioNetwork, bind_unix};
+use helenus_platform::net::{Network, TokioNetwork, bind_unix};
 use helenus_platform::open_files::raise_open_file_limit;
 use helenus_platform::random::RealRandom;
-use helenus_platform::runtime::{TokioRuntime, shutdown_signal};
+use helenus_platform::runtime::{
+    Runtime, TokioRuntime, request_shutdown, set_shutdown_timeout, shutdown_signal,
+};
 use parking_lot::Mutex;
 
 use helenus_common::config::Config;
 use helenus_console::HttpServer;
 use helenus_node::admin::AdminSocket;
-use helenus_node::{Node, Platform, ShutdownReason};
+use helenus_node::admin::protocol::socket_path;
+use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
 
 use crate::init_scripts::InitScripts;
 use crate::options::memory_bytes;
@@ -31,10 +31,15 @@ use crate::otlp::{Collector, OtlpExporter};
 
 /// Runs a node until SIGTERM or SIGINT, then shuts it down gracefully.
 ///
+/// The caller must exit afterwards: the threads of a node that failed to start are still running.
+///
 /// # Errors
 ///
 /// Fails if the node cannot start, stops on a fatal error or cannot shut down cleanly.
 pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), String> {
+    // Install the signal handlers before anything that can block, including the first log line.
+    set_shutdown_timeout(config.shutdown_timeout);
+    drop(stop_signal()?);
     init_logging("info");
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     check_open_files(config);
@@ -49,8 +54,17 @@ pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), String> {
         memtables_mib = config.memtable_total_bytes >> 20,
         "memory limits"
     );
+    new_runtime(1)?.block_on(check_ports(config))?;
     while run_node(config)?.is_continue() {}
     Ok(())
+}
+
+fn stop_signal() -> Result<impl Future<Output = ()>, String> {
+    shutdown_signal().map_err(|error| format!("failed to install signal handlers: {error}"))
+}
+
+fn new_runtime(threads: usize) -> Result<TokioRuntime, String> {
+    TokioRuntime::new(threads).map_err(|error| format!("cannot start threads: {error}"))
 }
 
 /// Runs a node until it stops. Returns `Continue` if it must be started again.
@@ -59,8 +73,7 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
         0 => std::thread::available_parallelism().map_or(1, usize::from),
         threads => threads,
     };
-    let runtime =
-        Arc::new(TokioRuntime::new(threads).map_err(|e| format!("cannot start threads: {e}"))?);
+    let runtime = Arc::new(new_runtime(threads)?);
     let platform = Platform {
         disk: Arc::new(RealDisk::new()),
         clock: Arc::new(RealClock::new()),
@@ -70,113 +83,298 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
         ),
         runtime: runtime.clone(),
     };
-    let network = Arc::new(TokioNetwork);
-    let init_scripts = InitScripts::find(config)?;
-    let collector = Collector::new(&config.otlp_endpoint)?;
-    let mut is_start_interrupted = false;
-    let result = runtime.block_on(async {
-        // Install the signal handlers first: a signal may arrive immediately after the readiness
-        // line is printed.
-        let stop = shutdown_signal().map_err(|e| format!("failed to install signal handlers: {e}"))?;
-        let mut stop = pin!(stop);
-        let admin = Arc::new(Mutex::new(None));
-        let (dir, admin_slot, wait_platform) =
-            (config.data_dir.clone(), admin.clone(), platform.clone());
-        let on_wait = move |reason: &str| {
-            let reason = format!("the node is waiting to join its cluster: {reason}");
-            let start = || AdminSocket::start_waiting(&wait_platform, &dir, &reason, bind_unix);
-            replace_admin_socket(&admin_slot, &dir, start);
-        };
-        // Health checks such as `nodetool status` must fail until the scripts have completed.
-        let (admin_slot, is_initializing) = (admin.clone(), init_scripts.delay_readiness());
-        let (opened, mut opened_node) = bounded(1);
-        let on_open = move |node: &Node| {
-            open_admin_socket(&admin_slot, node, is_initializing);
-            drop(opened.try_send(node.clone()));
-        };
-        let start_http = async { start_http_server(opened_node.recv().await?).await };
-        let start = async {
-            let (network, config) = (network.clone(), config.clone());
-            let node = Node::start_with_callbacks(platform, network, config, on_wait, on_open);
-            let node = node.await.map_err(|error| error.to_string())?;
-            let result = init_scripts.run(&node).await;
-            Ok::<_, String>((node, result))
-        };
-        let Either::First((node, http)) = race(join(start, start_http), stop.as_mut()).await else {
+    let admin = Arc::<AdminSlot>::default();
+    // Starting blocks on the disk, for minutes if the commit log is long. It has its own thread, so
+    // that this one can react to a signal.
+    let (sender, mut started) = bounded(1);
+    let start = RunningNode::start(platform, config.clone(), admin.clone());
+    runtime.spawn_worker(
+        "helenus-start",
+        Box::pin(async move {
+            drop(sender.try_send(start.await));
+        }),
+    );
+    let mut stop = pin!(stop_signal()?);
+    let started = match runtime.block_on(select(stop.as_mut(), pin!(started.recv()))) {
+        Either::Left(_) => {
+            // A partly started node cannot be closed. Exiting is as safe as a crash.
             tracing::info!("shutdown requested during startup");
-            is_start_interrupted = true;
+            admin.close();
             return Ok(ControlFlow::Break(()));
+        }
+        Either::Right((started, _)) => started,
+    };
+    let node = started.unwrap_or_else(|| Err("the thread that starts the node failed".to_owned()));
+    let node = node.inspect_err(|_| admin.close())?;
+    announce_ready(&node.server.address().to_string(), config);
+
+    let reason = match runtime.block_on(select(pin!(node.node.await_shutdown_reason()), stop)) {
+        Either::Left((reason, _)) => Some(reason),
+        Either::Right(_) => None,
+    };
+    if !matches!(reason, Some(ShutdownReason::Rejoin(_))) {
+        // The deadline also applies to a node that stops by itself, whose disk may have stalled.
+        request_shutdown();
+    }
+    log_shutdown(reason.as_ref());
+    admin.close();
+    runtime.block_on(node.stop(reason.as_ref()))?;
+    runtime.join_workers();
+    match reason {
+        None | Some(ShutdownReason::Left) => Ok(ControlFlow::Break(())),
+        Some(ShutdownReason::Rejoin(_)) => Ok(ControlFlow::Continue(())),
+        Some(ShutdownReason::Fenced(reason) | ShutdownReason::Failed(reason)) => Err(reason),
+    }
+}
+
+/// A node that serves clients.
+struct RunningNode {
+    node: Node,
+    server: ServerHandle,
+    exporter: Option<Arc<OtlpExporter>>,
+    _http: Option<HttpServer>,
+}
+
+impl RunningNode {
+    /// Starts the node and its listeners, and runs the init scripts. Polling blocks on disk I/O.
+    async fn start(
+        platform: Platform,
+        config: Config,
+        admin: Arc<AdminSlot>,
+    ) -> Result<RunningNode, String> {
+        let init_scripts = InitScripts::find(&config)?;
+        let collector = Collector::new(&config.otlp_endpoint)?;
+        let is_initializing = init_scripts.delay_readiness();
+        let (node, http) = open_node(platform, config, &admin, is_initializing).await?;
+        let serve = async {
+            init_scripts.run(&node).await?;
+            if is_initializing {
+                admin.open(&node, false)?;
+            }
+            let port = Port::client(node.config());
+            node.serve(&TokioNetwork, port.address).await.map_err(|error| port.error(&error))
         };
-        let (node, init_result) = node?;
-        if let Err(message) = init_result {
-            drop(admin.lock().take());
-            node.stop_messaging().await;
-            node.close().await.map_err(|error| format!("{message}; shutdown failed: {error}"))?;
-            return Err(message);
-        }
-        if is_initializing {
-            open_admin_socket(&admin, &node, false);
-        }
+        let server = match serve.await {
+            Ok(server) => server,
+            Err(message) => {
+                admin.close();
+                node.close().await.map_err(|e| format!("{message}; shutdown failed: {e}"))?;
+                return Err(message);
+            }
+        };
         let exporter = collector.map(|collector| OtlpExporter::start(collector, &node));
-        let address = SocketAddr::new(config.listen_address, config.cql_port);
-        let server = node.serve(network.as_ref(), address).await;
-        let server = server.map_err(|e| format!("cannot listen on {address}: {e}"))?;
-        http.as_ref().inspect(|http| http.attach(&server));
+        if let Some(http) = &http {
+            http.attach(&server);
+        }
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
             address = %server.address(),
-            commit_log_sync = %format!("{:?}", config.durability).to_lowercase(),
+            commit_log_sync = %format!("{:?}", node.config().durability).to_lowercase(),
             "serving"
         );
-        announce_ready(&server.address().to_string(), config);
-        let shutdown_reason = match race(node.await_shutdown_reason(), stop.as_mut()).await {
-            Either::First(reason) => Some(reason),
-            Either::Second(()) => None,
-        };
-        log_shutdown(shutdown_reason.as_ref());
-        drop(admin.lock().take());
-        server.stop().await;
-        node.stop_messaging().await;
-        if let Some(exporter) = exporter {
+        Ok(RunningNode { node, server, exporter, _http: http })
+    }
+
+    async fn stop(self, reason: Option<&ShutdownReason>) -> Result<(), String> {
+        self.server.stop().await;
+        self.node.stop_messaging().await;
+        if let Some(exporter) = self.exporter {
             exporter.flush().await;
         }
         // Flush so that the next start has nothing to replay. On failure the data is still in the
         // commit log. A fenced node leaves its files as they are.
-        let is_fenced = matches!(shutdown_reason, Some(ShutdownReason::Fenced(_)));
-        if !is_fenced && let Err(error) = node.drain().await {
+        let is_fenced = matches!(reason, Some(ShutdownReason::Fenced(_)));
+        if !is_fenced && let Err(error) = self.node.drain().await {
             tracing::warn!(%error, "flush on shutdown failed; the next start will replay the commit log");
         }
-        node.close().await.map_err(|error| format!("shutdown failed: {error}"))?;
+        self.node.close().await.map_err(|error| format!("shutdown failed: {error}"))?;
         tracing::info!("stopped cleanly");
-        match shutdown_reason {
-            None | Some(ShutdownReason::Left) => Ok(ControlFlow::Break(())),
-            Some(ShutdownReason::Rejoin(_)) => Ok(ControlFlow::Continue(())),
-            Some(ShutdownReason::Fenced(reason) | ShutdownReason::Failed(reason)) => Err(reason),
-        }
-    });
-    // A partly started node cannot be closed, so its threads would never stop. Exiting is as safe as
-    // a crash.
-    if !is_start_interrupted {
-        runtime.join_workers();
+        Ok(())
     }
-    result
 }
 
-/// Starts the HTTP server, unless it is disabled or its port is taken. The port may belong to
-/// another node on this machine, which must not prevent startup.
-async fn start_http_server(node: Node) -> Option<HttpServer> {
-    let address = SocketAddr::new(node.config().http_address, node.config().http_port);
-    if address.port() == 0 {
-        return None;
+/// Starts a node, and opens its admin socket and HTTP port as early as it allows.
+async fn open_node(
+    platform: Platform,
+    config: Config,
+    admin: &Arc<AdminSlot>,
+    is_initializing: bool,
+) -> Result<(Node, Option<HttpServer>), String> {
+    // Receives the open node, or the first failure to bind the admin socket.
+    let (sender, mut opened) = bounded(1);
+    let on_wait = {
+        let platform = platform.clone();
+        let config = config.clone();
+        let admin = admin.clone();
+        let sender = sender.clone();
+        move |reason: &str| {
+            let reason = format!("the node is waiting to join its cluster: {reason}");
+            if let Err(message) = admin.open_waiting(&platform, &config, &reason) {
+                drop(sender.try_send(Err(message)));
+            }
+        }
+    };
+    let admin = admin.clone();
+    let on_open = move |node: &Node| {
+        let result = admin.open(node, is_initializing);
+        drop(sender.try_send(result.map(|()| node.clone())));
+    };
+    let network = Arc::new(TokioNetwork);
+    let start = Node::start_with_callbacks(platform, network, config, on_wait, on_open);
+    let start = async { start.await.map_err(|error| error.to_string()) };
+    let start_http = async {
+        match opened.recv().await {
+            Some(node) => start_http_server(node?).await,
+            None => Ok(None),
+        }
+    };
+    try_join(start, start_http).await
+}
+
+/// Starts the HTTP server, unless it is disabled.
+async fn start_http_server(node: Node) -> Result<Option<HttpServer>, String> {
+    let port = Port::http(node.config());
+    if port.address.port() == 0 {
+        return Ok(None);
     }
-    let result = HttpServer::start(node, &TokioNetwork, address).await;
-    match &result {
-        Ok(_) => tracing::info!(%address, "serving HTTP"),
-        Err(error) => {
-            tracing::warn!(%address, %error, "failed to start the HTTP server; change http.port")
+    let server = HttpServer::start(node, &TokioNetwork, port.address).await;
+    let server = server.map_err(|error| port.error(&error))?;
+    tracing::info!(address = %port.address, "serving HTTP");
+    Ok(Some(server))
+}
+
+/// A TCP port of the node, with the settings that select it.
+struct Port {
+    purpose: &'static str,
+    address: SocketAddr,
+    address_remedy: &'static str,
+    port_remedy: &'static str,
+}
+
+impl Port {
+    fn client(config: &Config) -> Port {
+        Port {
+            purpose: "CQL clients",
+            address: SocketAddr::new(config.listen_address, config.cql_port),
+            address_remedy: "--listen (listen.address)",
+            port_remedy: "--cql-port PORT",
         }
     }
-    result.ok()
+
+    fn internode(config: &Config) -> Port {
+        let ip = config.internode_address.unwrap_or(config.listen_address);
+        Port {
+            purpose: "internode connections",
+            address: SocketAddr::new(ip, config.internode_port),
+            address_remedy: "listen.internode_address",
+            port_remedy: "--set listen.storage_port=PORT (0 for a node without peers)",
+        }
+    }
+
+    fn http(config: &Config) -> Port {
+        // Nodes that share a machine listen on different loopback addresses.
+        let loopback = Some(config.listen_address).filter(|ip| ip.is_loopback());
+        let ip = config.http_address.or(loopback).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        Port {
+            purpose: "HTTP",
+            address: SocketAddr::new(ip, config.http_port),
+            address_remedy: "http.address",
+            port_remedy: "--set http.port=PORT (0 disables HTTP)",
+        }
+    }
+
+    fn error(&self, error: &io::Error) -> String {
+        let Port { purpose, address, address_remedy, port_remedy } = self;
+        let remedy = match error.kind() {
+            io::ErrorKind::AddrInUse => {
+                format!("stop the program that uses the port, or choose another with {port_remedy}")
+            }
+            io::ErrorKind::PermissionDenied => {
+                format!("choose a port above 1023 with {port_remedy}")
+            }
+            _ => format!("set {address_remedy} to an address of this machine"),
+        };
+        format!("cannot listen on {address} for {purpose}: {error}; {remedy}")
+    }
+}
+
+/// Fails if a port is unavailable. The node binds two of them only after it has joined its cluster,
+/// which a misconfigured node must not do.
+async fn check_ports(config: &Config) -> Result<(), String> {
+    // The listeners stay open until the end, which detects two settings with the same port.
+    let mut listeners = Vec::new();
+    for port in [Port::client(config), Port::internode(config), Port::http(config)] {
+        if port.address.port() == 0 {
+            continue;
+        }
+        match TokioNetwork.bind(port.address).await {
+            Ok(listener) => listeners.push(listener),
+            Err(error) => return Err(port.error(&error) + &describe_lock_holder(config)),
+        }
+    }
+    Ok(())
+}
+
+/// Returns a suffix for an error message if this node is already running.
+fn describe_lock_holder(config: &Config) -> String {
+    let lock = config.data_dir.join("LOCK");
+    if RealDisk.exists(&lock).unwrap_or(false)
+        && let Err(error) = RealDisk.lock(&lock, "helenus")
+    {
+        return format!(". Also, {error}");
+    }
+    String::new()
+}
+
+/// The node's admin socket, which is replaced as the node starts.
+#[derive(Default)]
+struct AdminSlot(Mutex<Option<AdminSocket>>);
+
+impl AdminSlot {
+    fn open(&self, node: &Node, is_initializing: bool) -> Result<(), String> {
+        if is_initializing {
+            // Health checks such as `nodetool status` must fail until the scripts have completed.
+            let reason = "the init scripts have not completed";
+            return self.open_waiting(node.platform(), node.config(), reason);
+        }
+        self.replace(node.config(), || AdminSocket::start(node, bind_unix))
+    }
+
+    /// Opens a socket on which every command fails with `reason`.
+    fn open_waiting(
+        &self,
+        platform: &Platform,
+        config: &Config,
+        reason: &str,
+    ) -> Result<(), String> {
+        self.replace(config, || {
+            AdminSocket::start_waiting(platform, &config.data_dir, reason, bind_unix)
+        })
+    }
+
+    fn replace(
+        &self,
+        config: &Config,
+        start: impl FnOnce() -> io::Result<AdminSocket>,
+    ) -> Result<(), String> {
+        let mut slot = self.0.lock();
+        // Dropping a socket removes its file, so it must precede the next bind.
+        *slot = None;
+        let socket = start().map_err(|error| {
+            format!(
+                "cannot create the admin socket {}: {error}; remove what is at that path, or \
+                 choose a data directory with a short path on a file system that supports Unix \
+                 sockets",
+                socket_path(&config.data_dir).display()
+            )
+        })?;
+        *slot = Some(socket);
+        Ok(())
+    }
+
+    fn close(&self) {
+        *self.0.lock() = None;
+    }
 }
 
 fn log_shutdown(reason: Option<&ShutdownReason>) {
@@ -189,50 +387,6 @@ fn log_shutdown(reason: Option<&ShutdownReason>) {
             tracing::error!("fatal error, shutting down: {reason}")
         }
     }
-}
-
-fn open_admin_socket(slot: &Mutex<Option<AdminSocket>>, node: &Node, is_initializing: bool) {
-    let (dir, reason) = (&node.config().data_dir, "the init scripts have not completed");
-    replace_admin_socket(slot, dir, || match is_initializing {
-        true => AdminSocket::start_waiting(node.platform(), dir, reason, bind_unix),
-        false => AdminSocket::start(node, bind_unix),
-    });
-}
-
-fn replace_admin_socket(
-    slot: &Mutex<Option<AdminSocket>>,
-    dir: &Path,
-    start: impl FnOnce() -> std::io::Result<AdminSocket>,
-) {
-    let mut slot = slot.lock();
-    // Dropping a socket removes its file, so it must precede the next bind.
-    *slot = None;
-    match start() {
-        Ok(socket) => *slot = Some(socket),
-        Err(error) => {
-            tracing::warn!(%error, dir = %dir.display(), "failed to bind the admin socket")
-        }
-    }
-}
-
-/// The output of whichever future completed first.
-enum Either<A, B> {
-    First(A),
-    Second(B),
-}
-
-async fn race<A, B>(
-    first: impl Future<Output = A>,
-    second: impl Future<Output = B>,
-) -> Either<A, B> {
-    let (mut first, mut second) = (pin!(first), pin!(second));
-    poll_fn(|context| {
-        if let Poll::Ready(result) = first.as_mut().poll(context) {
-            return Poll::Ready(Either::First(result));
-        }
-        second.as_mut().poll(context).map(Either::Second)
-    })
-    .await
 }
 
 /// File descriptors reserved for uses other than sockets, mainly SSTables.

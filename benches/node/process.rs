@@ -89,6 +89,7 @@ fn launch(binary: &Path, dir: &Path, mode: &str, port: u16) -> Child {
         .args(["serve", "--data-dir"])
         .arg(dir)
         .args(["--cql-port", &port.to_string(), "--set", "http.port=0"])
+        .args(["--set", "listen.storage_port=0"])
         .args(["--set", &format!("commit_log.sync={mode}")])
         .stdout(Stdio::null())
         .spawn()

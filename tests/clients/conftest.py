@@ -35,7 +35,8 @@ class Node:
         self.process = subprocess.Popen(
             [
                 BINARY, "serve", "--data-dir", str(self.directory / "data"),
-                "--cql-port", str(self.port), "--set", "http.port=0", *self.arguments,
+                "--cql-port", str(self.port), "--set", "http.port=0",
+                "--set", "listen.storage_port=0", *self.arguments,
             ],
             stdout=subprocess.PIPE,
             stderr=open(self.directory / "node.log", "ab"),

@@ -245,7 +245,7 @@ def test_unresponsive_collector_drops_spans_and_delays_no_request(tmp_path):
             load = [BINARY, "bench", "read", target, "--rows=100", "--requests=10000", "--json"]
             summary = json.loads(subprocess.run(load, capture_output=True, check=True).stdout)
             assert (summary["requests"], summary["errors"]) == (10_000, 0)
-            metrics = urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics").read().decode()
+            metrics = urllib.request.urlopen(f"http://{nodes.members[0].address}:{port}/metrics").read().decode()
             assert "\nhelenus_trace_spans_exported_total 0\n" in metrics
             assert "\nhelenus_trace_spans_dropped_total 0\n" not in metrics
             eventually(lambda: "failed to export spans" in nodes.members[0].log())

@@ -105,7 +105,7 @@ def test_other_pages_cannot_use_the_console(page, tmp_path):
         # Restart on the address that attacker.test resolves to.
         [member] = nodes.members
         member.kill()
-        member.start("--set", f"http.port={nodes.http_port}")
+        member.start("--set", "http.address=127.0.0.1", "--set", f"http.port={nodes.http_port}")
         member.wait()
         console = f"http://127.0.0.1:{nodes.http_port}"
         page.goto(f"{console}/#/cql")

@@ -1,7 +1,7 @@
 //! The HTTP server's limits and the console's defenses. tests/console has the browser tests.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -154,16 +154,12 @@ fn connections_are_bounded_in_number_size_and_time() {
 }
 
 #[test]
-fn console_can_be_disabled_and_a_taken_port_is_a_warning() {
+fn console_can_be_disabled() {
     let dir = TempDir::new();
     let (node, browser) = start(&dir, &["http.console=false"]);
     assert_eq!([browser.get("/").status, browser.post("session", json!({})).status], [404, 404]);
     assert!(browser.get("/ready").body.starts_with("ready"));
     node.stop();
-
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = format!("http.port={}", taken.local_addr().unwrap().port());
-    Node::start(dir.path(), &[&port]).wait_for_log("failed to start the HTTP server");
 }
 
 #[test]

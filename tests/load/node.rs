@@ -80,6 +80,7 @@ impl Node {
         }
         command.args(["serve", "--data-dir"]).arg(&dir);
         command.args(["--cql-port", &address.port().to_string(), "--set", "http.port=0"]);
+        command.args(["--set", "listen.storage_port=0"]);
         for setting in settings {
             command.args(["--set", setting]);
         }
