@@ -131,6 +131,22 @@ fn startup_timeout_covers_the_login() {
 }
 
 #[test]
+fn write_to_system_auth_names_the_statements_to_use() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), SECURED);
+    let mut admin = superuser(&node);
+    for statement in [
+        "INSERT INTO system_auth.role_members (role, member) VALUES ('a', 'b')",
+        "UPDATE system_auth.roles SET member_of = member_of + {'a'} WHERE role = 'b'",
+        "BEGIN BATCH DELETE FROM system_auth.role_permissions WHERE role = 'a' APPLY BATCH",
+        "TRUNCATE system_auth.roles",
+    ] {
+        let message = error(admin.query(statement)).message;
+        assert!(message.contains("CREATE ROLE") && message.contains("GRANT"), "{message}");
+    }
+}
+
+#[test]
 fn exposed_node_warns() {
     let address = SocketAddr::new([0, 0, 0, 0].into(), free_address().port());
     for (settings, warning) in [(&[][..], "without authentication"), (SECURED, "in plaintext")] {
@@ -153,6 +169,8 @@ fn running_cluster_enables_authentication_through_transitional_mode() {
     };
 
     cluster.settings = &[
+        "cluster.secret=a secret of the test cluster",
+        "cluster.require_secret=false",
         "auth.authenticator=transitional",
         "auth.superuser_password=marker-super",
         "auth.bcrypt_cost=4",
@@ -167,7 +185,11 @@ fn running_cluster_enables_authentication_through_transitional_mode() {
     admin.run("CREATE ROLE app WITH LOGIN = true AND PASSWORD = 'app'");
     admin.run("GRANT SELECT ON shop.t TO app");
 
-    cluster.settings = &["auth.authenticator=password", "auth.bcrypt_cost=4"];
+    cluster.settings = &[
+        "cluster.secret=a secret of the test cluster",
+        "auth.authenticator=password",
+        "auth.bcrypt_cost=4",
+    ];
     restart(&cluster, &mut nodes, 2);
     let mut app = login(&nodes[2], "app", "app").unwrap();
     assert_eq!(app.rows("SELECT k FROM shop.t").iter().count(), 1);

@@ -338,7 +338,8 @@ fn parse_and_plan(
         Statement::Truncate(name) => {
             let table = find_table(schema, keyspace, &name)?;
             if table.source == TableSource::Virtual {
-                return Err(Error::invalid("Cannot truncate virtual tables"));
+                let hint = crate::system_auth::modification_hint(&table);
+                return Err(Error::invalid(format!("Cannot truncate virtual tables{hint}")));
             }
             if table.cdc_base_name().is_some() {
                 return Err(crate::ddl::cdc_table_error(&table));
@@ -501,8 +502,10 @@ pub(crate) fn plan_modification(
 ) -> Result<ModifyPlan> {
     if table.source == TableSource::Virtual {
         return Err(Error::invalid(format!(
-            "Modification is not supported by table {}.{}",
-            table.keyspace, table.name
+            "Modification is not supported by table {}.{}{}",
+            table.keyspace,
+            table.name,
+            crate::system_auth::modification_hint(table)
         )));
     }
     if table.cdc_base_name().is_some() {

@@ -6,6 +6,19 @@ use helenus_schema::system::values::{boolean, text, texts};
 
 use crate::source::VirtualRow;
 
+/// Returns the suffix for the error of a write to `table` that names the statements to use instead.
+/// It is empty outside `system_auth`.
+pub(crate) fn modification_hint(table: &helenus_schema::Table) -> &'static str {
+    match (table.keyspace.as_str(), table.name.as_str()) {
+        ("system_auth", "identity_to_role") => "; use ADD IDENTITY and DROP IDENTITY",
+        ("system_auth", _) => {
+            "; use CREATE ROLE, ALTER ROLE and DROP ROLE for roles and passwords, GRANT role TO \
+             member for memberships, and GRANT and REVOKE for permissions"
+        }
+        _ => "",
+    }
+}
+
 /// Returns the rows of a table in `system_auth`. The CIDR tables are always empty.
 ///
 /// Without an authenticator every client may read the tables, so `salted_hash` is null.
