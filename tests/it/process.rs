@@ -44,7 +44,8 @@ pub(crate) struct Node {
     log_output: Arc<Mutex<String>>,
 }
 
-fn command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Command {
+/// Returns the command that runs a node without HTTP and internode ports, unless `settings` has them.
+pub(crate) fn command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_helenus"));
     command.args(["serve", "--data-dir"]).arg(dir.join("data"));
     command.args(["--cql-port", &address.port().to_string(), "--set", "http.port=0"]);
@@ -70,13 +71,18 @@ impl Node {
 
     /// Starts a node with client address `address`, without waiting.
     pub(crate) fn spawn(dir: &Path, address: SocketAddr, settings: &[&str]) -> Self {
-        let child = command(dir, address, settings).spawn().unwrap();
+        Self::spawn_command(command(dir, address, settings), address)
+    }
+
+    /// Like [`Node::spawn`], with a modified [`command`]. Its log is collected if it is piped.
+    pub(crate) fn spawn_command(mut command: Command, address: SocketAddr) -> Self {
+        let child = command.spawn().unwrap();
         let panicked = Arc::new(AtomicBool::new(false));
         let log_output: Arc<Mutex<String>> = Arc::default();
         let mut node =
             Self { child, address, panicked: panicked.clone(), log_output: log_output.clone() };
         // Drain stderr so that the node never blocks on a full pipe.
-        let stderr = node.child.stderr.take().unwrap();
+        let Some(stderr) = node.child.stderr.take() else { return node };
         std::thread::spawn(move || {
             let log_prefix = address.to_string();
             for line in BufReader::new(stderr).lines() {
@@ -132,6 +138,7 @@ impl Node {
         }
         let mut command = Command::new(program);
         command.args(["serve", "--data-dir"]).arg(dir.join("data")).uid(uid).gid(uid);
+        command.args(["--cql-port", "0", "--set", "http.port=0", "--set", "listen.storage_port=0"]);
         let output = command.current_dir("/").output().unwrap();
         (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
     }
@@ -155,7 +162,8 @@ impl Node {
         self.child.wait().unwrap();
     }
 
-    fn signal(&self, signal: &str) {
+    /// Sends a signal, such as `-INT`.
+    pub(crate) fn signal(&self, signal: &str) {
         let id = self.child.id().to_string();
         assert!(Command::new("kill").args([signal, &id]).status().unwrap().success());
     }
@@ -174,6 +182,11 @@ impl Node {
     pub(crate) fn stop(mut self) -> ExitStatus {
         assert!(!self.panicked.load(Ordering::SeqCst), "the node has panicked");
         self.signal("-TERM");
+        self.wait_for_exit()
+    }
+
+    /// Waits until the process has exited.
+    pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
