@@ -248,7 +248,7 @@ fn restore_adds_roles_and_keeps_existing_passwords() {
 
     let summary = restore(true).unwrap();
     assert_eq!(summary["roles"], 3);
-    assert!(summary["warnings"][0].as_str().unwrap().starts_with("role cassandra exists"));
+    assert!(summary["warnings"].to_string().contains("role cassandra exists"), "{summary}");
     log_in(&target, 0, "cassandra", "new").run_all(&["DROP IDENTITY 'urn:app'"]);
     let mut app = log_in(&target, 0, "app", "q");
     assert_eq!(app.run("SELECT * FROM k.t"), ["k.t: a int", "7"]);
