@@ -183,7 +183,7 @@ impl<'a> JsonWriter<'a> {
         let text = writer.finish();
         if text.starts_with('"') {
             self.raw(&text)?;
-        } else if text.contains(r"\\\") && has_nested_map_keys(ty) {
+        } else if text.contains('\\') && has_nested_map_keys(ty) {
             // Each level of keys would double the backslashes. These escapes keep their number.
             self.meter.allocate(12 * text.len())?;
             self.raw("\"")?;
