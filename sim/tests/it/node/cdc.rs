@@ -193,11 +193,20 @@ fn largest_accepted_write_is_published() {
     assert_eq!(events(&cluster, 0, "generation timestamp v"), ["a=1 operation=2"]);
 }
 
+fn start_for_large_writes(nodes: usize) -> SimCluster {
+    let cluster = SimCluster::new(1, nodes).configure(|_, config| {
+        config.segment_bytes = 4 << 20;
+        config.memtable_flush_bytes = 16 << 20;
+        config.memtable_total_bytes = 128 << 20;
+    });
+    let table = "CREATE TABLE k.t (p text, c int, v int, PRIMARY KEY (p, c)) WITH cdc = true";
+    start(cluster, nodes, table)
+}
+
 /// Every event repeats the partition key, so these 2,500 events have 75 MB.
 #[test]
 fn large_write_is_published_in_parts() {
-    let table = "CREATE TABLE k.t (p text, c int, v int, PRIMARY KEY (p, c)) WITH cdc = true";
-    let cluster = start(SimCluster::new(1, 1), 1, table);
+    let cluster = start_for_large_writes(1);
     let rows: Vec<String> = (0..2_500).map(|c| c.to_string()).collect();
     let key = "x".repeat(30_000);
     let update = format!("UPDATE k.t SET v = 1 WHERE p = '{key}' AND c IN ({})", rows.join(", "));
@@ -213,6 +222,18 @@ fn large_write_is_published_in_parts() {
     expected.push("c=2499 batch_seq_no=2499 end_of_batch=true".to_owned());
     expected.push("c=-2 batch_seq_no=0 end_of_batch=true".to_owned());
     assert_eq!(describe(&cluster, 0, select, ""), expected);
+}
+
+#[test]
+fn replicas_do_not_repeat_a_change_that_is_published_in_parts() {
+    let cluster = start_for_large_writes(3);
+    let rows: Vec<String> = (0..400).map(|c| c.to_string()).collect();
+    let key = "x".repeat(30_000);
+    let update = format!("UPDATE k.t SET v = 1 WHERE p = '{key}' AND c IN ({})", rows.join(", "));
+    run(&cluster, &update);
+    cluster.run_for(4 * PUBLISH_TIME);
+    let ends = "SELECT end_offset FROM k.t_cdc_streams WHERE bucket = 0";
+    assert_eq!(describe(&cluster, 0, ends, ""), ["end_offset=400"]);
 }
 
 #[test]
