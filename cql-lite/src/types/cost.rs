@@ -54,11 +54,14 @@ pub fn digits(ty: &CqlType, value: &[u8]) -> usize {
     digits + scale.unsigned_abs() as usize
 }
 
-/// Returns the cost of passing `value` to a function.
-pub(super) fn argument(ty: &CqlType, value: &[u8]) -> usize {
+/// Returns the cost of passing `value` to `function`.
+pub(super) fn argument(function: &str, ty: &CqlType, value: &[u8]) -> usize {
+    let is_sum = matches!(function, "collection_sum" | "collection_avg");
     match ty.unfrozen() {
         CqlType::Varint | CqlType::Decimal => arithmetic(digits(ty, value)),
-        CqlType::List(element) | CqlType::Set(element) if **element == CqlType::Decimal => {
+        CqlType::List(element) | CqlType::Set(element)
+            if is_sum && **element == CqlType::Decimal =>
+        {
             // A running sum is as long as its longest element.
             let elements = serialization::nullable_list_elements(value).unwrap_or_default();
             let longest = elements.iter().flatten().map(|value| digits(element, value)).max();

@@ -241,6 +241,24 @@ fn decimal_functions_handle_extreme_exponents() {
 }
 
 #[test]
+fn only_sums_pay_for_the_exponents_in_a_collection() {
+    let list = CqlType::List(Box::new(CqlType::Decimal));
+    let decimal = |text| parse(&CqlType::Decimal, text).unwrap();
+    let mut elements = cql_lite::types::serialization::CollectionBuilder::new();
+    elements.element(&decimal("1e-19000"));
+    for _ in 0..300 {
+        elements.element(&decimal("1"));
+    }
+    let value = elements.finish();
+    let apply = |name| {
+        let function = resolve(name, &[typed(list.clone())], None).unwrap().unwrap();
+        function.call(&[Some(&value)], &FixedEnvironment::default())
+    };
+    assert_eq!(apply("collection_count").unwrap(), Some(301_i32.to_be_bytes().to_vec()));
+    assert!(apply("collection_sum").is_err());
+}
+
+#[test]
 fn concatenation_is_bounded() {
     let add = operation(Operator::Add, &CqlType::Text, &CqlType::Text).unwrap();
     let half = vec![0; 33 << 20];

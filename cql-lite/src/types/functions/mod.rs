@@ -139,7 +139,7 @@ impl ScalarFunction {
         for (ty, value) in self.arguments.iter().zip(values) {
             let Some(value) = value else { continue };
             meter.allocate(BYTES_PER_ARGUMENT_BYTE * value.len())?;
-            meter.charge(cost::argument(ty, value))?;
+            meter.charge(cost::argument(&self.name, ty, value))?;
             let is_big_number = matches!(ty, CqlType::Varint | CqlType::Decimal);
             if is_big_number && matches!(self.name.as_str(), "exp" | "log" | "log10") {
                 meter.charge(SERIES_COST)?;
