@@ -162,6 +162,7 @@ impl Fixture {
             keyspace: Some("f".into()),
             options: Arc::default(),
             metadata_refresh: Default::default(),
+            driver_timeout: None,
         };
         let mut frame = BytesMut::new();
         let mut budget = Budget::new(4_000);
