@@ -168,7 +168,7 @@ impl Value {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Mismatch`](crate::ErrorKind::Mismatch) if the value is not a `T`.
+    /// [`ErrorKind::Mismatch`] if the value is not a `T`.
     pub fn get<'a, T: DeserializeValue<'a, 'a>>(&'a self) -> Result<T> {
         T::type_check(self.spec.typ()).map_err(Error::mismatch)?;
         let slice = self.bytes.as_ref().map(FrameSlice::new);
