@@ -11,7 +11,7 @@ use helenus_platform::channel::bounded;
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::{Disk, RealDisk};
 use helenus_platform::memory_limit::disable_huge_pages;
-use helenus_platform::net::{Network, TokioNetwork, bind_unix};
+use helenus_platform::net::{TokioNetwork, bind_unix};
 use helenus_platform::open_files::raise_open_file_limit;
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{
@@ -54,7 +54,7 @@ pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), String> {
         memtables_mib = config.memtable_total_bytes >> 20,
         "memory limits"
     );
-    new_runtime(1)?.block_on(check_ports(config))?;
+    check_ports(config)?;
     while run_node(config)?.is_continue() {}
     Ok(())
 }
@@ -300,19 +300,29 @@ impl Port {
 
 /// Fails if a port is unavailable. The node binds two of them only after it has joined its cluster,
 /// which a misconfigured node must not do.
-async fn check_ports(config: &Config) -> Result<(), String> {
-    // The listeners stay open until the end, which detects two settings with the same port.
-    let mut listeners = Vec::new();
+fn check_ports(config: &Config) -> Result<(), String> {
+    let mut checked = Vec::new();
     for port in [Port::client(config), Port::internode(config), Port::http(config)] {
         if port.address.port() == 0 {
             continue;
         }
-        match TokioNetwork.bind(port.address).await {
-            Ok(listener) => listeners.push(listener),
-            Err(error) => return Err(port.error(&error) + &describe_lock_holder(config)),
+        if checked.iter().any(|other| addresses_overlap(*other, port.address)) {
+            return Err(port.error(&io::Error::from(io::ErrorKind::AddrInUse)));
         }
+        if let Err(error) = TokioNetwork::check_available(port.address) {
+            return Err(port.error(&error) + &describe_lock_holder(config));
+        }
+        checked.push(port.address);
     }
     Ok(())
+}
+
+/// Returns whether a listener on one address excludes a listener on the other.
+fn addresses_overlap(left: SocketAddr, right: SocketAddr) -> bool {
+    if left.port() != right.port() || left.is_ipv4() != right.is_ipv4() {
+        return false;
+    }
+    left.ip() == right.ip() || left.ip().is_unspecified() || right.ip().is_unspecified()
 }
 
 /// Returns a suffix for an error message if this node is already running.

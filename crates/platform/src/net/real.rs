@@ -33,12 +33,30 @@ const LISTEN_BACKLOG: u32 = 65_535;
 #[derive(Debug, Default, Clone, Copy)]
 pub struct TokioNetwork;
 
+impl TokioNetwork {
+    /// Checks that `address` is available without listening on it, so that a client that waits for
+    /// the port does not mistake the check for a running server.
+    ///
+    /// # Errors
+    ///
+    /// The error that [`Network::bind`] would return.
+    pub fn check_available(address: SocketAddr) -> io::Result<()> {
+        bind_socket(address)?;
+        Ok(())
+    }
+}
+
+fn bind_socket(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
+}
+
 impl Network for TokioNetwork {
     fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
-            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            socket.set_reuseaddr(true)?;
-            socket.bind(address)?;
+            let socket = bind_socket(address)?;
             let listener = socket.listen(LISTEN_BACKLOG)?;
             Ok(Box::new(RealListener(listener)) as Box<dyn Listener>)
         })
