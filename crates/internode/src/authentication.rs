@@ -57,7 +57,7 @@ pub(super) enum Initiator {
     Untrusted(Hello, Rejection),
 }
 
-/// What both sides' tags cover.
+/// The handshake transcript, which is the input to both peers' authentication tags.
 pub(super) struct Transcript {
     /// As transmitted, including fields that this version does not know.
     hello: BytesMut,

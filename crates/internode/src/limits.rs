@@ -7,7 +7,7 @@ use super::authentication::PeerAuthentication;
 /// Limits for a node's internode connections. All are finite.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Which peers may connect, and be connected to.
+    /// The authentication policy for inbound and outbound connections.
     pub authentication: PeerAuthentication,
     /// Whether to offer LZ4 compression. It is used if both sides offer it.
     pub compression: bool,

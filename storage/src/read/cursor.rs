@@ -10,8 +10,8 @@ use crate::error::Result;
 use crate::model::{LogPosition, PartitionBound, PartitionKey, Slice};
 use crate::replica::PagingPosition;
 
-/// The work that a read still does once it is asked to pause. It takes the read past the position
-/// at which it resumed, however soon it is asked.
+/// The work units that a read may use after a pause request. They guarantee progress past the
+/// resume position, even if the request arrives immediately.
 const PAUSE_WORK_UNITS: u64 = 64;
 
 /// The state of a read, held by the caller between calls to `Engine::read`.

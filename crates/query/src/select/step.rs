@@ -330,7 +330,7 @@ impl ReadTask<()> for Box<StepTask> {
         aggregator.meter = Meter::default();
         let group_bytes = aggregator.groups.bytes();
         if group_bytes > UNRESERVED_BYTES && !memory.try_grow(group_bytes) {
-            // The coordinator merges what there is, and fails the query if that does not fit.
+            // The coordinator merges the partial groups, and fails the query if they do not fit.
             memory.force_grow(group_bytes);
             aggregator.rows_max = 0;
         }

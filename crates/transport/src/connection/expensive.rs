@@ -18,7 +18,7 @@ use super::{Connection, ConnectionStage, Services, shedding};
 use crate::handler::{Client, Handler};
 use crate::memory::{BASE_BYTES, ConnectionReservation, ResponseMemory};
 
-/// What is needed to dispatch a request again.
+/// A request saved for redispatch.
 #[derive(Debug)]
 pub(super) struct SavedRequest {
     pub(super) request: AdmittedRequest,
