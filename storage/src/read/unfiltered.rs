@@ -200,7 +200,10 @@ impl UnfilteredIterator {
     /// Returns how far the read has come, if it has ended at its work limit.
     pub(crate) fn paused_at(&self) -> Option<(&PartitionKey, &PartitionProgress)> {
         let ScanProgress { key, consumed, is_paused, .. } = &self.state.progress;
-        key.as_ref().zip(consumed.as_ref()).filter(|_| *is_paused)
+        if !*is_paused {
+            return None;
+        }
+        key.as_ref().zip(consumed.as_ref())
     }
 
     /// Returns whether the last run yielded or needs blocks.
