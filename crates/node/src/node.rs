@@ -104,6 +104,7 @@ impl Node {
         let store = open_standalone(&platform, &config, &addresses)
             .and_then(|(lock, directory)| LocalStore::open(&platform, &config, lock, directory))
             .map_err(|error| explain_write_denied(&config.data_dir, error))?;
+        store.reserve_first_timestamps().inspect_err(|_| store.close_after_failed_start())?;
         let password = superuser::first_password(&config.auth, &*platform.disk, &store.metadata)
             .inspect_err(|_| store.close_after_failed_start())?;
         let node = Node::new(platform, config, addresses, store.clone(), None, registry, tls)
@@ -157,6 +158,7 @@ impl Node {
                 open_member(&platform, &internode_network, &config, &registry, &mut on_wait).await;
             let (store, addresses, cluster) = open_result.map_err(explain_error)?;
             store.wait_for_timestamp_ceiling(platform.runtime.as_ref()).await;
+            store.reserve_first_timestamps().inspect_err(|_| store.close_after_failed_start())?;
             let (messaging, seeds) = cluster.unzip();
             let node =
                 Node::new(platform, config, addresses, store.clone(), messaging, registry, tls)

@@ -189,6 +189,17 @@ impl LocalStore {
         runtime.sleep(lead).await;
     }
 
+    /// Durably raises the ceiling if the clock is behind it. The first timestamps then continue
+    /// from the ceiling, and a restart before its first renewal would issue them again.
+    pub(crate) fn reserve_first_timestamps(&self) -> Result<(), OpenError> {
+        if self.clock.wall_micros() >= self.previous_ceiling {
+            return Ok(());
+        }
+        let ceiling = self.previous_ceiling.saturating_add(CEILING_AHEAD_MICROS);
+        let result = self.identity.update(|identity| identity.timestamp_ceiling = ceiling);
+        result.map_err(OpenError::Identity)
+    }
+
     /// Durably raises the upper bound for generated timestamps if they are close to it. Blocks on
     /// disk I/O.
     pub(crate) fn renew_timestamp_ceiling(&self) -> Result<(), IdentityError> {
