@@ -16,7 +16,7 @@ use futures_util::future::{Either, select};
 
 use crate::fork_join::ForkJoin;
 
-pub use real::{Interrupts, TokioRuntime, block_on};
+pub use real::{Interrupts, TokioRuntime, block_in_place, block_on};
 pub use shutdown::{
     SHUTDOWN_TIMEOUT_DEFAULT, request_shutdown, set_shutdown_timeout, shutdown_signal,
 };
@@ -39,12 +39,6 @@ pub trait Runtime: ForkJoin {
         self.spawn_worker(name, future);
     }
 
-    /// Runs `work` on the calling thread, after moving that thread's other tasks to another one.
-    /// It is for a rare, long computation in the middle of a task that cannot move to a worker.
-    fn run_in_place(&self, work: &mut dyn FnMut()) {
-        work();
-    }
-
     /// Schedules the current task to run again after the tasks whose sockets have become ready.
     fn yield_to_io(&self, context: &mut Context<'_>) {
         context.waker().wake_by_ref();
@@ -56,14 +50,6 @@ pub trait Runtime: ForkJoin {
 }
 
 impl dyn Runtime {
-    /// Returns the output of `work`; see [`Runtime::run_in_place`].
-    pub fn block_in_place<T>(&self, mut work: impl FnMut() -> T) -> T {
-        let mut output = None;
-        self.run_in_place(&mut || output = Some(work()));
-        #[expect(clippy::expect_used, reason = "every runtime calls the closure")]
-        output.expect("the work has run")
-    }
-
     /// Returns the output of `future`, or `None` if `duration` elapses first.
     ///
     /// The timer starts at the first poll. If both are ready, the output wins.

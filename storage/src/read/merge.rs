@@ -15,8 +15,10 @@
 
 use std::cmp::Ordering;
 
+use helenus_platform::runtime::block_in_place;
 use smallvec::SmallVec;
 
+use super::LARGE_ROW_BYTES;
 use super::source::{FillStatus, PartitionRows, Source, SourceAccess, SourceItem};
 use crate::error::Result;
 use crate::model::{Deletion, PositionRange, RowRef, Slice, Unfiltered, UnfilteredRef, merge_rows};
@@ -326,12 +328,18 @@ impl RowMerger {
             return Ok(true);
         }
         let mut versions = SmallVec::<[RowRef<'_>; 2]>::new();
+        let mut bytes = 0;
         for &source in &self.unfilled {
             if let Some(UnfilteredRef::Row { row, .. }) = sources[source].head() {
                 versions.push(RowRef::parse(row)?);
+                bytes += row.len();
             }
         }
         self.merged.clear();
-        merge_rows(&versions, self.covering(), &mut self.merged)
+        let covering = self.covering();
+        if bytes >= LARGE_ROW_BYTES {
+            return block_in_place(|| merge_rows(&versions, covering, &mut self.merged));
+        }
+        merge_rows(&versions, covering, &mut self.merged)
     }
 }

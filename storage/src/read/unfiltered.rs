@@ -11,8 +11,10 @@
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
+use helenus_platform::runtime::block_in_place;
 use smallvec::SmallVec;
 
+use super::LARGE_ROW_BYTES;
 use super::blocks::{BlockList, PinnedAccess, PinnedBlocks};
 use super::candidates::Candidates;
 use super::command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, ReadStatus};
@@ -768,8 +770,12 @@ impl<C: Consumer> ScanDriver<'_, C> {
                     open_deletion => header.deletion.newer(open_deletion),
                 };
                 slices.covered_items += u32::from(!covering.is_none());
-                let row = RowRef::parse(row)?;
-                self.consumer.row(header, UnfilteredRow { position, row, covering, is_last })
+                let is_large = row.len() >= LARGE_ROW_BYTES;
+                let row = UnfilteredRow { position, row: RowRef::parse(row)?, covering, is_last };
+                if is_large {
+                    return self.consume_large_row(header, row);
+                }
+                self.consumer.row(header, row)
             }
             UnfilteredRef::Marker { position, before, after } => {
                 self.budget.spend_row(0);
@@ -784,6 +790,16 @@ impl<C: Consumer> ScanDriver<'_, C> {
                 self.consumer.marker(header, Marker { position, closed, opened })
             }
         }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn consume_large_row(
+        &mut self,
+        header: &PartitionHeader,
+        row: UnfilteredRow<'_>,
+    ) -> Result<Flow> {
+        block_in_place(|| self.consumer.row(header, row))
     }
 
     /// Returns the progress just after `item`, unless the read resumed there.

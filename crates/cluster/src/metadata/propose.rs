@@ -189,7 +189,7 @@ impl<'a> Proposer<'a> {
                 return Err(self.commit_timeout_error(proposed, timeout).into());
             }
             // This takes time in proportion to the whole schema. The permit admits one at a time.
-            let validated = runtime.block_in_place(|| -> Result<_, E> {
+            let validated = helenus_platform::runtime::block_in_place(|| -> Result<_, E> {
                 let changes = plan(&old_state)?;
                 Ok(validate(&old_state, id, &changes)?)
             })?;

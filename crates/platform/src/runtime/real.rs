@@ -159,15 +159,6 @@ impl Runtime for TokioRuntime {
         self.start_worker(name, future, move || lower_priority(name));
     }
 
-    fn run_in_place(&self, work: &mut dyn FnMut()) {
-        // An application's runtime may not support this.
-        if IS_EXECUTOR_THREAD.get() {
-            tokio::task::block_in_place(work);
-        } else {
-            work();
-        }
-    }
-
     fn yield_to_io(&self, context: &mut Context<'_>) {
         // A task that wakes itself stays runnable, and tokio then polls for I/O only once in 61
         // turns. The first poll of `yield_now` defers the wake-up until after that poll.
@@ -182,6 +173,19 @@ impl Runtime for TokioRuntime {
             timer: None,
         })
     }
+}
+
+/// Runs `work` on the calling thread. If that is an executor thread, first moves its other tasks to
+/// another one, which takes tens of microseconds.
+///
+/// This is for a rare, long computation in the middle of a task that cannot move to a worker.
+#[cold]
+pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    // An application's runtime may not support this.
+    if IS_EXECUTOR_THREAD.get() {
+        return tokio::task::block_in_place(work);
+    }
+    work()
 }
 
 /// Gives about a quarter of the CPU share of a normal-priority thread on a contended core.

@@ -13,7 +13,9 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::Result;
 use helenus_coordinator::{SelectedRows, Update, UpdateOutcome, WriteStart};
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
+use helenus_platform::runtime::block_in_place;
 use helenus_schema::{ColumnKind, Table};
+use helenus_storage::LARGE_ROW_BYTES;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey};
 
 use super::batch::{RowConditions, warn_if_zero_gc_grace};
@@ -58,11 +60,11 @@ impl Update for Modification {
     type Output = Evaluation;
 
     fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
-        if !self.is_expensive {
+        if !self.is_expensive && rows.bytes() < LARGE_ROW_BYTES {
             return self.evaluate(rows, timestamp);
         }
         // A Paxos round calls this on the connection's task.
-        self.services.coordinator.runtime.block_in_place(|| self.evaluate(rows, timestamp))
+        block_in_place(|| self.evaluate(rows, timestamp))
     }
 }
 

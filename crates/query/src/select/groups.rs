@@ -6,9 +6,13 @@ use cql_lite::types::functions::aggregates::Accumulator;
 use helenus_common::config::Guardrails;
 use helenus_common::error::{Error, Result};
 use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::runtime::block_in_place;
 use helenus_schema::Table;
 
 use super::aggregate::{Aggregates, Grouping};
+
+/// Freeing groups of this size takes about a millisecond.
+const INLINE_DROP_BYTES_MAX: usize = 1 << 20;
 
 /// The row from which a group's non-aggregate selectors take their values, in storage format. The
 /// static row, position and row are empty if absent.
@@ -77,6 +81,17 @@ pub(super) struct Groups {
     /// Maps keys to indexes in `list`. `None` if the rows of a group are adjacent.
     index: Option<HashMap<Vec<u8>, usize, foldhash::fast::RandomState>>,
     bytes: usize,
+}
+
+impl Drop for Groups {
+    /// A query that fails or loses its client is dropped on the connection's task.
+    fn drop(&mut self) {
+        if self.bytes > INLINE_DROP_BYTES_MAX {
+            let list = std::mem::take(&mut self.list);
+            let index = self.index.take();
+            block_in_place(|| drop((list, index)));
+        }
+    }
 }
 
 impl Groups {
@@ -148,15 +163,17 @@ impl Groups {
     }
 
     /// Adds the groups of the rows that follow those of `self`.
-    pub(super) fn merge(&mut self, later: Groups) -> Result<()> {
+    pub(super) fn merge(&mut self, mut later: Groups) -> Result<()> {
         if self.list.is_empty() {
             *self = later;
             return Ok(());
         }
-        for later in later.list {
+        for later in std::mem::take(&mut later.list) {
             match self.find(&later.key) {
                 Some(index) => self.update(index, |group| group.merge(later))?,
-                None => drop(self.push(later)),
+                None => {
+                    self.push(later);
+                }
             }
         }
         Ok(())
@@ -167,7 +184,7 @@ impl Groups {
     pub(super) fn take_complete(&mut self, is_final: bool) -> Vec<Group> {
         let is_hashed = self.index.is_some();
         if is_final {
-            let mut list = self.take().list;
+            let mut list = std::mem::take(&mut self.take().list);
             if is_hashed {
                 list.sort_unstable_by(|a, b| a.key.cmp(&b.key));
             }
@@ -176,8 +193,10 @@ impl Groups {
         if is_hashed || self.list.len() < 2 {
             return Vec::new();
         }
-        let mut list = self.take().list;
-        list.pop().map(|open| self.push(open));
+        let mut list = std::mem::take(&mut self.take().list);
+        if let Some(open) = list.pop() {
+            self.push(open);
+        }
         list
     }
 
