@@ -31,9 +31,10 @@ pub fn run(data: &[u8]) {
         assert_eq!(paxos::Response::decode(&payload), Ok(response));
     }
     let Ok(request) = ReadRequest::decode(data) else { return };
-    let ReadRequest { placement_epoch, is_initial, kind: read_kind, command } = request;
+    let ReadRequest { placement_epoch, is_initial, kind: read_kind, client, command } = request;
     assert!(command.bytes_max <= PAGE_BYTES_MAX);
-    let round_tripped = ReadRequest::encode(placement_epoch, is_initial, read_kind, &command);
+    let round_tripped =
+        ReadRequest::encode(placement_epoch, is_initial, read_kind, client, &command);
     let round_tripped =
         ReadRequest::decode(&round_tripped).expect("a re-encoded request should decode");
     assert_eq!(format!("{:?}", round_tripped.command), format!("{command:?}"));
@@ -42,7 +43,8 @@ pub fn run(data: &[u8]) {
 /// Returns the documented example as a data request and as a digest request, and a Paxos prepare.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let command = parse_hex_example(include_str!("../../docs/format/replica-read.md"));
-    let request = |read_kind: u8| [&[1, 7, 0, 0, 0, 0, 0, 0, 0, read_kind][..], &command].concat();
+    let request =
+        |read_kind: u8| [&[1, 7, 0, 0, 0, 0, 0, 0, 0, read_kind][..], &[0; 8], &command].concat();
     let prepare = parse_hex_example(include_str!("../../docs/format/paxos.md"));
     vec![request(1), request(2), prepare]
 }

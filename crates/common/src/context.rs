@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
+use helenus_platform::pool::ClientId;
 use helenus_telemetry::{Span, SpanKind};
 
 /// The deadline, timestamp, origin and trace of one request.
@@ -24,6 +25,8 @@ pub struct RequestContext {
     pub timestamp_micros: i64,
     /// The client or peer that sent the request, or `None` for background work.
     pub origin: Option<SocketAddr>,
+    /// The client whose share of the workers the request uses.
+    pub client: ClientId,
     /// The span in which this node serves the request, if it is traced.
     pub trace: Option<Span>,
     /// The kind of thread on which the request's computation runs.
@@ -40,6 +43,7 @@ impl RequestContext {
             driver_timeout: None,
             timestamp_micros,
             origin: None,
+            client: ClientId::BACKGROUND,
             trace: None,
             class: WorkClass::Exempt,
             account: None,

@@ -268,7 +268,7 @@ impl Handler for RequestHandler {
     }
 
     fn run_expensive(&self, client: SocketAddr, job: Box<dyn FnOnce() + Send>) {
-        if let Err(error) = self.workers().expensive().submit(Some(client), job) {
+        if let Err(error) = self.workers().expensive().submit(client.into(), job) {
             tracing::debug!(%client, %error, "cannot queue an expensive request");
         }
     }
@@ -377,6 +377,7 @@ impl RequestHandler {
         let context = RequestContext {
             driver_timeout: connection.client.driver_timeout,
             origin: Some(connection.client.address),
+            client: connection.client.address.into(),
             trace: connection.observation.span.clone(),
             class: connection.class,
             account: connection.memory.map(|memory| memory.client().clone()),

@@ -5,7 +5,7 @@
 //! queuing (Goyal, Vin and Cheng, SIGCOMM 1996). The jobs of one client run in FIFO order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -19,8 +19,26 @@ use crate::signal::Signal;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The connection on whose behalf a job runs, or `None` for background work.
-type ClientId = Option<SocketAddr>;
+/// Identifies the connection on whose behalf a job runs. A coordinator sends it to replicas, so that
+/// its clients have separate shares there too. Connections with the same id have one share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClientId(pub u64);
+
+impl ClientId {
+    /// Work that no client has requested.
+    pub const BACKGROUND: ClientId = ClientId(0);
+}
+
+impl From<SocketAddr> for ClientId {
+    #[inline]
+    fn from(address: SocketAddr) -> ClientId {
+        let host = match address.ip() {
+            IpAddr::V4(ip) => u64::from(ip.to_bits()),
+            IpAddr::V6(ip) => (ip.to_bits() >> 64) as u64 ^ ip.to_bits() as u64,
+        };
+        ClientId(host.rotate_left(16) ^ u64::from(address.port()))
+    }
+}
 
 /// Charged when a job starts, so that the concurrent jobs of one client do not precede all others.
 const START_CHARGE: Duration = Duration::from_micros(100);
@@ -235,7 +253,7 @@ impl BlockingPool {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
-        self.run_for(None, job).await
+        self.run_for(ClientId::BACKGROUND, job).await
     }
 
     /// Runs `job` for `client` and returns its result. Dropping the future does not cancel the job.
@@ -243,7 +261,7 @@ impl BlockingPool {
     /// # Errors
     ///
     /// See [`PoolError`]. `Full` and `Closed` are returned immediately.
-    pub async fn run_for<T, F>(&self, client: Option<SocketAddr>, job: F) -> Result<T, PoolError>
+    pub async fn run_for<T, F>(&self, client: ClientId, job: F) -> Result<T, PoolError>
     where
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
@@ -263,7 +281,7 @@ impl BlockingPool {
     /// Returns [`PoolError::Full`] or [`PoolError::Closed`] if the job was not queued.
     pub fn submit(
         &self,
-        client: Option<SocketAddr>,
+        client: ClientId,
         job: impl FnOnce() + Send + 'static,
     ) -> Result<(), PoolError> {
         // The job owns everything it touches, so a panic cannot leave shared state inconsistent.
@@ -305,8 +323,8 @@ mod tests {
 
     #[test]
     fn clients_get_equal_time_regardless_of_their_queue_length() {
-        let heavy = Some(SocketAddr::from(([127, 0, 0, 1], 1)));
-        let light = Some(SocketAddr::from(([127, 0, 0, 1], 2)));
+        let heavy = ClientId(1);
+        let light = ClientId(2);
         let mut queue = Queue::default();
         for _ in 0..64 {
             queue.push(heavy, Box::new(|| {}));
@@ -334,7 +352,7 @@ mod tests {
     fn idle_clients_are_forgotten() {
         let mut queue = Queue::default();
         for port in 0..10_000 {
-            queue.push(Some(SocketAddr::from(([127, 0, 0, 1], port))), Box::new(|| {}));
+            queue.push(SocketAddr::from(([127, 0, 0, 1], port)).into(), Box::new(|| {}));
             assert!(queue.pop().is_some());
         }
         assert!(queue.clients.len() <= IDLE_CLIENTS_MIN + 1);

@@ -6,6 +6,7 @@
 //!                 reach before it reads
 //!          u8     kind: 1 for data, 2 for a digest; plus 16 if this continues a read whose
 //!                 replicas have already confirmed ownership
+//!          u64    little-endian: the id of the client, which selects its share of the workers
 //!          the rest: a command, see `storage/src/replica/command_codec.rs`
 //! reply:   u8     1: varint live rows scanned, varint tombstones scanned, and the rest is a
 //!                 page, see `storage/src/replica/page.rs`
@@ -18,6 +19,7 @@
 
 use bytes::Bytes;
 use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::pool::ClientId;
 use helenus_storage::replica::{ReplicaCommand, ScanCounts};
 use helenus_storage::{Error, ErrorKind};
 
@@ -53,6 +55,8 @@ pub struct ReadRequest {
     pub is_initial: bool,
     /// Data or digest.
     pub kind: ReadKind,
+    /// The coordinator's client.
+    pub client: ClientId,
     /// The read to execute.
     pub command: ReplicaCommand,
 }
@@ -64,6 +68,7 @@ impl ReadRequest {
         placement_epoch: u64,
         is_initial: bool,
         kind: ReadKind,
+        client: ClientId,
         command: &ReplicaCommand,
     ) -> Bytes {
         let mut out = Vec::with_capacity(REQUEST_BYTES_TYPICAL);
@@ -74,6 +79,7 @@ impl ReadRequest {
             ReadKind::Digest => DIGEST,
         };
         out.put_u8(if is_initial { kind } else { kind | CONTINUATION });
+        out.put_u64_le(client.0);
         command.encode(&mut out);
         out.into()
     }
@@ -106,9 +112,10 @@ impl ReadRequest {
             DIGEST => ReadKind::Digest,
             _ => return Err(reader.error("read kind").into()),
         };
+        let client = ClientId(reader.u64_le()?);
         let mut command = ReplicaCommand::decode(reader.rest(), helenus_schema::decode_filter)?;
         command.bytes_max = command.bytes_max.min(PAGE_BYTES_MAX);
-        Ok(ReadRequest { placement_epoch, is_initial, kind, command })
+        Ok(ReadRequest { placement_epoch, is_initial, kind, client, command })
     }
 }
 
@@ -175,12 +182,13 @@ mod tests {
         let mut command = ReplicaCommand::new(ReadCommand::new(TableId(3), full_range, 5));
         for (bytes_max, clamped) in [(usize::MAX, PAGE_BYTES_MAX), (77, 77)] {
             command.bytes_max = bytes_max;
-            let continuation = ReadRequest::encode(9, false, ReadKind::Page, &command);
+            let continuation = ReadRequest::encode(9, false, ReadKind::Page, ClientId(4), &command);
             assert!(!ReadRequest::decode(&continuation).unwrap().is_initial);
-            let payload = ReadRequest::encode(9, true, ReadKind::Digest, &command);
+            let payload = ReadRequest::encode(9, true, ReadKind::Digest, ClientId(4), &command);
             let request = ReadRequest::decode(&payload).unwrap();
             assert_eq!((request.placement_epoch, request.kind), (9, ReadKind::Digest));
             assert!(request.is_initial);
+            assert_eq!(request.client, ClientId(4));
             let expected = ReplicaCommand { bytes_max: clamped, ..command.clone() };
             assert_eq!(format!("{:?}", request.command), format!("{expected:?}"));
             assert!((0..payload.len()).all(|end| ReadRequest::decode(&payload[..end]).is_err()));

@@ -42,6 +42,7 @@ pub fn request_context(
     let context = RequestContext {
         deadline: message.deadline,
         origin: Some(from.address),
+        client: from.address.into(),
         trace: message.trace.clone(),
         ..RequestContext::new(clock.wall_micros())
     };
@@ -212,7 +213,7 @@ impl ReplicaVerbHandler {
         message: &IncomingMessage,
         reply: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
-        let context = request_context(from, message, &*self.clock);
+        let mut context = request_context(from, message, &*self.clock);
         let request = match ReadRequest::decode(&message.payload) {
             Ok(request) => request,
             Err(error) => {
@@ -220,6 +221,7 @@ impl ReplicaVerbHandler {
                 return respond(&context, Err(error), reply);
             }
         };
+        context.client = request.client;
         let kind = request.kind;
         let span = self.replica.trace_read(&context, &request.command.read);
         let (read, status) = match self.validate(&request) {

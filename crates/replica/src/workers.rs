@@ -108,7 +108,7 @@ impl Workers {
             let replica = replica.clone();
             let clock = self.clock.clone();
             let deadline = context.deadline;
-            let round = pool.run_for(context.origin, move || {
+            let round = pool.run_for(context.client, move || {
                 if clock.monotonic() >= deadline {
                     return Err(ReplicaError::DeadlineExceeded);
                 }

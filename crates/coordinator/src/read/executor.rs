@@ -480,7 +480,8 @@ impl ReadExecutor {
             return;
         }
         let (epoch, is_initial) = (context.placement_epoch, !self.is_ownership_confirmed);
-        let payload = ReadRequest::encode(epoch, is_initial, kind, &command);
+        let payload =
+            ReadRequest::encode(epoch, is_initial, kind, context.request.client, &command);
         context.request.trace_event(|| {
             let suffix = if matches!(kind, ReadKind::Digest) { " (digest)" } else { "" };
             format!("Sending READ message to {}{suffix}", replica.target.address.ip())
@@ -617,7 +618,7 @@ impl ReadExecutor {
                     request.speculate_at = context.speculation_deadline(contact, request.sent_at);
                 }
                 let can_shed = !self.spares.is_empty() && context.speculation_enabled();
-                let client = context.request.origin;
+                let client = context.request.client;
                 let result =
                     local.submit(status, &context.services, &context.responses, client, can_shed);
                 if let Err(error) = result {

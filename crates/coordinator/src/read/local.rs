@@ -1,11 +1,10 @@
 //! The local replica's side of a replicated read.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_common::HostId;
-use helenus_platform::pool::PoolError;
+use helenus_platform::pool::{ClientId, PoolError};
 use helenus_storage::ReadStatus;
 use helenus_storage::replica::ReplicaRead;
 use helenus_telemetry::Span;
@@ -45,7 +44,7 @@ impl LocalRead {
         status: ReadStatus,
         services: &Arc<ReadServices>,
         queue: &Arc<ResponseQueue>,
-        client: Option<SocketAddr>,
+        client: ClientId,
         can_shed: bool,
     ) -> Result<(), ReplicaError> {
         let pool = services.workers.for_read(&status);

@@ -132,7 +132,7 @@ impl Coordinator {
                     let context = context.clone();
                     let mut worker_monitor = monitor.take();
                     // Boxed to keep this future small for reads that only wait for replicas.
-                    let round = Box::pin(pool.run_for(context.origin, move || {
+                    let round = Box::pin(pool.run_for(context.client, move || {
                         let result =
                             coordinator.run_round(context, &mut task, reason, &mut worker_monitor);
                         (task, worker_monitor, result)

@@ -569,7 +569,7 @@ impl Attempts {
         let internode = &coordinator.require_peers()?.internode;
         let request = Request {
             verb: Verb::Aggregate,
-            payload: self.step.encode(self.schema_epoch),
+            payload: self.step.encode(self.schema_epoch, self.context.client),
             deadline: internode.deadline(coordinator.timeouts().range + STEP_DURATION),
             trace: self.context.trace.clone(),
         };

@@ -17,6 +17,7 @@ use helenus_internode::{Failure, HandlerOutcome, Response, Verb, VerbRegistry};
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::{Meter, WorkClass};
+use helenus_platform::pool::ClientId;
 use helenus_schema::decode_filter;
 use helenus_storage::model::{KeyspaceId, LogPosition, Slice, Token};
 use helenus_storage::replica::ReplicaCommand;
@@ -164,9 +165,10 @@ impl Step {
     }
 
     /// Encodes the request. The statement must have the same plan at `schema_epoch`.
-    pub(super) fn encode(&self, schema_epoch: u64) -> Bytes {
+    pub(super) fn encode(&self, schema_epoch: u64, client: ClientId) -> Bytes {
         let AggregateQuery { plan, terms, masks, now, per_partition, .. } = &*self.query;
         let mut out = vec![VERSION];
+        out.put_u64_le(client.0);
         out.put_varint(schema_epoch);
         out.put_bytes_varint(plan.table.keyspace.as_bytes());
         out.put_bytes_varint(plan.text.as_bytes());
@@ -188,11 +190,16 @@ impl Step {
     }
 
     /// Decodes a request and plans its statement, waiting up to `timeout` for its schema.
-    async fn decode(services: &Services, payload: &[u8], timeout: Duration) -> Result<Step> {
+    async fn decode(
+        services: &Services,
+        payload: &[u8],
+        timeout: Duration,
+    ) -> Result<(Step, ClientId)> {
         let reader = &mut Reader::new(payload);
         if reader.u8().map_err(malformed)? != VERSION {
             return Err(malformed(reader.error("version 1")));
         }
+        let client = ClientId(reader.u64_le().map_err(malformed)?);
         let schema_epoch = reader.varint().map_err(malformed)?;
         services.coordinator.replica.catch_up(schema_epoch, timeout).await?;
         let schema = services.metadata.schema();
@@ -239,7 +246,9 @@ impl Step {
             per_partition,
             is_partial: true,
         });
-        Ok(Step { query, keyspace, command, consistency, page_rows, rows_max, groups_max, resume })
+        let step =
+            Step { query, keyspace, command, consistency, page_rows, rows_max, groups_max, resume };
+        Ok((step, client))
     }
 }
 
@@ -382,9 +391,10 @@ async fn respond(
     let Coordinator { runtime, workers, .. } = &*services.coordinator;
     let timeout = context.deadline.saturating_sub(services.clock.monotonic());
     let response = runtime.timeout(timeout, async {
-        let step = Step::decode(&services, payload, timeout).await?;
+        let (step, client) = Step::decode(&services, payload, timeout).await?;
+        let context = &RequestContext { client, ..context.clone() };
         let (partial, position) = step.run(&services, context, true).await?;
-        let payload = workers.compute().run_for(context.origin, move || partial.encode()).await;
+        let payload = workers.compute().run_for(client, move || partial.encode()).await;
         Ok((payload.map_err(|error| Error::overloaded(error.to_string()))??, position))
     });
     response.await.unwrap_or_else(|| Err(Error::server("the step has timed out")))

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cql_lite::wire::Consistency;
 use helenus_internode::{Request, RequestError, Target, Verb};
+use helenus_platform::pool::ClientId;
 use helenus_replica::failure;
 use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest, ReadResponse};
 use helenus_sim::SimCluster;
@@ -77,7 +78,10 @@ fn remote_read(
     command: &ReplicaCommand,
 ) -> Result<ReadResponse, RequestError> {
     let epoch = cluster.node(1).metadata().epoch();
-    cluster.block_on(send(cluster, ReadRequest::encode(epoch, true, kind, command)))
+    cluster.block_on(send(
+        cluster,
+        ReadRequest::encode(epoch, true, kind, ClientId::BACKGROUND, command),
+    ))
 }
 
 fn failure_code(response: Result<ReadResponse, RequestError>) -> u16 {
@@ -151,7 +155,12 @@ fn read_waits_for_newer_epoch() {
     // Let the voter promotion that follows the join finish.
     cluster.run_for(Duration::from_secs(5));
     let (command, next_epoch) = (full_scan(&cluster), cluster.node(1).metadata().epoch() + 1);
-    let read = |epoch| send(&cluster, ReadRequest::encode(epoch, true, ReadKind::Page, &command));
+    let read = |epoch| {
+        send(
+            &cluster,
+            ReadRequest::encode(epoch, true, ReadKind::Page, ClientId::BACKGROUND, &command),
+        )
+    };
     let (unreachable_epoch, elapsed) = cluster.timed(|| cluster.block_on(read(next_epoch + 1000)));
     assert_eq!(unreachable_epoch, Err(RequestError::Timeout));
     assert!(elapsed >= TIMEOUT);
