@@ -119,3 +119,26 @@ fn simulated_network_satisfies_contract() {
     let host = network.host(LOCAL.ip());
     runtime.block_on(100_000, async move { check_contract(&host).await }).unwrap();
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the peer must not use the code under test")]
+fn checking_a_port_never_accepts_a_connection() {
+    // No other test uses this host, so none takes the port.
+    let listener = std::net::TcpListener::bind("127.77.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let error = TokioNetwork::check_available(address).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+    drop(listener);
+    std::thread::scope(|scope| {
+        let checks = scope.spawn(|| {
+            for _ in 0..20_000 {
+                TokioNetwork::check_available(address).unwrap();
+            }
+        });
+        while !checks.is_finished() {
+            let error = std::net::TcpStream::connect(address).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+        }
+    });
+}
