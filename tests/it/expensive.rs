@@ -81,6 +81,23 @@ fn statements_that_expand_without_bound_are_rejected() {
 }
 
 #[test]
+fn idle_node_never_reports_a_large_response_as_overload() {
+    let dir = TempDir::new();
+    let (_node, mut client) = start(&dir, &["limits.bytes_in_flight=512MiB"]);
+    let select = |copies| format!("SELECT {} FROM d.big", vec!["v"; copies].join(","));
+    for copies in [9, 17, 24] {
+        let rows = client.rows(&select(copies));
+        assert_eq!(rows.iter().next().unwrap().len(), copies);
+    }
+    assert_invalid(&mut client, &select(26), "limits.bytes_in_flight");
+    for key in 2..=10 {
+        let value = "ab".repeat(4_000_000);
+        client.run(&format!("INSERT INTO d.big (k, v) VALUES ({key}, 0x{value})"));
+    }
+    assert_eq!(client.rows("SELECT v FROM d.big").iter().count(), 10);
+}
+
+#[test]
 fn disconnect_discards_the_requests_of_a_paused_connection() {
     let dir = TempDir::new();
     let (node, mut observer) = start(&dir, &["limits.requests_per_connection=16"]);

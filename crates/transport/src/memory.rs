@@ -168,18 +168,21 @@ pub struct ResponseReservation {
 
 impl ResponseReservation {
     /// Grows the reservation to at least `bytes`. Returns `false` if the node or connection limit
-    /// would be exceeded. Small responses always succeed.
+    /// would be exceeded. Small responses always succeed, and a connection's only response is
+    /// exempt from the connection limit, since no retry could make it fit.
     #[must_use]
     pub fn try_grow(&mut self, bytes: usize) -> bool {
         let additional = bytes.saturating_sub(self.bytes);
         if additional == 0 {
             return true;
         }
-        let (account, total) = (&*self.account, self.permit.bytes() + additional);
+        let account = &*self.account;
+        let total = self.permit.bytes() + additional;
         let connection_bytes = account.bytes.load(Ordering::Relaxed) + additional;
+        let is_only_response = connection_bytes == bytes;
         if bytes <= SMALL_RESPONSE_BYTES {
             self.permit.force_grow(total);
-        } else if connection_bytes <= account.bytes_max
+        } else if (connection_bytes <= account.bytes_max || is_only_response)
             && try_grow_permit(&mut self.permit, total, connection_bytes)
         {
             account.set_last_rejected(false);

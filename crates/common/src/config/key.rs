@@ -728,8 +728,8 @@ const NODE_KEYS: &[Key] = &[
         MIB,
         GIB,
         "Memory for the responses of one connection. Above this, the client waits or \
-         receives OVERLOADED. Backpressure starts earlier if 1 MiB of responses is unread \
-         or 4 MiB is held for the commit log."
+         receives OVERLOADED, unless it has only one response. Backpressure starts earlier if \
+         1 MiB of responses is unread or 4 MiB is held for the commit log."
     ),
     number!(
         "limits.requests",
