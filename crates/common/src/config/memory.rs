@@ -18,7 +18,8 @@ const MEMTABLE_TOTAL_BYTES_MIN: u64 = 16 * MIB;
 /// A flush of this size releases about as many commit log segments as the log keeps for reuse.
 const MEMTABLE_FLUSH_BYTES_MAX: u64 = 64 * MIB;
 /// The share of the memory for the pool that client connections and their statements share.
-const CONNECTION_POOL_DIVISOR: u64 = 4;
+/// Under expensive statements, the allocator holds about as much again in freed blocks.
+const CONNECTION_POOL_DIVISOR: u64 = 8;
 const BYTES_IN_FLIGHT_MAX: u64 = 512 * MIB;
 /// Each connection gets one eighth, which must fit a maximum-size message (16 MiB + 64 KiB) queued
 /// behind smaller ones.
@@ -145,7 +146,7 @@ pub(super) const BYTES_IN_FLIGHT: Key = auto_size!(
      it. When it is exhausted, clients wait. They receive OVERLOADED instead if they set \
      THROW_ON_OVERLOAD in STARTUP or if a running statement needs more memory. This covers more \
      than Cassandra's native_transport_max_request_data_in_flight. auto: the reserved memory plus \
-     a quarter of the machine's memory or cgroup limit, at most 512 MiB."
+     an eighth of the machine's memory or cgroup limit, at most 512 MiB."
 );
 
 pub(super) const SEND_QUEUE: Key = auto_size!(
@@ -184,9 +185,9 @@ mod tests {
             [config.bytes_in_flight_max >> 20, config.send_queue_bytes >> 20]
         };
         assert_eq!(sizes(64 * MIB, "limits.bytes_in_flight=auto"), [288, 136]);
-        assert_eq!(sizes(GIB, "limits.bytes_in_flight=auto"), [512, 136]);
+        assert_eq!(sizes(GIB, "limits.bytes_in_flight=auto"), [384, 136]);
         assert_eq!(sizes(64 * GIB, "cluster.send_queue=auto"), [512, 256]);
-        assert_eq!(sizes(GIB, "limits.max_concurrent_connections=1024"), [272, 136]);
+        assert_eq!(sizes(GIB, "limits.max_concurrent_connections=1024"), [144, 136]);
         assert_eq!(sizes(256 * MIB, "limits.max_frame_size=128MiB"), [385, 136]);
         assert_eq!(sizes(GIB, "limits.bytes_in_flight=1GiB"), [1024, 136]);
     }

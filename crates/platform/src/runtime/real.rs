@@ -20,6 +20,11 @@ use tokio::runtime::Handle;
 use super::{BoxFuture, Runtime};
 use crate::fork_join::{ForkJoin, SteppedJob, ThreadExecutor};
 
+/// Threads for [`block_in_place`] and name resolution, in addition to one per executor thread. They
+/// are few and short-lived because the allocator keeps several MiB of freed memory for each.
+const EXTRA_BLOCKING_THREADS: usize = 4;
+const BLOCKING_THREAD_IDLE_TIME: Duration = Duration::from_millis(500);
+
 /// A [`Runtime`] backed by tokio.
 pub struct TokioRuntime {
     handle: Handle,
@@ -42,6 +47,8 @@ impl TokioRuntime {
     pub fn new(threads: usize) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(threads.max(1))
+            .max_blocking_threads(threads + EXTRA_BLOCKING_THREADS)
+            .thread_keep_alive(BLOCKING_THREAD_IDLE_TIME)
             .thread_name("helenus")
             .on_thread_start(|| IS_EXECUTOR_THREAD.set(true))
             .enable_all()
@@ -176,7 +183,7 @@ impl Runtime for TokioRuntime {
 }
 
 /// Runs `work` on the calling thread. If that is an executor thread, first moves its other tasks to
-/// another one, which takes tens of microseconds.
+/// another one, which takes tens of microseconds. If no thread is spare, they wait for one.
 ///
 /// This is for a rare, long computation in the middle of a task that cannot move to a worker.
 #[cold]
