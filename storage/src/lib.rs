@@ -57,6 +57,6 @@ pub use error::{Error, ErrorKind, ErrorLocation, Result};
 pub use model::{Span, SpanBound};
 pub use options::{CompactionOptions, Compression, Durability, Options, TableOptions};
 pub use read::{
-    BlockList, Budget, Cursor, Flow, LARGE_ROW_BYTES, Partitions, ReadCommand, ReadExplanation,
-    ReadStatus, RecentWrites, RowSelection, Sink, SourceDecision,
+    BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadExplanation, ReadStatus,
+    RecentWrites, RowSelection, Sink, SourceDecision,
 };

@@ -39,3 +39,9 @@ pub use slice::Slice;
 pub use span::{Span, SpanBound};
 pub(crate) use stream::UnfilteredRef;
 pub use stream::{PartitionHeader, Unfiltered};
+
+/// The encoded size from which a row, or the block that holds it, counts as large.
+///
+/// Such a row can take milliseconds to merge or decode, and a read cannot yield within it. The read
+/// therefore first reserves memory, and moves the other tasks of its thread elsewhere.
+pub const LARGE_ROW_BYTES: usize = 512 << 10;

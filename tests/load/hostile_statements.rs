@@ -106,7 +106,7 @@ impl HostileStatements {
         let row = format!("k = {} AND a = 0 AND b = 0", self.connection);
         let text = || "a".repeat(2 * self.size(7_000_000) as usize);
         let numbers = |max| list(self.size(max), |number| number.to_string());
-        match self.below(6) {
+        match self.below(9) {
             0 => format!("UPDATE load.sink SET v = 0x{} WHERE {row}", text()),
             1 => format!("UPDATE load.sink SET t = '{}' WHERE {row} IF t != 'b'", text()),
             2 => format!("UPDATE load.sink SET l = [{}] WHERE {row}", numbers(250_000)),
@@ -118,6 +118,12 @@ impl HostileStatements {
                 numbers(1_000),
                 numbers(1_000)
             ),
+            5 => {
+                let key = 100 + self.below(60);
+                format!("UPDATE load.sink SET v = 0x{} WHERE k = {key} AND a = 0 AND b = 0", text())
+            }
+            6 => "SELECT count(v) FROM load.sink".to_owned(),
+            7 => "SELECT k FROM load.sink WHERE v = 0x01 ALLOW FILTERING".to_owned(),
             _ => format!("SELECT * FROM load.sink WHERE k IN ({})", numbers(60_000)),
         }
     }

@@ -82,7 +82,10 @@ impl DiskSpace {
 /// Selects all files if they fit. Otherwise selects the smallest overlapping pair and as many files
 /// overlapping it as fit. Selects nothing if no pair fits, because files that do not overlap would
 /// be rewritten unchanged, repeatedly.
-fn select_fitting(mut files: Vec<(SsTableId, u64, DataBounds)>, available: u64) -> Vec<SsTableId> {
+pub(super) fn select_fitting(
+    mut files: Vec<(SsTableId, u64, DataBounds)>,
+    available: u64,
+) -> Vec<SsTableId> {
     files.sort_by_key(|(_, bytes, _)| *bytes);
     if files.iter().fold(0, |total_bytes: u64, (_, bytes, _)| total_bytes.saturating_add(*bytes))
         <= available

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helenus_platform::clock::Clock;
 
-use super::disk_space::DiskSpace;
+use super::disk_space::{DiskSpace, select_fitting};
 use super::expiry::{DataBounds, ExpiredSsTable, droppable_sstables};
 use super::request::CompactionRequest;
 use super::strategy::{Candidate, Plan, Reason, Strategy};
@@ -25,6 +25,9 @@ const TOMBSTONE_RETRY_DELTA: f64 = 0.25;
 /// requested or space-reclaiming compaction. With a lower value, the preempted compaction would
 /// never finish under full load.
 const PREEMPTION_THRESHOLD: usize = 6;
+
+/// Limits the sum of the inputs' largest rows, which may all be versions of one row.
+const ROW_VERSION_BYTES_MAX: u64 = 64 << 20;
 
 /// Chooses among a table's cleanups, requested compactions, expired SSTables and strategy.
 pub(crate) struct CompactionPlanner<'a> {
@@ -75,6 +78,7 @@ impl<'a> CompactionPlanner<'a> {
                 break rejected_plan.or_else(|| self.cleanup_blocked_on_space(&available))?;
             };
             let planned_inputs = plan.inputs.clone();
+            limit_row_versions(&mut plan, &available);
             let fit_result = self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, &available);
             let has_running_compactions = !compactions.running.is_empty();
             let requested = compactions.requested.front_mut().filter(|entry| entry.is_automatic());
@@ -418,5 +422,27 @@ pub(crate) fn candidate(sstable: &SsTable) -> Candidate {
         shards: sstable.header().shards,
         timestamp_max: sstable.stats().max_timestamp,
         purgeable_ratio: 0.0,
+    }
+}
+
+/// Removes inputs from an automatic compaction until the versions of any row fit in memory. At
+/// least two remain.
+fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>]) {
+    if !matches!(plan.reason, Reason::Overlap | Reason::Duplicates | Reason::Window) {
+        return;
+    }
+    let mut files = Vec::new();
+    let mut bytes_max = ROW_VERSION_BYTES_MAX;
+    for file in candidates {
+        if plan.inputs.contains(&file.id()) {
+            let row_bytes = file.stats().largest_row_bytes;
+            bytes_max = bytes_max.max(2 * row_bytes);
+            files.push((file.id(), row_bytes, DataBounds::from_sstable(file)));
+        }
+    }
+    let selected = select_fitting(files, bytes_max);
+    // None are selected if no two overlap, and then no row has several versions.
+    if !selected.is_empty() {
+        plan.inputs.retain(|id| selected.contains(id));
     }
 }

@@ -2,11 +2,18 @@
 
 use std::sync::Arc;
 
-use crate::error::Result;
+use helenus_platform::memory::MemoryPermit;
+use parking_lot::Mutex;
+
+use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
+use crate::model::LARGE_ROW_BYTES;
 use crate::sstable::{
     Admission, Block, BlockAccess, BlockCache, BlockRef, CacheAccess, ReadStop, SsTable,
 };
+
+/// A row exists in its block, merged or filtered, and decoded.
+const COPIES_PER_ROW: usize = 3;
 
 /// Blocks that must be fetched before a read can resume.
 #[derive(Default)]
@@ -58,12 +65,21 @@ impl std::fmt::Debug for BlockList {
 #[derive(Default)]
 pub(crate) struct PinnedBlocks {
     blocks: Vec<(BlockRef, Arc<Block>)>,
+    /// Covers the most that the read has needed for large rows.
+    memory: Mutex<Option<Box<MemoryPermit>>>,
 }
 
 impl PinnedBlocks {
     /// Reads and pins the listed blocks. Blocks on disk I/O.
+    ///
+    /// Stops after a large block, so that the read can release it before it requests the others
+    /// again.
     pub(crate) fn fetch(&mut self, list: BlockList, cache: &BlockCache) -> Result<()> {
         for (table, block, index_file) in list.blocks {
+            let is_sstable_block = index_file.is_none();
+            if is_sstable_block && block.stored_len as usize >= LARGE_ROW_BYTES {
+                self.reserve(cache, block.stored_len as usize)?;
+            }
             let data = match (table.read_block(block), index_file) {
                 // The read continues without the index.
                 (Err(error), Some(file)) => {
@@ -73,9 +89,46 @@ impl PinnedBlocks {
                 (result, _) => result?,
             };
             cache.admit(block, &data, list.admission);
+            let bytes = data.heap_bytes();
             self.blocks.push((block, data));
+            if is_sstable_block && bytes >= LARGE_ROW_BYTES {
+                // A step of one SSTable may need several of its blocks, but none of another's.
+                self.blocks.retain(|(other, data)| {
+                    other.table == block.table
+                        || data.heap_bytes() < LARGE_ROW_BYTES
+                        || data.data().is_err()
+                });
+                return self.reserve(cache, bytes);
+            }
         }
         Ok(())
+    }
+
+    /// See [`BlockAccess::reserve`]. A read that is alone may exceed the limit, so that every row
+    /// can be read.
+    #[cold]
+    fn reserve(&self, cache: &BlockCache, bytes: usize) -> Result<()> {
+        let pool = cache.large_reads();
+        let mut memory = self.memory.lock();
+        let permit = memory.get_or_insert_with(|| Box::new(pool.empty_permit()));
+        let bytes = bytes.saturating_mul(COPIES_PER_ROW);
+        if permit.try_grow(bytes) {
+            return Ok(());
+        }
+        permit.force_grow(bytes);
+        if pool.reserved() == permit.bytes() {
+            return Ok(());
+        }
+        *memory = None;
+        let message = "other reads hold the memory for large rows; retry, read fewer of them at \
+                       once, or raise cache.file_cache_size";
+        Err(Error::new(ErrorKind::Overloaded, message))
+    }
+
+    /// Releases the memory of a read that has ended.
+    #[inline]
+    pub(crate) fn release_memory(&mut self) {
+        *self.memory.get_mut() = None;
     }
 
     pub(crate) fn clear(&mut self) {
@@ -106,5 +159,9 @@ impl BlockAccess for PinnedAccess<'_> {
             return Ok(data.clone());
         }
         self.cache.block(table, block)
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<()> {
+        self.pinned.reserve(self.cache.cache(), bytes)
     }
 }

@@ -18,10 +18,11 @@ use std::cmp::Ordering;
 use helenus_platform::runtime::block_in_place;
 use smallvec::SmallVec;
 
-use super::LARGE_ROW_BYTES;
 use super::source::{FillStatus, PartitionRows, Source, SourceAccess, SourceItem};
 use crate::error::Result;
-use crate::model::{Deletion, PositionRange, RowRef, Slice, Unfiltered, UnfilteredRef, merge_rows};
+use crate::model::{
+    Deletion, LARGE_ROW_BYTES, PositionRange, RowRef, Slice, Unfiltered, UnfilteredRef, merge_rows,
+};
 
 /// The result of a merge step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -227,7 +228,7 @@ impl RowMerger {
                     self.open_deletion = open_deletion;
                     self.open_deletion != self.previous_open_deletion
                 }
-                UnfilteredRef::Row { .. } => self.merge_row_versions(sources)?,
+                UnfilteredRef::Row { .. } => self.merge_row_versions(sources, access)?,
             };
             if is_visible {
                 return Ok(MergeStep::Item);
@@ -322,7 +323,11 @@ impl RowMerger {
     }
 
     /// Merges the versions of the current row. Returns whether anything remains.
-    fn merge_row_versions(&mut self, sources: &[Source]) -> Result<bool> {
+    fn merge_row_versions(
+        &mut self,
+        sources: &[Source],
+        access: &SourceAccess<'_>,
+    ) -> Result<bool> {
         self.is_merged = self.unfilled.len() > 1;
         if !self.is_merged {
             return Ok(true);
@@ -338,6 +343,7 @@ impl RowMerger {
         self.merged.clear();
         let covering = self.covering();
         if bytes >= LARGE_ROW_BYTES {
+            access.blocks.reserve(bytes)?;
             return block_in_place(|| merge_rows(&versions, covering, &mut self.merged));
         }
         merge_rows(&versions, covering, &mut self.merged)

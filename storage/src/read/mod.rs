@@ -45,7 +45,3 @@ pub(crate) use recent_writes::newest_timestamp;
 pub(crate) use source::{Source, SourceAccess, SourceItem};
 pub(crate) use tombstones::{Marker, TombstoneCount, uses_index};
 pub(crate) use unfiltered::{Consumer, ReadContext, UnfilteredIterator, UnfilteredRow};
-
-/// The encoded size from which one row can take milliseconds to merge or decode. A read cannot yield
-/// within a row, so it first moves the other tasks of its thread elsewhere.
-pub const LARGE_ROW_BYTES: usize = 512 << 10;

@@ -10,10 +10,13 @@ use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::model::{
-    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange, RowRef,
-    Slice, merge_rows,
+    Deletion, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionHeader, PartitionKey,
+    PositionRange, RowRef, Slice, merge_rows,
 };
 use crate::sstable::SsTable;
+
+/// The total size of large blocks that sources may hold until the scan reaches their partitions.
+const WAITING_BLOCK_BYTES_MAX: usize = 8 << 20;
 
 /// The sources of a read, and the subset that contains the current partition.
 #[derive(Default)]
@@ -31,6 +34,8 @@ pub(crate) struct PartitionScanner {
     unreadable: Vec<Arc<UnreadableSsTable>>,
     /// Sources that must seek before the next partition is known.
     to_seek: Vec<usize>,
+    /// Whether any SSTable of a range has a large row.
+    has_large_rows: bool,
     /// Newest log position of any memtable partition visited.
     pub(crate) newest_log_position: LogPosition,
 }
@@ -170,6 +175,7 @@ impl PartitionScanner {
         select_sstables(view, metrics, decide, |table| self.pending_sstables.push(table.clone()));
         let unreadable = view.unreadable.iter().filter(|file| file.overlaps(start, end));
         self.unreadable = unreadable.cloned().collect();
+        self.has_large_rows = self.pending_sstables.iter().any(|table| has_large_row(table));
         self.pending_sstables.sort_by(|a, b| first_key(b).cmp(&first_key(a)));
         self.participants.clear();
         self.sorted_sources.clear();
@@ -179,6 +185,7 @@ impl PartitionScanner {
     /// Starts a scan of all partitions in `sources`.
     pub(crate) fn begin_all(&mut self, sources: Vec<Source>) {
         self.to_seek = (0..sources.len()).collect();
+        self.has_large_rows = sources.iter().filter_map(Source::sstable).any(has_large_row);
         self.sources = sources;
     }
 
@@ -215,8 +222,48 @@ impl PartitionScanner {
                 return Ok(ScanStatus::End);
             }
             self.select_next_partition();
+            if self.has_large_rows && self.reload_participants() {
+                continue;
+            }
             return self.finish_positioning();
         }
+    }
+
+    /// Makes the unloaded participants seek again, and returns the others to `sorted_sources`. Does
+    /// nothing, and returns `false`, if all are loaded.
+    #[cold]
+    fn reload_participants(&mut self) -> bool {
+        if !self.participants.iter().any(|index| self.sources[*index].is_unloaded) {
+            return false;
+        }
+        while let Some(index) = self.participants.pop() {
+            if self.sources[index].is_unloaded {
+                self.to_seek.push(index);
+            } else {
+                self.sorted_sources.push(index);
+            }
+        }
+        true
+    }
+
+    /// Unloads the sources with the latest partitions, and reserves memory for the others. Otherwise
+    /// a scan would hold one large block of every SSTable.
+    #[cold]
+    fn limit_large_blocks(&mut self, access: &SourceAccess<'_>) -> Result<()> {
+        let Some(&first) = self.sorted_sources.last() else { return Ok(()) };
+        let mut next_bytes = 0;
+        let mut waiting_bytes = 0;
+        for &index in self.sorted_sources.iter().rev() {
+            let bytes = self.sources[index].large_block_bytes();
+            if self.sources[index].key() == self.sources[first].key() {
+                next_bytes += bytes;
+            } else if waiting_bytes + bytes <= WAITING_BLOCK_BYTES_MAX {
+                waiting_bytes += bytes;
+            } else {
+                self.sources[index].unload();
+            }
+        }
+        access.blocks.reserve(next_bytes + waiting_bytes)
     }
 
     /// Makes the sources positioned on the next partition the participants.
@@ -278,6 +325,9 @@ impl PartitionScanner {
                 SeekStatus::Found => self.insert_ordered(index),
             }
             self.to_seek.swap_remove(queue_index);
+            if self.has_large_rows && self.sources[index].large_block_bytes() > 0 {
+                self.limit_large_blocks(access)?;
+            }
         }
         Ok(self.to_seek.is_empty())
     }
@@ -358,6 +408,10 @@ fn merge_headers<'a>(
     let is_non_empty = !rows.is_empty() && merge_rows(&rows, deletion, &mut merged)?;
     let static_row = is_non_empty.then(|| Slice::from(merged));
     Ok(PartitionHeader { key: key.clone(), deletion, static_row })
+}
+
+fn has_large_row(table: &SsTable) -> bool {
+    table.stats().largest_row_bytes >= LARGE_ROW_BYTES as u64
 }
 
 fn first_key(table: &SsTable) -> Option<&PartitionKey> {

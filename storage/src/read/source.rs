@@ -10,8 +10,8 @@ use super::overwrite::Overwrite;
 use crate::error::Result;
 use crate::memtable::{MemIter, MemPartition, Memtable};
 use crate::model::{
-    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange,
-    Unfiltered, UnfilteredRef,
+    Deletion, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionHeader, PartitionKey,
+    PositionRange, Unfiltered, UnfilteredRef,
 };
 use crate::sstable::{BlockAccess, ReadStop, SsTable, SsTableCursor};
 
@@ -54,6 +54,8 @@ pub(crate) struct Source {
     pub(crate) open_deletion: Deletion,
     /// In a single-row lookup, what this source overwrites, once its row has been read.
     pub(super) overwrite: Option<Overwrite>,
+    /// Whether only the key of `partition` is valid; see [`Source::unload`].
+    pub(super) is_unloaded: bool,
 }
 
 /// The position of a source within its current partition.
@@ -105,8 +107,8 @@ impl MemtableSource {
 }
 
 impl Source {
-    pub(crate) fn from_memtable(from_memtable: Arc<Memtable>) -> Source {
-        Source::new(SourceCursor::Memtable(MemtableSource::new(from_memtable)))
+    pub(crate) fn from_memtable(memtable: Arc<Memtable>) -> Source {
+        Source::new(SourceCursor::Memtable(MemtableSource::new(memtable)))
     }
 
     /// Creates a memtable source positioned on `partition`.
@@ -119,12 +121,18 @@ impl Source {
         Ok(Source { partition: Some(header), ..Source::new(SourceCursor::Memtable(kind)) })
     }
 
-    pub(crate) fn from_sstable(from_sstable: &Arc<SsTable>) -> Source {
-        Source::new(SourceCursor::SsTable(Box::new(from_sstable.cursor())))
+    pub(crate) fn from_sstable(sstable: &Arc<SsTable>) -> Source {
+        Source::new(SourceCursor::SsTable(Box::new(sstable.cursor())))
     }
 
     fn new(cursor: SourceCursor) -> Source {
-        Source { cursor, partition: None, open_deletion: Deletion::NONE, overwrite: None }
+        Source {
+            cursor,
+            partition: None,
+            open_deletion: Deletion::NONE,
+            overwrite: None,
+            is_unloaded: false,
+        }
     }
 
     /// Returns the SSTable, if this source is one.
@@ -186,6 +194,24 @@ impl Source {
         })
     }
 
+    /// Returns the size of the current block if it is large, and otherwise zero.
+    pub(super) fn large_block_bytes(&self) -> usize {
+        let SourceCursor::SsTable(cursor) = &self.cursor else { return 0 };
+        let bytes = cursor.block_bytes();
+        if bytes >= LARGE_ROW_BYTES { bytes } else { 0 }
+    }
+
+    /// Releases the blocks of an SSTable source, and keeps only the key of its partition. The next
+    /// [`Source::seek_next`] returns to that partition.
+    pub(super) fn unload(&mut self) {
+        let SourceCursor::SsTable(cursor) = &mut self.cursor else { return };
+        let Some(header) = &self.partition else { return };
+        let key = header.key.as_ref().to_key();
+        **cursor = cursor.table().cursor();
+        self.partition = Some(PartitionHeader { key, deletion: Deletion::NONE, static_row: None });
+        self.is_unloaded = true;
+    }
+
     /// Advances to the next partition, or to the first after `start` if there is no current one.
     pub(crate) fn seek_next(
         &mut self,
@@ -199,6 +225,10 @@ impl Source {
             }
             SourceCursor::SsTable(cursor) => {
                 let result = match &mut self.partition {
+                    Some(current) if self.is_unloaded => {
+                        let bound = PartitionBound::AtKey(current.key.clone());
+                        cursor.next_partition(access.blocks, &bound)
+                    }
                     Some(current) => match cursor.advance_partition(access.blocks) {
                         Ok(Some(next)) => {
                             current.clone_from(next);
@@ -219,6 +249,7 @@ impl Source {
 
     fn set_partition(&mut self, header: Option<PartitionHeader>) -> SeekStatus {
         self.partition = header;
+        self.is_unloaded = false;
         if self.partition.is_some() { SeekStatus::Found } else { SeekStatus::Absent }
     }
 

@@ -14,7 +14,6 @@ use arc_swap::{ArcSwap, Guard};
 use helenus_platform::runtime::block_in_place;
 use smallvec::SmallVec;
 
-use super::LARGE_ROW_BYTES;
 use super::blocks::{BlockList, PinnedAccess, PinnedBlocks};
 use super::candidates::Candidates;
 use super::command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, ReadStatus};
@@ -30,8 +29,8 @@ use crate::error::Result;
 use crate::index::{IndexAccess, Suspend};
 use crate::metrics::Metrics;
 use crate::model::{
-    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, PositionRange, ReadTime,
-    RowRef, Slice, UnfilteredRef,
+    Deletion, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionHeader, PartitionKey,
+    PositionRange, ReadTime, RowRef, Slice, UnfilteredRef,
 };
 use crate::sstable::{Admission, BlockCache};
 
@@ -275,7 +274,7 @@ impl UnfilteredIterator {
         match &mut outcome {
             Ok(ReadStatus::Yield) => self.state.detect_scan(command),
             Ok(ReadStatus::NeedsBlocks(blocks)) => blocks.set_admission(admission),
-            _ => {}
+            _ => self.pinned.release_memory(),
         }
         outcome
     }
@@ -799,6 +798,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
         header: &PartitionHeader,
         row: UnfilteredRow<'_>,
     ) -> Result<Flow> {
+        self.access.blocks.reserve(row.row.bytes().len())?;
         block_in_place(|| self.consumer.row(header, row))
     }
 

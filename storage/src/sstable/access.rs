@@ -7,6 +7,7 @@ use super::block::{Block, BlockRef};
 use super::cache::{Admission, BlockCache};
 use super::table::SsTable;
 use crate::error::Error;
+use crate::model::LARGE_ROW_BYTES;
 
 /// The reason a read could not complete.
 #[derive(Debug)]
@@ -40,6 +41,15 @@ impl From<Error> for ReadStop {
 pub trait BlockAccess {
     /// Returns a block of `table`, or the reason it is unavailable.
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop>;
+
+    /// Reserves memory for working on large rows or blocks of `bytes` in all.
+    ///
+    /// # Errors
+    ///
+    /// `ErrorKind::Overloaded` if other reads hold that memory. Background work is never rejected.
+    fn reserve(&self, _bytes: usize) -> Result<(), Error> {
+        Ok(())
+    }
 }
 
 /// Non-blocking access: tries pinned blocks, the block cache, then a non-blocking file read.
@@ -61,6 +71,10 @@ impl<'a> CacheAccess<'a> {
 
     pub(crate) fn with_admission(cache: &'a BlockCache, admission: Admission) -> CacheAccess<'a> {
         CacheAccess { cache, admission, pinned: RefCell::new(Vec::new()) }
+    }
+
+    pub(crate) fn cache(&self) -> &'a BlockCache {
+        self.cache
     }
 
     /// Pins a fetched block and inserts it into the cache.
@@ -92,6 +106,9 @@ impl BlockAccess for CacheAccess<'_> {
         };
         if let Some(cached) = cached {
             return Ok(cached);
+        }
+        if block.stored_len as usize >= LARGE_ROW_BYTES {
+            return Err(ReadStop::Missing(block));
         }
         let loaded_block = table.try_read_block(block)?.ok_or(ReadStop::Missing(block))?;
         self.cache.admit(block, &loaded_block, self.admission);

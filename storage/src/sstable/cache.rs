@@ -4,6 +4,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use helenus_platform::memory::MemoryPool;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
@@ -19,6 +20,9 @@ const SHARD_BYTES_MIN: u64 = 8 << 20;
 const SHARDS_MAX: u64 = 64;
 /// Scans stop adding data blocks at this occupancy. The margin covers unevenly filled shards.
 const SCAN_FILL_PERCENT: u64 = 75;
+
+/// Reads of large rows may hold as much memory as the cache, but at least this much.
+const LARGE_READ_BYTES_MIN: u64 = 128 << 20;
 
 /// The cache policy of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,6 +41,7 @@ pub(crate) enum Admission {
 pub struct BlockCache {
     blocks: Cache<Key, Arc<Block>, BlockWeighter, BuildHasherDefault<KeyHasher>>,
     next_handle: AtomicU64,
+    large_reads: Arc<MemoryPool>,
 }
 
 impl BlockCache {
@@ -59,7 +64,14 @@ impl BlockCache {
                 Cache::with(blocks as usize, bytes, BlockWeighter, hasher, lifecycle)
             }
         };
-        Arc::new(BlockCache { blocks, next_handle: AtomicU64::new(1) })
+        let large_read_bytes = bytes.max(LARGE_READ_BYTES_MIN);
+        let large_reads = MemoryPool::new(usize::try_from(large_read_bytes).unwrap_or(usize::MAX));
+        Arc::new(BlockCache { blocks, next_handle: AtomicU64::new(1), large_reads })
+    }
+
+    /// Returns the pool for the large blocks and rows that reads hold outside the cache.
+    pub(crate) fn large_reads(&self) -> &Arc<MemoryPool> {
+        &self.large_reads
     }
 
     /// Allocates a unique handle for an SSTable being opened.

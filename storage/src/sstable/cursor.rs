@@ -110,6 +110,11 @@ impl SsTableCursor {
         &self.block_cursor.table
     }
 
+    /// Returns the memory of the current data block.
+    pub(crate) fn block_bytes(&self) -> usize {
+        self.block_cursor.current.as_ref().map_or(0, |current| current.data.heap_bytes())
+    }
+
     /// Returns the header of the current partition.
     #[inline]
     pub(crate) fn header(&self) -> Option<&PartitionHeader> {

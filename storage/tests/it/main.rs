@@ -18,6 +18,7 @@ mod format_docs;
 mod harness;
 mod indexes;
 mod ingest;
+mod large_rows;
 mod log_basic;
 mod log_corruption;
 mod log_crash;

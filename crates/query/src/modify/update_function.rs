@@ -15,8 +15,7 @@ use helenus_coordinator::{SelectedRows, Update, UpdateOutcome, WriteStart};
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_platform::runtime::block_in_place;
 use helenus_schema::{ColumnKind, Table};
-use helenus_storage::LARGE_ROW_BYTES;
-use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey};
+use helenus_storage::model::{KeyspaceId, LARGE_ROW_BYTES, LogPosition, PartitionKey};
 
 use super::batch::{RowConditions, warn_if_zero_gc_grace};
 use super::condition::Conditions;
