@@ -7,6 +7,7 @@
 
 mod admin;
 mod aliases;
+mod allocator;
 mod bench;
 mod cdc;
 mod cert;
@@ -29,9 +30,6 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use helenus_common::{CQL_VERSION, RELEASE_VERSION};
 use options::ServeOptions;
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const SERVE_HELP: &str = "Prints one line when it is ready for clients. SIGTERM and Ctrl-C trigger a graceful \
     shutdown. Logs go to standard error, as text on a terminal and as JSON \
@@ -142,10 +140,19 @@ fn main() -> ExitCode {
         }
     };
     let result = match cli.command.unwrap_or(Command::Serve(cli.serve)) {
-        Command::Serve(options) => match options.config() {
-            Ok((config, warnings)) => serve::run(&config, &warnings),
-            Err(message) => return usage_error(&message),
-        },
+        Command::Serve(options) => {
+            let tuning = allocator::tune_for(options::memory_bytes());
+            let (config, mut warnings) = match options.config() {
+                Ok(loaded) => loaded,
+                Err(message) => return usage_error(&message),
+            };
+            if let Err(error) = tuning {
+                warnings.push(format!(
+                    "cannot tune the allocator for a small machine: {error}; set MIMALLOC_PURGE_DELAY=10"
+                ));
+            }
+            serve::run(&config, &warnings)
+        }
         Command::Shell(options) => return shell::run(&options),
         Command::Demo(options) => match demo::run(&options) {
             Ok(code) => return code,
