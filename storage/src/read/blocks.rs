@@ -104,11 +104,19 @@ impl PinnedBlocks {
         Ok(())
     }
 
-    /// See [`BlockAccess::reserve`]. A read that is alone may exceed the limit, so that every row
-    /// can be read.
+    /// See [`BlockAccess::reserve`]. A read that is alone may exceed the pool's limit with its
+    /// copies, but not with the rows themselves.
     #[cold]
     fn reserve(&self, cache: &BlockCache, bytes: usize) -> Result<()> {
         let pool = cache.large_reads();
+        if bytes > pool.limit() {
+            let message = format!(
+                "the stored versions of a row have over {} bytes, the most that a read may hold; \
+                 compact the table, or raise cache.file_cache_size",
+                pool.limit()
+            );
+            return Err(Error::new(ErrorKind::TooLarge, message));
+        }
         let mut memory = self.memory.lock();
         let permit = memory.get_or_insert_with(|| Box::new(pool.empty_permit()));
         let bytes = bytes.saturating_mul(COPIES_PER_ROW);

@@ -285,6 +285,9 @@ impl RowMerger {
                 FillStatus::Loaded => {
                     self.unfilled.swap_remove(index);
                     self.insert(sources, source);
+                    if sources[source].large_block_bytes() > 0 {
+                        access.reserve_blocks(sources)?;
+                    }
                 }
             }
         }

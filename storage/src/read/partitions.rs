@@ -112,6 +112,9 @@ impl PartitionScanner {
                         self.newest_log_position.max(source.newest_log_position());
                     self.participants.push(index);
                     deletion = deletion.newer(source.deletion());
+                    if source.large_block_bytes() > 0 {
+                        access.reserve_blocks(&self.sources)?;
+                    }
                 }
             }
             self.to_seek.remove(queue_index);

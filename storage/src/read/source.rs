@@ -106,6 +106,14 @@ impl MemtableSource {
     }
 }
 
+impl SourceAccess<'_> {
+    /// Reserves memory for the large blocks that `sources` hold.
+    #[cold]
+    pub(super) fn reserve_blocks(&self, sources: &[Source]) -> Result<()> {
+        self.blocks.reserve(sources.iter().map(Source::large_block_bytes).sum())
+    }
+}
+
 impl Source {
     pub(crate) fn from_memtable(memtable: Arc<Memtable>) -> Source {
         Source::new(SourceCursor::Memtable(MemtableSource::new(memtable)))

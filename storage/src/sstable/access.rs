@@ -46,7 +46,8 @@ pub trait BlockAccess {
     ///
     /// # Errors
     ///
-    /// `ErrorKind::Overloaded` if other reads hold that memory. Background work is never rejected.
+    /// `ErrorKind::Overloaded` if other reads hold that memory, and `ErrorKind::TooLarge` if no
+    /// read may have that much. Background work is never rejected.
     fn reserve(&self, _bytes: usize) -> Result<(), Error> {
         Ok(())
     }

@@ -108,3 +108,18 @@ fn suspended_scans_share_a_memory_limit() {
     scans.pop();
     assert_eq!(scan(&db).len(), 24);
 }
+
+#[test]
+fn row_whose_versions_exceed_the_limit_is_readable_after_a_compaction() {
+    let db = open(1);
+    for timestamp in 1..=11 {
+        db.write(&[&put(0, 0, 12 * MIB, timestamp)]).unwrap();
+        db.flush().unwrap();
+    }
+    let command = scan_command(&db);
+    let sink = &mut |_: &[u8], _: RowRef<'_>| Flow::Continue;
+    let result = db.engine().read_blocking(&command, &mut Cursor::new(&command), sink);
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::TooLarge);
+    db.compact().unwrap();
+    assert_eq!(scan(&db), [12 * MIB]);
+}
