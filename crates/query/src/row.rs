@@ -158,18 +158,20 @@ const POOLED_BYTES_MAX: usize = 16 << 10;
 
 thread_local! {
     /// The buffers of the last statement that finished on this thread.
-    static POOLED_ROW: std::cell::Cell<CurrentRow> = std::cell::Cell::default();
+    static POOLED_ROW: std::cell::Cell<Option<Box<CurrentRow>>> = const { std::cell::Cell::new(None) };
 }
 
 /// A [`CurrentRow`] whose buffers return to a thread-local pool on drop. Most statements read one
-/// row, so allocating would cost as much as decoding.
-pub(crate) struct PooledRow(CurrentRow);
+/// row, so allocating would cost as much as decoding. It is boxed because its owner moves often,
+/// and `None` only while it is dropped.
+pub(crate) struct PooledRow(Option<Box<CurrentRow>>);
 
 impl PooledRow {
     /// Returns an empty row, reusing this thread's pooled buffers.
     pub(crate) fn take() -> PooledRow {
         // The thread-local is unavailable during thread teardown.
-        PooledRow(POOLED_ROW.try_with(std::cell::Cell::take).unwrap_or_default())
+        let pooled = POOLED_ROW.try_with(std::cell::Cell::take).ok().flatten();
+        PooledRow(Some(pooled.unwrap_or_default()))
     }
 }
 
@@ -177,23 +179,24 @@ impl Deref for PooledRow {
     type Target = CurrentRow;
 
     fn deref(&self) -> &CurrentRow {
-        &self.0
+        self.0.as_deref().unwrap_or_else(|| unreachable!("the row is not being dropped"))
     }
 }
 
 impl DerefMut for PooledRow {
     fn deref_mut(&mut self) -> &mut CurrentRow {
-        &mut self.0
+        self.0.as_deref_mut().unwrap_or_else(|| unreachable!("the row is not being dropped"))
     }
 }
 
 impl Drop for PooledRow {
     fn drop(&mut self) {
-        let mut row = std::mem::take(&mut self.0);
-        if row.capacity() <= POOLED_BYTES_MAX {
+        if let Some(mut row) = self.0.take()
+            && row.capacity() <= POOLED_BYTES_MAX
+        {
             row.reset();
             // The thread-local is unavailable during thread teardown.
-            let _ = POOLED_ROW.try_with(|pooled| pooled.set(row));
+            let _ = POOLED_ROW.try_with(|pooled| pooled.set(Some(row)));
         }
     }
 }

@@ -18,7 +18,7 @@ use helenus_common::error::{Error, Result};
 use super::selector::Selector;
 
 /// The bound values of the terms within a query's selectors.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct BoundTerms {
     pub(super) values: Vec<Option<Vec<u8>>>,
 }

@@ -914,6 +914,10 @@ fn new_progress(
         }
         filter = Some(Arc::new(BoundFilter::new(predicates, nearest)));
     }
+    let terms = match plan.plain_columns {
+        Some(_) => BoundTerms::default(),
+        None => BoundTerms::new(&plan.selectors, environment)?,
+    };
     Ok(SelectProgress {
         current: PooledRow::take(),
         filter_cost: filter.as_deref().map(FilterCost::new).unwrap_or_default(),
@@ -921,7 +925,7 @@ fn new_progress(
         partition_matches: true,
         query_vector,
         masks,
-        terms: BoundTerms::new(&plan.selectors, environment)?,
+        terms,
         limits,
         sorter: Sorter::new(sort_limit),
         rows_emitted: 0,
