@@ -158,7 +158,8 @@ const POOLED_BYTES_MAX: usize = 16 << 10;
 
 thread_local! {
     /// The buffers of the last statement that finished on this thread.
-    static POOLED_ROW: std::cell::Cell<Option<Box<CurrentRow>>> = const { std::cell::Cell::new(None) };
+    static POOLED_ROW: std::cell::Cell<Option<Box<CurrentRow>>> =
+        const { std::cell::Cell::new(None) };
 }
 
 /// A [`CurrentRow`] whose buffers return to a thread-local pool on drop. Most statements read one
