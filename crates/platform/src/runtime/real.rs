@@ -396,6 +396,27 @@ mod tests {
     }
 
     #[test]
+    fn blocking_tasks_share_a_few_threads() {
+        const TASKS: usize = 32;
+        let runtime = TokioRuntime::new(1).unwrap();
+        let (sender, mut receiver) = bounded(TASKS);
+        for _ in 0..TASKS {
+            let sender = sender.clone();
+            let task = async move {
+                block_in_place(|| std::thread::sleep(Duration::from_millis(10)));
+                let _ = sender.send(std::thread::current().id()).await;
+            };
+            runtime.spawn("test-task", Box::pin(task));
+        }
+        let mut threads = std::collections::HashSet::new();
+        for _ in 0..TASKS {
+            threads.insert(block_on(receiver.recv()).unwrap());
+        }
+        // An idle thread may exit and be replaced, hence the margin.
+        assert!((2..TASKS / 2).contains(&threads.len()), "{} threads", threads.len());
+    }
+
+    #[test]
     fn sleep_never_returns_early() {
         let runtime = TokioRuntime::new(1).unwrap();
         let start = Instant::now();
