@@ -310,7 +310,7 @@ impl ShardState {
     }
 
     fn apply(&mut self, token: Token, write: &PartitionWrite<'_>) -> Result<HeapChange> {
-        match self.partitions.entry(token) {
+        let change = match self.partitions.entry(token) {
             Entry::Occupied(entry) if entry.get().key() != write.key => {
                 let key = Slice::copy(write.key);
                 let entry_bytes =
@@ -319,7 +319,9 @@ impl ShardState {
                 apply_at(entry, entry_bytes, write, &mut self.scratch)
             }
             entry => apply_at(entry, ENTRY_BYTES, write, &mut self.scratch),
-        }
+        };
+        memory::recycle(&mut self.scratch);
+        change
     }
 
     /// Appends up to `count` partitions after `bound`, in order.

@@ -321,7 +321,7 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
         memtable_bytes_max: config.memtable_flush_bytes,
         memtable_total_bytes_max: config.memtable_total_bytes,
         block_cache_bytes: config.block_cache_bytes,
-        // A merge holds about five copies of a row, so the limit follows the node's memory.
+        // A merge holds several copies of a row, so the limit follows the node's memory.
         merged_row_bytes_max: (config.block_cache_bytes / 2).clamp(64 << 20, 256 << 20),
         skip_corrupt_log: config.skip_corrupt_log,
         executor: platform.runtime.clone(),

@@ -89,9 +89,9 @@ impl CompactionJob {
             let mut compactions = self.table.compactions();
             compactions.aborted.failed += 1;
             if error.kind() == ErrorKind::TooLarge {
+                // A request continues with its other inputs.
                 self.exclude_oversized_inputs(&mut compactions);
-            }
-            if self.is_manual_compaction(&compactions) {
+            } else if self.is_manual_compaction(&compactions) {
                 compactions.requested.pop_front();
             }
         }
@@ -124,7 +124,7 @@ impl CompactionJob {
             let mut options = shared.writer_options(&self.table);
             options.log_intervals = log_intervals(&self.inputs);
             if self.plan.reason != Reason::Cleanup {
-                options.row_bytes_max = shared.options.merged_row_bytes_max;
+                options.row_bytes_max = merged_row_bytes_max(shared, &self.inputs);
             }
             let (manifest, cache) = (shared.manifest.clone(), shared.cache.clone());
             let output = ShardedWriter::new(manifest, cache, options, self.plan.shards);
@@ -144,7 +144,8 @@ impl CompactionJob {
         let blocks = BlockingAccess::new(Some(&shared.cache));
         let is_finished = {
             let purge_for = purge_policy_fn(shared, &self.table, &self.plan.inputs);
-            rewriter.step(&blocks, &purge_for, budget)?
+            let result = rewriter.step(&blocks, &purge_for, budget);
+            result.map_err(|error| explain_oversized_row(error, rewriter.current_key()))?
         };
         if let Some(token) = rewriter.last_token() {
             self.progress.advance_to(token);
@@ -158,7 +159,9 @@ impl CompactionJob {
         if !is_finished {
             return Ok(JobStep::Again);
         }
-        self.output = Some(UnindexedOutput::new(shared, rewriter.output.finish()?));
+        let files = rewriter.output.finish()?;
+        drop(blocks);
+        self.output = Some(UnindexedOutput::new(shared, files));
         self.index_output(shared, budget)
     }
 
@@ -179,8 +182,12 @@ impl CompactionJob {
         let has_partition =
             |file: &&Arc<SsTable>| partition.is_none_or(|key| file.may_contain(key));
         let until = self.shared.clock.monotonic() + OVERSIZED_RETRY_DELAY;
-        let files = self.inputs.iter().filter(has_partition);
-        compactions.excluded_until.extend(files.map(|file| (file.id(), until)));
+        for file in self.inputs.iter().filter(has_partition) {
+            compactions.excluded_until.insert(file.id(), until);
+            if let Some(request) = compactions.requested.front_mut() {
+                request.exclude(|id| id == file.id());
+            }
+        }
     }
 
     /// Returns whether this job is part of the compaction request at the head of the queue.
@@ -269,6 +276,23 @@ impl Drop for CompactionJob {
         drop(compactions);
         self.shared.compactions.schedule(&self.table);
         self.shared.memory.progress_signal.notify_all();
+    }
+}
+
+/// Returns the size limit of an output row. A row that is already stored never exceeds it.
+fn merged_row_bytes_max(shared: &EngineInner, inputs: &[Arc<SsTable>]) -> usize {
+    let stored_bytes = inputs.iter().map(|file| file.stats().largest_row_bytes as usize).max();
+    shared.options.merged_row_bytes_max.max(stored_bytes.unwrap_or(0))
+}
+
+fn explain_oversized_row(error: Error, partition: Option<&PartitionKey>) -> Error {
+    match partition {
+        Some(key) if error.kind() == ErrorKind::TooLarge => error.context(format!(
+            "SSTables that contain the partition with token {} stay unmerged; delete its largest \
+             row, flush and compact the table, or raise cache.file_cache_size",
+            key.token.0
+        )),
+        _ => error,
     }
 }
 

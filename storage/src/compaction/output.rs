@@ -8,7 +8,7 @@ use helenus_platform::disk::Disk;
 use super::shards::shard_for_token;
 use crate::error::Result;
 use crate::manifest::Manifest;
-use crate::model::{PartitionHeader, PartitionKeyRef, Token, Unfiltered};
+use crate::model::{PartitionHeader, PartitionKeyRef, Token, UnfilteredRef};
 use crate::sstable::{BlockCache, SsTable, SsTableWriter, WriterOptions};
 
 /// Writes new SSTables for one table. Deletes them if dropped before `finish`.
@@ -78,8 +78,8 @@ impl ShardedWriter {
         Ok(())
     }
 
-    pub(crate) fn push(&mut self, item: &Unfiltered) -> Result<()> {
-        self.with_writer(|writer| writer.push(item))
+    pub(crate) fn push(&mut self, item: UnfilteredRef<'_>) -> Result<()> {
+        self.with_writer(|writer| writer.push_ref(item))
     }
 
     pub(crate) fn end_partition(&mut self) -> Result<()> {
@@ -101,6 +101,11 @@ impl ShardedWriter {
     pub(crate) fn bytes_written(&self) -> u64 {
         let finished_bytes: u64 = self.finished_files.iter().map(|file| file.file_bytes()).sum();
         finished_bytes + self.writer.as_ref().map_or(0, |(_, writer)| writer.bytes_written())
+    }
+
+    /// Returns the size of the unfinished block.
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.writer.as_ref().map_or(0, |(_, writer)| writer.pending_bytes())
     }
 
     /// Finishes the last file and transfers ownership of all outputs to the caller.

@@ -37,6 +37,8 @@ pub(crate) struct CompactionPlanner<'a> {
     purge_clock: &'a TrustedClock,
     manifest: &'a Manifest,
     disk_space: &'a DiskSpace,
+    /// The most that a read may hold for the versions of a row.
+    readable_row_bytes: u64,
 }
 
 /// A plan with its input files.
@@ -50,7 +52,16 @@ pub(super) struct PlannedCompaction {
 impl<'a> CompactionPlanner<'a> {
     pub(crate) fn new(shared: &'a EngineInner, table: &'a Table) -> CompactionPlanner<'a> {
         let EngineInner { options, clock, purge_clock, manifest, disk_space, .. } = shared;
-        CompactionPlanner { table, options, clock: &**clock, purge_clock, manifest, disk_space }
+        let readable_row_bytes = shared.cache.large_rows().row_bytes_max() as u64;
+        CompactionPlanner {
+            table,
+            options,
+            clock: &**clock,
+            purge_clock,
+            manifest,
+            disk_space,
+            readable_row_bytes,
+        }
     }
 
     /// Plans the most urgent compaction that is not already running.
@@ -78,7 +89,7 @@ impl<'a> CompactionPlanner<'a> {
                 break rejected_plan.or_else(|| self.cleanup_blocked_on_space(&available))?;
             };
             let planned_inputs = plan.inputs.clone();
-            limit_row_versions(&mut plan, &available);
+            limit_row_versions(&mut plan, &available, self.readable_row_bytes);
             let fit_result = self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, &available);
             let has_running_compactions = !compactions.running.is_empty();
             let requested = compactions.requested.front_mut().filter(|entry| entry.is_automatic());
@@ -425,14 +436,15 @@ pub(crate) fn candidate(sstable: &SsTable) -> Candidate {
     }
 }
 
-/// Removes inputs from an automatic compaction until the versions of any row fit in memory. At
-/// least two remain.
-fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>]) {
-    if !matches!(plan.reason, Reason::Overlap | Reason::Duplicates | Reason::Window) {
-        return;
-    }
+/// Removes inputs from a compaction until the versions of any row fit in memory. At least two
+/// remain. A requested compaction then takes several stages, so it gets the higher limit of a read.
+fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>], readable_row_bytes: u64) {
+    let mut bytes_max = match plan.reason {
+        Reason::Overlap | Reason::Duplicates | Reason::Window => ROW_VERSION_BYTES_MAX,
+        Reason::Manual | Reason::Split => readable_row_bytes,
+        _ => return,
+    };
     let mut files = Vec::new();
-    let mut bytes_max = ROW_VERSION_BYTES_MAX;
     for file in candidates {
         if plan.inputs.contains(&file.id()) {
             let row_bytes = file.stats().largest_row_bytes;
@@ -442,7 +454,11 @@ fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>]) {
     }
     let selected = select_fitting(files, bytes_max);
     // None are selected if no two overlap, and then no row has several versions.
-    if !selected.is_empty() {
-        plan.inputs.retain(|id| selected.contains(id));
+    if selected.is_empty() || selected.len() == plan.inputs.len() {
+        return;
+    }
+    plan.inputs.retain(|id| selected.contains(id));
+    if plan.reason == Reason::Manual {
+        plan.reason = Reason::Split;
     }
 }

@@ -9,7 +9,8 @@
 //!   compaction that may contain the partition, including unreadable ones.
 
 use crate::engine::TableView;
-use crate::model::{Deletion, PartitionKey, SsTableId};
+use crate::error::Result;
+use crate::model::{Deletion, DroppedColumns, PartitionKey, RowRef, SsTableId, purge_row};
 
 /// Decides which tombstones of one partition can be purged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +42,22 @@ impl PurgePolicy {
         } else {
             deletion
         }
+    }
+
+    /// Writes `row` to `out` without its purgeable and shadowed data. Returns `None` if nothing
+    /// remains.
+    pub(super) fn apply_to_row<'a>(
+        &self,
+        row: RowRef<'_>,
+        covering: Deletion,
+        dropped_columns: &DroppedColumns,
+        out: &'a mut Vec<u8>,
+    ) -> Result<Option<&'a [u8]>> {
+        out.clear();
+        out.reserve(row.bytes().len());
+        let can_purge = |timestamp, time| self.can_purge(timestamp, time);
+        let has_data = purge_row(row, covering, self.now, &can_purge, dropped_columns, out)?;
+        Ok(has_data.then_some(out))
     }
 }
 

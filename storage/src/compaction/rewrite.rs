@@ -9,7 +9,7 @@ use crate::manifest::TokenRanges;
 use crate::memtable::{MemPartition, Memtable};
 use crate::model::{
     Deletion, DroppedColumns, PartitionBound, PartitionHeader, PartitionKey, PositionRange, RowRef,
-    Slice, Token, Unfiltered, UnfilteredRef, is_permanently_live, purge_row,
+    Slice, Token, UnfilteredRef, is_permanently_live, memory,
 };
 use crate::read::{
     BlockList, Budget, MergeStep, PartitionScanner, RowMerger, ScanStatus, Source, SourceAccess,
@@ -114,13 +114,15 @@ impl Rewriter {
         purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
         budget: &mut Budget,
     ) -> Result<bool> {
+        // The unfinished block is copied when it is compressed.
+        blocks.reserve(self.output.pending_bytes())?;
         while !budget.is_exhausted() {
             // Block access is blocking here, so no block is ever reported missing.
             let mut missing = BlockList::default();
             let mut access = SourceAccess { blocks, missing: &mut missing };
             if self.current.is_some() {
                 let step = self.merger.step(&mut self.scanner.sources, &mut access)?;
-                self.handle_step(step, purge_policy_for, budget)?;
+                self.handle_step(step, &access, purge_policy_for, budget)?;
                 continue;
             }
             budget.spend_row(0);
@@ -131,20 +133,20 @@ impl Rewriter {
                 }
                 if let Some((key, position, row)) = partition.single_row() {
                     budget.spend_row(row.len());
+                    access.reserve_if_large(row.len())?;
                     self.output.write_single_row(key, position, row)?;
                     continue;
                 }
-                let header = partition.header()?;
-                self.scanner.begin_single_source_lookup(Source::from_memtable_partition(
-                    drain.memtable.clone(),
-                    partition,
-                )?);
-                self.start_partition(header, purge_policy_for)?;
+                let key = partition.key();
+                let mut source = Source::from_memtable_partition(drain.memtable.clone(), partition);
+                source.seek(&key, &mut access)?;
+                self.scanner.begin_single_source_lookup(source);
+                self.start_partition(self.scanner.header()?.clone(), purge_policy_for)?;
                 continue;
             }
             match self.scanner.open_next(&self.bound, &PartitionBound::Max, &mut access)? {
                 ScanStatus::Found
-                    if !self.cleanup_ranges.is_empty() && self.skip_cleaned_up()? => {}
+                    if !self.cleanup_ranges.is_empty() && self.skip_cleaned_up(&access)? => {}
                 ScanStatus::Found if self.try_copy_single_row(&mut access, budget)? => {}
                 ScanStatus::Found => {
                     self.start_partition(self.scanner.header()?.clone(), purge_policy_for)?
@@ -171,10 +173,11 @@ impl Rewriter {
 
     /// Excludes sources in which the current partition falls in a cleanup range. Returns `true` if
     /// no source remains.
-    fn skip_cleaned_up(&mut self) -> Result<bool> {
+    fn skip_cleaned_up(&mut self, access: &SourceAccess<'_>) -> Result<bool> {
         let key = self.scanner.header()?.key.clone();
         let is_excluded = |source| in_cleanup_range(&self.cleanup_ranges, source, key.token);
-        let has_data = matches!(self.scanner.exclude_sources(is_excluded)?, ScanStatus::Found);
+        let has_data =
+            matches!(self.scanner.exclude_sources(is_excluded, access)?, ScanStatus::Found);
         if !has_data {
             self.bound = PartitionBound::AfterKey(key);
         }
@@ -201,6 +204,7 @@ impl Rewriter {
             && is_permanently_live(RowRef::parse(row)?, Deletion::NONE, &self.dropped_columns)?
         {
             budget.spend_row(row.len());
+            access.reserve_if_large(row.len())?;
             self.output.write_single_row(header.key.as_ref(), position, row)?;
             self.bound = PartitionBound::AfterKey(header.key.clone());
             is_written = true;
@@ -230,11 +234,16 @@ impl Rewriter {
             let (purge, deletion) =
                 (current.purge_policy(purge_policy_for), current.header.deletion);
             if let Some(row) = current.header.static_row.take() {
-                current.header.static_row = self.apply_purge(&row, deletion, &purge)?;
+                let row = RowRef::parse(&row)?;
+                let surviving_row =
+                    purge.apply_to_row(row, deletion, &self.dropped_columns, &mut self.scratch)?;
+                current.header.static_row = surviving_row.map(Slice::copy);
+                memory::recycle(&mut self.scratch);
             }
             current.header.deletion = purge.apply(deletion);
             if current.header.static_row.is_some() || !current.header.deletion.is_none() {
                 let result = current.ensure_started(&mut self.output);
+                current.header.static_row = None;
                 // Set this even on failure, so that `current_key` identifies the failing partition.
                 self.current = Some(current);
                 return result;
@@ -244,76 +253,51 @@ impl Rewriter {
         Ok(())
     }
 
-    /// Returns the row without its purgeable and shadowed data, or `None` if nothing remains.
-    fn apply_purge(
-        &mut self,
-        row: &[u8],
-        covering: Deletion,
-        purge: &PurgePolicy,
-    ) -> Result<Option<Slice>> {
-        self.scratch.clear();
-        let can_purge = |timestamp, time| purge.can_purge(timestamp, time);
-        let row = RowRef::parse(row)?;
-        let has_data = purge_row(
-            row,
-            covering,
-            purge.now,
-            &can_purge,
-            &self.dropped_columns,
-            &mut self.scratch,
-        )?;
-        Ok(has_data.then(|| Slice::copy(&self.scratch)))
-    }
-
     fn handle_step(
         &mut self,
         step: MergeStep,
+        access: &SourceAccess<'_>,
         purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
         budget: &mut Budget,
     ) -> Result<()> {
         let Some(current) = &mut self.current else { return Ok(()) };
         let item = match step {
-            MergeStep::Item => self.merger.take_item(&mut self.scanner.sources),
+            MergeStep::Item => self.merger.item(&self.scanner.sources),
             MergeStep::End => None,
             MergeStep::NeedsBlocks => return Err(block_missing()),
         };
         match item {
-            Some(Unfiltered::Row { position, row: encoded }) => {
+            Some(UnfilteredRef::Row { position, row: encoded }) => {
                 budget.spend_row(encoded.len());
-                self.scratch.clear();
-                let (row, covering) = (RowRef::parse(&encoded)?, self.merger.covering());
+                access.reserve_if_large(encoded.len())?;
+                let row = RowRef::parse(encoded)?;
+                let covering = self.merger.covering();
                 let is_unchanged = self.drain.is_some() && covering.is_none();
-                let surviving_row =
-                    if is_unchanged || is_permanently_live(row, covering, &self.dropped_columns)? {
-                        Some(encoded)
-                    } else {
-                        let purge = current.purge_policy(purge_policy_for);
-                        let can_purge = |timestamp, time| purge.can_purge(timestamp, time);
-                        purge_row(
-                            row,
-                            covering,
-                            purge.now,
-                            &can_purge,
-                            &self.dropped_columns,
-                            &mut self.scratch,
-                        )?
-                        .then(|| Slice::copy(&self.scratch))
-                    };
+                let surviving_row = if is_unchanged
+                    || is_permanently_live(row, covering, &self.dropped_columns)?
+                {
+                    Some(encoded)
+                } else {
+                    let purge = current.purge_policy(purge_policy_for);
+                    purge.apply_to_row(row, covering, &self.dropped_columns, &mut self.scratch)?
+                };
                 if let Some(row) = surviving_row {
                     current.ensure_started(&mut self.output)?;
-                    self.output.push(&Unfiltered::Row { position, row })?;
+                    self.output.push(UnfilteredRef::Row { position, row })?;
                 } else {
                     self.rows_purged += 1;
                 }
+                self.merger.release_item();
+                memory::recycle(&mut self.scratch);
             }
-            Some(Unfiltered::Marker { position, after, .. }) => {
+            Some(UnfilteredRef::Marker { position, after, .. }) => {
                 budget.spend_row(0);
-                let (before, after) =
-                    (current.open_deletion, current.purge_policy(purge_policy_for).apply(after));
+                let before = current.open_deletion;
+                let after = current.purge_policy(purge_policy_for).apply(after);
                 if before != after {
                     current.ensure_started(&mut self.output)?;
                     current.open_deletion = after;
-                    self.output.push(&Unfiltered::Marker { position, before, after })?;
+                    self.output.push(UnfilteredRef::Marker { position, before, after })?;
                 }
             }
             None => {

@@ -73,7 +73,8 @@ pub enum Reason {
     Cleanup,
     /// An operator requested the compaction.
     Manual,
-    /// SSTables are split at shard boundaries so that shards can be merged separately.
+    /// A stage of a requested compaction, whose output is merged again: SSTables are split at shard
+    /// boundaries, or there are too many with large rows to merge at once.
     Split,
 }
 

@@ -48,9 +48,11 @@ impl CompactionScheduler {
         self.signal.notify_all();
     }
 
-    /// Queues an operator's request, and ends any postponement of the table.
+    /// Queues an operator's request, and ends any postponement of the table or its SSTables.
     pub(super) fn request(&self, table: &Table, scope: CompactionScope) {
         let mut compactions = table.compactions();
+        // The operator may have deleted the oversized row.
+        compactions.excluded_until.clear();
         let is_waiting = |entry: &CompactionRequest| !entry.has_started() && entry.scope == scope;
         if !compactions.requested.iter().any(is_waiting) {
             compactions.requested.push_back(CompactionRequest::new(scope));

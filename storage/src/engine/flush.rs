@@ -118,11 +118,13 @@ impl FlushJob {
                 Ok(JobStep::Again)
             }
             FlushStage::Write(target, rewriter, cleanup_count) => {
-                let blocks = BlockingAccess::new(None);
+                let blocks = BlockingAccess::new(Some(&inner.cache));
                 if !rewriter.step(&blocks, &|_| PurgePolicy::NEVER_PURGE, budget)? {
                     return Ok(JobStep::Again);
                 }
-                let output = Box::new(UnindexedOutput::new(inner, rewriter.output.finish()?));
+                let files = rewriter.output.finish()?;
+                drop(blocks);
+                let output = Box::new(UnindexedOutput::new(inner, files));
                 self.stage = FlushStage::Index(target.clone(), output, *cleanup_count);
                 self.advance(inner, budget)
             }

@@ -197,7 +197,7 @@ impl Quarantine {
                 })?;
                 elements.iter().try_for_each(|element| match element {
                     Salvaged::PartitionStart(header) => output.start_partition(header),
-                    Salvaged::Item(item) => output.push(item),
+                    Salvaged::Item(item) => output.push(item.as_ref()),
                     Salvaged::PartitionEnd => output.end_partition(),
                 })?;
                 if !has_more && let Stage::Copy(copy) = self.take_stage() {

@@ -347,6 +347,7 @@ impl SpanScanner {
         match item {
             UnfilteredRef::Row { position, row } => {
                 budget.spend_row(position.len() + row.len());
+                access.reserve_if_large(row.len())?;
                 let successor = || Slice::from([position, &[0]].concat());
                 current.scanned_until = budget.is_exhausted().then(successor);
                 let covering = current.deletion.newer(current.open_deletion);

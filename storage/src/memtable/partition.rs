@@ -39,12 +39,20 @@ impl MemPartition {
         Some((key, packed.position(), packed.row()))
     }
 
+    /// Returns the size of the versions that [`MemPartition::header`] merges.
+    #[inline]
+    pub(crate) fn static_row_bytes(&self) -> usize {
+        let StoredPartition::Wide(wide) = &self.slot else { return 0 };
+        wide.static_row.as_ref().map_or(0, RowEntry::version_bytes)
+    }
+
     /// Returns the key, partition deletion and static row.
     pub fn header(&self) -> Result<PartitionHeader> {
         let (deletion, static_row) = match &self.slot {
             StoredPartition::Packed(_) => (Deletion::NONE, None),
             StoredPartition::Wide(wide) => {
-                let row = wide.static_row.as_ref().map(RowEntry::row).transpose()?;
+                let row =
+                    wide.static_row.as_ref().map(|entry| entry.row(|_| Ok(()))).transpose()?;
                 (wide.deletion, row)
             }
         };
@@ -132,18 +140,20 @@ impl MemIter {
     }
 
     /// Borrows the next item, with a flag that is set if it is known to be the last. An item that
-    /// cannot be borrowed from the memtable is stored in `slot`.
+    /// cannot be borrowed from the memtable comes from [`MemIter::next_owned`], and is stored in
+    /// `slot`.
     #[inline]
     pub(crate) fn next_ref<'a>(
         &'a mut self,
         slot: &'a mut Option<Unfiltered>,
+        reserve: impl FnOnce(usize) -> Result<()>,
     ) -> Result<Option<(UnfilteredRef<'a>, bool)>> {
         let is_borrowed = match &mut self.0 {
             Inner::Wide(iter) => iter.borrow_next_row(),
             Inner::Packed(_) => false,
         };
         if !is_borrowed {
-            *slot = self.next().transpose()?;
+            *slot = self.next_owned(reserve).transpose()?;
         }
         Ok(match &self.0 {
             Inner::Wide(iter) if is_borrowed => {
@@ -152,19 +162,28 @@ impl MemIter {
             inner => slot.as_ref().map(|item| (item.as_ref(), matches!(inner, Inner::Packed(_)))),
         })
     }
+
+    /// Returns the next item. Before merging the versions of a large row, passes their size to
+    /// `reserve`.
+    pub(crate) fn next_owned(
+        &mut self,
+        reserve: impl FnOnce(usize) -> Result<()>,
+    ) -> Option<Result<Unfiltered>> {
+        match &mut self.0 {
+            Inner::Packed(packed) => {
+                let (position, row) = packed.take()?.into_slices();
+                Some(Ok(Unfiltered::Row { position, row }))
+            }
+            Inner::Wide(iter) => iter.next(reserve),
+        }
+    }
 }
 
 impl Iterator for MemIter {
     type Item = Result<Unfiltered>;
 
     fn next(&mut self) -> Option<Result<Unfiltered>> {
-        match &mut self.0 {
-            Inner::Packed(packed) => {
-                let (position, row) = packed.take()?.into_slices();
-                Some(Ok(Unfiltered::Row { position, row }))
-            }
-            Inner::Wide(iter) => iter.next(),
-        }
+        self.next_owned(|_| Ok(()))
     }
 }
 
@@ -193,7 +212,7 @@ impl WideIter {
         self.is_row_consumed
     }
 
-    fn next(&mut self) -> Option<Result<Unfiltered>> {
+    fn next(&mut self, reserve: impl FnOnce(usize) -> Result<()>) -> Option<Result<Unfiltered>> {
         if self.is_marker_next() {
             let marker = self.markers.next()?;
             if let Unfiltered::Marker { before, after, .. } = marker {
@@ -202,7 +221,8 @@ impl WideIter {
             return Some(Ok(marker));
         }
         let entry = self.rows.peek()?;
-        let item = entry.row().map(|row| Unfiltered::Row { position: entry.position_slice(), row });
+        let item =
+            entry.row(reserve).map(|row| Unfiltered::Row { position: entry.position_slice(), row });
         self.is_row_consumed = true;
         Some(item)
     }

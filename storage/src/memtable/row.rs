@@ -9,11 +9,12 @@
 use std::sync::Arc;
 
 use helenus_platform::codec::{Put, Reader};
+use helenus_platform::runtime::block_in_place;
 
 use crate::error::Result;
 use crate::model::merge::{merge_rows, merge_slices};
 use crate::model::tree::TreeItem;
-use crate::model::{Deletion, RowRef, Slice, UnfilteredRef, memory};
+use crate::model::{Deletion, LARGE_ROW_BYTES, RowRef, Slice, UnfilteredRef, memory};
 
 /// Versions up to this size are always merged with a write.
 const MERGE_ALWAYS_BYTES: usize = 2048;
@@ -67,14 +68,28 @@ impl RowEntry {
         Some(UnfilteredRef::Row { position: self.position(), row })
     }
 
-    /// Returns the row with all versions merged.
-    pub(super) fn row(&self) -> Result<Slice> {
+    /// Returns the size of all versions.
+    pub(super) fn version_bytes(&self) -> usize {
+        let older = self.older_versions.iter().flat_map(|older| older.iter());
+        self.block.len() + older.map(|version| version.len()).sum::<usize>()
+    }
+
+    /// Returns the row with all versions merged. Before merging a large row, passes its size to
+    /// `reserve`.
+    pub(super) fn row(&self, reserve: impl FnOnce(usize) -> Result<()>) -> Result<Slice> {
         let newest =
             Slice::from(self.block.clone()).into_subslice(self.row_offset()..self.block.len());
         let Some(older) = &self.older_versions else { return Ok(newest) };
         let mut versions = older.to_vec();
         versions.push(newest.clone());
-        let merged = merge_slices(&versions, Deletion::NONE, &mut Vec::new())?;
+        let merge = || merge_slices(&versions, Deletion::NONE, &mut Vec::new());
+        let bytes = self.version_bytes();
+        let merged = if bytes >= LARGE_ROW_BYTES {
+            reserve(bytes)?;
+            block_in_place(merge)?
+        } else {
+            merge()?
+        };
         debug_assert!(merged.is_some(), "memtable rows are never empty");
         Ok(merged.unwrap_or(newest))
     }

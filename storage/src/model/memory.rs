@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use prefetch_index::prefetch_index;
 
+use super::LARGE_ROW_BYTES;
+
 const CACHE_LINE_BYTES: usize = 64;
 const PREFETCH_LINES_MAX: usize = 16;
 
@@ -26,6 +28,15 @@ pub(crate) fn prefetch_slice<T>(items: &[T]) {
     let step = (CACHE_LINE_BYTES / size_of::<T>()).max(1);
     let indexes = (0..items.len() + step - 1).step_by(step).take(PREFETCH_LINES_MAX);
     indexes.for_each(|index| prefetch_index(items, index.min(items.len().saturating_sub(1))));
+}
+
+/// Empties a reusable buffer, and frees it if a large row has made it grow.
+#[inline]
+pub(crate) fn recycle(buffer: &mut Vec<u8>) {
+    buffer.clear();
+    if buffer.capacity() > 2 * LARGE_ROW_BYTES {
+        *buffer = Vec::new();
+    }
 }
 
 /// Returns the heap bytes consumed by an allocation of `bytes`.

@@ -134,7 +134,9 @@ fn merge_into(rows: &[RowRef<'_>], covering: Deletion, out: &mut Vec<u8>) -> Res
         .filter(|liveness| !active_deletion.deletes(liveness.timestamp))
         .max_by(Liveness::reconcile);
     let original_key = newest_original_key(rows, covering)?;
-    out.reserve(rows.iter().map(|row| row.bytes().len()).max().unwrap_or_default());
+    // Growing would copy a large row. The margin is for timestamps that take more bytes when merged.
+    let input_bytes: usize = rows.iter().map(|row| row.bytes().len()).sum();
+    out.reserve(input_bytes + input_bytes / 8);
     let writer = RowWriter::new(out, liveness, deletion, original_key);
     let reconciler = Reconciler::new(writer, active_deletion);
 

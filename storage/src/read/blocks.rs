@@ -2,18 +2,15 @@
 
 use std::sync::Arc;
 
-use helenus_platform::memory::MemoryPermit;
 use parking_lot::Mutex;
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::index::IndexFile;
 use crate::model::LARGE_ROW_BYTES;
 use crate::sstable::{
-    Admission, Block, BlockAccess, BlockCache, BlockRef, CacheAccess, ReadStop, SsTable,
+    Admission, Block, BlockAccess, BlockCache, BlockRef, CacheAccess, ReadReservation, ReadStop,
+    SsTable,
 };
-
-/// A row exists in its block, merged or filtered, and decoded.
-const COPIES_PER_ROW: usize = 3;
 
 /// Blocks that must be fetched before a read can resume.
 #[derive(Default)]
@@ -65,8 +62,7 @@ impl std::fmt::Debug for BlockList {
 #[derive(Default)]
 pub(crate) struct PinnedBlocks {
     blocks: Vec<(BlockRef, Arc<Block>)>,
-    /// Covers the most that the read has needed for large rows.
-    memory: Mutex<Option<Box<MemoryPermit>>>,
+    memory: Mutex<Option<Box<ReadReservation>>>,
 }
 
 impl PinnedBlocks {
@@ -104,33 +100,17 @@ impl PinnedBlocks {
         Ok(())
     }
 
-    /// See [`BlockAccess::reserve`]. A read that is alone may exceed the pool's limit with its
-    /// copies, but not with the rows themselves.
+    /// See [`BlockAccess::reserve`].
     #[cold]
     fn reserve(&self, cache: &BlockCache, bytes: usize) -> Result<()> {
-        let pool = cache.large_reads();
-        if bytes > pool.limit() {
-            let message = format!(
-                "the stored versions of a row have over {} bytes, the most that a read may hold; \
-                 compact the table, or raise cache.file_cache_size",
-                pool.limit()
-            );
-            return Err(Error::new(ErrorKind::TooLarge, message));
-        }
         let mut memory = self.memory.lock();
-        let permit = memory.get_or_insert_with(|| Box::new(pool.empty_permit()));
-        let bytes = bytes.saturating_mul(COPIES_PER_ROW);
-        if permit.try_grow(bytes) {
-            return Ok(());
+        let reservation =
+            memory.get_or_insert_with(|| Box::new(ReadReservation::new(cache.large_rows())));
+        let result = reservation.grow(bytes);
+        if result.is_err() {
+            *memory = None;
         }
-        permit.force_grow(bytes);
-        if pool.reserved() == permit.bytes() {
-            return Ok(());
-        }
-        *memory = None;
-        let message = "other reads hold the memory for large rows; retry, read fewer of them at \
-                       once, or raise cache.file_cache_size";
-        Err(Error::new(ErrorKind::Overloaded, message))
+        result
     }
 
     /// Releases the memory of a read that has ended.

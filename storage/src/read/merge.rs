@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 use super::source::{FillStatus, PartitionRows, Source, SourceAccess, SourceItem};
 use crate::error::Result;
 use crate::model::{
-    Deletion, LARGE_ROW_BYTES, PositionRange, RowRef, Slice, Unfiltered, UnfilteredRef, merge_rows,
+    Deletion, LARGE_ROW_BYTES, PositionRange, RowRef, Slice, UnfilteredRef, memory, merge_rows,
 };
 
 /// The result of a merge step.
@@ -120,18 +120,10 @@ impl RowMerger {
         })
     }
 
-    /// Takes the current row or marker, without copying if it has a single source.
-    pub(crate) fn take_item(&self, sources: &mut [Source]) -> Option<Unfiltered> {
-        Some(match sources.get_mut(self.current)?.take_head()? {
-            Unfiltered::Row { position, .. } if self.is_merged => {
-                Unfiltered::Row { position, row: Slice::copy(&self.merged) }
-            }
-            Unfiltered::Marker { position, .. } => {
-                let (before, after) = self.marker();
-                Unfiltered::Marker { position, before, after }
-            }
-            row => row,
-        })
+    /// Frees the current row if it is large and was merged. It must not be borrowed again.
+    #[inline]
+    pub(crate) fn release_item(&mut self) {
+        memory::recycle(&mut self.merged);
     }
 
     /// Returns the newest deletion that covers the current row.
@@ -343,7 +335,7 @@ impl RowMerger {
                 bytes += row.len();
             }
         }
-        self.merged.clear();
+        self.release_item();
         let covering = self.covering();
         if bytes >= LARGE_ROW_BYTES {
             access.blocks.reserve(bytes)?;

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use helenus_platform::runtime::block_in_place;
+
 use super::command::ReadCommand;
 use super::overwrite::{Overwrite, overwritable_slice};
 use super::selection::{SourceDecision, select_sstables};
@@ -122,7 +124,7 @@ impl PartitionScanner {
         if !self.to_seek.is_empty() {
             return Ok(ScanStatus::NeedsBlocks);
         }
-        self.finish_positioning()
+        self.finish_positioning(access)
     }
 
     /// Determines what each participant overwrites. Returns `false` if blocks are missing.
@@ -228,7 +230,7 @@ impl PartitionScanner {
             if self.has_large_rows && self.reload_participants() {
                 continue;
             }
-            return self.finish_positioning();
+            return self.finish_positioning(access);
         }
     }
 
@@ -302,13 +304,14 @@ impl PartitionScanner {
     pub(crate) fn exclude_sources(
         &mut self,
         is_excluded: impl Fn(usize) -> bool,
+        access: &SourceAccess<'_>,
     ) -> Result<ScanStatus> {
         let (excluded, remaining) =
             self.participants.iter().partition(|index| is_excluded(**index));
         self.participants = remaining;
         let mut excluded: Vec<usize> = excluded;
         self.to_seek.append(&mut excluded);
-        self.finish_positioning()
+        self.finish_positioning(access)
     }
 
     #[inline(always)]
@@ -355,18 +358,19 @@ impl PartitionScanner {
 
     /// Merges the participants' partition headers if there are several, and returns the status.
     #[inline(always)]
-    fn finish_positioning(&mut self) -> Result<ScanStatus> {
+    fn finish_positioning(&mut self, access: &SourceAccess<'_>) -> Result<ScanStatus> {
         if self.participants.len() > 1 {
-            self.merge_participant_headers()?;
+            self.merge_participant_headers(access)?;
         }
         Ok(if self.participants.is_empty() { ScanStatus::End } else { ScanStatus::Found })
     }
 
-    fn merge_participant_headers(&mut self) -> Result<()> {
+    fn merge_participant_headers(&mut self, access: &SourceAccess<'_>) -> Result<()> {
         let headers = self.participants.iter();
         let headers = headers.filter_map(|&index| self.sources[index].partition.as_ref());
         let first = headers.clone().next();
-        self.merged_header = first.map(|first| merge_headers(&first.key, headers)).transpose()?;
+        let merged = first.map(|first| merge_headers(&first.key, headers, access));
+        self.merged_header = merged.transpose()?;
         Ok(())
     }
 
@@ -400,6 +404,7 @@ impl PartitionScanner {
 fn merge_headers<'a>(
     key: &PartitionKey,
     headers: impl Iterator<Item = &'a PartitionHeader> + Clone,
+    access: &SourceAccess<'_>,
 ) -> Result<PartitionHeader> {
     let deletions = headers.clone().map(|header| header.deletion);
     let deletion = deletions.fold(Deletion::NONE, Deletion::newer);
@@ -407,8 +412,14 @@ fn merge_headers<'a>(
     for row in headers.filter_map(|header| header.static_row.as_ref()) {
         rows.push(RowRef::parse(row)?);
     }
+    let bytes: usize = rows.iter().map(|row| row.bytes().len()).sum();
     let mut merged = Vec::new();
-    let is_non_empty = !rows.is_empty() && merge_rows(&rows, deletion, &mut merged)?;
+    let is_non_empty = if bytes >= LARGE_ROW_BYTES {
+        access.blocks.reserve(bytes)?;
+        block_in_place(|| merge_rows(&rows, deletion, &mut merged))?
+    } else {
+        !rows.is_empty() && merge_rows(&rows, deletion, &mut merged)?
+    };
     let static_row = is_non_empty.then(|| Slice::from(merged));
     Ok(PartitionHeader { key: key.clone(), deletion, static_row })
 }

@@ -118,7 +118,7 @@ pub(super) fn sources_for_key(
     view.sstables().iter().for_each(|table| table.prefetch_filter(key.token));
     for memtable in view.memtables() {
         if let Some(partition) = memtable.partition(key) {
-            add(Source::from_memtable_partition(memtable.clone(), partition)?);
+            add(Source::from_memtable_partition(memtable.clone(), partition));
         }
     }
     let decide = |table: &SsTable| SourceDecision::for_key(table, key, command);

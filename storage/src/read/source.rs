@@ -92,6 +92,14 @@ impl MemtableSource {
         }
     }
 
+    /// Returns the header of the current partition, if there is one.
+    #[inline]
+    fn header(&self, access: &SourceAccess<'_>) -> Result<Option<PartitionHeader>> {
+        let Some(partition) = &self.partition else { return Ok(None) };
+        access.reserve_if_large(partition.static_row_bytes())?;
+        partition.header().map(Some)
+    }
+
     /// Returns the partition after the current one, or the first after `start`.
     fn next(&mut self, start: &PartitionBound) -> Option<MemPartition> {
         if self.prefetched.is_empty() {
@@ -107,6 +115,15 @@ impl MemtableSource {
 }
 
 impl SourceAccess<'_> {
+    /// Reserves memory for working on a row of `bytes`, if it is large.
+    #[inline]
+    pub(crate) fn reserve_if_large(&self, bytes: usize) -> Result<()> {
+        if bytes < LARGE_ROW_BYTES {
+            return Ok(());
+        }
+        self.blocks.reserve(bytes)
+    }
+
     /// Reserves memory for the large blocks that `sources` hold.
     #[cold]
     pub(super) fn reserve_blocks(&self, sources: &[Source]) -> Result<()> {
@@ -119,14 +136,13 @@ impl Source {
         Source::new(SourceCursor::Memtable(MemtableSource::new(memtable)))
     }
 
-    /// Creates a memtable source positioned on `partition`.
+    /// Creates a memtable source for a [`Source::seek`] to `partition`.
     pub(crate) fn from_memtable_partition(
         memtable: Arc<Memtable>,
         partition: MemPartition,
-    ) -> Result<Source> {
-        let header = partition.header()?;
-        let kind = MemtableSource { partition: Some(partition), ..MemtableSource::new(memtable) };
-        Ok(Source { partition: Some(header), ..Source::new(SourceCursor::Memtable(kind)) })
+    ) -> Source {
+        let source = MemtableSource { partition: Some(partition), ..MemtableSource::new(memtable) };
+        Source::new(SourceCursor::Memtable(source))
     }
 
     pub(crate) fn from_sstable(sstable: &Arc<SsTable>) -> Source {
@@ -186,15 +202,20 @@ impl Source {
         }
     }
 
-    /// Seeks to the partition for which the source was selected. A memtable source is already
-    /// positioned on it.
+    /// Seeks to the partition for which the source was selected.
     #[inline]
     pub(crate) fn seek(
         &mut self,
         key: &PartitionKey,
         access: &mut SourceAccess<'_>,
     ) -> Result<SeekStatus> {
-        let SourceCursor::SsTable(cursor) = &mut self.cursor else { return Ok(SeekStatus::Found) };
+        let cursor = match &mut self.cursor {
+            SourceCursor::Memtable(source) => {
+                let header = source.header(access)?;
+                return Ok(self.set_partition(header));
+            }
+            SourceCursor::SsTable(cursor) => cursor,
+        };
         let result = cursor.seek_without_filter(access.blocks, key);
         Ok(match access.unwrap_or_record_miss(cursor, result)? {
             Some(header) => self.set_partition(header),
@@ -229,7 +250,7 @@ impl Source {
         let header = match &mut self.cursor {
             SourceCursor::Memtable(source) => {
                 source.partition = source.next(start);
-                source.partition.as_ref().map(MemPartition::header).transpose()?
+                source.header(access)?
             }
             SourceCursor::SsTable(cursor) => {
                 let result = match &mut self.partition {
@@ -272,7 +293,9 @@ impl Source {
     pub(super) fn fill(&mut self, access: &mut SourceAccess<'_>) -> Result<FillStatus> {
         match &mut self.cursor {
             SourceCursor::Memtable(source) => {
-                source.head = source.rows.as_mut().and_then(MemIter::next).transpose()?;
+                let reserve = |bytes| access.blocks.reserve(bytes);
+                let next = source.rows.as_mut().and_then(|rows| rows.next_owned(reserve));
+                source.head = next.transpose()?;
             }
             SourceCursor::SsTable(cursor) => {
                 let result = cursor.advance(access.blocks);
@@ -290,14 +313,6 @@ impl Source {
         match &self.cursor {
             SourceCursor::Memtable(source) => source.head.as_ref().map(Unfiltered::as_ref),
             SourceCursor::SsTable(cursor) => cursor.current().map(|(item, _)| item),
-        }
-    }
-
-    /// Like [`Source::head`], but the item shares the source's bytes. Call it once per item.
-    pub(super) fn take_head(&mut self) -> Option<Unfiltered> {
-        match &mut self.cursor {
-            SourceCursor::Memtable(source) => source.head.take(),
-            SourceCursor::SsTable(cursor) => cursor.shared_current(),
         }
     }
 
@@ -342,7 +357,9 @@ impl PartitionRows for SourceCursor {
     fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
         let next = match self {
             SourceCursor::Memtable(source) => match &mut source.rows {
-                Some(rows) => rows.next_ref(&mut source.head)?,
+                Some(rows) => {
+                    rows.next_ref(&mut source.head, |bytes| access.blocks.reserve(bytes))?
+                }
                 None => None,
             },
             SourceCursor::SsTable(cursor) => {

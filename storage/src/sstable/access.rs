@@ -1,10 +1,11 @@
 //! Blocking and non-blocking block access for cursors.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
 
 use super::block::{Block, BlockRef};
 use super::cache::{Admission, BlockCache};
+use super::large_rows::Turn;
 use super::table::SsTable;
 use crate::error::Error;
 use crate::model::LARGE_ROW_BYTES;
@@ -46,8 +47,8 @@ pub trait BlockAccess {
     ///
     /// # Errors
     ///
-    /// `ErrorKind::Overloaded` if other reads hold that memory, and `ErrorKind::TooLarge` if no
-    /// read may have that much. Background work is never rejected.
+    /// `ErrorKind::Overloaded` if others hold that memory, and `ErrorKind::TooLarge` if no read may
+    /// have that much. Background work waits for the memory, and has no size limit.
     fn reserve(&self, _bytes: usize) -> Result<(), Error> {
         Ok(())
     }
@@ -119,22 +120,38 @@ impl BlockAccess for CacheAccess<'_> {
 
 /// Blocking access for compaction and verification. Uses cached blocks, but does not populate the
 /// cache or affect eviction order.
+///
+/// Once it has met one of the largest rows, it excludes other work on such rows until it is dropped.
+/// Keep it for one step, and never hold two.
 pub struct BlockingAccess<'a> {
     cache: Option<&'a BlockCache>,
+    turn: OnceCell<Turn>,
 }
 
 impl<'a> BlockingAccess<'a> {
     /// Creates an accessor that checks `cache` first, if given.
     pub fn new(cache: Option<&'a BlockCache>) -> BlockingAccess<'a> {
-        BlockingAccess { cache }
+        BlockingAccess { cache, turn: OnceCell::new() }
     }
 }
 
 impl BlockAccess for BlockingAccess<'_> {
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop> {
-        match self.cache.and_then(|cache| cache.peek(block)) {
-            Some(cached) => Ok(cached),
-            None => Ok(table.read_block(block)?),
+        if let Some(cached) = self.cache.and_then(|cache| cache.peek(block)) {
+            return Ok(cached);
         }
+        self.reserve(block.stored_len as usize)?;
+        let loaded_block = table.read_block(block)?;
+        self.reserve(loaded_block.heap_bytes())?;
+        Ok(loaded_block)
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<(), Error> {
+        let Some(memory) = self.cache.map(BlockCache::large_rows) else { return Ok(()) };
+        if memory.needs_turn(bytes) && self.turn.get().is_none() {
+            let turn = memory.wait_for_turn()?;
+            self.turn.get_or_init(|| turn);
+        }
+        Ok(())
     }
 }

@@ -4,11 +4,11 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use helenus_platform::memory::MemoryPool;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
 use super::block::{Block, BlockRef};
+use super::large_rows::LargeRowMemory;
 
 /// SSTable handle and block offset.
 type Key = (u64, u64);
@@ -41,7 +41,7 @@ pub(crate) enum Admission {
 pub struct BlockCache {
     blocks: Cache<Key, Arc<Block>, BlockWeighter, BuildHasherDefault<KeyHasher>>,
     next_handle: AtomicU64,
-    large_reads: Arc<MemoryPool>,
+    large_rows: Arc<LargeRowMemory>,
 }
 
 impl BlockCache {
@@ -65,13 +65,14 @@ impl BlockCache {
             }
         };
         let large_read_bytes = bytes.max(LARGE_READ_BYTES_MIN);
-        let large_reads = MemoryPool::new(usize::try_from(large_read_bytes).unwrap_or(usize::MAX));
-        Arc::new(BlockCache { blocks, next_handle: AtomicU64::new(1), large_reads })
+        let large_rows =
+            LargeRowMemory::new(usize::try_from(large_read_bytes).unwrap_or(usize::MAX));
+        Arc::new(BlockCache { blocks, next_handle: AtomicU64::new(1), large_rows })
     }
 
-    /// Returns the pool for the large blocks and rows that reads hold outside the cache.
-    pub(crate) fn large_reads(&self) -> &Arc<MemoryPool> {
-        &self.large_reads
+    /// Returns the limits on the large blocks and rows that are held outside the cache.
+    pub(crate) fn large_rows(&self) -> &Arc<LargeRowMemory> {
+        &self.large_rows
     }
 
     /// Allocates a unique handle for an SSTable being opened.

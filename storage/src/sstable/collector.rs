@@ -62,19 +62,20 @@ impl StatsCollector {
         if let Some(row) = static_row {
             self.stats.static_rows += 1;
             self.row_sketch.add(self.partition_hash, &[]);
+            self.stats.largest_row_bytes = self.stats.largest_row_bytes.max(row.len() as u64);
             self.record_cells(row)?;
         }
         Ok(())
     }
 
     /// Records a row of the current partition.
-    pub(super) fn record_row(&mut self, position: &[u8], record_row: &[u8]) -> Result<()> {
+    pub(super) fn record_row(&mut self, position: &[u8], row: &[u8]) -> Result<()> {
         self.stats.rows += 1;
         self.row_sketch.add(self.partition_hash, position);
         self.record_position(position);
-        self.partition_bytes += (position.len() + record_row.len()) as u64;
-        self.stats.largest_row_bytes = self.stats.largest_row_bytes.max(record_row.len() as u64);
-        self.record_cells(record_row)
+        self.partition_bytes += (position.len() + row.len()) as u64;
+        self.stats.largest_row_bytes = self.stats.largest_row_bytes.max(row.len() as u64);
+        self.record_cells(row)
     }
 
     /// Records a range tombstone marker of the current partition.

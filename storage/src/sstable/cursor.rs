@@ -325,7 +325,7 @@ impl SsTableCursor {
     }
 
     /// Returns the item found by `advance`, sharing the block's bytes.
-    pub(crate) fn shared_current(&mut self) -> Option<Unfiltered> {
+    fn shared_current(&mut self) -> Option<Unfiltered> {
         match &self.current {
             SliceStep::Row(index) => self.slice.row(*index),
             SliceStep::Marker(marker) => Some(marker.clone()),

@@ -20,6 +20,7 @@ mod format;
 #[cfg(test)]
 mod fuzz_tests;
 pub mod inspect;
+mod large_rows;
 mod options;
 mod output;
 mod run;
@@ -45,6 +46,7 @@ pub use format::sizes::PartitionSizes;
 pub(crate) use format::sketch::PartitionHash;
 pub use format::sketch::RowSketch;
 pub use format::stats::SsTableStats;
+pub(crate) use large_rows::ReadReservation;
 pub use options::{BLOCK_BYTES, BLOOM_FP_CHANCE, WriterOptions};
 pub(crate) use salvage::{SalvageReader, Salvaged};
 pub use table::{SsTable, file_name};

@@ -9,7 +9,7 @@ use super::format::codec::Compressor;
 use super::format::frame::{self, BlockKind};
 use super::options::WriterOptions;
 use crate::error::{Error, Result};
-use crate::model::SsTableId;
+use crate::model::{SsTableId, memory};
 
 /// Write buffer size.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -89,7 +89,7 @@ impl FileWriter {
         let error = |e| Error::io("writing an SSTable", path, e);
         file.write_all_at(self.bytes_written, &self.buffer).map_err(error)?;
         self.bytes_written += self.buffer.len() as u64;
-        self.buffer.clear();
+        memory::recycle(&mut self.buffer);
         if self.sync_bytes > 0 && self.bytes_written - self.bytes_synced >= self.sync_bytes {
             self.sync()?;
         }

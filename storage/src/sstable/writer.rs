@@ -27,6 +27,7 @@ use super::options::WriterOptions;
 use super::output::FileWriter;
 use super::table::{BLOCKS, COLUMNS, FILTER, INDEX, LARGEST, SIZES, STATS, SsTable, file_name};
 use crate::error::{Error, ErrorKind, Result};
+use crate::model::memory;
 use crate::model::position::{check_bound_length, check_row_length};
 use crate::model::{
     Deletion, MAX_KEY_BYTES, PartitionHeader, PartitionKey, PartitionKeyRef, SsTableId, Unfiltered,
@@ -168,6 +169,11 @@ impl SsTableWriter {
         self.output.offset()
     }
 
+    /// Returns the size of the unfinished block.
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.block.len()
+    }
+
     /// Moves the output of a [buffered](SsTableWriter::buffered) writer to the end of `out`.
     pub(crate) fn take_buffered(&mut self, out: &mut Vec<u8>) {
         self.output.take_buffered(out);
@@ -182,6 +188,7 @@ impl SsTableWriter {
     pub fn start_partition(&mut self, header: &PartitionHeader) -> Result<()> {
         let static_row = header.static_row.as_ref().map(|row| row.as_bytes());
         let added_bytes = static_row.map_or(0, <[u8]>::len);
+        self.check_row_size(added_bytes)?;
         self.write_partition_header(header.key.as_ref(), header.deletion, static_row, added_bytes)?;
         self.last_position.clear();
         let (key, open_deletion) = (header.key.clone(), Deletion::NONE);
@@ -197,11 +204,22 @@ impl SsTableWriter {
         row: &[u8],
     ) -> Result<()> {
         check_row_length(position.len())?;
+        self.check_row_size(row.len())?;
         self.write_partition_header(key, Deletion::NONE, None, row_entry_bytes(position, row))?;
         self.block.add_row(position, row, Deletion::NONE);
         self.collector.record_row(position, row)?;
         self.collector.end_partition();
         self.composite.extend_from_slice(position);
+        Ok(())
+    }
+
+    #[inline]
+    fn check_row_size(&self, bytes: usize) -> Result<()> {
+        let limit = self.options.row_bytes_max;
+        if bytes > limit {
+            let message = format!("a row of {bytes} bytes exceeds the limit of {limit}");
+            return Err(Error::new(ErrorKind::TooLarge, message));
+        }
         Ok(())
     }
 
@@ -217,8 +235,8 @@ impl SsTableWriter {
         if self.current.is_some() {
             return Err(order_error("partition started before the previous one ended"));
         }
-        if key.key.len() > MAX_KEY_BYTES || added_bytes > self.options.row_bytes_max {
-            return Err(Error::new(ErrorKind::TooLarge, "key or row too large for an SSTable"));
+        if key.key.len() > MAX_KEY_BYTES {
+            return Err(Error::new(ErrorKind::TooLarge, "key too large for an SSTable"));
         }
         self.next_composite.clear();
         put_partition(&mut self.next_composite, key);
@@ -282,10 +300,10 @@ impl SsTableWriter {
             return Err(order_error("positions are out of order"));
         }
         let added_bytes = match item {
-            UnfilteredRef::Row { row, .. } if row.len() > self.options.row_bytes_max => {
-                return Err(Error::new(ErrorKind::TooLarge, "row too large for an SSTable"));
+            UnfilteredRef::Row { row, .. } => {
+                self.check_row_size(row.len())?;
+                row_entry_bytes(position, row)
             }
-            UnfilteredRef::Row { row, .. } => row_entry_bytes(position, row),
             UnfilteredRef::Marker { before, .. } if before != current.open_deletion => {
                 return Err(order_error(
                     "range tombstone marker does not match the open range tombstone",
@@ -364,6 +382,7 @@ impl SsTableWriter {
         self.collector.record_block_size(self.content.len());
         let (offset, stored_len) = self.output.append_block(BlockKind::Data, &self.content)?;
         self.is_compressible = (stored_len as usize) < self.content.len();
+        memory::recycle(&mut self.content);
         if self.leaf.count() == 0 {
             self.leaf_start = (self.block_separator.clone(), self.rows_before);
         }

@@ -4,7 +4,7 @@
 use helenus_storage::model::{Cell, ColumnId, RowBuilder};
 use helenus_storage::{CompactionOptions, ErrorKind, JobKind, Options, TableOptions};
 
-use crate::behaviors::{TABLE, mutation, partition_read_command, position, put, row_count};
+use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position, put, row_count};
 use crate::collect::{Paging, read};
 use crate::harness::{TestDb, small_options};
 
@@ -168,14 +168,18 @@ fn oversized_row_does_not_block_other_compactions() {
         db.flush().unwrap();
     }
     assert_eq!(db.compact().unwrap_err().kind(), ErrorKind::TooLarge);
-    db.compact().unwrap();
+    db.clock.advance(std::time::Duration::from_secs(3600));
+    db.run_jobs(JobKind::Compaction).unwrap();
     assert_eq!(sstable_count(&db), 3 + 1);
     // A flush must succeed regardless of the row's size.
     (10..15).for_each(add_column);
     db.flush().unwrap();
     let partitions = read(db.engine(), &partition_read_command(&db, 0), Paging::NONE).unwrap();
     assert_eq!(partitions[0].rows[0].1.cells.len(), 8);
-    // The merge is retried after a day.
-    db.clock.advance(std::time::Duration::from_secs(24 * 3600));
+    // A new request tries the merge again, and succeeds once the row is deleted.
     assert_eq!(db.compact().unwrap_err().kind(), ErrorKind::TooLarge);
+    db.write(&[&delete(0, 0, 11, db.now())]).unwrap();
+    db.flush().unwrap();
+    db.compact().unwrap();
+    assert_eq!(sstable_count(&db), 1);
 }

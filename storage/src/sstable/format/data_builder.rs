@@ -36,7 +36,7 @@ use helenus_platform::codec::{Put, varint_len};
 
 use super::composite::{put_token, shared_prefix_len};
 use super::murmur3::murmur3_token;
-use crate::model::{Deletion, Token};
+use crate::model::{Deletion, LARGE_ROW_BYTES, Token};
 
 /// Entries per run. All but the first have prefix-compressed positions.
 pub(crate) const RUN_ENTRIES: usize = 16;
@@ -123,8 +123,16 @@ impl DataBuilder {
             put_deletion(&mut self.entries, deletion);
         }
         if let Some(row) = static_row {
-            self.entries.put_bytes_varint(row);
+            self.put_row(row);
         }
+    }
+
+    fn put_row(&mut self, row: &[u8]) {
+        if row.len() >= LARGE_ROW_BYTES {
+            // Growing again for the rest of the block would copy the row.
+            self.entries.reserve_exact(row.len() + LARGE_ROW_BYTES);
+        }
+        self.entries.put_bytes_varint(row);
     }
 
     /// Continues the partition from the previous block.
@@ -145,9 +153,9 @@ impl DataBuilder {
 
     /// Appends a row to the current partition. `open_deletion` is the range tombstone that covers
     /// it.
-    pub(crate) fn add_row(&mut self, position: &[u8], add_row: &[u8], open_deletion: Deletion) {
+    pub(crate) fn add_row(&mut self, position: &[u8], row: &[u8], open_deletion: Deletion) {
         self.put_position(0, position, open_deletion);
-        self.entries.put_bytes_varint(add_row);
+        self.put_row(row);
         self.rows += 1;
     }
 
@@ -168,7 +176,7 @@ impl DataBuilder {
         }
     }
 
-    fn put_position(&mut self, flags: u8, put_position: &[u8], open_deletion: Deletion) {
+    fn put_position(&mut self, flags: u8, position: &[u8], open_deletion: Deletion) {
         debug_assert!(!self.is_empty());
         let starts_run = self.entries_in_run == 0 || self.entries_in_run == RUN_ENTRIES;
         if starts_run {
@@ -180,25 +188,24 @@ impl DataBuilder {
             if !open_deletion.is_none() {
                 put_deletion(&mut self.entries, open_deletion);
             }
-            self.entries.put_bytes_varint(put_position);
+            self.entries.put_bytes_varint(position);
             self.entries_in_run = 1;
         } else {
-            debug_assert!(self.last_position.as_slice() <= put_position);
-            let shared_len = shared_prefix_len(&self.last_position, put_position);
+            debug_assert!(self.last_position.as_slice() <= position);
+            let shared_len = shared_prefix_len(&self.last_position, position);
             self.entries.put_u8(flags);
             self.entries.put_varint(shared_len as u64);
-            self.entries.put_bytes_varint(put_position.get(shared_len..).unwrap_or_default());
+            self.entries.put_bytes_varint(position.get(shared_len..).unwrap_or_default());
             self.entries_in_run += 1;
         }
         self.last_position.clear();
-        self.last_position.extend_from_slice(put_position);
+        self.last_position.extend_from_slice(position);
     }
 
     /// Replaces the contents of `out` with the encoded block and resets the builder.
     pub(crate) fn finish(&mut self, continues: bool, out: &mut Vec<u8>) {
-        out.clear();
         let is_wide = self.entries.len() > usize::from(u16::MAX);
-        out.put_bytes(&self.entries);
+        std::mem::swap(out, &mut self.entries);
         if self.has_custom_tokens {
             out.put_bytes(&self.tokens);
         }

@@ -64,7 +64,7 @@ pub struct SsTableStats {
     pub min_local_deletion_time: i64,
     /// Latest deletion or expiry, seconds; `i64::MAX` if any live data has no TTL.
     pub max_local_deletion_time: i64,
-    /// Size of the largest row.
+    /// Size of the largest row, which may be a static row.
     pub largest_row_bytes: u64,
     /// Size of the largest partition, counting rows and their positions.
     pub largest_partition_bytes: u64,
