@@ -3,11 +3,12 @@
 use helenus_platform::random::{Random, SeededRandom};
 
 /// The tables that the statements use, in the keyspace `load`.
-pub(crate) const TABLES: [&str; 4] = [
+pub(crate) const TABLES: [&str; 5] = [
     "CREATE TABLE load.rows (p bigint, c int, v int, t text, d decimal, PRIMARY KEY (p, c))",
     "CREATE TABLE load.big (k int PRIMARY KEY, v blob, t text, m map<int, int>)",
     "CREATE TABLE load.sink (k int, a int, b int, v blob, t text, l list<int>, PRIMARY KEY (k, a, b))",
     "CREATE TABLE load.numbers (k int PRIMARY KEY, n varint, l list<decimal>)",
+    "CREATE TABLE load.growing (k int, c int, l list<blob>, s list<blob> STATIC, PRIMARY KEY (k, c))",
 ];
 
 /// Joins the first `count` values of `item` with commas.
@@ -52,13 +53,14 @@ impl HostileStatements {
 
     /// Returns the kind and the text of the next statement.
     pub(crate) fn generate(&self) -> (&'static str, String) {
-        match self.below(7) {
+        match self.below(8) {
             0 => ("nested functions", self.nested_functions()),
             1 => ("repeated functions", self.repeated_functions()),
             2 => ("wide selections", self.wide_selection()),
             3 => ("large values", self.large_value()),
             4 => ("large DDL", self.large_ddl()),
             5 => ("many groups", self.many_groups()),
+            6 => ("growing rows", self.growing_row()),
             _ => ("scans", self.scan()),
         }
     }
@@ -125,6 +127,20 @@ impl HostileStatements {
             6 => "SELECT count(v) FROM load.sink".to_owned(),
             7 => "SELECT k FROM load.sink WHERE v = 0x01 ALLOW FILTERING".to_owned(),
             _ => format!("SELECT * FROM load.sink WHERE k IN ({})", numbers(60_000)),
+        }
+    }
+
+    /// All connections append to one regular and one static row, and read them meanwhile.
+    fn growing_row(&self) -> String {
+        let element = || "ab".repeat(self.size(7_000_000) as usize);
+        match self.below(101) {
+            0..30 => {
+                format!("UPDATE load.growing SET l = l + [0x{}] WHERE k = 0 AND c = 0", element())
+            }
+            30..60 => format!("UPDATE load.growing SET s = s + [0x{}] WHERE k = 1", element()),
+            60..80 => format!("SELECT * FROM load.growing WHERE k = {}", self.below(2)),
+            80..100 => format!("SELECT count(*) FROM load.growing WHERE k = {}", self.below(2)),
+            _ => format!("DELETE FROM load.growing WHERE k = {}", self.below(2)),
         }
     }
 
