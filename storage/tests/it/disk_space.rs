@@ -183,3 +183,25 @@ fn oversized_row_does_not_block_other_compactions() {
     db.compact().unwrap();
     assert_eq!(sstable_count(&db), 1);
 }
+
+#[test]
+fn automatic_compaction_retries_an_oversized_row_after_a_day() {
+    let options = Options { merged_row_bytes_max: 2500, ..small_options() };
+    let mut db = TestDb::new(1, options, &[(TABLE, TableOptions::default())]);
+    db.open().unwrap();
+    for column in 0..4 {
+        let mut row = RowBuilder::new();
+        row.cell(Cell::live(ColumnId(column), 10, &[7; 1000]));
+        let row = row.finish().unwrap();
+        let row_mutation = mutation(0, |mutation| {
+            mutation.table(TABLE).row(&position(0), &row);
+        });
+        db.write(&[&row_mutation]).unwrap();
+        db.flush().unwrap();
+    }
+    assert_eq!(db.run_jobs(JobKind::Compaction).unwrap_err().kind(), ErrorKind::TooLarge);
+    db.clock.advance(std::time::Duration::from_secs(23 * 3600));
+    db.run_jobs(JobKind::Compaction).unwrap();
+    db.clock.advance(std::time::Duration::from_secs(2 * 3600));
+    assert_eq!(db.run_jobs(JobKind::Compaction).unwrap_err().kind(), ErrorKind::TooLarge);
+}
