@@ -48,7 +48,7 @@ pub trait BlockAccess {
     /// # Errors
     ///
     /// `ErrorKind::Overloaded` if others hold that memory, and `ErrorKind::TooLarge` if no read may
-    /// have that much. Background work waits for the memory, and has no size limit.
+    /// have that much. Background work has no size limit, and fails only if its wait times out.
     fn reserve(&self, _bytes: usize) -> Result<(), Error> {
         Ok(())
     }
