@@ -73,16 +73,16 @@ impl PinnedBlocks {
     pub(crate) fn fetch(&mut self, list: BlockList, cache: &BlockCache) -> Result<()> {
         for (table, block, index_file) in list.blocks {
             let is_sstable_block = index_file.is_none();
-            if is_sstable_block && block.stored_len as usize >= LARGE_ROW_BYTES {
-                self.reserve(cache, block.stored_len as usize)?;
-            }
-            let data = match (table.read_block(block), index_file) {
-                // The read continues without the index.
-                (Err(error), Some(file)) => {
-                    file.fail(error);
-                    continue;
-                }
-                (result, _) => result?,
+            let data = match index_file {
+                None => table.read_block_reserving(block, |bytes| self.reserve(cache, bytes))?,
+                Some(file) => match table.read_block(block) {
+                    Ok(data) => data,
+                    // The read continues without the index.
+                    Err(error) => {
+                        file.fail(error);
+                        continue;
+                    }
+                },
             };
             cache.admit(block, &data, list.admission);
             let bytes = data.heap_bytes();
@@ -94,7 +94,7 @@ impl PinnedBlocks {
                         || data.heap_bytes() < LARGE_ROW_BYTES
                         || data.data().is_err()
                 });
-                return self.reserve(cache, bytes);
+                break;
             }
         }
         Ok(())

@@ -8,7 +8,6 @@ use super::cache::{Admission, BlockCache};
 use super::large_rows::Turn;
 use super::table::SsTable;
 use crate::error::Error;
-use crate::model::LARGE_ROW_BYTES;
 
 /// The reason a read could not complete.
 #[derive(Debug)]
@@ -109,9 +108,6 @@ impl BlockAccess for CacheAccess<'_> {
         if let Some(cached) = cached {
             return Ok(cached);
         }
-        if block.stored_len as usize >= LARGE_ROW_BYTES {
-            return Err(ReadStop::Missing(block));
-        }
         let loaded_block = table.try_read_block(block)?.ok_or(ReadStop::Missing(block))?;
         self.cache.admit(block, &loaded_block, self.admission);
         Ok(loaded_block)
@@ -140,10 +136,7 @@ impl BlockAccess for BlockingAccess<'_> {
         if let Some(cached) = self.cache.and_then(|cache| cache.peek(block)) {
             return Ok(cached);
         }
-        self.reserve(block.stored_len as usize)?;
-        let loaded_block = table.read_block(block)?;
-        self.reserve(loaded_block.heap_bytes())?;
-        Ok(loaded_block)
+        Ok(table.read_block_reserving(block, |bytes| self.reserve(bytes))?)
     }
 
     fn reserve(&self, bytes: usize) -> Result<(), Error> {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use helenus_platform::codec::CodecError;
 
 use super::format::data_block::DataBlock;
-use super::format::frame::{self, BlockKind};
+use super::format::frame::{BlockKind, Frame};
 use super::format::index_block::IndexBlock;
-use crate::model::{Slice, SsTableId};
+use crate::model::Slice;
 
 /// Identifies a block of an open SSTable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,15 +37,10 @@ enum Content {
 const BLOCK_OVERHEAD_BYTES: usize = size_of::<Block>() + 96;
 
 impl Block {
-    /// Verifies and decompresses a block read from `offset` in SSTable `id`.
-    pub(crate) fn decode(
-        stored: &[u8],
-        id: &SsTableId,
-        offset: u64,
-    ) -> Result<Arc<Block>, CodecError> {
-        let (kind, content) = frame::decode(stored, id, offset)?;
-        let content = Slice::from(content);
-        let content = match kind {
+    /// Decompresses and parses a stored block.
+    pub(crate) fn decode(frame: &Frame<'_>) -> Result<Arc<Block>, CodecError> {
+        let content = Slice::from(frame.decompress()?);
+        let content = match frame.kind {
             BlockKind::Data => Content::Data(DataBlock::parse(content)?),
             BlockKind::Index => Content::Index(IndexBlock::parse(content)?),
         };

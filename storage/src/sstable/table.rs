@@ -20,7 +20,7 @@ use super::format::filter::Filter;
 use super::format::footer::{
     DIRECTORY_BYTES_MAX, FOOTER_BYTES, Footer, FooterError, Section, decode_directory,
 };
-use super::format::frame::{FRAME_BYTES, UNCOMPRESSED_BYTES_MAX, salt};
+use super::format::frame::{FRAME_BYTES, Frame, UNCOMPRESSED_BYTES_MAX, salt};
 use super::format::header::{Header, LENGTH_PREFIX_BYTES, VERSION};
 use super::format::largest::LargestPartitions;
 use super::format::sizes::PartitionSizes;
@@ -28,7 +28,7 @@ use super::format::stats::SsTableStats;
 use super::format::top_index::TopIndex;
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
-use crate::model::{PartitionKey, PartitionLabel, SsTableId, Token};
+use crate::model::{LARGE_ROW_BYTES, PartitionKey, PartitionLabel, SsTableId, Token};
 
 /// Section names, in file order.
 pub(super) const BLOCKS: &str = "blocks";
@@ -346,9 +346,26 @@ impl SsTable {
 
     /// Reads a block, blocking on I/O if necessary.
     pub fn read_block(&self, block: BlockRef) -> Result<Arc<Block>> {
+        self.read_block_reserving(block, |_| Ok(()))
+    }
+
+    /// Like [`SsTable::read_block`], but passes the stored and the decompressed size of a large block
+    /// to `reserve` before it allocates them.
+    pub(crate) fn read_block_reserving(
+        &self,
+        block: BlockRef,
+        reserve: impl Fn(usize) -> Result<()>,
+    ) -> Result<Arc<Block>> {
         let length = self.checked_length(block)?;
+        if length >= LARGE_ROW_BYTES {
+            reserve(length)?;
+        }
         let stored = self.reader().read(BLOCKS, block.offset, length)?;
-        self.decode_block(&stored, block)
+        let frame = self.parse_frame(&stored, block)?;
+        if frame.content_bytes >= LARGE_ROW_BYTES {
+            reserve(frame.content_bytes)?;
+        }
+        self.decode_block(&frame, block)
     }
 
     /// Reads blocks, blocking on I/O if necessary. Adjacent blocks, in ascending or descending
@@ -366,16 +383,20 @@ impl SsTable {
                 let offset = usize::try_from(block.offset - start).unwrap_or(usize::MAX);
                 let stored =
                     bytes.get(offset..).and_then(|rest| rest.get(..block.stored_len as usize));
-                decoded_blocks
-                    .push((*block, self.decode_block(stored.unwrap_or_default(), *block)?));
+                let frame = self.parse_frame(stored.unwrap_or_default(), *block)?;
+                decoded_blocks.push((*block, self.decode_block(&frame, *block)?));
             }
         }
         Ok(decoded_blocks)
     }
 
-    /// Reads a block, or returns `None` if that would block.
+    /// Reads a block, or returns `None` if that would wait for the disk, or if the block is large
+    /// enough to need a memory reservation.
     pub fn try_read_block(&self, block: BlockRef) -> Result<Option<Arc<Block>>> {
         let length = self.checked_length(block)?;
+        if length >= LARGE_ROW_BYTES {
+            return Ok(None);
+        }
         READ_BUFFER.with_borrow_mut(|buffer| {
             buffer.resize(READ_BUFFER_BYTES, 0);
             match buffer.get_mut(..length) {
@@ -388,7 +409,11 @@ impl SsTable {
     fn try_read_into(&self, block: BlockRef, stored: &mut [u8]) -> Result<Option<Arc<Block>>> {
         match self.file.try_read_at(block.offset, stored) {
             Ok(Some(bytes_read)) if bytes_read == stored.len() => {
-                self.decode_block(stored, block).map(Some)
+                let frame = self.parse_frame(stored, block)?;
+                if frame.content_bytes >= LARGE_ROW_BYTES {
+                    return Ok(None);
+                }
+                self.decode_block(&frame, block).map(Some)
             }
             // A short read means that the block is only partly in the page cache.
             Ok(_) => Ok(None),
@@ -400,9 +425,13 @@ impl SsTable {
         }
     }
 
-    fn decode_block(&self, stored: &[u8], block: BlockRef) -> Result<Arc<Block>> {
-        Block::decode(stored, &self.header.id, block.offset)
+    fn parse_frame<'a>(&self, stored: &'a [u8], block: BlockRef) -> Result<Frame<'a>> {
+        Frame::parse(stored, &self.header.id, block.offset)
             .map_err(|error| self.reader().corrupt(BLOCKS, block.offset, error))
+    }
+
+    fn decode_block(&self, frame: &Frame<'_>, block: BlockRef) -> Result<Arc<Block>> {
+        Block::decode(frame).map_err(|error| self.reader().corrupt(BLOCKS, block.offset, error))
     }
 
     /// Validates that the block lies within this SSTable and returns its length. Called before

@@ -113,6 +113,24 @@ fn suspended_scans_share_a_memory_limit() {
 }
 
 #[test]
+fn compressed_large_block_is_reserved_before_it_is_decompressed() {
+    let db = open(1);
+    add_column(&db, 1, 15 * MIB, false);
+    add_small_rows(&db);
+    db.flush().unwrap();
+    db.disk.set_cache_miss_probability(0.0);
+    let command = scan_command(&db);
+    let _first = suspend_after_first_row(&db, &command).unwrap();
+    let _second = suspend_after_first_row(&db, &command).unwrap();
+    let mut cursor = Cursor::new(&command);
+    let sink = &mut |_: &[u8], _: RowRef<'_>| Flow::Continue;
+    let status = db.engine().read(&command, &mut cursor, sink, &mut Budget::new(200)).unwrap();
+    let ReadStatus::NeedsBlocks(blocks) = status else { panic!("the block was read inline") };
+    let error = db.engine().fetch(blocks, &mut cursor).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Overloaded);
+}
+
+#[test]
 fn row_whose_versions_exceed_the_limit_is_readable_after_a_compaction() {
     let db = open(1);
     for timestamp in 1..=11 {

@@ -74,45 +74,66 @@ pub(crate) fn encode(
     out.put_u32_le(crc);
 }
 
-/// Verifies and decompresses a block read from `offset`.
-pub(crate) fn decode(
-    stored: &[u8],
-    id: &SsTableId,
-    offset: u64,
-) -> Result<(BlockKind, Arc<[u8]>), CodecError> {
-    let error = |message| CodecError { offset: 0, expected: message };
-    let (framed, crc) = stored.split_last_chunk::<4>().ok_or(error("truncated block frame"))?;
-    if Reader::new(crc).u32_le()? != crc32_salted(salt(id, offset), framed) {
-        return Err(error("block: checksum mismatch"));
+/// A stored block whose checksum and header have been verified.
+pub(crate) struct Frame<'a> {
+    pub(crate) kind: BlockKind,
+    /// The size that [`Frame::decompress`] allocates.
+    pub(crate) content_bytes: usize,
+    compression: Compression,
+    payload: &'a [u8],
+}
+
+impl<'a> Frame<'a> {
+    /// Verifies a block read from `offset` in SSTable `id`.
+    pub(crate) fn parse(
+        stored: &'a [u8],
+        id: &SsTableId,
+        offset: u64,
+    ) -> Result<Frame<'a>, CodecError> {
+        let (framed, crc) = stored.split_last_chunk::<4>().ok_or(error("truncated block frame"))?;
+        if Reader::new(crc).u32_le()? != crc32_salted(salt(id, offset), framed) {
+            return Err(error("block: checksum mismatch"));
+        }
+        let mut reader = Reader::new(framed);
+        let tag = reader.u8()?;
+        let kind = match tag >> 4 {
+            1 => BlockKind::Data,
+            2 => BlockKind::Index,
+            _ => return Err(error("unknown block kind")),
+        };
+        let compression =
+            compression_from_tag(tag & 0x0f).ok_or(error("unknown block compression codec"))?;
+        let content_bytes = reader.u32_le()? as usize;
+        let payload = reader.rest();
+        debug_assert_eq!(reader.position(), HEADER_BYTES);
+        if content_bytes > UNCOMPRESSED_BYTES_MAX {
+            return Err(error("block content length over the limit"));
+        }
+        if compression == Compression::None && content_bytes != payload.len() {
+            return Err(error("block content length mismatch"));
+        }
+        if content_bytes > max_decompressed_len(compression, payload.len()) {
+            return Err(error("block content length: exceeds the codec's maximum expansion"));
+        }
+        Ok(Frame { kind, content_bytes, compression, payload })
     }
-    let mut reader = Reader::new(framed);
-    let tag = reader.u8()?;
-    let kind = match tag >> 4 {
-        1 => BlockKind::Data,
-        2 => BlockKind::Index,
-        _ => return Err(error("unknown block kind")),
-    };
-    let compression =
-        compression_from_tag(tag & 0x0f).ok_or(error("unknown block compression codec"))?;
-    let length = reader.u32_le()? as usize;
-    let payload = reader.rest();
-    debug_assert_eq!(reader.position(), HEADER_BYTES);
-    if length > UNCOMPRESSED_BYTES_MAX {
-        return Err(error("block content length over the limit"));
+
+    /// Returns the block's content.
+    pub(crate) fn decompress(&self) -> Result<Arc<[u8]>, CodecError> {
+        if self.compression == Compression::None {
+            return Ok(Arc::from(self.payload));
+        }
+        let mut content: Arc<[u8]> = std::iter::repeat_n(0, self.content_bytes).collect();
+        let buffer = Arc::get_mut(&mut content).unwrap_or_default();
+        if !decompress(self.compression, self.payload, buffer) {
+            return Err(error("block decompression failed"));
+        }
+        Ok(content)
     }
-    if compression == Compression::None {
-        let fits = payload.len() == length;
-        return fits
-            .then(|| (kind, Arc::from(payload)))
-            .ok_or(error("block content length mismatch"));
-    }
-    if length > max_decompressed_len(compression, payload.len()) {
-        return Err(error("block content length: exceeds the codec's maximum expansion"));
-    }
-    let mut content: Arc<[u8]> = std::iter::repeat_n(0, length).collect();
-    let buffer = Arc::get_mut(&mut content).unwrap_or_default();
-    let is_valid = decompress(compression, payload, buffer);
-    is_valid.then_some((kind, content)).ok_or(error("block decompression failed"))
+}
+
+fn error(expected: &'static str) -> CodecError {
+    CodecError { offset: 0, expected }
 }
 
 #[cfg(test)]
@@ -122,6 +143,10 @@ mod tests {
     use super::*;
 
     const ID: SsTableId = SsTableId([7; 16]);
+
+    fn decode(stored: &[u8], id: &SsTableId, offset: u64) -> Result<Arc<[u8]>, CodecError> {
+        Frame::parse(stored, id, offset)?.decompress()
+    }
 
     fn framed(compression: Compression, content: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
@@ -141,8 +166,9 @@ mod tests {
             {
                 let out = framed(compression, &content);
                 assert_eq!(out[0], tag);
-                let (kind, decoded) = decode(&out, &ID, 4096).unwrap();
-                assert_eq!((kind, &decoded[..]), (BlockKind::Data, &content[..]));
+                let frame = Frame::parse(&out, &ID, 4096).unwrap();
+                assert_eq!(frame.kind, BlockKind::Data);
+                assert_eq!(frame.decompress().unwrap()[..], content[..]);
             }
         }
         assert_eq!(framed(Compression::None, &[5; 1000]).len(), 1000 + FRAME_BYTES);
