@@ -141,16 +141,14 @@ impl Rewriter {
                 let mut source = Source::from_memtable_partition(drain.memtable.clone(), partition);
                 source.seek(&key, &mut access)?;
                 self.scanner.begin_single_source_lookup(source);
-                self.start_partition(self.scanner.header()?.clone(), purge_policy_for)?;
+                self.start_partition(purge_policy_for)?;
                 continue;
             }
             match self.scanner.open_next(&self.bound, &PartitionBound::Max, &mut access)? {
                 ScanStatus::Found
                     if !self.cleanup_ranges.is_empty() && self.skip_cleaned_up(&access)? => {}
                 ScanStatus::Found if self.try_copy_single_row(&mut access, budget)? => {}
-                ScanStatus::Found => {
-                    self.start_partition(self.scanner.header()?.clone(), purge_policy_for)?
-                }
+                ScanStatus::Found => self.start_partition(purge_policy_for)?,
                 ScanStatus::End => return Ok(true),
                 ScanStatus::NeedsBlocks => return Err(block_missing()),
             }
@@ -218,9 +216,9 @@ impl Rewriter {
 
     fn start_partition(
         &mut self,
-        header: PartitionHeader,
         purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
     ) -> Result<()> {
+        let header = self.scanner.take_header()?;
         self.merger.set_partition_deletion(header.deletion);
         self.scanner.start_slice(&PositionRange::full(), false);
         self.merger.begin(&self.scanner.participants, false);
@@ -233,10 +231,12 @@ impl Rewriter {
         if current.header.static_row.is_some() || !current.header.deletion.is_none() {
             let (purge, deletion) =
                 (current.purge_policy(purge_policy_for), current.header.deletion);
-            if let Some(row) = current.header.static_row.take() {
-                let row = RowRef::parse(&row)?;
+            if let Some(encoded) = current.header.static_row.take() {
+                let row = RowRef::parse(&encoded)?;
                 let surviving_row =
                     purge.apply_to_row(row, deletion, &self.dropped_columns, &mut self.scratch)?;
+                // A large row must not exist a third time.
+                drop(encoded);
                 current.header.static_row = surviving_row.map(Slice::copy);
                 memory::recycle(&mut self.scratch);
             }

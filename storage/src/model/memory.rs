@@ -39,6 +39,15 @@ pub(crate) fn recycle(buffer: &mut Vec<u8>) {
     }
 }
 
+/// Makes room for a filtered copy of a row of `bytes`, if it is large. A buffer that doubles would
+/// hold the copy twice while it moves.
+#[inline]
+pub(crate) fn reserve_for_large_row(buffer: &mut Vec<u8>, bytes: usize) {
+    if bytes >= LARGE_ROW_BYTES {
+        buffer.reserve(bytes);
+    }
+}
+
 /// Returns the heap bytes consumed by an allocation of `bytes`.
 ///
 /// Allocators round up to size classes. mimalloc uses multiples of 16 up to 128 bytes, then four

@@ -389,6 +389,16 @@ impl PartitionScanner {
         }
     }
 
+    /// Returns a copy of [`PartitionScanner::header`] that takes over its static row, so that the
+    /// caller can free it.
+    pub(crate) fn take_header(&mut self) -> Result<PartitionHeader> {
+        let header = self.header()?.clone();
+        if let Some(original) = self.header_mut() {
+            original.static_row = None;
+        }
+        Ok(header)
+    }
+
     /// Returns the merged header of the current partition. Fails if there is none.
     #[inline(always)]
     pub(crate) fn header(&self) -> Result<&PartitionHeader> {

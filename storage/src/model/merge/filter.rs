@@ -8,7 +8,7 @@ use crate::model::cell::{Cell, CellKind, Liveness};
 use crate::model::merge::tombstones::{ReadTime, RowTombstones};
 use crate::model::merge::{ShadowFilter, newest_original_key};
 use crate::model::row::{Entry, RowProjector, RowRef, RowWriter};
-use crate::model::{ColumnSet, Deletion, DroppedColumns};
+use crate::model::{ColumnSet, Deletion, DroppedColumns, memory};
 
 /// The result of filtering a row for a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -128,6 +128,7 @@ fn write_live(
     dropped_columns: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<LiveRowStats> {
+    memory::reserve_for_large_row(out, row.bytes().len());
     let mut stats = LiveRowStats::default();
     let deletion = covering.newer(row.deletion());
     let liveness = row.liveness().filter(|liveness| !deletion.deletes(liveness.timestamp));

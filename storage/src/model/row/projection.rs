@@ -4,6 +4,7 @@ use helenus_platform::codec::Put;
 
 use super::{Entries, Entry, RowRef};
 use crate::error::Result;
+use crate::model::memory;
 
 /// Iterates over a row's entries and builds the row of those that the caller keeps.
 ///
@@ -45,6 +46,7 @@ impl<'a, 's> RowProjector<'a, 's> {
             self.after_prefix = remaining;
         } else {
             if self.copy.is_empty() {
+                memory::reserve_for_large_row(self.copy, self.row.bytes.len());
                 self.copy.extend_from_slice(without_tail(self.row.bytes, self.after_prefix));
             }
             // Only the first field depends on the previous entry.
