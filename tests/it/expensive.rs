@@ -98,6 +98,47 @@ fn idle_node_never_reports_a_large_response_as_overload() {
 }
 
 #[test]
+fn copies_of_stored_rows_count_toward_the_memory_limit() {
+    const LIMIT: &str = "limits.bytes_in_flight";
+    let dir = TempDir::new();
+    // One statement may use 48 MiB.
+    let (_node, mut client) = start(&dir, &["limits.bytes_in_flight=320MiB"]);
+    client.run(
+        "CREATE TABLE d.t (k int, c int, v int, l list<blob>, s list<blob> STATIC, \
+         PRIMARY KEY (k, c))",
+    );
+    let element = "ab".repeat(4_000_000);
+    let mut conditions = String::new();
+    for row in 0..14 {
+        client.run(&format!("UPDATE d.t SET l = [0x{element}] WHERE k = 1 AND c = {row}"));
+        client.run(&format!("UPDATE d.t SET l = l + [0x{element}] WHERE k = 2 AND c = 0"));
+        client.run(&format!("UPDATE d.t SET s = s + [0x{element}] WHERE k = 3"));
+        conditions += &format!("UPDATE d.t SET v = 1 WHERE k = 1 AND c = {row} IF EXISTS;");
+    }
+    let set_elements =
+        |rows| format!("UPDATE d.t SET l[0] = 0x, v = 1 WHERE k = 1 AND c IN ({})", numbers(rows));
+    let statements = [
+        set_elements(14),
+        format!("BEGIN BATCH {conditions} APPLY BATCH"),
+        "SELECT l FROM d.t WHERE k = 1".to_owned(),
+        "SELECT collection_count(l) FROM d.t WHERE k = 2".to_owned(),
+        "SELECT collection_count(s) FROM d.t WHERE k = 3".to_owned(),
+    ];
+    for statement in &statements {
+        // A flush or compaction may have the turn for the largest rows.
+        wait_until(|| match client.query(statement) {
+            Response::Error(error) if error.kind == ErrorKind::Overloaded => false,
+            Response::Error(error) if error.message.contains(LIMIT) => true,
+            Response::Error(error) => panic!("{statement}: {}", error.message),
+            _ => panic!("{statement} succeeded"),
+        });
+    }
+    client.run(&set_elements(2));
+    let updated = client.rows("SELECT c FROM d.t WHERE k = 1 AND v = 1 ALLOW FILTERING");
+    assert_eq!(updated.iter().count(), 2);
+}
+
+#[test]
 fn disconnect_discards_the_requests_of_a_paused_connection() {
     let dir = TempDir::new();
     let (node, mut observer) = start(&dir, &["limits.requests_per_connection=16"]);

@@ -1,18 +1,24 @@
 //! Row selection and results for read-before-write.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::task::Poll;
 
+use helenus_platform::memory::MemoryPermit;
+use helenus_platform::meter::Meter;
 use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
-    ColumnId, ColumnSet, Entry, KeyspaceId, LogPosition, MutationRef, PartitionKey, PositionRange,
-    RowRef, TableId,
+    ColumnId, ColumnSet, Entry, KeyspaceId, LARGE_ROW_BYTES, LogPosition, MutationRef,
+    PartitionKey, PositionRange, RowRef, TableId,
 };
-use helenus_storage::{Flow, Partitions, ReadCommand, RecentWrites, Sink};
+use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RecentWrites, Sink};
 
 use helenus_common::error::Result;
 
 use crate::locks::LockKey;
 use crate::paxos::message::Partition;
+use crate::read::Read;
+use crate::requests::Coordinator;
 
 /// The partitions and rows that an update reads.
 #[derive(Debug, Default)]
@@ -77,6 +83,7 @@ pub struct SelectedRows {
     partitions: BTreeMap<(TableId, PartitionKey), PartitionRows>,
     bytes: usize,
     newest_position: LogPosition,
+    memory: Option<MemoryPermit>,
 }
 
 impl SelectedRows {
@@ -90,6 +97,14 @@ impl SelectedRows {
         self.bytes += rows.rows.values().chain(&rows.static_row).map(Vec::len).sum::<usize>();
         self.newest_position = self.newest_position.max(position);
         self.partitions.insert((table, key), rows);
+    }
+
+    /// Keeps the memory that `meter` reserved for reading these rows until they are dropped.
+    pub(crate) fn retain_memory(&mut self, meter: &Meter) {
+        if self.bytes >= LARGE_ROW_BYTES {
+            self.memory = meter.retain();
+        }
+        meter.release_to(0);
     }
 
     /// Returns the rows of a partition, or `None` if it was not selected.
@@ -193,10 +208,28 @@ pub struct PartitionRows {
 }
 
 impl PartitionRows {
-    /// Creates the sink for a conditional update whose timestamp will be at least `earliest`.
+    /// Creates the rows of a conditional update whose timestamp will be at least `earliest`.
     pub(crate) fn for_conditional_update(earliest: i64) -> PartitionRows {
         let recent_writes = Some(RecentWrites::since(earliest));
         PartitionRows { recent_writes, ..PartitionRows::default() }
+    }
+
+    /// Advances `read` without blocking, and adds its rows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the read does, or if `meter` refuses the memory for a row.
+    pub(crate) fn collect(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        read: &mut Read,
+        meter: &Meter,
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        let mut collector = RowCollector { partition: self, meter };
+        let status = read.try_read(coordinator, &mut collector, budget)?;
+        meter.check()?;
+        Ok(status)
     }
 
     /// Returns the encoded row at `position`, or the static row for `None`.
@@ -230,14 +263,27 @@ impl PartitionRows {
     }
 }
 
-impl Sink for PartitionRows {
+/// Copies the rows of a read. Stops it if `meter` refuses their memory.
+struct RowCollector<'a> {
+    partition: &'a mut PartitionRows,
+    meter: &'a Meter,
+}
+
+impl Sink for RowCollector<'_> {
     fn partition(&mut self, _: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
-        self.static_row = static_row.map(|row| row.bytes().to_vec());
+        let static_row = static_row.map(|row| row.bytes());
+        if self.meter.allocate(static_row.map_or(0, <[u8]>::len)).is_err() {
+            return Flow::Stop;
+        }
+        self.partition.static_row = static_row.map(<[u8]>::to_vec);
         Flow::Continue
     }
 
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
-        self.rows.insert(position.to_vec(), row.bytes().to_vec());
+        if self.meter.allocate(row.bytes().len()).is_err() {
+            return Flow::Stop;
+        }
+        self.partition.rows.insert(position.to_vec(), row.bytes().to_vec());
         Flow::Continue
     }
 
@@ -246,6 +292,6 @@ impl Sink for PartitionRows {
     }
 
     fn recent_writes(&mut self) -> Option<&mut RecentWrites> {
-        self.recent_writes.as_mut()
+        self.partition.recent_writes.as_mut()
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, WriteType};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
+use helenus_platform::meter::{Meter, WorkClass};
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 
 use crate::locks::{LockKey, PartitionGuard};
@@ -95,6 +96,8 @@ pub struct PendingUpdate<U: Update> {
     selection: ReadSelection,
     current_read: Option<(Read, PartitionRows)>,
     rows: SelectedRows,
+    /// Limits the memory of the rows while they are read.
+    meter: Meter,
     /// The status with which the update left the fast path.
     status: Poll<ReadStatus>,
     result: Option<(U::Output, Result<WriteStart>)>,
@@ -163,6 +166,7 @@ impl Coordinator {
             selection,
             current_read: None,
             rows: SelectedRows::default(),
+            meter: Meter::new(WorkClass::Exempt, context.account.clone()),
             status: Poll::Pending,
             result: None,
         };
@@ -248,7 +252,7 @@ impl<U: Update> PendingUpdate<U> {
         let UpdateParams { consistency, write_type, now_seconds, tombstones_max, .. } = self.params;
         loop {
             if let Some((read, rows)) = &mut self.current_read {
-                match read.try_read(coordinator, rows, budget)? {
+                match rows.collect(coordinator, read, &self.meter, budget)? {
                     Poll::Ready(ReadStatus::Done | ReadStatus::Stopped) => {}
                     Poll::Ready(ReadStatus::TombstoneLimit) => {
                         return Err(coordinator.too_many_tombstones(consistency));
@@ -298,6 +302,7 @@ impl<U: Update> PendingUpdate<U> {
             }
             self.current_read = Some((read, rows));
         }
+        self.rows.retain_memory(&self.meter);
         if self.condition.is_some() {
             self.write_conditional(coordinator, context)?;
         } else {

@@ -94,6 +94,8 @@ pub struct Meter {
     /// The cost above which the limits are checked again.
     next_check: Cell<u64>,
     bytes_max: usize,
+    /// See [`Meter::holding`].
+    held_bytes: usize,
     allocated: Cell<usize>,
     permit: RefCell<Option<MemoryPermit>>,
     exceeded: Cell<Option<LimitExceeded>>,
@@ -125,6 +127,7 @@ impl Meter {
             cost: Cell::new(0),
             next_check: Cell::new(CHECK_INTERVAL),
             bytes_max,
+            held_bytes: 0,
             allocated: Cell::new(0),
             permit: RefCell::new(None),
             exceeded: Cell::new(None),
@@ -134,6 +137,13 @@ impl Meter {
     /// Creates a meter without limits, for clients and tools.
     pub fn unlimited() -> Meter {
         Meter { cost_max: u64::MAX, bytes_max: usize::MAX, ..Meter::default() }
+    }
+
+    /// Counts `bytes` that the request has reserved elsewhere toward its limit. Otherwise a request
+    /// that can never fit would blame other requests, and be retried.
+    #[must_use]
+    pub fn holding(self, bytes: usize) -> Meter {
+        Meter { held_bytes: bytes, ..self }
     }
 
     /// Charges for work that is about to be done.
@@ -197,7 +207,7 @@ impl Meter {
     #[cold]
     fn reserve(&self, bytes: usize, total: usize) -> Result<(), LimitExceeded> {
         self.check()?;
-        if total > self.bytes_max {
+        if total.saturating_add(self.held_bytes) > self.bytes_max {
             return self.fail(LimitExceeded::Memory(self.bytes_max));
         }
         self.charge(bytes / 4)?;

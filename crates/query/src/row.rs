@@ -1,7 +1,7 @@
 //! Decodes a read's current row into the column values that a statement needs.
 //!
-//! Single-cell values are borrowed from storage. Multi-cell and clustering values are assembled in
-//! buffers that are reused across rows.
+//! Single-cell values are borrowed from storage. Multi-cell, static and clustering values are
+//! assembled in buffers that are reused across rows, and charged to the request if the row is large.
 
 use std::ops::{Deref, DerefMut};
 
@@ -9,8 +9,9 @@ use cql_lite::types::key::clustering::{ClusteringReader, KeyColumn};
 use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, partition_key};
 use helenus_platform::codec::Put;
+use helenus_platform::meter::Meter;
 use helenus_storage::model::{
-    Cell, CellKind, ColumnId, ColumnSet, Entry, PartitionKey, RowRef, counter,
+    Cell, CellKind, ColumnId, ColumnSet, Entry, LARGE_ROW_BYTES, PartitionKey, RowRef, counter,
 };
 
 use helenus_common::error::{Error, Result};
@@ -138,8 +139,6 @@ struct DecodedCells {
     assembled: Vec<u8>,
     /// For each slot that needs them, one entry per cell or UDT field.
     cell_metadata: Vec<Vec<CellMetadata>>,
-    /// A copy of the encoded row, for a row that must outlive the sink callback.
-    row_copy: Vec<u8>,
 }
 
 /// The decoded row at a read's current position.
@@ -152,6 +151,9 @@ pub(crate) struct CurrentRow {
     statics: DecodedCells,
     regulars: DecodedCells,
 }
+
+/// The lengths of a map entry's key and value, and the map's element count.
+const ELEMENT_OVERHEAD_BYTES: usize = 12;
 
 /// Buffers larger than this are not reused by the next statement.
 const POOLED_BYTES_MAX: usize = 16 << 10;
@@ -230,12 +232,18 @@ impl CurrentRow {
         bytes + spans * 8 + self.statics.capacity() + self.regulars.capacity()
     }
 
+    /// Returns the size of the buffers for assembled values, in bytes.
+    pub(crate) fn value_bytes(&self) -> usize {
+        self.statics.assembled.capacity() + self.regulars.assembled.capacity()
+    }
+
     /// Moves to a new partition.
     pub(crate) fn enter_partition(
         &mut self,
         projection: &RowProjection,
         key: &PartitionKey,
         static_row: Option<RowRef<'_>>,
+        meter: &Meter,
     ) -> Result<()> {
         self.key.clear();
         self.key.extend_from_slice(&key.key);
@@ -252,8 +260,12 @@ impl CurrentRow {
         }
         self.statics.clear(projection.statics.len());
         if let Some(row) = static_row {
+            if row.bytes().len() >= LARGE_ROW_BYTES {
+                self.statics.reserve(&projection.statics, row, |_| true, meter)?;
+            }
             self.statics.decode(&projection.statics, row)?;
-            self.statics.row_copy.extend_from_slice(row.bytes());
+            // The static row does not outlive the sink's callback.
+            self.statics.copy_borrowed_values(row);
         }
         self.clear_row(projection);
         Ok(())
@@ -273,6 +285,7 @@ impl CurrentRow {
         projection: &RowProjection,
         position: &[u8],
         row: RowRef<'_>,
+        meter: &Meter,
     ) -> Result<()> {
         self.clustering.clear();
         self.clustering_bytes.clear();
@@ -286,13 +299,21 @@ impl CurrentRow {
                 self.clustering.push(is_present.then(|| span(start, length)));
             }
         }
-        self.load_cells(projection, row)
+        self.load_cells(projection, row, meter)
     }
 
     /// Like [`Self::load_row`], but leaves the clustering columns unchanged.
     #[inline]
-    pub(crate) fn load_cells(&mut self, projection: &RowProjection, row: RowRef<'_>) -> Result<()> {
+    pub(crate) fn load_cells(
+        &mut self,
+        projection: &RowProjection,
+        row: RowRef<'_>,
+        meter: &Meter,
+    ) -> Result<()> {
         self.regulars.clear(projection.regulars.len());
+        if row.bytes().len() >= LARGE_ROW_BYTES {
+            self.regulars.reserve(&projection.regulars, row, CqlType::is_multi_cell, meter)?;
+        }
         self.regulars.decode(&projection.regulars, row)
     }
 
@@ -312,9 +333,7 @@ impl CurrentRow {
                 let location = self.clustering.get(column.index).copied().flatten();
                 location.map(|location| slice(&self.clustering_bytes, location))
             }
-            ColumnKind::Static => {
-                self.statics.value(&self.statics.row_copy, projection.slot(column))
-            }
+            ColumnKind::Static => self.statics.value(&[], projection.slot(column)),
             ColumnKind::Regular => self.regulars.value(row, projection.slot(column)),
         }
     }
@@ -340,10 +359,7 @@ impl DecodedCells {
             .iter()
             .map(|metadata_bytes| 24 + metadata_bytes.capacity() * 16)
             .sum();
-        self.locations.capacity() * 12
-            + self.assembled.capacity()
-            + self.row_copy.capacity()
-            + metadata_bytes
+        self.locations.capacity() * 12 + self.assembled.capacity() + metadata_bytes
     }
 
     fn clear(&mut self, slots: usize) {
@@ -351,7 +367,6 @@ impl DecodedCells {
         self.locations.resize(slots, ValueLocation::Absent);
         self.assembled.clear();
         self.cell_metadata.iter_mut().for_each(Vec::clear);
-        self.row_copy.clear();
     }
 
     #[inline]
@@ -361,6 +376,41 @@ impl DecodedCells {
             ValueLocation::Row(start, length) => Some(slice(row, (*start, *length))),
             ValueLocation::Assembled(start, length) => {
                 Some(slice(&self.assembled, (*start, *length)))
+            }
+        }
+    }
+
+    /// Charges `meter` for the values of a large row whose type `is_copied`, and makes room for them.
+    #[cold]
+    fn reserve(
+        &mut self,
+        slots: &[ColumnSlot],
+        row: RowRef<'_>,
+        is_copied: fn(&CqlType) -> bool,
+        meter: &Meter,
+    ) -> Result<()> {
+        let mut bytes = 0;
+        for entry in row.entries() {
+            let Entry::Cell(cell) = entry? else { continue };
+            let index = slots.binary_search_by_key(&cell.column, |slot| slot.id);
+            let Some(slot) = index.ok().and_then(|index| slots.get(index)) else { continue };
+            if is_copied(&slot.ty) {
+                bytes += ELEMENT_OVERHEAD_BYTES + cell.value.len();
+                bytes += cell.original_path.or(cell.path).map_or(0, <[u8]>::len);
+            }
+        }
+        if bytes > self.assembled.capacity() {
+            meter.allocate(bytes - self.assembled.capacity())?;
+            self.assembled = Vec::with_capacity(bytes);
+        }
+        Ok(())
+    }
+
+    fn copy_borrowed_values(&mut self, row: RowRef<'_>) {
+        for location in &mut self.locations {
+            if let ValueLocation::Row(start, length) = *location {
+                *location = ValueLocation::Assembled(self.assembled.len() as u32, length);
+                self.assembled.put_bytes(slice(row.bytes(), (start, length)));
             }
         }
     }

@@ -11,6 +11,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
+use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::failure::{ReplicaFailure, describe_failures};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
@@ -522,13 +523,18 @@ impl Proposer {
         let (coordinator, context, Partition { keyspace, table, key }) =
             (&self.coordinator, &self.context, &self.partition);
         let read = coordinator.read_pages(context, *keyspace, command.clone(), params, pages)?;
-        let mut task = Box::new(RowsRead(read, PartitionRows::for_conditional_update(ballot.0)));
+        let mut task = Box::new(RowsRead {
+            read,
+            partition: PartitionRows::for_conditional_update(ballot.0),
+            meter: Meter::new(WorkClass::Exempt, context.account.clone()),
+        });
         let status =
             task.advance(coordinator, context, &mut (), &mut Budget::new(SMALL_BUDGET_UNITS))?;
-        let RowsRead(read, partition) =
+        let RowsRead { read, partition, meter } =
             *coordinator.complete_read(context, task, status, &mut ()).await?;
         let mut rows = SelectedRows::default();
         rows.insert(*table, key.clone(), partition, read.newest_position());
+        rows.retain_memory(&meter);
         Ok(rows)
     }
 
@@ -769,11 +775,15 @@ impl Proposer {
 }
 
 /// A read of the rows that a condition depends on.
-struct RowsRead(Read, PartitionRows);
+struct RowsRead {
+    read: Read,
+    partition: PartitionRows,
+    meter: Meter,
+}
 
 impl ReadTask<()> for Box<RowsRead> {
     fn read(&mut self) -> Option<&mut Read> {
-        Some(&mut self.0)
+        Some(&mut self.read)
     }
 
     fn advance(
@@ -783,7 +793,7 @@ impl ReadTask<()> for Box<RowsRead> {
         (): &mut (),
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>> {
-        match self.0.try_read(coordinator, &mut self.1, budget)? {
+        match self.partition.collect(coordinator, &mut self.read, &self.meter, budget)? {
             Poll::Ready(ReadStatus::TombstoneLimit) => {
                 Err(coordinator.too_many_tombstones(Consistency::Serial))
             }

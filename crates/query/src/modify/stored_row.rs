@@ -1,5 +1,6 @@
 //! Column access to a row fetched by a read-before-write.
 
+use helenus_platform::meter::Meter;
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
 
 use crate::restriction::ColumnRef;
@@ -22,6 +23,7 @@ impl<'r> StoredRow<'r> {
         rows: &'r SelectedRows,
         key: &PartitionKey,
         position: Option<&[u8]>,
+        meter: &Meter,
     ) -> Result<StoredRow<'r>> {
         let mut columns = Vec::new();
         for list in [&table.statics, &table.regulars] {
@@ -35,13 +37,13 @@ impl<'r> StoredRow<'r> {
         let static_row = partition.and_then(|partition| partition.static_row.as_deref());
         let parsed_static_row = static_row.map(RowRef::parse).transpose()?;
         let key = PartitionKey { token: key.token, key: Slice::copy(&key.key) };
-        current.enter_partition(&shape, &key, parsed_static_row)?;
+        current.enter_partition(&shape, &key, parsed_static_row, meter)?;
         let row = match position {
             Some(position) => partition.and_then(|partition| partition.rows.get(position)),
             None => None,
         };
         if let (Some(row), Some(position)) = (row, position) {
-            current.load_row(&shape, position, RowRef::parse(row)?)?;
+            current.load_row(&shape, position, RowRef::parse(row)?, meter)?;
         }
         let exists = match position {
             Some(_) => row.is_some(),

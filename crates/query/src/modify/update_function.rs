@@ -69,7 +69,7 @@ impl Update for Modification {
 
 impl Modification {
     fn evaluate(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
-        let meter = &self.meter();
+        let meter = &self.meter().holding(rows.bytes());
         let (services, is_conditional) = (&*self.services, self.conditional_key.is_some());
         if is_conditional && !self.conditions_satisfied(rows, meter)? {
             return Ok((Vec::new(), Evaluation::ConditionFailed));
@@ -156,7 +156,8 @@ impl Modification {
                 slices(restrictions, &plan.table.clustering, &environment)?;
             }
             meter.charge(STORED_COLUMN_COST * plan.table.column_count())?;
-            let row = StoredRow::new(&plan.table, rows, &key, position.as_deref())?;
+            let mark = meter.allocated();
+            let row = StoredRow::new(&plan.table, rows, &key, position.as_deref(), meter)?;
             let satisfied = match &plan.conditions {
                 Conditions::None => true,
                 Conditions::Exists => row.exists,
@@ -172,6 +173,7 @@ impl Modification {
                 }
             };
             all_satisfied &= satisfied;
+            meter.release_to(mark);
         }
         Ok(all_satisfied)
     }
@@ -195,7 +197,7 @@ impl Modification {
         let table = &first_plan.table;
         let static_columns = self.reported_statics(table);
         let reports_regular_columns = self.statements.iter().any(|(plan, ..)| plan.targets_rows());
-        let meter = &self.meter();
+        let meter = &self.meter().holding(stored_rows.bytes());
         let rows = self.current_rows(stored_rows, table, &static_columns, meter)?;
         if rows.is_empty() {
             Self::respond_applied_only(table, false, writer);
@@ -214,6 +216,8 @@ impl Modification {
                     ColumnKind::PartitionKey | ColumnKind::Clustering => true,
                 };
                 let value = row.value(*column).filter(|_| is_reported);
+                // The buffer doubles when it is full.
+                meter.allocate(2 * value.map_or(0, <[u8]>::len))?;
                 match self.masks.as_ref().filter(|_| is_reported) {
                     Some(masks) => writer.cell(
                         masks.apply(*column, value, &*self.services.random, meter)?.as_deref(),
@@ -250,7 +254,7 @@ impl Modification {
         }
         let Some(key) = key else { return Ok(Vec::new()) };
         let Some(stored_partition) = rows.partition(table.id, &key) else { return Ok(Vec::new()) };
-        let load_row = |position: Option<&[u8]>| StoredRow::new(table, rows, &key, position);
+        let load_row = |position: Option<&[u8]>| StoredRow::new(table, rows, &key, position, meter);
         let rows = stored_partition.rows.keys().map(Vec::as_slice);
         let positions: Vec<&[u8]> = if condition_positions.is_empty() {
             rows.take(1).collect()

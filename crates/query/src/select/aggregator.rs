@@ -13,7 +13,7 @@ use helenus_platform::codec::Put;
 use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 use helenus_storage::index::IndexedRow;
-use helenus_storage::model::{Entry, PartitionKey, RowBuilder, RowRef, Slice};
+use helenus_storage::model::{Entry, LARGE_ROW_BYTES, PartitionKey, RowBuilder, RowRef, Slice};
 use helenus_storage::read::RowFilter;
 use helenus_storage::{Flow, Sink};
 
@@ -248,10 +248,14 @@ impl Aggregator {
         }
         self.static_row.clear();
         if let Some(row) = static_row {
-            self.static_row.extend_from_slice(row.bytes());
+            if row.bytes().len() >= LARGE_ROW_BYTES {
+                self.static_row = self.shown_cells(row.bytes())?;
+            } else {
+                self.static_row.extend_from_slice(row.bytes());
+            }
         }
         if aggregates.reads_partition {
-            self.current.enter_partition(&plan.projection, key, static_row)?;
+            self.current.enter_partition(&plan.projection, key, static_row, &self.meter)?;
         }
         if plan.distinct {
             self.rows_read += u64::from(static_row.is_none());
@@ -273,9 +277,9 @@ impl Aggregator {
             }
         }
         if aggregates.reads_clustering {
-            self.current.load_row(&plan.projection, position, row)?;
+            self.current.load_row(&plan.projection, position, row, &self.meter)?;
         } else if aggregates.reads_cells {
-            self.current.load_cells(&plan.projection, row)?;
+            self.current.load_cells(&plan.projection, row, &self.meter)?;
         }
         self.add(position, row.bytes())
     }
@@ -377,7 +381,10 @@ impl Aggregator {
         if row.is_empty() {
             return Ok(Vec::new());
         }
-        let (row, mut shown) = (RowRef::parse(row)?, RowBuilder::new());
+        let is_large = row.len() >= LARGE_ROW_BYTES;
+        let row = RowRef::parse(row)?;
+        let mut shown = RowBuilder::new();
+        let mark = self.meter.allocated();
         if let Some(original_key) = row.original_key() {
             shown.original_key(original_key);
         }
@@ -385,9 +392,15 @@ impl Aggregator {
             if let Entry::Cell(cell) = entry?
                 && self.query.aggregates.first_row_columns.contains(&cell.column)
             {
+                if is_large {
+                    // The cell is buffered, encoded, and copied to its group.
+                    self.meter
+                        .allocate(3 * (cell.value.len() + cell.path.map_or(0, <[u8]>::len)))?;
+                }
                 shown.cell(cell);
             }
         }
+        self.meter.release_to(mark);
         Ok(shown.finish()?)
     }
 }

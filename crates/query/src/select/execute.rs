@@ -10,7 +10,7 @@ use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_platform::codec::Reader;
 use helenus_platform::meter::Meter;
 use helenus_storage::model::{
-    LogPosition, PartitionBound, PartitionKey, PositionRange, Slice, Token,
+    LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionKey, PositionRange, Slice, Token,
 };
 use helenus_storage::read::{NearestNeighbors, RowFilter};
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
@@ -255,7 +255,10 @@ impl SelectExecution {
             (RowSource::Scan(scan), _) => scan.bytes(),
             (_, aggregator) => aggregator.as_ref().map_or(0, |a| a.groups.bytes()),
         };
-        self.progress.sorter.bytes() + group_bytes
+        let value_bytes = self.progress.current.value_bytes();
+        // An ordinary page must not fail for a few values while others exhaust the memory.
+        let large_value_bytes = if value_bytes >= LARGE_ROW_BYTES { value_bytes } else { 0 };
+        self.progress.sorter.bytes() + group_bytes + large_value_bytes
     }
 
     /// Writes rows until the read must wait or the page is complete.
@@ -542,7 +545,10 @@ impl<O: DeferredOutput> ReadTask<O> for SelectTask {
     ) -> Result<Poll<ReadStatus>> {
         let response = output.response();
         let status = response.with_writer(|writer| {
-            self.select.write_rows(&self.services, context, &context.meter(), budget, writer)
+            // The response's buffer may have doubled.
+            let held_bytes = self.select.buffered_bytes() + 2 * writer.body_bytes();
+            let meter = context.meter().holding(held_bytes);
+            self.select.write_rows(&self.services, context, &meter, budget, writer)
         })?;
         if is_finished(&status) {
             // Shrinking copies the buffer. A large response completes on a worker thread, so the

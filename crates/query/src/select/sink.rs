@@ -137,7 +137,7 @@ impl RowSink<'_, '_> {
         static_row: Option<RowRef<'_>>,
     ) -> Result<Flow> {
         let progress = &mut *self.progress;
-        progress.current.enter_partition(&self.plan.projection, key, static_row)?;
+        progress.current.enter_partition(&self.plan.projection, key, static_row, self.meter)?;
         let is_resumed = progress.last_emitted.as_ref().is_some_and(|(last, _)| last == key);
         if !is_resumed {
             progress.partition_rows = 0;
@@ -171,7 +171,7 @@ impl RowSink<'_, '_> {
                 return Ok(Flow::Continue);
             }
         }
-        self.progress.current.load_row(&self.plan.projection, position, row)?;
+        self.progress.current.load_row(&self.plan.projection, position, row, self.meter)?;
         self.try_emit(Some(position), row.bytes())
     }
 
@@ -273,9 +273,15 @@ impl RowSink<'_, '_> {
                 projection,
                 &key,
                 static_row.map(RowRef::parse).transpose()?,
+                self.meter,
             )?;
             if !first.position.is_empty() {
-                current.load_row(projection, first.position, RowRef::parse(first.row)?)?;
+                current.load_row(
+                    projection,
+                    first.position,
+                    RowRef::parse(first.row)?,
+                    self.meter,
+                )?;
             }
             self.emit_group(Some(first.row), &mut group.accumulators, fraction)?;
             if self.progress.is_too_large {
