@@ -148,7 +148,8 @@ fn main() -> ExitCode {
             };
             if let Err(error) = tuning {
                 warnings.push(format!(
-                    "cannot tune the allocator for a small machine: {error}; set MIMALLOC_PURGE_DELAY=10"
+                    "cannot tune the allocator for a small machine: {error}; set \
+                     MIMALLOC_PURGE_DELAY=10 and MIMALLOC_ARENA_MAX_OBJECT_SIZE=8MiB"
                 ));
             }
             serve::run(&config, &warnings)
