@@ -1,4 +1,5 @@
-//! The `hostile` scenario: eight connections send expensive statements while another client reads.
+//! The `hostile` and `growing` scenarios: eight connections send expensive statements while
+//! another client reads.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -12,7 +13,7 @@ use cql_lite::wire::{Query, QueryOptions, Request};
 use helenus_client::raw::encode_v4;
 use parking_lot::Mutex;
 
-use crate::hostile_statements::{HostileStatements, TABLES, list};
+use crate::hostile_statements::{HostileStatements, Mix, TABLES, list};
 use crate::node::{MemoryCgroup, Node};
 use crate::probe::{Probe, open};
 use crate::{MIB, Report};
@@ -35,8 +36,7 @@ struct Attack {
 }
 
 impl Attack {
-    fn run_connection(&self, address: SocketAddr, connection: u64, scale_down: u64) {
-        let statements = HostileStatements::new(connection, scale_down);
+    fn run_connection(&self, address: SocketAddr, connection: u64, statements: &HostileStatements) {
         loop {
             let socket = open(address).socket();
             let mut sockets = self.sockets.lock();
@@ -46,7 +46,7 @@ impl Attack {
             sockets.insert(connection, socket.clone());
             drop(sockets);
             // An error is a disconnect, by either side.
-            while self.send_burst(&socket, &statements).is_ok() {}
+            while self.send_burst(&socket, statements).is_ok() {}
         }
     }
 
@@ -134,6 +134,14 @@ fn cpu_use(node: &Node) -> (Duration, Duration) {
 }
 
 pub(crate) fn hostile_statements(report: &mut Report, _: &tokio::runtime::Runtime) {
+    run_attack(report, "hostile", Mix::Even);
+}
+
+pub(crate) fn growing_rows(report: &mut Report, _: &tokio::runtime::Runtime) {
+    run_attack(report, "growing", Mix::LargeRows);
+}
+
+fn run_attack(report: &mut Report, name: &str, mix: Mix) {
     let settings = &report.settings;
     let partitions = settings.size(1_000, 5);
     let scale_down = settings.size(1, 16);
@@ -146,7 +154,8 @@ pub(crate) fn hostile_statements(report: &mut Report, _: &tokio::runtime::Runtim
     let probe = |select, interval| Probe::run(address, select, partitions, interval, seconds);
     let (points, ranges) = std::thread::scope(|scope| {
         for connection in 0..CONNECTIONS {
-            scope.spawn(move || attack.run_connection(address, connection, scale_down));
+            let statements = HostileStatements::new(mix, connection, scale_down);
+            scope.spawn(move || attack.run_connection(address, connection, &statements));
         }
         let points = scope.spawn(|| probe(POINT_READ, Duration::from_millis(20)));
         let ranges = scope.spawn(|| probe(RANGE_READ, Duration::from_millis(200)));
@@ -194,5 +203,5 @@ pub(crate) fn hostile_statements(report: &mut Report, _: &tokio::runtime::Runtim
         ("work stops within a second", !report.checks_latency() || waited_seconds == 1),
         ("p99", !report.checks_latency() || p99_ms < 100.0),
     ];
-    report.record("hostile", &summary, &checks);
+    report.record(name, &summary, &checks);
 }

@@ -25,9 +25,18 @@ fn nest(function: &str, depth: u64, inner: &str) -> String {
     format!("{}{inner}{}", format!("{function}(").repeat(depth), ")".repeat(depth))
 }
 
+/// The proportions of the kinds of statements.
+#[derive(Clone, Copy)]
+pub(crate) enum Mix {
+    Even,
+    /// Over half of the statements grow or read large rows, which then reach their limits quickly.
+    LargeRows,
+}
+
 /// The statements of one connection.
 pub(crate) struct HostileStatements {
     random: SeededRandom,
+    mix: Mix,
     /// Distinguishes this connection's tables from those of the others.
     connection: u64,
     /// Divides all sizes.
@@ -35,8 +44,8 @@ pub(crate) struct HostileStatements {
 }
 
 impl HostileStatements {
-    pub(crate) fn new(connection: u64, scale_down: u64) -> HostileStatements {
-        HostileStatements { random: SeededRandom::new(connection), connection, scale_down }
+    pub(crate) fn new(mix: Mix, connection: u64, scale_down: u64) -> HostileStatements {
+        HostileStatements { random: SeededRandom::new(connection), mix, connection, scale_down }
     }
 
     pub(crate) fn below(&self, bound: u64) -> u64 {
@@ -53,15 +62,19 @@ impl HostileStatements {
 
     /// Returns the kind and the text of the next statement.
     pub(crate) fn generate(&self) -> (&'static str, String) {
-        match self.below(8) {
+        let choices = match self.mix {
+            Mix::Even => 8,
+            Mix::LargeRows => 20,
+        };
+        match self.below(choices) {
             0 => ("nested functions", self.nested_functions()),
             1 => ("repeated functions", self.repeated_functions()),
             2 => ("wide selections", self.wide_selection()),
             3 => ("large values", self.large_value()),
             4 => ("large DDL", self.large_ddl()),
             5 => ("many groups", self.many_groups()),
-            6 => ("growing rows", self.growing_row()),
-            _ => ("scans", self.scan()),
+            6 => ("scans", self.scan()),
+            _ => ("growing rows", self.growing_row()),
         }
     }
 
@@ -133,13 +146,18 @@ impl HostileStatements {
     /// All connections append to one regular and one static row, and read them meanwhile.
     fn growing_row(&self) -> String {
         let element = || "ab".repeat(self.size(7_000_000) as usize);
+        let (column, row) = [("l", "k = 0 AND c = 0"), ("s", "k = 1")][self.below(2) as usize];
         match self.below(101) {
-            0..30 => {
-                format!("UPDATE load.growing SET l = l + [0x{}] WHERE k = 0 AND c = 0", element())
+            0..60 => {
+                format!(
+                    "UPDATE load.growing SET {column} = {column} + [0x{}] WHERE {row}",
+                    element()
+                )
             }
-            30..60 => format!("UPDATE load.growing SET s = s + [0x{}] WHERE k = 1", element()),
-            60..80 => format!("SELECT * FROM load.growing WHERE k = {}", self.below(2)),
-            80..100 => format!("SELECT count(*) FROM load.growing WHERE k = {}", self.below(2)),
+            60..76 => format!("SELECT * FROM load.growing WHERE {row}"),
+            76..92 => format!("SELECT count(*) FROM load.growing WHERE {row}"),
+            92..96 => format!("SELECT {column}, count({column}) FROM load.growing"),
+            96..100 => format!("DELETE {column} FROM load.growing WHERE {row} IF {column} = [0x]"),
             _ => format!("DELETE FROM load.growing WHERE k = {}", self.below(2)),
         }
     }

@@ -7,10 +7,10 @@
 //! cargo test --release --test load -- --full --only scan --binary PATH
 //! ```
 //!
-//! Scenarios are `idle`, `active`, `unread`, `storm`, `overload`, `scan`, `crowded` and `hostile`,
-//! whose duration `--seconds` sets. Each prints its stats and PASS or FAIL. The small size checks
-//! only properties that are independent of machine speed. The node runs as a separate process on
-//! the same machine as the generator, so timings are comparable only within a run.
+//! Scenarios are `idle`, `active`, `unread`, `storm`, `overload`, `scan`, `crowded`, `hostile` and
+//! `growing`. `--seconds` sets the duration of the last two. Each prints its stats and PASS or FAIL.
+//! The small size checks only properties that are independent of machine speed. The node runs as a
+//! separate process on the same machine as the generator, so timings are comparable only within a run.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 #![expect(clippy::print_stdout, reason = "the harness prints its results")]
 #![expect(clippy::disallowed_methods, reason = "the load generator bypasses the platform traits")]
@@ -521,7 +521,7 @@ fn main() {
     helenus_platform::open_files::raise_open_file_limit();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let scenarios: [(&str, Scenario); 8] = [
+    let scenarios: [(&str, Scenario); 9] = [
         ("idle", idle_connections),
         ("active", active_connections),
         ("unread", unread_responses),
@@ -530,6 +530,7 @@ fn main() {
         ("scan", reads_during_scan),
         ("crowded", scan_under_saturation),
         ("hostile", hostile::hostile_statements),
+        ("growing", hostile::growing_rows),
     ];
     println!("load average {}", load_average());
     let mut report = Report { settings, failed_scenarios: Vec::new() };
