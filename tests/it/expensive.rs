@@ -139,6 +139,22 @@ fn copies_of_stored_rows_count_toward_the_memory_limit() {
 }
 
 #[test]
+fn conditional_batch_pays_only_for_the_static_columns_that_it_reports() {
+    let dir = TempDir::new();
+    let (_node, mut client) = start(&dir, &["limits.bytes_in_flight=320MiB"]);
+    client.run("CREATE TABLE d.t (k int, c int, v int, s blob STATIC, PRIMARY KEY (k, c))");
+    client.run(&format!("UPDATE d.t SET s = 0x{} WHERE k = 1", "ab".repeat(500_000)));
+    client.run(&format!("UPDATE d.t SET v = 1 WHERE k = 1 AND c IN ({})", numbers(200)));
+    let batch = |condition: &str| {
+        let update =
+            |row| format!("UPDATE d.t SET v = 3 WHERE k = 1 AND c = {row} IF {condition};");
+        format!("BEGIN BATCH {} APPLY BATCH", (0..200).map(update).collect::<String>())
+    };
+    assert_eq!(client.rows(&batch("v = 2")).iter().count(), 200);
+    assert_invalid(&mut client, &batch("v = 2 AND s = 0x"), "limits.bytes_in_flight");
+}
+
+#[test]
 fn disconnect_discards_the_requests_of_a_paused_connection() {
     let dir = TempDir::new();
     let (node, mut observer) = start(&dir, &["limits.requests_per_connection=16"]);

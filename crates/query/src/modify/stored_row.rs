@@ -9,6 +9,9 @@ use helenus_common::error::Result;
 use helenus_coordinator::SelectedRows;
 use helenus_schema::Table;
 
+/// The approximate memory for one decoded column, without its value.
+const SLOT_BYTES: usize = 64;
+
 /// A stored row together with its partition's static row, or the static row alone.
 pub(super) struct StoredRow<'r> {
     shape: RowProjection,
@@ -18,20 +21,18 @@ pub(super) struct StoredRow<'r> {
 }
 
 impl<'r> StoredRow<'r> {
+    /// Decodes the primary key and `columns`. All other columns read as null.
     pub(super) fn new(
         table: &Table,
+        columns: &[ColumnRef],
         rows: &'r SelectedRows,
         key: &PartitionKey,
         position: Option<&[u8]>,
         meter: &Meter,
     ) -> Result<StoredRow<'r>> {
-        let mut columns = Vec::new();
-        for list in [&table.statics, &table.regulars] {
-            for (index, column) in list.iter().enumerate() {
-                columns.push(ColumnRef { kind: column.kind, index });
-            }
-        }
-        let shape = RowProjection::new(table, &columns, &[]);
+        meter.allocate(SLOT_BYTES * columns.len() + size_of::<usize>() * table.column_count())?;
+        let shape = RowProjection::new(table, columns, &[]);
+        let mark = meter.allocated();
         let mut current = CurrentRow::default();
         let partition = rows.partition(table.id, key);
         let static_row = partition.and_then(|partition| partition.static_row.as_deref());
@@ -45,6 +46,9 @@ impl<'r> StoredRow<'r> {
         if let (Some(row), Some(position)) = (row, position) {
             current.load_row(&shape, position, RowRef::parse(row)?, meter)?;
         }
+        // Decoding charges only for large rows, but a batch repeats it for each of its statements.
+        meter.allocate(current.value_bytes().saturating_sub(meter.allocated() - mark))?;
+        meter.charge((static_row.map_or(0, <[u8]>::len) + row.map_or(0, Vec::len)) / 4)?;
         let exists = match position {
             Some(_) => row.is_some(),
             None => static_row.is_some(),

@@ -157,7 +157,10 @@ impl Modification {
             }
             meter.charge(STORED_COLUMN_COST * plan.table.column_count())?;
             let mark = meter.allocated();
-            let row = StoredRow::new(&plan.table, rows, &key, position.as_deref(), meter)?;
+            let columns: Vec<ColumnRef> =
+                plan.conditions.columns().iter().map(|condition| condition.column).collect();
+            let row =
+                StoredRow::new(&plan.table, &columns, rows, &key, position.as_deref(), meter)?;
             let satisfied = match &plan.conditions {
                 Conditions::None => true,
                 Conditions::Exists => row.exists,
@@ -254,7 +257,11 @@ impl Modification {
         }
         let Some(key) = key else { return Ok(Vec::new()) };
         let Some(stored_partition) = rows.partition(table.id, &key) else { return Ok(Vec::new()) };
-        let load_row = |position: Option<&[u8]>| StoredRow::new(table, rows, &key, position, meter);
+        let mut columns: Vec<ColumnRef> =
+            self.result_columns(table)?.into_iter().map(|(column, ..)| column).collect();
+        let load_row = |columns: &[ColumnRef], position| {
+            StoredRow::new(table, columns, rows, &key, position, meter)
+        };
         let rows = stored_partition.rows.keys().map(Vec::as_slice);
         let positions: Vec<&[u8]> = if condition_positions.is_empty() {
             rows.take(1).collect()
@@ -262,9 +269,13 @@ impl Modification {
             rows.filter(|position| condition_positions.contains(*position)).collect()
         };
         if !positions.is_empty() {
-            return positions.into_iter().map(|position| load_row(Some(position))).collect();
+            return positions
+                .into_iter()
+                .map(|position| load_row(&columns, Some(position)))
+                .collect();
         }
-        let static_row = load_row(None)?;
+        columns.extend(statics);
+        let static_row = load_row(&columns, None)?;
         let has_value = statics.iter().any(|column| static_row.value(*column).is_some());
         Ok(if has_value { vec![static_row] } else { Vec::new() })
     }
