@@ -92,7 +92,7 @@ fn ends_statement(line: &str) -> bool {
 
 /// The workspace's library crates, lowest layer first. A crate may depend only on lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["crates/platform"],
+    &["platform"],
     &["cql-lite", "storage", "gossip"],
     &["crates/telemetry"],
     &["crates/common", "crates/client"],
@@ -103,7 +103,7 @@ const LAYERS: &[&[&str]] = &[
     &["crates/topology", "crates/query", "crates/backup", "crates/cdc"],
     &["crates/node"],
     &["driver", "crates/console"],
-    &["sim"],
+    &["tests/sim"],
 ];
 
 #[test]
@@ -126,7 +126,7 @@ fn crates_depend_on_lower_layers_only() {
             if layer_of(dependency).is_some_and(|dependency_layer| dependency_layer >= layer) {
                 problems.push(format!("{dir}: depends on {dependency}, which is not below it"));
             }
-            if dependency == "tokio" && dir != "crates/platform" {
+            if dependency == "tokio" && dir != "platform" {
                 problems.push(format!("{dir}: depends on tokio; use helenus-platform"));
             }
         }

@@ -1,5 +1,5 @@
 //! Unit tests of the Raft state machine. Group behavior under faults is tested in
-//! `sim/tests/it/metadata`.
+//! `tests/sim/tests/it/metadata`.
 
 use helenus_common::HostId;
 use helenus_platform::random::SeededRandom;

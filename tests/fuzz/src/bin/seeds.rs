@@ -1,6 +1,6 @@
 //! Writes the seed corpus to the directory given as the first argument.
 //!
-//! `fuzz/run seeds` runs this with `--cfg fuzzing`, so that the files have the checksums that the
+//! `tests/fuzz/run seeds` runs this with `--cfg fuzzing`, so that the files have the checksums that the
 //! targets expect.
 
 use std::path::Path;
