@@ -3,11 +3,32 @@
 //! With `--cfg fuzzing` every checksum is 0. A fuzzer cannot guess a CRC, and the code behind the
 //! checks must be robust against arbitrary bytes.
 
+#[cfg(feature = "simulation")]
+use std::sync::atomic::{AtomicBool, Ordering};
+
+#[cfg(feature = "simulation")]
+static ARE_DISABLED: AtomicBool = AtomicBool::new(false);
+
+/// Makes every checksum of this process 0, so that an ordinary test can replay a fuzzer's inputs.
+#[cfg(feature = "simulation")]
+pub fn disable() {
+    ARE_DISABLED.store(true, Ordering::Relaxed);
+}
+
+#[inline]
+fn are_disabled() -> bool {
+    #[cfg(feature = "simulation")]
+    if ARE_DISABLED.load(Ordering::Relaxed) {
+        return true;
+    }
+    cfg!(fuzzing)
+}
+
 /// CRC-32 of `bytes`.
 #[inline]
 #[must_use]
 pub fn crc32(bytes: &[u8]) -> u32 {
-    if cfg!(fuzzing) { 0 } else { crc32fast::hash(bytes) }
+    if are_disabled() { 0 } else { crc32fast::hash(bytes) }
 }
 
 /// CRC-32 of the four big-endian bytes of `salt` followed by `bytes`.
@@ -48,7 +69,7 @@ impl Crc32 {
     /// Returns the checksum.
     #[must_use]
     pub fn finish(self) -> u32 {
-        if cfg!(fuzzing) { 0 } else { self.0.finalize() }
+        if are_disabled() { 0 } else { self.0.finalize() }
     }
 }
 
@@ -67,7 +88,7 @@ const CRC24_POLY: u32 = 0x0197_4f0b;
 /// only 3 or 5 bytes, so a lookup table would not help.
 #[must_use]
 pub fn crc24(bytes: &[u8]) -> u32 {
-    if cfg!(fuzzing) {
+    if are_disabled() {
         return 0;
     }
     let mut crc = CRC24_INIT;

@@ -2,6 +2,7 @@
 //!
 //! `tests/fuzz/run seeds` runs this with `--cfg fuzzing`, so that the files have the checksums that the
 //! targets expect.
+#![expect(clippy::disallowed_methods, reason = "writes the corpus, not the database's files")]
 
 use std::path::Path;
 

@@ -1,0 +1,57 @@
+//! Runs each fuzz target on its seeds, on the inputs of fixed bugs, and on a few mutations of both.
+#![expect(clippy::disallowed_methods, reason = "reads the corpus, not the database's files")]
+
+use std::path::{Path, PathBuf};
+
+use helenus_platform::random::{Random, SeededRandom};
+
+/// Divided among the inputs of a target.
+const MUTATIONS: usize = 60;
+
+fn corpus(target: &str) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    for kind in ["seeds", "findings"] {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(kind).join(target);
+        if !dir.exists() {
+            continue;
+        }
+        for entry in std::fs::read_dir(dir).unwrap() {
+            paths.push(entry.unwrap().path());
+        }
+    }
+    paths.sort();
+    paths
+}
+
+fn replay(target: &str, run: fn(&[u8])) {
+    helenus_platform::checksum::disable();
+    let paths = corpus(target);
+    assert!(!paths.is_empty(), "{target} has no inputs");
+    let random = SeededRandom::new(1);
+    for path in &paths {
+        let input = std::fs::read(path).unwrap();
+        println!("{}", path.display());
+        run(&input);
+        for _ in 0..(MUTATIONS / paths.len()).min(input.len()) {
+            let offset = random.below(input.len() as u64) as usize;
+            let mut mutated = input.clone();
+            mutated[offset] ^= 1 << random.below(8);
+            println!("  with {:#04x} at offset {offset}", mutated[offset]);
+            run(&mutated);
+        }
+    }
+}
+
+macro_rules! replay_tests {
+    ($($target:ident),*) => {$(
+        #[test]
+        fn $target() {
+            replay(stringify!($target), helenus_fuzz::$target::run);
+        }
+    )*};
+}
+
+replay_tests!(
+    auxiliary, client, commands, execute, files, frames, gossip, internode, mutation, pages,
+    parser, segments, values
+);
