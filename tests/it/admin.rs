@@ -6,9 +6,9 @@ use std::process::Command;
 
 use cql_lite::wire::ProtocolVersion;
 use helenus_client::raw::RawClient;
+use helenus_launcher::{Node, TempDir};
 use scylla::client::session::Session;
 
-use crate::process::{Node, TempDir};
 use crate::scylla_driver::session;
 
 /// Runs an admin command for the node in `dir` and returns its exit code, stdout and stderr.

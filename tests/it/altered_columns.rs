@@ -5,8 +5,7 @@ use cql_lite::wire::{
     Response, ResultBody,
 };
 use helenus_client::raw::RawClient;
-
-use crate::process::{Node, TempDir};
+use helenus_launcher::{Node, TempDir};
 
 /// Executes `statement` and returns the column names, if the response includes metadata.
 fn result_column_names(

@@ -11,10 +11,10 @@ use cql_lite::wire::{
     Response,
 };
 use helenus_client::raw::{RawClient, ReceiveOutcome};
+use helenus_launcher::{Node, TempDir, free_address};
 use serde_json::Value;
 
 use crate::cluster::{NODES, TestCluster};
-use crate::process::{Node, TempDir, free_address};
 
 const SECURED: &[&str] = &[
     "auth.authenticator=password",

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_launcher::Node;
 use scylla::client::session::Session;
 use scylla::client::session_builder::SessionBuilder;
 use scylla::policies::host_filter::AllowListHostFilter;
 use scylla::statement::batch::Batch;
 
 use crate::cluster::{NODES, TestCluster, activities, await_status, run, run_traced};
-use crate::process::Node;
 
 /// Returns a session that connects only to `node`.
 async fn login(node: &Node, role: &str) -> Session {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
+use helenus_launcher::{Node, TempDir};
 use helenus_platform::random::{Random, SeededRandom};
 use parking_lot::Mutex;
 use scylla::client::session::Session;
@@ -16,7 +17,6 @@ use serde_json::Value;
 use crate::admin::{helenus, helenus_ok};
 use crate::cluster::{run, session};
 use crate::copy::Fixture;
-use crate::process::{Node, TempDir};
 
 struct Cluster {
     nodes: Vec<Node>,

@@ -12,10 +12,10 @@ use helenus_client::raw::{
     RawClient, ReceiveOutcome, encode_frame, encode_frame_with_length, encode_segment,
     encode_segments,
 };
+use helenus_launcher::{Node, TempDir};
 use helenus_platform::random::{Random, SeededRandom};
 
 use crate::canary_client::CanaryClient;
-use crate::process::{Node, TempDir};
 
 /// Peak memory limit for a node under attack, in a debug build.
 const MEMORY_MAX: u64 = 160 << 20;

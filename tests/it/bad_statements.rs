@@ -6,9 +6,9 @@ use cql_lite::wire::{
     ProtocolVersion, Query, QueryOptions, Request, Response, ResultBody, StatementSource, Values,
 };
 use helenus_client::raw::{RawClient, ReceiveOutcome};
+use helenus_launcher::{Node, TempDir};
 
 use crate::canary_client::CanaryClient;
-use crate::process::{Node, TempDir};
 
 /// Peak memory limit for these tests, in a debug build.
 const MEMORY_MAX: u64 = 320 << 20;

@@ -6,8 +6,7 @@ use std::thread::JoinHandle;
 
 use cql_lite::wire::{BoundValue, ProtocolVersion, Response, ResultBody};
 use helenus_client::raw::RawClient;
-
-use crate::process::Node;
+use helenus_launcher::Node;
 
 /// A well-behaved concurrent client that verifies every response until stopped.
 pub(crate) struct CanaryClient {

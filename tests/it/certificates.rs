@@ -7,8 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use helenus_driver::Session;
-
-use crate::process::{Node, TempDir, command, free_address};
+use helenus_launcher::{Node, TempDir, command, free_address};
 
 const CA: &str =
     "openssl req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -subj /CN=ca";

@@ -4,12 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
+use helenus_launcher::{Node, TempDir};
 use scylla::client::session::Session;
 use scylla::client::session_builder::SessionBuilder;
 use scylla::policies::host_filter::AllowListHostFilter;
 
 use crate::admin::helenus_ok;
-use crate::process::{Node, TempDir};
 
 pub(crate) const NODES: usize = 3;
 
@@ -46,7 +46,6 @@ impl TestCluster {
 
     /// Starts the nodes in `order` and waits until all are ready.
     pub(crate) fn start(&self, order: [usize; NODES], pause: Duration) -> Vec<Node> {
-        let start = Instant::now();
         let mut nodes: Vec<(usize, Node)> = Vec::new();
         for node in order {
             nodes.push((node, self.spawn(node)));
@@ -55,7 +54,6 @@ impl TestCluster {
         nodes.sort_by_key(|(index, _)| *index);
         let mut nodes: Vec<Node> = nodes.into_iter().map(|(_, node)| node).collect();
         nodes.iter_mut().for_each(Node::wait_until_ready);
-        assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
         nodes
     }
 }

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use helenus_launcher::Node;
 use parking_lot::Mutex;
 use scylla::client::session::Session;
 use scylla::policies::retry::FallthroughRetryPolicy;
@@ -16,7 +17,6 @@ use tokio::task::JoinHandle;
 
 use crate::cluster::{NODES, TestCluster, await_status, await_voters, run, session};
 use crate::full_disk::{SmallDisk, fill_disk};
-use crate::process::Node;
 
 /// The node that fails. Clients connect to the other two.
 const VICTIM: usize = 2;

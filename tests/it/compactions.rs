@@ -3,8 +3,9 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use helenus_launcher::{Node, TempDir};
+
 use crate::admin::{create_schema, helenus, helenus_ok, write_orders};
-use crate::process::{Node, TempDir};
 use crate::scylla_driver::session;
 
 #[tokio::test]

@@ -6,8 +6,7 @@ use std::fs;
 use helenus_conformance::case::{self, Case};
 use helenus_conformance::differential::KnownDifferences;
 use helenus_conformance::{Server, check};
-
-use crate::process::{Node, TempDir};
+use helenus_launcher::{Node, TempDir};
 
 /// Returns every recorded case with the path of its file.
 fn recorded_cases() -> Vec<(String, Case)> {

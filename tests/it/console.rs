@@ -5,11 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use helenus_launcher::{Node, TempDir, free_address};
 use helenus_platform::net::{Network, TokioNetwork};
 use rustix::net::{AddressFamily, SocketType};
 use serde_json::{Value, json};
-
-use crate::process::{Node, TempDir, free_address};
 
 const PASSWORDS: &[&str] = &["auth.authenticator=password", "auth.superuser_password=s3cret"];
 const SELECT: &str = "SELECT key FROM system.local";

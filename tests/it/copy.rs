@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use crate::process::{Node, TempDir};
+use helenus_launcher::{Node, TempDir};
 
 /// A node with the table `k.t`, and a directory in which the shell runs.
 pub(crate) struct Fixture {

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use helenus_launcher::{Node, TempDir};
 use scylla::client::session::Session;
 use scylla::policies::retry::FallthroughRetryPolicy;
 use scylla::statement::{Consistency, Statement};
 
 use crate::admin::{helenus, helenus_ok, sstables};
 use crate::cluster::{NODES, TestCluster, await_status, await_voters, run, session};
-use crate::process::{Node, TempDir};
 
 const ROWS: usize = 500;
 

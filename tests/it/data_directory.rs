@@ -4,8 +4,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use helenus_launcher::{Node, TempDir};
+
 use crate::full_disk::mount;
-use crate::process::{Node, TempDir};
 use crate::scylla_driver::session;
 
 fn collect_files(dir: &Path, paths: &mut Vec<PathBuf>) {

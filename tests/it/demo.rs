@@ -6,9 +6,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use helenus_launcher::TempDir;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process};
-
-use crate::process::TempDir;
 
 struct Demo {
     child: Child,

@@ -7,8 +7,7 @@ use cql_lite::wire::{
     ErrorKind, ProtocolVersion, Query, QueryOptions, Request, Response, ResultBody,
 };
 use helenus_client::raw::{RawClient, ReceiveOutcome};
-
-use crate::process::{Node, TempDir};
+use helenus_launcher::{Node, TempDir};
 
 /// A debug build on a busy machine can exceed the default timeouts.
 const LONG_TIMEOUTS: [&str; 2] =

@@ -6,11 +6,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use cql_lite::wire::{BoundValue, ErrorKind, ProtocolVersion, Response, ResultBody};
+use helenus_launcher::{Node, TempDir};
 
 use helenus_client::raw::RawClient;
 use helenus_platform::random::{Random, SeededRandom};
-
-use crate::process::{Node, TempDir};
 
 const MIB: usize = 1 << 20;
 

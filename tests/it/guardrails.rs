@@ -6,9 +6,9 @@ use cql_lite::wire::{
     failure_reason,
 };
 use helenus_client::raw::RawClient;
+use helenus_launcher::{Node, TempDir};
 
 use crate::canary_client::CanaryClient;
-use crate::process::{Node, TempDir};
 
 const KEYSPACE: &str = "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', \
                         'replication_factor': 1}";

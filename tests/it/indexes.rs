@@ -6,11 +6,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use helenus_launcher::{Node, TempDir, free_address};
 use scylla::client::session::Session;
 
 use crate::admin::{helenus, helenus_ok, sstables};
 use crate::cluster::{run, session};
-use crate::process::{Node, TempDir, free_address};
 
 const ROWS: i32 = 2000;
 const GROUPS: i32 = 100;

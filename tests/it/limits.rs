@@ -2,8 +2,7 @@
 
 use cql_lite::wire::{BoundValue, ProtocolVersion, Response};
 use helenus_client::raw::{RawClient, ReceiveOutcome};
-
-use crate::process::{Node, TempDir};
+use helenus_launcher::{Node, TempDir};
 
 const V4: ProtocolVersion = ProtocolVersion::V4;
 

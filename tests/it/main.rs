@@ -28,7 +28,6 @@ mod guardrails;
 mod indexes;
 mod limits;
 mod peer_authentication;
-mod process;
 mod recovery;
 mod remote_admin;
 mod repair;

@@ -9,10 +9,10 @@ use cql_lite::wire::ProtocolVersion;
 use helenus_client::raw::RawClient;
 use helenus_common::HostId;
 use helenus_internode::{Handshake, NodeIdentity, RejectReason, Rejection, Welcome};
+use helenus_launcher::Node;
 
 use crate::admin::helenus_ok;
 use crate::cluster::{NODES, TestCluster, await_status};
-use crate::process::Node;
 use crate::startup::assert_fails;
 
 const PASSWORDS: &[&str] =

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use helenus_launcher::{Node, TempDir};
 use scylla::client::session::Session;
 use scylla::statement::{Consistency, Statement};
 
 use crate::admin::{helenus, helenus_ok};
 use crate::cluster::{NODES, TestCluster, await_status, await_voters, run, session};
-use crate::process::{Node, TempDir};
 
 const SETTINGS: &[&str] = &["cluster.replace_delay=1s"];
 const ROWS: i32 = 100;

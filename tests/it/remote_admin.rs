@@ -7,13 +7,13 @@ use std::process::{Command, Stdio};
 use cql_lite::wire::{BoundValue, QueryOptions, ValuesBuilder};
 use helenus_client::{ConnectOptions, Connection};
 use helenus_driver::{ErrorKind, Session};
+use helenus_launcher::{Node, TempDir};
 use helenus_node::admin::protocol::{REMOTE_STATEMENT, REQUEST_BYTES_MAX};
 use helenus_platform::net::TokioNetwork;
 use helenus_platform::runtime::TokioRuntime;
 use serde_json::Value;
 
 use crate::admin::helenus_ok;
-use crate::process::{Node, TempDir};
 
 const ROOT_PASSWORD: &str = "root-s3cret";
 const PASSWORD: &str = "role-s3cret";

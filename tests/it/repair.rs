@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use helenus_launcher::Node;
 use scylla::client::session::Session;
 use scylla::statement::{Consistency, Statement};
 
 use crate::admin::{helenus, helenus_ok};
 use crate::cluster::{NODES, TestCluster, await_status, await_voters, run, session};
-use crate::process::Node;
 
 const ROWS: i32 = 500;
 

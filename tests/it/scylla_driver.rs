@@ -2,11 +2,10 @@
 
 use std::collections::HashMap;
 
+use helenus_launcher::{Node, TempDir};
 use scylla::client::session::Session;
 use scylla::client::session_builder::SessionBuilder;
 use scylla::statement::batch::{Batch, BatchType};
-
-use crate::process::{Node, TempDir};
 
 /// Returns a session with `node` as its only contact point.
 pub(crate) async fn session(node: &Node) -> Session {

@@ -4,8 +4,7 @@ use cql_lite::wire::{
     ErrorKind, ProtocolVersion, Query, QueryOptions, Request, Response, ResultBody,
 };
 use helenus_client::raw::RawClient;
-
-use crate::process::{Node, TempDir};
+use helenus_launcher::{Node, TempDir};
 
 #[test]
 fn selective_filter_returns_short_pages_or_times_out_if_unpaged() {

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use cql_lite::wire::ProtocolVersion;
 use helenus_client::raw::RawClient;
+use helenus_launcher::{Node, TempDir, command, free_address};
 
 use crate::admin::{helenus, helenus_ok};
 use crate::cluster::TestCluster;
-use crate::process::{Node, TempDir, command, free_address};
 
 /// Asserts that `node` exits with code 1 and logs each of `texts`.
 pub(crate) fn assert_fails(mut node: Node, texts: &[&str]) {
@@ -230,4 +230,26 @@ fn data_is_private_whatever_the_umask() {
     std::fs::remove_file(data.join("IDENTITY")).unwrap();
     assert_eq!(Node::start_failing(dir.path(), &[]).0, 1);
     assert_eq!(mode(&data), 0o755);
+}
+
+#[test]
+fn node_restarts_after_sigterm_and_sigkill() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &[]);
+    assert_eq!(node.stop().code(), Some(0));
+    let node = Node::start(dir.path(), &[]);
+    node.kill();
+    let node = Node::start(dir.path(), &[]);
+    assert_eq!(node.stop().code(), Some(0));
+}
+
+#[test]
+fn invalid_settings_are_rejected_with_suggestions() {
+    let dir = TempDir::new();
+    let (code, message) = Node::start_failing(dir.path(), &["commit_log.snyc=group"]);
+    assert_eq!(code, 2);
+    assert!(message.contains("the closest match is 'commit_log.sync'"), "{message}");
+    let (code, message) = Node::start_failing(dir.path(), &["commit_log.sync=sometimes"]);
+    assert_eq!(code, 2);
+    assert!(message.contains("group, periodic, batch"), "{message}");
 }

@@ -3,11 +3,11 @@
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 
+use helenus_launcher::{Node, TempDir};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::admin::{create_schema, helenus, helenus_ok, write_orders};
-use crate::process::{Node, TempDir};
 use crate::scylla_driver::session;
 
 #[tokio::test]

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use helenus_client::{ConnectOptions, Connection};
+use helenus_launcher::{Node, TempDir};
 use helenus_platform::net::TokioNetwork;
 use helenus_tls::ClientTls;
 use rustls::pki_types::CertificateDer;
@@ -21,7 +22,6 @@ use tokio::task::JoinHandle;
 
 use crate::admin::{helenus, helenus_ok};
 use crate::cluster::{NODES, TestCluster, await_status, await_voters, run};
-use crate::process::{Node, TempDir};
 
 const REQUIRED: &[&str] = &["tls.internode=required", "tls.client=required"];
 

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use helenus_launcher::{Node, TempDir};
 use scylla::client::session::Session;
 use scylla::statement::{Consistency, Statement};
 use serde_json::Value;
 
 use crate::admin::{helenus, helenus_ok};
 use crate::cluster::{NODES, TestCluster, await_status, await_voters, run, session};
-use crate::process::{Node, TempDir};
 
 const ROWS: i32 = 1500;
 /// Cleanup starts after the longest request timeout.

@@ -1,10 +1,11 @@
 //! The node under test as a child process, and its memory usage.
 
-use std::io::{BufRead, BufReader};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
+
+use helenus_launcher::{TempDir, free_address, with_serve_arguments};
 
 /// The names of the threads that execute requests, as the kernel truncates them.
 const REQUEST_THREADS: [&str; 5] =
@@ -52,8 +53,8 @@ fn read_stat(path: &Path) -> Option<(String, Duration)> {
 
 /// A running node; killed, and its directory removed, when dropped.
 pub(crate) struct Node {
-    child: Child,
-    dir: PathBuf,
+    process: helenus_launcher::Node,
+    _dir: TempDir,
     pub(crate) address: SocketAddr,
 }
 
@@ -69,38 +70,30 @@ impl Node {
         binary: &Path,
         settings: &[&str],
     ) -> Self {
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let name = format!("helenus-load-{}-{}", std::process::id(), address.port());
-        let dir = std::env::temp_dir().join(name);
+        let address = free_address();
+        let dir = TempDir::new();
         let mut command = Command::new(binary);
         if let Some(cgroup) = cgroup {
             command = Command::new("sh");
             command.args(["-c", r#"echo $$ > "$0/cgroup.procs" && exec "$@""#]);
             command.arg(&cgroup.0).arg(binary);
         }
-        command.args(["serve", "--data-dir"]).arg(&dir);
-        command.args(["--cql-port", &address.port().to_string(), "--set", "http.port=0"]);
-        command.args(["--set", "listen.storage_port=0"]);
-        for setting in settings {
-            command.args(["--set", setting]);
-        }
-        command.stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut child = command.spawn().unwrap();
-        let mut line = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        assert!(line.contains(&address.to_string()), "the node failed to start: {line}");
-        Self { child, dir, address }
+        command.env("RUST_LOG", "error");
+        let command = with_serve_arguments(command, dir.path(), address, settings);
+        let mut process = helenus_launcher::Node::spawn_command(command, address);
+        process.wait_until_ready();
+        Self { process, _dir: dir, address }
     }
 
     /// Returns the CPU time of the whole process.
     pub(crate) fn cpu_time(&self) -> Duration {
-        read_stat(Path::new(&format!("/proc/{}/stat", self.child.id()))).unwrap().1
+        read_stat(Path::new(&format!("/proc/{}/stat", self.process.id()))).unwrap().1
     }
 
     /// Returns the CPU time of the threads that execute requests.
     pub(crate) fn request_cpu_time(&self) -> Duration {
         let mut total = Duration::ZERO;
-        for thread in std::fs::read_dir(format!("/proc/{}/task", self.child.id())).unwrap() {
+        for thread in std::fs::read_dir(format!("/proc/{}/task", self.process.id())).unwrap() {
             if let Some((name, time)) = read_stat(&thread.unwrap().path().join("stat"))
                 && REQUEST_THREADS.contains(&name.as_str())
             {
@@ -112,24 +105,11 @@ impl Node {
 
     /// Resets the peak reported by [`Self::memory`].
     pub(crate) fn reset_peak(&self) {
-        std::fs::write(format!("/proc/{}/clear_refs", self.child.id()), "5").unwrap();
+        std::fs::write(format!("/proc/{}/clear_refs", self.process.id()), "5").unwrap();
     }
 
     /// Returns the current and peak resident memory in bytes.
     pub(crate) fn memory(&self) -> (u64, u64) {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
-        let field = |name: &str| {
-            let line = status.lines().find(|line| line.starts_with(name)).unwrap();
-            line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
-        };
-        (field("VmRSS:"), field("VmHWM:"))
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
-        std::fs::remove_dir_all(&self.dir).unwrap();
+        (self.process.resident_memory().unwrap(), self.process.peak_memory().unwrap())
     }
 }

@@ -1,4 +1,7 @@
-//! Runs a node as a child process.
+//! Runs a node as a child process of a test or benchmark. Every failure is a panic.
+#![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
+#![expect(clippy::print_stderr, reason = "node logs are printed with the failing test")]
+#![expect(clippy::disallowed_methods, reason = "black-box tests bypass the platform traits")]
 
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener};
@@ -12,10 +15,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// A temporary directory, removed on drop.
-pub(crate) struct TempDir(PathBuf);
+pub struct TempDir(PathBuf);
 
 impl TempDir {
-    pub(crate) fn new() -> Self {
+    /// Creates an empty directory.
+    #[expect(clippy::new_without_default, reason = "a default value should have no side effects")]
+    pub fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("helenus-test-{}-{number}", std::process::id());
@@ -24,7 +29,8 @@ impl TempDir {
         Self(path)
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    /// Returns the absolute path.
+    pub fn path(&self) -> &Path {
         &self.0
     }
 }
@@ -36,17 +42,33 @@ impl Drop for TempDir {
 }
 
 /// A running node; killed when dropped.
-pub(crate) struct Node {
+pub struct Node {
     child: Child,
-    pub(crate) address: SocketAddr,
+    /// The address for CQL clients.
+    pub address: SocketAddr,
     /// Whether the node has logged a panic.
     panicked: Arc<AtomicBool>,
     log_output: Arc<Mutex<String>>,
 }
 
+/// Returns the `helenus` binary that Cargo built for the running test, which is in `deps/` beside it.
+pub fn binary() -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    test.parent().unwrap().with_file_name("helenus")
+}
+
 /// Returns the command that runs a node without HTTP and internode ports, unless `settings` has them.
-pub(crate) fn command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_helenus"));
+pub fn command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Command {
+    with_serve_arguments(Command::new(binary()), dir, address, settings)
+}
+
+/// Like [`command`], for another binary or a wrapper of it.
+pub fn with_serve_arguments(
+    mut command: Command,
+    dir: &Path,
+    address: SocketAddr,
+    settings: &[&str],
+) -> Command {
     command.args(["serve", "--data-dir"]).arg(dir.join("data"));
     command.args(["--cql-port", &address.port().to_string(), "--set", "http.port=0"]);
     command.args(["--listen", &address.ip().to_string(), "--set", "listen.storage_port=0"]);
@@ -57,25 +79,26 @@ pub(crate) fn command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Com
     command
 }
 
-pub(crate) fn free_address() -> SocketAddr {
+/// Returns a loopback address whose port is unused.
+pub fn free_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 impl Node {
     /// Starts a node in `dir` and waits until it is ready.
-    pub(crate) fn start(dir: &Path, settings: &[&str]) -> Self {
+    pub fn start(dir: &Path, settings: &[&str]) -> Self {
         let mut node = Self::spawn(dir, free_address(), settings);
         node.wait_until_ready();
         node
     }
 
     /// Starts a node with client address `address`, without waiting.
-    pub(crate) fn spawn(dir: &Path, address: SocketAddr, settings: &[&str]) -> Self {
+    pub fn spawn(dir: &Path, address: SocketAddr, settings: &[&str]) -> Self {
         Self::spawn_command(command(dir, address, settings), address)
     }
 
     /// Like [`Node::spawn`], with a modified [`command`]. Its log is collected if it is piped.
-    pub(crate) fn spawn_command(mut command: Command, address: SocketAddr) -> Self {
+    pub fn spawn_command(mut command: Command, address: SocketAddr) -> Self {
         let child = command.spawn().unwrap();
         let panicked = Arc::new(AtomicBool::new(false));
         let log_output: Arc<Mutex<String>> = Arc::default();
@@ -98,12 +121,12 @@ impl Node {
     }
 
     /// Returns the log output so far.
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         self.log_output.lock().clone()
     }
 
     /// Waits until the log contains `text`.
-    pub(crate) fn wait_for_log(&self, text: &str) {
+    pub fn wait_for_log(&self, text: &str) {
         let deadline = Instant::now() + Duration::from_secs(30);
         while !self.log_output.lock().contains(text) {
             assert!(Instant::now() < deadline, "timed out waiting for log message '{text}'");
@@ -111,7 +134,8 @@ impl Node {
         }
     }
 
-    pub(crate) fn wait_until_ready(&mut self) {
+    /// Waits until the node serves clients.
+    pub fn wait_until_ready(&mut self) {
         let mut line = String::new();
         BufReader::new(self.child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         if !line.contains(&self.address.to_string()) {
@@ -123,70 +147,78 @@ impl Node {
     }
 
     /// Starts a node that is expected to fail, and returns its exit code and stderr.
-    pub(crate) fn start_failing(dir: &Path, settings: &[&str]) -> (i32, String) {
+    pub fn start_failing(dir: &Path, settings: &[&str]) -> (i32, String) {
         let output = command(dir, free_address(), settings).output().unwrap();
         (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
     }
 
     /// Like [`Node::start_failing`], but runs as `uid`. Requires root.
-    pub(crate) fn start_failing_as(dir: &Path, uid: u32) -> (i32, String) {
+    pub fn start_failing_as(dir: &Path, uid: u32) -> (i32, String) {
         // The build directory may be inaccessible to other users.
         let program = dir.join("helenus");
-        let original = env!("CARGO_BIN_EXE_helenus");
+        let original = &binary();
         if std::fs::hard_link(original, &program).is_err() {
             std::fs::copy(original, &program).unwrap();
         }
-        let mut command = Command::new(program);
-        command.args(["serve", "--data-dir"]).arg(dir.join("data")).uid(uid).gid(uid);
-        command.args(["--cql-port", "0", "--set", "http.port=0", "--set", "listen.storage_port=0"]);
+        let mut command = with_serve_arguments(Command::new(program), dir, free_address(), &[]);
+        command.uid(uid).gid(uid);
         let output = command.current_dir("/").output().unwrap();
         (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
     }
 
     /// Returns the process id.
-    pub(crate) fn id(&self) -> u32 {
+    pub fn id(&self) -> u32 {
         self.child.id()
     }
 
     /// Returns the peak resident memory in bytes (Linux only).
-    pub(crate) fn peak_memory(&self) -> Option<u64> {
+    pub fn peak_memory(&self) -> Option<u64> {
+        self.status_bytes("VmHWM:")
+    }
+
+    /// Returns the resident memory in bytes (Linux only).
+    pub fn resident_memory(&self) -> Option<u64> {
+        self.status_bytes("VmRSS:")
+    }
+
+    fn status_bytes(&self, field: &str) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+        let line = status.lines().find_map(|line| line.strip_prefix(field))?;
         let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
         Some(kibibytes << 10)
     }
 
     /// Kills the node with SIGKILL.
-    pub(crate) fn kill(mut self) {
+    pub fn kill(mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
     /// Sends a signal, such as `-INT`.
-    pub(crate) fn signal(&self, signal: &str) {
+    pub fn signal(&self, signal: &str) {
         let id = self.child.id().to_string();
         assert!(Command::new("kill").args([signal, &id]).status().unwrap().success());
     }
 
     /// Suspends the node with SIGSTOP. Its connections stay open.
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         self.signal("-STOP");
     }
 
     /// Resumes the node with SIGCONT.
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         self.signal("-CONT");
     }
 
     /// Asserts that the node has not panicked, then stops it with SIGTERM.
-    pub(crate) fn stop(mut self) -> ExitStatus {
+    pub fn stop(mut self) -> ExitStatus {
         assert!(!self.panicked.load(Ordering::SeqCst), "the node has panicked");
         self.signal("-TERM");
         self.wait_for_exit()
     }
 
     /// Waits until the process has exited.
-    pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
@@ -203,30 +235,4 @@ impl Drop for Node {
         drop(self.child.kill());
         drop(self.child.wait());
     }
-}
-
-#[test]
-fn node_starts_promptly_and_stops_on_sigterm() {
-    let dir = TempDir::new();
-    let start = Instant::now();
-    let node = Node::start(dir.path(), &[]);
-    // The target is 100 ms for a release build on an idle machine; this only catches startup
-    // stalls.
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
-    assert_eq!(node.stop().code(), Some(0));
-    let node = Node::start(dir.path(), &[]);
-    node.kill();
-    let node = Node::start(dir.path(), &[]);
-    assert_eq!(node.stop().code(), Some(0));
-}
-
-#[test]
-fn invalid_settings_are_rejected_with_suggestions() {
-    let dir = TempDir::new();
-    let (code, message) = Node::start_failing(dir.path(), &["commit_log.snyc=group"]);
-    assert_eq!(code, 2);
-    assert!(message.contains("the closest match is 'commit_log.sync'"), "{message}");
-    let (code, message) = Node::start_failing(dir.path(), &["commit_log.sync=sometimes"]);
-    assert_eq!(code, 2);
-    assert!(message.contains("group, periodic, batch"), "{message}");
 }
