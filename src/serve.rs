@@ -15,7 +15,7 @@ use helenus_platform::net::{TokioNetwork, bind_unix};
 use helenus_platform::open_files::raise_open_file_limit;
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{
-    Runtime, TokioRuntime, request_shutdown, set_shutdown_timeout, shutdown_signal,
+    Supervisor, TokioRuntime, request_shutdown, set_shutdown_timeout, shutdown_signal,
 };
 use parking_lot::Mutex;
 
@@ -74,6 +74,7 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
         threads => threads,
     };
     let runtime = Arc::new(new_runtime(threads)?);
+    let supervisor = Supervisor::new(runtime.clone());
     let platform = Platform {
         disk: Arc::new(RealDisk::new()),
         clock: Arc::new(RealClock::new()),
@@ -81,9 +82,44 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
             RealRandom::new()
                 .map_err(|e| format!("failed to initialize the random number generator: {e}"))?,
         ),
-        runtime: runtime.clone(),
+        runtime: Arc::new(supervisor.clone()),
     };
     let admin = Arc::<AdminSlot>::default();
+    let lifecycle = start_and_serve(platform, config, &admin);
+    let reason = match runtime.block_on(supervisor.run(lifecycle)) {
+        Ok(Ok(Stop::DuringStartup)) => return Ok(ControlFlow::Break(())),
+        Ok(Ok(Stop::Closed(reason))) => reason,
+        Ok(Err(message)) => return Err(message),
+        Err(panic) => {
+            // The state in memory is suspect, so nothing is flushed.
+            request_shutdown();
+            admin.close();
+            tracing::error!("fatal error, shutting down: {panic}");
+            return Err(format!("{panic}; start the node again, and report this bug"));
+        }
+    };
+    runtime.join_workers();
+    match reason {
+        None | Some(ShutdownReason::Left) => Ok(ControlFlow::Break(())),
+        Some(ShutdownReason::Rejoin(_)) => Ok(ControlFlow::Continue(())),
+        Some(ShutdownReason::Fenced(reason) | ShutdownReason::Failed(reason)) => Err(reason),
+    }
+}
+
+/// How a node stopped.
+enum Stop {
+    /// By a signal. Its threads are still running.
+    DuringStartup,
+    /// By itself, or by a signal if there is no reason.
+    Closed(Option<ShutdownReason>),
+}
+
+async fn start_and_serve(
+    platform: Platform,
+    config: &Config,
+    admin: &Arc<AdminSlot>,
+) -> Result<Stop, String> {
+    let runtime = platform.runtime.clone();
     // Starting blocks on the disk, for minutes if the commit log is long. It has its own thread, so
     // that this one can react to a signal.
     let (sender, mut started) = bounded(1);
@@ -95,12 +131,12 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
         }),
     );
     let mut stop = pin!(stop_signal()?);
-    let started = match runtime.block_on(select(stop.as_mut(), pin!(started.recv()))) {
+    let started = match select(stop.as_mut(), pin!(started.recv())).await {
         Either::Left(_) => {
             // A partly started node cannot be closed. Exiting is as safe as a crash.
             tracing::info!("shutdown requested during startup");
             admin.close();
-            return Ok(ControlFlow::Break(()));
+            return Ok(Stop::DuringStartup);
         }
         Either::Right((started, _)) => started,
     };
@@ -108,7 +144,7 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
     let node = node.inspect_err(|_| admin.close())?;
     announce_ready(&node.server.address().to_string(), config);
 
-    let reason = match runtime.block_on(select(pin!(node.node.await_shutdown_reason()), stop)) {
+    let reason = match select(pin!(node.node.await_shutdown_reason()), stop).await {
         Either::Left((reason, _)) => Some(reason),
         Either::Right(_) => None,
     };
@@ -118,13 +154,8 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
     }
     log_shutdown(reason.as_ref());
     admin.close();
-    runtime.block_on(node.stop(reason.as_ref()))?;
-    runtime.join_workers();
-    match reason {
-        None | Some(ShutdownReason::Left) => Ok(ControlFlow::Break(())),
-        Some(ShutdownReason::Rejoin(_)) => Ok(ControlFlow::Continue(())),
-        Some(ShutdownReason::Fenced(reason) | ShutdownReason::Failed(reason)) => Err(reason),
-    }
+    node.stop(reason.as_ref()).await?;
+    Ok(Stop::Closed(reason))
 }
 
 /// A node that serves clients.

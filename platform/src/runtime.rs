@@ -6,6 +6,7 @@ pub mod real;
 mod shutdown;
 #[cfg(feature = "simulation")]
 pub mod simulated;
+mod supervisor;
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -22,14 +23,21 @@ pub use shutdown::{
 };
 #[cfg(feature = "simulation")]
 pub use simulated::{SimGroup, SimRuntime, Stalled};
+pub use supervisor::{Supervisor, TaskPanic};
 
 /// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Spawns tasks and provides timers and fork-join parallelism.
 pub trait Runtime: ForkJoin {
-    /// Spawns a task whose polls are short and never block. A panic ends only that task.
+    /// Spawns a task whose polls are short and never block.
     fn spawn(&self, name: &'static str, future: BoxFuture<'static, ()>);
+
+    /// Like [`Runtime::spawn`], for a task that serves one connection or request. Its panic ends only
+    /// that task, even under a [`Supervisor`], so that no input can stop a node.
+    fn spawn_isolated(&self, name: &'static str, future: BoxFuture<'static, ()>) {
+        self.spawn(name, future);
+    }
 
     /// Spawns a task on a dedicated thread, where it may block on disk I/O.
     fn spawn_worker(&self, name: &'static str, future: BoxFuture<'static, ()>);

@@ -1,5 +1,6 @@
 //! The shell's target: a remote node or an embedded one.
 
+use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use helenus_platform::clock::RealClock;
 use helenus_platform::disk::RealDisk;
 use helenus_platform::net::MemoryNetwork;
 use helenus_platform::random::RealRandom;
-use helenus_platform::runtime::TokioRuntime;
+use helenus_platform::runtime::{Runtime, Supervisor, TokioRuntime};
 
 use super::error::ShellError;
 use crate::connection::{DEFAULT_PORT, Endpoint};
@@ -30,6 +31,8 @@ impl Target {
 
     /// Opens the data directory `dir` in this process and serves it on an in-memory network.
     pub(super) fn embedded(runtime: &Arc<TokioRuntime>, dir: &Path) -> Result<Self, ShellError> {
+        let supervisor = Supervisor::new(runtime.clone());
+        runtime.spawn("panic watch", Box::pin(exit_on_panic(supervisor.clone())));
         let random = RealRandom::new();
         let platform = Platform {
             disk: Arc::new(RealDisk::new()),
@@ -37,7 +40,7 @@ impl Target {
             random: Arc::new(random.map_err(|e| {
                 ShellError::Other(format!("failed to initialize the random number generator: {e}"))
             })?),
-            runtime: runtime.clone(),
+            runtime: Arc::new(supervisor),
         };
         let config = Config { data_dir: dir.to_path_buf(), ..Config::default() };
         let node = Node::open(platform, config);
@@ -63,4 +66,13 @@ impl Target {
             ShellError::Other(format!("failed to close {}: {error}", self.endpoint.name))
         })
     }
+}
+
+/// Ends the shell if its embedded node fails, since a statement might wait for it forever.
+async fn exit_on_panic(supervisor: Supervisor) {
+    let panic = supervisor.failed().await;
+    // The line editor may have the terminal.
+    let _ = crossterm::terminal::disable_raw_mode();
+    let _ = writeln!(std::io::stderr(), "{panic}; start the shell again, and report this bug");
+    std::process::exit(1);
 }

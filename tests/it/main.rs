@@ -27,6 +27,7 @@ mod full_disk;
 mod guardrails;
 mod indexes;
 mod limits;
+mod panics;
 mod peer_authentication;
 mod recovery;
 mod remote_admin;

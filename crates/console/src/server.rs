@@ -49,7 +49,7 @@ pub(crate) async fn accept(
         let task = async move {
             slot.run(connection).await;
         };
-        runtime.spawn("http-connection", Box::pin(task));
+        runtime.spawn_isolated("http-connection", Box::pin(task));
     };
     accept_until(listener, "the HTTP server", &stop, &*runtime, on_accept).await;
 }

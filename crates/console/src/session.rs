@@ -76,7 +76,7 @@ impl Sessions {
             sessions.by_token.lock().remove(&token);
             running.client.close();
         };
-        self.platform.runtime.spawn("console-session", Box::pin(task));
+        self.platform.runtime.spawn_isolated("console-session", Box::pin(task));
         (session, cookie)
     }
 

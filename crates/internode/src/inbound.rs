@@ -354,7 +354,7 @@ impl InboundConnection {
                 let _ = completion_tx.send(completed).await;
             }
         };
-        self.shared.spawn("internode request", Box::pin(task));
+        self.shared.spawn_isolated("internode request", Box::pin(task));
     }
 
     /// Holds, fragments or commits the response that starts at offset `start` of the output.

@@ -27,7 +27,7 @@ pub(super) async fn accept(
         let slot =
             shared.registry.pending_handshakes.admit(remote.ip(), shared.limits.handshakes_max);
         let task = serve(stream, remote, shared.clone(), handler.clone(), slot);
-        shared.spawn("internode accepted", Box::pin(task));
+        shared.spawn_isolated("internode accepted", Box::pin(task));
     };
     accept_until(listener, "internode", &shared.stop, &*shared.runtime, on_accept).await;
 }

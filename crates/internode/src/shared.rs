@@ -208,12 +208,24 @@ impl Shared {
 
     /// Spawns a task that is tracked for shutdown.
     pub(super) fn spawn(self: &Arc<Self>, name: &'static str, task: BoxFuture<'static, ()>) {
+        self.runtime.spawn(name, self.track(task));
+    }
+
+    /// Like [`Shared::spawn`], for a task that serves one inbound connection or request.
+    pub(super) fn spawn_isolated(
+        self: &Arc<Self>,
+        name: &'static str,
+        task: BoxFuture<'static, ()>,
+    ) {
+        self.runtime.spawn_isolated(name, self.track(task));
+    }
+
+    fn track(self: &Arc<Self>, task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         let guard = TaskGuard::new(self.clone());
-        let task = async move {
+        Box::pin(async move {
             task.await;
             drop(guard);
-        };
-        self.runtime.spawn(name, Box::pin(task));
+        })
     }
 
     pub(super) fn task_count(&self) -> usize {

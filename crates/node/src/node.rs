@@ -641,6 +641,20 @@ impl Node {
         result
     }
 
+    /// Unlocks the data directory of a node whose tasks a supervisor has cancelled. The next start
+    /// recovers as after a crash.
+    ///
+    /// `join_workers` must wait for the node's threads, which may still write to the directory.
+    pub fn close_after_panic(&self, join_workers: impl FnOnce()) {
+        self.shared.tasks.stop();
+        self.shared.store.workers.close();
+        if let Err(error) = self.engine().close_after_panic() {
+            tracing::warn!(%error, "closing the commit log failed");
+        }
+        join_workers();
+        self.shared.store.unlock();
+    }
+
     /// Streams this node's ranges to their new replicas and leaves the cluster.
     ///
     /// Completes once the node has left, after which it shuts down.

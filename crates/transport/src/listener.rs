@@ -141,5 +141,5 @@ fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Arc<Shared>) {
         }
         drop(permit);
     };
-    shared.runtime.spawn("connection", Box::pin(task));
+    shared.runtime.spawn_isolated("connection", Box::pin(task));
 }

@@ -174,7 +174,7 @@ impl ConnectionTask {
                     drop(sender.try_send(batch));
                 }
             };
-            self.runtime.spawn("read-batch", Box::pin(task));
+            self.runtime.spawn_isolated("read-batch", Box::pin(task));
             self.batches.push(Box::pin(async move { receiver.recv().await }));
             has_spawned = true;
         }

@@ -22,7 +22,7 @@ use cql_lite::wire::{
 };
 use helenus_node::Node;
 use helenus_platform::clock::RealClock;
-use helenus_platform::runtime::{Runtime, TokioRuntime, block_on};
+use helenus_platform::runtime::{Runtime, Supervisor, TokioRuntime, block_on};
 use helenus_transport::{Client, Handler};
 
 use crate::batch::{Batch, BatchItem};
@@ -56,11 +56,29 @@ pub(crate) struct Embedded {
 }
 
 /// A node that the session opened and is responsible for closing.
+#[derive(Clone)]
 struct OwnedNode {
     node: Node,
     runtime: Arc<TokioRuntime>,
+    supervisor: Supervisor,
     /// The data directory, or `None` for an in-memory node.
     dir: Option<PathBuf>,
+}
+
+impl OwnedNode {
+    /// Closes the node, and joins its threads.
+    fn close(&self) -> Result<()> {
+        match block_on(self.supervisor.run(self.node.close())) {
+            Ok(result) => {
+                self.runtime.join_workers();
+                result.map_err(open::storage_error)
+            }
+            Err(panic) => {
+                self.node.close_after_panic(|| self.runtime.join_workers());
+                Err(open::panic_error(panic))
+            }
+        }
+    }
 }
 
 impl Embedded {
@@ -246,14 +264,12 @@ impl Embedded {
         if owned.runtime.is_worker() {
             // A waker dropped the last handle on one of the node's own threads, which cannot join
             // itself.
-            let node = owned.node.clone();
-            let close = async move { drop(node.close().await) };
-            owned.runtime.spawn_worker("helenus-close", Box::pin(close));
+            let node = owned.clone();
+            let close = async move { drop(node.close()) };
+            owned.runtime.child().spawn_worker("helenus-close", Box::pin(close));
             return Ok(());
         }
-        let result = block_on(owned.node.close());
-        owned.runtime.join_workers();
-        result.map_err(open::storage_error)
+        owned.close()
     }
 }
 

@@ -11,7 +11,7 @@ use helenus_platform::clock::RealClock;
 use helenus_platform::disk::{Disk, MemoryDisk, RealDisk};
 use helenus_platform::fork_join::{ForkJoin, SequentialExecutor, SteppedJob};
 use helenus_platform::random::RealRandom;
-use helenus_platform::runtime::{BoxFuture, Runtime, TokioRuntime};
+use helenus_platform::runtime::{BoxFuture, Runtime, Supervisor, TaskPanic, TokioRuntime};
 
 use super::{Embedded, OwnedNode};
 use crate::error::{Error, ErrorKind, Result};
@@ -86,6 +86,7 @@ fn open_blocking(
     runtime: Arc<TokioRuntime>,
 ) -> Result<Embedded> {
     let dir = config.data_dir.clone();
+    let supervisor = Supervisor::new(node_runtime);
     let platform = Platform {
         disk: Arc::new(disk),
         clock: Arc::new(RealClock::new()),
@@ -93,12 +94,18 @@ fn open_blocking(
             RealRandom::new()
                 .map_err(|error| os_error("seed the random number generator", error))?,
         ),
-        runtime: node_runtime,
+        runtime: Arc::new(supervisor.clone()),
     };
     let node = Node::open(platform, config).map_err(storage_error)?;
     let handler = Arc::new(node.request_handler().clone());
     let timer: Arc<dyn Runtime> = runtime.clone();
-    Ok(Embedded::new(handler, Some(timer), Some(OwnedNode { node, runtime, dir: Some(dir) })))
+    let owned = OwnedNode { node, runtime, supervisor, dir: Some(dir) };
+    Ok(Embedded::new(handler, Some(timer), Some(owned)))
+}
+
+pub(super) fn panic_error(panic: TaskPanic) -> Error {
+    let message = format!("{panic}; close the database and open it again, and report this bug");
+    Error::with_source(ErrorKind::Failed, message, panic)
 }
 
 /// Converts a failure to open or close a data directory.

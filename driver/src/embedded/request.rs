@@ -20,6 +20,7 @@ use helenus_transport::{
 
 use super::Embedded;
 use super::convert::server_error;
+use super::open::panic_error;
 use super::wait::{CommitLogWait, with_timeout};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -72,6 +73,11 @@ impl Embedded {
         if self.closed.load(Ordering::Relaxed) {
             return Err(Error::new(ErrorKind::Closed, "the session has been closed"));
         }
+        if let Some(owned) = &self.owned_node
+            && let Some(panic) = owned.supervisor.failure()
+        {
+            return Err(panic_error(panic.clone()));
+        }
         let handler = self.handler.as_ref();
         let started_at = self.clock.monotonic();
         let (dispatched, observation) = self.dispatch(handler, call);
@@ -81,12 +87,7 @@ impl Embedded {
                     hold_until.filter(|required| handler.watermark() < *required)
                 {
                     observation.wait_for_commit_log(position);
-                    with_timeout(
-                        self.timer.as_deref(),
-                        timeout,
-                        CommitLogWait::new(handler, position),
-                    )
-                    .await??;
+                    self.wait(timeout, CommitLogWait::new(handler, position)).await??;
                 }
                 (frame, keyspace)
             }
@@ -98,7 +99,7 @@ impl Embedded {
                     }
                     Ok::<_, Error>((response.frame, response.keyspace))
                 };
-                with_timeout(self.timer.as_deref(), timeout, completion).await??
+                self.wait(timeout, completion).await??
             }
         };
         error_code(&frame).into_iter().for_each(|code| observation.record_error(code));
@@ -107,6 +108,15 @@ impl Embedded {
             self.use_keyspace(keyspace.into());
         }
         decode(frame.freeze())
+    }
+
+    /// Waits for `future`, unless it times out or the node fails.
+    async fn wait<F: Future>(&self, timeout: Option<Duration>, future: F) -> Result<F::Output> {
+        let future = with_timeout(self.timer.as_deref(), timeout, future);
+        match &self.owned_node {
+            Some(owned) => owned.supervisor.run(future).await.map_err(panic_error)?,
+            None => future.await,
+        }
     }
 
     fn dispatch(

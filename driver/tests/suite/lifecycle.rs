@@ -47,6 +47,37 @@ fn directory_reopens_after_close_or_drop() {
 }
 
 #[test]
+fn panic_of_a_background_task_fails_requests_and_loses_no_write() {
+    use helenus_platform::runtime::block_on;
+
+    let dir = TempDir::new("panic");
+    create_schema(&Blocking::open(&dir.0).unwrap()).unwrap();
+    let session = block_on(Session::open(&dir.0)).unwrap();
+    let mut acknowledged = 0;
+    let error = loop {
+        if acknowledged == 20 {
+            let runtime = &session.node().unwrap().platform().runtime;
+            runtime.spawn_worker("doomed", Box::pin(async { panic!("a bug") }));
+        }
+        let insert = session.query("INSERT INTO app.t (k) VALUES (?)", (acknowledged,));
+        if let Err(error) = block_on(insert) {
+            break error;
+        }
+        acknowledged += 1;
+        assert!(acknowledged < 1_000_000, "the database keeps serving");
+    };
+    assert!(error.to_string().contains("'doomed' panicked: a bug"), "{error}");
+    assert!(block_on(session.query("SELECT k FROM app.t WHERE k = 0", ())).is_err());
+    drop(session);
+
+    let session = Blocking::open(&dir.0).unwrap();
+    let select = "SELECT count(*) FROM app.t WHERE k < ? ALLOW FILTERING";
+    let rows = session.query(select, (acknowledged,)).unwrap();
+    let (count,) = rows.iter::<(i64,)>().unwrap().next().unwrap().unwrap();
+    assert_eq!(count, i64::from(acknowledged));
+}
+
+#[test]
 fn locked_directory_error_names_the_holder() {
     let dir = TempDir::new("in-use");
     let session = Blocking::open(&dir.0).unwrap();

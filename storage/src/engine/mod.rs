@@ -648,6 +648,20 @@ impl Engine {
     /// Does not flush memtables, since replay is fast. Waits for job steps running on other
     /// threads.
     pub fn close(&self) -> Result<()> {
+        self.close_with(|| {
+            // Record the segment list to detect files that go missing before the next open.
+            let files = open::log_files(self.inner.manifest.directory())?;
+            self.inner.commit(vec![Edit::LogClosed { files }])
+        })
+    }
+
+    /// Like [`Engine::close`], but does not write to the manifest, whose state in memory a panic may
+    /// have left inconsistent.
+    pub fn close_after_panic(&self) -> Result<()> {
+        self.close_with(|| Ok(()))
+    }
+
+    fn close_with(&self, after_log_closed: impl FnOnce() -> Result<()>) -> Result<()> {
         let inner = &self.inner;
         if !inner.lifecycle.begin_close() {
             return Ok(());
@@ -657,11 +671,7 @@ impl Engine {
         inner.verify_signal.notify_all();
         inner.memory.progress_signal.notify_all();
         let _exclusive = inner.lifecycle.exclude_writers();
-        let result = inner.log.close().and_then(|()| {
-            // Record the segment list to detect files that go missing before the next open.
-            let files = open::log_files(inner.manifest.directory())?;
-            inner.commit(vec![Edit::LogClosed { files }])
-        });
+        let result = inner.log.close().and_then(|()| after_log_closed());
         inner.manifest.directory().unlock();
         result
     }

@@ -162,7 +162,7 @@ async fn accept_loop(listener: Box<dyn Listener>, shared: Arc<AdminState>) {
     let runtime = shared.platform.runtime.clone();
     let on_accept = |stream, _| {
         let command = InFlightCommand::begin(&shared);
-        runtime.spawn("admin-command", Box::pin(command.serve(stream)));
+        runtime.spawn_isolated("admin-command", Box::pin(command.serve(stream)));
     };
     accept_until(listener, "the admin socket", &shared.stop, &*runtime, on_accept).await;
 }

@@ -87,7 +87,7 @@ impl RemoteAdmin {
             drop(slot);
             drop(sender.try_send(serde_json::to_vec(&to_response(outcome)).unwrap_or_default()));
         };
-        runtime.spawn("admin-command", Box::pin(execution));
+        runtime.spawn_isolated("admin-command", Box::pin(execution));
 
         let mut response = out.detach();
         let mut reservation = connection.memory.map(|memory| memory.reserve());

@@ -1,11 +1,13 @@
 //! Audit records of statements. Without an audit log, a request costs only a few branches.
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use async_lock::SemaphoreGuardArc;
+use futures_util::FutureExt;
 use helenus_auth::audit::{AuditEvent, AuditLog, Category, OPERATION_BYTES_MAX, Outcome};
 use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_platform::runtime::BoxFuture;
@@ -144,6 +146,8 @@ impl Drop for UncancellableChange {
         if let Some((future, permit)) = self.remainder.take()
             && !self.tasks.is_stopping()
         {
+            // As on its connection, a panic fails only this statement.
+            let future = AssertUnwindSafe(future).catch_unwind();
             self.tasks.spawn("abandoned change", async move { drop((future.await, permit)) });
         }
     }
