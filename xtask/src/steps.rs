@@ -1,0 +1,301 @@
+//! The steps of CI and of the extended tier. docs/testing.md describes the suites.
+
+use std::io;
+
+/// Bash commands that run in the root of the repository, until one fails.
+pub(crate) struct Step {
+    pub(crate) name: &'static str,
+    pub(crate) summary: &'static str,
+    /// Earlier steps that must pass first.
+    pub(crate) needs: &'static [&'static str],
+    /// Earlier steps that must pass first if they were selected, so that cheap failures come first.
+    pub(crate) after: &'static [&'static str],
+    pub(crate) commands: &'static [&'static str],
+}
+
+/// After the build, the longest steps come first.
+pub(crate) const CI: &[Step] = &[
+    Step {
+        name: "format",
+        summary: "Formatting",
+        needs: &[],
+        after: &[],
+        commands: &["cargo fmt --all --check"],
+    },
+    Step {
+        name: "lints",
+        summary: "Clippy, also on each half of the driver",
+        needs: &[],
+        after: &["format"],
+        commands: &[
+            "cargo clippy --workspace --all-targets --locked -- -D warnings",
+            "driver='--package helenus-driver --no-default-features --locked'",
+            "cargo clippy $driver --features embedded -- -D warnings",
+            "cargo clippy $driver --features cluster -- -D warnings",
+        ],
+    },
+    Step {
+        name: "dependencies",
+        summary: "Licences, bans and sources of the dependencies",
+        needs: &[],
+        after: &["format"],
+        commands: &["tests/tools/cargo-deny --locked check licenses bans sources"],
+    },
+    Step {
+        name: "packages",
+        summary: "Installs what the other suites need",
+        needs: &[],
+        after: &["dependencies"],
+        commands: &["tests/tools/install-packages"],
+    },
+    Step {
+        name: "docs",
+        summary: "Links and warnings of the API documentation",
+        needs: &[],
+        after: &["lints"],
+        commands: &[
+            "export RUSTDOCFLAGS='-D warnings'",
+            "cargo doc --workspace --no-deps --document-private-items --locked",
+        ],
+    },
+    Step {
+        name: "build",
+        summary: "The binary and the tests, for all later steps",
+        needs: &[],
+        after: &["docs"],
+        commands: &[
+            // The container image needs a static binary.
+            "export RUSTC_WRAPPER=$PWD/tests/containers/rustc-static",
+            "cargo test --workspace --locked --no-run",
+        ],
+    },
+    Step {
+        name: "tests",
+        summary: "The README's test command",
+        needs: &["build"],
+        after: &[],
+        commands: &["cargo test --workspace --locked"],
+    },
+    Step {
+        name: "clients",
+        summary: "Python, Java, Go and Node.js drivers, and cqlsh",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/clients/run target/debug/helenus"],
+    },
+    Step {
+        name: "conformance",
+        summary: "Comparison with a running Cassandra",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["BINARIES=target/debug tests/conformance/run ci"],
+    },
+    Step {
+        name: "containers",
+        summary: "The image, Compose and Testcontainers",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &[
+            "compose='node3-node1-node2 or by_name or no_row_is_lost or wiped or secure'",
+            "image='test_image or testcontainers or discover'",
+            "tests/containers/run target/debug/helenus -k \"$compose or $image\"",
+        ],
+    },
+    Step {
+        name: "migration",
+        summary: "Migration from a running Cassandra",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/migration/run target/debug/helenus"],
+    },
+    Step {
+        name: "cdc",
+        summary: "Change data capture with Kafka",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/cdc/run target/debug/helenus"],
+    },
+    Step {
+        name: "console",
+        summary: "The web console in Chromium",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/console/run target/debug/helenus"],
+    },
+    Step {
+        name: "monitoring",
+        summary: "Alerts and dashboards with Prometheus",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/monitoring/run target/debug/helenus"],
+    },
+    Step {
+        name: "linearizability",
+        summary: "Lightweight transactions under faults",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/linearizability/run target/debug/helenus --duration 30s --seed 1"],
+    },
+    Step {
+        name: "s3",
+        summary: "Backups to an S3 server",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &[
+            "tests/tools/with-s3 cargo test --workspace --locked --test it -- --ignored backup::s3_",
+        ],
+    },
+    Step {
+        name: "privileged",
+        summary: "Tests that mount file systems or run OpenSSL",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["cargo test --workspace --locked --test it -- --ignored --skip backup::s3_"],
+    },
+];
+
+pub(crate) const EXTENDED: &[Step] = &[
+    Step {
+        name: "packages",
+        summary: "Installs what the other suites need",
+        needs: &[],
+        after: &[],
+        commands: &["tests/tools/install-packages"],
+    },
+    Step {
+        name: "build",
+        summary: "The optimized binary",
+        needs: &[],
+        after: &[],
+        commands: &["cargo build --release --locked"],
+    },
+    Step {
+        name: "advisories",
+        summary: "Known vulnerabilities of the dependencies",
+        needs: &[],
+        after: &[],
+        commands: &["tests/tools/cargo-deny --locked check advisories"],
+    },
+    Step {
+        name: "seeds",
+        summary: "Each simulation on $SIM_SEEDS (20) fresh seeds",
+        needs: &[],
+        after: &[],
+        commands: &[
+            "export SIM_FIRST=${SIM_FIRST:-$(date +%s)} SIM_SEEDS=${SIM_SEEDS:-20}",
+            "cargo test --package helenus-sim --test it -- --show-output",
+        ],
+    },
+    Step {
+        name: "fuzz",
+        summary: "Each fuzz target for $FUZZ_SECONDS (60)",
+        needs: &[],
+        after: &[],
+        commands: &["tests/fuzz/run ${FUZZ_SECONDS:-60}"],
+    },
+    Step {
+        name: "load",
+        summary: "The load tests at full size",
+        needs: &["build"],
+        after: &[],
+        commands: &["cargo test --workspace --test load -- --full --binary target/release/helenus"],
+    },
+    Step {
+        name: "differential",
+        summary: "Comparison with Cassandra on a fresh seed",
+        needs: &["packages"],
+        after: &[],
+        commands: &["tests/conformance/run differential --seed $(date +%s) --statements 10000"],
+    },
+    Step {
+        name: "write-order",
+        summary: "10,000 alternations of plain and conditional writes",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["ALTERNATIONS=10000 tests/clients/run target/release/helenus -k write_order"],
+    },
+    Step {
+        name: "linearizability",
+        summary: "Five minutes of transactions under faults",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/linearizability/run target/release/helenus --duration 5m"],
+    },
+    Step {
+        name: "applications",
+        summary: "Temporal, Zipkin, Spring, Spark and others",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/applications/run target/release/helenus"],
+    },
+    Step {
+        name: "jaeger",
+        summary: "Traces in Jaeger",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/tools/with-jaeger tests/clients/run target/release/helenus -k jaeger"],
+    },
+    Step {
+        name: "cdc",
+        summary: "Change data capture while nodes and Kafka fail",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/cdc/run target/release/helenus --extended"],
+    },
+    Step {
+        name: "migration",
+        summary: "Migration of a million rows",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/migration/run target/release/helenus --extended"],
+    },
+    Step {
+        name: "containers",
+        summary: "All container tests, and the Helm chart",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/containers/run target/release/helenus --extended"],
+    },
+];
+
+/// Returns the named steps of `tier` and those that they need, or all steps if none is named.
+pub(crate) fn select<'a>(tier: &'a [Step], names: &[&str]) -> io::Result<Vec<&'a Step>> {
+    for name in names {
+        if !tier.iter().any(|step| step.name == *name) {
+            return Err(io::Error::other(format!(
+                "unknown step '{name}'; `cargo xtask` lists them"
+            )));
+        }
+    }
+    let mut selected: Vec<&Step> = Vec::new();
+    for step in tier.iter().rev() {
+        let is_needed = selected.iter().any(|later| later.needs.contains(&step.name));
+        if names.is_empty() || names.contains(&step.name) || is_needed {
+            selected.push(step);
+        }
+    }
+    selected.reverse();
+    Ok(selected)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_refer_to_earlier_steps() {
+        for tier in [CI, EXTENDED] {
+            for (index, step) in tier.iter().enumerate() {
+                select(&tier[..index], step.needs).unwrap();
+                select(&tier[..index], step.after).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn selection_adds_only_the_needed_steps() {
+        let steps = select(CI, &["console"]).unwrap();
+        let names: Vec<&str> = steps.iter().map(|step| step.name).collect();
+        assert_eq!(names, ["packages", "build", "console"]);
+    }
+}
