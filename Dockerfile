@@ -7,8 +7,8 @@ RUN apt-get update \
 WORKDIR /src
 COPY . .
 # Link statically so that the binary runs in a scratch image.
-RUN cargo rustc --release --locked --bin helenus -- -C target-feature=+crt-static
-RUN config/docker/assemble target/release/helenus /image
+RUN cargo rustc --profile dist --locked --bin helenus -- -C target-feature=+crt-static
+RUN config/docker/assemble target/dist/helenus /image
 
 # tests/containers/run builds its image from this stage.
 FROM scratch
