@@ -41,12 +41,12 @@ Order = collections.namedtuple("Order", "store day id customer amount note")
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
     directory = tmp_path_factory.mktemp("nodes")
-    nodes = Nodes(directory, arguments=[f"--set={setting}" for setting in [
+    nodes = Nodes(directory, settings=[
         "auth.authenticator=password", "auth.superuser_password=root-secret", "auth.bcrypt_cost=4",
         "tls.client=required", f"tls.certificate_file={directory}/node.pem",
         f"tls.key_file={directory}/node.key", "cluster.secret=a secret of the test cluster",
-    ]])
-    for kind in [["ca"], ["node", "node", *[f"--host={address}" for address in nodes.seeds]]]:
+    ])
+    for kind in [["ca"], ["node", "node", *[f"--host={address}" for address in nodes.addresses]]]:
         subprocess.run([BINARY, "cert", *kind, "--dir", directory], check=True)
     try:
         nodes.start()
@@ -108,7 +108,7 @@ def submit(nodes, sources, orders):
     shutil.copy(nodes.directory / "ca.pem", sources)
     for script in ["mvn -q -B dependency:copy-dependencies -DoutputDirectory=jars", BUILD]:
         subprocess.run(["sh", "-ec", script], cwd=sources, env=environment, check=True, timeout=900)
-    properties = PROPERTIES.replace("10.0.0.", f"127.{nodes.network}.0.").replace("9042", str(nodes.port))
+    properties = PROPERTIES.replace("10.0.0.", nodes.subnet.prefix).replace("9042", str(nodes.port))
 
     @contextlib.contextmanager
     def submit(program="DailySales", arguments=(), omit=None):
@@ -173,7 +173,7 @@ def progress(members, phase):
 def has_unread_request(member):
     """Returns whether one of the node's client sockets has a non-empty receive queue."""
     address = int.from_bytes(socket.inet_aton(member.address), sys.byteorder)
-    local, established = f"{address:08X}:{member.nodes.port:04X}", "01"
+    local, established = f"{address:08X}:{member.port:04X}", "01"
     sockets = [line.split() for line in pathlib.Path("/proc/net/tcp").read_text().splitlines()]
     return any(s[1] == local and s[3] == established and int(s[4].split(":")[1], 16) for s in sockets)
 
@@ -215,9 +215,8 @@ def test_node_is_killed(nodes, submit, check_totals, phase, victim_index, thresh
         check_totals()
     finally:
         victim.kill()
-        victim.is_paused = False
         victim.start()
-        victim.wait(120)
+        victim.wait()
         nodes.wait_until_all_up()
 
 

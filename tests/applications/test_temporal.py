@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from cluster import free_port
+from launcher import free_port
 
 MODULE = "go.temporal.io/server@v1.32.4"
 GO_ENVIRONMENT = {**os.environ, "GOTOOLCHAIN": "go1.27.3", "CGO_ENABLED": "0"}
@@ -141,7 +141,7 @@ def test_workflows_complete_while_nodes_are_killed(nodes, sources, build, fronte
             member.kill()
             await_workflows()
             member.start()
-            member.wait(120)
+            member.wait()
             nodes.wait_until_all_up()
         await_workflows()
         workload.communicate()

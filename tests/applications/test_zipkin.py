@@ -8,7 +8,7 @@ import urllib.parse
 import urllib.request
 
 import pytest
-from cluster import free_port
+from launcher import free_port
 
 ARTIFACT = "io.zipkin:zipkin-server:3.5.1:jar:exec"
 TRACES = range(1, 31)

@@ -6,7 +6,6 @@ import json
 import os
 import pathlib
 import subprocess
-import time
 
 import pytest
 from cassandra import ConsistencyLevel
@@ -15,25 +14,18 @@ from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile
 from cassandra.policies import RoundRobinPolicy
 from kafka import KafkaConsumer, TopicPartition
 from kafka.partitioner.default import murmur2
+from launcher import DEADLINE_SECONDS, Node, Subnet, wait_for
 from model import rebuild_topic
 
 BINARY = os.environ["BINARY_UNDER_TEST"]
 KAFKA = pathlib.Path(__file__).parent.parent / "tools" / "kafka"
-NODE, BROKER = "127.0.63.1", "127.0.63.9"
+SUBNET = Subnet()
+NODE = SUBNET.address(1)
+BROKER = SUBNET.address(9)
 PASSWORD = "kafka-secret"
 PARTITIONS = 3
 
 extended = pytest.mark.skipif(not os.environ["CDC_EXTENDED"], reason="needs --extended")
-
-
-def wait_for(condition, timeout=60):
-    """Returns the first true result of `condition`."""
-    deadline = time.monotonic() + timeout
-    while not (result := condition()):
-        if time.monotonic() > deadline:
-            raise TimeoutError
-        time.sleep(0.1)
-    return result
 
 
 def helenus(*arguments, code=0):
@@ -63,7 +55,7 @@ class Process:
 
     def stop(self):
         self.process.terminate()
-        assert self.process.wait(60) == 0, self.err.read_text()
+        assert self.process.wait(DEADLINE_SECONDS) == 0, self.err.read_text()
 
     def wait_for(self, condition):
         def check():
@@ -84,17 +76,14 @@ class Process:
         return [json.loads(line) for line in self.lines(count)]
 
 
-def start_node(directory, address, *settings):
-    options = [f"--set={setting}" for setting in ("http.port=0", *settings)]
-    return Process(directory, "serve", "--data-dir", directory / address, "--listen", address, *options)
-
-
 @contextlib.contextmanager
 def connect(*addresses, password=None):
     profile = ExecutionProfile(RoundRobinPolicy(), consistency_level=ConsistencyLevel.QUORUM, request_timeout=60)
     with Cluster(
         addresses,
         protocol_version=5,
+        connect_timeout=30,
+        control_connection_timeout=30,
         execution_profiles={EXEC_PROFILE_DEFAULT: profile},
         auth_provider=password and PlainTextAuthProvider("cassandra", password),
         schema_metadata_enabled=False,
@@ -193,13 +182,8 @@ def data_dir(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def node(data_dir):
-    node = start_node(data_dir.parent, NODE)
-    try:
-        node.lines(1)
-        with connect(NODE) as session:
-            yield session
-    finally:
-        node.kill()
+    with Node(BINARY, data_dir, NODE), connect(NODE) as session:
+        yield session
 
 
 class Context:
@@ -213,6 +197,13 @@ class Context:
         self.stack.callback(process.kill)
         self.stack.callback(lambda: print(process.arguments, process.err.read_text()[-3000:]))
         return process
+
+    def start_node(self, address, *settings):
+        node = Node(BINARY, self.directory / address, address, settings)
+        node.start()
+        self.stack.callback(node.kill)
+        self.stack.callback(lambda: print(address, node.log()[-3000:]))
+        return node
 
     def command(self, name, *arguments):
         return ["cdc", name, self.table, "--host", self.hosts, *arguments]

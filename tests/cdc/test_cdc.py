@@ -8,13 +8,13 @@ import urllib.request
 
 import pytest
 from conftest import (
-    BINARY, BROKER, PARTITIONS, PASSWORD, connect, create_keyspace, execute, extended, helenus,
-    start_node, wait_for,
+    BINARY, BROKER, PARTITIONS, PASSWORD, SUBNET, connect, create_keyspace, execute, extended, helenus,
 )
+from launcher import DEADLINE_SECONDS, wait_for
 from model import SCHEMA, Writer, read_table
 
 SIMPLE = "CREATE TABLE t (k int PRIMARY KEY, v text) WITH cdc = true"
-METRICS = "127.0.63.8:9180"
+METRICS = f"{SUBNET.address(8)}:9180"
 
 
 def metric(name):
@@ -67,11 +67,11 @@ def test_topic_rebuilds_the_table_although_the_bridge_is_killed(cdc, node, broke
 
 @extended
 def test_topic_rebuilds_the_table_through_failures_and_a_join(cdc, broker):
-    addresses = [f"127.0.63.{index}" for index in range(2, 6)]
+    addresses = [SUBNET.address(index) for index in range(2, 6)]
     seeds = f"cluster.seeds={','.join(addresses[:3])}"
-    nodes = [cdc.own(start_node(cdc.directory, address, seeds)) for address in addresses[:3]]
+    nodes = [cdc.start_node(address, seeds) for address in addresses[:3]]
     for member in nodes:
-        member.lines(1)
+        member.wait()
     session = cdc.stack.enter_context(connect(*addresses[:3]))
     create_keyspace(session, cdc.keyspace, factor=3)
     execute(session, f"{SCHEMA} AND cdc = true")
@@ -84,7 +84,7 @@ def test_topic_rebuilds_the_table_through_failures_and_a_join(cdc, broker):
 
     # The join comes first: it may discard a failed write that only a previous replica had, which
     # the topic would still contain.
-    cdc.own(start_node(cdc.directory, addresses[3], seeds)).lines(1)
+    cdc.start_node(addresses[3], seeds).wait()
     writer.wait_for_writes(200)
 
     # The bridge reads through this node.
@@ -95,7 +95,7 @@ def test_topic_rebuilds_the_table_through_failures_and_a_join(cdc, broker):
     bridge.start()
     writer.wait_for_writes(200)
     nodes[0].start()
-    nodes[0].lines(1)
+    nodes[0].wait()
     writer.wait_for_writes(200)
 
     # Writes continue without Kafka. The offsets must not advance, or this restart would lose events.
@@ -235,7 +235,7 @@ def test_batches_are_split_and_an_oversized_record_can_be_skipped(cdc, node, bro
     insert(7, 200_000)
     wait_for(lambda: len(list(node.execute("SELECT k FROM t_cdc_log"))) == 11)
     bridge = cdc.start("kafka", "--brokers", f"{BROKER}:9092")
-    assert bridge.process.wait(60) == 1
+    assert bridge.process.wait(DEADLINE_SECONDS) == 1
     error = r'key {"k":7}: .* exceeds .* max.message.bytes.* --skip (\S+:10),'
     location = re.search(error, bridge.err.read_text())[1]
     assert cdc.consumers()["kafka"]["lag_rows"] == 1
@@ -250,7 +250,7 @@ def test_batches_are_split_and_an_oversized_record_can_be_skipped(cdc, node, bro
     # A snapshot row has no offset.
     snapshot = ["--consumer", "copy", "--snapshot"]
     bridge = cdc.start("kafka", "--brokers", f"{BROKER}:9092", *snapshot)
-    assert bridge.process.wait(60) == 1
+    assert bridge.process.wait(DEADLINE_SECONDS) == 1
     assert 'the snapshot row with the key {"k":7}' in bridge.err.read_text()
     bridge = cdc.bridge(*snapshot, "--skip-undeliverable")
     bridge.wait_for_log("snapshot completed")
@@ -274,14 +274,14 @@ def test_bridge_uses_tls_and_sasl(cdc, node, broker, mechanism):
 
 
 def test_log_has_the_permissions_and_masks_of_its_table(cdc):
-    cdc.hosts, directory = "127.0.63.6", cdc.directory
+    cdc.hosts, directory = SUBNET.address(6), cdc.directory
     helenus("cert", "ca", "--dir", directory)
     helenus("cert", "node", "node", "--host", cdc.hosts, "--dir", directory)
     settings = [
         "auth.authenticator=password", f"auth.superuser_password={PASSWORD}", "tls.client=optional",
         f"tls.certificate_file={directory}/node.pem", f"tls.key_file={directory}/node.key",
     ]
-    cdc.own(start_node(directory, cdc.hosts, *settings)).lines(1)
+    cdc.start_node(cdc.hosts, *settings).wait()
     session = cdc.stack.enter_context(connect(cdc.hosts, password=PASSWORD))
     create_keyspace(session, cdc.keyspace)
     execute(session, f"""
@@ -298,4 +298,4 @@ def test_log_has_the_permissions_and_masks_of_its_table(cdc):
         assert tail.events(1)[0]["after"]["v"]["value"] == value
     assert "cdc_consumers" in helenus(*cdc.command("tail", "--consumer", "me", *options), code=1)
     session.execute("REVOKE SELECT ON t FROM reader")
-    assert tail.process.wait(60) == 1
+    assert tail.process.wait(DEADLINE_SECONDS) == 1

@@ -2,7 +2,6 @@
 
 import datetime
 import decimal
-import threading
 import uuid
 
 import pytest
@@ -12,6 +11,7 @@ from cassandra.concurrent import execute_concurrent_with_args
 from cassandra.protocol import SyntaxException
 from cassandra.query import BatchStatement, BatchType, SimpleStatement, dict_factory
 from cassandra.util import Date, Duration, Time
+from launcher import wait_for
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -161,17 +161,15 @@ def test_schema_metadata_follows_changes(session):
 def test_events_reach_another_client(node, session):
     other = node.cluster(session.cluster.protocol_version)
     watcher = other.connect()
-    seen = threading.Event()
+
+    def is_seen():
+        keyspace = other.metadata.keyspaces.get(session.keyspace)
+        return keyspace and "seen_by_others" in keyspace.tables
+
     try:
         session.execute("DROP TABLE IF EXISTS seen_by_others")
         session.execute("CREATE TABLE seen_by_others (k int PRIMARY KEY)")
-        for _ in range(100):
-            keyspace = other.metadata.keyspaces.get(session.keyspace)
-            if keyspace and "seen_by_others" in keyspace.tables:
-                seen.set()
-                break
-            threading.Event().wait(0.1)
-        assert seen.is_set(), "the event of another client's CREATE TABLE did not arrive"
+        wait_for(is_seen, "the event of another client's CREATE TABLE")
         assert watcher.execute("SELECT release_version FROM system.local").one()[0].startswith("5.0.")
     finally:
         other.shutdown()

@@ -14,15 +14,12 @@ import time
 import pytest
 from cassandra import ConsistencyLevel
 from cassandra.query import SimpleStatement
-from cluster import BINARY, Nodes
+from cluster import Nodes
+from launcher import DEADLINE_SECONDS
 
 RF3 = "{'class': 'NetworkTopologyStrategy', 'datacenter1': 3}"
 # Small limits, so that preallocated space runs out quickly.
-SMALL = [
-    argument
-    for setting in ("commit_log.segment_size=128KiB", "commit_log.total_space=4MiB", "memtable.flush_size=512KiB")
-    for argument in ("--set", setting)
-]
+SMALL = ["commit_log.segment_size=128KiB", "commit_log.total_space=4MiB", "memtable.flush_size=512KiB"]
 
 
 class SmallDisk:
@@ -57,8 +54,8 @@ class SmallDisk:
 
 @pytest.fixture
 def nodes(tmp_path):
-    nodes = Nodes(tmp_path, arguments=SMALL)
-    disk = SmallDisk(nodes.members[2].directory / "data", 64)
+    nodes = Nodes(tmp_path, settings=SMALL)
+    disk = SmallDisk(nodes.members[2].data_dir, 64)
     nodes.members[2].disk, nodes.stop = disk, threading.Event()
     yield nodes
     # Stop the clients even if the test failed.
@@ -104,13 +101,11 @@ class Client(threading.Thread):
 
 def ready(member):
     """Returns whether `helenus ready` succeeds, and its output."""
-    result = subprocess.run(
-        [BINARY, "ready", "--data-dir", str(member.directory / "data")], capture_output=True, text=True, timeout=60,
-    )
+    result = member.try_command("ready")
     return result.returncode == 0, result.stdout + result.stderr
 
 
-def wait_until(description, condition, seconds=60, on_poll=lambda: None):
+def wait_until(description, condition, seconds=DEADLINE_SECONDS, on_poll=lambda: None):
     started = time.monotonic()
     while not condition():
         assert time.monotonic() - started < seconds, f"{description}: not within {seconds} s"
@@ -139,6 +134,11 @@ def test_full_disk_does_not_affect_clients(nodes):
     while time.monotonic() - noticed < float(os.environ.get("FULL_SECONDS", 5)):
         full.disk.fill()
         time.sleep(0.1)
+    wait_until(
+        "every node coordinates writes while the disk is full",
+        lambda: all(len(client.acknowledged) - count > 50 for client, count in zip(clients, before)),
+        on_poll=full.disk.fill,
+    )
     assert "the disk is full" in ready(full)[1]
     assert "disk is full" in full.command("status")
     local = nodes.session(full)
@@ -146,8 +146,6 @@ def test_full_disk_does_not_affect_clients(nodes):
     rows = SimpleStatement("SELECT p FROM k.t", consistency_level=ConsistencyLevel.ONE)
     local_count, acknowledged = len(local.execute(rows).all()), sum(len(client.acknowledged) for client in clients)
     assert local_count < acknowledged - 100, f"the node has {local_count} of {acknowledged} rows, so its disk was not full"
-    served = [len(client.acknowledged) - count for client, count in zip(clients, before)]
-    assert min(served) > 50, f"rows written through each node while the disk was full: {served}"
 
     full.disk.free_space()
     recovery_seconds = wait_until("the node accepts writes again", lambda: ready(full)[0])

@@ -9,13 +9,13 @@ import os
 import socket
 import subprocess
 import threading
-import time
 import urllib.request
 
 import pytest
 from cassandra import ConsistencyLevel, InvalidRequest
 from cassandra.query import BatchStatement, SimpleStatement
-from cluster import BINARY, Nodes, free_port
+from cluster import BINARY, Nodes
+from launcher import free_port, wait_for
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.sdk.resources import Resource
@@ -64,16 +64,8 @@ def attributes(item):
     return {pair.key: getattr(pair.value, pair.value.WhichOneof("value")) for pair in item.attributes}
 
 
-def eventually(probe):
-    deadline = time.monotonic() + 60
-    while not (result := probe()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.1)
-    return result
-
-
 def start_cluster(directory, endpoint):
-    nodes = Nodes(directory, arguments=("--set", f"tracing.otlp_endpoint={endpoint}"))
+    nodes = Nodes(directory, settings=[f"tracing.otlp_endpoint={endpoint}"])
     try:
         nodes.start()
         nodes.wait_until_all_up()
@@ -129,7 +121,7 @@ def test_client_trace_continues_to_the_replicas_without_values(nodes, collector)
         traced(4, "SELECT v FROM shop.orders WHERE k = 'a' AND c = 's3cret'")
 
     for number, verb, storage in [(2, "mutation", "storage.write"), (3, "read", "storage.read")]:
-        found = eventually(lambda: spans(number, f"replica.{verb}"))
+        found = wait_for(lambda: spans(number, f"replica.{verb}"))
         by_id = {span.span_id: span for _, span in found}
         paths = set()
         for address, span in found:
@@ -147,7 +139,7 @@ def test_client_trace_continues_to_the_replicas_without_values(nodes, collector)
         "db.operation.name": "SELECT", "db.query.text": "SELECT v FROM shop.orders WHERE k = ?",
         "db.response.returned_rows": 1, "cassandra.consistency.level": "all",
     }.items()
-    [(_, failed)] = eventually(lambda: collector.spans(f"{4:032x}"))
+    [(_, failed)] = wait_for(lambda: collector.spans(f"{4:032x}"))
     assert attributes(failed)["db.response.status_code"] == "0x2200" and failed.status.code == 2
     assert not collector.spans(f"{1:032x}")
     assert not any(b"s3cret" in body for body in collector.bodies)
@@ -192,9 +184,9 @@ def test_trace_command_captures_the_next_execution(nodes):
     nodes.client.execute(query)
     entry = statements(nodes, "orders")["SELECT c FROM shop.orders WHERE k = ? LIMIT ?"]
     assert entry["trace_id"] is None
-    command = [BINARY, "trace", entry["id"], "--data-dir", nodes.members[2].directory / "data"]
+    command = [BINARY, "trace", entry["id"], "--data-dir", nodes.members[2].data_dir]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        eventually(lambda: nodes.client.execute(query) is None or process.poll() is not None)
+        wait_for(lambda: nodes.client.execute(query) is None or process.poll() is not None)
         output = process.stdout.read()
     assert process.returncode == 0 and "s3cret" not in output
     assert output.count("storage.read") == 3 and output.count("replica.read") == 2, output
@@ -225,7 +217,7 @@ def test_timed_samplings_leave_room_for_other_commands(nodes):
     command = [BINARY, "toppartitions", "300000", "--host", f"{member.address}:{nodes.port}"]
     processes = [subprocess.Popen(command, stderr=subprocess.PIPE, text=True) for _ in range(5)]
     try:
-        [rejected] = eventually(lambda: [process for process in processes if process.poll() is not None])
+        [rejected] = wait_for(lambda: [process for process in processes if process.poll() is not None])
         assert "4 timed samplings are already running" in rejected.stderr.read()
     finally:
         for process in processes:
@@ -235,9 +227,9 @@ def test_timed_samplings_leave_room_for_other_commands(nodes):
 def test_unresponsive_collector_drops_spans_and_delays_no_request(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = free_port()
-        nodes = Nodes(tmp_path, count=1, arguments=(
-            "--set", f"tracing.otlp_endpoint=http://127.0.0.1:{silent.getsockname()[1]}",
-            "--set", "tracing.probability=1", "--set", f"http.port={port}",
+        nodes = Nodes(tmp_path, count=1, settings=(
+            f"tracing.otlp_endpoint=http://127.0.0.1:{silent.getsockname()[1]}",
+            "tracing.probability=1", f"http.port={port}",
         ))
         try:
             nodes.start()
@@ -248,7 +240,7 @@ def test_unresponsive_collector_drops_spans_and_delays_no_request(tmp_path):
             metrics = urllib.request.urlopen(f"http://{nodes.members[0].address}:{port}/metrics").read().decode()
             assert "\nhelenus_trace_spans_exported_total 0\n" in metrics
             assert "\nhelenus_trace_spans_dropped_total 0\n" not in metrics
-            eventually(lambda: "failed to export spans" in nodes.members[0].log())
+            wait_for(lambda: "failed to export spans" in nodes.members[0].log())
             assert nodes.members[0].stop() == 0
         finally:
             nodes.close()
@@ -280,7 +272,7 @@ def test_jaeger_shows_one_trace_from_the_client_to_the_replicas(jaeger_nodes):
         names = [span["operationName"] for span in trace["spans"]]
         return names.count("storage.read") == 3 and "SELECT shop.orders" in names and trace
 
-    trace = eventually(complete_trace)
+    trace = wait_for(complete_trace)
     ids = {span["spanID"] for span in trace["spans"]}
     roots = [span for span in trace["spans"] if not any(ref["spanID"] in ids for ref in span["references"])]
     assert [span["operationName"] for span in roots] == ["place order"]

@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 import time
 import urllib.error
 import urllib.request
@@ -10,7 +9,8 @@ import urllib.request
 import pytest
 from cassandra import ConsistencyLevel
 from cassandra.query import SimpleStatement
-from cluster import BINARY, Nodes, free_port
+from cluster import Nodes
+from launcher import free_port, retry, seeds
 
 RF2 = "{'class': 'NetworkTopologyStrategy', 'datacenter1': 2}"
 RF3 = "{'class': 'NetworkTopologyStrategy', 'datacenter1': 3}"
@@ -18,7 +18,7 @@ RF3 = "{'class': 'NetworkTopologyStrategy', 'datacenter1': 3}"
 
 @pytest.fixture
 def nodes(tmp_path):
-    nodes = Nodes(tmp_path, arguments=("--set", "cluster_name=shop"))
+    nodes = Nodes(tmp_path, settings=["cluster_name=shop"])
     yield nodes
     nodes.close()
 
@@ -29,30 +29,15 @@ def command_json(member, *arguments):
 
 def command_error(member, *arguments):
     """Runs a command that must fail and returns its stderr."""
-    result = subprocess.run(
-        [BINARY, *arguments, "--data-dir", str(member.directory / "data")],
-        capture_output=True, text=True, timeout=60,
-    )
+    result = member.try_command(*arguments)
     assert result.returncode == 1, result.stdout + result.stderr
     return result.stderr
-
-
-def eventually(check, seconds=20):
-    """Retries `check` until its assertions pass."""
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            return check()
-        except AssertionError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.2)
 
 
 def get(address, port, path):
     """Returns the HTTP status and body."""
     try:
-        with urllib.request.urlopen(f"http://{address}:{port}{path}", timeout=5) as response:
+        with urllib.request.urlopen(f"http://{address}:{port}{path}", timeout=60) as response:
             return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
         return error.code, error.read().decode()
@@ -83,14 +68,14 @@ def test_every_command_shows_three_nodes(nodes):
         return status
 
     # A serving node may not yet have received gossip from one that started later.
-    status = eventually(all_nodes_up)
+    status = retry(all_nodes_up)
     assert all(node["effective"] and node["owns"] == pytest.approx(100) for node in status)
     assert {node["tokens"] for node in status} == {16}
     text = first.command("status")
     assert "Owns (effective)" in text and len(re.findall(r"^UN  127\.", text, re.M)) == 3, text
     # Effective ownership is undefined across keyspaces with different replication.
     session.execute(f"CREATE KEYSPACE two WITH replication = {RF2}")
-    text = eventually(lambda: first.command("status"))
+    text = retry(lambda: first.command("status"))
     assert "  ?  " in text and "effective ownership information is meaningless" in text, text
     assert sum(node["owns"] for node in command_json(first, "status", "two")) == pytest.approx(200)
     assert "[nowhere]" in command_error(first, "status", "nowhere")
@@ -108,7 +93,7 @@ def test_every_command_shows_three_nodes(nodes):
         assert len(described["schema_versions"]) == 1, described["schema_versions"]
         return described
 
-    described = eventually(one_schema)
+    described = retry(one_schema)
     version = session.execute("SELECT schema_version FROM system.local").one().schema_version
     assert described["schema_versions"] == {str(version): [f"{a}:{nodes.internode_port}" for a in addresses]}
     assert described["name"] == "shop" and set(described["keyspaces"]) == {"k", "two"}
@@ -161,7 +146,7 @@ def test_down_node_and_its_hints_are_reported(nodes):
     ports = {member.address: free_port() for member in nodes.members}
     for member in nodes.members:
         port = ports[member.address]
-        member.start("--set", f"http.port={port}", "--set", f"http.address={member.address}")
+        member.start(f"http.port={port}", f"http.address={member.address}")
     for member in nodes.members:
         member.wait()
     first, _, down_node = nodes.members
@@ -170,7 +155,7 @@ def test_down_node_and_its_hints_are_reported(nodes):
         assert [node["status"] for node in command_json(first, "status")] == ["UN"] * 3
 
     # Writes would create hints until all nodes are seen as up.
-    eventually(seen_up)
+    retry(seen_up)
     session = fill(nodes)
     assert first.command("statushandoff") == "Hinted handoff is running\n"
     assert first.command("listpendinghints") == "This node does not have any pending hints\n"
@@ -179,7 +164,7 @@ def test_down_node_and_its_hints_are_reported(nodes):
     def seen_down():
         assert [node["status"] for node in command_json(first, "status")] == ["UN", "UN", "DN"]
 
-    eventually(seen_down)
+    retry(seen_down)
 
     def write(p):
         insert = SimpleStatement(f"INSERT INTO k.t (p, v) VALUES ({p}, 'w')", consistency_level=ConsistencyLevel.QUORUM)
@@ -191,7 +176,7 @@ def test_down_node_and_its_hints_are_reported(nodes):
         return hints
 
     write(1)
-    hints = eventually(written)
+    hints = retry(written)
     assert (hints["address"], hints["status"]) == (f"{down_node.address}:{nodes.internode_port}", "DOWN")
     assert abs(hints["oldest_micros"] / 1e6 - time.time()) < 60
     assert re.search(r"DOWN\s+1(\s+20[\d-]+ [\d:]+,\d{3}){2}\s+\d+ bytes\s+0", first.command("listpendinghints"))
@@ -228,7 +213,7 @@ def test_down_node_and_its_hints_are_reported(nodes):
     down_node.start()
     down_node.wait()
 
-    eventually(seen_up)
+    retry(seen_up)
     assert command_json(first, "gossipinfo")[2]["phi"] < 4
     session.cluster.shutdown()
 
@@ -236,11 +221,11 @@ def test_down_node_and_its_hints_are_reported(nodes):
 def test_ready_requires_a_serving_member(nodes):
     first, second, last = nodes.members
     port = free_port()
-    last.directory.joinpath("data").mkdir()
+    last.data_dir.mkdir()
     assert "no node is running" in command_error(last, "ready")
     for member in (first, second):
         member.start()
-    last.start("--set", f"http.port={port}", "--set", f"http.address={last.address}")
+    last.start(f"http.port={port}", f"http.address={last.address}")
     for member in nodes.members:
         member.wait()
     message = last.command("ready")
@@ -256,11 +241,10 @@ def test_bootstrap_progress_is_reported(tmp_path):
     nodes = Nodes(tmp_path, count=4)
     try:
         *members, joining = nodes.members
-        seeds = [member.address for member in members]
         port, address = free_port(), members[0].address
-        members[0].start("--set", f"http.port={port}", "--set", f"http.address={address}", seeds=seeds)
+        members[0].start(f"http.port={port}", f"http.address={address}", seeds(*members))
         for member in members[1:]:
-            member.start(seeds=seeds)
+            member.start(seeds(*members))
         for member in members:
             member.wait()
         session = nodes.session(members[0])
@@ -271,24 +255,24 @@ def test_bootstrap_progress_is_reported(tmp_path):
         # Streaming needs both replicas of a range, so killing one stalls the bootstrap.
         members[2].kill()
         joining_port = free_port()
-        metrics_arguments = ("--set", f"http.port={joining_port}", "--set", f"http.address={joining.address}")
-        joining.start(*metrics_arguments, seeds=seeds)
+        http_settings = (f"http.port={joining_port}", f"http.address={joining.address}")
+        joining.start(*http_settings, seeds(*members))
 
         def seen_joining():
             status = {node["address"]: node["status"] for node in command_json(members[0], "status")}
             found = [status.get(member.address) for member in nodes.members]
             assert found == ["UN", "UN", "DN", "UJ"], status
 
-        eventually(seen_joining, 30)
+        retry(seen_joining)
 
         def streaming_blocked():
-            assert (joining.directory / "data" / "admin.sock").exists()
+            assert (joining.data_dir / "admin.sock").exists()
             net = command_json(joining, "netstats")
             assert net["mode"] == "JOINING" and net["receiving"], net
             assert members[2].address in (net["receiving"]["blocked_on"] or ""), net
             return net
 
-        net = eventually(streaming_blocked, 30)
+        net = retry(streaming_blocked)
         assert net["receiving"]["ranges_done"] < net["receiving"]["ranges_total"]
         assert "Receiving ranges: " in joining.command("netstats")
         assert "not ready: the node is joining" in command_error(joining, "ready")
@@ -299,8 +283,8 @@ def test_bootstrap_progress_is_reported(tmp_path):
         (move,) = command_json(members[0], "netstats")["moves"]
         assert move["keyspace"] == "k" and not move["received"] and move["ranges"] > 0
         assert move["to"] == f"{joining.address}:{nodes.internode_port}" and len(move["from"]) == 3
-        members[2].start(seeds=seeds)
-        joining.wait(40)
+        members[2].start(seeds(*members))
+        joining.wait()
         assert joining.command("ready").startswith("ready: ")
         joining.command("flush")
         streamed = re.search(r"^helenus_stream_sessions_sent_bytes_total (\d+)$", get(address, port, "/metrics")[1], re.M)
@@ -310,7 +294,7 @@ def test_bootstrap_progress_is_reported(tmp_path):
             assert [node["status"] for node in command_json(members[0], "status")] == ["UN"] * 4
             assert command_json(members[0], "netstats")["moves"] == []
 
-        eventually(settled)
+        retry(settled)
         session.cluster.shutdown()
     finally:
         nodes.close()

@@ -8,14 +8,15 @@ import time
 import urllib.request
 
 import pytest
-from conftest import Node, free_port
+from conftest import Node
+from launcher import DEADLINE_SECONDS, free_port
 
 BACKGROUND = ("flushes", "compactions", "compaction_bytes_written")
 
 
 def counters(port, *names):
     """Returns the named engine counters from the metrics endpoint."""
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=5) as response:
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as response:
         text = response.read().decode()
     found = {}
     for name in names:
@@ -24,13 +25,15 @@ def counters(port, *names):
 
 
 @pytest.mark.parametrize("durability", ["group", "periodic", "batch"])
-def test_killed_at_random_moments(tmp_path, durability):
+def test_killed_at_random_moments(tmp_path, durability, request):
     metrics = free_port()
     node = Node(
-        tmp_path, "--set", f"commit_log.sync={durability}", "--set", "memtable.flush_size=64KiB",
-        # The last http.port setting wins.
-        "--set", f"http.port={metrics}",
+        tmp_path, f"commit_log.sync={durability}", "memtable.flush_size=64KiB",
+        f"http.port={metrics}",
     )
+    request.addfinalizer(node.kill)
+    node.start()
+    node.wait()
     cluster = node.cluster()
     session = cluster.connect()
     session.execute("CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}")
@@ -68,7 +71,7 @@ def test_killed_at_random_moments(tmp_path, durability):
         for worker in workers:
             worker.start()
         activity = counters(metrics, *BACKGROUND)
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + DEADLINE_SECONDS
         while activity["flushes"] <= 5 or activity["compactions"] <= 1:
             assert time.monotonic() < deadline, activity
             time.sleep(0.05)
@@ -81,6 +84,7 @@ def test_killed_at_random_moments(tmp_path, durability):
             worker.join()
         cluster.shutdown()
         node.start()
+        node.wait()
         cluster = node.cluster()
         session = cluster.connect("k")
         found = {(row.p, row.c): row.v for row in session.execute("SELECT p, c, v FROM t")}
@@ -96,6 +100,7 @@ def test_killed_at_random_moments(tmp_path, durability):
     assert background["compaction_bytes_written"] > 0, background
     assert node.stop() == 0
     node.start()
+    node.wait()
     cluster = node.cluster()
     found = {(r.p, r.c): r.v for r in cluster.connect("k").execute("SELECT p, c, v FROM t")}
     cluster.shutdown()

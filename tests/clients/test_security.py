@@ -17,6 +17,7 @@ from cassandra.auth import PlainTextAuthProvider
 from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile, NoHostAvailable
 from cassandra.policies import RoundRobinPolicy
 from conftest import BINARY, Node
+from launcher import DEADLINE_SECONDS, Subnet
 from test_cqlsh import CQLSH
 from test_driver_matrix import DRIVERS
 
@@ -31,7 +32,7 @@ def connect(node, role=None, password=None, certificate=None):
         context.load_cert_chain(node.directory / f"{certificate}.pem", node.directory / f"{certificate}.key")
     profile = ExecutionProfile(load_balancing_policy=RoundRobinPolicy(), request_timeout=30)
     cluster = Cluster(
-        ["127.0.0.1"], port=node.port, protocol_version=5, connect_timeout=10,
+        ["127.0.0.1"], port=node.port, protocol_version=5, connect_timeout=30, control_connection_timeout=30,
         execution_profiles={EXEC_PROFILE_DEFAULT: profile},
         ssl_context=context, ssl_options={"server_hostname": "127.0.0.1"},
         auth_provider=role and PlainTextAuthProvider(role, password),
@@ -47,11 +48,10 @@ def secured(tmp_path_factory):
         subprocess.run([BINARY, "cert", *kind, "--dir", directory], check=True)
     settings = [
         "auth.authenticator=password", "auth.superuser_password=root-secret", "auth.bcrypt_cost=4",
-        "tls.client=required", f"tls.client_ca_file={directory}/ca.pem", "listen.storage_port=0",
+        "tls.client=required", f"tls.client_ca_file={directory}/ca.pem",
         f"tls.certificate_file={directory}/node.pem", f"tls.key_file={directory}/node.key",
     ]
-    node = Node(directory, *[f"--set={setting}" for setting in settings])
-    try:
+    with Node(directory, *settings) as node:
         session = connect(node, "cassandra", "root-secret")
         with session.cluster:
             for statement in [
@@ -64,7 +64,6 @@ def secured(tmp_path_factory):
             ]:
                 session.execute(statement)
         yield node
-    finally:
         assert node.stop() == 0
 
 
@@ -121,7 +120,9 @@ def test_cqlsh(secured, tmp_path):
 def test_guide(tmp_path):
     """Runs the first section of docs/security.md, on a loopback address."""
     guide = (pathlib.Path(__file__).parents[2] / "docs/security.md").read_text()
-    section = guide.split("\n## ")[1].replace("10.0.0.1", "127.0.26.1")
+    subnet = Subnet()
+    address = subnet.address(1)
+    section = guide.split("\n## ")[1].replace("10.0.0.1", address)
     create, config, serve, use = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     (tmp_path / "helenus").symlink_to(BINARY)
     env = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path), "HELENUS_HTTP_PORT": "0"}
@@ -134,13 +135,13 @@ def test_guide(tmp_path):
     (directory / "helenus.toml").write_text(config)
     node = subprocess.Popen(["bash", "-c", f"exec {serve}"], cwd=directory, env=env)
     try:
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + DEADLINE_SECONDS
         while run("helenus ready").returncode != 0:
             assert node.poll() is None and time.monotonic() < deadline
             time.sleep(0.1)
         result = run(use)
         assert result.returncode == 0, result.stderr
-        assert "<keyspace shop>" in result.stdout and "UN  127.0.26.1" in result.stdout
+        assert "<keyspace shop>" in result.stdout and f"UN  {address}" in result.stdout
     finally:
         node.terminate()
         node.wait()

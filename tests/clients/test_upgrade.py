@@ -12,19 +12,13 @@ import pytest
 from cassandra import ConsistencyLevel, InvalidRequest
 from cassandra.query import SimpleStatement
 from cluster import BINARY, Nodes
+from launcher import wait_for
 
 WRITERS = 4
 
 
 def quorum(cql):
     return SimpleStatement(cql, consistency_level=ConsistencyLevel.QUORUM)
-
-
-def eventually(probe):
-    deadline = time.monotonic() + 60
-    while not probe():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 class Load:
@@ -51,7 +45,7 @@ class Load:
 
     def await_progress(self):
         count = len(self.acknowledged)
-        eventually(lambda: len(self.acknowledged) > count + 500)
+        wait_for(lambda: len(self.acknowledged) > count + 500)
 
     def finish(self):
         self.stop.set()
@@ -114,7 +108,7 @@ def test_rolling_upgrade(tmp_path):
         for member in nodes.members:
             assert feature_level() == 1
             restart(member, BINARY)
-        eventually(lambda: feature_level() == 2)
+        wait_for(lambda: feature_level() == 2)
         check_counts()
         session.execute("ALTER TABLE k.t WITH cdc = true")
         first_captured = next(load.keys)
@@ -126,7 +120,7 @@ def test_rolling_upgrade(tmp_path):
         groups = session.execute(quorum("SELECT b, count(*) FROM k.t GROUP BY b ALLOW FILTERING"))
         assert dict(map(tuple, groups)) == {b: sum(a % 3 == b for a in stored) for b in range(3)}
         captured = {key for key in load.acknowledged if key > first_captured}
-        eventually(lambda: captured <= {row.a for row in session.execute(quorum("SELECT a FROM k.t_cdc_log"))})
+        wait_for(lambda: captured <= {row.a for row in session.execute(quorum("SELECT a FROM k.t_cdc_log"))})
         print(f"{len(load.acknowledged)} acknowledged writes, {load.errors} failed requests")
         session.cluster.shutdown()
     finally:

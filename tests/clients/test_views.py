@@ -1,5 +1,7 @@
 """Tests virtual tables."""
 
+from launcher import wait_for
+
 
 def columns(session, keyspace, table):
     return {name: c.cql_type for name, c in session.cluster.metadata.keyspaces[keyspace].tables[table].columns.items()}
@@ -28,10 +30,7 @@ def test_closed_connections_are_unlisted(node, session):
     other.connect()
     assert session.execute(count).one()[0] > before
     other.shutdown()
-    for _ in range(200):
-        if session.execute(count).one()[0] <= before:
-            return
-    raise AssertionError("closed connections are still listed")
+    wait_for(lambda: session.execute(count).one()[0] <= before, "the closed connections to be unlisted")
 
 
 def test_prepared_statements_are_listed(session):

@@ -51,8 +51,8 @@ def run_with_nodejs(nodes, session):
 @pytest.fixture(scope="module", params=[1, 3], ids=["one_node", "three_nodes"])
 def nodes(request, tmp_path_factory):
     # Without a sync per write, a single node executes several in a millisecond on any disk.
-    arguments = ["--set", "commit_log.sync=periodic"] if request.param == 1 else []
-    nodes = Nodes(tmp_path_factory.mktemp("write_order"), request.param, arguments)
+    settings = ["commit_log.sync=periodic"] if request.param == 1 else []
+    nodes = Nodes(tmp_path_factory.mktemp("write_order"), request.param, settings)
     try:
         nodes.start()
         nodes.wait_until_all_up()

@@ -6,13 +6,13 @@ import shutil
 import time
 
 import pytest
-from cluster import Nodes, free_port
+from cluster import Nodes
+from launcher import DEADLINE_SECONDS, free_port
 from playwright.sync_api import expect, sync_playwright
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-TIMEOUT_SECONDS = 60
 
-expect.set_options(timeout=TIMEOUT_SECONDS * 1000)
+expect.set_options(timeout=DEADLINE_SECONDS * 1000)
 
 
 @contextlib.contextmanager
@@ -36,7 +36,7 @@ def browser():
 def page(browser):
     """A new tab. Any uncaught exception or violation of the content security policy fails the test."""
     context = browser.new_context(viewport={"width": 1280, "height": 860}, ignore_https_errors=True)
-    context.set_default_timeout(TIMEOUT_SECONDS * 1000)
+    context.set_default_timeout(DEADLINE_SECONDS * 1000)
     tab, errors = context.new_page(), []
     tab.on("pageerror", lambda error: errors.append(error.stack))
     tab.on("console", lambda log: "Content Security Policy" in log.text and errors.append(log.text))
@@ -49,11 +49,8 @@ class ConsoleNodes(Nodes):
     """A test cluster whose nodes serve the console."""
 
     def __init__(self, directory, count, settings=()):
-        super().__init__(directory, count, [word for setting in settings for word in ("--set", setting)])
         self.http_port = free_port()
-
-    def launch(self, member):
-        member.start("--set", f"http.address={member.address}", "--set", f"http.port={self.http_port}")
+        super().__init__(directory, count, [*settings, f"http.port={self.http_port}"])
 
     def url(self, route="", scheme="http"):
         return f"{scheme}://{self.members[0].address}:{self.http_port}/#/{route}"
@@ -63,10 +60,7 @@ class ConsoleNodes(Nodes):
 def running(directory, count, *settings):
     nodes = ConsoleNodes(directory, count, settings)
     try:
-        for member in nodes.members:
-            nodes.launch(member)
-        for member in nodes.members:
-            member.wait(TIMEOUT_SECONDS)
+        nodes.start()
         nodes.wait_until_all_up()
         yield nodes
     finally:
@@ -75,7 +69,7 @@ def running(directory, count, *settings):
 
 def repeat_until(action, locator):
     """Repeats `action` until the page shows `locator`."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+    deadline = time.monotonic() + DEADLINE_SECONDS
     while not locator.is_visible():
         assert time.monotonic() < deadline, locator.page.inner_text("body")
         action()

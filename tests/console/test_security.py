@@ -58,7 +58,7 @@ def test_login_needs_tls_and_ends_with_logout_or_restart(page, secure):
     expect(page.get_by_text("No problems found")).to_be_visible()
     screenshot(page, "overview-empty")
     secure.members[0].kill()
-    secure.launch(secure.members[0])
+    secure.members[0].start()
     expect(page.get_by_text("Your session has ended")).to_be_visible()
     log_in(page, "cassandra")
     page.get_by_role("button", name="Log out").click()
@@ -105,7 +105,7 @@ def test_other_pages_cannot_use_the_console(page, tmp_path):
         # Restart on the address that attacker.test resolves to.
         [member] = nodes.members
         member.kill()
-        member.start("--set", "http.address=127.0.0.1", "--set", f"http.port={nodes.http_port}")
+        member.start("http.address=127.0.0.1")
         member.wait()
         console = f"http://127.0.0.1:{nodes.http_port}"
         page.goto(f"{console}/#/cql")

@@ -8,6 +8,8 @@ import time
 
 import pytest
 
+from launcher import DEADLINE_SECONDS
+
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 IMAGE = "helenus:test"
@@ -34,7 +36,7 @@ def logs(container):
 
 def wait_until(condition, *containers):
     """Polls `condition`, and fails with the logs of `containers` if it never holds."""
-    deadline = time.monotonic() + 90
+    deadline = time.monotonic() + DEADLINE_SECONDS
     while not condition():
         assert time.monotonic() < deadline, "\n".join(logs(name)[-3000:] for name in containers)
         time.sleep(0.1)

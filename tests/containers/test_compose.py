@@ -19,6 +19,7 @@ from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile
 from cassandra.policies import ConstantSpeculativeExecutionPolicy, HostFilterPolicy, RoundRobinPolicy
 from cassandra.query import SimpleStatement
 from engine import COMPOSE, HERE, IMAGE, run, wait_ready
+from launcher import DEADLINE_SECONDS
 
 ADDRESSES = {f"node{number}": f"172.30.77.1{number}" for number in (1, 2, 3)}
 PORTS = {"node1": 9042, "node2": 9043, "node3": 9044}
@@ -41,7 +42,7 @@ def is_serving(node):
         return False
 
 
-def wait(*nodes, seconds=40):
+def wait(*nodes, seconds=DEADLINE_SECONDS):
     deadline = time.monotonic() + seconds
     while not all(is_serving(node) for node in nodes):
         assert time.monotonic() < deadline, compose("logs", "--tail", "20")
@@ -90,7 +91,7 @@ def test_cluster_starts_in_any_order(clean_project, order):
     for node in order:
         compose("start", node)
         time.sleep(0.5)
-    wait(*order, seconds=float(os.environ.get("SERVE_SECONDS", 40)))
+    wait(*order, seconds=float(os.environ.get("SERVE_SECONDS", DEADLINE_SECONDS)))
     elapsed = time.monotonic() - started
     print(f"{'-'.join(order)}: {elapsed:.1f} s, including container startup")
     client = session()
@@ -144,7 +145,7 @@ def test_cluster_forms_by_name():
             run("docker", "run", "-d", "--name", name, "--network", network,
                 "-e", f"HELENUS_CLUSTER_SEEDS={','.join(names)}",
                 "-e", f"HELENUS_CLUSTER_BROADCAST_ADDRESS={name}", IMAGE)
-        deadline = time.monotonic() + 40
+        deadline = time.monotonic() + DEADLINE_SECONDS
         status = ["docker", "exec", names[0], "/usr/local/bin/helenus", "status"]
         while subprocess.run(status, capture_output=True, text=True).stdout.count("\nUN ") != 2:
             assert time.monotonic() < deadline, run("docker", "logs", names[1])
@@ -163,7 +164,7 @@ def test_secure_cluster_requires_tls_and_a_password(monkeypatch):
         compose(*secure, "up", "-d", "--no-build")
         containers = compose(*secure, "ps", "-q", *ADDRESSES).split()
         health = ["docker", "inspect", "--format", "{{.State.Health.Status}}", *containers]
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + DEADLINE_SECONDS
         while run(*health).split() != ["healthy"] * 3:
             assert time.monotonic() < deadline, compose(*secure, "logs", "--tail", "20")
             time.sleep(0.2)
@@ -205,7 +206,7 @@ def test_no_row_is_lost_and_replicas_converge_after_failures(clean_project):
                 errors.append((started, time.monotonic(), error))
             number += 1
 
-    worker = threading.Thread(target=work)
+    worker = threading.Thread(target=work, daemon=True)
     worker.start()
     time.sleep(2)
     rng, worst = random.Random(int(os.environ.get("CLUSTER_SEED", 7))), 0.0
@@ -222,7 +223,7 @@ def test_no_row_is_lost_and_replicas_converge_after_failures(clean_project):
         time.sleep(8)
         recovered_at = time.monotonic()
         end(container_id, node)
-        wait(node, seconds=20)
+        wait(node)
         time.sleep(3)
         # Clients may see errors briefly after both the failure and the recovery.
         seen = [last - (injected_at if first < recovered_at else recovered_at) for first, last, _ in list(errors)]
@@ -234,7 +235,7 @@ def test_no_row_is_lost_and_replicas_converge_after_failures(clean_project):
     worker.join()
     assert len(acknowledged) == 500
     # Hinted handoff delivers the missed writes.
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + DEADLINE_SECONDS
     while True:
         seen = []
         for node in ADDRESSES:
@@ -281,7 +282,7 @@ def test_wiped_volumes_are_replaced_under_load(clean_project):
         return sorted((row[0], row[1]) for row in rows), {row[-2] for row in rows}
 
     _, original_ids = members("node1")
-    worker = threading.Thread(target=work)
+    worker = threading.Thread(target=work, daemon=True)
     worker.start()
     try:
         time.sleep(2)
@@ -290,7 +291,7 @@ def test_wiped_volumes_are_replaced_under_load(clean_project):
             run("docker", "volume", "rm", f"{PROJECT}_{node}")
             before = len(acknowledged)
             compose("up", "-d", "--no-build", "--no-deps", node)
-            wait(node, seconds=90)
+            wait(node)
             print(f"{node}: {len(acknowledged) - before} writes, {len(errors)} errors so far")
             assert len(acknowledged) > before, errors[-1:]
     finally:
@@ -299,7 +300,7 @@ def test_wiped_volumes_are_replaced_under_load(clean_project):
     client.cluster.shutdown()
 
     expected = [("UN", address) for address in ADDRESSES.values()]
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + DEADLINE_SECONDS
     while any(members(node)[0] != expected for node in ADDRESSES):
         assert time.monotonic() < deadline, [members(node) for node in ADDRESSES]
         time.sleep(0.2)

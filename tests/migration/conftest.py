@@ -8,33 +8,20 @@ import subprocess
 import pytest
 from cassandra.cluster import Cluster
 from cassandra.protocol import _ProtocolHandler
+from launcher import Node, Subnet, free_port
 
 BINARY = os.environ["BINARY_UNDER_TEST"]
 ROWS = int(os.environ["MIGRATION_ROWS"])
 CASSANDRA = pathlib.Path(__file__).parent.parent / "tools" / "cassandra"
-SOURCE, TARGET = "127.78.0.1", "127.78.0.2"
-
-
-@contextlib.contextmanager
-def helenus(directory, address, *settings):
-    """Runs a node, once it is ready for clients."""
-    directory.mkdir(exist_ok=True)
-    command = [BINARY, "serve", "--data-dir", directory / "data", "--listen", address]
-    for setting in ("http.port=0", *settings):
-        command += ["--set", setting]
-    log = directory / "node.log"
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log.open("w")) as process:
-        try:
-            assert process.stdout.readline(), log.read_text()
-            yield
-        finally:
-            process.kill()
+SUBNET = Subnet()
+SOURCE = SUBNET.address(1)
+TARGET = SUBNET.address(2)
 
 
 @contextlib.contextmanager
 def connect(address):
     options = {"schema_metadata_enabled": False, "token_metadata_enabled": False}
-    with Cluster([address], protocol_version=5, **options) as cluster:
+    with Cluster([address], protocol_version=5, connect_timeout=30, control_connection_timeout=30, **options) as cluster:
         session = cluster.connect()
         session.default_timeout = 120
         # The compiled decoder fails on the null elements of WRITETIME and TTL lists.
@@ -45,13 +32,17 @@ def connect(address):
 @pytest.fixture(scope="session")
 def source(tmp_path_factory):
     directory = tmp_path_factory.mktemp("cassandra")
-    # The optimizing compiler pays off only in the extended run.
-    small = {"HEAP": "1G", "JAVA_OPTIONS": "-XX:TieredStopAtLevel=1"} if ROWS < 100_000 else {}
+    # JMX listens on 127.0.0.1, outside the subnet.
+    environment = {"JAVA_OPTIONS": f"-Dcassandra.jmx.local.port={free_port()}"}
+    if ROWS < 100_000:
+        environment["HEAP"] = "1G"
+        # The optimizing compiler pays off only in the extended run.
+        environment["JAVA_OPTIONS"] += " -XX:TieredStopAtLevel=1"
     settings = [f"{kind}_request_timeout: 60s" for kind in ("read", "range", "write", "counter_write")]
     settings += ["request_timeout: 60s", "native_transport_timeout: 60s"]
     try:
         start = [CASSANDRA, "start", directory, SOURCE, SOURCE, *settings]
-        subprocess.run(start, env=os.environ | small, check=True)
+        subprocess.run(start, env=os.environ | environment, check=True)
         with connect(SOURCE) as session:
             yield session
     finally:
@@ -60,7 +51,7 @@ def source(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def target(tmp_path_factory):
-    with helenus(tmp_path_factory.mktemp("helenus"), TARGET), connect(TARGET) as session:
+    with Node(BINARY, tmp_path_factory.mktemp("helenus") / "data", TARGET), connect(TARGET) as session:
         yield session
 
 

@@ -10,7 +10,8 @@ import threading
 import time
 
 from cassandra.connection import segment_codec_no_compression as codec
-from conftest import BINARY, ROWS, SOURCE, TARGET, connect, helenus
+from conftest import BINARY, ROWS, SOURCE, SUBNET, TARGET, connect
+from launcher import Node
 
 REPLICATION = "WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}"
 SUSPENDED = 2**31 - 1
@@ -294,7 +295,7 @@ def proxy_that_loses_a_response(marker):
             while True:
                 threading.Thread(target=serve, args=(listener.accept()[0],), daemon=True).start()
 
-    with socket.create_server(("127.78.0.3", 0)) as listener:
+    with socket.create_server((SUBNET.address(3), 0)) as listener:
         threading.Thread(target=accept, args=(listener,), daemon=True).start()
         yield "%s:%d" % listener.getsockname(), lost
 
@@ -332,11 +333,11 @@ def test_replicated_target_keeps_its_own_keyspace(source, migrate, tmp_path):
         CREATE TABLE spread.t (a text, b int, l list<int>, v int, PRIMARY KEY ((a, b)))""")
     for n in range(50):
         source.execute(f"INSERT INTO spread.t (a, b, l, v) VALUES ('{n}', {n}, [{n}, 1], {n}) USING TTL 9000")
-    first, second = "127.78.0.5", "127.78.0.6"
+    first, second = SUBNET.address(5), SUBNET.address(6)
     settings = [f"cluster.seeds={first}", "data_center=east"]
     with (
-        helenus(tmp_path / "first", first, *settings),
-        helenus(tmp_path / "second", second, *settings),
+        Node(BINARY, tmp_path / "first", first, settings),
+        Node(BINARY, tmp_path / "second", second, settings),
         connect(first) as target,
     ):
         assert "create it in the target first" in migrate("spread", "--check", target=first, code=1)
@@ -366,14 +367,15 @@ def test_check_reports_unsupported_objects(source, target, migrate):
 
 
 def test_source_has_its_own_credentials_and_tls(target, migrate, tmp_path):
-    address = "127.78.0.4"
+    address = SUBNET.address(4)
     for arguments in (["ca"], ["node", "node", "--host", address]):
         subprocess.run([BINARY, "cert", *arguments, "--dir", tmp_path], check=True)
     (tmp_path / "password").write_text("a secret")
-    with helenus(
-        tmp_path, address, "auth.authenticator=password", "auth.superuser_password=a secret",
+    settings = [
+        "auth.authenticator=password", "auth.superuser_password=a secret",
         "tls.client=required", f"tls.certificate_file={tmp_path}/node.pem", f"tls.key_file={tmp_path}/node.key",
-    ):
+    ]
+    with Node(BINARY, tmp_path / "data", address, settings):
         options = {"ca-file": tmp_path / "ca.pem", "username": "cassandra", "password-file": tmp_path / "password"}
         script = f"CREATE KEYSPACE secure {REPLICATION}; CREATE TABLE secure.t (k int PRIMARY KEY); INSERT INTO secure.t (k) VALUES (1)"
         shell = [BINARY, "shell", address, *(f"--{name}={value}" for name, value in options.items())]

@@ -4,7 +4,6 @@ import json
 import os
 import pathlib
 import re
-import socket
 import subprocess
 import threading
 import time
@@ -13,10 +12,11 @@ import urllib.parse
 import urllib.request
 
 import pytest
+from launcher import Cluster, free_port, seeds, wait_for
 
 BINARY = os.environ["BINARY_UNDER_TEST"]
 CONFIG = pathlib.Path(__file__).resolve().parents[2] / "config" / "prometheus"
-ADDRESSES = [f"127.73.{os.getpid() % 250 + 1}.{number}" for number in (1, 2, 3)]
+HTTP_PORT = 9180
 
 SCHEMA = """
 CREATE KEYSPACE shop WITH replication = {'class': 'NetworkTopologyStrategy', 'replication_factor': 3};
@@ -32,21 +32,6 @@ SELECT * FROM shop.orders;
 CONSISTENCY ALL;
 SELECT * FROM shop.orders WHERE customer = 1;
 """
-
-
-def free_port():
-    with socket.socket() as s:
-        s.bind(("", 0))
-        return s.getsockname()[1]
-
-
-def wait_for(what, condition, seconds=60):
-    """Polls `condition` and returns its first true result."""
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.2)
-    return result
 
 
 def get(url):
@@ -66,20 +51,29 @@ def responds(url):
 class Stack:
     """The nodes, their load and Prometheus. Logs are in `directory`."""
 
-    wait_for = staticmethod(wait_for)
-
     def __init__(self, directory):
         self.directory = directory
-        self.cql_port, self.storage_port, self.http_port = free_port(), free_port(), free_port()
-        self.instances = [f"{address}:{self.http_port}" for address in ADDRESSES]
+        # Enables every feature that has metrics of its own.
+        self.cluster = Cluster(BINARY, directory, settings=[
+            f"http.port={HTTP_PORT}",
+            "auth.authenticator=password",
+            "auth.superuser_password=monitoring",
+            "auth.bcrypt_cost=4",
+            "audit.enabled=true",
+            f"backup.url={directory}/backups",
+            "tls.internode=required",
+            f"tls.certificate_file={directory}/tls/node.pem",
+            f"tls.key_file={directory}/tls/node.key",
+            f"tls.ca_file={directory}/tls/ca.pem",
+        ])
+        self.nodes = self.cluster.members
+        for node in self.nodes:
+            node.settings.append(seeds(self.nodes[0]))
+        self.instances = [f"{node.address}:{HTTP_PORT}" for node in self.nodes]
         self.prometheus = f"127.0.0.1:{free_port()}"
-        self.processes = {}
+        self.prometheus_process = None
         self.stopping = threading.Event()
         self.started_at = time.time()
-
-    def spawn(self, name, *command):
-        with open(self.directory / f"{name}.log", "ab") as log:
-            self.processes[name] = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
 
     def helenus(self, *arguments, check=True):
         result = subprocess.run(
@@ -89,29 +83,7 @@ class Stack:
 
     def cql(self, text, check=True):
         login = ["-u", "cassandra", "-p", "monitoring"]
-        self.helenus("shell", f"{ADDRESSES[0]}:{self.cql_port}", *login, "-e", text, check=check)
-
-    def start_node(self, index):
-        """Enables every feature that has metrics of its own."""
-        settings = {
-            "listen.storage_port": self.storage_port,
-            "cluster.seeds": ADDRESSES[0],
-            "http.address": ADDRESSES[index],
-            "http.port": self.http_port,
-            "auth.authenticator": "password",
-            "auth.superuser_password": "monitoring",
-            "auth.bcrypt_cost": 4,
-            "audit.enabled": "true",
-            "backup.url": self.directory / "backups",
-            "tls.internode": "required",
-            "tls.certificate_file": "tls/node.pem",
-            "tls.key_file": "tls/node.key",
-            "tls.ca_file": "tls/ca.pem",
-        }
-        self.spawn(
-            f"node{index}", BINARY, "serve", "--data-dir", f"node{index}", "--listen", ADDRESSES[index],
-            "--cql-port", str(self.cql_port), *(f"--set={key}={value}" for key, value in settings.items()),
-        )
+        self.helenus("shell", self.nodes[0].address, *login, "-e", text, check=check)
 
     def start_prometheus(self):
         """Uses the example configuration, with short intervals and `for` durations."""
@@ -120,9 +92,11 @@ class Stack:
         (self.directory / "prometheus.yml").write_text(config)
         rules = re.sub(r"for: \w+\n", "for: 2s\n", (CONFIG / "alerts.yml").read_text())
         (self.directory / "alerts.yml").write_text(rules)
-        self.spawn("prometheus", "prometheus", "--config.file=prometheus.yml",
-                   "--storage.tsdb.path=prometheus", f"--web.listen-address={self.prometheus}")
-        wait_for("Prometheus", lambda: responds(f"http://{self.prometheus}/-/ready"))
+        command = ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=prometheus"]
+        command.append(f"--web.listen-address={self.prometheus}")
+        with open(self.directory / "prometheus.log", "ab") as log:
+            self.prometheus_process = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
+        wait_for(lambda: responds(f"http://{self.prometheus}/-/ready"), "Prometheus")
 
     def run_load(self):
         # The read at ALL fails while a node is down.
@@ -165,27 +139,28 @@ def stack(tmp_path_factory):
     load = threading.Thread(target=stack.run_load)
     try:
         stack.helenus("cert", "ca", "--dir", "ca")
-        stack.helenus("cert", "node", "node", "--dir", "ca", "--out", "tls", "--host", ADDRESSES[0])
-        for index in range(3):
-            stack.start_node(index)
+        stack.helenus("cert", "node", "node", "--dir", "ca", "--out", "tls", "--host", stack.nodes[0].address)
+        stack.cluster.start()
+        stack.cluster.wait_until_all_up()
         for instance in stack.instances:
-            wait_for(instance, lambda: responds(f"http://{instance}/ready"))
+            wait_for(lambda: responds(f"http://{instance}/ready"), instance)
         stack.start_prometheus()
         stack.cql(SCHEMA)
         stack.cql(LOAD)
-        stack.helenus("flush", "--data-dir", "node0")
-        stack.helenus("compact", "--data-dir", "node0")
+        stack.nodes[0].command("flush")
+        stack.nodes[0].command("compact")
         load.start()
-        wait_for("all nodes to be scraped", lambda: stack.query("count(helenus_ready == 1) == 3"))
-        wait_for("no alert", lambda: not stack.firing("HelenusNodeDown"))
+        wait_for(lambda: stack.query("count(helenus_ready == 1) == 3"), "all nodes to be scraped")
+        wait_for(lambda: not stack.firing("HelenusNodeDown"), "no alert")
         stack.healthy_metrics = stack.scrape()
-        stack.processes["node2"].kill()
-        wait_for("failed requests", lambda: stack.query('helenus_request_failures_total{error="unavailable"} > 0'))
+        stack.nodes[2].kill()
+        wait_for(lambda: stack.query('helenus_request_failures_total{error="unavailable"} > 0'), "failed requests")
         yield stack
     finally:
         stack.stopping.set()
-        for process in stack.processes.values():
-            process.kill()
-            process.wait()
+        stack.cluster.close()
+        if stack.prometheus_process:
+            stack.prometheus_process.kill()
+            stack.prometheus_process.wait()
         if load.is_alive():
             load.join()

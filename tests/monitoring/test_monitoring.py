@@ -7,6 +7,8 @@ import pathlib
 import re
 import subprocess
 
+from launcher import wait_for
+
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 GUIDE = ROOT / "docs" / "monitoring.md"
 DASHBOARD = json.loads((ROOT / "config" / "grafana" / "helenus.json").read_text())
@@ -23,7 +25,7 @@ def assert_names_exist(stack, expression, used_labels):
     """Checks each metric of `expression`, and the labels that it or its user refers to."""
     labels = set()
     for selector in SELECTOR.findall(expression):
-        series = stack.wait_for(selector, lambda: stack.series(selector))
+        series = wait_for(lambda: stack.series(selector), selector)
         own_labels = {label for labels in series for label in labels}
         # A negative matcher also matches series without its label.
         assert set(re.findall(r"(\w+)[=!]", selector)) <= own_labels, selector
@@ -72,10 +74,10 @@ def test_counters_exist_before_their_first_event(stack):
 
 def test_killed_node_fires_its_alerts(stack):
     victim = stack.instances[2]
-    alerts = stack.wait_for("HelenusNodeDown", lambda: stack.firing("HelenusNodeDown"))
+    alerts = wait_for(lambda: stack.firing("HelenusNodeDown"), "HelenusNodeDown")
     summaries = [alert["annotations"]["summary"] for alert in alerts]
     assert f"Node {victim} does not respond to Prometheus" in summaries
-    alerts = stack.wait_for("HelenusRequestsFailing", lambda: stack.firing("HelenusRequestsFailing"))
+    alerts = wait_for(lambda: stack.firing("HelenusRequestsFailing"), "HelenusRequestsFailing")
     assert alerts[0]["labels"]["cluster"] == "production"
 
 
@@ -87,14 +89,14 @@ def test_every_dashboard_query_returns_data(stack):
     for variable in DASHBOARD["templating"]["list"]:
         if variable["type"] == "query":
             selector, label = re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]).groups()
-            values = stack.wait_for(selector, lambda: stack.series(substitute(selector)))
+            values = wait_for(lambda: stack.series(substitute(selector)), selector)
             variables[variable["name"]] = "|".join({labels[label] for labels in values})
     assert variables["cluster"] == "production" and "orders" in variables["table"]
     targets = [target for panel in DASHBOARD["panels"] for target in panel.get("targets", [])]
     assert targets
     for target in targets:
         expression = substitute(target["expr"])
-        stack.wait_for(expression, lambda: any(map(math.isfinite, stack.history(expression))))
+        wait_for(lambda: any(map(math.isfinite, stack.history(expression))), expression)
         if "ALERTS" not in expression:
             assert_names_exist(stack, expression, re.findall(r"\{\{(\w+)\}\}", target["legendFormat"]))
 
@@ -121,6 +123,6 @@ def test_metrics_reference_is_current(stack):
 
 def test_alert_resolves_when_the_node_returns(stack):
     """Must be the last test, because the others need the node to be down."""
-    stack.wait_for("HelenusNodeDown", lambda: stack.firing("HelenusNodeDown"))
-    stack.start_node(2)
-    stack.wait_for("the alert to resolve", lambda: not stack.firing("HelenusNodeDown"))
+    wait_for(lambda: stack.firing("HelenusNodeDown"), "HelenusNodeDown")
+    stack.nodes[2].start()
+    wait_for(lambda: not stack.firing("HelenusNodeDown"), "the alert to resolve")
