@@ -2,16 +2,16 @@
 //! startup time.
 //!
 //! ```text
-//! cargo bench --bench node                                  everything, full size
-//! cargo bench --bench node -- --rows 1000000 --only group   fewer rows, one scenario
-//! cargo bench --bench node -- --binary OLD                  benchmark another binary
-//! cargo bench --bench node -- --steady 1 --only group       steady INSERT load for profiling
+//! cargo xtask bench node                               everything, full size
+//! cargo xtask bench node --rows 1000000 --only group   fewer rows, one scenario
+//! cargo xtask bench node --binary OLD                  benchmark another binary
+//! cargo xtask bench node --steady 1 --only group       steady INSERT load for profiling
 //! ```
 //!
 //! The scenarios are `periodic`, `group`, `start` and `durable`. `durable` compares the two commit
 //! log modes and runs whenever both were measured.
 //!
-//! The node is the release binary in a separate process. Its CPU time comes from the operating
+//! The node is the `dist` binary in a separate process. Its CPU time comes from the operating
 //! system, and each measurement waits for the flushes and compactions it caused, so they are
 //! included. `cargo test --benches` runs a smoke test.
 #![expect(clippy::unwrap_used, reason = "a benchmark fails by panicking")]

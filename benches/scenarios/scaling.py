@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures how Helenus scales with replicas, connections, offered load and data size.
 
 Nodes have the default configuration, including timeouts. Needs Linux and an idle machine.
@@ -8,16 +7,16 @@ import argparse
 import bisect
 import math
 import random
-import sys
-import types
 from pathlib import Path
 
-sys.dont_write_bytecode = True
-import capacity
-import prepared
-import saturate
-from pipeline import Session, int_value
-from prepared import BenchmarkError, progress, query, run
+from harness import report, saturate, systems
+from harness.common import (
+    IN_FLIGHT, ROUNDS, BenchmarkError, add_binary_option, alternate, memory_mib, progress,
+)
+from harness.latte import PARTITION_ROWS, Latte
+from harness.pipeline import Session, int_value, query
+from harness.systems import run_benchmark
+from scenarios import capacity
 
 SELECT = "SELECT {} FROM bench.time_series WHERE id = ?{}"
 # `max` is null for a missing partition, which changes the length of the response.
@@ -31,7 +30,7 @@ QUERIES = {
 }
 BATCH = "BEGIN UNLOGGED BATCH {} APPLY BATCH".format("".join(
     f"INSERT INTO bench.time_series (id, at, value) VALUES (?, {row}, "
-    f"0x{random.Random(row).randbytes(34).hex()}); " for row in range(run.PARTITION_ROWS)
+    f"0x{random.Random(row).randbytes(34).hex()}); " for row in range(PARTITION_ROWS)
 ))
 # The defaults of timeouts.read_request_timeout and timeouts.write_request_timeout.
 READ_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS = 5, 2
@@ -43,18 +42,17 @@ CLOSED_LOOP_RAMP_SECONDS = 0.5
 OVERLOAD_TICK_SECONDS = 0.001
 
 
-class Helenus(prepared.EmptyCluster, prepared.Helenus):
-    overrides, repair_settings, raises_timeouts = [], [], False
+class Helenus(systems.Helenus):
+    tuning = []
+    raises_timeouts = False
 
 
 def create_cluster(options, nodes):
     title = "One node" if nodes == 1 else "Three nodes, RF 3, QUORUM"
-    cluster = Helenus(f"nodes-{nodes}", title, options.binary, *options.set)
-    cluster.nodes, cluster.consistency = nodes, "ONE" if nodes == 1 else "QUORUM"
-    return cluster.configure(options, 200 + nodes, options.rows)
+    return Helenus(options, 200 + nodes, options.rows, nodes, f"nodes-{nodes}", title, options.set)
 
 
-class Results(prepared.Results):
+class Results(report.Results):
     topology = "the nodes and the client"
 
     def __init__(self, options, caption, targets):
@@ -64,7 +62,7 @@ class Results(prepared.Results):
 
     def add_to(self, column, workload, measurements):
         labeled = {f"{workload}, {label}": value for label, value in measurements.items()}
-        self.add(types.SimpleNamespace(title=column), labeled)
+        self.add(column, labeled)
 
     def targets(self):
         for name, dividend, divisor, *bound in self.ratios:
@@ -76,29 +74,24 @@ def replication(options, clusters):
     one, three = (cluster.title for cluster in clusters)
     results = Results(options, (
         f"{options.rows:,} key-value rows, which the write rounds load; {options.seconds} s per "
-        f"round of reads. latte keeps {run.IN_FLIGHT} requests in flight. CPU is summed over nodes."
+        f"round of reads. latte keeps {IN_FLIGHT} requests in flight. CPU is summed over nodes."
     ), [
         (f"{label}, three nodes ÷ one", (three, label), (one, label), "at most", bound)
         for label, bound in (("Write, µs CPU", 3.3), ("Read, µs CPU", 2.2))
     ])
-    runner = prepared.latte_runner(options, options.rows)
-
-    def latte(cluster, *arguments):
-        runner.consistency = cluster.consistency
-        return runner.run_latte(cluster, *arguments)
-
+    latte = Latte(options.output, options.rows)
     for function in ("write", "read"):
         for cluster in clusters:
             with cluster.running():
-                latte(cluster, function, f"{cluster.warm_up_seconds(function)}s", 0)
+                latte.run(cluster, function, f"{cluster.warm_up_seconds(function)}s", 0)
                 if function == "write":
                     query(cluster.addresses[0], "TRUNCATE bench.key_value", "ALL")
-        for index, cluster in prepared.alternate(clusters, options.rounds):
+        for index, cluster in alternate(clusters, options.rounds):
             first, end = (options.rows * bound // options.rounds for bound in (index, index + 1))
             cycles = {"write": (end - first, first), "read": (f"{options.seconds}s", end << 20)}
             with cluster.running():
                 cpu_before = cluster.cpu_seconds()
-                result = latte(cluster, function, *cycles[function])
+                result = latte.run(cluster, function, *cycles[function])
             results.add_to(cluster.title, function.title(), {
                 "µs CPU": (cluster.cpu_seconds() - cpu_before) / result["requests"] * 1e6,
                 "requests/s": result["rate"],
@@ -107,13 +100,11 @@ def replication(options, clusters):
 
 
 def load_time_series(options, cluster):
-    runner = prepared.latte_runner(options, options.rows)
-    runner.consistency = "ALL"
-    runner.run_latte(
+    Latte(options.output, options.rows, consistency="ALL").run(
         cluster, "write_partition", options.rows // options.partition_rows, 0,
         "-P", f"partition_rows={options.partition_rows}", in_flight=8,
     )
-    for node in range(cluster.nodes):
+    for node in range(cluster.size):
         cluster.admin(node, "flush")
 
 
@@ -156,15 +147,14 @@ def connections(options, clusters):
          "at least", 0.9)
         for title in QUERIES
     ])
-    variants = [types.SimpleNamespace(title=column) for column in columns]
     with cluster.running():
         for title, (cql, rows) in QUERIES.items():
             partitions = range(options.rows // options.partition_rows)
             workload = encode_workload(cluster, cql, partitions, rows)
-            for _, variant in prepared.alternate(variants, options.rounds):
-                addresses = cluster.addresses * columns[variant.title]
+            for _, column in alternate(list(columns), options.rounds):
+                addresses = cluster.addresses * columns[column]
                 stats = closed_loop(options, cluster, workload, addresses)
-                results.add_to(variant.title, title, {
+                results.add_to(column, title, {
                     "requests/s": len(stats.latencies) / options.seconds,
                     "server cores": stats.server_cores,
                     "client cores": stats.client_cores,
@@ -193,7 +183,7 @@ def summarize_overload(options, cluster, stats, timeout):
         "p99 ms": latencies[len(latencies) * 99 // 100] * 1000,
         "server cores": stats.server_cores,
         "client cores": stats.client_cores,
-        "peak RSS, MiB": sum(prepared.memory_mib(pid, "VmHWM") for pid in cluster.pids),
+        "peak RSS, MiB": sum(memory_mib(pid, "VmHWM") for pid in cluster.pids),
     }
 
 
@@ -207,7 +197,7 @@ def overload(options, clusters):
     }
     results = Results(options, (
         f"{cluster.title}. A read aggregates {options.partition_rows:,} rows, and a write is a "
-        f"batch of {run.PARTITION_ROWS}. One connection per node.\nThe closed loop has "
+        f"batch of {PARTITION_ROWS}. One connection per node.\nThe closed loop has "
         f"{options.in_flight} requests in flight. The open loop offers {OVERLOAD_FACTOR} times its "
         f"rate with up to {options.max_in_flight:,} per connection,\nand measures for "
         f"{options.seconds} s after a ramp of {OVERLOAD_RAMP_TIMEOUTS} request timeouts. Latency "
@@ -256,13 +246,13 @@ def parse_options():
         name, text = measure.__name__, measure.__doc__
         subparser = group.add_parser(name, help=text, description=text)
         subparser.set_defaults(
-            benchmark=f"scaling-{name}", system="helenus", prepare_only=False,
+            benchmark=f"scaling-{name}", system="helenus", caches_data=False,
             steps=(create_clusters, load, measure),
         )
         add = subparser.add_argument
-        add("--binary", type=Path, metavar="PATH", help="Helenus binary (default: build a release)")
+        add_binary_option(subparser)
         add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of Helenus")
-        for size, default in {"rounds": run.ROUNDS, **sizes}.items():
+        for size, default in {"rounds": ROUNDS, **sizes}.items():
             add(f"--{size.replace('_', '-')}", type=positive, default=default, metavar="N",
                 help="default: %(default)s")
         return subparser
@@ -272,20 +262,17 @@ def parse_options():
             raise ValueError(text)
         return int(text)
 
-    def no_load(_options, _cluster):
-        pass
-
     def one_cluster(options):
         return [create_cluster(options, options.nodes)]
 
     command(
         commands, replication, lambda options: [create_cluster(options, n) for n in (1, 3)],
-        no_load, rows=1_000_000, seconds=15,
+        None, rows=1_000_000, seconds=15,
     )
     command(
         commands, connections, one_cluster, load_time_series,
-        rows=1_000_000, seconds=5, in_flight=run.IN_FLIGHT,
-    ).set_defaults(nodes=1, partition_rows=run.PARTITION_ROWS)
+        rows=1_000_000, seconds=5, in_flight=IN_FLIGHT,
+    ).set_defaults(nodes=1, partition_rows=PARTITION_ROWS)
     command(
         commands, overload, one_cluster, load_time_series, rows=1_000_000, partition_rows=1000,
         seconds=4, in_flight=256, max_in_flight=saturate.STREAMS,
@@ -294,16 +281,16 @@ def parse_options():
     phases = commands.add_parser("capacity", help=capacity.__doc__.splitlines()[0])
     phases = phases.add_subparsers(required=True)
     sizes = {"memory_mib": 1024, "seconds": 5}
-    command(phases, capacity.load, capacity.create_clusters, no_load, **sizes).add_argument(
+    command(phases, capacity.load, capacity.create_clusters, None, **sizes).add_argument(
         "--gigabytes", type=float, nargs="+", default=[0.1, 1, 10], help="default: %(default)s",
     )
     command(
-        phases, capacity.soak, capacity.create_clusters, no_load, **sizes,
+        phases, capacity.soak, capacity.create_clusters, None, **sizes,
         soak_seconds=900, sample_seconds=10,
     )
     return parser.parse_args()
 
 
-if __name__ == "__main__":
+def main():
     arguments = parse_options()
-    prepared.main(arguments, *arguments.steps)
+    run_benchmark(arguments, *arguments.steps)

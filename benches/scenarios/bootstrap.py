@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Measures a fourth node joining three at RF 3, for Apache Cassandra and Helenus alternately.
 
-Needs what `run` needs. docs/performance.md describes the method.
+Needs Java 17, Maven and latte. docs/performance.md describes the method.
 """
 
 import datetime
@@ -10,12 +9,13 @@ import os
 import re
 import shutil
 import signal
-import sys
 import time
 
-sys.dont_write_bytecode = True
-import prepared
-from prepared import MIB, NODES, BenchmarkError, query, wait_until
+from harness import report, systems
+from harness.common import MIB, BenchmarkError, alternate, memory_mib, wait_until
+from harness.latte import load_rows
+from harness.pipeline import query, succeeds
+from harness.systems import NODES, option_parser, run_benchmark
 
 # See wide_rows.rn. The values are random, so they do not compress.
 PARTITION_ROWS = 20
@@ -24,7 +24,7 @@ UNITS = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 
 
 def peak_rss_mib(pid):
-    return prepared.memory_mib(pid, "VmHWM")
+    return memory_mib(pid, "VmHWM")
 
 
 def join(cluster, node):
@@ -36,9 +36,9 @@ def join(cluster, node):
     def serves_clients():
         if any(child.poll() for child in cluster.children):
             raise BenchmarkError(f"a node exited: see {cluster.log(node)}")
-        return prepared.succeeds(cluster.address(node), "SELECT key FROM system.local", "ONE")
+        return succeeds(cluster.address(node), "SELECT key FROM system.local", "ONE")
 
-    wait_until("the new node serves clients", serves_clients)
+    wait_until(serves_clients, "the new node to serve clients")
     return pid, {
         "Data per node, MiB": size / MIB,
         "Process start to serving clients, s": time.monotonic() - start,
@@ -56,15 +56,15 @@ def transfer(seconds, received, kept):
     }
 
 
-class Cassandra(prepared.Cassandra):
+class Cassandra(systems.Cassandra):
     def remove_dead_node(self, node):
         """Unlike decommission and removenode, this does not stream."""
         time.sleep(3)  # `assassinate` fails if gossip still delivers the node's last heartbeat.
         self.admin(0, "assassinate", self.address(node))
         cql = f"SELECT count(*) FROM system.peers WHERE peer = '{self.address(node)}'"
-        wait_until("the node is removed", lambda: not any(
+        wait_until(lambda: not any(
             any(query(address, cql, "ONE")[-8:]) for address in self.addresses
-        ))
+        ), "the node to be removed")
 
     def measure(self, round_index, is_last):
         """Reuses the three nodes, which keep their data, so their JVMs stay warm."""
@@ -94,7 +94,7 @@ class Cassandra(prepared.Cassandra):
         }
 
 
-class Helenus(prepared.Helenus):
+class Helenus(systems.Helenus):
     def measure(self, _round_index, _is_last):
         """Starts from the image, because the nodes remove the ranges that they have lost."""
         self.restore()
@@ -123,32 +123,29 @@ class Helenus(prepared.Helenus):
 
 def create_clusters(options):
     rows = options.megabytes * 10**6 // ROW_BYTES
-    clusters = []
-    if options.system != "helenus":
-        clusters.append(Cassandra().configure(options, 100, rows))
-    if options.system != "cassandra":
-        quarter = Helenus("quarter", "Helenus, quarter size", options.binary)
-        clusters.append(Helenus("helenus", "Helenus", options.binary).configure(options, 120, rows))
-        clusters.append(quarter.configure(options, 130, rows // 4))
-    return clusters
+    return [
+        Cassandra(options, 100, rows),
+        Helenus(options, 120, rows),
+        Helenus(options, 130, rows // 4, name="quarter", title="Helenus, quarter size"),
+    ]
 
 
 def load(options, cluster):
-    prepared.load_rows(options, cluster, "write_wide_rows", PARTITION_ROWS)
+    load_rows(options, cluster, "write_wide_rows", PARTITION_ROWS)
 
 
 def measure(options, clusters):
-    results = prepared.Results(options, (
+    results = report.Results(options, (
         f"{options.megabytes:,} MB per node in rows of {ROW_BYTES:,} bytes, {PARTITION_ROWS} per "
         "partition. Both systems have 16 tokens per node and no throttle."
     ))
-    for round_index, cluster in prepared.alternate(clusters, options.rounds):
-        results.add(cluster, cluster.measure(round_index, round_index == options.rounds - 1))
+    for round_index, cluster in alternate(clusters, options.rounds):
+        results.add(cluster.title, cluster.measure(round_index, round_index == options.rounds - 1))
     return results
 
 
-if __name__ == "__main__":
+def main():
     os.environ["CASSANDRA_STREAMING_LOG_LEVEL"] = "DEBUG"
-    parser = prepared.option_parser("bootstrap", __doc__)
+    parser = option_parser("bootstrap", __doc__)
     parser.add_argument("--megabytes", type=int, default=1000, help="data per node (default: 1000)")
-    prepared.main(parser.parse_args(), create_clusters, load, measure)
+    run_benchmark(parser.parse_args(), create_clusters, load, measure)

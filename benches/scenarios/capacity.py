@@ -8,15 +8,17 @@ import json
 import os
 import re
 import signal
-import statistics
 import time
-import types
 from pathlib import Path
 
-import prepared
-from prepared import MIB, BenchmarkError, progress, run
+from harness import report, systems
+from harness.common import (
+    CACHE, MIB, STEP_TIMEOUT_SECONDS, BenchmarkError, memory_mib, progress, repeating,
+)
+from harness.latte import Latte
+from harness.report import format_number, format_rounds, markdown_table
 
-DATA = prepared.CACHE / "capacity"
+DATA = CACHE / "capacity"
 ROWS_FILE = DATA / "rows"
 ROW_BYTES = 215
 BATCH_ROWS, LOAD_STEP_ROWS = 50, 2_000_000
@@ -57,28 +59,25 @@ class MemoryCgroup:
         return int(re.search(r"^oom_kill (\d+)", events, re.M)[1])
 
 
-class LimitedNode(prepared.Helenus):
+class LimitedNode(systems.Helenus):
     # Only the warnings about the loader's batches differ from the default configuration.
-    overrides = [each for each in prepared.Helenus.overrides if each.startswith("guardrails.")]
-    repair_settings, raises_timeouts = [], False
+    tuning = [each for each in systems.Helenus.tuning if each.startswith("guardrails.")]
+    raises_timeouts = False
 
     def __init__(self, options):
-        super().__init__("helenus", "Helenus", options.binary, *options.set)
-        self.configure(options, 210, int(ROWS_FILE.read_text()) if ROWS_FILE.exists() else 0)
-        self.data, self.cgroup = DATA, MemoryCgroup(options.memory_mib * MIB)
-        self.runner = prepared.latte_runner(options, self.rows)
-        self.runner.consistency = "ONE"
-
-    def spawn(self, command, log):
+        rows = int(ROWS_FILE.read_text()) if ROWS_FILE.exists() else 0
+        super().__init__(options, 210, rows, size=1, settings=options.set)
+        self.data = DATA
+        self.cgroup = MemoryCgroup(options.memory_mib * MIB)
+        self.runner = Latte(options.output, rows)
         # The node sizes its caches from the limit, so it joins the cgroup before it starts.
-        join = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', self.cgroup.path / "cgroup.procs"]
-        return super().spawn(join + command, log)
+        self.wrapper = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', self.cgroup.path / "cgroup.procs"]
 
     def prepare(self, _load):
         progress(f"{self.rows:,} rows are in {DATA}; delete it to start again or to free the space")
         self.cgroup.create()
         if not ROWS_FILE.exists():
-            self.start([self.address(0)], self.output, DATA)
+            self.start()
             self.send_signal(signal.SIGCONT)
             ROWS_FILE.write_text("0")
             return
@@ -87,7 +86,6 @@ class LimitedNode(prepared.Helenus):
         for path in filter(Path.is_file, DATA.rglob("*")):
             with path.open("rb") as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        self.addresses = [self.address(0)]
         self.pids = [self.launch(0)]
         self.wait_for_replicas()
 
@@ -99,15 +97,15 @@ class LimitedNode(prepared.Helenus):
             self.cgroup.path.rmdir()
 
     def latte(self, function, duration, first_cycle, **options):
-        self.runner.options.rows = self.rows
-        return self.runner.run_latte(self, function, duration, first_cycle, **options)
+        self.runner.rows = self.rows
+        return self.runner.run(self, function, duration, first_cycle, **options)
 
     def timed(self, function, seconds):
         """Every run uses different keys."""
         return self.latte(function, f"{seconds}s", time.time_ns() // 10**6 % 10**8 * 10**9)
 
     def settle(self):
-        deadline = time.monotonic() + run.STEP_TIMEOUT_SECONDS
+        deadline = time.monotonic() + STEP_TIMEOUT_SECONDS
         while self.state()[PENDING]:
             if time.monotonic() > deadline:
                 raise BenchmarkError("compactions are still pending: run the command again")
@@ -121,7 +119,7 @@ class LimitedNode(prepared.Helenus):
             "SSTables": len([*self.directory(0).glob(self.sstable_pattern)]),
             "SSTables, GB": self.sstable_bytes(0) / 1e9,
             "Data directory, GB": self.file_bytes(0, "**/*") / 1e9,
-            "RSS, MiB": prepared.memory_mib(self.pids[0], "VmRSS"),
+            "RSS, MiB": memory_mib(self.pids[0], "VmRSS"),
             "cgroup usage, MiB": self.cgroup.usage_mib(),
             "OOM kills": self.cgroup.oom_kills(),
             # Not all error responses: latte's driver provokes one whenever it connects.
@@ -165,16 +163,13 @@ def create_clusters(options):
     return [LimitedNode(options)]
 
 
-class Results(prepared.Results):
+class Results(report.Results):
     topology = "one node and latte"
 
     def __init__(self, options, caption):
         limit = f"The memory limit is {options.memory_mib:,} MiB, including the page cache."
         super().__init__(options, " ".join([f"{limit}\n{caption}", *options.set]))
         self.soak_targets, self.soak_table = [], ""
-
-    def add_to(self, column, measurements, once=False):
-        self.add(types.SimpleNamespace(title=column), measurements, once)
 
     def targets(self):
         for column in self.values.get(DISK_READS, {}):
@@ -213,13 +208,13 @@ def load(options, clusters):
         for index in range(options.rounds):
             progress(f"{column}: round {index + 1}/{options.rounds}")
             first = min(index * writes, rows - writes)
-            results.add_to(column, node.measure_reads(options.seconds))
+            results.add(column, node.measure_reads(options.seconds))
             for title, action in (
                 ("Write", lambda: node.latte("write", writes, first)),
                 ("50/50 mix", lambda: node.timed("mix", options.seconds)),
             ):
-                results.add_to(column, node.measure_writes(title, action))
-        results.add_to(column, {"Million rows": rows / 1e6, **node.state()}, once=True)
+                results.add(column, node.measure_writes(title, action))
+        results.add(column, {"Million rows": rows / 1e6, **node.state()}, once=True)
     return results
 
 
@@ -238,11 +233,11 @@ def soak(options, clusters):
 
     def sample():
         samples.append(node.state())
-        progress("; ".join(f"{key}: {run.format_number(n)}" for key, n in samples[-1].items()))
+        progress("; ".join(f"{key}: {format_number(n)}" for key, n in samples[-1].items()))
         with (options.output / "samples.jsonl").open("a") as file:
             print(json.dumps({"seconds": time.monotonic() - start, **samples[-1]}), file=file)
 
-    with run.repeating(options.sample_seconds, sample):
+    with repeating(options.sample_seconds, sample):
         for elapsed in range(0, options.soak_seconds, SOAK_STEP_SECONDS):
             seconds = min(SOAK_STEP_SECONDS, options.soak_seconds - elapsed)
             rates.append(node.timed("mix", seconds)["rate"])
@@ -251,11 +246,10 @@ def soak(options, clusters):
     thirds = [samples[len(samples) * n // 3:len(samples) * (n + 1) // 3] for n in range(3)]
     peaks = {key: [max(each[key] for each in third) for third in thirds] for key in samples[0]}
     rows = [["Peak during the mix", "First third", "Second third", "Last third"]]
-    rows += [[key, *map(run.format_number, values)] for key, values in peaks.items()]
-    median, low, high = (run.format_number(pick(rates)) for pick in (statistics.median, min, max))
+    rows += [[key, *map(format_number, values)] for key, values in peaks.items()]
     results.soak_table = (
-        f"\nThe mix ran at {median} ({low}–{high}) requests/s, by minute.\n\n"
-        f"{run.markdown_table(rows)}"
+        f"\nThe mix ran at {format_rounds(rates, len(rates))} requests/s, by minute.\n\n"
+        f"{markdown_table(rows)}"
     )
     # A backlog that grows steadily from zero triples between the first and the last third.
     results.soak_targets = [
@@ -264,5 +258,5 @@ def soak(options, clusters):
         ("OOM kills", node.cgroup.oom_kills(), 1, "at most", 0),
     ]
     for _ in range(options.rounds):
-        results.add_to("after the mix", node.measure_reads(options.seconds))
+        results.add("after the mix", node.measure_reads(options.seconds))
     return results

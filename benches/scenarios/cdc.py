@@ -1,8 +1,6 @@
-#!/usr/bin/env python3
 """Measures the server CPU that CDC adds to a write, and the delay from a write to Kafka.
 
-Usage: benches/cdc BINARY [--rounds N] [--scale FACTOR]. Takes under four minutes and needs Linux, an
-idle machine with two cores or more, Java 17 and Maven.
+Takes under four minutes and needs an idle machine with two cores or more, Java 17 and Maven.
 
 The CPU time of a write includes publishing, a flush of all tables and the compactions that follow,
 but no consumer. The delay runs from the write's timestamp to the broker's LogAppendTime.
@@ -11,50 +9,35 @@ but no consumer. The delay runs from the write's timestamp to the broker's LogAp
 import argparse
 import contextlib
 import functools
-import importlib.machinery
 import json
-import os
 import re
-import signal
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
-import types
 from pathlib import Path
 
-# benches/copy.py would hide the standard module.
-del sys.path[0]
+import launcher
+from harness import paired
+from harness.common import (
+    ROOT, add_binary_option, build_helenus, process_cpu_seconds, use_client_packages,
+)
 
-ROOT = Path(__file__).resolve().parent.parent
-KAFKA, BROKER = ROOT / "tests/tools/kafka", "127.0.63.19"
+KAFKA = ROOT / "tests/tools/kafka"
 TABLE = "helenus_bench.rows_5"
 PARTITIONS = 3
 RATE = 5_000
 WARM_UP_SECONDS, DELAY_SECONDS = 5, 30
 
-harness = types.ModuleType("security")
-importlib.machinery.SourceFileLoader("security", str(ROOT / "benches/security")).exec_module(harness)
+# Polling costs the nodes CPU time.
+wait_for = functools.partial(launcher.wait_for, interval=0.2)
 
 
-def wait_for(condition, description):
-    deadline = time.monotonic() + 120
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit(f"timed out waiting for {description}")
-        time.sleep(0.2)
-
-
-class Cluster(harness.Cluster):
+class Cluster(paired.Cluster):
     def __init__(self, *arguments, cdc, **options):
         super().__init__(*arguments, **options)
         self.cdc = cdc
         self.shell(f"ALTER TABLE {TABLE} WITH cdc = {cdc}")
-
-    def shell(self, statement):
-        command = [self.binary, "shell", self.addresses[0], "-e", statement]
-        return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
     def published_rows(self):
         output = self.shell(f"SELECT JSON sum(end_offset) AS n FROM {TABLE}_cdc_streams WHERE bucket = 0")
@@ -63,7 +46,7 @@ class Cluster(harness.Cluster):
     def is_idle(self):
         before = self.cpu_seconds()
         time.sleep(0.25)
-        return self.cpu_seconds() - before < 0.01 * len(self.processes)
+        return self.cpu_seconds() - before < 0.01 * len(self.members)
 
     def write(self, *options):
         return self.bench("write", *options)["requests"]
@@ -75,10 +58,9 @@ class Cluster(harness.Cluster):
         if self.cdc:
             wait_for(lambda: self.published_rows() >= requests, "the publishers")
         # The other replicas keep a change for about a second, in case the first fails to publish it.
-        time.sleep(1.5 if len(self.processes) > 1 else 0)
-        for address in self.addresses:
-            flush = [self.binary, "flush", "--data-dir", self.directory / address]
-            subprocess.run(flush, check=True, capture_output=True)
+        time.sleep(1.5 if len(self.members) > 1 else 0)
+        for member in self.members:
+            member.command("flush")
         wait_for(self.is_idle, "the compactions")
         cost = (self.cpu_seconds() - before) / requests * 1e6
         return cost, self.published_rows() / requests if self.cdc else 0
@@ -104,26 +86,25 @@ def compare(title, start, nodes, sync, requests, rounds):
 def measure_delay(start, stack, directory, scale):
     from kafka import KafkaConsumer, TopicPartition
 
+    subnet = launcher.Subnet()
+    broker = subnet.address(1)
     properties = ["log.message.timestamp.type=LogAppendTime", f"num.partitions={PARTITIONS}"]
-    subprocess.run([KAFKA, "start", directory / "kafka", BROKER, *properties], check=True)
+    subprocess.run([KAFKA, "start", directory / "kafka", broker, *properties], check=True)
     stack.callback(subprocess.run, [KAFKA, "kill", directory / "kafka"])
     cluster = start(stack, cdc=True, nodes=3, pin=False, settings=["commit_log.sync=group"])
     source = [TABLE, "--host", ",".join(cluster.addresses)]
     log = directory / "bridge.log"
-    command = [cluster.binary, "cdc", "kafka", *source, "--brokers", f"{BROKER}:9092"]
+    command = [cluster.binary, "cdc", "kafka", *source, "--brokers", f"{broker}:9092"]
     bridge = subprocess.Popen(command, stderr=log.open("w"))
     stack.callback(bridge.wait)
     stack.callback(bridge.kill)
     wait_for(lambda: "connected to Kafka" in log.read_text(), "the bridge")
 
-    def bridge_cpu_seconds():
-        return time.clock_gettime(~bridge.pid << 3 | 2)
-
     def load(seconds):
         return cluster.write(f"--rate={RATE}", f"--duration={max(1, round(seconds * scale))}s")
 
     load(WARM_UP_SECONDS)
-    started_at, cpu_before = time.time(), bridge_cpu_seconds()
+    started_at, cpu_before = time.time(), process_cpu_seconds(bridge.pid)
     writes = load(DELAY_SECONDS)
     rate = writes / (time.time() - started_at)
 
@@ -133,8 +114,8 @@ def measure_delay(start, stack, directory, scale):
 
     # Reading the topic only now keeps this process from competing for the CPU.
     wait_for(is_drained, "the bridge to catch up")
-    cpu = (bridge_cpu_seconds() - cpu_before) / writes * 1e6
-    consumer = KafkaConsumer(bootstrap_servers=f"{BROKER}:9092", auto_offset_reset="earliest", check_crcs=False)
+    cpu = (process_cpu_seconds(bridge.pid) - cpu_before) / writes * 1e6
+    consumer = KafkaConsumer(bootstrap_servers=f"{broker}:9092", auto_offset_reset="earliest", check_crcs=False)
     stack.callback(consumer.close)
     consumer.assign([TopicPartition(TABLE, index) for index in range(PARTITIONS)])
     delays = {}
@@ -156,20 +137,14 @@ def measure_delay(start, stack, directory, scale):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("binary", type=Path, help="a release build of helenus")
+    add_binary_option(parser)
     parser.add_argument("--rounds", type=int, default=5, help="0 measures only the delay")
     parser.add_argument("--scale", type=float, default=1, help="multiplies the number of writes")
     arguments = parser.parse_args()
-    # Run in the tests' virtual environment, which has kafka-python.
-    setup = [ROOT / "tests/clients/environment", "clients-venv", ROOT / "tests/clients/requirements.txt"]
-    environment = subprocess.run(setup, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
-    if sys.prefix != environment:
-        os.execv(f"{environment}/bin/python", [f"{environment}/bin/python", *sys.argv])
-    # Terminate the nodes too.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    use_client_packages()
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         directory, scale = Path(directory), arguments.scale
-        start = functools.partial(Cluster, arguments.binary.resolve(strict=True), directory)
+        start = functools.partial(Cluster, binary=arguments.binary or build_helenus())
         if arguments.rounds:
             print("| Writes | µs CPU | With CDC | Overhead (range) | Log rows per write |")
             print("| --- | --- | --- | --- | --- |")
@@ -177,7 +152,3 @@ def main():
             compare("One node, periodic sync", start, 1, "periodic", int(200_000 * scale), arguments.rounds)
             compare("Three nodes, QUORUM", start, 3, "group", int(80_000 * scale), arguments.rounds)
         measure_delay(start, stack, directory, scale)
-
-
-if __name__ == "__main__":
-    main()

@@ -12,18 +12,50 @@ import socket
 import struct
 import time
 
-from prepared import BenchmarkError, run
+from harness.common import REQUEST_TIMEOUT_SECONDS, BenchmarkError
+from launcher import CQL_PORT
 
 HEADER = struct.Struct(">BBhBi")
 INT = struct.Struct(">i")
 ERROR, STARTUP, PREPARE, EXECUTE = 0x00, 0x01, 0x09, 0x0A
 VALUES, SKIP_METADATA, SERIAL_CONSISTENCY = 0x01, 0x02, 0x10
+CONSISTENCY_CODES = {"ONE": 1, "QUORUM": 4, "ALL": 5, "SERIAL": 8}
 # Any other error fails the run.
 TRANSIENT_ERRORS = {
     0x1000: "Unavailable", 0x1001: "Overloaded", 0x1100: "WriteTimeout", 0x1200: "ReadTimeout",
     0x1300: "ReadFailure", 0x1500: "WriteFailure", 0x1700: "CasWriteUnknown",
 }
 Stats = collections.namedtuple("Stats", "seconds client_cpu_seconds latencies errors")
+
+
+def query(address, cql, consistency):
+    """Executes `cql` over protocol v4 and returns the RESULT body, without column metadata.
+
+    latte cannot do this: it neither exposes result values nor fails on a rejected statement.
+    """
+    skip_metadata_and_page_size = 0x06
+    options = struct.pack(">HBi", CONSISTENCY_CODES[consistency], skip_metadata_and_page_size, 5000)
+    startup = (0x01, b"\0\x01\0\x0bCQL_VERSION\0\x053.0.0")
+    request = (0x07, struct.pack(">i", len(cql)) + cql.encode() + options)
+    connection = socket.create_connection((address, CQL_PORT), REQUEST_TIMEOUT_SECONDS)
+    with connection, connection.makefile("rb") as reader:
+        for opcode, body in (startup, request):
+            connection.sendall(struct.pack(">BBhBi", 4, 0, 0, opcode, len(body)) + body)
+            header = reader.read(9)
+            if len(header) < 9:
+                raise BenchmarkError(f"{address} closed the connection during `{cql}`")
+            response_opcode, length = struct.unpack(">4xBi", header)
+            response = reader.read(length)
+            if response_opcode == 0x00:
+                raise BenchmarkError(f"{address} rejected `{cql}`: {response!r}")
+    return response
+
+
+def succeeds(address, cql, consistency):
+    try:
+        return bool(query(address, cql, consistency))
+    except (OSError, BenchmarkError):
+        return False
 
 
 def value(blob):
@@ -53,7 +85,7 @@ def first_column(result):
 class Connection:
     def __init__(self, address):
         self.address, self.input, self.output = address, b"", []
-        self.socket = socket.create_connection((address, run.CQL_PORT))
+        self.socket = socket.create_connection((address, CQL_PORT))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def flush(self):
@@ -110,7 +142,7 @@ class Session(contextlib.AbstractContextManager):
         statement_id = result[4:6 + int.from_bytes(result[4:6], "big")]
         # As in the drivers, because the columns that a conditional statement returns vary.
         flags = VALUES | SERIAL_CONSISTENCY | (0 if " IF " in cql else SKIP_METADATA)
-        codes = run.CONSISTENCY_CODES
+        codes = CONSISTENCY_CODES
         prefix = statement_id + struct.pack(">HBH", codes[consistency], flags, cql.count("?"))
         suffix = struct.pack(">H", codes["SERIAL"])
         return lambda *values: b"".join((prefix, *values, suffix))
@@ -137,7 +169,7 @@ class Session(contextlib.AbstractContextManager):
         while sent_at:
             for connection in self.connections:
                 connection.flush()
-            events = poll.poll(run.REQUEST_TIMEOUT_SECONDS * 1000)
+            events = poll.poll(REQUEST_TIMEOUT_SECONDS * 1000)
             if not events:
                 raise BenchmarkError(f"{len(sent_at)} requests received no response")
             for descriptor, _ in events:

@@ -10,8 +10,8 @@ import random
 import select
 import time
 
-from pipeline import ERROR, EXECUTE, HEADER, INT, TRANSIENT_ERRORS
-from prepared import BenchmarkError
+from harness.common import BenchmarkError
+from harness.pipeline import ERROR, EXECUTE, HEADER, INT, TRANSIENT_ERRORS
 
 STREAMS = 1 << 15
 Stats = collections.namedtuple("Stats", "counts latencies client_cores server_cores")

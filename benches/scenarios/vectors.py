@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares vector search on one node of Helenus and of Apache Cassandra.
 
 A build loads an empty, indexed table and flushes it, and lasts until the node is idle. It runs
@@ -12,14 +11,14 @@ import itertools
 import json
 import statistics
 import subprocess
-import sys
 import time
 
-sys.dont_write_bytecode = True
-import indexed
-import prepared
-from pipeline import first_column, int_value, value
-from prepared import BenchmarkError, progress, query, run
+from harness import indexed
+from harness.common import (
+    CACHE, WORKLOAD_DIR, BenchmarkError, alternate, progress, virtual_environment,
+)
+from harness.pipeline import first_column, int_value, query, value
+from harness.systems import run_benchmark
 
 DIMENSIONS, LIMIT, IN_FLIGHT = 384, 10, 16
 SCHEMA = [
@@ -52,12 +51,11 @@ def read_vectors(path):
 
 class DataSet:
     def __init__(self, rows):
-        directory = prepared.CACHE / f"embeddings-{rows}"
+        directory = CACHE / f"embeddings-{rows}"
         if not (directory / "neighbors.json").exists():
             progress(f"computing embeddings into {directory}")
-            tool, script = run.ROOT / "tests/clients/environment", run.HERE / "embeddings.py"
-            command = [tool, "vectors-venv", run.HERE / "requirements.txt"]
-            venv = subprocess.check_output(command, text=True).strip()
+            script = WORKLOAD_DIR / "embeddings/embeddings.py"
+            venv = virtual_environment("vectors-venv", script.with_name("requirements.txt"))
             subprocess.check_call([f"{venv}/bin/python", script, directory, str(rows)])
         self.base = read_vectors(directory / "base.f32")
         self.queries = read_vectors(directory / "queries.f32")
@@ -114,19 +112,19 @@ def measure(options, clusters):
     indexed.warm_up(options, clusters, "Build", data.build)
     for cluster in clusters:
         with cluster.running():
-            results.add(cluster, data.build(cluster), once=True)
+            results.add(cluster.title, data.build(cluster), once=True)
     for title in FILTERS:
         indexed.warm_up(options, clusters, title, functools.partial(data.search, title, {}))
-        for _, cluster in prepared.alternate(clusters, options.rounds):
+        for _, cluster in alternate(clusters, options.rounds):
             recalls = {}
             action = functools.partial(data.search, title, recalls, cluster, options.seconds)
-            results.add(cluster, indexed.measure(cluster, title, action))
-            results.add(cluster, {f"{title}, {RECALL}": statistics.mean(recalls.values())})
+            results.add(cluster.title, indexed.measure(cluster, title, action))
+            results.add(cluster.title, {f"{title}, {RECALL}": statistics.mean(recalls.values())})
     for cluster in clusters:
         results.add_footprint(cluster)
     return results
 
 
-if __name__ == "__main__":
+def main():
     arguments = indexed.parse_options("vectors", __doc__, rows=50_000, min_rows=100 * LIMIT)
-    prepared.main(arguments, indexed.create_clusters, lambda _options, _cluster: None, measure)
+    run_benchmark(arguments, indexed.create_clusters, None, measure)

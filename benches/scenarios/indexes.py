@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares two storage-attached indexes on one node of Helenus and of Apache Cassandra.
 
 The write rounds load the table, and each ends with a flush. Their CPU time includes flushes and
@@ -8,13 +7,11 @@ Maven.
 
 import functools
 import random
-import sys
 
-sys.dont_write_bytecode = True
-import indexed
-import prepared
-from pipeline import first_column, int_value, value
-from prepared import BenchmarkError, query, run
+from harness import indexed
+from harness.common import IN_FLIGHT, BenchmarkError, alternate
+from harness.pipeline import first_column, int_value, query, value
+from harness.systems import run_benchmark
 
 SCHEMA = [
     "CREATE TABLE bench.orders (id int PRIMARY KEY, account text, created timestamp, details blob)",
@@ -53,7 +50,7 @@ def write(cluster, positions):
         int_value(row) + account(row) + created(row) + value(random.randbytes(DETAILS_BYTES))
         for row in (position * PRIME % cluster.rows for position in positions)
     )
-    return indexed.insert_and_flush(cluster, INSERT, rows, run.IN_FLIGHT)
+    return indexed.insert_and_flush(cluster, INSERT, rows, IN_FLIGHT)
 
 
 def warm_up_writes(cluster, seconds):
@@ -72,7 +69,7 @@ def search(title, cluster, seconds, seed=-1):
             if result and sorted(first_column(result)) != [*range(first, first + matches)]:
                 raise BenchmarkError(f"{title} from row {first} returned {first_column(result)}")
 
-    return indexed.execute(cluster, SELECT + condition, client, run.IN_FLIGHT)
+    return indexed.execute(cluster, SELECT + condition, client, IN_FLIGHT)
 
 
 class Results(indexed.Results):
@@ -90,23 +87,23 @@ def create_schema(_options, cluster):
 
 def measure(options, clusters):
     results = Results(options, (
-        f"{options.rows:,} rows with a text index and a timestamp index, {run.IN_FLIGHT} requests "
+        f"{options.rows:,} rows with a text index and a timestamp index, {IN_FLIGHT} requests "
         f"in flight, {options.seconds:g} s per round of queries."
     ))
     indexed.warm_up(options, clusters, WRITE, warm_up_writes)
-    for index, cluster in prepared.alternate(clusters, options.rounds):
+    for index, cluster in alternate(clusters, options.rounds):
         positions = range(index, options.rows, options.rounds)
-        results.add(cluster, indexed.measure(cluster, WRITE, lambda: write(cluster, positions)))
+        results.add(cluster.title, indexed.measure(cluster, WRITE, lambda: write(cluster, positions)))
     for title in QUERIES:
         indexed.warm_up(options, clusters, title, functools.partial(search, title))
-        for index, cluster in prepared.alternate(clusters, options.rounds):
+        for index, cluster in alternate(clusters, options.rounds):
             action = functools.partial(search, title, cluster, options.seconds, seed=index)
-            results.add(cluster, indexed.measure(cluster, title, action))
+            results.add(cluster.title, indexed.measure(cluster, title, action))
     for cluster in clusters:
         results.add_footprint(cluster)
     return results
 
 
-if __name__ == "__main__":
+def main():
     arguments = indexed.parse_options("indexes", __doc__, rows=3_000_000, min_rows=RANGE_ROWS)
-    prepared.main(arguments, indexed.create_clusters, create_schema, measure)
+    run_benchmark(arguments, indexed.create_clusters, create_schema, measure)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures whole-table aggregates on one node, and their effect on the latency of point reads.
 
 Alternates Helenus and Apache Cassandra, and checks every result against the loaded rows. Needs
@@ -10,14 +9,14 @@ import contextlib
 import itertools
 import json
 import random
-import sys
 import time
 from pathlib import Path
 
-sys.dont_write_bytecode = True
-import prepared
-from pipeline import Session, int_value, value
-from prepared import BenchmarkError, progress, query, run
+from harness import report, systems
+from harness.common import BenchmarkError, alternate, progress, repeating
+from harness.latte import Latte
+from harness.pipeline import Session, int_value, query, value
+from harness.systems import option_parser, run_benchmark
 
 TABLE = (
     "CREATE TABLE bench.events (id bigint, at timestamp, status int, latency bigint, region text, "
@@ -40,26 +39,13 @@ STATUSES = [200] * 8 + [404, 500]
 REGIONS = [b"us-east", b"us-west", b"eu-central", b"ap-south"]
 
 
-class OneNode(prepared.EmptyCluster):
-    nodes = 1
-
-    def address(self, node):
-        return f"127.0.62.{self.first_host + node}"
-
-
-class Cassandra(OneNode, prepared.Cassandra):
-    pass
-
-
-class Helenus(OneNode, prepared.Helenus):
-    pass
-
-
-class KeptHelenus(Helenus):
+class KeptHelenus(systems.Helenus):
     """Loads its data directory only once, and leaves it in place."""
 
     def prepare(self, load):
-        marker, shape = self.data / "loaded.json", [self.rows, self.partition_rows]
+        self.data = self.options.data_dir.resolve()
+        marker = self.data / "loaded.json"
+        shape = [self.rows, self.options.partition_rows]
         if not marker.exists():
             super().prepare(load)
             marker.write_text(json.dumps({"shape": shape, "expected": self.expected}))
@@ -68,7 +54,7 @@ class KeptHelenus(Helenus):
         if loaded["shape"] != shape:
             options = "--rows {} --partition-rows {}".format(*loaded["shape"])
             raise BenchmarkError(f"{self.data} was loaded with {options}")
-        self.expected, self.addresses = loaded["expected"], [self.address(0)]
+        self.expected = loaded["expected"]
         self.pids = [self.launch(0)]
 
     def discard(self):
@@ -76,16 +62,11 @@ class KeptHelenus(Helenus):
 
 
 def create_clusters(options):
-    clusters = []
-    if options.system != "helenus":
-        clusters.append(Cassandra().configure(options, 1, options.rows))
-    if options.system != "cassandra":
-        kind = KeptHelenus if options.data_dir else Helenus
-        helenus = kind("helenus", "Helenus", options.binary, *options.set)
-        clusters.append(helenus.configure(options, 2, options.rows))
-        helenus.data = options.data_dir.resolve() if options.data_dir else helenus.data
-        helenus.partition_rows = options.partition_rows
-    return clusters
+    helenus = KeptHelenus if options.data_dir else systems.Helenus
+    return [
+        systems.Cassandra(options, 190, options.rows, size=1),
+        helenus(options, 191, options.rows, size=1, settings=options.set),
+    ]
 
 
 def load(options, cluster):
@@ -137,7 +118,7 @@ def aggregate(cluster, name):
     return seconds
 
 
-class Results(prepared.Results):
+class Results(report.Results):
     topology = "one node and the client"
 
     def targets(self):
@@ -154,14 +135,12 @@ def measure(options, clusters):
         f"tenth of them. Point reads arrive at {options.rate:,}/s for {options.seconds} s,\n"
         f"alone or while {options.scans} client(s) repeat the filtered sum."
     ))
-    runner = prepared.latte_runner(options, options.rows)
-    runner.consistency = "ONE"
-    runner.options.partitions = options.rows // options.partition_rows
+    latte = Latte(options.output, options.rows, options.rows // options.partition_rows)
     first_cycles = itertools.count(step=10**9)
 
     def read(cluster, seconds, *arguments):
         cycles = f"{seconds}s", next(first_cycles)
-        return runner.run_latte(cluster, "read_event", *cycles, *arguments)
+        return latte.run(cluster, "read_event", *cycles, *arguments)
 
     def read_alone(cluster):
         result = read(cluster, options.seconds, "--rate", options.rate)
@@ -172,7 +151,7 @@ def measure(options, clusters):
         with contextlib.ExitStack() as scans:
             for _ in range(options.scans):
                 scans.enter_context(
-                    run.repeating(0, lambda: durations.append(aggregate(cluster, SUM)))
+                    repeating(0, lambda: durations.append(aggregate(cluster, SUM)))
                 )
             result = read(cluster, options.seconds, "--rate", options.rate)
         return {
@@ -187,23 +166,23 @@ def measure(options, clusters):
             for name in QUERIES:
                 aggregate(cluster, name)
             read(cluster, min(cluster.warm_up_seconds("read"), 3 * options.seconds))
-    for index, cluster in prepared.alternate(clusters, options.rounds):
+    for index, cluster in alternate(clusters, options.rounds):
         with cluster.running():
             for name in QUERIES:
                 cpu_before = cluster.cpu_seconds()
                 seconds = aggregate(cluster, name)
                 cpu_seconds = cluster.cpu_seconds() - cpu_before
-                results.add(cluster, {
+                results.add(cluster.title, {
                     RATE.format(name): options.rows / seconds / 1e6,
                     f"{name}, ns CPU per row": cpu_seconds / options.rows * 1e9,
                 })
             for workload in [read_alone, read_during_scan][::-1 if index % 2 else 1]:
-                results.add(cluster, workload(cluster))
+                results.add(cluster.title, workload(cluster))
     return results
 
 
 def parse_options():
-    parser = prepared.option_parser("aggregates", __doc__, caches_data=False)
+    parser = option_parser("aggregates", __doc__, caches_data=False)
     add = parser.add_argument
     add("--data-dir", type=Path, metavar="DIR",
         help="run Helenus alone on this directory, which is loaded on first use and kept")
@@ -226,5 +205,5 @@ def parse_options():
     return options
 
 
-if __name__ == "__main__":
-    prepared.main(parse_options(), create_clusters, load, measure)
+def main():
+    run_benchmark(parse_options(), create_clusters, load, measure)

@@ -2,31 +2,30 @@
 
 import time
 
-import prepared
-from pipeline import Session
-from prepared import MIB, BenchmarkError, progress, run
+from harness import report, systems
+from harness.common import MIB, BenchmarkError, progress
+from harness.pipeline import Session
+from harness.systems import option_parser
 
 CPU, RATE = "µs CPU", "requests/s"
 INDEX_SIZE, TOTAL_SIZE = "Index files, MiB", "Index files and SSTables, MiB"
 
 
-class Cassandra(prepared.EmptyCluster, prepared.Cassandra):
-    nodes = 1
+class Cassandra(systems.Cassandra):
     index_pattern = "data/bench/*/*-SAI+*.db"
 
     def total_bytes(self):
         return self.sstable_bytes(0)
 
 
-class Helenus(prepared.EmptyCluster, prepared.Helenus):
-    nodes = 1
+class Helenus(systems.Helenus):
     index_pattern = "engine/tables/*/index/*"
 
     def total_bytes(self):
         return self.sstable_bytes(0) + self.file_bytes(0, self.index_pattern)
 
 
-class Results(prepared.Results):
+class Results(report.Results):
     topology = "one node and the client"
 
     def __init__(self, options, caption):
@@ -43,7 +42,7 @@ class Results(prepared.Results):
         index_bytes = cluster.file_bytes(0, cluster.index_pattern)
         if not index_bytes:
             raise BenchmarkError(f"{cluster.title} has no files {cluster.index_pattern}")
-        self.add(cluster, once=True, measurements={
+        self.add(cluster.title, once=True, measurements={
             INDEX_SIZE: index_bytes / MIB,
             TOTAL_SIZE: cluster.total_bytes() / MIB,
             "Peak RSS, MiB": cluster.peak_rss_mib,
@@ -100,17 +99,14 @@ def warm_up(options, clusters, title, action):
 
 
 def create_clusters(options):
-    clusters = []
-    if options.system != "helenus":
-        clusters.append(Cassandra().configure(options, 180, options.rows))
-    if options.system != "cassandra":
-        helenus = Helenus("helenus", "Helenus", options.binary, *options.set)
-        clusters.append(helenus.configure(options, 181, options.rows))
-    return clusters
+    return [
+        Cassandra(options, 180, options.rows, size=1),
+        Helenus(options, 181, options.rows, size=1, settings=options.set),
+    ]
 
 
 def parse_options(benchmark, description, rows, min_rows):
-    parser = prepared.option_parser(benchmark, description, caches_data=False)
+    parser = option_parser(benchmark, description, caches_data=False)
     add = parser.add_argument
     add("--rows", type=int, default=rows, help="default: %(default)s")
     add("--seconds", type=float, default=5, help="per round of queries (default: %(default)s)")

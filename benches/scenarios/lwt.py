@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures lightweight transactions on three nodes at RF 3.
 
 `speed` alternates Helenus and Apache Cassandra with Paxos v2, and takes under 12 minutes on 2
@@ -11,13 +10,13 @@ import concurrent.futures
 import itertools
 import math
 import random
-import sys
 import time
 
-sys.dont_write_bytecode = True
-import prepared
-from pipeline import Session, is_applied, value
-from prepared import MIB, NODES, BenchmarkError, progress, query, run
+from harness import report, systems
+from harness.common import IN_FLIGHT, MIB, BenchmarkError, alternate, memory_mib, progress
+from harness.pipeline import Session, is_applied, query, value
+from harness.report import format_number, markdown_table
+from harness.systems import NODES, option_parser, run_benchmark
 
 # The row of key_value.rn. Conditions test column `a`, which only `increment` changes.
 KEY_BYTES, VALUE_BYTES = 10, 34
@@ -31,9 +30,9 @@ MAX_ATTEMPTS = 20
 # Name: title, clients, and Cassandra's warm-up in rounds. Three JVMs on 2 cores need minutes to
 # compile the Paxos code. The later workloads mostly reuse it, and loading warms up plain writes.
 WORKLOADS = {
-    "write": ("Plain write", run.IN_FLIGHT, 1),
-    "update": ("Uncontended update", run.IN_FLIGHT, 28),
-    "read": ("SERIAL read", run.IN_FLIGHT, 3),
+    "write": ("Plain write", IN_FLIGHT, 1),
+    "update": ("Uncontended update", IN_FLIGHT, 28),
+    "read": ("SERIAL read", IN_FLIGHT, 3),
     "contended": ("One partition, true condition", CONTENDERS, 1),
     "increment": ("One partition, increments", CONTENDERS, 1),
 }
@@ -88,7 +87,7 @@ class Load(Session):
 
     def own_rows(self, client):
         """Yields random rows that no other client uses, until the deadline."""
-        rows = range(client, self.cluster.rows, run.IN_FLIGHT)
+        rows = range(client, self.cluster.rows, IN_FLIGHT)
         while time.monotonic() < self.deadline:
             yield random.choice(rows)
 
@@ -165,7 +164,7 @@ class Load(Session):
             for index in indexes:
                 yield from retry(update(row(index)))
 
-        self.run([client() for _ in range(run.IN_FLIGHT)])
+        self.run([client() for _ in range(IN_FLIGHT)])
 
     def insert_rows(self, indexes):
         insert, indexes = self.prepare(INSERT, "QUORUM"), iter(indexes)
@@ -176,15 +175,15 @@ class Load(Session):
                 if not is_applied(result) and not is_repeated:
                     raise BenchmarkError(f"a new key was not inserted: {result!r}")
 
-        return self.run([client() for _ in range(run.IN_FLIGHT)])
+        return self.run([client() for _ in range(IN_FLIGHT)])
 
 
-class Cassandra(prepared.EmptyCluster, prepared.Cassandra):
+class Cassandra(systems.Cassandra):
     # Both systems keep their default timeouts, which decide errors in contention.
     raises_timeouts = False
     paxos_settings = {"paxos_variant": "v2", "paxos_state_purging": "repaired"}
     # The nodes are empty, so joining without streaming only saves time.
-    settings = ["auto_bootstrap: false", *map(": ".join, paxos_settings.items())]
+    tuning = ["auto_bootstrap: false", *map(": ".join, paxos_settings.items())]
 
     def verify_settings(self):
         for address, (name, expected) in itertools.product(
@@ -198,9 +197,9 @@ class Cassandra(prepared.EmptyCluster, prepared.Cassandra):
         return WORKLOADS[workload][2]
 
 
-class Helenus(prepared.EmptyCluster, prepared.Helenus):
+class Helenus(systems.Helenus):
     raises_timeouts = False
-    overrides = repair_settings = []
+    tuning = []
 
     def verify_settings(self):
         cql = "SELECT value FROM system_views.settings WHERE name = 'commit_log.sync'"
@@ -219,7 +218,7 @@ class Helenus(prepared.EmptyCluster, prepared.Helenus):
             DISK: metrics["helenus_paxos_state_disk_bytes"] / 1024,
             DIRECTORY: self.file_bytes(node, f"{PAXOS_DIRECTORY}/*") / 1024,
             "All memtables, MiB": metrics["helenus_engine_memtable_bytes"] / MIB,
-            "RSS, MiB": prepared.memory_mib(self.pids[node], "VmRSS"),
+            "RSS, MiB": memory_mib(self.pids[node], "VmRSS"),
         }
 
 
@@ -253,7 +252,7 @@ def run_round(cluster, workload, seconds):
     return {label(workload, name): number for name, number in measurements.items()}
 
 
-class SpeedResults(prepared.Results):
+class SpeedResults(report.Results):
     def targets(self):
         for workload, measurement, system, reference, relation, bound in TARGETS:
             dividend = self.median("Helenus", label(workload, measurement))
@@ -265,7 +264,7 @@ class SpeedResults(prepared.Results):
 
 def measure_speed(options, clusters):
     results = SpeedResults(options, (
-        f"{options.rows:,} key-value rows, {options.seconds:g} s per round. {run.IN_FLIGHT} "
+        f"{options.rows:,} key-value rows, {options.seconds:g} s per round. {IN_FLIGHT} "
         f"clients, or {CONTENDERS} on one partition. Commits at QUORUM."
     ))
     for workload in options.workloads:
@@ -274,9 +273,9 @@ def measure_speed(options, clusters):
             with cluster.running(), Load(cluster) as load:
                 for _ in range(options.warm_up * cluster.warm_up_rounds(workload)):
                     seconds = load.run_workload(workload, options.seconds).seconds
-                    progress(f"  {RATE}: {run.format_number(load.successes / seconds)}")
-        for _, cluster in prepared.alternate(clusters, options.rounds):
-            results.add(cluster, run_round(cluster, workload, options.seconds))
+                    progress(f"  {RATE}: {format_number(load.successes / seconds)}")
+        for _, cluster in alternate(clusters, options.rounds):
+            results.add(cluster.title, run_round(cluster, workload, options.seconds))
     return results
 
 
@@ -341,7 +340,7 @@ class StateResults:
         return (
             f"{time.strftime('%Y-%m-%d')}, RF 3, one value per node. Each pass runs "
             f"{self.options.transactions:,} `INSERT … IF NOT EXISTS` on new keys.\n\n"
-            + prepared.markdown_table(rows)
+            + markdown_table(rows)
         )
 
 
@@ -364,13 +363,10 @@ def measure_state(options, clusters):
 
 
 def create_clusters(options):
-    clusters = []
-    if options.system != "helenus":
-        clusters.append(Cassandra().configure(options, 160, options.rows))
-    if options.system != "cassandra":
-        helenus = Helenus("helenus", "Helenus", options.binary)
-        clusters.append(helenus.configure(options, 170, options.rows))
-    return clusters
+    return [
+        Cassandra(options, 160, options.rows),
+        Helenus(options, 170, options.rows),
+    ]
 
 
 def load_rows(options, cluster):
@@ -381,8 +377,8 @@ def load_rows(options, cluster):
             load.load_rows()
 
 
-if __name__ == "__main__":
-    parser = prepared.option_parser("lwt", __doc__, caches_data=False)
+def main():
+    parser = option_parser("lwt", __doc__, caches_data=False)
     add = parser.add_argument
     add("mode", nargs="?", choices=["speed", "state"], default="speed", help="default: speed")
     add("--workloads", type=lambda names: names.split(","), default=[*WORKLOADS], metavar="A,B",
@@ -394,11 +390,11 @@ if __name__ == "__main__":
     arguments = parser.parse_args()
     if not set(arguments.workloads) <= set(WORKLOADS):
         parser.error(f"the workloads are {', '.join(WORKLOADS)}")
-    if arguments.rows < run.IN_FLIGHT or arguments.seconds <= 0 or arguments.transactions < 1:
-        parser.error(f"--rows must be at least {run.IN_FLIGHT}, and the other sizes positive")
+    if arguments.rows < IN_FLIGHT or arguments.seconds <= 0 or arguments.transactions < 1:
+        parser.error(f"--rows must be at least {IN_FLIGHT}, and the other sizes positive")
     if arguments.mode == "state":
         if arguments.system == "cassandra":
             parser.error("state measures only Helenus")
         arguments.system = "helenus"
     measure = measure_speed if arguments.mode == "speed" else measure_state
-    prepared.main(arguments, create_clusters, load_rows, measure)
+    run_benchmark(arguments, create_clusters, load_rows, measure)

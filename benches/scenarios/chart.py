@@ -1,15 +1,13 @@
-#!/usr/bin/env python3
-"""Draws chart.svg in a results directory of `run`: Cassandra against Helenus on one node."""
+"""Draws chart.svg in the results directory of a single-node `cassandra` run."""
 
 import argparse
 import json
 import statistics
 import sys
 import time
-from pathlib import Path
 
-sys.dont_write_bytecode = True
-from prepared import run
+from harness.common import ROUNDS, existing_path
+from harness.report import format_number
 
 SYSTEMS = {"cassandra": "Cassandra 5.0", "durable": "Helenus, default (durable)"}
 # Title, and the label, workload and metric of each pair of bars. Bars share a panel's scale.
@@ -52,12 +50,20 @@ def bar(y, system, values, scale):
     return [
         rectangle(BAR_LEFT, y, median * scale, BAR_HEIGHT, system),
         f'<path d="M{low:.1f} {middle - 4}v8m0 -4H{high:.1f}m0 -4v8" fill="none"/>',
-        text(high + 6, middle + 5, run.format_number(median)),
+        text(high + 6, middle + 5, format_number(median)),
     ]
 
 
-def draw(benchmark, date):
-    options, elements, y = benchmark.options, [], MARGIN
+def select_values(results, system, workload, metric):
+    return [
+        result[metric] for result in results
+        if (result["system"], result["workload"]) == (system, workload)
+    ]
+
+
+def draw(options, results, date):
+    elements = []
+    y = MARGIN
     for index, (system, title) in enumerate(SYSTEMS.items()):
         x = BAR_LEFT + index * 140
         elements += [rectangle(x, y, 12, 12, system), text(x + 18, y + 11, title)]
@@ -65,8 +71,8 @@ def draw(benchmark, date):
     for title, rows in PANELS.items():
         elements.append(text(MARGIN, y + 22, f"{title} (lower is better)", "title"))
         y += 34
-        series = [[benchmark.values(system, *key) for system in SYSTEMS] for _, *key in rows]
-        if any(len(values) < run.ROUNDS for pair in series for values in pair):
+        series = [[select_values(results, system, *key) for system in SYSTEMS] for _, *key in rows]
+        if any(len(values) < ROUNDS for pair in series for values in pair):
             sys.exit(f"the results are incomplete: {title}")
         scale = BAR_WIDTH / max(max(values) for pair in series for values in pair)
         for (label, *_), pair in zip(rows, series):
@@ -81,7 +87,7 @@ def draw(benchmark, date):
             y += 10
     caption = [
         f"{date}. One node, {options.cores} cores shared with the load generator (latte). Median "
-        f"and range of {run.ROUNDS} alternating rounds.",
+        f"and range of {ROUNDS} alternating rounds.",
         f"{options.rows:,} key-value rows and {options.partitions:,} time series partitions. "
         f"Latency: 50/50 mix at {options.throttled_rate:,} requests/s, half of",
         "Cassandra's maximum. Helenus syncs its commit log before it acknowledges a write; "
@@ -100,16 +106,14 @@ def draw(benchmark, date):
     ])
 
 
+def save(directory):
+    options = argparse.Namespace(**json.loads((directory / "options.json").read_text()))
+    results = [*map(json.loads, (directory / "results.jsonl").read_text().splitlines())]
+    date = time.strftime("%Y-%m-%d", time.strptime(directory.name[:8], "%Y%m%d"))
+    (directory / "chart.svg").write_text(draw(options, results, date), encoding="utf-8")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=Path, help="for example, target/bench/20261226-120000")
-    directory = parser.parse_args().directory.resolve()
-    options = argparse.Namespace(**json.loads((directory / "options.json").read_text()))
-    benchmark = run.Benchmark(options, [], None, directory)
-    benchmark.results = [*map(json.loads, (directory / "results.jsonl").read_text().splitlines())]
-    date = time.strftime("%Y-%m-%d", time.strptime(directory.name[:8], "%Y%m%d"))
-    (directory / "chart.svg").write_text(draw(benchmark, date), encoding="utf-8")
-
-
-if __name__ == "__main__":
-    main()
+    parser.add_argument("directory", type=existing_path, help="a directory in target/bench")
+    save(parser.parse_args().directory)

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Measures a full repair of 100 differing rows, for Apache Cassandra and Helenus alternately.
 
-Also measures the latency of Helenus during scheduled repair. Needs what `run` needs.
+Also measures the latency of Helenus during scheduled repair. Needs Java 17, Maven and latte.
 docs/performance.md describes the method.
 """
 
@@ -9,12 +8,13 @@ import concurrent.futures
 import contextlib
 import random
 import statistics
-import sys
 import time
 
-sys.dont_write_bytecode = True
-import prepared
-from prepared import ALL_REPLICAS_QUERY, MIB, NODES, BenchmarkError, progress, query, wait_until
+from harness import report, systems
+from harness.common import MIB, BenchmarkError, alternate, progress, wait_until
+from harness.latte import Latte, load_rows
+from harness.pipeline import query, succeeds
+from harness.systems import ALL_REPLICAS_QUERY, NODES, option_parser, run_benchmark
 
 DIFFERING_ROWS = 100
 # See key_value.rn.
@@ -33,8 +33,8 @@ def make_replica_stale(cluster, seed):
         keys.add(query(coordinator, cql, "ONE")[-KEY_BYTES:].hex())
     with cluster.stale_node_down():
         wait_until(
-            "the replica is marked down",
-            lambda: not prepared.succeeds(coordinator, ALL_REPLICAS_QUERY, "ALL"),
+            lambda: not succeeds(coordinator, ALL_REPLICAS_QUERY, "ALL"),
+            "the replica to be marked down",
         )
         for key in sorted(keys):
             value = generator.randbytes(VALUE_BYTES).hex()
@@ -44,7 +44,7 @@ def make_replica_stale(cluster, seed):
     cluster.wait_until_idle()
 
 
-class Cassandra(prepared.Cassandra):
+class Cassandra(systems.Cassandra):
     @contextlib.contextmanager
     def stale_node_down(self):
         # Without a restart, the JVM stays warm.
@@ -63,7 +63,7 @@ class Cassandra(prepared.Cassandra):
         return {"Full repair, s": end - start, "Data per node, MiB": self.sstable_bytes(0) / MIB}
 
 
-class Helenus(prepared.Helenus):
+class Helenus(systems.Helenus):
     @contextlib.contextmanager
     def stale_node_down(self):
         self.stop_node(STALE_NODE)
@@ -103,19 +103,19 @@ class Helenus(prepared.Helenus):
     def is_repairing(self):
         return any(self.metric(node, RUNNING_REPAIRS) for node in range(NODES))
 
-    def foreground_latency(self, options, runner, is_scheduled):
+    def foreground_latency(self, options, latte, is_scheduled):
         """Runs a 50/50 mix at a fixed rate. With `is_scheduled`, it starts with a repair."""
-        self.repair_settings = [f"repair.enabled={str(is_scheduled).lower()}", "repair.interval=5s"]
+        self.settings = [f"repair.enabled={str(is_scheduled).lower()}", "repair.interval=5s"]
         self.restore()
 
         def mix(seconds):
-            cycle = runner.latte_runs * 10**9
-            return runner.run_latte(self, "mix", f"{seconds}s", cycle, "--rate", options.rate)
+            cycle = latte.runs * 10**9
+            return latte.run(self, "mix", f"{seconds}s", cycle, "--rate", options.rate)
 
         with self.running(), concurrent.futures.ThreadPoolExecutor() as pool:
             mix(1)
             if is_scheduled:
-                wait_until("a scheduled repair starts", self.is_repairing)
+                wait_until(self.is_repairing, "a scheduled repair")
             load, samples = pool.submit(mix, options.seconds), []
             # Both variants are sampled, so that both pay for it.
             while not load.done():
@@ -133,21 +133,18 @@ class Helenus(prepared.Helenus):
 
 
 def create_clusters(options):
-    clusters = []
-    if options.system != "helenus":
-        clusters.append(Cassandra().configure(options, 140, options.rows))
-    if options.system != "cassandra":
-        helenus = Helenus("helenus", "Helenus", options.binary)
-        clusters.append(helenus.configure(options, 150, options.rows))
-    return clusters
+    return [
+        Cassandra(options, 140, options.rows),
+        Helenus(options, 150, options.rows),
+    ]
 
 
 def load(options, cluster):
-    prepared.load_rows(options, cluster, "write_batch", BATCH_ROWS)
+    load_rows(options, cluster, "write_batch", BATCH_ROWS)
 
 
 def measure(options, clusters):
-    results = prepared.Results(options, (
+    results = report.Results(options, (
         f"{options.rows:,} key-value rows, of which {DIFFERING_ROWS} differ on one replica. The "
         f"foreground load is a 50/50 mix of {options.rate:,} requests/s at QUORUM for "
         f"{options.seconds} s."
@@ -159,22 +156,22 @@ def measure(options, clusters):
             with cluster.running():
                 make_replica_stale(cluster, "warm-up")
                 cluster.repair()
-    for round_index, cluster in prepared.alternate(clusters, options.rounds):
+    for round_index, cluster in alternate(clusters, options.rounds):
         with cluster.running():
             make_replica_stale(cluster, round_index)
-            results.add(cluster, cluster.repair())
+            results.add(cluster.title, cluster.repair())
     for cluster in clusters:
         cluster.discard()
-    runner = prepared.latte_runner(options, options.rows)
+    latte = Latte(options.output, options.rows)
     if options.system != "cassandra" and options.seconds:
-        for round_index, helenus in prepared.alternate(clusters[-1:], options.rounds):
+        for round_index, helenus in alternate(clusters[-1:], options.rounds):
             for is_scheduled in (round_index % 2 == 1, round_index % 2 == 0):
-                results.add(helenus, helenus.foreground_latency(options, runner, is_scheduled))
+                results.add(helenus.title, helenus.foreground_latency(options, latte, is_scheduled))
     return results
 
 
-if __name__ == "__main__":
-    parser = prepared.option_parser("repair", __doc__)
+def main():
+    parser = option_parser("repair", __doc__)
     add = parser.add_argument
     add("--rows", type=int, default=1_000_000, help="a multiple of 50 (default: 1000000)")
     add("--rate", type=int, default=2000, help="foreground requests per second (default: 2000)")
@@ -183,4 +180,4 @@ if __name__ == "__main__":
     arguments = parser.parse_args()
     if arguments.rows < 1000 or arguments.rows % BATCH_ROWS:
         parser.error(f"--rows must be at least 1000 and a multiple of {BATCH_ROWS}")
-    prepared.main(arguments, create_clusters, load, measure)
+    run_benchmark(arguments, create_clusters, load, measure)
