@@ -188,7 +188,8 @@ fn parameters(common_name: &str, days: u32) -> CertificateParams {
 }
 
 fn create_ca(dir: &Path, days: u32, if_not_exists: bool) -> Result<(), String> {
-    let (certificate_path, key_path) = (dir.join(CA_CERTIFICATE), dir.join(CA_KEY));
+    let certificate_path = dir.join(CA_CERTIFICATE);
+    let key_path = dir.join(CA_KEY);
     match (exists(&certificate_path)?, exists(&key_path)?) {
         (false, false) => {}
         (true, true) if if_not_exists => return Ok(()),
@@ -214,7 +215,8 @@ fn issue(
     names: Vec<SanType>,
     usages: Vec<ExtendedKeyUsagePurpose>,
 ) -> Result<(), String> {
-    let (ca_path, ca_key_path) = (leaf.dir.join(CA_CERTIFICATE), leaf.dir.join(CA_KEY));
+    let ca_path = leaf.dir.join(CA_CERTIFICATE);
+    let ca_key_path = leaf.dir.join(CA_KEY);
     let read = |path: &Path| {
         read_text(path).map_err(|error| {
             format!("cannot read {}: {error}; `helenus cert ca` creates it", path.display())

@@ -66,7 +66,8 @@ impl ConnectionArgs {
 
     /// Resolves `host` and loads the TLS files. The node's certificate must be valid for `host`.
     pub(crate) fn endpoint(&self, host: &Host) -> Result<Endpoint, String> {
-        let (name, port) = (host.name.as_str(), host.port);
+        let name = host.name.as_str();
+        let port = host.port;
         let addresses = (name, port).to_socket_addrs();
         let addresses = addresses.map_err(|error| format!("cannot resolve {name}: {error}"))?;
         // Prefer IPv4, on which nodes listen by default.
@@ -186,9 +187,10 @@ impl std::str::FromStr for Host {
 
 impl std::fmt::Display for Host {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.name.contains(':') {
-            true => write!(formatter, "[{}]:{}", self.name, self.port),
-            false => write!(formatter, "{}:{}", self.name, self.port),
+        if self.name.contains(':') {
+            write!(formatter, "[{}]:{}", self.name, self.port)
+        } else {
+            write!(formatter, "{}:{}", self.name, self.port)
         }
     }
 }

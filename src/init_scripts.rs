@@ -35,7 +35,8 @@ impl InitScripts {
     ///
     /// Fails if `init_dir` is unreadable, or is unset although the scripts are incomplete.
     pub(super) fn find(config: &Config) -> Result<InitScripts, String> {
-        let (disk, data_dir) = (RealDisk::new(), config.data_dir.clone());
+        let disk = RealDisk::new();
+        let data_dir = config.data_dir.clone();
         // Opening the node reports an unreadable data directory.
         let exists = |name: &str| disk.exists(&data_dir.join(name)).unwrap_or(false);
         let is_new = !exists("IDENTITY");
@@ -67,7 +68,8 @@ impl InitScripts {
     ///
     /// Fails at the first failed statement, whose file and line are printed to standard error.
     pub(super) async fn run(&self, node: &Node) -> Result<(), String> {
-        let (disk, progress) = (RealDisk::new(), self.data_dir.join(INIT_PROGRESS_FILE));
+        let disk = RealDisk::new();
+        let progress = self.data_dir.join(INIT_PROGRESS_FILE);
         let io_error = |error| format!("cannot update {}: {error}", progress.display());
         if !disk.exists(&progress).map_err(io_error)? {
             return if self.scripts.is_empty() { Ok(()) } else { self.await_peer(node).await };
@@ -90,7 +92,8 @@ impl InitScripts {
     }
 
     async fn await_peer(&self, node: &Node) -> Result<(), String> {
-        let (disk, marker) = (RealDisk::new(), self.data_dir.join(AWAITING_FILE));
+        let disk = RealDisk::new();
+        let marker = self.data_dir.join(AWAITING_FILE);
         let io_error = |error| format!("cannot update {}: {error}", marker.display());
         if !disk.exists(&marker).map_err(io_error)? {
             disk.create(&marker).and_then(|_| disk.sync_dir(&self.data_dir)).map_err(io_error)?;
@@ -113,11 +116,10 @@ fn list_scripts(dir: &Path) -> Result<Vec<PathBuf>, String> {
     // Kubernetes keeps the files of a ConfigMap in hidden directories.
     for entry in entries.iter().filter(|entry| !entry.name.starts_with('.')) {
         let path = dir.join(&entry.name);
-        match entry.name.ends_with(".cql") {
-            true => scripts.push(path),
-            false => {
-                tracing::warn!(file = %path.display(), "ignoring init script: not a .cql file")
-            }
+        if entry.name.ends_with(".cql") {
+            scripts.push(path)
+        } else {
+            tracing::warn!(file = %path.display(), "ignoring init script: not a .cql file")
         }
     }
     scripts.sort();

@@ -169,7 +169,9 @@ fn main() -> ExitCode {
         Command::Inspect { files, rows, json } => inspect::run(&files, rows, json),
         Command::Config(options) => match options.config() {
             Ok((config, warnings)) => {
-                warnings.iter().for_each(|warning| eprintln!("helenus: {warning}"));
+                for warning in warnings.iter() {
+                    eprintln!("helenus: {warning}");
+                }
                 print!("{}", config.to_toml());
                 Ok(())
             }

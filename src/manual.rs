@@ -80,8 +80,8 @@ const COMMAND_GROUPS: &[(&str, &[&str])] = &[
 
 /// Groups the subcommands of `program` under help headings. clap supports headings only for flags.
 pub(super) fn group_commands(program: Command) -> Command {
-    let (header, literal) =
-        (*program.get_styles().get_header(), *program.get_styles().get_literal());
+    let header = *program.get_styles().get_header();
+    let literal = *program.get_styles().get_literal();
     let width =
         program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();

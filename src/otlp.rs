@@ -170,7 +170,8 @@ impl OtlpExporter {
     async fn send(&self, spans: &[u8]) -> Result<u64, Box<dyn Error + Send + Sync>> {
         let body = encode::request(&self.resource, spans);
         let request = self.client.post(self.url.clone()).body(body);
-        let (mut response, mut body) = (request.send().await?.error_for_status()?, Vec::new());
+        let mut response = request.send().await?.error_for_status()?;
+        let mut body = Vec::new();
         let content_type = response.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
         if content_type.is_some_and(|name| name.starts_with(b"text/html")) {
             return Err("the response is a web page; the OTLP port is usually 4318".into());

@@ -41,7 +41,9 @@ pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), String> {
     set_shutdown_timeout(config.shutdown_timeout);
     drop(stop_signal()?);
     init_logging("info");
-    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in warnings.iter() {
+        tracing::warn!("{warning}");
+    }
     check_open_files(config);
     if let Err(error) = disable_huge_pages() {
         tracing::info!(%error, "transparent huge pages stay enabled and may increase tail latency");

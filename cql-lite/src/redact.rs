@@ -84,7 +84,8 @@ fn end_of_safe_prefix(mut lexer: Lexer<'_>, introducer: Token) -> usize {
     {
         return text.len();
     }
-    let (mut last, mut has_name) = (introducer, false);
+    let mut last = introducer;
+    let mut has_name = false;
     while last.kind != Keyword::Password.into()
         && let Ok(token) = lexer.next_token()
     {

@@ -70,8 +70,9 @@ impl Stream for Pages {
             match &mut self.state {
                 State::Done => return Poll::Ready(None),
                 State::Idle(state) => {
-                    let (state, session, query) =
-                        (state.take(), self.session.clone(), self.query.clone());
+                    let state = state.take();
+                    let session = self.session.clone();
+                    let query = self.query.clone();
                     let page = async move { session.fetch_page(&query, state.as_ref()).await };
                     self.state = State::Fetching(Box::pin(page));
                 }

@@ -143,7 +143,8 @@ mod tests {
     };
 
     fn detector_after(intervals: impl IntoIterator<Item = u64>) -> (FailureDetector, u64) {
-        let (mut detector, mut now) = (FailureDetector::new(0, &CONFIG), 0);
+        let mut detector = FailureDetector::new(0, &CONFIG);
+        let mut now = 0;
         for interval in intervals {
             now += interval;
             detector.report(now, true, &CONFIG);

@@ -94,7 +94,8 @@ impl Gossiper {
             });
         }
         if local.generation.0 == 0 || local.generation > Generation::MAX {
-            let (setting, value) = ("generation", local.generation.to_string());
+            let setting = "generation";
+            let value = local.generation.to_string();
             return Err(Error::Config {
                 setting,
                 value,

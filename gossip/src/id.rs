@@ -73,8 +73,11 @@ impl Generation {
 }
 
 fn fmt_uuid(id: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    let (a, b, c) = (id >> 96, (id >> 80) & 0xffff, (id >> 64) & 0xffff);
-    let (d, e) = ((id >> 48) & 0xffff, id & 0xffff_ffff_ffff);
+    let a = id >> 96;
+    let b = (id >> 80) & 0xffff;
+    let c = (id >> 64) & 0xffff;
+    let d = (id >> 48) & 0xffff;
+    let e = id & 0xffff_ffff_ffff;
     write!(f, "{a:08x}-{b:04x}-{c:04x}-{d:04x}-{e:012x}")
 }
 

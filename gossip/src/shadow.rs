@@ -131,7 +131,8 @@ impl Gossiper {
             self.counters.late_messages += 1;
         }
         let in_shadow = !is_complete && deltas.is_empty();
-        let (host, cluster_id) = (message.host, message.cluster_id);
+        let host = message.host;
+        let cluster_id = message.cluster_id;
         let response = SeedResponse { address: from, host, cluster_id, in_shadow };
         shadow.responses.retain(|existing| existing.address != from);
         shadow.responses.push(response);
@@ -174,7 +175,8 @@ impl Gossiper {
             if let Some(status) = previous.status.filter(|status| status.is_departed()) {
                 conflicts.push(Conflict::Departed { status });
             } else if previous.generation >= self.local_generation {
-                let (known_generation, address) = (previous.generation, previous.address);
+                let known_generation = previous.generation;
+                let address = previous.address;
                 conflicts.push(Conflict::Generation { known: known_generation, address });
             }
         }

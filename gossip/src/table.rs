@@ -66,7 +66,8 @@ pub(crate) struct EndpointState {
 impl EndpointState {
     /// Sets an application state and updates the derived fields. A rejected entry has no effect.
     pub(crate) fn set(&mut self, entry: VersionedValue) -> Result<(), crate::Error> {
-        let (key, value) = (entry.key, entry.value.clone());
+        let key = entry.key;
+        let value = entry.value.clone();
         self.entries.set(entry)?;
         match key {
             StateKey::STATUS => self.status = Status::from_value(&value),

@@ -30,7 +30,9 @@ impl ForkJoin for SequentialExecutor {
     }
 
     fn fork_join(&self, _name: &'static str, jobs: Vec<SteppedJob<'_>>) {
-        jobs.into_iter().for_each(|mut job| while job() {});
+        for mut job in jobs {
+            while job() {}
+        }
     }
 }
 
@@ -122,7 +124,8 @@ mod tests {
     fn step_order(executor: &dyn ForkJoin) -> Vec<usize> {
         let steps = Mutex::new(Vec::new());
         let jobs = (0..4).map(|job_index| {
-            let (steps, mut remaining) = (&steps, job_index + 1);
+            let steps = &steps;
+            let mut remaining = job_index + 1;
             let job: SteppedJob<'_> = Box::new(move || {
                 steps.lock().push(job_index);
                 remaining -= 1;
@@ -149,7 +152,8 @@ mod tests {
     fn threads_run_jobs_concurrently() {
         let arrived = AtomicU64::new(0);
         let jobs = (0..2).map(|_| {
-            let (arrived, mut has_arrived) = (&arrived, false);
+            let arrived = &arrived;
+            let mut has_arrived = false;
             let job: SteppedJob<'_> = Box::new(move || {
                 if !has_arrived {
                     has_arrived = true;

@@ -32,7 +32,8 @@ pub fn bucket_upper_bound(bucket: usize) -> u64 {
     let Some(log_bucket) = bucket.checked_sub(LINEAR_BUCKETS as usize) else {
         return bucket as u64;
     };
-    let (power, quarter) = (log_bucket / 4 + 3, log_bucket as u64 % 4);
+    let power = log_bucket / 4 + 3;
+    let quarter = log_bucket as u64 % 4;
     ((5 + quarter) << (power - 2)) - 1
 }
 
@@ -237,7 +238,8 @@ impl DecayingHistogram {
     fn weighted_seconds(&self, now: Duration) -> f64 {
         let mut minute = minute_index(now);
         let mut end = now.as_secs_f64();
-        let (mut seconds, mut weight) = (0.0, 1.0);
+        let mut seconds = 0.0;
+        let mut weight = 1.0;
         while weight * UNIT_WEIGHT as f64 >= 1.0 {
             let start = (minute * SECONDS_PER_MINUTE) as f64;
             seconds += weight * (end - start.max(self.created_at.as_secs_f64())).max(0.0);
@@ -283,7 +285,9 @@ mod tests {
         let mut counts = BucketCounts::default();
         assert_eq!((counts.quantile(0.5), counts.min(), counts.max()), (0, 0, 0));
         assert_eq!(counts.mean(), 0.0);
-        (1..=1000).for_each(|n| assert!(counts.add(bucket_index(n * 1000), 1)));
+        for n in 1..=1000 {
+            assert!(counts.add(bucket_index(n * 1000), 1));
+        }
         assert!(!counts.add(BUCKETS, 1));
         for (quantile, exact) in [(0.5, 500_000), (0.99, 990_000), (1.0, 1_000_000)] {
             let estimate = counts.quantile(quantile);
@@ -309,7 +313,9 @@ mod tests {
             assert!((rate - 8.0).abs() < 0.3, "after {second} s: {rate}");
         }
         // After a few minutes of larger values, they dominate the distribution.
-        (1200..1500).for_each(|second| histogram.record(50, 1, seconds(second)));
+        for second in 1200..1500 {
+            histogram.record(50, 1, seconds(second));
+        }
         let weights = histogram.snapshot(seconds(1500)).weights;
         assert_eq!((weights.quantile(0.5), weights.min()), (55, 5));
         let decayed_snapshot = histogram.snapshot(seconds(1500 + 60 * 20));

@@ -27,7 +27,8 @@ pub fn token(key: &[u8]) -> i64 {
 
 /// Returns the first 64 bits of the hash, before `i64::MIN` is remapped.
 fn hash(key: &[u8]) -> i64 {
-    let (mut h1, mut h2) = (0u64, 0u64);
+    let mut h1 = 0u64;
+    let mut h2 = 0u64;
     let mut reader = Reader::new(key);
     while reader.remaining() >= BLOCK_BYTES
         && let (Ok(k1), Ok(k2)) = (reader.u64_le(), reader.u64_le())

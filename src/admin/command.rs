@@ -657,7 +657,8 @@ fn split_qualified_names(args: TableArgs) -> TableSelection {
 impl From<RepairArgs> for RepairOptions {
     fn from(args: RepairArgs) -> Self {
         // No key has the minimum token.
-        let (start, end) = (args.start_token, args.end_token);
+        let start = args.start_token;
+        let end = args.end_token;
         RepairOptions {
             scope: split_qualified_names(args.tables),
             primary_only: args.partitioner_range,
@@ -710,9 +711,12 @@ pub(crate) struct TableStatsArgs {
 
 /// Returns a value parser that accepts only `supported`, ignoring case.
 fn only_value(supported: &'static str) -> impl Fn(&str) -> Result<String, String> + Clone {
-    move |value| match value.eq_ignore_ascii_case(supported) {
-        true => Ok(supported.to_owned()),
-        false => Err(format!("{}; use {supported}", unsupported(value))),
+    move |value| {
+        if value.eq_ignore_ascii_case(supported) {
+            Ok(supported.to_owned())
+        } else {
+            Err(format!("{}; use {supported}", unsupported(value)))
+        }
     }
 }
 

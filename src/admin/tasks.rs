@@ -109,9 +109,10 @@ enum ProgressDisplay {
 impl ProgressDisplay {
     fn new() -> ProgressDisplay {
         let bar = ProgressBar::no_length();
-        match io::stderr().is_terminal() && !bar.is_hidden() {
-            true => ProgressDisplay::Bar(bar),
-            false => ProgressDisplay::Lines { next_line_millis: 0, waiting: None },
+        if io::stderr().is_terminal() && !bar.is_hidden() {
+            ProgressDisplay::Bar(bar)
+        } else {
+            ProgressDisplay::Lines { next_line_millis: 0, waiting: None }
         }
     }
 

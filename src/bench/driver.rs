@@ -124,7 +124,9 @@ impl LoadDriver {
         let slot = usize::try_from(self.index).unwrap_or(0);
         let Some(recorder) = self.phase.recorders.get(slot) else { return };
         let mut recorder = recorder.lock();
-        (0..outstanding).for_each(|_| recorder.record_failure("request timed out"));
+        for _ in 0..outstanding {
+            recorder.record_failure("request timed out");
+        }
     }
 
     fn poll_responses(&mut self, context: &mut Context<'_>) -> Result<bool, ClientError> {

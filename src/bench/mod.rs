@@ -203,7 +203,8 @@ async fn connect(
     endpoint: &Endpoint,
     workload: &Workload,
 ) -> Result<Vec<Client>, String> {
-    let (version, credentials) = (Some(options.protocol), options.connection.credentials()?);
+    let version = Some(options.protocol);
+    let credentials = options.connection.credentials()?;
     let handshake = ConnectOptions { version, compression: options.lz4, ..credentials };
     let describe = |error: ClientError| format!("{}: {error}", endpoint.name);
     let mut clients = Vec::new();

@@ -125,7 +125,8 @@ impl Phase {
         let count = connections.len();
         let (sender, mut receiver) = helenus_platform::channel::bounded(count.max(1));
         for (index, connection) in (0..).zip(connections) {
-            let (phase, sender) = (self.clone(), sender.clone());
+            let phase = self.clone();
+            let sender = sender.clone();
             let task = async move {
                 let result = LoadDriver::new(phase, index, connection).run().await;
                 drop(sender.send(result).await);
@@ -167,7 +168,8 @@ impl Phase {
 
     /// Formats the stats for the last second and resets them.
     fn progress_line(&self) -> String {
-        let (mut merged, mut errors) = (new_histogram(), 0);
+        let mut merged = new_histogram();
+        let mut errors = 0;
         for recorder in &self.recorders {
             let mut recorder = recorder.lock();
             errors += recorder.errors;
@@ -195,8 +197,11 @@ impl Phase {
     pub(super) fn summary(&self, options: &BenchOptions) -> Summary {
         let elapsed = self.clock.monotonic().saturating_sub(self.start);
         let seconds = elapsed.as_secs_f64().max(1e-9);
-        let (mut reads, mut writes) = (new_histogram(), new_histogram());
-        let (mut errors, mut misses, mut first_error) = (0, 0, None);
+        let mut reads = new_histogram();
+        let mut writes = new_histogram();
+        let mut errors = 0;
+        let mut misses = 0;
+        let mut first_error = None;
         for recorder in &self.recorders {
             let recorder = recorder.lock();
             for (merged, histogram) in

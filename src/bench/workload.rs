@@ -147,7 +147,9 @@ impl Workload {
             };
             push_value(values, format!("{row:010}").as_bytes());
             if !is_read {
-                (0..self.columns).for_each(|_| push_value(values, self.random_value(rng)));
+                for _ in 0..self.columns {
+                    push_value(values, self.random_value(rng));
+                }
             }
         }
         Operation { statement: if is_read { SELECT } else { INSERT }, is_read }

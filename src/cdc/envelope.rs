@@ -55,7 +55,8 @@ fn times(timestamp: Option<i64>, ttl: Option<i64>, expiration: Option<i64>) -> S
 
 impl Envelope {
     pub(super) fn new(name: &TableName) -> Self {
-        let (keyspace, table) = (quote(&name.keyspace), quote(&name.table));
+        let keyspace = quote(&name.keyspace);
+        let table = quote(&name.table);
         let source = format!(r#""connector":"helenus","keyspace":{keyspace},"table":{table}"#);
         Self { source, clock: RealClock::new() }
     }
@@ -81,11 +82,13 @@ impl Envelope {
             Operation::DeleteRow => ("d", scope("row")),
             Operation::DeletePartition => ("d", scope("partition")),
             Operation::DeleteRange { start, end } => {
-                let (start, end) = (bound(start)?, bound(end)?);
+                let start = bound(start)?;
+                let end = bound(end)?;
                 ("d", format!(r#"{},"range":{{"start":{start},"end":{end}}}"#, scope("range")))
             }
         };
-        let (key, clustering) = (fields(&change.partition_key)?, fields(&change.clustering)?);
+        let key = fields(&change.partition_key)?;
+        let clustering = fields(&change.clustering)?;
         let mut after: Vec<_> =
             key.iter().chain(&clustering).map(|(name, json)| written(name, json)).collect();
         for changed in &change.cells {

@@ -264,7 +264,8 @@ impl Producer {
             }
         }
         let partitions = self.clients.iter().zip(&mut self.queues);
-        let (runtime, records) = (&*self.runtime, &*self.records);
+        let runtime = &*self.runtime;
+        let records = &*self.records;
         // A request that is abandoned in flight could be appended after later records.
         let drains =
             partitions.map(|(client, queue)| drain(client, queue, runtime, records, skips));
@@ -291,8 +292,8 @@ impl Producer {
                 Ok::<_, Error>(topic.map_or(0, |topic| topic.partitions.len()))
             };
             if find().await? == 0 {
-                let (controller, timeout) =
-                    (client.controller_client()?, CREATE_TOPIC_TIMEOUT_MILLIS);
+                let controller = client.controller_client()?;
+                let timeout = CREATE_TOPIC_TIMEOUT_MILLIS;
                 controller.create_topic(&self.topic, self.new_partitions, -1, timeout).await?;
                 tracing::info!(topic = self.topic, "created the Kafka topic");
             }

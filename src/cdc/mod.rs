@@ -227,7 +227,8 @@ impl Client<'_> {
     }
 
     async fn bridge(&self, args: &BridgeArgs) -> Result<()> {
-        let (registry, runtime) = (Arc::new(Registry::new()), &self.runtime);
+        let registry = Arc::new(Registry::new());
+        let runtime = &self.runtime;
         let labels = vec![
             ("keyspace", self.name.keyspace.clone()),
             ("table", self.name.table.clone()),
@@ -261,13 +262,15 @@ impl Client<'_> {
             );
         }
         for checkpoint in checkpoints {
-            let (name, lag) = (checkpoint.consumer().unwrap_or_default(), checkpoint.lag().await?);
+            let name = checkpoint.consumer().unwrap_or_default();
+            let lag = checkpoint.lag().await?;
             let state = match lag {
                 Lag { is_dropped: true, .. } => "dropped",
                 Lag { is_expired: true, .. } => "expired",
                 _ => "ok",
             };
-            let (offsets, seconds) = (checkpoint.offsets(), lag.time.as_secs_f64());
+            let offsets = checkpoint.offsets();
+            let seconds = lag.time.as_secs_f64();
             if json {
                 let offsets = offsets.iter().map(|(id, &offset)| (id.to_string(), offset.into()));
                 let object = serde_json::json!({
@@ -311,7 +314,8 @@ fn export_lag(
 ) {
     let lag = Arc::new(Mutex::new(None));
     let gauge = |name, help, value: fn(&Lag) -> f64| {
-        let (lag, labels) = (lag.clone(), labels.clone());
+        let lag = lag.clone();
+        let labels = labels.clone();
         let collect = move || lag.lock().iter().map(|lag| (labels.clone(), value(lag))).collect();
         registry.callback(name, help, MetricKind::Gauge, collect);
     };

@@ -88,7 +88,8 @@ impl Pipeline<'_> {
     pub(super) async fn run(mut self, runtime: &Arc<dyn Runtime>) -> Result<()> {
         let listen =
             || shutdown_signal().map_err(|error| format!("cannot handle signals: {error}"));
-        let (stop, start_deadline) = (listen()?, listen()?);
+        let stop = listen()?;
+        let start_deadline = listen()?;
         exit_eventually(listen()?, runtime);
         let runtime = &**runtime;
         let acknowledged = self.acknowledged.clone();

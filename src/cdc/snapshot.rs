@@ -25,7 +25,8 @@ const READ_FAILURES_MAX: u32 = 10;
 
 /// Publishes the `snapshot` signal, every row, and the `snapshot_end` signal.
 pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
-    let (log, name) = (pipeline.log, pipeline.name);
+    let log = pipeline.log;
+    let name = pipeline.name;
     let generation = pipeline.stream.rewind().await.map_err(|error| error.to_string())?;
     let columns = log.retry(|| log.columns()).await.map_err(|error| error.to_string())?;
     if columns.iter().any(|column| column.cql_type == "counter") {
@@ -79,7 +80,8 @@ async fn read_page(
     select: &str,
     paging_state: Option<&[u8]>,
 ) -> helenus_driver::Result<ResultBody> {
-    let (nodes, failures) = (pipeline.nodes, &AtomicU32::new(0));
+    let nodes = pipeline.nodes;
+    let failures = &AtomicU32::new(0);
     let attempt = || async move {
         nodes.query(select, paging_state).await.map_err(|error| {
             let persists = error.kind() == ErrorKind::Failed

@@ -42,7 +42,8 @@ impl Nodes {
         runtime: Arc<dyn Runtime>,
     ) -> std::result::Result<Self, String> {
         let nodes = hosts.iter().map(|host| Node { host: host.clone(), idle: Mutex::default() });
-        let (nodes, credentials) = (nodes.collect(), args.credentials()?);
+        let nodes = nodes.collect();
+        let credentials = args.credentials()?;
         let this = Nodes { nodes, current: 0.into(), args: args.clone(), credentials, runtime };
         let mut errors = Vec::new();
         for (index, node) in this.nodes.iter().enumerate() {

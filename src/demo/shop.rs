@@ -87,7 +87,8 @@ const STATEMENTS: [Statement; 13] = [
         values: |id, random| {
             let (item, category) = pick(&ITEMS, id);
             let name = format!("{} {item}", pick(&MATERIALS, id / ITEMS.len() as u64));
-            let (price, stock) = (599 + 100 * random.below(80), random.below(500));
+            let price = 599 + 100 * random.below(80);
+            let stock = random.below(500);
             vec![int(id), name.into(), category.into(), int(price), int(stock)]
         },
     },
@@ -146,7 +147,8 @@ const STATEMENTS: [Statement; 13] = [
         initial: 3 * CUSTOMERS,
         rate: 2,
         values: |number, random| {
-            let (product, quantity) = (random.below(PRODUCTS), 1 + random.below(3));
+            let product = random.below(PRODUCTS);
+            let quantity = 1 + random.below(3);
             vec![int(number % CUSTOMERS), int(number % ORDERS), int(product), int(quantity)]
         },
     },
@@ -224,7 +226,8 @@ async fn execute(
         for value in (statement.values)(number, random) {
             builder.push(BoundValue::Bytes(&value))?;
         }
-        let (consistency, values) = (Consistency::Quorum, builder.values());
+        let consistency = Consistency::Quorum;
+        let values = builder.values();
         let options = QueryOptions { consistency, values, ..QueryOptions::default() };
         connection.queue(&execute_request(prepared, options), false);
         in_flight += 1;
@@ -246,7 +249,8 @@ pub(super) async fn create(address: SocketAddr) -> Result<()> {
     for text in SCHEMA {
         connection.query(text, QueryOptions::default()).await?;
     }
-    let (mut client, random) = (Client::prepare(connection).await?, SeededRandom::new(0));
+    let mut client = Client::prepare(connection).await?;
+    let random = SeededRandom::new(0);
     for statement in &client.statements {
         let count = statement.0.initial;
         for start in (0..count).step_by(PIPELINE_DEPTH as usize) {

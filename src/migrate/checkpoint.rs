@@ -74,7 +74,8 @@ impl Checkpoint {
     ///
     /// Fails if the file is in use or corrupt, or if it describes other clusters or tables.
     pub(super) fn open(path: &Path, plan: &SchemaPlan, restart: bool) -> Result<Self> {
-        let (disk, name) = (RealDisk::new(), path.display());
+        let disk = RealDisk::new();
+        let name = path.display();
         let owner = format!("process {}", std::process::id());
         let lock = disk.lock(&with_suffix(path, ".lock"), &owner).map_err(|e| e.to_string())?;
         let mut entries = read_entries(&disk, path)
@@ -82,7 +83,8 @@ impl Checkpoint {
         let mut is_resumed = false;
         for table in &plan.tables {
             for layout in &table.layouts {
-                let (identity, statement) = (table.identity.clone(), layout.scan.clone());
+                let identity = table.identity.clone();
+                let statement = layout.scan.clone();
                 let previous = entries.get(&layout.label);
                 is_resumed |= previous.is_some_and(|entry| !entry.is_complete());
                 match previous.filter(|_| !restart) {
@@ -101,7 +103,9 @@ impl Checkpoint {
                 }
             }
         }
-        let (path, entries, saved_at) = (path.to_owned(), Mutex::new(entries), Mutex::default());
+        let path = path.to_owned();
+        let entries = Mutex::new(entries);
+        let saved_at = Mutex::default();
         let checkpoint = Checkpoint { path, disk, entries, saved_at, is_resumed, _lock: lock };
         checkpoint.save()?;
         Ok(checkpoint)

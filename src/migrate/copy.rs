@@ -93,7 +93,8 @@ fn bind_update<'a>(
     for cells in cells.chunk_by(|a, b| a.slot == b.slot) {
         values[cells[0].slot] = Some(serialize(layout, cells));
     }
-    let (timestamp, ttl) = (cells[0].timestamp.to_be_bytes(), ttl(cells[0].expiry, now));
+    let timestamp = cells[0].timestamp.to_be_bytes();
+    let ttl = ttl(cells[0].expiry, now);
     let ttl = ttl.to_be_bytes();
     let using = [BoundValue::Bytes(&timestamp), BoundValue::Bytes(&ttl)];
     let using = using.into_iter().filter(|_| !layout.is_counter);
@@ -126,7 +127,8 @@ fn idempotent_writes<'a>(
 ) -> Result<Vec<Call<'a>>> {
     let mut calls = Vec::new();
     for record in &page.records {
-        let (mut statements, mut bytes) = (Vec::new(), 0);
+        let mut statements = Vec::new();
+        let mut bytes = 0;
         if let Some(expiry) = record.marker_expiry {
             let timestamp = MARKER_TIMESTAMP.to_be_bytes();
             let ttl = ttl(expiry, page.now).to_be_bytes();
@@ -153,15 +155,16 @@ fn idempotent_writes<'a>(
 
 /// Makes the counters and lists of the page's records equal in the target.
 async fn reconcile(job: &Job<'_>, sessions: &mut Sessions, page: &Page) -> Result<()> {
-    let (layout, Sessions { source, target }) = (job.layout, sessions);
+    let layout = job.layout;
+    let Sessions { source, target } = sessions;
     // A write that failed may have reached any one replica, and would spread from there.
     let options = QueryOptions { consistency: Consistency::All, ..target.options(page.now) };
     let mut pending: Vec<&Record> = page.records.iter().collect();
     for round in 0..RECONCILE_ROUNDS_MAX {
         if round >= 2 {
             // A row that has changed since the scan is left to the copy with paused writers.
-            let (keys, options) =
-                (pending.iter().map(|record| &record.key), source.options(page.now));
+            let keys = pending.iter().map(|record| &record.key);
+            let options = source.options(page.now);
             let mut current = lookup(layout, source, keys, options).await?.into_iter();
             pending.retain(|record| {
                 current.next().flatten().is_some_and(|now| now.cells == record.cells)
@@ -169,12 +172,14 @@ async fn reconcile(job: &Job<'_>, sessions: &mut Sessions, page: &Page) -> Resul
         }
         let keys = pending.iter().map(|record| &record.key);
         let copies = lookup(layout, target, keys, options).await?;
-        let (mut calls, mut differing) = (Vec::new(), Vec::new());
+        let mut calls = Vec::new();
+        let mut differing = Vec::new();
         for (record, copy) in pending.into_iter().zip(copies) {
             let copied = copy.as_ref().map_or(&[][..], |copy| &copy.cells);
-            let statements = match layout.is_counter {
-                true => counter_corrections(layout, record, copied)?,
-                false => list_corrections(layout, record, copied, page.now)?,
+            let statements = if layout.is_counter {
+                counter_corrections(layout, record, copied)?
+            } else {
+                list_corrections(layout, record, copied, page.now)?
             };
             if !statements.is_empty() {
                 calls.push(Call { statements, options });
@@ -234,7 +239,9 @@ fn list_corrections<'a>(
     copied: &[Cell],
     now: i32,
 ) -> Result<Vec<Bound<'a>>> {
-    let (mut removals, mut appends, mut removal_timestamp) = (Vec::new(), Vec::new(), None);
+    let mut removals = Vec::new();
+    let mut appends = Vec::new();
+    let mut removal_timestamp = None;
     for slot in (0..layout.slots.len()).filter(|slot| layout.is_reconciled(*slot)) {
         let [wanted, current] = [&*record.cells, copied]
             .map(|cells| cells.iter().filter(|cell| cell.slot == slot).collect::<Vec<_>>());

@@ -141,9 +141,10 @@ impl Layout {
 
     fn new(table: &Table, is_static: bool, is_counter: bool) -> Layout {
         let name = qualified_name(table);
-        let (key, columns) = match is_static {
-            true => (table.partition_key.clone(), table.statics.clone()),
-            false => ([&*table.partition_key, &table.clustering].concat(), table.regulars.clone()),
+        let (key, columns) = if is_static {
+            (table.partition_key.clone(), table.statics.clone())
+        } else {
+            ([&*table.partition_key, &table.clustering].concat(), table.regulars.clone())
         };
         let quoted = |column: &Column| maybe_quote(&column.name);
         let token = format!("token({})", join(table.partition_key.iter().map(quoted), ", "));
@@ -151,9 +152,12 @@ impl Layout {
         let by_key = join(key.iter().map(|column| format!("{} = ?", quoted(column))), " AND ");
         let clustering = key.iter().skip(table.partition_key.len());
         let by_clustering = join(clustering.map(|c| format!(" AND {} = ?", quoted(c))), "");
-        let selectors = columns.iter().map(quoted).map(|column| match is_counter {
-            true => format!(", {column}"),
-            false => format!(", {column}, WRITETIME({column}), TTL({column})"),
+        let selectors = columns.iter().map(quoted).map(|column| {
+            if is_counter {
+                format!(", {column}")
+            } else {
+                format!(", {column}, WRITETIME({column}), TTL({column})")
+            }
         });
         let distinct = if is_static { "DISTINCT " } else { "" };
         let select =

@@ -231,7 +231,8 @@ impl Migration<'_> {
             has_failed: AtomicBool::new(false),
             progress: Mutex::new((bar, start)),
         };
-        let (next_range, first_error) = (AtomicU16::new(0), Mutex::new(None));
+        let next_range = AtomicU16::new(0);
+        let first_error = Mutex::new(None);
         let work = |sessions: &mut Sessions| {
             while !job.has_failed.load(Ordering::Relaxed) {
                 let range = next_range.fetch_add(1, Ordering::Relaxed);
@@ -334,7 +335,9 @@ pub(super) fn run(options: &MigrateOptions) -> Result<()> {
         println!("unsupported: {problem}");
     }
     if options.check || options.schema || is_copy {
-        plan.notes.iter().for_each(|note| println!("note: {note}"));
+        for note in plan.notes.iter() {
+            println!("note: {note}");
+        }
     }
     if !plan.unsupported.is_empty() && !options.skip_unsupported {
         return Err(format!(

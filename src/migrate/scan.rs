@@ -151,7 +151,8 @@ pub(super) async fn find_row_markers(
         rows.iter().any(|row| partition_key().zip(row).all(|(a, b)| Some(&a[..]) == b))
     };
     loop {
-        let (mut pending, mut calls) = (Vec::new(), Vec::new());
+        let mut pending = Vec::new();
+        let mut calls = Vec::new();
         for search in &mut searches {
             let Some(time) = search.next_probe() else { continue };
             let consistency = Consistency::LocalOne;
@@ -163,9 +164,10 @@ pub(super) async fn find_row_markers(
             break;
         }
         for ((search, time), rows) in pending.into_iter().zip(session.execute(&calls).await?) {
-            match has_row(&rows, &records[search.record]) {
-                true => search.alive_at = time,
-                false => search.dead_at = Some(time),
+            if has_row(&rows, &records[search.record]) {
+                search.alive_at = time;
+            } else {
+                search.dead_at = Some(time);
             }
         }
     }
@@ -188,7 +190,8 @@ pub(super) async fn find_row_markers(
         .iter_mut()
         .filter(|record| may_have_cells && record.marker_expiry.is_some())
         .collect();
-    let (keys, options) = (marked.iter().map(|record| &record.key), session.options(now));
+    let keys = marked.iter().map(|record| &record.key);
+    let options = session.options(now);
     let current = lookup(layout, session, keys, options).await?;
     for (record, current) in marked.into_iter().zip(current) {
         if current.and_then(|current| current.expiry()) >= record.marker_expiry {

@@ -157,9 +157,10 @@ impl SchemaPlan {
         if let Some(name) = tables.iter().find(|name| !has_table(**name)) {
             return Err(format!("the source has no table named {keyspace}.{name}"));
         }
-        let existing = match user_keyspaces(target).await?.contains(keyspace) {
-            true => describe(target, keyspace).await?,
-            false => Vec::new(),
+        let existing = if user_keyspaces(target).await?.contains(keyspace) {
+            describe(target, keyspace).await?
+        } else {
+            Vec::new()
         };
         let mut target_planner = Planner::with_keyspace(keyspace, datacenters)?;
         for object in existing.iter().filter(|object| ["type", "table"].contains(&&*object.kind)) {

@@ -27,8 +27,10 @@ pub(super) async fn verify_range(
     differences: &AtomicU64,
 ) -> Result<()> {
     let layout = job.layout;
-    let (mut source_scan, mut target_scan) = (Scanner::new(range, None), Scanner::new(range, None));
-    let (mut originals, mut copies) = (VecDeque::new(), VecDeque::new());
+    let mut source_scan = Scanner::new(range, None);
+    let mut target_scan = Scanner::new(range, None);
+    let mut originals = VecDeque::new();
+    let mut copies = VecDeque::new();
     loop {
         while originals.is_empty()
             && let Some(page) = source_scan.next(job, &mut sessions.source).await?
@@ -108,7 +110,8 @@ fn difference(
         () if !is_close(a.expiry, b.expiry) => Some("expiry"),
         () => None,
     };
-    let (mut left, mut right) = (&*original.cells, &*copy.cells);
+    let mut left = &*original.cells;
+    let mut right = &*copy.cells;
     loop {
         match (left, right) {
             ([a, ..], [b, ..]) if mismatch(a, b).is_none() => {
@@ -119,7 +122,8 @@ fn difference(
             _ => break,
         }
     }
-    let (left, right) = (left.first(), right.first());
+    let left = left.first();
+    let right = right.first();
     if let Some(slot) = left.iter().chain(&right).map(|cell| cell.slot).min() {
         let aspect = left.zip(right).and_then(|(a, b)| mismatch(a, b)).unwrap_or("value");
         return Some(format!("the {aspect} of {} differs", layout.slots[slot].name));

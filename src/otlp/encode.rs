@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn generated_types_decode_the_request() {
-        let (at, long_text) = (Duration::from_nanos, "x".repeat(20_000));
+        let at = Duration::from_nanos;
+        let long_text = "x".repeat(20_000);
         let data = SpanData {
             trace_id: [1; 16],
             id: 2,

@@ -211,7 +211,8 @@ pub(super) fn run_unattended(endpoint: Endpoint, path: &Path) -> Result<(), Stri
         TokioRuntime::new(1).map_err(|error| format!("cannot start a thread: {error}"))?;
     let settings = Settings { stop_on_error: true, interactive: false, ..options.settings() };
     let run = || {
-        let (runtime, target) = (Arc::new(runtime), Target::remote(endpoint));
+        let runtime = Arc::new(runtime);
+        let target = Target::remote(endpoint);
         let mut session = Session::new(runtime, target, options.connect_options()?, settings)?;
         let outcome = batch::run_file(&mut session, path);
         session.disconnect();

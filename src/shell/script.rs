@@ -134,7 +134,9 @@ fn line_end(text: &str) -> usize {
 fn statement_end(text: &str) -> Option<usize> {
     let mut base = 0;
     let mut lexer = Lexer::new(text);
-    let (mut first, mut in_batch, mut previous) = (true, false, TokenKind::End);
+    let mut first = true;
+    let mut in_batch = false;
+    let mut previous = TokenKind::End;
     loop {
         match lexer.next_token() {
             Ok(token) if token.kind == TokenKind::End => return None,

@@ -130,7 +130,8 @@ impl Session {
         let interrupts = interrupts.map_err(|error| {
             ShellError::Other(format!("failed to install the Ctrl-C handler: {error}"))
         })?;
-        let (sink, clock) = (Sink::new(), RealClock::new());
+        let sink = Sink::new();
+        let clock = RealClock::new();
         let mut session = Session {
             runtime,
             target,
@@ -200,14 +201,15 @@ impl Session {
     /// Connects and checks the login with `probe`, a statement that anonymous clients may not run.
     /// A node in transitional mode admits a wrong password as anonymous.
     fn verify_login(&mut self, probe: &str) -> Result<(), ShellError> {
-        let reason = match self.connect()?.has_logged_in() {
-            false => "authentication is disabled, or the client certificate determines the role",
-            true => match self.query_all(probe) {
+        let reason = if self.connect()?.has_logged_in() {
+            match self.query_all(probe) {
                 Err(ShellError::Server(error)) if error.kind == ErrorKind::Unauthorized => {
                     "the role or password is incorrect"
                 }
                 result => return result.map(drop),
-            },
+            }
+        } else {
+            "authentication is disabled, or the client certificate determines the role"
         };
         Err(ShellError::Usage(format!("LOGIN failed: {reason}")))
     }

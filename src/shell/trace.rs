@@ -39,7 +39,8 @@ pub(super) fn print_session(session: &mut Session, id: &[u8; 16]) -> Result<(), 
         "SELECT activity, event_id, source, source_elapsed FROM system_traces.events \
          WHERE session_id = {id}"
     ))?;
-    let (client, coordinator) = (format_value(client.as_ref()), format_value(coordinator.as_ref()));
+    let client = format_value(client.as_ref());
+    let coordinator = format_value(coordinator.as_ref());
     let start_micros = match started {
         Some(Value::Timestamp(millis)) => millis.saturating_mul(1_000),
         _ => 0,

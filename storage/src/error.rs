@@ -150,7 +150,8 @@ impl Error {
     /// Wraps this error with the operation that failed, keeping its kind and location.
     #[must_use]
     pub fn context(self, message: impl Into<Cow<'static, str>>) -> Error {
-        let (kind, location) = (self.kind(), self.location().clone());
+        let kind = self.kind();
+        let location = self.location().clone();
         Error::new(kind, message).at(location).caused_by(self)
     }
 

@@ -339,7 +339,9 @@ impl ShardState {
         let batch = self.partitions.iter_from(token).skip_while(|next| !is_after(next));
         let batch = batch.take(count);
         if count > 1 {
-            batch.clone().for_each(|(_, slot)| slot.prefetch());
+            for (_, slot) in batch.clone() {
+                slot.prefetch();
+            }
         }
         out.extend(batch.map(|(token, slot)| MemPartition::new(token, slot.clone())));
     }

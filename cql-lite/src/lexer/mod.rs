@@ -144,7 +144,8 @@ impl<'a> Lexer<'a> {
     }
 
     fn read_token(&mut self) -> Result<Token, Box<LexError>> {
-        let (start, position) = (self.offset, self.position());
+        let start = self.offset;
+        let position = self.position();
         let rest = self.rest();
         let kind = match rest.first() {
             None => TokenKind::End,

@@ -97,7 +97,8 @@ impl Parser<'_> {
     /// Parses the assignments after SET. A column that is set as a whole may have no other
     /// operation, and a field may be set only once.
     fn assignments(&mut self) -> ParseResult<Vec<Assignment>> {
-        let (mut assigned_columns, mut fields) = (BTreeMap::new(), BTreeSet::new());
+        let mut assigned_columns = BTreeMap::new();
+        let mut fields = BTreeSet::new();
         self.comma_separated(|parser| {
             let assignment = parser.assignment()?;
             let sets_whole_column = matches!(assignment.operation, AssignmentOperation::Set(_));

@@ -25,7 +25,8 @@ impl Parser<'_> {
 
     /// Returns whether `expr(` is next. Cassandra lexes it as a single token.
     fn at_custom_expression(&mut self) -> bool {
-        let (word, paren) = (self.peek(), self.peek_at(1));
+        let word = self.peek();
+        let paren = self.peek_at(1);
         word.kind == TokenKind::Identifier
             && paren.kind == Symbol::OpenParen.into()
             && word.end == paren.start

@@ -130,9 +130,10 @@ impl Parser<'_> {
     fn ordering(&mut self, allows_calls: bool) -> ParseResult<Ordering> {
         let is_call = Self::is_identifier(self.peek().kind) && self.nth_at(1, Symbol::OpenParen);
         let marker_count = self.marker_count();
-        let selector = match allows_calls && is_call {
-            true => self.selector()?,
-            false => Selector::Column(self.column()?),
+        let selector = if allows_calls && is_call {
+            self.selector()?
+        } else {
+            Selector::Column(self.column()?)
         };
         if self.marker_count() != marker_count {
             let message = "Bind markers are not supported in ORDER BY; order by an alias instead";

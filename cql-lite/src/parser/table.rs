@@ -12,7 +12,8 @@ impl Parser<'_> {
     pub(super) fn create_table(&mut self) -> ParseResult<CreateTable> {
         let if_not_exists = self.if_not_exists()?;
         let table = self.table_name()?;
-        let (mut columns, mut primary_keys) = (Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut primary_keys = Vec::new();
         self.expect(Symbol::OpenParen)?;
         loop {
             if self.at(Keyword::Primary) {

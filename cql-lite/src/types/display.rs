@@ -146,7 +146,8 @@ mod tests {
     fn udt_names_are_quoted_when_necessary() {
         let udt = |name: &str| {
             let fields = vec![("a".to_owned(), CqlType::Int)];
-            let (keyspace, name) = ("ks".to_owned(), name.to_owned());
+            let keyspace = "ks".to_owned();
+            let name = name.to_owned();
             CqlType::Udt(Arc::new(UdtType { keyspace, name, fields }))
         };
         assert_eq!(udt("address").to_string(), "address");

@@ -42,7 +42,9 @@ impl Duration {
             vint::read_signed(&mut reader)
                 .map_err(|_| ValueError::invalid("Not enough bytes to read a duration"))
         };
-        let (months, days, nanoseconds) = (next()?, next()?, next()?);
+        let months = next()?;
+        let days = next()?;
+        let nanoseconds = next()?;
         if !reader.is_empty() {
             return Err(ValueError::invalid("Unexpected extraneous bytes after duration value"));
         }
@@ -53,7 +55,8 @@ impl Duration {
                 ValueError::invalid(message)
             })
         };
-        let (months, days) = (to_i32(months, "months")?, to_i32(days, "days")?);
+        let months = to_i32(months, "months")?;
+        let days = to_i32(days, "days")?;
         Duration::new(months, days, nanoseconds)
     }
 
@@ -85,7 +88,8 @@ impl Duration {
         let sign = if subtract { -1 } else { 1 };
         let mut shifted = millis;
         if self.months != 0 {
-            let (day, time) = (millis.div_euclid(DAY_MILLIS), millis.rem_euclid(DAY_MILLIS));
+            let day = millis.div_euclid(DAY_MILLIS);
+            let time = millis.rem_euclid(DAY_MILLIS);
             let date = CivilDate::from_days(day).add_months(i64::from(self.months) * sign);
             shifted = date.to_days().checked_mul(DAY_MILLIS)?.checked_add(time)?;
         }

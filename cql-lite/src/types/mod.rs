@@ -324,7 +324,8 @@ impl CqlType {
         match (self, other) {
             (Blob, Ascii | Text) | (Text, Ascii) => true,
             (List(_) | Set(_) | Map(..) | Tuple(_), _) => {
-                let (children, other_children) = (self.children(), other.children());
+                let children = self.children();
+                let other_children = other.children();
                 std::mem::discriminant(self) == std::mem::discriminant(other)
                     && children.len() >= other_children.len()
                     && children
@@ -340,7 +341,8 @@ impl CqlType {
     /// meaning, like Cassandra's `isValueCompatibleWith`.
     pub fn is_value_compatible_with(&self, other: &CqlType) -> bool {
         use CqlType::*;
-        let (this, other) = (self.unfrozen(), other.unfrozen());
+        let this = self.unfrozen();
+        let other = other.unfrozen();
         match (this, other) {
             (Blob, _) => true,
             (Text, Ascii) | (Uuid, Timeuuid) => true,

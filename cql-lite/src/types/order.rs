@@ -49,18 +49,18 @@ fn compare_non_empty(ty: &CqlType, a: &[u8], b: &[u8]) -> Option<Ordering> {
         CqlType::Uuid => compare_uuid(&fixed::to_uuid(a)?, &fixed::to_uuid(b)?),
         CqlType::Timeuuid => compare_timeuuid(&fixed::to_uuid(a)?, &fixed::to_uuid(b)?),
         CqlType::List(element) => {
-            let (a, b) =
-                (serialization::list_elements(a).ok()?, serialization::list_elements(b).ok()?);
+            let a = serialization::list_elements(a).ok()?;
+            let b = serialization::list_elements(b).ok()?;
             compare_elements(&[element], a, b)
         }
         CqlType::Set(element) => {
-            let (a, b) =
-                (serialization::set_elements(a).ok()?, serialization::set_elements(b).ok()?);
+            let a = serialization::set_elements(a).ok()?;
+            let b = serialization::set_elements(b).ok()?;
             compare_elements(&[element], a, b)
         }
         CqlType::Map(key, value) => {
-            let (a, b) =
-                (serialization::map_elements(a).ok()?, serialization::map_elements(b).ok()?);
+            let a = serialization::map_elements(a).ok()?;
+            let b = serialization::map_elements(b).ok()?;
             compare_elements(&[key, value], a, b)
         }
         CqlType::Tuple(types) => {
@@ -70,8 +70,8 @@ fn compare_non_empty(ty: &CqlType, a: &[u8], b: &[u8]) -> Option<Ordering> {
         }
         CqlType::Udt(udt) => {
             let types = udt.fields.iter().map(|(_, ty)| ty);
-            let (a, b) =
-                (serialization::udt_fields(a, udt).ok()?, serialization::udt_fields(b, udt).ok()?);
+            let a = serialization::udt_fields(a, udt).ok()?;
+            let b = serialization::udt_fields(b, udt).ok()?;
             compare_components(types, a, b)
         }
         CqlType::Vector(element, dimension) => {

@@ -114,7 +114,9 @@ impl RoleChange {
                 out.put_u8(options.datacenters.is_some().into());
                 if let Some(datacenters) = &options.datacenters {
                     out.put_varint(datacenters.len() as u64);
-                    datacenters.iter().for_each(|name| put_text(out, name));
+                    for name in datacenters.iter() {
+                        put_text(out, name);
+                    }
                 }
             }
             RoleChange::Drop { name } => {
@@ -197,10 +199,13 @@ impl fmt::Display for RoleChange {
                 write!(f, "role {name} (id {}) {options:?}", id.0)
             }
             RoleChange::Drop { name } => write!(f, "drop role {name}"),
-            RoleChange::SetMembership { role, member, is_member } => match is_member {
-                true => write!(f, "grant role {role} to {member}"),
-                false => write!(f, "revoke role {role} from {member}"),
-            },
+            RoleChange::SetMembership { role, member, is_member } => {
+                if *is_member {
+                    write!(f, "grant role {role} to {member}")
+                } else {
+                    write!(f, "revoke role {role} from {member}")
+                }
+            }
             RoleChange::SetPermissions { role, resource, permissions } => {
                 write!(f, "permissions of {role} on {resource}: {permissions:?}")
             }

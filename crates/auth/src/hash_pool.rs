@@ -96,7 +96,9 @@ impl HashPool {
     ///
     /// See [`HashPoolError`].
     pub async fn hash(&self, password: &str) -> Result<String, HashPoolError> {
-        let (password, cost, mut salt) = (password.to_owned(), self.cost, [0; 16]);
+        let password = password.to_owned();
+        let cost = self.cost;
+        let mut salt = [0; 16];
         self.random.fill(&mut salt);
         let enqueue = |queues: &mut Queues, job| {
             queues.hashes.push_back(job);
@@ -170,9 +172,12 @@ impl HashPool {
             self.shared.runtime.spawn_background("helenus-bcrypt", worker);
         });
         self.shared.changed.notify_all();
-        receiver.recv().await.ok_or_else(|| match self.shared.queues.lock().is_closed {
-            true => HashPoolError::Closed,
-            false => HashPoolError::Full,
+        receiver.recv().await.ok_or_else(|| {
+            if self.shared.queues.lock().is_closed {
+                HashPoolError::Closed
+            } else {
+                HashPoolError::Full
+            }
         })
     }
 }

@@ -201,7 +201,8 @@ impl Roles {
                 is_member: true,
             }));
             changes.extend(role.grants.iter().map(|(resource, &permissions)| {
-                let (role, resource) = (role.name.to_string(), resource.clone());
+                let role = role.name.to_string();
+                let resource = resource.clone();
                 RoleChange::SetPermissions { role, resource, permissions }
             }));
         }
@@ -213,7 +214,8 @@ impl Roles {
     }
 
     fn unindexed(&self) -> Roles {
-        let (by_name, identities) = (self.by_name.clone(), self.identities.clone());
+        let by_name = self.by_name.clone();
+        let identities = self.identities.clone();
         Roles { by_name, by_id: BTreeMap::new(), identities, last_id: self.last_id }
     }
 
@@ -236,9 +238,10 @@ impl Roles {
             RoleChange::SetPermissions { role, resource, permissions } => {
                 check_length("the resource name", &resource.name(), TEXT_BYTES_MAX)?;
                 let grants = &mut self.role_mut(role)?.grants;
-                match permissions.is_empty() {
-                    true => grants.remove(resource),
-                    false => grants.insert(resource.clone(), *permissions),
+                if permissions.is_empty() {
+                    grants.remove(resource);
+                } else {
+                    grants.insert(resource.clone(), *permissions);
                 };
             }
             RoleChange::SetIdentity { identity, role: Some(role) } => {
@@ -295,8 +298,8 @@ impl Roles {
 }
 
 fn check_length(subject: &'static str, text: &str, max: usize) -> Result<(), RoleError> {
-    match (1..=max).contains(&text.len()) {
-        true => Ok(()),
-        false => Err(RoleError::InvalidLength { subject, bytes: text.len(), max }),
+    if !(1..=max).contains(&text.len()) {
+        return Err(RoleError::InvalidLength { subject, bytes: text.len(), max });
     }
+    Ok(())
 }

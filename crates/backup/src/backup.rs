@@ -82,7 +82,8 @@ pub(crate) async fn coordinate(
 ) -> Result<BackupSummary> {
     let context = &service.context;
     let store = store::open(context, url)?;
-    let (clock, id) = (context.clock.clone(), context.random.next_u64());
+    let clock = context.clock.clone();
+    let id = context.random.next_u64();
     let mut lease = Lease::create(&*store, clock, id, Holder::Backup).await?;
     let result = coordinate_with_lease(service, url, &*store, &mut lease, task).await;
     lease.release().await;
@@ -96,9 +97,11 @@ async fn coordinate_with_lease(
     lease: &mut Lease<'_>,
     task: &Task,
 ) -> Result<BackupSummary> {
-    let (context, metadata) = (&service.context, &service.context.metadata);
+    let context = &service.context;
+    let metadata = &service.context.metadata;
     lease.await_prunes(context, task).await?;
-    let (started_at, cluster) = (context.clock.wall_micros(), metadata.cluster_id());
+    let started_at = context.clock.wall_micros();
+    let cluster = metadata.cluster_id();
     let name = repository::backup_name(started_at, cluster);
     let mut uploaded_bytes = 0;
     for _ in 0..ATTEMPTS_MAX {
@@ -108,8 +111,9 @@ async fn coordinate_with_lease(
         let state = metadata.state();
         let tables = user_tables(&state);
         let mut manifest = Manifest::new(&name, started_at, cluster, &state);
-        user_keyspaces(&state)
-            .for_each(|keyspace| manifest.add_keyspace(&state, keyspace, &tables));
+        for keyspace in user_keyspaces(&state) {
+            manifest.add_keyspace(&state, keyspace, &tables);
+        }
         manifest.set_roles(&state.roles);
 
         // Fail before the upload if the remaining nodes cannot suffice.
@@ -201,7 +205,8 @@ pub(crate) async fn flush(
         Err(BackupError::Missing(_)) => return Err(BackupError::NotShared(url.to_owned())),
         result => result?,
     };
-    let (engine, clock) = (&context.engine, &context.clock);
+    let engine = &context.engine;
+    let clock = &context.clock;
     let write_count = |table| Some((table, engine.table_stats(table)?.writes));
     let mut idle_tables: Vec<_> = engine.tables().into_iter().filter_map(write_count).collect();
     let failures = engine.metrics().flush_failures.get();
@@ -276,7 +281,8 @@ async fn snapshot(
     dir: &Path,
     task: &Task,
 ) -> Result<Option<(NodeEntry, Vec<SnapshotFile>)>> {
-    let (metadata, engine) = (&context.metadata, &context.engine);
+    let metadata = &context.metadata;
+    let engine = &context.engine;
     let state = catch_up(context, epoch).await?;
     if state.required_epoch() != epoch {
         return Ok(None);
@@ -345,7 +351,8 @@ impl UploadThrottle {
             return check_cancelled(task);
         }
         let delay = {
-            let (mut free_at, now) = (self.0.lock(), context.clock.monotonic());
+            let mut free_at = self.0.lock();
+            let now = context.clock.monotonic();
             let start = now.max(*free_at);
             *free_at = start + Duration::from_secs_f64(bytes as f64 / rate as f64);
             start - now
@@ -369,7 +376,8 @@ impl Uploader<'_> {
     /// The tail checksum distinguishes files with the same id, which a node creates if its disk is
     /// rolled back. The file checksum is in the name so that a reused file need not be read.
     async fn upload(&self, file: &SnapshotFile) -> Result<FileEntry> {
-        let (context, task) = (&self.service.context, self.task);
+        let context = &self.service.context;
+        let task = self.task;
         let sstable = SsTable::open(&*context.disk, &file.path, &BlockCache::new(0))?;
         let tokens =
             sstable.stats().keys.as_ref().map(|(first, last)| (first.token.0, last.token.0));
@@ -396,7 +404,8 @@ impl Uploader<'_> {
             check_cancelled(task)?;
             crc.update(&read_chunk(&*source, file, offset)?);
         }
-        let (crc, source) = (crc.finish(), &*source);
+        let crc = crc.finish();
+        let source = &*source;
         let key = format!("{stem}{crc:08x}.sst");
         let chunks = futures_util::stream::iter(offsets).then(|offset| async move {
             let chunk = read_chunk(source, file, offset)?;

@@ -58,7 +58,8 @@ impl<'a> Lease<'a> {
         id: u64,
         holder: Holder,
     ) -> Result<Lease<'a>> {
-        let (key, renewed_at_micros) = (format!("{DIR}/{id:016x}.json"), clock.wall_micros());
+        let key = format!("{DIR}/{id:016x}.json");
+        let renewed_at_micros = clock.wall_micros();
         let lease = Lease { store, clock, key, holder, renewed_at_micros };
         lease.write(renewed_at_micros).await?;
         Ok(lease)

@@ -24,7 +24,8 @@ fn normalize(mut ranges: Ranges) -> Ranges {
 /// Returns the tokens in both sets, as sorted, disjoint ranges.
 pub(crate) fn intersect(left: &[(i64, i64)], right: &[(i64, i64)]) -> Ranges {
     // A manifest's ranges may overlap, which would make the number of pairs quadratic.
-    let (left, right) = (normalize(left.to_vec()), normalize(right.to_vec()));
+    let left = normalize(left.to_vec());
+    let right = normalize(right.to_vec());
     let mut shared = Vec::new();
     for (first, last) in left {
         let candidates = right.iter().skip(right.partition_point(|range| range.1 < first));
@@ -36,7 +37,8 @@ pub(crate) fn intersect(left: &[(i64, i64)], right: &[(i64, i64)]) -> Ranges {
 
 /// Returns the tokens of `left` that are not in `right`, as sorted, disjoint ranges.
 pub(crate) fn subtract(left: &[(i64, i64)], right: &[(i64, i64)]) -> Ranges {
-    let (mut complement, mut next) = (Vec::new(), Some(i64::MIN));
+    let mut complement = Vec::new();
+    let mut next = Some(i64::MIN);
     for (first, last) in normalize(right.to_vec()) {
         complement.extend(next.zip(first.checked_sub(1)));
         next = last.checked_add(1);

@@ -131,9 +131,8 @@ pub(crate) async fn prune(
     let holders = lease.others().await?;
     let mut summary =
         PruneSummary { files_deferred: holders.contains(&Holder::Backup), ..Default::default() };
-    let mut proceed = async || match task.is_cancelled() {
-        true => Err(BackupError::Cancelled),
-        false => lease.renew().await,
+    let mut proceed = async || {
+        if task.is_cancelled() { Err(BackupError::Cancelled) } else { lease.renew().await }
     };
     let mut unused = store.list(SSTABLES).await?;
     let mut newer_counts = BTreeMap::<String, usize>::new();
@@ -202,7 +201,8 @@ mod tests {
     impl Fixture {
         /// Cluster `a` has three backups, and cluster `b` one that is older.
         fn new() -> Fixture {
-            let (disk, random) = (Arc::new(MemoryDisk::new()), Arc::new(SeededRandom::new(1)));
+            let disk = Arc::new(MemoryDisk::new());
+            let random = Arc::new(SeededRandom::new(1));
             let store: Box<dyn Store> =
                 Box::new(DirectoryStore { disk, random, root: "/r".into() });
             let backups: [(&str, &[&str]); 4] = [
@@ -212,7 +212,9 @@ mod tests {
                 ("3-a", &["sstables/a/3", "sstables/a/shared"]),
             ];
             for (name, files) in backups {
-                files.iter().for_each(|file| now(store.put_all(file, vec![0])));
+                for file in files.iter() {
+                    now(store.put_all(file, vec![0]));
+                }
                 now(store.put_all(&manifest_key(name), manifest(name, 1, files).encode().unwrap()));
             }
             now(store.put_all("sstables/a/orphan", vec![0]));
@@ -224,7 +226,8 @@ mod tests {
         }
 
         fn prune(&self) -> Result<PruneSummary> {
-            let (mut lease, task) = (self.lease(0, Holder::Prune), Task::detached());
+            let mut lease = self.lease(0, Holder::Prune);
+            let task = Task::detached();
             prune(&*self.store, &mut lease, 1, None, &task).now_or_never().unwrap()
         }
 
@@ -254,7 +257,8 @@ mod tests {
     #[test]
     fn running_backup_protects_all_files_until_its_lease_expires() {
         let fixture = Fixture::new();
-        let (before, mut lease) = (fixture.files(), fixture.lease(1, Holder::Backup));
+        let before = fixture.files();
+        let mut lease = fixture.lease(1, Holder::Backup);
         for _ in 0..10 {
             fixture.clock.advance(Duration::from_secs(120));
             now(lease.renew());

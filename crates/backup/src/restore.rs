@@ -155,8 +155,8 @@ impl Restore<'_> {
         if role_count > 0 {
             context.metadata.change(changes).await.map_err(interrupted)?;
         }
-        let (name, created_at) =
-            (self.source.manifest.name.clone(), self.source.manifest.created_at());
+        let name = self.source.manifest.name.clone();
+        let created_at = self.source.manifest.created_at();
         let tables = plan.targets.iter().map(|t| format!("{}.{}", t.keyspace, t.name)).collect();
         tracing::info!(source = name, bytes, "restore complete");
         warnings.extend(plan.warnings);
@@ -192,7 +192,8 @@ impl Restore<'_> {
             return Ok(Vec::new());
         }
         let mut remaining = self.source.manifest.clone();
-        let (mut causes, mut warnings) = (String::new(), Vec::new());
+        let mut causes = String::new();
+        let mut warnings = Vec::new();
         for CorruptCopy { host_id, table, error } in skipped {
             remaining.remove_copy(host_id, *table);
             causes.push_str(error);
@@ -227,7 +228,8 @@ impl Restore<'_> {
 
     /// Returns all members that hold data, which must be up.
     fn members(&self, state: &ClusterState) -> Result<Vec<Arc<Member>>> {
-        let (members, locator) = (steps::participants(state), &self.service.context.locator);
+        let members = steps::participants(state);
+        let locator = &self.service.context.locator;
         match members.iter().find(|member| !locator.is_member_up(&member.host_id)) {
             None => Ok(members),
             Some(member) => Err(BackupError::Rejected(format!(
@@ -283,7 +285,8 @@ impl Restore<'_> {
             }
             let members = self.members(&state)?;
             self.reset_repair_history(&plan.targets).await?;
-            let (source, epoch) = (self.source.id.clone(), state.required_epoch());
+            let source = self.source.id.clone();
+            let epoch = state.required_epoch();
             let skipped = skipped.to_vec();
             let step = Step::Load(LoadStep { source, tables: plan.mappings, skipped, epoch });
             let lease = self.lease.as_mut();
@@ -292,7 +295,8 @@ impl Restore<'_> {
             // A repair that ran meanwhile did not see all restored tombstones. The commit also
             // brings this node's state up to date for the checks below.
             let reset = self.reset_repair_history(&plan.targets).await;
-            let (results, current) = (results?, metadata.state());
+            let results = results?;
+            let current = metadata.state();
             if !is_unchanged(&state, &current, &[]) {
                 tracing::info!("ring changed during the restore, loading again");
                 continue;
@@ -429,7 +433,8 @@ impl Importer<'_> {
         let bytes = if let Some(path) = self.source.store.local_path(&file.path) {
             ingest.import(&path, &spans, &columns, &dropped)?
         } else {
-            let (disk, path) = (&self.context.disk, dir.join("download.sst"));
+            let disk = &self.context.disk;
+            let path = dir.join("download.sst");
             let failed = |error| BackupError::store("write", path.display(), error);
             let copy = disk.create(&path).map_err(failed)?;
             let write = |offset, chunk: &[u8]| copy.write_all_at(offset, chunk).map_err(failed);

@@ -63,8 +63,10 @@ impl RestorePlan {
         options: &RestoreOptions,
         random: &dyn Random,
     ) -> Result<RestorePlan> {
-        let (only, rename) = (options.only.as_deref(), options.rename.as_deref());
-        let (only, rename) = (only.map(split_name), rename.map(split_name));
+        let only = options.only.as_deref();
+        let rename = options.rename.as_deref();
+        let only = only.map(split_name);
+        let rename = rename.map(split_name);
         if rename.is_some_and(|new| only.is_none_or(|old| old.1.is_some() != new.1.is_some())) {
             return rejected("--as needs --only, and both must be keyspaces or both tables".into());
         }
@@ -130,7 +132,8 @@ impl Planner<'_> {
                 let options = KeyspaceOptions { replication, ..source.options.clone() };
                 let id = KeyspaceId(self.next_keyspace_id);
                 self.next_keyspace_id += 1;
-                let (name, kind) = (name.to_owned(), KeyspaceKind::User);
+                let name = name.to_owned();
+                let kind = KeyspaceKind::User;
                 let keyspace = Keyspace::new(id, name.clone(), kind, options.clone());
                 let definition = KeyspaceDefinition { id, name, kind, options };
                 self.plan.changes.push(Change::PutKeyspace(definition));
@@ -228,7 +231,8 @@ impl Planner<'_> {
         for (name, ty) in &source.fields {
             fields.push((name.clone(), self.resolve_type(ty, keyspace)?));
         }
-        let (keyspace_name, name) = (keyspace.name.clone(), source.name.clone());
+        let keyspace_name = keyspace.name.clone();
+        let name = source.name.clone();
         let udt = Arc::new(UdtType { keyspace: keyspace_name, name, fields });
         keyspace.types.insert(udt.name.clone(), udt.clone());
         self.plan.changes.push(Change::PutType(udt.clone()));
@@ -342,7 +346,8 @@ fn map_columns(source: &Table, target: &Table) -> std::result::Result<Vec<(u32, 
 /// Returns whether the types are the same, except that user-defined types may have other names and
 /// additional fields in `target`.
 fn can_read(target: &CqlType, source: &CqlType) -> bool {
-    let (targets, sources) = (target.children(), source.children());
+    let targets = target.children();
+    let sources = source.children();
     let has_same_shape = match (target, source) {
         (CqlType::Udt(target), CqlType::Udt(source)) => {
             target.fields.len() >= source.fields.len()

@@ -73,7 +73,8 @@ async fn back_up_if_due(
     service: &Arc<BackupService>,
     latest: &mut Option<(String, i64)>,
 ) -> Result<()> {
-    let (context, config) = (&service.context, &service.context.config);
+    let context = &service.context;
+    let config = &service.context.config;
     let cluster = cluster_tag(context.metadata.cluster_id());
     let age = refresh_latest(service, &cluster, latest).await?;
     if age.is_some_and(|age| age < config.backup_interval) {

@@ -148,7 +148,8 @@ pub struct BackupService {
 impl BackupService {
     /// Creates the service and registers its metrics.
     pub fn new(context: BackupContext, registry: &Registry) -> Arc<BackupService> {
-        let (steps, throttle) = (RunningSteps::default(), UploadThrottle::default());
+        let steps = RunningSteps::default();
+        let throttle = UploadThrottle::default();
         Arc::new(BackupService {
             context,
             steps,
@@ -240,7 +241,8 @@ impl BackupService {
         let context = &self.context;
         let prune = async {
             let store = store::open(context, url)?;
-            let (clock, id) = (context.clock.clone(), context.random.next_u64());
+            let clock = context.clock.clone();
+            let id = context.random.next_u64();
             let mut lease = Lease::create(&*store, clock, id, Holder::Prune).await?;
             let result = repository::prune(&*store, &mut lease, keep, cluster, task).await;
             lease.release().await;

@@ -66,7 +66,8 @@ impl Source {
                 return Err(BackupError::Rejected("--backup needs exactly one URL".to_owned()));
             }
             _ => {
-                let (disk, random) = (context.disk.clone(), context.random.clone());
+                let disk = context.disk.clone();
+                let random = context.random.clone();
                 let store: Box<dyn Store> =
                     Box::new(DirectoryStore { disk, random, root: "/".into() });
                 (store, merge_snapshots(context, urls)?, None)
@@ -90,7 +91,8 @@ impl Source {
     /// Protects a backup from pruning. A read-only repository is read without that protection.
     pub(crate) async fn lease(&self, context: &BackupContext) -> Option<Lease<'_>> {
         let holder = Holder::Reader(self.id.name.clone()?);
-        let (clock, id) = (context.clock.clone(), context.random.next_u64());
+        let clock = context.clock.clone();
+        let id = context.random.next_u64();
         let lease = Lease::create(&*self.store, clock, id, holder).await;
         lease.inspect_err(|error| tracing::warn!(%error, "reading a backup without a lease")).ok()
     }
@@ -236,7 +238,8 @@ pub(crate) async fn verify(
         if let Err(error) = source.verify_file(context, file, task).await {
             let is_lost = error.is_corruption() || matches!(error, BackupError::Missing(_));
             if step.tolerates_corruption && is_lost {
-                let (host_id, error) = (host_id.to_owned(), error.to_string());
+                let host_id = host_id.to_owned();
+                let error = error.to_string();
                 corrupt.push(CorruptCopy { host_id, table, error });
             } else if error.is_corruption() {
                 return Err(BackupError::Rejected(format!(
@@ -270,7 +273,8 @@ pub(crate) async fn verify_backup(
         epoch: 0,
         tolerates_corruption: false,
     });
-    let (state, host) = (context.metadata.state(), context.metadata.host_id());
+    let state = context.metadata.state();
+    let host = context.metadata.host_id();
     let local = state.members.get(&host).cloned().ok_or(BackupError::ClusterChanged)?;
     let mut lease = source.lease(context).await;
     let results = steps::run(service, &[local], |_| step.clone(), lease.as_mut(), task).await;

@@ -116,7 +116,8 @@ const FAILURE_CODE: u16 = Failure::FIRST_VERB_CODE + 1;
 
 /// Starts, polls or ends a step. Does not block.
 async fn handle(service: &Arc<BackupService>, request: StepRequest) -> Result<TaskStatus> {
-    let (context, StepRequest { version, id, step }) = (&service.context, request);
+    let context = &service.context;
+    let StepRequest { version, id, step } = request;
     if version != VERSION {
         return Err(BackupError::Rejected(format!("unsupported message version {version}")));
     }
@@ -222,7 +223,8 @@ pub(crate) async fn run(
     task: &Task,
 ) -> Result<StepResults> {
     let context = &service.context;
-    let (id, is_aborted) = (context.random.next_u64(), AtomicBool::new(false));
+    let id = context.random.next_u64();
+    let is_aborted = AtomicBool::new(false);
     let driver = StepDriver { service, task, id, is_aborted, statuses: Mutex::default() };
     task.set_activity(step_for(0).description());
     let mut polls = Vec::new();

@@ -66,7 +66,8 @@ impl dyn Store + '_ {
 pub(crate) fn open(context: &BackupContext, url: &str) -> Result<Box<dyn Store>> {
     match BackupUrl::parse(url).map_err(BackupError::InvalidUrl)? {
         BackupUrl::Directory(root) => {
-            let (disk, random) = (context.disk.clone(), context.random.clone());
+            let disk = context.disk.clone();
+            let random = context.random.clone();
             Ok(Box::new(DirectoryStore { disk, random, root: root.into() }))
         }
         #[cfg(feature = "s3")]

@@ -196,13 +196,15 @@ impl<'a> Encoder<'a> {
             }
             for range in update.range_tombstones() {
                 let (start, end, deletion) = range?;
-                let start_operation = match self.is_after_prefix(start)? {
-                    true => Operation::RangeStartExclusive,
-                    false => Operation::RangeStartInclusive,
+                let start_operation = if self.is_after_prefix(start)? {
+                    Operation::RangeStartExclusive
+                } else {
+                    Operation::RangeStartInclusive
                 };
-                let end_operation = match self.is_after_prefix(end)? {
-                    true => Operation::RangeEndInclusive,
-                    false => Operation::RangeEndExclusive,
+                let end_operation = if self.is_after_prefix(end)? {
+                    Operation::RangeEndInclusive
+                } else {
+                    Operation::RangeEndExclusive
                 };
                 for (operation, bound) in [(start_operation, start), (end_operation, end)] {
                     let position = Some((bound, None));
@@ -295,7 +297,8 @@ impl<'a> Encoder<'a> {
         original: Option<&'p [u8]>,
         mut visit: impl FnMut(&Column, &[u8]),
     ) -> Result<ClusteringReader<'p>> {
-        let (mut reader, mut value) = (ClusteringReader::new(position, original)?, Vec::new());
+        let mut reader = ClusteringReader::new(position, original)?;
+        let mut value = Vec::new();
         for column in &self.schema.base.clustering {
             value.clear();
             let key_column = KeyColumn { ty: &column.ty, descending: column.descending };
@@ -365,7 +368,8 @@ fn split_row<'a>(
 
 /// Writes the log columns for the entries of one base column.
 fn put_column(row: &mut LogRow, column: &ColumnMapping, entries: &[Entry<'_>]) -> Result<()> {
-    let (mut added, mut removed) = (CollectionBuffer::default(), CollectionBuffer::default());
+    let mut added = CollectionBuffer::default();
+    let mut removed = CollectionBuffer::default();
     let mut is_deleted = false;
     for entry in entries.iter().filter(|entry| Some(entry.timestamp()) > column.dropped_at) {
         match entry {

@@ -72,7 +72,9 @@ impl Message {
         match self {
             Message::Published { is_backlogged, ids } => {
                 out.put_bytes(&[PUBLISHED, u8::from(*is_backlogged)]);
-                ids.iter().for_each(|id| out.put_bytes(&id.to_be_bytes()));
+                for id in ids.iter() {
+                    out.put_bytes(&id.to_be_bytes());
+                }
             }
             Message::Drain(table) => {
                 out.put_u8(DRAIN);

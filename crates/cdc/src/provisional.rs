@@ -25,9 +25,11 @@ const PROMOTED_ENTRIES_MAX: usize = 256;
 
 /// Processes the queue until it is empty.
 pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostId) -> Result<()> {
-    let (coordinator, outbox) = (&service.coordinator, &service.outbox);
+    let coordinator = &service.coordinator;
+    let outbox = &service.outbox;
     loop {
-        let (pending, state) = (outbox.pending(queue), coordinator.metadata.state());
+        let pending = outbox.pending(queue);
+        let state = coordinator.metadata.state();
         if pending.is_empty() {
             return Ok(());
         }
@@ -78,7 +80,9 @@ async fn promote(
     is_unconfirmed: impl Fn(&OutboxEntry<'_>) -> bool + Send + 'static,
 ) -> Result<()> {
     let promote = move |service: &CdcService| {
-        let (mut count, mut has_resync, mut result) = (0, false, Ok(()));
+        let mut count = 0;
+        let mut has_resync = false;
+        let mut result = Ok(());
         let (end, _) = service.outbox.read(queue, range, |_, entry| {
             if is_unconfirmed(&entry)
                 && (!entry.mutation.is_empty() || !std::mem::replace(&mut has_resync, true))

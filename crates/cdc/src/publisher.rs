@@ -97,7 +97,8 @@ struct BatchReader {
 pub(crate) async fn run(service: &Arc<CdcService>, table: TableId) -> Result<()> {
     let generation =
         service.on_worker(move |s| Ok(s.outbox.watermark(Watermark::Generation(table))?)).await?;
-    let (queue, deferred) = (QueueId::changes(table), VecDeque::new());
+    let queue = QueueId::changes(table);
+    let deferred = VecDeque::new();
     let next = service.outbox.pending(queue).start;
     Publisher { service, queue, next, deferred, generation, stream: None, schema: None }.run().await
 }
@@ -116,7 +117,8 @@ struct Publisher<'a> {
 
 impl Publisher<'_> {
     async fn run(mut self) -> Result<()> {
-        let (service, outbox) = (self.service, &self.service.outbox);
+        let service = self.service;
+        let outbox = &self.service.outbox;
         loop {
             #[cfg(feature = "fault-injection")]
             while InjectedFault::StallChangePublisher.is_active() {
@@ -136,7 +138,8 @@ impl Publisher<'_> {
                 self.next < pending.end || self.generation < state.truncated_at(self.queue.table);
             let may_read = has_work && deferred_count < DEFERRED_IDS_MAX;
             if may_read {
-                let (start, read_at) = (self.next, service.coordinator.clock.monotonic());
+                let start = self.next;
+                let read_at = service.coordinator.clock.monotonic();
                 let (end, ids) = self.publish(&state, &schema, start..pending.end, true).await?;
                 if !ids.is_empty() {
                     self.deferred.push_back(DeferredBatch { range: start..end, ids, read_at });
@@ -152,9 +155,10 @@ impl Publisher<'_> {
                 continue;
             }
             service.set_backlog(self.queue.table, None);
-            match has_work || !self.deferred.is_empty() {
-                true => service.runtime.sleep(BATCH_INTERVAL).await,
-                false => changed.await,
+            if has_work || !self.deferred.is_empty() {
+                service.runtime.sleep(BATCH_INTERVAL).await
+            } else {
+                changed.await
             }
         }
     }
@@ -222,7 +226,8 @@ impl Publisher<'_> {
         may_defer: bool,
         remainder: Option<Remainder>,
     ) -> Result<Batch> {
-        let (service, table) = (self.service, self.queue.table);
+        let service = self.service;
+        let table = self.queue.table;
         let coordinator = &service.coordinator;
         let placement = coordinator.locator.placement(state, schema.keyspace)?;
         let stream = self
@@ -300,7 +305,8 @@ impl Publisher<'_> {
 
 impl BatchReader {
     fn read(mut self, range: Range<Sequence>) -> Result<Batch> {
-        let (service, schema) = (self.service.clone(), self.schema.clone());
+        let service = self.service.clone();
+        let schema = self.schema.clone();
         let coordinator = &service.coordinator;
         let now_micros = coordinator.clock.wall_micros();
         let row_bytes_max = coordinator.write_bytes_max().saturating_sub(MUTATION_OVERHEAD_BYTES);
@@ -317,7 +323,9 @@ impl BatchReader {
             published: BTreeMap::new(),
             deferred: Vec::new(),
         };
-        let (mut entry_count, mut result, mut is_up) = (0, Ok(()), BTreeMap::new());
+        let mut entry_count = 0;
+        let mut result = Ok(());
+        let mut is_up = BTreeMap::new();
         let queue = QueueId::changes(schema.base.id);
         (batch.end, batch.position) =
             service.outbox.read(queue, range.clone(), |sequence, entry| {
@@ -385,9 +393,10 @@ impl BatchReader {
             let origin = [coordinator.metadata.host_id().0, sequence.to_be_bytes()].concat();
             let id = self.schema.change_id(entry.generation, &origin);
             // A deferred batch is read twice, and its signals were published the first time.
-            return match self.may_defer {
-                true => encoder.add_signal(Operation::Resync, id, entry),
-                false => Ok(()),
+            return if self.may_defer {
+                encoder.add_signal(Operation::Resync, id, entry)
+            } else {
+                Ok(())
             };
         }
         let id = self.schema.change_id(entry.generation, entry.mutation);

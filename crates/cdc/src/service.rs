@@ -60,7 +60,8 @@ impl CdcService {
         registry: &Registry,
     ) -> Arc<CdcService> {
         let backlogs = Arc::<Mutex<BTreeMap<TableId, i64>>>::default();
-        let (clock, oldest) = (coordinator.clock.clone(), backlogs.clone());
+        let clock = coordinator.clock.clone();
+        let oldest = backlogs.clone();
         registry.callback(
             "helenus_cdc_publish_lag_seconds",
             "Age of the oldest captured change that this node is writing to a change log.",
@@ -137,7 +138,8 @@ impl CdcService {
     /// Processes the outbox. Never completes; drop the future to stop. Entries that remain are
     /// published after the next start.
     pub async fn run(self: Arc<Self>) {
-        let (metadata, outbox) = (&self.coordinator.metadata, &self.outbox);
+        let metadata = &self.coordinator.metadata;
+        let outbox = &self.outbox;
         for table in metadata.schema().tables().values() {
             if table.options.cdc && !table.has_change_log() {
                 tracing::warn!(
@@ -147,7 +149,8 @@ impl CdcService {
                 );
             }
         }
-        let (mut running, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut running = BTreeSet::new();
+        let mut tasks = FuturesUnordered::new();
         let mut schema_epoch = None;
         let must_record = self.recovery > Recovery::Clean && metadata.schema().has_change_logs();
         let mut is_recovered = outbox.is_recovered() && !must_record;

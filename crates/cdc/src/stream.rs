@@ -68,7 +68,8 @@ impl Stream {
             let segment = self.end_offset / SEGMENT_OFFSETS;
             let key = partition_key::compose(&[&self.id, &segment.to_be_bytes()])?;
             let mut mutation = MutationBuilder::new(schema.keyspace, partition(&key));
-            let (update, mut bytes) = (mutation.table(self.log), 0);
+            let update = mutation.table(self.log);
+            let mut bytes = 0;
             while self.end_offset / SEGMENT_OFFSETS == segment
                 && let Some(row) = rows.next_if(|r| bytes == 0 || bytes + r.len() <= MUTATION_BYTES)
             {

@@ -294,7 +294,9 @@ impl RawClient {
 
 fn positional_values<'a>(values: impl Iterator<Item = BoundValue<'a>>) -> ValuesBuilder {
     let mut builder = ValuesBuilder::positional();
-    values.for_each(|value| builder.push(value).unwrap());
+    for value in values {
+        builder.push(value).unwrap();
+    }
     builder
 }
 

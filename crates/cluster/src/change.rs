@@ -219,7 +219,9 @@ pub(super) fn put_changes(changes: &[Change], out: &mut Vec<u8>) {
             Change::Repaired { tables, tokens, repaired_at } => {
                 out.put_u8(REPAIRED);
                 out.put_varint(tables.len() as u64);
-                tables.iter().for_each(|table| out.put_u32_le(table.0));
+                for table in tables.iter() {
+                    out.put_u32_le(table.0);
+                }
                 out.put_varint(tokens.len() as u64);
                 for (first, last) in tokens {
                     out.put_i64_le(first.0);
@@ -298,7 +300,8 @@ fn read_change(reader: &mut Reader<'_>) -> Result<Change, StateError> {
         OPERATION => Ok(Change::PutOperation(Operation::decode(reader)?)),
         RANGES_STREAMED => Ok(Change::RangesStreamed(Checkpoint::decode(reader)?)),
         REPAIRED => {
-            let (mut tables, mut tokens) = (Vec::new(), Vec::new());
+            let mut tables = Vec::new();
+            let mut tokens = Vec::new();
             for _ in 0..reader.varint()? {
                 tables.push(TableId(reader.u32_le()?));
             }

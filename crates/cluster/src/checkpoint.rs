@@ -55,7 +55,8 @@ impl Checkpoint {
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Checkpoint, CodecError> {
-        let (keyspace, host) = (KeyspaceId(reader.u32_le()?), HostId(reader.array()?));
+        let keyspace = KeyspaceId(reader.u32_le()?);
+        let host = HostId(reader.array()?);
         let rebuild = Some(reader.varint()?).filter(|id| *id != 0).map(OperationId);
         let mut tokens = Vec::new();
         for _ in 0..reader.varint()? {

@@ -98,7 +98,8 @@ pub fn decide(local: SocketAddr, seeds: &[SocketAddr], report: &ShadowReport) ->
         let responses = report.responses.iter().filter(|response| response.in_shadow == in_shadow);
         responses.filter_map(|response| response.cluster_id).collect()
     };
-    let (serving_ids, all_ids) = (cluster_ids(false), &cluster_ids(true) | &cluster_ids(false));
+    let serving_ids = cluster_ids(false);
+    let all_ids = &cluster_ids(true) | &cluster_ids(false);
     let mut clusters = all_ids.iter().copied();
     match (clusters.next(), clusters.next()) {
         (Some(first), Some(second)) if serving_ids.len() > 1 => {
@@ -174,7 +175,8 @@ mod tests {
             responses.iter().filter_map(|response| response.cluster_id).collect();
         let foreign_ids = cluster_ids.iter().filter(|id| Some(*id) != cluster_ids.first());
         let conflicts = foreign_ids.map(|id| Conflict::Cluster { conflicting_id: *id }).collect();
-        let (cluster_id, complete) = (cluster_ids.first().copied(), !cluster_ids.is_empty());
+        let cluster_id = cluster_ids.first().copied();
+        let complete = !cluster_ids.is_empty();
         let seeds = clusters.len() - 1;
         ShadowReport { responses, seeds, cluster_id, complete, known_generation: None, conflicts }
     }

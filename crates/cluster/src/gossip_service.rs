@@ -209,7 +209,8 @@ impl GossipService {
             shadow_requesters: Mutex::default(),
             removed: Mutex::default(),
         });
-        let (runtime, internode) = (options.runtime.clone(), options.internode.clone());
+        let runtime = options.runtime.clone();
+        let internode = options.internode.clone();
         let machine_and_interval =
             new_state_machine(&options, options.config.clone(), 1, Vec::new(), &[])?;
         let task = GossipTask {
@@ -229,7 +230,8 @@ impl GossipService {
 
     /// Registers the handler for [`Verb::Gossip`].
     pub fn register_verbs(&self, verbs: &VerbRegistry) {
-        let (inbox, shared) = (self.inbox.clone(), self.shared.clone());
+        let inbox = self.inbox.clone();
+        let shared = self.shared.clone();
         verbs.register(Verb::Gossip, move |from, message, _| {
             // Dropping is safe: a later round carries the same information.
             let input = Input::Message(from.address, from.host_id, message.payload);
@@ -407,7 +409,9 @@ impl GossipTask {
                             next = queued_input;
                         }
                     }
-                    next.into_iter().for_each(|input| self.handle_input(input));
+                    if let Some(input) = next {
+                        self.handle_input(input);
+                    }
                     if self.next_tick <= self.now() {
                         self.tick();
                     }
@@ -569,7 +573,8 @@ impl GossipTask {
                 tracing::info!(peer = %self.describe_peer(host), host_id = %host, "node is up")
             }
             Event::Down(host) => {
-                let (peer, view) = (self.describe_peer(host), self.machine.view());
+                let peer = self.describe_peer(host);
+                let view = self.machine.view();
                 match view.get(host).and_then(|node| node.status) {
                     Some(Status::Left | Status::Removed) => {
                         tracing::info!(%peer, %host, "node has left the cluster");

@@ -52,16 +52,21 @@ pub fn metadata(
     let cluster = contents.cluster_id;
     emit(&format!("metadata of cluster {cluster}, from epoch {}", contents.base));
     if let Some(Snapshot { state, term, config, .. }) = &contents.snapshot {
-        let (base, bytes) = (contents.base, state.len());
+        let base = contents.base;
+        let bytes = state.len();
         emit(&format!("  state at epoch {base}, term {term}, {bytes} bytes"));
         describe_config(config, emit);
         describe_changes(snapshot_changes(state), emit);
         return Ok(());
     }
     for entry in &contents.entries {
-        let (epoch, term, bytes) = (entry.index, entry.term, entry.payload.len());
+        let epoch = entry.index;
+        let term = entry.term;
+        let bytes = entry.payload.len();
         emit(&format!("  epoch {epoch}, term {term}, {bytes} bytes"));
-        entry.config.iter().for_each(|config| describe_config(config, emit));
+        for config in entry.config.iter() {
+            describe_config(config, emit);
+        }
         if entry.payload.is_empty() {
             emit("    no-op (start of a leader's term)");
         } else {
@@ -106,12 +111,15 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
             emit(&format!("    ownership transition from epoch {start_epoch} complete"));
         }
         Change::PutOperation(operation) => {
-            let (id, kind, phase) = (operation.id, operation.kind.name(), operation.phase);
+            let id = operation.id;
+            let kind = operation.kind.name();
+            let phase = operation.phase;
             let forced = if operation.is_forced { ", forced" } else { "" };
             emit(&format!("    operation {id}: {kind}, {phase}{forced}"));
         }
         Change::RangesStreamed(checkpoint) => {
-            let (key, count) = (checkpoint.key, checkpoint.tokens.len());
+            let key = checkpoint.key;
+            let count = checkpoint.tokens.len();
             emit(&format!("    member {} streamed {count} ranges of {:?}", key.host, key.keyspace));
         }
         Change::Repaired { tables, tokens, repaired_at } => {
@@ -131,12 +139,17 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
             emit(&format!("    reset repair history of {table:?}"));
         }
         Change::PutMember(member) => {
-            let (host, state, voter) = (member.host_id, member.state, member.voter);
+            let host = member.host_id;
+            let state = member.state;
+            let voter = member.voter;
             let voter = if voter { ", voter" } else { "" };
-            let (dc, rack, tokens) = (&member.data_center, &member.rack, member.tokens.len());
+            let dc = &member.data_center;
+            let rack = &member.rack;
+            let tokens = member.tokens.len();
             emit(&format!("    member {host} {state}{voter}, {dc} {rack}, {tokens} tokens"));
             member.replaces.inspect(|replaced| emit(&format!("      replaces {replaced}")));
-            let (internode_address, cql_address) = (member.internode_address, member.cql_address);
+            let internode_address = member.internode_address;
+            let cql_address = member.cql_address;
             emit(&format!(
                 "      internode address {internode_address}, CQL address {cql_address}"
             ));
@@ -166,7 +179,8 @@ fn describe_table(table: &Table, emit: &mut dyn FnMut(&str)) {
     let uuid = uuid::Uuid::from_bytes(table.uuid);
     emit(&format!("    table {}.{} ({:?}, {uuid})", table.keyspace, table.name, table.id));
     for column in table.columns() {
-        let (id, kind) = (column.id.0, column.kind.name());
+        let id = column.id.0;
+        let kind = column.kind.name();
         emit(&format!("      {id:>4} {} {} {kind}", column.name, column.ty));
     }
     for index in &table.indexes {

@@ -133,9 +133,13 @@ impl Member {
         out.put_bytes_varint(self.data_center.as_bytes());
         out.put_bytes_varint(self.rack.as_bytes());
         out.put_varint(self.tokens.len() as u64);
-        self.tokens.iter().for_each(|token| out.put_i64_le(*token));
+        for token in self.tokens.iter() {
+            out.put_i64_le(*token);
+        }
         out.put_u8(u8::from(self.replaces.is_some()));
-        self.replaces.iter().for_each(|host| out.put_bytes(&host.0));
+        for host in self.replaces.iter() {
+            out.put_bytes(&host.0);
+        }
     }
 
     /// Decodes a member written by [`Member::encode`].

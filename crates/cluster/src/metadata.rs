@@ -734,7 +734,8 @@ impl Inner {
     }
 
     fn encode_request(&self, context: &MetadataContext, to: HostId, body: RequestBody) -> Bytes {
-        let (cluster_id, from) = (self.cluster_id, self.host_id);
+        let cluster_id = self.cluster_id;
+        let from = self.host_id;
         let from_address = context.local_member.internode_address;
         Request { cluster_id, from, from_address, to, body }.encode()
     }
@@ -796,7 +797,8 @@ mod tests {
 
     #[test]
     fn unstarted_service_rejects_changes() {
-        let (disk, dir) = (Arc::new(MemoryDisk::new()), Path::new("/m"));
+        let disk = Arc::new(MemoryDisk::new());
+        let dir = Path::new("/m");
         disk.create_dir_all(dir).unwrap();
         let member = Member {
             host_id: HostId([1; 16]),

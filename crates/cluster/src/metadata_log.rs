@@ -350,7 +350,8 @@ impl MetadataLog {
         entries: &[Entry],
         commit: u64,
     ) -> Result<()> {
-        let (disk, base) = (self.disk.clone(), snapshot.index);
+        let disk = self.disk.clone();
+        let base = snapshot.index;
         // Write the log first: if recovery finds the snapshot, it must find the log that follows
         // it.
         let bytes = encode_log_file(&self.cluster_id, (base, snapshot.term), vote, entries, commit);
@@ -417,7 +418,9 @@ fn encode_log_file(
     let salt = cluster_salt(cluster_id);
     let mut bytes = encode_header(LOG_MAGIC, cluster_id, base.0, base.1);
     put_vote(&mut bytes, vote, salt);
-    entries.iter().for_each(|entry| put_entry(&mut bytes, entry, salt));
+    for entry in entries.iter() {
+        put_entry(&mut bytes, entry, salt);
+    }
     let marker = encode_marker(commit, bytes.len() as u64, salt);
     bytes.extend_from_slice(&marker);
     bytes
@@ -507,7 +510,9 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<FileContents> {
     let scanner = FileScanner { path, cluster_id: &cluster_id, index: base };
     if is_snapshot {
         let snapshot = Some(scanner.read_snapshot(&bytes)?);
-        let (entries, vote, commit) = (Vec::new(), HardState::default(), base);
+        let entries = Vec::new();
+        let vote = HardState::default();
+        let commit = base;
         return Ok(FileContents {
             cluster_id,
             base,
@@ -519,7 +524,8 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<FileContents> {
     }
     let scanned = scanner.read_log(&bytes, Arc::new(Config::default()))?;
     let entries = scanned.log.entries_from(base + 1).to_vec();
-    let (vote, commit) = (scanned.vote, scanned.commit_index);
+    let vote = scanned.vote;
+    let commit = scanned.commit_index;
     Ok(FileContents { cluster_id, base, snapshot: None, entries, vote, commit_index: commit })
 }
 

@@ -161,9 +161,13 @@ impl Operation {
             OperationKind::Replace { replaced, .. } => out.put_bytes(&replaced.0),
             OperationKind::Rebuild { source_data_center, keyspace, .. } => {
                 out.put_u8(u8::from(source_data_center.is_some()));
-                source_data_center.iter().for_each(|name| out.put_bytes_varint(name.as_bytes()));
+                for name in source_data_center.iter() {
+                    out.put_bytes_varint(name.as_bytes());
+                }
                 out.put_u8(u8::from(keyspace.is_some()));
-                keyspace.iter().for_each(|keyspace| out.put_u32_le(keyspace.0));
+                for keyspace in keyspace.iter() {
+                    out.put_u32_le(keyspace.0);
+                }
             }
             OperationKind::ReplicationChange { keyspace } => out.put_u32_le(keyspace.0),
             _ => {}
@@ -173,7 +177,8 @@ impl Operation {
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Operation, CodecError> {
         use OperationPhase as P;
         let id = OperationId(reader.varint()?);
-        let (error, byte) = (reader.error("operation phase"), reader.u8()?);
+        let error = reader.error("operation phase");
+        let byte = reader.u8()?;
         let phases = [P::Registered, P::Streaming, P::Transition, P::Completed, P::Aborted];
         let phase = phases.into_iter().find(|phase| *phase as u8 == byte).ok_or(error)?;
         let is_forced = reader.u8()? != 0;

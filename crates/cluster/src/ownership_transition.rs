@@ -51,7 +51,9 @@ impl OwnershipTransition {
             out.put_bytes_varint(owner.data_center.as_bytes());
             out.put_bytes_varint(owner.rack.as_bytes());
             out.put_varint(owner.tokens.len() as u64);
-            owner.tokens.iter().for_each(|token| out.put_i64_le(*token));
+            for token in owner.tokens.iter() {
+                out.put_i64_le(*token);
+            }
         }
         put_replications(&transition.replications, out);
     }
@@ -78,7 +80,8 @@ impl OwnershipTransition {
                 tokens: read_tokens(reader)?,
             });
         }
-        let (ring, replications) = (Arc::new(Ring::new(owners)?), read_replications(reader)?);
+        let ring = Arc::new(Ring::new(owners)?);
+        let replications = read_replications(reader)?;
         Ok(Some(OwnershipTransition { start_epoch, ring, replications }))
     }
 }

@@ -49,7 +49,9 @@ impl RepairHistory {
     pub(super) fn record(&mut self, tables: &[TableId], tokens: &[(Token, Token)], time: i64) {
         for table in tables {
             let times = Arc::make_mut(self.tables.entry(*table).or_default());
-            tokens.iter().for_each(|(first, last)| times.raise(*first, *last, time));
+            for (first, last) in tokens.iter() {
+                times.raise(*first, *last, time);
+            }
         }
     }
 

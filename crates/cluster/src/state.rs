@@ -247,7 +247,8 @@ impl ClusterState {
         truncation_epochs.retain(|table, _| new_state.schema.table_by_id(*table).is_some());
         new_state.truncation_epochs = Arc::new(truncation_epochs);
         self.track_replication_changes(&mut new_state, &schema_delta);
-        let (mut members, mut completed_keyspaces) = (None, BTreeMap::new());
+        let mut members = None;
+        let mut completed_keyspaces = BTreeMap::new();
         for change in changes {
             match change {
                 Change::StreamingComplete { host, ring_epoch } => {
@@ -327,7 +328,8 @@ impl ClusterState {
     /// they do not apply to a later object of the same name.
     fn next_roles(&self, changes: &[Change]) -> Result<Arc<Roles>, StateError> {
         use helenus_schema::Change::{DropKeyspace, DropTable};
-        let (mut roles, mut role_changes) = (Arc::clone(&self.roles), Vec::new());
+        let mut roles = Arc::clone(&self.roles);
+        let mut role_changes = Vec::new();
         for change in changes {
             match change {
                 Change::Schema(DropKeyspace { name }) => {
@@ -387,7 +389,8 @@ impl ClusterState {
         let transition = self.transition.as_ref()?;
         let mut previous_replication = BTreeMap::clone(&self.previous_replication);
         previous_replication.extend(transition.replications.clone());
-        let (ring, pending_ring) = (transition.ring.clone(), transition.ring.clone());
+        let ring = transition.ring.clone();
+        let pending_ring = transition.ring.clone();
         let previous_replication = Arc::new(previous_replication);
         Some(ClusterState {
             ring,
@@ -408,7 +411,8 @@ impl ClusterState {
         for change in changes {
             let helenus_schema::Change::PutKeyspace(new_keyspace) = change else { continue };
             let Some(old_keyspace) = self.schema.keyspace(&new_keyspace.name) else { continue };
-            let (old, new) = (&old_keyspace.options.replication, &new_keyspace.options.replication);
+            let old = &old_keyspace.options.replication;
+            let new = &new_keyspace.options.replication;
             // System keyspaces store no data.
             let is_user = old_keyspace.kind == helenus_schema::KeyspaceKind::User;
             if is_user && old != new && self.members.active().count() > 1 {

@@ -274,7 +274,9 @@ impl Response {
             Response::NotLeader(leader) => {
                 out.put_u8(4);
                 out.put_u8(u8::from(leader.is_some()));
-                leader.iter().for_each(|leader| out.put_bytes(&leader.0));
+                for leader in leader.iter() {
+                    out.put_bytes(&leader.0);
+                }
             }
             Response::Applied(epoch) => {
                 out.put_u8(5);
@@ -297,7 +299,9 @@ impl Response {
             }
             Response::Report(MemberReport { term, last_entry, config, reached }) => {
                 out.put_u8(10);
-                [*term, last_entry.0, last_entry.1].into_iter().for_each(|n| out.put_u64_le(n));
+                for n in [*term, last_entry.0, last_entry.1] {
+                    out.put_u64_le(n);
+                }
                 config.encode(&mut out);
                 put_hosts(&mut out, reached);
             }
@@ -349,7 +353,9 @@ fn read_text(reader: &mut Reader<'_>) -> Result<String, CodecError> {
 
 fn put_hosts(out: &mut Vec<u8>, hosts: &[HostId]) {
     out.put_varint(hosts.len() as u64);
-    hosts.iter().for_each(|host| out.put_bytes(&host.0));
+    for host in hosts.iter() {
+        out.put_bytes(&host.0);
+    }
 }
 
 fn read_hosts(reader: &mut Reader<'_>) -> Result<Vec<HostId>, CodecError> {

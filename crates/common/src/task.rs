@@ -180,7 +180,9 @@ impl TaskRegistry {
     pub fn shut_down(&self) {
         let mut state = self.state.lock();
         state.is_shut_down = true;
-        state.entries.values().for_each(|entry| entry.cancel());
+        for entry in state.entries.values() {
+            entry.cancel();
+        }
     }
 
     /// Counts all tasks since startup, including evicted ones.
@@ -403,7 +405,8 @@ impl Task {
 
     /// Returns the output of `future`, or drops it and returns `None` if the task is cancelled.
     pub async fn unless_cancelled<F: Future>(&self, future: F) -> Option<F::Output> {
-        let (mut future, mut cancelled) = (pin!(future), pin!(self.cancelled()));
+        let mut future = pin!(future);
+        let mut cancelled = pin!(self.cancelled());
         poll_fn(|context| match cancelled.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(None),
             Poll::Pending => future.as_mut().poll(context).map(Some),
@@ -462,7 +465,8 @@ mod tests {
     fn task_fails_when_its_last_handle_is_dropped() {
         let (_, registry) = registry();
         let task = registry.start("repair", String::new());
-        let (id, clone) = (task.id(), task.clone());
+        let id = task.id();
+        let clone = task.clone();
         drop(task);
         assert_eq!(registry.get(id).unwrap().state, TaskState::Running);
         drop(clone);

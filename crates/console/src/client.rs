@@ -44,7 +44,8 @@ impl Client {
         let startup = vec![("DRIVER_NAME", "Helenus console")];
         let options = ConnectOptions { username, password, startup, ..ConnectOptions::default() };
         connection.handshake(&options).await?;
-        let (in_flight, waker) = (Default::default(), Waker::noop().clone());
+        let in_flight = Default::default();
+        let waker = Waker::noop().clone();
         Ok(Client(Mutex::new(Some(OpenConnection { connection, in_flight, waker }))))
     }
 
@@ -112,7 +113,8 @@ impl OpenConnection {
 }
 
 async fn stream_pair() -> io::Result<(Box<dyn Stream>, Box<dyn Stream>)> {
-    let (network, address) = (MemoryNetwork::new(), (Ipv4Addr::LOCALHOST, 1).into());
+    let network = MemoryNetwork::new();
+    let address = (Ipv4Addr::LOCALHOST, 1).into();
     let mut listener = network.bind(address).await?;
     let client_end = network.connect(address).await?;
     Ok((client_end, poll_fn(|context| listener.poll_accept(context)).await?.0))

@@ -80,11 +80,15 @@ async fn serve(
         .max_buf_size(HEAD_BYTES_MAX)
         .half_close(true)
         .serve_connection(io, service);
-    let (mut connection, mut waiter) = (pin!(connection), WaiterSlot::default());
-    poll_fn(|context| match stop.poll(&mut waiter, context.waker()) {
-        true => Poll::Ready(()),
-        // I/O errors, timeouts and malformed requests only affect this client.
-        false => connection.as_mut().poll(context).map(drop),
+    let mut connection = pin!(connection);
+    let mut waiter = WaiterSlot::default();
+    poll_fn(|context| {
+        if stop.poll(&mut waiter, context.waker()) {
+            Poll::Ready(())
+        } else {
+            // I/O errors, timeouts and malformed requests only affect this client.
+            connection.as_mut().poll(context).map(drop)
+        }
     })
     .await;
 }

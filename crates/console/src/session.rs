@@ -59,7 +59,8 @@ impl Sessions {
         let mut secret = [0; 32];
         self.platform.random.fill(&mut secret);
         let token = hex(&secret);
-        let (address, uses_tls) = (peer.address.ip(), peer.tls.is_some());
+        let address = peer.address.ip();
+        let uses_tls = peer.tls.is_some();
         // The origin reveals a proxy that terminates TLS.
         let origin = headers.get(header::ORIGIN);
         let is_secure = uses_tls || origin.is_some_and(|url| url.as_bytes().starts_with(b"https:"));
@@ -70,7 +71,8 @@ impl Sessions {
         let session = Arc::new(Session { client, role, address, uses_tls, last_used_at });
         self.by_token.lock().insert(token.clone(), session.clone());
         let slot = self.slots.admit(address, SESSIONS_MAX);
-        let (sessions, running) = (self.clone(), session.clone());
+        let sessions = self.clone();
+        let running = session.clone();
         let task = async move {
             slot.run(sessions.run_until_expired(&running)).await;
             sessions.by_token.lock().remove(&token);

@@ -129,7 +129,8 @@ impl Batchlog<'_> {
         // Any node that stored the batch will replay it, so it may still be applied.
         let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
         let consistency = if block_for == 1 { Consistency::One } else { Consistency::Two };
-        let (received, block_for) = (to_i32(stored.len()), to_i32(block_for));
+        let received = to_i32(stored.len());
+        let block_for = to_i32(block_for);
         let counts = ResponseCounts { consistency, received, block_for };
         let write_type = WriteType::BatchLog;
         let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
@@ -140,9 +141,10 @@ impl Batchlog<'_> {
     pub(crate) fn remove(&self, batch: LoggedBatch) {
         let id = Bytes::copy_from_slice(&batch.id);
         for node in &batch.replicas {
-            match node.is_self {
-                true => drop(batchlog::remove(self.replica, &id, self.clock.wall_micros())),
-                false => drop(self.internode.send(&node.target, Verb::BatchRemove, id.clone())),
+            if node.is_self {
+                drop(batchlog::remove(self.replica, &id, self.clock.wall_micros()))
+            } else {
+                drop(self.internode.send(&node.target, Verb::BatchRemove, id.clone()))
             }
         }
     }
@@ -178,7 +180,8 @@ impl Batchlog<'_> {
     async fn transfer_entry(&self, payload: Bytes) -> Result<(), CoordinatorError> {
         let mut error = CoordinatorError::NoBatchlogPeer;
         for node in self.ranked_peers(&self.replica.metadata().state()) {
-            let (payload, deadline) = (payload.clone(), self.internode.deadline(self.timeout));
+            let payload = payload.clone();
+            let deadline = self.internode.deadline(self.timeout);
             let request = Request { verb: Verb::BatchStore, payload, deadline, trace: None };
             let Err(source) = self.internode.request(&node.target, request).await else {
                 return Ok(());

@@ -64,10 +64,12 @@ impl BatchlogReplayer {
     async fn replay_abandoned(&self) -> Result<()> {
         let Coordinator { replica, clock, timeouts, .. } = &*self.coordinator;
         let age = timeouts.write * REPLAY_AGE_IN_TIMEOUTS;
-        let (now, age) = (clock.wall_micros(), i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
+        let now = clock.wall_micros();
+        let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
         let batches = stored_batches(replica, now, now.saturating_sub(age))?;
         self.abandoned.set(batches.len() as i64);
-        let (mut count, mut result) = (0, Ok(()));
+        let mut count = 0;
+        let mut result = Ok(());
         for (id, entry) in batches {
             match self.replay(&id, &entry).await {
                 Ok(is_replayed) => count += u64::from(is_replayed),
@@ -149,7 +151,8 @@ async fn replay_mutations(
     if records.is_empty() {
         return Ok(());
     }
-    let (consistency, kind) = (Consistency::Any, WriteType::UnloggedBatch);
+    let consistency = Consistency::Any;
+    let kind = WriteType::UnloggedBatch;
     let options = WriteOptions::new(consistency, kind, records.len());
     let options = WriteOptions { created_micros: Some(created_micros), ..options };
     let context = RequestContext::new(created_micros);
@@ -179,8 +182,9 @@ mod tests {
             Change::Schema(helenus_schema::Change::PutTable(Arc::new(table)))
         };
         let first_id = empty.schema.next_table_id();
-        let (short_grace_table, long_grace_table, dropped_table) =
-            (first_id, TableId(first_id.0 + 1), TableId(first_id.0 + 2));
+        let short_grace_table = first_id;
+        let long_grace_table = TableId(first_id.0 + 1);
+        let dropped_table = TableId(first_id.0 + 2);
         let state = empty
             .with_changes(
                 2,

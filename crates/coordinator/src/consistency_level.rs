@@ -177,8 +177,8 @@ impl Placement {
         let write_targets = || replicas.natural.iter().chain(&replicas.pending);
         let is_local =
             |node_index: &&NodeIndex| self.node(**node_index).is_some_and(|node| node.is_local_dc);
-        let (local_count, total_count) =
-            (write_targets().filter(is_local).count(), write_targets().count());
+        let local_count = write_targets().filter(is_local).count();
+        let total_count = write_targets().count();
         match (first, second) {
             (BlockFor::Any(first), BlockFor::Any(second)) => BlockFor::Any(first.max(second)),
             (BlockFor::LocalDc(first), BlockFor::LocalDc(second)) => {
@@ -195,13 +195,14 @@ impl Placement {
             // ones. Pick the form that tolerates more failures.
             (BlockFor::LocalDc(first), BlockFor::Any(second))
             | (BlockFor::Any(second), BlockFor::LocalDc(first)) => {
-                let (local_required, any_required) =
-                    (first.max(second), second.max(total_count - local_count + first));
-                match local_required <= local_count
+                let local_required = first.max(second);
+                let any_required = second.max(total_count - local_count + first);
+                if local_required <= local_count
                     && local_count - local_required >= total_count.saturating_sub(any_required)
                 {
-                    true => BlockFor::LocalDc(local_required),
-                    false => BlockFor::Any(any_required),
+                    BlockFor::LocalDc(local_required)
+                } else {
+                    BlockFor::Any(any_required)
                 }
             }
             (BlockFor::EachDc(per_dc), BlockFor::Any(any_required))
@@ -298,7 +299,8 @@ impl Placement {
             return Ok(());
         };
         let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
-        let (required, alive) = (to_i32(required), to_i32(alive));
+        let required = to_i32(required);
+        let alive = to_i32(alive);
         let kind = ErrorKind::Unavailable { consistency, required, alive };
         let name = consistency.name();
         let location =
@@ -347,7 +349,8 @@ mod tests {
         let nodes_in = |data_center: &str| -> Vec<NodeIndex> {
             (0..6).filter(|n| placement.node(*n).unwrap().data_center == data_center).collect()
         };
-        let (local, remote) = (nodes_in("a"), nodes_in("b"));
+        let local = nodes_in("a");
+        let remote = nodes_in("b");
         let consistency = Consistency::LocalQuorum;
         let block_for = placement.block_for(consistency);
         let error = placement.ensure_available(consistency, &block_for, &remote).unwrap_err();

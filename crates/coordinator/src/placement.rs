@@ -266,14 +266,16 @@ impl Placement {
             });
             pending.extend(&former);
             let write_targets = || natural.iter().chain(&pending).copied();
-            let (mut added, mut outgoing, mut catching_up) = (Vec::new(), Vec::new(), Vec::new());
+            let mut added = Vec::new();
+            let mut outgoing = Vec::new();
+            let mut catching_up = Vec::new();
             if self.previous_factors.is_some() {
                 added.extend(write_targets().filter(|node_index| !previous.contains(node_index)));
             }
             if self.next_factors.is_some() || future_replicas != natural {
                 let next = self.next_factors.as_ref().unwrap_or(&self.factors);
-                let (current, future_nodes) =
-                    (self.resolve_nodes(&natural), self.resolve_nodes(&future_replicas));
+                let current = self.resolve_nodes(&natural);
+                let future_nodes = self.resolve_nodes(&future_replicas);
                 let stale = stale_replicas((&self.factors, &current), (next, &future_nodes));
                 if self.next_factors.is_some() || !stale.is_empty() {
                     outgoing.extend(
@@ -318,8 +320,8 @@ impl Placement {
     }
 
     fn handoff(&self, replicas: &Replicas) -> Option<Handoff> {
-        let (giver, receiver) =
-            (*replicas.displaced.first()?, replicas.streaming_targets().next()?);
+        let giver = *replicas.displaced.first()?;
+        let receiver = replicas.streaming_targets().next()?;
         let is_in_same_quorums = matches!(self.factors, ReplicationFactors::Global(_))
             || self.node(giver)?.data_center == self.node(receiver)?.data_center;
         let is_only_change = replicas.streaming_targets().count() == 1
@@ -544,7 +546,8 @@ pub(super) mod tests {
 
     #[test]
     fn joining_node_is_pending_only_for_its_future_ranges() {
-        let (normal, joining) = (MemberState::Normal, MemberState::Joining);
+        let normal = MemberState::Normal;
+        let joining = MemberState::Joining;
         let members = vec![member(1, "a", normal), member(2, "a", normal), member(3, "a", joining)];
         let placement = placement_for(&state(&simple_strategy(1), members.clone()), 1);
         let mut pending_ranges = 0;
@@ -559,7 +562,8 @@ pub(super) mod tests {
         let joined = members.into_iter().map(|m| Member { state: normal, ..m }).collect();
         let after = placement_for(&state(&simple_strategy(1), joined), 1);
         for token in [i64::MIN, -5, 3_000, 3_001, 2_500, i64::MAX / 5 + 2_999, i64::MAX] {
-            let (before, after) = (placement.replicas(token), after.replicas(token));
+            let before = placement.replicas(token);
+            let after = after.replicas(token);
             let receiver = before.pending.first().or(before.natural.first());
             assert_eq!(receiver, after.natural.first(), "token {token}");
         }

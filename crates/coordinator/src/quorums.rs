@@ -51,8 +51,8 @@ pub fn stale_replicas<'a>(
     let all = before.1.iter().chain(after.1);
     let data_centers: BTreeSet<&str> = all.map(|node| node.data_center.as_str()).collect();
     let needs_catch_up = |data_center: &&str| {
-        let ((all, local), (all_after, local_after)) =
-            (quorums(before, data_center), quorums(after, data_center));
+        let (all, local) = quorums(before, data_center);
+        let (all_after, local_after) = quorums(after, data_center);
         let preserves_local_quorum = match (&local, &local_after) {
             (Some(local), Some(local_after)) => preserves_quorum(local, local_after),
             // The local quorum is unusable before or after the change, so there is nothing to
@@ -86,15 +86,14 @@ pub(super) fn check_majorities(
     is_available: impl Fn(&HostId) -> bool,
 ) -> Result<()> {
     let check = |replicas: &[&ReplicaNode], consistency| {
-        let (alive, required) = (
-            replicas.iter().filter(|node| is_available(&node.host_id)).count(),
-            replicas.len() / 2 + 1,
-        );
+        let alive = replicas.iter().filter(|node| is_available(&node.host_id)).count();
+        let required = replicas.len() / 2 + 1;
         if replicas.is_empty() || alive >= required {
             return Ok(());
         }
         let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
-        let (required, alive) = (to_i32(required), to_i32(alive));
+        let required = to_i32(required);
+        let alive = to_i32(alive);
         let kind = ErrorKind::Unavailable { consistency, required, alive };
         Err(Error::new(kind, format!("Cannot achieve consistency level {}", consistency.name())))
     };

@@ -300,14 +300,15 @@ impl Coordinator {
 
     /// Rejects writes once this node is about to leave the cluster.
     pub(super) fn check_open(&self) -> Result<()> {
-        match self.is_closed() {
-            false => Ok(()),
+        if self.is_closed() {
             // Drivers retry this error on the next node.
-            true => Err(Error::new(
+            Err(Error::new(
                 ErrorKind::Bootstrapping,
                 "this node is leaving the cluster and nothing was written: retry on \
                  another node",
-            )),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -333,8 +334,8 @@ impl Coordinator {
             }
             // The ring changed, so a new replica may have missed the write. From here on, no error
             // may claim that nothing was applied.
-            let (kind, counts) =
-                (options.write_type, self.initial_response_counts(records, options.consistency));
+            let kind = options.write_type;
+            let counts = self.initial_response_counts(records, options.consistency);
             if is_logged {
                 let write = self.write_logged(context, records, write_epoch, options, locks.take());
                 return Ok(WriteStart::Pending(ReplicatedWrite::from_future(async move {
@@ -409,9 +410,11 @@ impl Coordinator {
         locks: Option<PartitionGuard>,
     ) -> impl Future<Output = Result<Option<LogPosition>>> + Send + use<> {
         let records: Vec<Bytes> = records.iter().map(|r| Bytes::copy_from_slice(r)).collect();
-        let (coordinator, context) = (self.clone(), context.clone());
+        let coordinator = self.clone();
+        let context = context.clone();
         async move {
-            let (batchlog, state) = (coordinator.batchlog()?, coordinator.metadata.state());
+            let batchlog = coordinator.batchlog()?;
+            let state = coordinator.metadata.state();
             let records: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
             let WriteOptions { consistency, write_type: kind, .. } = options;
             // Check availability first: a batch rejected as unavailable must never be replayed.
@@ -668,16 +671,10 @@ impl Coordinator {
                 let request = request.clone();
                 let Some(tag) = encode_tag(index, node_index) else { continue };
                 let response_handler: Arc<dyn ResponseCallback> = handler.clone();
-                let result = match options.deferred {
-                    true => {
-                        internode.request_deferred(&node.target, request, response_handler, tag)
-                    }
-                    false => internode.request_with_callback(
-                        &node.target,
-                        request,
-                        response_handler,
-                        tag,
-                    ),
+                let result = if options.deferred {
+                    internode.request_deferred(&node.target, request, response_handler, tag)
+                } else {
+                    internode.request_with_callback(&node.target, request, response_handler, tag)
                 };
                 if let Err(error) = result {
                     handler.respond(tag, Err(error));
@@ -699,7 +696,8 @@ impl Coordinator {
     ) -> WriteStart {
         let records: Vec<Bytes> =
             records.iter().map(|record| Bytes::copy_from_slice(record)).collect();
-        let (coordinator, context) = (self.clone(), context.clone());
+        let coordinator = self.clone();
+        let context = context.clone();
         // This runs outside a connection turn.
         let options = WriteOptions { deferred: false, ..options };
         WriteStart::Pending(ReplicatedWrite::from_future(async move {
@@ -742,11 +740,10 @@ fn unavailable_to_timeout(error: Error, write_type: WriteType, counts: ResponseC
 /// Like `unavailable_to_timeout`, but also converts Overloaded. Clients retry that error, which
 /// would apply a non-idempotent write twice.
 pub(super) fn to_indeterminate(error: Error, kind: WriteType, counts: ResponseCounts) -> Error {
-    match error.is_overloaded() {
-        true => {
-            indeterminate_error("memtable space is exhausted until a flush completes", kind, counts)
-        }
-        false => unavailable_to_timeout(error, kind, counts),
+    if error.is_overloaded() {
+        indeterminate_error("memtable space is exhausted until a flush completes", kind, counts)
+    } else {
+        unavailable_to_timeout(error, kind, counts)
     }
 }
 

@@ -227,8 +227,10 @@ struct Header {
 impl Header {
     fn parse(header_bytes: &[u8]) -> Result<Header, CodecError> {
         let mut reader = Reader::new(header_bytes);
-        let (stored_len, uncompressed_len) = (reader.u32_be()? as usize, reader.u32_be()? as usize);
-        let (flags, body_crc) = (reader.u8()?, reader.u32_be()?);
+        let stored_len = reader.u32_be()? as usize;
+        let uncompressed_len = reader.u32_be()? as usize;
+        let flags = reader.u8()?;
+        let body_crc = reader.u32_be()?;
         let checksummed_bytes = header_bytes.get(..reader.position()).unwrap_or_default();
         let is_checksum_valid = reader.u32_be()? == crc32(checksummed_bytes);
         Ok(Header { stored_len, uncompressed_len, flags, body_crc, is_checksum_valid })

@@ -182,7 +182,8 @@ impl<'a> ResponseWriter<'a> {
 
     /// Replaces the response with `failure`. Later writes are ignored.
     pub fn fail(&mut self, failure: &Failure) {
-        let (id, start) = (self.id, self.start);
+        let id = self.id;
+        let start = self.start;
         if let Some(out) = &mut self.out {
             out.truncate(start);
             message::put_failure(out, id, failure);

@@ -205,7 +205,8 @@ impl Handshake {
         let Some(prefix) = input.get(..PREFIX_BYTES) else { return Ok(None) };
         let mut reader = Reader::new(prefix);
         reader.skip(MAGIC.len())?;
-        let (kind, length) = (reader.u8()?, usize::from(reader.u16_be()?));
+        let kind = reader.u8()?;
+        let length = usize::from(reader.u16_be()?);
         if length > CONTENT_BYTES_MAX {
             return Err(reader.error("a valid handshake length"));
         }
@@ -252,7 +253,8 @@ pub(super) fn read_host_id(reader: &mut Reader<'_>) -> Result<HostId, CodecError
 fn read_identity(reader: &mut Reader<'_>) -> Result<(NodeIdentity, u64), CodecError> {
     let cluster_id = ClusterId(reader.array()?).non_nil();
     let host_id = read_host_id(reader)?;
-    let (instance, feature_level) = (reader.u64_be()?, reader.u32_be()?);
+    let instance = reader.u64_be()?;
+    let feature_level = reader.u32_be()?;
     let address = read_address(reader)?;
     Ok((NodeIdentity { cluster_id, host_id, address, feature_level }, instance))
 }

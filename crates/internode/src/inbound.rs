@@ -270,7 +270,8 @@ impl InboundConnection {
             self.forward_request(verb, header, &payload, deadline, span.as_ref());
         }
         let payload_bytes = payload.len();
-        let (trace, is_request) = (span.clone(), header.id.is_some());
+        let trace = span.clone();
+        let is_request = header.id.is_some();
         let message = IncomingMessage { verb, payload, deadline, trace, is_request };
         let peer = &self.registration.state.peer;
         let mut reply = ResponseWriter::new(self.out.begin(), header.id);
@@ -284,7 +285,9 @@ impl InboundConnection {
             Ok(HandlerOutcome::Responded { hold_until }) => {
                 reply.discard();
                 // No response waits for this write, so start it now instead of leaving it buffered.
-                hold_until.into_iter().for_each(|position| handler.write_out(position));
+                if let Some(position) = hold_until {
+                    handler.write_out(position);
+                }
             }
             Ok(HandlerOutcome::NoResponse) => reply.discard(),
             Ok(HandlerOutcome::Pending(future)) => {
@@ -366,7 +369,8 @@ impl InboundConnection {
         span: Option<Span>,
     ) {
         self.increment_counters(&self.state().sent, &self.shared.metrics.sent, 1);
-        let (id, out) = (id.unwrap_or_default(), self.out.begin());
+        let id = id.unwrap_or_default();
+        let out = self.out.begin();
         let held_until = hold_until.filter(|until| *until > self.handler.watermark());
         match (&span, held_until) {
             (Some(span), Some(position)) => span.wait_for_commit_log(position),
@@ -465,7 +469,9 @@ impl InboundConnection {
         });
         if let Some(failure) = failure {
             for (id, span) in self.held_responses.discard_all() {
-                span.iter().for_each(|span| span.fail(failure.text.to_string()));
+                for span in span.iter() {
+                    span.fail(failure.text.to_string());
+                }
                 put_failure(self.out.begin(), id, &failure);
                 self.out.end();
             }
@@ -494,7 +500,8 @@ impl InboundConnection {
         // Register with the signals only when the waker has changed.
         let is_new_waker =
             self.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker()));
-        let (close, stop) = (&self.registration.state.close, &self.shared.stop);
+        let close = &self.registration.state.close;
+        let stop = &self.shared.stop;
         let (is_closed, is_stopped) = if is_new_waker {
             self.waker = Some(context.waker().clone());
             (

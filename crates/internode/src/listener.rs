@@ -134,7 +134,8 @@ fn log_rejection(shared: &Shared, remote: SocketAddr, hello: &Hello, rejection: 
 }
 
 fn log_disconnect(shared: &Shared, peer: &Peer, error: &io::Error) {
-    let (peer_address, channel) = (peer.address, peer.channel.name());
+    let peer_address = peer.address;
+    let channel = peer.channel.name();
     if error.kind() != io::ErrorKind::InvalidData {
         tracing::debug!(peer = %peer_address, channel, %error, "inbound connection closed");
         return;

@@ -86,7 +86,8 @@ fn read_forward_list(reader: &mut Reader<'_>) -> Result<Vec<ForwardTarget>, Code
         return Err(reader.error("a valid forward count"));
     }
     let forward = |_| {
-        let (id, host_id) = (reader.u64_be()?, read_host_id(reader)?);
+        let id = reader.u64_be()?;
+        let host_id = read_host_id(reader)?;
         Ok(ForwardTarget { id, host_id, address: read_address(reader)? })
     };
     (0..count).map(forward).collect()
@@ -212,9 +213,12 @@ impl MessageReader {
 }
 
 fn read_span_context(reader: &mut Reader<'_>) -> Result<Box<SpanContext>, CodecError> {
-    let (session_id, trace_id) = (reader.u128_be()?.to_be_bytes(), reader.u128_be()?.to_be_bytes());
-    let (span_id, flags) = (reader.u64_be()?, reader.u8()?);
-    let (is_retained, is_exported) = (flags & SPAN_RETAINED != 0, flags & SPAN_EXPORTED != 0);
+    let session_id = reader.u128_be()?.to_be_bytes();
+    let trace_id = reader.u128_be()?.to_be_bytes();
+    let span_id = reader.u64_be()?;
+    let flags = reader.u8()?;
+    let is_retained = flags & SPAN_RETAINED != 0;
+    let is_exported = flags & SPAN_EXPORTED != 0;
     Ok(Box::new(SpanContext { session_id, trace_id, span_id, is_retained, is_exported }))
 }
 
@@ -223,7 +227,8 @@ fn parse(message: Bytes) -> Result<Message, CodecError> {
     let kind = reader.u8()?;
     match kind {
         ONE_WAY | REQUEST => {
-            let (verb, flags) = (reader.u8()?, reader.u8()?);
+            let verb = reader.u8()?;
+            let flags = reader.u8()?;
             let allowed_flags =
                 if kind == REQUEST { FLAG_TRACE | FLAG_FORWARD } else { FLAG_TRACE };
             if flags & !allowed_flags != 0 {
@@ -252,7 +257,8 @@ fn parse(message: Bytes) -> Result<Message, CodecError> {
             })
         }
         FAILURE => {
-            let (id, code) = (reader.u64_be()?, reader.u16_be()?);
+            let id = reader.u64_be()?;
+            let code = reader.u16_be()?;
             let text = reader.rest();
             if text.len() > Failure::TEXT_BYTES_MAX {
                 return Err(reader.error("a valid failure message"));
@@ -272,7 +278,9 @@ mod tests {
 
     fn request(id: Option<u64>, session_id: Option<[u8; 16]>, micros: u64) -> Message {
         let trace = session_id.map(|session_id| {
-            let (trace_id, is_retained, is_exported) = ([9; 16], id.is_some(), id.is_none());
+            let trace_id = [9; 16];
+            let is_retained = id.is_some();
+            let is_exported = id.is_none();
             Box::new(SpanContext { session_id, trace_id, span_id: 8, is_retained, is_exported })
         });
         let remaining = Duration::from_micros(micros);
@@ -331,7 +339,9 @@ mod tests {
             Message::Response(11, Err(failure)),
         ];
         let mut body = BytesMut::new();
-        messages.iter().for_each(|message| put_message(&mut body, message));
+        for message in messages.iter() {
+            put_message(&mut body, message);
+        }
         let encoded = body.freeze();
         let mut reader = MessageReader::new(encoded.clone());
         for message in &messages {

@@ -161,7 +161,8 @@ impl OutboundConnection {
             last_used_at: shared.now(),
         };
         let counters = ConnectionCounters::default();
-        let (needs_flush, state) = (AtomicBool::new(false), Mutex::new(state));
+        let needs_flush = AtomicBool::new(false);
+        let state = Mutex::new(state);
         Arc::new(OutboundConnection { target, channel, shared, needs_flush, state, counters })
     }
 
@@ -330,7 +331,9 @@ impl OutboundConnection {
                 if let Some(id) = message.id {
                     state.pending.mark_sent(id);
                 }
-                message.forward_to.iter().for_each(|forward| state.pending.mark_sent(forward.id));
+                for forward in message.forward_to.iter() {
+                    state.pending.mark_sent(forward.id);
+                }
                 batch.push(message);
             }
             if !batch.is_empty() {
@@ -554,7 +557,8 @@ impl OutboundConnection {
         state.is_probing = true;
         let deadline = now + limits.liveness_timeout;
         let id = Some(state.pending.add(None, 0, deadline));
-        let (payload, forward_to) = (Bytes::new(), Vec::new());
+        let payload = Bytes::new();
+        let forward_to = Vec::new();
         let probe = OutgoingMessage {
             verb: Verb::Ping,
             payload,

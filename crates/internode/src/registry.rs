@@ -129,7 +129,9 @@ pub(super) fn register(
     });
     connections.insert(id, state.clone());
     drop(connections);
-    other_instances.iter().for_each(|state| state.close.trigger());
+    for state in other_instances.iter() {
+        state.close.trigger();
+    }
     Ok(Registration { registry: registry.clone(), id, state })
 }
 

@@ -152,7 +152,9 @@ impl Internode {
             && self.shared.needs_flush.swap(false, Ordering::SeqCst)
         {
             let connections = self.shared.connections.read();
-            connections.values().for_each(|connection| connection.flush());
+            for connection in connections.values() {
+                connection.flush();
+            }
         }
     }
 
@@ -188,7 +190,9 @@ impl Internode {
     /// ones in either direction fail with the given rejection.
     pub fn set_fenced(&self, epoch: u64, hosts: BTreeMap<HostId, Rejection>) {
         let added = self.shared.admission.set_fenced(epoch, hosts);
-        added.into_iter().for_each(|host| self.disconnect(host));
+        for host in added {
+            self.disconnect(host);
+        }
     }
 
     /// Returns what handshakes have revealed about this node and its peers.

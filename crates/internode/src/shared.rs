@@ -148,7 +148,9 @@ impl Shared {
         }
         let channel = self.channel_for(verb, payload.len());
         let trace = trace.map(|parent| start_span(&parent, verb, target, &mut reply_to));
-        let (id, forward_to, queued_at) = (None, Vec::new(), Duration::ZERO);
+        let id = None;
+        let forward_to = Vec::new();
+        let queued_at = Duration::ZERO;
         let mut message =
             OutgoingMessage { verb, payload, deadline, trace, id, forward_to, queued_at };
         loop {

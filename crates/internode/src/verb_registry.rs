@@ -133,11 +133,10 @@ impl MessageHandler for VerbRegistry {
         if let Some(handler) = self.handler(verb) {
             return handler(from, message, reply);
         }
-        reply.fail(&match is_complete {
-            true => {
-                Failure::new(Failure::UNKNOWN_VERB, format!("this node does not serve {verb:?}"))
-            }
-            false => Failure::new(Failure::STARTING, "the node is starting"),
+        reply.fail(&if is_complete {
+            Failure::new(Failure::UNKNOWN_VERB, format!("this node does not serve {verb:?}"))
+        } else {
+            Failure::new(Failure::STARTING, "the node is starting")
         });
         HandlerOutcome::RESPONDED
     }
@@ -186,7 +185,8 @@ mod tests {
             feature_level: 1,
             channel: Channel::Normal,
         };
-        let (payload, deadline) = (Bytes::new(), Duration::ZERO);
+        let payload = Bytes::new();
+        let deadline = Duration::ZERO;
         let message = IncomingMessage { verb, payload, deadline, trace: None, is_request: true };
         let mut out = BytesMut::new();
         verbs.receive(&from, message, &mut ResponseWriter::new(&mut out, Some(1)));

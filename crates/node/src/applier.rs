@@ -166,7 +166,8 @@ impl EngineApplier {
         change: &Change,
     ) -> Result<()> {
         let truncated_at = |table| new_state.truncated_at(table);
-        let (old_schema, new_schema) = (&old_state.schema, &new_state.schema);
+        let old_schema = &old_state.schema;
+        let new_schema = &new_state.schema;
         match change {
             Change::PutTable(table) if table.source == TableSource::Stored => {
                 let options = table.engine_options();

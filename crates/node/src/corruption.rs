@@ -89,7 +89,8 @@ impl LocalStore {
         placement: &'a Placement,
         tokens: &[(Token, Token)],
     ) -> Vec<OwnedRange<'a>> {
-        let (members, mut parts) = (self.metadata.state().members.clone(), Vec::new());
+        let members = self.metadata.state().members.clone();
+        let mut parts = Vec::new();
         for range in placement.ranges() {
             let Some((start, end)) = range.tokens() else { continue };
             let mut replicas = range.replicas.natural.iter().chain(&range.replicas.pending);
@@ -99,7 +100,8 @@ impl LocalStore {
             peers.retain(|node| !node.is_self && !members.is_being_removed(&node.host_id));
             let overlaps = tokens.iter().map(|(first, last)| (start.max(*first), end.min(*last)));
             for tokens in overlaps.filter(|(first, last)| first <= last) {
-                let (natural, peers) = (natural.clone(), peers.clone());
+                let natural = natural.clone();
+                let peers = peers.clone();
                 parts.push(OwnedRange { tokens, is_local, natural, peers });
             }
         }
@@ -142,7 +144,8 @@ impl LocalStore {
     /// Removes a corrupt file from its table. Lost ranges that have other replicas are marked
     /// incomplete, and other losses are accepted. Blocks on disk I/O.
     pub(crate) fn commit_quarantine(&self, quarantine: Quarantine) -> Result<QuarantineReport> {
-        let (state, id) = (self.metadata.state(), quarantine.table());
+        let state = self.metadata.state();
+        let id = quarantine.table();
         if id == helenus_replica::paxos_table::TABLE {
             return Err(RecoveryError::PaxosState);
         }
@@ -307,7 +310,8 @@ impl CorruptionRecovery {
             return Ok(Some("the cleanup of the lost ranges".to_owned()));
         }
         let mut by_sources = BTreeMap::<(Vec<HostId>, bool), TokenRanges>::new();
-        let (mut down, mut has_unreplicated) = (BTreeSet::new(), false);
+        let mut down = BTreeSet::new();
+        let mut has_unreplicated = false;
         for range in self.store.split(placement, &engine.incomplete_ranges(table)) {
             let peers = range.peers.iter().map(|node| node.host_id);
             let mut sources: Vec<HostId> =

@@ -95,7 +95,8 @@ impl DiskFailureWatcher {
 
     /// Returns the most severe action required by the current failures, with its reason.
     fn required_action(&self) -> Option<(FailureAction, String)> {
-        let (config, engine) = (&self.config, &self.engine);
+        let config = &self.config;
+        let engine = &self.engine;
         let commit_action = match config.commit_failure_policy {
             CommitFailurePolicy::StopCommit => None,
             CommitFailurePolicy::Stop => Some(FailureAction::Stop),
@@ -110,7 +111,8 @@ impl DiskFailureWatcher {
         let commit_failure =
             commit_action.and_then(|action| Some((action, engine.failure()?.to_string())));
         let corruptions = engine.corrupt_sstables().into_iter().filter_map(|corruption| {
-            let (table, file) = (&corruption.table_name, corruption.path.display());
+            let table = &corruption.table_name;
+            let file = corruption.path.display();
             let reason = format!("table {table}: {file}: {}", corruption.cause);
             Some((corruption_action(corruption.kind)?, reason))
         });

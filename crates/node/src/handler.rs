@@ -234,7 +234,9 @@ impl Handler for RequestHandler {
         });
         let identity = &context.client.identity;
         self.run(context, summary, &meter, out, |context, budget, out| {
-            let (services, schema, options) = (self.services(), &*schema, &batch.options);
+            let services = self.services();
+            let schema = &*schema;
+            let options = &batch.options;
             let request = Request {
                 services,
                 schema,
@@ -346,7 +348,8 @@ impl RequestHandler {
             RequestSummary { prepared, rest_of_batch: &[], values: &options.values, is_long };
         let identity = &context.client.identity;
         self.run(context, Some(summary), meter, out, |context, budget, out| {
-            let (services, schema) = (self.services(), &*self.metadata().schema());
+            let services = self.services();
+            let schema = &*self.metadata().schema();
             let request = Request {
                 services,
                 schema,

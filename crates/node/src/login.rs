@@ -364,7 +364,9 @@ impl LoginService {
             std::mem::replace(&mut history.expires_at, self.now() + FAILURE_MEMORY);
 
         let started_at = Arc::new(Mutex::new(Duration::ZERO));
-        let (service, credentials, start) = (self.clone(), credentials.clone(), started_at.clone());
+        let service = self.clone();
+        let credentials = credentials.clone();
+        let start = started_at.clone();
         let is_valid = move || {
             *start.lock() = service.now();
             service.verify(&credentials)

@@ -233,9 +233,11 @@ impl StorageMaintenance {
     /// Runs compactions at request thread priority while compaction is behind, so that an
     /// overloaded node slows down instead of filling its disk.
     async fn run_boosted_compactions(&self) {
-        let (engine, runtime) = (self.engine(), self.tasks.runtime());
+        let engine = self.engine();
+        let runtime = self.tasks.runtime();
         let signal = engine.work_signal(JobKind::Compaction);
-        let (mut last_error, boost) = ((None, Duration::ZERO), &self.boost);
+        let mut last_error = (None, Duration::ZERO);
+        let boost = &self.boost;
         loop {
             let epoch = signal.version();
             if self.tasks.is_stopping() {
@@ -375,7 +377,8 @@ impl StorageMaintenance {
     }
 
     async fn renew_timestamp_ceiling(&self) {
-        let (mut is_failing, mut disk_monitor) = (false, DiskFullMonitor::default());
+        let mut is_failing = false;
+        let mut disk_monitor = DiskFullMonitor::default();
         while !self.tasks.is_stopping() {
             disk_monitor.poll(self.engine(), self.store.clock.monotonic());
             let result = self.store.renew_timestamp_ceiling();

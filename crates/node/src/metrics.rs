@@ -105,7 +105,8 @@ impl NodeMetrics {
     }
 
     fn register_tasks(&self, registry: &Registry) {
-        let (running, finished) = (MetricKind::Gauge, MetricKind::Counter);
+        let running = MetricKind::Gauge;
+        let finished = MetricKind::Counter;
         for (name, help, kind, is_finished) in [
             ("helenus_tasks", "Unfinished tasks, as in `helenus tasks`.", running, false),
             ("helenus_tasks_finished_total", "Finished tasks, by outcome.", finished, true),

@@ -255,10 +255,12 @@ impl Node {
             }
         };
 
-        let recovery = match store.may_have_lost_writes.load(Ordering::SeqCst) {
-            true => Recovery::LostWrites,
-            false if store.may_have_lost_hints => Recovery::Crashed,
-            false => Recovery::Clean,
+        let recovery = if store.may_have_lost_writes.load(Ordering::SeqCst) {
+            Recovery::LostWrites
+        } else if store.may_have_lost_hints {
+            Recovery::Crashed
+        } else {
+            Recovery::Clean
         };
         let cdc = CdcService::new(
             coordinator.clone(),
@@ -277,7 +279,8 @@ impl Node {
             statement_stats: Arc::default(),
             partitions: Arc::new(PartitionSampler::new(platform.clock.clone())),
         };
-        let (clients, latencies) = (Clients::new(), Arc::<TableLatencies>::default());
+        let clients = Clients::new();
+        let latencies = Arc::<TableLatencies>::default();
         let virtual_tables = NodeVirtualTables {
             config: config.clone(),
             identity: store.identity.clone(),
@@ -436,7 +439,8 @@ impl Node {
         };
         tasks.spawn("cluster watch", watcher.run());
         if self.config().parsed_seeds().any(|seed| matches!(seed, Seed::Name(..))) {
-            let (config, membership) = (self.shared.config.clone(), membership.clone());
+            let config = self.shared.config.clone();
+            let membership = membership.clone();
             let task = follow_seed_names(config, membership, store.clone(), tasks.clone());
             tasks.spawn("seed names", task);
         }
@@ -487,7 +491,8 @@ impl Node {
         });
         self.shared.maintenance.start(config);
         self.shared.admin.backups.start();
-        let (tasks, cdc) = (self.shared.tasks.clone(), self.shared.cdc.clone());
+        let tasks = self.shared.tasks.clone();
+        let cdc = self.shared.cdc.clone();
         self.shared.tasks.spawn("change data capture", async move {
             select(pin!(tasks.stopped()), pin!(cdc.run())).await;
         });
@@ -569,7 +574,8 @@ impl Node {
         let reason = (self.shared.membership)
             .await_shutdown_reason(failure_state.changed(), || failure_state.fatal_reason())
             .await;
-        let (disk, dir) = (self.platform().disk.as_ref(), &self.config().data_dir);
+        let disk = self.platform().disk.as_ref();
+        let dir = &self.config().data_dir;
         match reason {
             ShutdownReason::Fenced(reason) => {
                 self.engine().drain();
@@ -765,7 +771,8 @@ impl Node {
     /// Starts recording the samples that the `requesthistory` admin command returns. Call it once.
     pub fn start_request_history(&self) {
         let NodeServices { admin, platform, tasks, .. } = &*self.shared;
-        let (history, metrics) = (admin.request_history.clone(), admin.server_metrics.clone());
+        let history = admin.request_history.clone();
+        let metrics = admin.server_metrics.clone();
         tasks.spawn(
             "request history",
             history.record(metrics, platform.clock.clone(), tasks.clone()),
@@ -783,7 +790,8 @@ impl Node {
     /// Returns the usage of the memory, worker and internode queues.
     #[must_use]
     pub fn queues(&self) -> Vec<QueueUsage> {
-        let (workers, internode) = (&self.shared.store.workers, self.shared.membership.internode());
+        let workers = &self.shared.store.workers;
+        let internode = self.shared.membership.internode();
         queue_usage(&self.services().coordinator, workers, internode)
     }
 

@@ -175,7 +175,8 @@ pub(super) fn lock_directory(
     config: &Config,
 ) -> Result<(LockedDirectory, Option<Identity>), OpenError> {
     let started_at = platform.clock.monotonic();
-    let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
+    let disk = platform.disk.as_ref();
+    let dir = &config.data_dir;
     if let Err(error) = create_dir_durably(disk, dir) {
         if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotADirectory) {
             return Err(OpenError::NotADirectory { path: dir.display().to_string() });
@@ -235,12 +236,14 @@ pub(super) fn prepare_empty_directory(
     platform: &Platform,
     config: &Config,
 ) -> Result<(), OpenError> {
-    let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
+    let disk = platform.disk.as_ref();
+    let dir = &config.data_dir;
     let entries = disk.list(dir).map_err(io_error("cannot list", dir))?;
     if let Some(unexpected_entry) =
         entries.iter().find(|e| !INIT_LEFTOVERS.contains(&e.name.as_str()))
     {
-        let (path, entry) = (dir.display().to_string(), unexpected_entry.name.clone());
+        let path = dir.display().to_string();
+        let entry = unexpected_entry.name.clone();
         return Err(OpenError::NotADataDirectory { path, entry });
     }
     make_private(disk, dir)?;
@@ -287,7 +290,8 @@ pub(super) fn commit_identity(
     identity: Identity,
     metadata: Metadata,
 ) -> Result<DirectoryState, OpenError> {
-    let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
+    let disk = platform.disk.as_ref();
+    let dir = &config.data_dir;
     disk.sync_dir(dir).map_err(io_error("cannot sync", dir))?;
     identity.store(disk, dir).map_err(OpenError::Identity)?;
     pending_join::remove(disk, dir).map_err(io_error("cannot clean up", dir))?;

@@ -42,7 +42,8 @@ pub(crate) fn queue_usage(
         limit: POOL_QUEUE_CAPACITY,
     }));
     let Some(internode) = internode else { return queues };
-    let (mut outbound, limits) = (internode.connections(), internode.limits());
+    let mut outbound = internode.connections();
+    let limits = internode.limits();
     outbound.retain(|connection| connection.direction == Direction::Outbound);
     queues.push(QueueUsage {
         name: "outbound internode bytes queued",

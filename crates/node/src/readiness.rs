@@ -55,7 +55,8 @@ impl Readiness {
         tasks: TaskTracker,
         cluster_name: String,
     ) -> Readiness {
-        let (is_starting, is_listening) = (AtomicBool::new(true), AtomicBool::new(false));
+        let is_starting = AtomicBool::new(true);
+        let is_listening = AtomicBool::new(false);
         Readiness {
             engine,
             membership,
@@ -119,7 +120,8 @@ impl Readiness {
         if !self.is_listening() {
             return Err(NotReady::NotListening);
         }
-        let (name, clients) = (&self.cluster_name, self.membership.addresses.clients);
+        let name = &self.cluster_name;
+        let clients = self.membership.addresses.clients;
         Ok(format!("ready: a member of cluster {name}, serving clients on {clients}"))
     }
 }

@@ -36,7 +36,8 @@ const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns a version 1 UUID that identifies the trace's owner, and `host_id` as its coordinator.
 pub(super) fn session_id(ticks: i64, owner: [u8; 4], host_id: HostId) -> [u8; 16] {
-    let ([a, b, c, d], [.., e, f, g, h]) = (owner, host_id.0);
+    let [a, b, c, d] = owner;
+    let [.., e, f, g, h] = host_id.0;
     timeuuid_at(ticks, [a, b, c, d, e, f, g, h])
 }
 
@@ -51,7 +52,8 @@ pub(super) fn fetch(
     keys: &[PartitionKey],
 ) -> Option<RemoteRows> {
     let peers = coordinator.peers().filter(|_| table.keyspace == KEYSPACE)?.clone();
-    let (state, local_id) = (metadata.state(), metadata.host_id());
+    let state = metadata.state();
+    let local_id = metadata.host_id();
     let ids: Vec<[u8; 16]> = keys.iter().filter_map(|key| (*key.key).try_into().ok()).collect();
     // Several host ids may share a suffix, so every match counts as the coordinator.
     let is_coordinator = |host: HostId, id: &[u8; 16]| host.0.last_chunk::<4>() == id.last_chunk();
@@ -65,18 +67,24 @@ pub(super) fn fetch(
     let deadline = peers.internode.deadline(coordinator.timeouts().read);
     let table = Arc::clone(table);
     Some(Box::pin(async move {
-        let (mut rows, mut fetched_bytes, mut failed_hosts) = (Vec::new(), 0, Vec::new());
+        let mut rows = Vec::new();
+        let mut fetched_bytes = 0;
+        let mut failed_hosts = Vec::new();
         for id in ids {
             let payload = Bytes::from([[VERSION].as_slice(), &id, table.name.as_bytes()].concat());
             let mut requests = Vec::new();
             for member in members.iter().filter(|member| has_rows(member.host_id, &id)) {
-                let (host, address) = (member.host_id, member.internode_address);
-                let deadline = match is_coordinator(host, &id) {
-                    true => deadline,
-                    false if failed_hosts.contains(&host) => continue,
-                    false => deadline.min(peers.internode.deadline(REPLICA_TIMEOUT)),
+                let host = member.host_id;
+                let address = member.internode_address;
+                let deadline = if is_coordinator(host, &id) {
+                    deadline
+                } else if failed_hosts.contains(&host) {
+                    continue;
+                } else {
+                    deadline.min(peers.internode.deadline(REPLICA_TIMEOUT))
                 };
-                let (verb, payload) = (Verb::TraceRead, payload.clone());
+                let verb = Verb::TraceRead;
+                let payload = payload.clone();
                 let request = Request { verb, payload, deadline, trace: None };
                 let target = Target { address, host_id: Some(host) };
                 let is_up = peers.liveness.is_up(&host);
@@ -91,7 +99,8 @@ pub(super) fn fetch(
                 let response = match response {
                     Ok(response) => response,
                     Err(cause) if is_coordinator(host, &id) => {
-                        let (id, consistency) = (print_uuid(&id), Consistency::One);
+                        let id = print_uuid(&id);
+                        let consistency = Consistency::One;
                         return Err(Error::new(
                             ErrorKind::Unavailable { consistency, required: 1, alive: 0 },
                             format!(
@@ -159,7 +168,8 @@ fn decode_rows(
     bytes: &[u8],
     column_count: usize,
 ) -> std::result::Result<Vec<VirtualRow>, CodecError> {
-    let (mut reader, mut rows) = (Reader::new(bytes), Vec::new());
+    let mut reader = Reader::new(bytes);
+    let mut rows = Vec::new();
     while !reader.is_empty() {
         let mut row = Vec::with_capacity(column_count);
         for _ in 0..column_count {

@@ -47,7 +47,8 @@ impl Replication {
         registry: &Registry,
         services: CoordinatorServices,
     ) -> Result<Replication, OpenError> {
-        let (internode, liveness) = (&messaging.internode, messaging.gossip.liveness());
+        let internode = &messaging.internode;
+        let liveness = messaging.gossip.liveness();
         let options = HintOptions {
             window: config.max_hint_window,
             ..HintOptions::new(config.data_dir.join("hints"))
@@ -58,7 +59,8 @@ impl Replication {
         let downtime =
             DowntimeTracker::open(platform.disk.clone(), &dir, platform.clock.monotonic())
                 .map_err(|error| OpenError::Hints(error.into()))?;
-        let (clock, runtime) = (&platform.clock, &platform.runtime);
+        let clock = &platform.clock;
+        let runtime = &platform.runtime;
         let hints_context = HintsContext {
             clock: clock.clone(),
             runtime: runtime.clone(),
@@ -89,7 +91,9 @@ impl Replication {
         }
         if store.may_have_lost_hints {
             // A target with stored hints was probably receiving more at the time of the crash.
-            hints.backlog().keys().for_each(|target| hints.record_lost(*target));
+            for target in hints.backlog().keys() {
+                hints.record_lost(*target);
+            }
         }
         let repair_context = RepairContext {
             coordinator: coordinator.clone(),

@@ -13,7 +13,8 @@ pub(super) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<Sch
     if old_schema.schema_version == new_schema.schema_version {
         return events;
     }
-    let (old_keyspaces, new_keyspaces) = (old_schema.keyspaces(), new_schema.keyspaces());
+    let old_keyspaces = old_schema.keyspaces();
+    let new_keyspaces = new_schema.keyspaces();
     for name in old_keyspaces.keys().filter(|name| !new_keyspaces.contains_key(*name)) {
         events.push(SchemaChange::keyspace(SchemaChangeKind::Dropped, name));
     }
@@ -33,7 +34,8 @@ pub(super) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<Sch
             }
             Some(_) => {}
         }
-        let (no_tables, no_types) = (BTreeMap::new(), BTreeMap::new());
+        let no_tables = BTreeMap::new();
+        let no_types = BTreeMap::new();
         let old_tables = old.map_or(&no_tables, |old| &old.tables);
         let old_types = old.map_or(&no_types, |old| &old.types);
         // Tables depend on types, so types are created first and dropped last.

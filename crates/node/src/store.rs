@@ -70,7 +70,8 @@ impl LocalStore {
         locked_dir: LockedDirectory,
         directory: DirectoryState,
     ) -> Result<Arc<LocalStore>, OpenError> {
-        let (disk, dir) = (platform.disk.clone(), config.data_dir.clone());
+        let disk = platform.disk.clone();
+        let dir = config.data_dir.clone();
         let DirectoryState { mut identity, metadata } = directory;
         let stopped_cleanly = identity.stopped_cleanly;
         let has_unapplied_ring_change = metadata.ring_epoch() > identity.metadata_epoch;
@@ -126,7 +127,8 @@ impl LocalStore {
         let workers = Arc::new(workers);
         let counter_id =
             CounterId { host: identity.host_id.0, generation: identity.counter_generation };
-        let (clock, start_count) = (platform.clock.clone(), identity.gossip_generation);
+        let clock = platform.clock.clone();
+        let start_count = identity.gossip_generation;
         let outbox = Arc::new(Outbox::new(engine.clone(), metadata.clone(), clock, start_count));
         let identity = Arc::new(IdentityFile::new(platform.disk.clone(), dir.clone(), identity));
         let snapshots = Arc::new(Snapshots {
@@ -267,16 +269,18 @@ fn open_engine(
     tables.extend([batchlog::engine_table(), paxos_table::engine_table()]);
     // An older version would drop the table after a rollback, and its id cannot be reused.
     tables.extend((metadata.state().feature_level >= CDC_LEVEL).then(outbox::engine_table));
-    let (disk, clock, random) =
-        (platform.disk.clone(), platform.clock.clone(), platform.random.clone());
+    let disk = platform.disk.clone();
+    let clock = platform.clock.clone();
+    let random = platform.random.clone();
     let engine = Engine::open(options, disk, clock, random, &tables).map_err(engine_error)?;
     for (table, epoch) in metadata.state().truncations() {
         // Skip tables that have since been dropped.
         if tables.iter().any(|(id, ..)| *id == table) {
-            match epoch > applied_epoch {
+            if epoch > applied_epoch {
                 // The node stopped, or ran out of disk space, before applying the truncation.
-                true => engine.truncate(table, epoch).map_err(engine_error)?,
-                false => engine.restore_truncation_time(table, epoch).map_err(engine_error)?,
+                engine.truncate(table, epoch).map_err(engine_error)?
+            } else {
+                engine.restore_truncation_time(table, epoch).map_err(engine_error)?
             }
         }
     }

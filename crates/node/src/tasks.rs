@@ -119,7 +119,8 @@ impl TaskTracker {
         timeout: Duration,
         signals: [(&Signal, u64); N],
     ) -> bool {
-        let (mut stopped, mut signaled) = (self.state.stopped.changed_since(0), wait_any(signals));
+        let mut stopped = self.state.stopped.changed_since(0);
+        let mut signaled = wait_any(signals);
         let stopped_or_signaled = poll_fn(|context| match Pin::new(&mut stopped).poll(context) {
             Poll::Ready(()) => Poll::Ready(()),
             Poll::Pending => Pin::new(&mut signaled).poll(context),

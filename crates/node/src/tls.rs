@@ -15,7 +15,8 @@ pub(crate) fn start(
     config: &Config,
     registry: &Registry,
 ) -> Result<NodeTls, OpenError> {
-    let (disk, clock) = (platform.disk.clone(), platform.clock.clone());
+    let disk = platform.disk.clone();
+    let clock = platform.clock.clone();
     NodeTls::start(&config.tls, disk, clock, &platform.runtime, registry)
         .map_err(|error| OpenError::Tls(error.into()))
 }

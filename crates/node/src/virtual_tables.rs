@@ -140,7 +140,8 @@ impl NodeVirtualTables {
     fn local_row(&self, schema: &Schema) -> Vec<Cell> {
         let config = &self.config;
         let identity = self.identity();
-        let (clients, internode) = (self.addresses.clients, self.addresses.internode);
+        let clients = self.addresses.clients;
+        let internode = self.addresses.internode;
         vec![
             text("local"),
             text("COMPLETED"),

@@ -34,7 +34,9 @@ impl<'a> Bindings<'a> {
         if values.len() > INLINE_CAPACITY {
             bindings.spilled.reserve(values.len());
         }
-        values.iter().for_each(|(_, value)| bindings.push(value));
+        for (_, value) in values.iter() {
+            bindings.push(value);
+        }
         Ok(bindings)
     }
 

@@ -112,17 +112,20 @@ fn keyspace_element(keyspace: &Keyspace, with_statement: bool) -> Element {
 }
 
 fn table_element(table: &Table, statement: Option<String>) -> Element {
-    let (keyspace, name) = (maybe_quote(&table.keyspace), maybe_quote(&table.name));
+    let keyspace = maybe_quote(&table.keyspace);
+    let name = maybe_quote(&table.name);
     Element { keyspace, kind: "table", name, statement }
 }
 
 fn index_element(table: &Table, index: &Index) -> Element {
-    let (keyspace, name) = (maybe_quote(&table.keyspace), maybe_quote(&index.name));
+    let keyspace = maybe_quote(&table.keyspace);
+    let name = maybe_quote(&index.name);
     Element { keyspace, kind: "index", name, statement: Some(index.create_statement(table)) }
 }
 
 fn type_element(udt: &UdtType, with_statement: bool) -> Element {
-    let (keyspace, name) = (maybe_quote(&udt.keyspace), maybe_quote_type(&udt.name));
+    let keyspace = maybe_quote(&udt.keyspace);
+    let name = maybe_quote_type(&udt.name);
     let statement = with_statement.then(|| create_type(udt));
     Element { keyspace, kind: "type", name, statement }
 }

@@ -220,7 +220,9 @@ pub(crate) fn parse_statement(text: &str) -> Result<Statement> {
         // The parser's message quotes the tokens around the error.
         Cow::Owned(redacted) if error.near.is_some() => {
             let expected = error.expected.map(|token| format!(", expecting {token}"));
-            let (line, column, expected) = (error.line, error.column, expected.unwrap_or_default());
+            let line = error.line;
+            let column = error.column;
+            let expected = expected.unwrap_or_default();
             Error::syntax(format!("line {line}:{column} unexpected input{expected} ({redacted})"))
         }
         _ => Error::syntax(error.to_string()),
@@ -396,10 +398,8 @@ fn metadata_id(columns: Option<&[ColumnSpec]>) -> [u8; 16] {
     let mut digest = Md5::new();
     for column in columns.unwrap_or_default() {
         // The class name includes a UDT's fields, not only its name.
-        let ty = match has_udt(&column.ty) {
-            true => class_name::print(&column.ty),
-            false => column.ty.to_string(),
-        };
+        let ty =
+            if has_udt(&column.ty) { class_name::print(&column.ty) } else { column.ty.to_string() };
         for field in [&column.keyspace, &column.table, &column.name, &ty] {
             digest.update(field.as_bytes());
             digest.update([0]);

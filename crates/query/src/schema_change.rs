@@ -80,7 +80,9 @@ impl SchemaChange {
                 Some(change) => writer.schema_change(change),
                 None => writer.void(),
             }
-            ddl_plan.warnings.into_iter().for_each(|warning| writer.warn(warning));
+            for warning in ddl_plan.warnings {
+                writer.warn(warning);
+            }
             for host in &commit_result.lagging {
                 writer.warn(format!(
                     "The schema change is committed, but host {host} has not acknowledged it yet"

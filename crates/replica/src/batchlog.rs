@@ -65,7 +65,9 @@ pub fn encode(created_micros: i64, write_epoch: u64, records: &[&[u8]]) -> Vec<u
     value.put_i64_le(created_micros);
     value.put_u64_le(write_epoch);
     value.put_varint(records.len() as u64);
-    records.iter().for_each(|record| value.put_bytes_varint(record));
+    for record in records.iter() {
+        value.put_bytes_varint(record);
+    }
     value
 }
 
@@ -77,7 +79,8 @@ pub fn decode(value: &[u8]) -> Result<Batch<'_>, ReplicaError> {
         if reader.u8()? != VERSION {
             return Err(bad_version);
         }
-        let (created_micros, write_epoch) = (reader.i64_le()?, reader.u64_le()?);
+        let created_micros = reader.i64_le()?;
+        let write_epoch = reader.u64_le()?;
         let count = reader.varint()?;
         let mut records = Vec::new();
         for _ in 0..count {
@@ -191,7 +194,8 @@ pub fn stored_batches(
     let full_range = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     let command = ReadCommand::new(TABLE, full_range, now_micros.div_euclid(1_000_000));
     let mut collector = BatchCollector { before_micros, batches: Vec::new() };
-    let (engine, mut cursor) = (replica.engine(), Cursor::new(&command));
+    let engine = replica.engine();
+    let mut cursor = Cursor::new(&command);
     match engine.read_blocking(&command, &mut cursor, &mut collector).map_err(ReplicaError::Read)? {
         ReadStatus::Done | ReadStatus::Stopped => Ok(collector.batches),
         status => Err(ReplicaError::malformed("batchlog", format!("scan ended with {status:?}"))),

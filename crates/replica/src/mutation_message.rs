@@ -67,7 +67,8 @@ pub fn decode(payload: &[u8]) -> Result<MutationMessage<'_>, CodecError> {
     if !matches!(version, VERSION | VERSION_WITH_SOURCES) {
         return Err(error);
     }
-    let (placement_epoch, write_epoch) = (reader.u64_le()?, reader.u64_le()?);
+    let placement_epoch = reader.u64_le()?;
+    let write_epoch = reader.u64_le()?;
     let paxos_ballot = Some(Ballot(reader.varint()? as i64)).filter(|b| *b != Ballot::NONE);
     let source_count = if version == VERSION { 0 } else { reader.varint()? };
     let (sources, _) = reader.bytes((source_count as usize).saturating_mul(16))?.as_chunks();

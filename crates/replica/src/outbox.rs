@@ -131,7 +131,8 @@ impl<'a> OutboxEntry<'a> {
         if reader.u8()? != VERSION {
             return Err(bad_version);
         }
-        let (generation, captured_micros) = (reader.varint()?, reader.i64_le()?);
+        let generation = reader.varint()?;
+        let captured_micros = reader.i64_le()?;
         Ok(OutboxEntry { generation, captured_micros, mutation: reader.rest() })
     }
 }
@@ -249,7 +250,8 @@ impl Outbox {
         write_epoch: u64,
         sources: Option<&[[u8; 16]]>,
     ) -> helenus_storage::Result<Capture<'_>> {
-        let (state, mut capture) = (self.metadata.state(), self.new_capture());
+        let state = self.metadata.state();
+        let mut capture = self.new_capture();
         // Coordinators reject such a write, unless it is a read repair or predates the log.
         let copies = sources.map_or(1, <[_]>::len);
         let is_too_large = record_bytes(&state, mutations, copies) > self.engine.write_bytes_max();
@@ -402,7 +404,8 @@ impl Outbox {
     ) -> Result<LogPosition> {
         let mut command = ReadCommand::new(TABLE, Partitions::Single(partition(key).to_key()), 0);
         command.slices = vec![position_range(range)];
-        let (mut cursor, mut is_malformed) = (Cursor::new(&command), false);
+        let mut cursor = Cursor::new(&command);
+        let mut is_malformed = false;
         let mut sink = |position: &[u8], row: RowRef<'_>| {
             let sequence = position.get(1..17).and_then(|bytes| bytes.try_into().ok());
             if let (Some(sequence), Some(Ok(Entry::Cell(cell)))) = (sequence, row.entries().next())
@@ -414,10 +417,10 @@ impl Outbox {
         };
         let status = self.engine.read_blocking(&command, &mut cursor, &mut sink);
         status.map(drop).map_err(ReplicaError::Read)?;
-        match is_malformed {
-            true => Err(ReplicaError::malformed("outbox entry", "invalid row")),
-            false => Ok(cursor.newest_log_position()),
+        if is_malformed {
+            return Err(ReplicaError::malformed("outbox entry", "invalid row"));
         }
+        Ok(cursor.newest_log_position())
     }
 
     /// Marks the entries before `end` as processed and deletes them.
@@ -468,7 +471,8 @@ impl Outbox {
     ///
     /// Fails if the table cannot be read.
     pub fn watermark(&self, watermark: Watermark) -> Result<u64> {
-        let (row, mut number) = (watermark.row(), 0);
+        let row = watermark.row();
+        let mut number = 0;
         self.read_rows(WATERMARKS_KEY, row..row + 1, |_, value| {
             number = value.try_into().map_or(0, u64::from_be_bytes);
             Flow::Stop
@@ -482,7 +486,8 @@ impl Outbox {
     ///
     /// See [`Outbox::append`].
     pub fn raise(&self, watermark: Watermark, number: u64) -> Result<()> {
-        let (timestamp, value) = (number.cast_signed(), number.to_be_bytes());
+        let timestamp = number.cast_signed();
+        let value = number.to_be_bytes();
         let mutation = row_mutation(WATERMARKS_KEY, watermark.row(), timestamp, &value);
         self.write(&[mutation.map_err(ReplicaError::Write)?]).map(drop)
     }

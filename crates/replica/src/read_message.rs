@@ -146,9 +146,10 @@ impl ReadResponse {
             }
             DIGEST => {
                 let digest = reader.u128_be()?;
-                match reader.is_empty() {
-                    true => Ok(ReadResponse::Digest(digest)),
-                    false => Err(reader.error("end of digest")),
+                if reader.is_empty() {
+                    Ok(ReadResponse::Digest(digest))
+                } else {
+                    Err(reader.error("end of digest"))
                 }
             }
             _ => Err(CodecError { offset: 0, expected: "read response" }),
@@ -202,7 +203,8 @@ mod tests {
 
     #[test]
     fn response_round_trips() {
-        let (mut page, mut digest) = (Vec::new(), Vec::new());
+        let mut page = Vec::new();
+        let mut digest = Vec::new();
         let scanned = ScanCounts { rows: 3, tombstones: 1000 };
         put_page(&mut page, b"page", scanned);
         put_digest(&mut digest, 1 << 100);

@@ -32,8 +32,9 @@ impl LocalReplica {
             };
             span.event(format!("{reason} allows skipping sstable {sstable}"));
         }
-        let (memtables, sstables, names) =
-            (explanation.memtables, read_sstables.len(), read_sstables.join(", "));
+        let memtables = explanation.memtables;
+        let sstables = read_sstables.len();
+        let names = read_sstables.join(", ");
         span.event(format!(
             "Merging data from {memtables} memtables and {sstables} sstables {names}"
         ));

@@ -260,7 +260,8 @@ impl ReplicaVerbHandler {
     /// Rejects a read planned before an ownership change, since the old replicas may lack newer
     /// writes, or before a truncation, since replicas that have not seen it still return the rows.
     fn validate(&self, request: &ReadRequest) -> Result<(), ReplicaError> {
-        let (state, placement_epoch) = (self.replica.metadata().state(), request.placement_epoch);
+        let state = self.replica.metadata().state();
+        let placement_epoch = request.placement_epoch;
         if placement_epoch > state.epoch {
             Err(ReplicaError::EpochBehind {
                 current_epoch: state.epoch,
@@ -285,7 +286,9 @@ impl ReplicaVerbHandler {
         status: ReadStatus,
         span: Option<Span>,
     ) -> Response {
-        span.iter().for_each(|span| crate::trace_resume(span, &status));
+        for span in span.iter() {
+            crate::trace_resume(span, &status);
+        }
         let mut out = Vec::new();
         let finish = self.workers.finish_page(&self.replica, &context, read, status);
         let result = finish.await;

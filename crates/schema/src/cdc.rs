@@ -303,7 +303,8 @@ impl Planner<'_> {
                 std::cmp::Ordering::Equal => (ColumnKind::Clustering, 0),
                 std::cmp::Ordering::Greater => (ColumnKind::Regular, 0),
             };
-            let (id, name) = (table.allocate_column_id(), name.to_owned());
+            let id = table.allocate_column_id();
+            let name = name.to_owned();
             table.insert_column(Column { id, name, ty, kind, position, descending: false });
         }
         Ok(table)

@@ -234,7 +234,9 @@ fn put_table(out: &mut Vec<u8>, table: &Table) {
     out.put_u8(counter_flag | virtual_flag | indexed_flag | masked_flag);
     out.put_varint(u64::from(table.next_column_id));
     out.put_varint(table.columns().count() as u64);
-    table.columns().for_each(|column| put_column(out, column));
+    for column in table.columns() {
+        put_column(out, column);
+    }
     put_options(out, &table.options);
     out.put_varint(table.dropped.len() as u64);
     for dropped in table.dropped.values() {
@@ -243,11 +245,15 @@ fn put_table(out: &mut Vec<u8>, table: &Table) {
     }
     if !table.indexes.is_empty() {
         out.put_varint(table.indexes.len() as u64);
-        table.indexes.iter().for_each(|index| put_index(out, index));
+        for index in table.indexes.iter() {
+            put_index(out, index);
+        }
     }
     if !table.masks.is_empty() {
         out.put_varint(table.masks.len() as u64);
-        table.masks.iter().for_each(|(column, mask)| put_mask(out, *column, mask));
+        for (column, mask) in table.masks.iter() {
+            put_mask(out, *column, mask);
+        }
     }
 }
 
@@ -255,7 +261,8 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
     let id = TableId(read_id(reader)?);
     let error = reader.error("table uuid");
     let uuid = reader.bytes(16)?.try_into().map_err(|_| error)?;
-    let (keyspace, name) = (read_text(reader)?, read_text(reader)?);
+    let keyspace = read_text(reader)?;
+    let name = read_text(reader)?;
     let error = reader.error("table flags");
     let flags = reader.u8()?;
     if flags & !(FLAG_COUNTER | FLAG_VIRTUAL | FLAG_INDEXED | FLAG_MASKED) != 0 {
@@ -291,7 +298,9 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
         counter: flags & FLAG_COUNTER != 0,
         source,
     };
-    columns.into_iter().for_each(|column| table.insert_column(column));
+    for column in columns {
+        table.insert_column(column);
+    }
     if flags & FLAG_INDEXED != 0 {
         for _ in 0..read_count(reader)? {
             table.insert_index(read_index(reader, &table)?);
@@ -312,18 +321,22 @@ fn put_mask(out: &mut Vec<u8>, column: ColumnId, mask: &ColumnMask) {
     out.put_varint(mask.arguments.len() as u64);
     for argument in &mask.arguments {
         out.put_u8(u8::from(argument.is_some()));
-        argument.iter().for_each(|value| out.put_bytes_varint(value));
+        for value in argument.iter() {
+            out.put_bytes_varint(value);
+        }
     }
 }
 
 fn read_mask(reader: &mut Reader<'_>, table: &Table) -> DecodeResult<(ColumnId, ColumnMask)> {
     let error = reader.error("id of an existing column");
     let column = table.column_by_id(ColumnId(read_id(reader)?)).ok_or(error)?.id;
-    let (function, mut arguments) = (read_text(reader)?, Vec::new());
+    let function = read_text(reader)?;
+    let mut arguments = Vec::new();
     for _ in 0..read_count(reader)? {
-        arguments.push(match read_bool(reader)? {
-            true => Some(reader.bytes_varint(ColumnMask::ARGUMENT_BYTES_MAX)?.to_vec()),
-            false => None,
+        arguments.push(if read_bool(reader)? {
+            Some(reader.bytes_varint(ColumnMask::ARGUMENT_BYTES_MAX)?.to_vec())
+        } else {
+            None
         });
     }
     Ok((column, ColumnMask { function, arguments }))

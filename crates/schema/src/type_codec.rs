@@ -113,7 +113,9 @@ pub(super) fn put_type(out: &mut Vec<u8>, ty: &CqlType) {
         CqlType::Tuple(components) => {
             out.put_u8(TUPLE);
             out.put_varint(components.len() as u64);
-            components.iter().for_each(|component| put_type(out, component));
+            for component in components.iter() {
+                put_type(out, component);
+            }
         }
         CqlType::Udt(udt) => {
             out.put_u8(UDT);

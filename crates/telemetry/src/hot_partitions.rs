@@ -171,7 +171,8 @@ impl PartitionSampler {
         let now = self.phase + uptime;
         let mut state = self.state.lock();
         state.advance_window(now);
-        let (mut counts, previous) = (state.current.clone(), state.previous.clone());
+        let mut counts = state.current.clone();
+        let previous = state.previous.clone();
         let elapsed = now.saturating_sub(state.window_start);
         drop(state);
         counts.merge(&previous);

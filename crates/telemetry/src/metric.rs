@@ -92,7 +92,9 @@ mod tests {
     #[test]
     fn quantiles_are_within_bucket_precision() {
         let histogram = LatencyHistogram::default();
-        (1..=1000).for_each(|micros| histogram.record(Duration::from_micros(micros)));
+        for micros in 1..=1000 {
+            histogram.record(Duration::from_micros(micros));
+        }
         assert_eq!((histogram.count(), histogram.sum()), (1000, Duration::from_micros(500_500)));
         for quantile in [0.5, 0.9, 0.99] {
             let millis = histogram.snapshot().quantile(quantile) as f64 / 1e6;

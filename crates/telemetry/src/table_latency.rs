@@ -186,7 +186,8 @@ mod tests {
     fn latencies_are_per_table_and_batches_count_for_each() {
         let latencies: Arc<TableLatencies> = Arc::default();
         let mut recorder = TableRecorder::new(latencies.clone());
-        let (first, second) = (TableId(1), TableId(2));
+        let first = TableId(1);
+        let second = TableId(2);
         let now = Duration::from_secs(90);
         let batch = RequestTables::from_ids([first, second, first, second]);
         assert_eq!(batch.as_slice(), [first, second]);
@@ -208,7 +209,8 @@ mod tests {
         );
         let stats_for = |table, kind| latencies.stats(table, kind, now);
         let (count, stats) = stats_for(first, OperationType::Write);
-        let (median, largest) = (stats.weights.quantile(0.5), stats.weights.max());
+        let median = stats.weights.quantile(0.5);
+        let largest = stats.weights.max();
         assert_eq!(count, 2);
         assert!((2_000_000..2_500_000).contains(&median) && largest >= 8_000_000);
         assert_eq!(

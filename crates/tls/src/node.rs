@@ -179,7 +179,8 @@ impl Shared {
         let polls_files = !self.config.reload_interval.is_zero();
         let interval =
             if polls_files { self.config.reload_interval } else { EXPIRY_CHECK_INTERVAL };
-        let (shared, spawner) = (Arc::downgrade(self), runtime.clone());
+        let shared = Arc::downgrade(self);
+        let spawner = runtime.clone();
         let task = async move {
             loop {
                 runtime.sleep(interval).await;
@@ -226,7 +227,8 @@ impl Shared {
             return;
         }
         for (path, expires_at) in &self.current().expiries {
-            let (file, days_left) = (path.display(), (expires_at - now) / DAY_SECONDS);
+            let file = path.display();
+            let days_left = (expires_at - now) / DAY_SECONDS;
             if *expires_at < now {
                 tracing::error!(%file, "TLS certificate has expired; replace the file");
             } else if days_left < EXPIRY_WARNING_DAYS {

@@ -56,7 +56,8 @@ impl NodeVerifier {
             ));
             return Err(CertificateError::Other(OtherError(Arc::new(cause))).into());
         }
-        let (leaf, all) = (ParsedCertificate::try_from(leaf)?, self.algorithms.all);
+        let leaf = ParsedCertificate::try_from(leaf)?;
+        let all = self.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, intermediates, now, all)
     }
 }

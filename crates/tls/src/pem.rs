@@ -88,7 +88,8 @@ impl PemFile {
 
     /// Parses a CA bundle, skipping the CAs that have expired at `now` (seconds since the epoch).
     pub(crate) fn roots(&self, now: i64) -> Result<Loaded<RootCertStore>, TlsError> {
-        let (mut roots, mut expires_at) = (RootCertStore::empty(), i64::MIN);
+        let mut roots = RootCertStore::empty();
+        let mut expires_at = i64::MIN;
         for (der, validity) in self.certificates()? {
             expires_at = expires_at.max(validity.not_after.timestamp());
             if now <= validity.not_after.timestamp() {

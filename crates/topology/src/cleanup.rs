@@ -52,7 +52,8 @@ impl Cleanup {
     /// disk I/O.
     pub(crate) async fn run(&self) {
         let metadata = self.context.metadata();
-        let (mut cleaned, mut retry_delay) = (None, None);
+        let mut cleaned = None;
+        let mut retry_delay = None;
         loop {
             let changed = any_notified([metadata.signal()]);
             let state = metadata.state();
@@ -79,7 +80,8 @@ impl Cleanup {
     /// Cleans up `tables` and returns the number of bytes freed. A table that fails does not stop the
     /// others. Blocks on disk I/O.
     pub(crate) async fn clean_tables(&self, tables: &[Arc<Table>], task: &Task) -> Result<u64> {
-        let (mut bytes_freed, mut outcome) = (0, Ok(()));
+        let mut bytes_freed = 0;
+        let mut outcome = Ok(());
         task.set_total(tables.len() as u64, "tables");
         for table in tables {
             let name = format!("{}.{}", table.keyspace, table.name);
@@ -101,7 +103,8 @@ impl Cleanup {
     }
 
     async fn clean_table(&self, table: &Table, task: &Task) -> Result<u64> {
-        let (context, replica) = (&*self.context, &self.context.coordinator.replica);
+        let context = &*self.context;
+        let replica = &self.context.coordinator.replica;
         let engine = replica.engine();
         let size = || engine.table_stats(table.id).map_or(0, |stats| stats.sstable_bytes);
         let size_before = size();
@@ -137,7 +140,8 @@ impl Cleanup {
     /// Returns how much longer requests that were planned before `version` may take.
     fn drain_time(&self, version: PlacementVersion) -> Duration {
         let coordinator = &self.context.coordinator;
-        let (now, timeouts) = (coordinator.clock.monotonic(), coordinator.timeouts());
+        let now = coordinator.clock.monotonic();
+        let timeouts = coordinator.timeouts();
         let mut observed = self.observed.lock();
         observed.take_if(|(observed, _)| *observed != version);
         let (_, since) = observed.get_or_insert((version, now));

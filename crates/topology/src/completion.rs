@@ -238,7 +238,8 @@ mod tests {
     #[test]
     fn node_can_leave_below_replication_factor() {
         let member = |number, state| member(number, "a", state);
-        let (normal, leaving) = (MemberState::Normal, MemberState::Leaving);
+        let normal = MemberState::Normal;
+        let leaving = MemberState::Leaving;
         let members = vec![member(1, normal), member(2, normal), member(3, leaving)];
         let before = state(&simple_strategy(3), members);
         // The remaining nodes have all data only after streaming.

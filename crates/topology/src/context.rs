@@ -29,7 +29,8 @@ pub(crate) struct TopologyContext {
 
 impl TopologyContext {
     pub(crate) fn new(coordinator: Arc<Coordinator>, runtime: Arc<dyn Runtime>) -> TopologyContext {
-        let (stopping, stop_signal) = (AtomicBool::new(false), Signal::new());
+        let stopping = AtomicBool::new(false);
+        let stop_signal = Signal::new();
         TopologyContext { coordinator, runtime, stopping, stop_signal }
     }
 

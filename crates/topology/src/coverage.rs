@@ -29,16 +29,12 @@ pub(crate) fn new_replicas_have_data(
     let local_host = HostId::NIL;
     user_keyspaces(after).all(|keyspace| {
         let Some(old_keyspace) = before.schema.keyspace(&keyspace.name) else { return true };
-        let (old, new) = (
-            Placement::new(before, old_keyspace, &local_host),
-            Placement::new(after, keyspace, &local_host),
-        );
+        let old = Placement::new(before, old_keyspace, &local_host);
+        let new = Placement::new(after, keyspace, &local_host);
         old.end_tokens().chain(new.end_tokens()).all(|token| {
             let replicas = old.replicas(token);
-            let (old_nodes, new_nodes) = (
-                old.resolve_nodes(&replicas.natural),
-                new.resolve_nodes(&new.replicas(token).natural),
-            );
+            let old_nodes = old.resolve_nodes(&replicas.natural);
+            let new_nodes = new.resolve_nodes(&new.replicas(token).natural);
             let remains = |index: &NodeIndex| {
                 let host = old.node(*index).map(|node| node.host_id);
                 new_nodes.iter().any(|node| Some(node.host_id) == host)
@@ -82,11 +78,12 @@ pub fn regained_ranges(
         let old = old_keyspace
             .map(|(before, old_keyspace)| Placement::new(before, old_keyspace, local_host));
         let new = Placement::new(after, keyspace, local_host);
-        let (old_index, new_index) =
-            (old.as_ref().and_then(Placement::local_index), new.local_index()?);
+        let old_index = old.as_ref().and_then(Placement::local_index);
+        let new_index = new.local_index()?;
         let key = CheckpointKey { keyspace: keyspace.id, host: *local_host, rebuild: None };
         let is_new = |token: i64| {
-            let (old, new) = (old.as_ref().map(|old| old.replicas(token)), new.replicas(token));
+            let old = old.as_ref().map(|old| old.replicas(token));
+            let new = new.replicas(token);
             let mut write_targets =
                 old.into_iter().flat_map(|old| old.natural.iter().chain(&old.pending));
             new.pending.contains(&new_index)
@@ -139,10 +136,11 @@ pub(crate) fn is_transition_complete(
             nodes.is_empty() || acknowledged.count() > nodes.len() / 2
         };
         old.end_tokens().chain(new.end_tokens()).all(|token| {
-            let (old_replicas, new_replicas) = (old.replicas(token), new.replicas(token));
+            let old_replicas = old.replicas(token);
+            let new_replicas = new.replicas(token);
             let replica_set = |replicas: &Replicas| replicas.natural.iter().copied().collect();
-            let (old_set, new_set): (BTreeSet<NodeIndex>, BTreeSet<NodeIndex>) =
-                (replica_set(old_replicas), replica_set(new_replicas));
+            let old_set: BTreeSet<NodeIndex> = replica_set(old_replicas);
+            let new_set: BTreeSet<NodeIndex> = replica_set(new_replicas);
             if old_set == new_set {
                 return true;
             }
@@ -258,7 +256,8 @@ mod tests {
             state.with_changes(state.epoch + 1, ProposalId([2; 16]), &[change]).unwrap()
         };
         let members = vec![member(1, Normal, 0), member(2, Normal, 100), member(3, Joining, 50)];
-        let (joining, host) = (state(&simple_strategy(1), members), HostId([3; 16]));
+        let joining = state(&simple_strategy(1), members);
+        let host = HostId([3; 16]);
         let keyspace = joining.schema.keyspace("ks").unwrap().id;
         let key = CheckpointKey { keyspace, host, rebuild: None };
         // The ranges that a restart after an unapplied ring change removes.

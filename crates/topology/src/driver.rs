@@ -93,9 +93,12 @@ impl Leader<'_> {
         let expired = self.down_since.iter().find(|(_, since)| now >= **since + timeout);
         let Some((host, _)) = expired else { return Ok(()) };
         tracing::warn!(host_id = %host, ?timeout, "joining node is down, aborting its bootstrap");
-        let plan = |current: &ClusterState| match is_joining(current, host) {
-            true => Ok::<_, TopologyError>(abort_member_operation(current, host)),
-            false => Ok(Vec::new()),
+        let plan = |current: &ClusterState| {
+            if is_joining(current, host) {
+                Ok::<_, TopologyError>(abort_member_operation(current, host))
+            } else {
+                Ok(Vec::new())
+            }
         };
         self.context.metadata().commit(plan).await
     }

@@ -79,7 +79,8 @@ fn check_removal(
     member: &Member,
     is_up: &impl Fn(&HostId) -> bool,
 ) -> Result<()> {
-    let (mut lost, mut without_quorum) = (BTreeSet::new(), BTreeSet::new());
+    let mut lost = BTreeSet::new();
+    let mut without_quorum = BTreeSet::new();
     for keyspace in user_keyspaces(state) {
         let placement = &Placement::new(state, keyspace, &member.host_id);
         for replicas in placement.end_tokens().map(|token| placement.replicas(token)) {
@@ -236,9 +237,10 @@ impl OperationProgress {
             _ => {
                 let others = state.operations.active().filter(|other| other.id != operation.id);
                 let ids: Vec<String> = others.map(|other| other.id.to_string()).collect();
-                Some(match ids.is_empty() {
-                    true => "the metadata leader, which needs a majority of the voters".to_owned(),
-                    false => format!("concurrent operations: {}", ids.join(", ")),
+                Some(if ids.is_empty() {
+                    "the metadata leader, which needs a majority of the voters".to_owned()
+                } else {
+                    format!("concurrent operations: {}", ids.join(", "))
                 })
             }
         };

@@ -86,7 +86,9 @@ fn put_list<T>(
     put: fn(&mut Vec<u8>, T),
 ) {
     out.put_varint(items.len() as u64);
-    items.for_each(|item| put(out, item));
+    for item in items {
+        put(out, item);
+    }
 }
 
 fn read_list<T, C: FromIterator<T>>(
@@ -125,7 +127,9 @@ impl Request {
         out.put_u64_le(self.epoch);
         put_list(&mut out, self.bounds.iter(), put_ballot);
         put_list(&mut out, self.absent.iter(), |out, host| out.put_bytes(&host.0));
-        self.after.iter().for_each(|key| put_key(&mut out, key));
+        for key in self.after.iter() {
+            put_key(&mut out, key);
+        }
         out.into()
     }
 
@@ -151,7 +155,9 @@ impl Response {
         for keyspaces in [&self.incomplete, &self.unavailable, &self.failed] {
             put_list(&mut out, keyspaces.iter(), |out, keyspace| out.put_u32_le(keyspace.0));
         }
-        self.last_key.iter().for_each(|key| put_key(&mut out, key));
+        for key in self.last_key.iter() {
+            put_key(&mut out, key);
+        }
         out.into()
     }
 
@@ -188,7 +194,8 @@ pub(crate) fn register_verbs(context: &Arc<TopologyContext>, verbs: &VerbRegistr
 async fn serve(context: &TopologyContext, request: Request) -> Result<Response, ReplicaError> {
     let coordinator = &context.coordinator;
     coordinator.replica.catch_up(request.epoch, STATUS_TIMEOUT).await?;
-    let (state, store) = (coordinator.metadata.state(), &coordinator.paxos.store);
+    let state = coordinator.metadata.state();
+    let store = &coordinator.paxos.store;
     let mut response =
         Response { now_micros: coordinator.clock.wall_micros(), ..Response::default() };
     for keyspace in user_keyspaces(&state).map(|keyspace| keyspace.id) {
@@ -204,7 +211,8 @@ async fn serve(context: &TopologyContext, request: Request) -> Result<Response, 
     }
     let scanner = coordinator.clone();
     let scan = move || {
-        let (mut rounds, mut rows) = (Vec::new(), 0);
+        let mut rounds = Vec::new();
+        let mut rows = 0;
         let end = scanner.paxos.store.scan(request.after, |key, table, stored| {
             let keyspace =
                 state.schema.table_by_id(table).and_then(|t| state.schema.keyspace(&t.keyspace));
@@ -294,7 +302,8 @@ impl<'a> Session<'a> {
             serve.await?.map_err(|error| error.to_string())
         } else {
             let internode = &self.context.coordinator.peers()?.internode;
-            let (payload, deadline) = (request.encode(), internode.deadline(timeout));
+            let payload = request.encode();
+            let deadline = internode.deadline(timeout);
             let request = helenus_internode::Request {
                 verb: Verb::PaxosRepair,
                 payload,
@@ -518,9 +527,10 @@ async fn repair_old_ballots(context: &TopologyContext, state: &Arc<ClusterState>
     bounds.retain(|keyspace, bound| {
         let repaired = state.paxos_repaired(*keyspace);
         // Once a transition has repaired ballots from the future, all new ones exceed those.
-        let limit = match repaired > now.saturating_add(age) {
-            true => repaired.saturating_add(REPAIR_INTERVAL.as_micros() as i64),
-            false => now.saturating_sub(age),
+        let limit = if repaired > now.saturating_add(age) {
+            repaired.saturating_add(REPAIR_INTERVAL.as_micros() as i64)
+        } else {
+            now.saturating_sub(age)
         };
         *bound = Ballot(bound.0.min(limit));
         bound.0 > repaired
@@ -530,7 +540,8 @@ async fn repair_old_ballots(context: &TopologyContext, state: &Arc<ClusterState>
 
 /// Runs periodic repairs while this node is the metadata leader, until stopped.
 pub(crate) async fn run_periodic(context: &TopologyContext) {
-    let (metadata, mut failures) = (context.metadata(), 0_u32);
+    let metadata = context.metadata();
+    let mut failures = 0_u32;
     while context.sleep(REPAIR_INTERVAL).await.is_ok() {
         let state = metadata.state();
         if metadata.raft_status().role != Role::Leader || state.transition.is_some() {
@@ -541,7 +552,7 @@ pub(crate) async fn run_periodic(context: &TopologyContext) {
         };
         failures = if result.is_ok() { 0 } else { failures.wrapping_add(1) };
         if let Err(error) = result
-            && failures % FAILURES_PER_WARNING == 0
+            && failures.is_multiple_of(FAILURES_PER_WARNING)
         {
             tracing::warn!(%error, "Paxos state cannot be purged and grows on disk");
         }
@@ -564,7 +575,8 @@ pub(crate) async fn run_purge(context: &TopologyContext) {
 
 async fn purge(context: &TopologyContext) -> Result<(), ReplicaError> {
     let coordinator = &context.coordinator;
-    let (engine, store) = (coordinator.replica.engine(), &coordinator.paxos.store);
+    let engine = coordinator.replica.engine();
+    let store = &coordinator.paxos.store;
     store.recover_from_corruption(coordinator.clock.wall_micros()).await?;
     if !store.purge(&coordinator.metadata.state()).await? {
         return Ok(());
@@ -592,7 +604,8 @@ mod tests {
         let absent = BTreeSet::from([HostId([7; 16])]);
         let request = Request { epoch: 3, bounds: ballots.clone(), absent, after: key.clone() };
         assert_eq!(Request::decode(&request.encode()), Ok(request));
-        let (incomplete, failed) = ([KeyspaceId(4)].into(), [KeyspaceId(5)].into());
+        let incomplete = [KeyspaceId(4)].into();
+        let failed = [KeyspaceId(5)].into();
         let response = Response {
             now_micros: 8,
             ceilings: ballots,

@@ -27,9 +27,10 @@ pub(crate) async fn try_complete(
         let repair = paxos_repair::repair_before_transition_ends(context, state);
         #[cfg(feature = "fault-injection")]
         let repair = async {
-            match InjectedFault::SkipPaxosRepairOnRangeMovement.is_active() {
-                true => Ok(()),
-                false => repair.await,
+            if InjectedFault::SkipPaxosRepairOnRangeMovement.is_active() {
+                Ok(())
+            } else {
+                repair.await
             }
         };
         context.unless_stopped(repair).await??;
@@ -86,10 +87,12 @@ mod tests {
         let (before, after) = after_bootstrap();
         let decoded = ClusterState::decode(&after.encode(), after.epoch).unwrap();
         assert_eq!(decoded.transition, after.transition);
-        let (old, new) = (placement(&before), placement(&decoded));
+        let old = placement(&before);
+        let new = placement(&decoded);
         let mut former_count = 0;
         for token in TOKENS {
-            let (old_replicas, new_replicas) = (old.replicas(token), new.replicas(token));
+            let old_replicas = old.replicas(token);
+            let new_replicas = new.replicas(token);
             former_count += new_replicas.former.len();
             assert!(
                 old_replicas

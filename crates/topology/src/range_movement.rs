@@ -104,9 +104,10 @@ impl Backoff {
     /// Logs `error` unless it repeats the previous one, and returns the delay before the next
     /// attempt.
     pub(crate) fn on_failure(&mut self, error: &TopologyError, table: Option<&str>) -> Duration {
-        let retry_in = match error.is_retryable() {
-            true => (self.delay * 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
-            false => PERMANENT_RETRY_DELAY,
+        let retry_in = if error.is_retryable() {
+            (self.delay * 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)
+        } else {
+            PERMANENT_RETRY_DELAY
         };
         let message = error.to_string();
         if message != self.last_error {
@@ -196,12 +197,14 @@ impl RangeMovementDriver {
 
     async fn query_peer(&self, target: &Target) -> Option<(u64, Option<String>)> {
         let internode = &self.context.coordinator.peers()?.internode;
-        let (payload, deadline) = (Bytes::new(), internode.deadline(STATUS_TIMEOUT));
+        let payload = Bytes::new();
+        let deadline = internode.deadline(STATUS_TIMEOUT);
         let request = Request { verb: Verb::StreamStatus, payload, deadline, trace: None };
         let response = internode.request(target, request).await.ok()?;
         let mut reader = Reader::new(&response);
         reader.u8().ok().filter(|version| *version == STATUS_VERSION)?;
-        let (bytes, reason) = (reader.u64_le().ok()?, reader.rest());
+        let bytes = reader.u64_le().ok()?;
+        let reason = reader.rest();
         let reason = reason.get(..STATUS_TEXT_BYTES_MAX).unwrap_or(reason);
         Some((bytes, (!reason.is_empty()).then(|| String::from_utf8_lossy(reason).into_owned())))
     }
@@ -241,7 +244,8 @@ impl RangeMovementDriver {
 
     /// Performs this node's part of all operations, until stopped. Blocks on disk I/O.
     pub async fn run(self: Arc<Self>) {
-        let (context, metadata) = (&*self.context, self.context.metadata());
+        let context = &*self.context;
+        let metadata = self.context.metadata();
         let mut backoff = Backoff::default();
         while !context.is_stopping() {
             let metadata_changed = any_notified([metadata.signal()]);
@@ -285,8 +289,10 @@ impl RangeMovementDriver {
     }
 
     async fn step(&self, state: &Arc<ClusterState>) -> Result<Step> {
-        let (context, metadata) = (&*self.context, self.context.metadata());
-        let (host, ring_epoch) = (metadata.host_id(), state.ring_epoch);
+        let context = &*self.context;
+        let metadata = self.context.metadata();
+        let host = metadata.host_id();
+        let ring_epoch = state.ring_epoch;
         let Some(member) = state.members.get(&host).filter(|_| !metadata.has_left()) else {
             return Ok(Step::Idle);
         };
@@ -359,8 +365,8 @@ impl RangeMovementDriver {
                 || rebuild
                     .is_some_and(|rebuild| current.operations.get(rebuild.id) != Some(rebuild))
         });
-        let (superseded, received) =
-            (pin!(superseded), pin!(self.receiver.receive(state, rebuild)));
+        let superseded = pin!(superseded);
+        let received = pin!(self.receiver.receive(state, rebuild));
         match self.context.unless_stopped(select(superseded, received)).await? {
             Either::Left(_) => Ok(false),
             Either::Right((outcome, _)) => outcome.map(|()| true),
@@ -370,7 +376,8 @@ impl RangeMovementDriver {
     /// Waits until this node has published its captured changes. Gives up if the operation is
     /// forced, or leaves a keyspace with too few replicas to ever write its change logs.
     async fn drain_outbox(&self) -> Result<()> {
-        let (context, host) = (&*self.context, self.context.metadata().host_id());
+        let context = &*self.context;
+        let host = self.context.metadata().host_id();
         let Some(outbox) = context.coordinator.replica.outbox() else { return Ok(()) };
         let give_up = async {
             let is_forced = |op: &Operation| op.is_forced && op.kind.host() == Some(host);

@@ -188,8 +188,10 @@ impl RangeReceiver {
         rebuild: Option<&Operation>,
         incomplete: &BTreeSet<HostId>,
     ) -> Plan {
-        let (host, is_up) = (self.context.metadata().host_id(), |h: &HostId| self.context.is_up(h));
-        let (mut plan, mut assigned_widths) = (Plan::default(), BTreeMap::<HostId, u128>::new());
+        let host = self.context.metadata().host_id();
+        let is_up = |h: &HostId| self.context.is_up(h);
+        let mut plan = Plan::default();
+        let mut assigned_widths = BTreeMap::<HostId, u128>::new();
         for keyspace in user_keyspaces(state).filter(|k| stored_tables(k).next().is_some()) {
             let locator = &self.context.coordinator.locator;
             let Ok(placement) = &locator.placement(state, keyspace.id) else { continue };
@@ -305,7 +307,8 @@ impl RangeReceiver {
         let tokens = tokens.skip(usize::from(InjectedFault::SkipStreamRange.is_active()));
         let tokens = merge_tokens(tokens);
         if batch.route.hosts().next().is_none() {
-            let (keyspace, ranges) = (&batch.keyspace.name, tokens.len());
+            let keyspace = &batch.keyspace.name;
+            let ranges = tokens.len();
             tracing::warn!(keyspace, ranges, "ranges have no other live replica to stream from");
             return Ok(());
         }
@@ -338,12 +341,13 @@ impl RangeReceiver {
         let spans: Vec<Span> =
             tokens.iter().map(|(first, last)| Span::tokens(*first, *last)).collect();
         if let Some(host) = route.stream_from {
-            self.streams.fetch(host, table.id, &spans, task).await.map_err(
-                |source| match source.is_incomplete() {
-                    true => TopologyError::IncompleteSource { host, source },
-                    false => source.into(),
-                },
-            )?;
+            self.streams.fetch(host, table.id, &spans, task).await.map_err(|source| {
+                if source.is_incomplete() {
+                    TopologyError::IncompleteSource { host, source }
+                } else {
+                    source.into()
+                }
+            })?;
             #[cfg(feature = "fault-injection")]
             if InjectedFault::ReplaceFromSingleReplica.is_active() {
                 return Ok(());

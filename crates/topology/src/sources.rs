@@ -124,9 +124,10 @@ impl<'a> RangeReplicas<'a> {
                 let source = source_data_center.as_ref();
                 peers.retain(|node| source.is_none_or(|name| node.data_center == *name));
                 let alive = peers.iter().filter(|node| is_complete(&node.host_id)).count();
-                match peers.is_empty() || alive > peers.len() / 2 {
-                    true => Ok(()),
-                    false => Err(peers.clone()),
+                if peers.is_empty() || alive > peers.len() / 2 {
+                    Ok(())
+                } else {
+                    Err(peers.clone())
                 }
             }
             (_, Some(giver)) if is_current(&giver.host_id) && !is_rebuilding(&giver.host_id) => {
@@ -188,7 +189,8 @@ impl<'a> RangeReplicas<'a> {
     ) -> Result<(), Vec<&'a ReplicaNode>> {
         let check = |nodes: Vec<&'a ReplicaNode>, is_data_center: bool| {
             let down = || nodes.iter().map(|node| &node.host_id).filter(|host| !is_up(host));
-            let (alive, total) = (nodes.len() - down().count(), nodes.len());
+            let alive = nodes.len() - down().count();
+            let total = nodes.len();
             let is_covered = total == 0
                 || alive > total / 2
                 || (is_data_center || alive + quorum(total) > total)

@@ -292,8 +292,8 @@ mod tests {
     #[test]
     fn exhausted_pool_rejects_and_release_wakes_waiters() {
         let memory = memory();
-        let (mut large_reservation, mut small_reservation) =
-            (ConnectionReservation::new(&memory), ConnectionReservation::new(&memory));
+        let mut large_reservation = ConnectionReservation::new(&memory);
+        let mut small_reservation = ConnectionReservation::new(&memory);
         assert!(large_reservation.try_grow(BASE_BYTES + 10 * RESERVATION_STEP_BYTES));
         assert!(!memory.is_low(), "no reservation has failed");
         assert!(small_reservation.try_grow(BASE_BYTES));
@@ -322,7 +322,8 @@ mod tests {
     fn response_memory_is_bounded_except_for_small_responses() {
         let memory = memory();
         let account = ResponseMemory::new(memory.clone(), 5 * RESERVATION_STEP_BYTES);
-        let (mut first, mut second) = (account.reserve(), account.reserve());
+        let mut first = account.reserve();
+        let mut second = account.reserve();
         assert!(first.try_grow(3 * RESERVATION_STEP_BYTES));
         assert!(second.try_grow(2 * RESERVATION_STEP_BYTES));
         assert!(

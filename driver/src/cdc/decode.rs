@@ -145,8 +145,8 @@ impl Layout {
     fn cells(&self, row: &Row) -> Vec<Cell> {
         let non_null = |index: usize| row[index].is_some().then(|| self.value(row, index));
         let cells = self.cells.iter().filter_map(|cell| {
-            let (value, deleted_elements) =
-                (non_null(cell.value), cell.deleted_elements.and_then(non_null));
+            let value = non_null(cell.value);
+            let deleted_elements = cell.deleted_elements.and_then(non_null);
             let is_deleted = row[cell.deleted].as_deref() == Some(&[1]);
             (value.is_some() || is_deleted || deleted_elements.is_some()).then(|| Cell {
                 column: cell.column.clone(),
@@ -170,8 +170,8 @@ impl Layout {
 
     /// Decodes the event that starts at `row`. A range deletion takes its end from `next_row`.
     fn entry(&self, stream: Uuid, row: &Row, next_row: Option<&Row>) -> Result<Entry> {
-        let (offset, code): (i64, i8) =
-            (self.get(row, self.offset)?, self.get(row, self.operation)?);
+        let offset: i64 = self.get(row, self.offset)?;
+        let code: i8 = self.get(row, self.operation)?;
         let generation = self.get(row, self.generation)?;
         let timestamp = self.get::<Option<i64>>(row, self.timestamp)?.unwrap_or_default();
         let entry = |rows: i64, event| {

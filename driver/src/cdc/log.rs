@@ -169,7 +169,8 @@ impl ChangeLog {
     ///
     /// Fails like [`Self::consumers`], or without `MODIFY` on `cdc_consumers`.
     pub async fn reset(&self, consumer: &str) -> Result<()> {
-        let (table, key) = (self.consumers_table(), self.consumer_key(consumer));
+        let table = self.consumers_table();
+        let key = self.consumer_key(consumer);
         self.query(&format!("DELETE FROM {table} WHERE {key}")).await.map(drop)
     }
 
@@ -326,7 +327,9 @@ impl ChangeLog {
     pub(super) async fn earliest_offset(&self, stream: Uuid, end: i64) -> Result<i64> {
         let Some(newest) = self.probe(stream, end - 1).await? else { return Ok(end) };
         let margin = EXPIRY_MARGIN_MAX.min(newest.remaining_ttl / 10);
-        let (mut low, mut high, mut operation) = (0, end - 1, newest.operation);
+        let mut low = 0;
+        let mut high = end - 1;
+        let mut operation = newest.operation;
         // Usually nothing has expired.
         let mut middle = 0;
         while low < high {

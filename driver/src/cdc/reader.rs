@@ -104,7 +104,8 @@ impl Reader {
         let Checkpoint { log, position, .. } = &self.checkpoint;
         let unread = UnreadStreams::poll(self.unread.as_ref(), log, log_id, position).await?;
         let ends: Vec<(Uuid, i64)> = unread.ends.iter().map(|(&id, &end)| (id, end)).collect();
-        let (new_layout, mut pages) = (OnceLock::new(), Vec::new());
+        let new_layout = OnceLock::new();
+        let mut pages = Vec::new();
         for chunk in ends.chunks(CONCURRENT_QUERIES_MAX) {
             let mut reads = Vec::new();
             for &(stream, end) in chunk {

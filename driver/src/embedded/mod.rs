@@ -332,7 +332,8 @@ fn into_page(reply: Reply, prepared: Option<(&EmbeddedPrepared, &ResultColumns)>
             .ok_or_else(|| request::malformed_response("rows without column metadata".into()))?,
     };
     if columns.len() != metadata.column_count {
-        let (described_count, count) = (columns.len(), metadata.column_count);
+        let described_count = columns.len();
+        let count = metadata.column_count;
         return Err(request::malformed_response(format!(
             "rows have {count} columns but the metadata describes {described_count}"
         )));

@@ -102,7 +102,9 @@ impl Embedded {
                 self.wait(timeout, completion).await??
             }
         };
-        error_code(&frame).into_iter().for_each(|code| observation.record_error(code));
+        if let Some(code) = error_code(&frame) {
+            observation.record_error(code);
+        }
         observation.finish(self.clock.monotonic().saturating_sub(started_at));
         if let Some(keyspace) = keyspace {
             self.use_keyspace(keyspace.into());

@@ -89,9 +89,10 @@ impl Fixture {
     }
 
     fn deliver(&mut self, index: usize, duplicate: bool) {
-        let (from, to, message) = match duplicate {
-            true => self.in_flight[index].clone(),
-            false => self.in_flight.swap_remove(index),
+        let (from, to, message) = if duplicate {
+            self.in_flight[index].clone()
+        } else {
+            self.in_flight.swap_remove(index)
         };
         let mut bytes = Vec::new();
         message.encode(&mut bytes);

@@ -91,7 +91,8 @@ impl Network for MemoryNetwork {
         Box::pin(async move {
             let backlog = self.listeners.lock().get(&address).cloned();
             let backlog = backlog.ok_or(io::ErrorKind::ConnectionRefused)?;
-            let (outbound, inbound) = (Shared::<Pipe>::default(), Shared::<Pipe>::default());
+            let outbound = Shared::<Pipe>::default();
+            let inbound = Shared::<Pipe>::default();
             let client = MemoryStream { input: inbound.clone(), output: outbound.clone() };
             let server = MemoryStream { input: outbound, output: inbound };
             let from = SocketAddr::new(address.ip(), self.free_port());

@@ -161,7 +161,8 @@ impl Shared {
         &self,
         update: impl FnOnce(&mut NetworkState, Duration, &mut Vec<Waker>) -> T,
     ) -> T {
-        let (now, mut wakers) = (self.clock.monotonic(), Vec::new());
+        let now = self.clock.monotonic();
+        let mut wakers = Vec::new();
         let result = update(&mut self.lock(), now, &mut wakers);
         wakers.into_iter().for_each(Waker::wake);
         result
@@ -249,7 +250,9 @@ impl SimNetwork {
     pub fn heal_all(&self) {
         self.shared.update(|state, now, wakers| {
             let directions: Vec<Direction> = state.blocked_links.keys().copied().collect();
-            directions.into_iter().for_each(|direction| state.heal(direction, now, wakers));
+            for direction in directions {
+                state.heal(direction, now, wakers);
+            }
         });
     }
 
@@ -348,7 +351,8 @@ impl SimHost {
     }
 
     async fn connect_to(&self, address: SocketAddr) -> io::Result<Box<dyn Stream>> {
-        let (outbound, inbound) = ((self.ip, address.ip()), (address.ip(), self.ip));
+        let outbound = (self.ip, address.ip());
+        let inbound = (address.ip(), self.ip);
         let deadline = self.shared.clock.monotonic() + CONNECT_TIMEOUT;
         let mut backoff = CONNECT_RETRY;
         loop {

@@ -35,7 +35,9 @@ impl ConnectionSlots {
         occupants.push((peer, evicted.clone()));
         if occupants.len() > limit {
             let mut counts = BTreeMap::<IpAddr, usize>::new();
-            occupants.iter().for_each(|(ip, _)| *counts.entry(*ip).or_default() += 1);
+            for (ip, _) in occupants.iter() {
+                *counts.entry(*ip).or_default() += 1;
+            }
             let most = counts.values().max();
             let victim = occupants.iter().position(|(ip, _)| counts.get(ip) == most);
             occupants.remove(victim.unwrap_or(0)).1.trigger();
@@ -47,7 +49,8 @@ impl ConnectionSlots {
 impl ConnectionSlot {
     /// Returns the output of `future`, or `None` if the connection is evicted first.
     pub async fn run<F: Future>(self, future: F) -> Option<F::Output> {
-        let (mut future, mut waiter) = (pin!(future), WaiterSlot::default());
+        let mut future = pin!(future);
+        let mut waiter = WaiterSlot::default();
         poll_fn(|context| {
             if self.evicted.poll(&mut waiter, context.waker()) {
                 return Poll::Ready(None);

@@ -107,7 +107,8 @@ impl Inner {
             let mut state = self.lock();
             state.last_id += 1;
             let task = state.last_id;
-            let (delayed_until, future) = (None, Some(future));
+            let delayed_until = None;
+            let future = Some(future);
             state.tasks.insert(task, Task { name, group, is_worker, delayed_until, future });
             task
         };
@@ -178,7 +179,8 @@ impl SimRuntime {
     #[must_use]
     pub fn new(seed: u64, clock: Arc<ManualClock>) -> Self {
         let random = SeededRandom::new(seed);
-        let (ready, state) = (Arc::default(), Mutex::default());
+        let ready = Arc::default();
+        let state = Mutex::default();
         Self { inner: Arc::new(Inner { clock, random, ready, state }) }
     }
 
@@ -223,7 +225,9 @@ impl SimRuntime {
         let dropped = {
             let mut state = self.inner.lock();
             self.inner.ready.lock().clear();
-            state.groups.values_mut().for_each(|group| group.parked.clear());
+            for group in state.groups.values_mut() {
+                group.parked.clear();
+            }
             (std::mem::take(&mut state.tasks), std::mem::take(&mut state.timers))
         };
         // Drop outside the lock: a task's destructors may call into this runtime.
@@ -277,7 +281,8 @@ impl SimRuntime {
                 return true;
             }
             let Some(entry) = state.tasks.get_mut(&task) else { return true };
-            let (name, group) = (entry.name, entry.group);
+            let name = entry.name;
+            let group = entry.group;
             let future = entry.future.take();
             state.polls += 1;
             state.current_group = group;

@@ -13,7 +13,8 @@ fn counted(count: usize, noun: &str) -> String {
 
 fn contents(backup: &ListedBackup) -> String {
     let ListedBackup { tables, nodes, files, bytes, .. } = backup;
-    let (tables, nodes) = (counted(*tables, "table"), counted(*nodes, "node"));
+    let tables = counted(*tables, "table");
+    let nodes = counted(*nodes, "node");
     format!("{tables} from {nodes}, {} in {}", format_size(*bytes), counted(*files, "SSTable"))
 }
 
@@ -49,14 +50,15 @@ pub(crate) fn backup_prune(out: Out<'_>, summary: PruneSummary) -> io::Result<()
     if summary.files_deferred {
         return writeln!(out, "Kept all SSTables, because a backup is running; prune again later");
     }
-    let (files, size) =
-        (counted(summary.deleted_files, "SSTable"), format_size(summary.deleted_bytes));
+    let files = counted(summary.deleted_files, "SSTable");
+    let size = format_size(summary.deleted_bytes);
     writeln!(out, "Deleted {size} in {files}")
 }
 
 pub(crate) fn restore(out: Out<'_>, summary: RestoreSummary) -> io::Result<()> {
     let RestoreSummary { name, created_at, tables, roles, bytes, warnings } = summary;
-    let (count, size) = (counted(tables.len(), "table"), format_size(bytes));
+    let count = counted(tables.len(), "table");
+    let size = format_size(bytes);
     writeln!(out, "Restored {name} of {created_at}: {count}, {size}")?;
     tables.iter().try_for_each(|table| writeln!(out, "  {table}"))?;
     if roles > 0 {

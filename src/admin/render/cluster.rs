@@ -98,8 +98,10 @@ pub(in crate::admin) fn ring(
             write_row(out, ["", "", "", "", "", "", &last.token.to_string()])?;
         }
         for entry in entries {
-            let (load, owns) = (size_or_unknown(entry.load), format_percent(entry.owns, 2));
-            let (address, token) = (address(entry), entry.token.to_string());
+            let load = size_or_unknown(entry.load);
+            let owns = format_percent(entry.owns, 2);
+            let address = address(entry);
+            let token = entry.token.to_string();
             write_row(
                 out,
                 [&address, &entry.rack, &entry.status, &entry.state, &load, &owns, &token],
@@ -107,9 +109,10 @@ pub(in crate::admin) fn ring(
         }
         writeln!(out)?;
     }
-    match tokens.iter().any(|entry| entry.owns.is_none()) {
-        true => writeln!(out, "  {NO_OWNERSHIP}"),
-        false => Ok(()),
+    if tokens.iter().any(|entry| entry.owns.is_none()) {
+        writeln!(out, "  {NO_OWNERSHIP}")
+    } else {
+        Ok(())
     }
 }
 

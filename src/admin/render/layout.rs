@@ -92,10 +92,7 @@ impl AddressFormatter {
     }
 
     pub(super) fn format(&self, address: &str, port: u16) -> String {
-        match self.with_ports {
-            true => format!("{address}:{port}"),
-            false => address.to_owned(),
-        }
+        if self.with_ports { format!("{address}:{port}") } else { address.to_owned() }
     }
 }
 

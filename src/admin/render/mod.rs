@@ -44,7 +44,8 @@ pub(super) fn json(out: Out<'_>, value: &impl Serialize) -> io::Result<()> {
 }
 
 pub(super) fn scrub(out: Out<'_>, report: helenus_node::admin::ScrubReport) -> io::Result<()> {
-    let (verified, rewritten) = (report.sstables_verified, report.rewritten.len());
+    let verified = report.sstables_verified;
+    let rewritten = report.rewritten.len();
     writeln!(out, "Verified {verified} SSTables and rewrote {rewritten}.")?;
     for file in report.rewritten {
         let lost = file.rows_lost.map_or("all".to_owned(), |rows| rows.to_string());

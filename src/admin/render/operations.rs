@@ -16,7 +16,8 @@ pub(in crate::admin) fn operations(
     }
     let mut rows = vec![header_row(["ID", "Kind", "Subject", "Phase", "Progress"])];
     for status in &operations {
-        let (completed, total) = (status.ranges_completed, status.ranges_total);
+        let completed = status.ranges_completed;
+        let total = status.ranges_total;
         rows.push(vec![
             status.id.to_string(),
             status.kind.clone(),

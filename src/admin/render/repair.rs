@@ -38,11 +38,13 @@ pub(in crate::admin) fn repair(out: Out<'_>, summary: RepairSummary) -> io::Resu
 pub(super) fn oldest_unrepaired(out: Out<'_>, nodes: &[NodeStatus]) -> io::Result<()> {
     let ages = || nodes.iter().filter_map(|node| node.unrepaired.as_ref());
     let Some(oldest) = ages().max_by_key(|age| age.seconds) else { return Ok(()) };
-    let note = match ages().any(|age| age.ranges_never_repaired > 0) {
-        true => "; some ranges have never been repaired",
-        false => "",
+    let note = if ages().any(|age| age.ranges_never_repaired > 0) {
+        "; some ranges have never been repaired"
+    } else {
+        ""
     };
-    let (age, table) = (format_age(oldest.seconds), &oldest.table);
+    let age = format_age(oldest.seconds);
+    let table = &oldest.table;
     writeln!(out, "Oldest unrepaired range: {age} ({table}){note}")
 }
 

@@ -71,8 +71,8 @@ pub(crate) fn trace(out: Out<'_>, report: TraceReport) -> io::Result<()> {
     // The limit guards against a cycle of parents.
     for _ in 0..report.spans.len() {
         let Some((span, depth)) = stack.pop() else { break };
-        let (start, indent) =
-            (span.start_micros.saturating_sub(root.start_micros), "  ".repeat(depth));
+        let start = span.start_micros.saturating_sub(root.start_micros);
+        let indent = "  ".repeat(depth);
         let error =
             span.error.as_ref().map_or_else(String::new, |error| format!(" FAILED: {error}"));
         rows.push(vec![
@@ -115,9 +115,10 @@ pub(crate) fn toppartitions(out: Out<'_>, report: TopPartitions) -> io::Result<(
             let counts = vec![hot.count.to_string(), hot.error.to_string(), share];
             rows.push([name_cells(&hot.name), counts].concat());
         }
-        match partitions.is_empty() {
-            true => writeln!(out, "Nothing recorded during sampling period...")?,
-            false => write_columns(out, &rows)?,
+        if partitions.is_empty() {
+            writeln!(out, "Nothing recorded during sampling period...")?;
+        } else {
+            write_columns(out, &rows)?;
         }
         writeln!(out)?;
     }
@@ -126,9 +127,10 @@ pub(crate) fn toppartitions(out: Out<'_>, report: TopPartitions) -> io::Result<(
     for large in &report.large {
         rows.push([name_cells(&large.name), vec![format_size(large.bytes)]].concat());
     }
-    match report.large.is_empty() {
-        true => writeln!(out, "No partition has 1 MiB in an SSTable.")?,
-        false => write_columns(out, &rows)?,
+    if report.large.is_empty() {
+        writeln!(out, "No partition has 1 MiB in an SSTable.")?;
+    } else {
+        write_columns(out, &rows)?;
     }
     write_unreachable(out, &report.unreachable)
 }

@@ -52,14 +52,16 @@ fn elapsed(task: &TaskStatus) -> String {
 
 fn details(task: &TaskStatus) -> Vec<String> {
     let counts_bytes = task.unit == "bytes";
-    let amount = task.total.map(|total| match counts_bytes {
-        true => format!("{} of {}", format_size(task.completed), format_size(total)),
-        false => format!("{} of {total} {}", task.completed, task.unit),
+    let amount = task.total.map(|total| {
+        if counts_bytes {
+            format!("{} of {}", format_size(task.completed), format_size(total))
+        } else {
+            format!("{} of {total} {}", task.completed, task.unit)
+        }
     });
     let bytes = (task.bytes > 0 && !counts_bytes).then(|| format_size(task.bytes));
-    let waiting = task.waiting.as_ref().map(|reason| match reason.starts_with("waiting") {
-        true => reason.clone(),
-        false => format!("waiting: {reason}"),
+    let waiting = task.waiting.as_ref().map(|reason| {
+        if reason.starts_with("waiting") { reason.clone() } else { format!("waiting: {reason}") }
     });
     let error = task.error.as_ref().and_then(|error| error.lines().next()).map(str::to_owned);
     [amount, bytes, task.activity.clone(), waiting, error].into_iter().flatten().collect()

@@ -258,7 +258,9 @@ mod tests {
         Dialect { delimiter: b',', quote: b'"', escape: b'\\', line_ending: "\n" };
 
     fn read_all(dialect: Dialect, text: &str) -> Vec<Vec<String>> {
-        let (mut fields, mut offset, mut records) = (Vec::new(), 0, Vec::new());
+        let mut fields = Vec::new();
+        let mut offset = 0;
+        let mut records = Vec::new();
         while offset < text.len() {
             let (length, count) = dialect.read(&text.as_bytes()[offset..], &mut fields);
             offset += length;

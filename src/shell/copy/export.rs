@@ -80,7 +80,8 @@ pub(super) fn run(
     let total_ranges = Some(ranges as u64);
     let mut progress =
         Progress::new(show_progress, total_ranges, session.now(), options.report_interval);
-    let (mut rows, mut ranges_done) = (0, 0);
+    let mut rows = 0;
+    let mut ranges_done = 0;
     while rows < options.rows_max {
         let Some(event) = next_event(session, &mut events)? else { break };
         match event {
@@ -164,7 +165,9 @@ fn spawn_workers(
     });
     let (sender, events) = bounded(PAGE_QUEUE_CAPACITY);
     for _ in 0..options.connections.min(plan.ranges.len()) {
-        let (plan, sender, connector) = (plan.clone(), sender.clone(), session.connector());
+        let plan = plan.clone();
+        let sender = sender.clone();
+        let connector = session.connector();
         let work = async move {
             if let Err(failure) = run_worker(&plan, &connector, &sender).await {
                 // The receiver is gone if the export has already ended.
@@ -178,7 +181,8 @@ fn spawn_workers(
 
 /// Splits the requested token range into equal subranges.
 fn split_token_range(options: &CopyOptions) -> Vec<(i64, i64)> {
-    let (begin, end) = (i128::from(options.begin_token), i128::from(options.end_token));
+    let begin = i128::from(options.begin_token);
+    let end = i128::from(options.end_token);
     let range_count = (options.connections * RANGES_PER_CONNECTION) as i128;
     let bound = |index: i128| {
         let token = begin + (end - begin).max(0) * index / range_count;

@@ -70,7 +70,9 @@ pub(super) fn run(
     let mut workers = Vec::new();
     for _ in 0..options.connections {
         let (chunks, chunk_receiver) = bounded(CHUNK_QUEUE_CAPACITY);
-        let (plan, stats, connector) = (plan.clone(), stats.clone(), session.connector());
+        let plan = plan.clone();
+        let stats = stats.clone();
+        let connector = session.connector();
         let completion_guard = sender.clone();
         let task = async move {
             run_worker(&plan, &connector, &stats, chunk_receiver).await;
@@ -183,7 +185,8 @@ fn build_plan(
     // them.
     let single_node =
         !is_counter_table && session.query_all("SELECT peer FROM system.peers LIMIT 1")?.is_empty();
-    let (options, session_options) = (options.clone(), session.options(None));
+    let options = options.clone();
+    let session_options = session.options(None);
     if is_counter_table {
         // An UPDATE binds the non-key columns first, then the key columns.
         let columns_by_role =
@@ -250,8 +253,11 @@ impl Importer<'_> {
         splitter: &mut RecordSplitter<'_>,
         workers: &[Sender<Chunk>],
     ) -> Result<(), ShellError> {
-        let (mut skip, mut remaining) = (self.options.skip_rows, self.options.rows_max);
-        let (start, mut dispatched, mut next_worker) = (self.session.now(), 0_u64, 0_usize);
+        let mut skip = self.options.skip_rows;
+        let mut remaining = self.options.rows_max;
+        let start = self.session.now();
+        let mut dispatched = 0_u64;
+        let mut next_worker = 0_usize;
         while remaining > 0 && !self.stats.stop.load(Ordering::SeqCst) {
             let (max_records, skipping) = if skip > 0 { (skip, true) } else { (remaining, false) };
             let max_records =
@@ -535,7 +541,8 @@ impl RecordSplitter<'_> {
         source: &mut InputFiles,
         max_records: usize,
     ) -> Result<Option<(Vec<u8>, u64)>, ShellError> {
-        let (mut end, mut rows) = (0, 0);
+        let mut end = 0;
+        let mut rows = 0;
         loop {
             while rows < max_records {
                 let Some(byte) = self.buffer.get(self.scan_offset) else { break };

@@ -148,7 +148,8 @@ impl<'a> Worker<'a> {
     ) -> Result<Self, ShellError> {
         let mut connection = connector.connect().await?;
         let prepared = connection.prepare(&plan.statement).await?;
-        let (in_flight, fields) = (HashMap::new(), Vec::new());
+        let in_flight = HashMap::new();
+        let fields = Vec::new();
         Ok(Worker { plan, connector, stats, connection, prepared, in_flight, fields })
     }
 
@@ -157,11 +158,10 @@ impl<'a> Worker<'a> {
         let mut offset = 0;
         let mut batch_rows: Vec<PendingRow> = Vec::new();
         let mut batch_bytes = 0;
-        let (max_rows, max_bytes) = match self.plan.single_node {
-            true => {
-                (self.plan.options.batch_rows_max.min(MIXED_BATCH_ROWS_MAX), MIXED_BATCH_BYTES_MAX)
-            }
-            false => (self.plan.options.batch_rows_max, usize::MAX),
+        let (max_rows, max_bytes) = if self.plan.single_node {
+            (self.plan.options.batch_rows_max.min(MIXED_BATCH_ROWS_MAX), MIXED_BATCH_BYTES_MAX)
+        } else {
+            (self.plan.options.batch_rows_max, usize::MAX)
         };
         while offset < chunk.bytes.len() {
             let rest = chunk.bytes.get(offset..).unwrap_or_default();
@@ -324,13 +324,12 @@ impl<'a> Worker<'a> {
 
     /// Sends a group of rows as one batch if it is large enough, or individually otherwise.
     async fn send(&mut self, chunk: &Arc<Chunk>, rows: Vec<PendingRow>) -> Result<(), ShellError> {
-        let should_batch = match self.plan.single_node {
-            true => rows.len() > 1,
-            false => {
-                rows.len() >= self.plan.options.batch_rows_min.max(2)
-                    && !self.plan.is_counter_table
-                    && !self.prepared.key_indexes.is_empty()
-            }
+        let should_batch = if self.plan.single_node {
+            rows.len() > 1
+        } else {
+            rows.len() >= self.plan.options.batch_rows_min.max(2)
+                && !self.plan.is_counter_table
+                && !self.prepared.key_indexes.is_empty()
         };
         if should_batch {
             return self.queue(InFlight { chunk: chunk.clone(), rows, attempts: 1 }).await;

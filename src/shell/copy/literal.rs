@@ -120,7 +120,8 @@ impl<'a> LiteralParser<'a> {
                 builder.finish()
             }
             CqlType::Vector(element, dimension) => {
-                let (mut bytes, mut count) = (Vec::new(), 0);
+                let mut bytes = Vec::new();
+                let mut count = 0;
                 self.delimited_list('[', ']', |parser| {
                     put_vector_element(
                         &mut bytes,
@@ -136,7 +137,8 @@ impl<'a> LiteralParser<'a> {
                 bytes
             }
             CqlType::Tuple(types) => {
-                let (mut bytes, mut types) = (Vec::new(), types.iter());
+                let mut bytes = Vec::new();
+                let mut types = types.iter();
                 self.delimited_list('(', ')', |parser| {
                     let ty = types.next().ok_or("the tuple has too many components")?;
                     put_length_prefixed(&mut bytes, parser.value(ty, depth)?.as_deref());

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn sstables_dropped_together_do_not_block_each_other() {
-        let (old, new) = (expired(1, 0, 10, (100, 200)), expired(2, 0, 10, (150, 300)));
+        let old = expired(1, 0, 10, (100, 200));
+        let new = expired(2, 0, 10, (150, 300));
         assert_eq!(dropped_ids(&[old, new], &[]), [1, 2]);
         // The newer SSTable is blocked, and in turn blocks the older one if their timestamps
         // overlap.

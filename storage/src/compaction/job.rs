@@ -59,8 +59,11 @@ impl CompactionJob {
         let progress =
             Arc::new(CompactionProgress::new(&plan, files, &*shared.clock, total_remaining));
         compactions.running.push(progress.clone());
-        let (shared, table) = (shared.clone(), table.clone());
-        let (rewriter, cleanup_count, charged_bytes) = (None, 0, 0);
+        let shared = shared.clone();
+        let table = table.clone();
+        let rewriter = None;
+        let cleanup_count = 0;
+        let charged_bytes = 0;
         Some(CompactionJob {
             shared,
             table,
@@ -126,7 +129,8 @@ impl CompactionJob {
             if self.plan.reason != Reason::Cleanup {
                 options.row_bytes_max = merged_row_bytes_max(shared, &self.inputs);
             }
-            let (manifest, cache) = (shared.manifest.clone(), shared.cache.clone());
+            let manifest = shared.manifest.clone();
+            let cache = shared.cache.clone();
             let output = ShardedWriter::new(manifest, cache, options, self.plan.shards);
             self.cleanup_count = self.table.cleanup_count.load(Ordering::SeqCst);
             let sources = self.inputs.iter().map(Source::from_sstable).collect();
@@ -269,9 +273,9 @@ impl CompactionJob {
 impl Drop for CompactionJob {
     fn drop(&mut self) {
         let mut compactions = self.table.compactions();
-        self.plan.inputs.iter().for_each(|id| {
+        for id in self.plan.inputs.iter() {
             compactions.compacting_sstables.remove(id);
-        });
+        }
         compactions.running.retain(|other| !Arc::ptr_eq(other, &self.progress));
         drop(compactions);
         self.shared.compactions.schedule(&self.table);
@@ -323,11 +327,13 @@ fn purge_policy_fn<'a>(
         if is_suspended { i64::MIN } else { now.saturating_sub(options.gc_grace_seconds) };
     let now = now.saturating_sub(shared.options.expiry_margin_seconds);
     move |key| {
-        let min_overlap_timestamp = match shared.skips_overlap_check() {
+        let min_overlap_timestamp = if shared.skips_overlap_check() {
+            None
+        } else if !table.ingests.is_empty() {
             // A tombstone may shadow data that is about to be ingested.
-            false if !table.ingests.is_empty() => Some(i64::MIN),
-            false => min_overlap_timestamp(&table.view.load(), inputs, key),
-            true => None,
+            Some(i64::MIN)
+        } else {
+            min_overlap_timestamp(&table.view.load(), inputs, key)
         };
         let gc_before = past_grace.min(table.repaired_before(key.token, key.token));
         PurgePolicy { now, gc_before, min_overlap_timestamp }

@@ -33,7 +33,8 @@ impl ShardedWriter {
     ) -> ShardedWriter {
         options.shards = shards;
         let directory = manifest.directory();
-        let (disk, dir) = (directory.disk.clone(), directory.table_dir(options.table));
+        let disk = directory.disk.clone();
+        let dir = directory.table_dir(options.table);
         ShardedWriter {
             disk,
             dir,

@@ -160,7 +160,8 @@ impl<'a> CompactionPlanner<'a> {
         };
         if is_enabled && compactions.requested.front().is_some_and(CompactionRequest::has_started) {
             // Do not let flushed SSTables accumulate while a long request is running.
-            let (strategy, now) = (self.strategy(), self.purge_clock.now().seconds);
+            let strategy = self.strategy();
+            let now = self.purge_clock.now().seconds;
             let candidates: Vec<Candidate> =
                 unclaimed(compactions).into_iter().map(|file| candidate(file)).collect();
             if strategy.pending_compactions(&candidates, now) > PREEMPTION_THRESHOLD
@@ -245,10 +246,12 @@ impl<'a> CompactionPlanner<'a> {
             .iter()
             .map(|file| Candidate { purgeable_ratio: purgeable(file), ..candidate(file) })
             .collect();
-        let (strategy, now) = (self.strategy(), self.purge_clock.now().seconds);
-        let plan = match is_low_on_space {
-            false => strategy.plan(&candidates, now),
-            true => strategy.plan_without_reclaim(&candidates, now),
+        let strategy = self.strategy();
+        let now = self.purge_clock.now().seconds;
+        let plan = if is_low_on_space {
+            strategy.plan_without_reclaim(&candidates, now)
+        } else {
+            strategy.plan(&candidates, now)
         };
         plan.or_else(|| {
             let ratio_max = self.table.options.load().compaction.tombstone_ratio_max?;
@@ -289,9 +292,11 @@ impl<'a> CompactionPlanner<'a> {
         view: &TableView,
         is_eligible: &dyn Fn(SsTableId) -> bool,
     ) -> Vec<SsTableId> {
-        let (mut expired, mut retained_bounds) = (Vec::new(), Vec::new());
+        let mut expired = Vec::new();
+        let mut retained_bounds = Vec::new();
         for file in view.sstables() {
-            let (bounds, stats) = (DataBounds::from_sstable(file), file.stats());
+            let bounds = DataBounds::from_sstable(file);
+            let stats = file.stats();
             if stats.max_local_deletion_time < self.gc_before(file) && is_eligible(file.id()) {
                 let may_shadow_all = stats.may_have_counter_tombstones();
                 let timestamp_max = if may_shadow_all { i64::MAX } else { stats.max_timestamp };
@@ -400,7 +405,8 @@ impl<'a> CompactionPlanner<'a> {
             .map(|o| (o.token_min.max(span.token_min).0, o.token_max.min(span.token_max).0))
             .collect();
         spans.sort_unstable();
-        let (mut overlap, mut covered_to) = (0.0, i128::from(span.token_min.0));
+        let mut overlap = 0.0;
+        let mut covered_to = i128::from(span.token_min.0);
         for (from, to) in spans {
             let (from, to) = (i128::from(from).max(covered_to), i128::from(to) + 1);
             overlap += (to - from).max(0) as f64;

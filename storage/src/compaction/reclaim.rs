@@ -90,7 +90,9 @@ mod tests {
     /// Returns `file` populated with `rows` of 1 KiB each.
     fn with_rows(file: Candidate, rows: Range<u64>) -> Candidate {
         let mut sketch = RowSketch::default();
-        rows.clone().for_each(|row| sketch.add(PartitionHash::from_key(b"k"), &row.to_be_bytes()));
+        for row in rows.clone() {
+            sketch.add(PartitionHash::from_key(b"k"), &row.to_be_bytes());
+        }
         let count = rows.end - rows.start;
         Candidate { rows: count, file_bytes: count << 10, row_sketch: Arc::new(sketch), ..file }
     }

@@ -157,9 +157,10 @@ impl CompactionRequest {
             && !single_shard.is_empty()
             && bytes(&spanning) as f64 <= SPLIT_FRACTION_MAX * bytes(files) as f64
             && !spanning.iter().any(|file| self.split_outputs.contains(&file.id));
-        match should_split {
-            true => Plan::new(&spanning, shard_count, Reason::Split),
-            false => Plan::new(files, shard_count, self.reason),
+        if should_split {
+            Plan::new(&spanning, shard_count, Reason::Split)
+        } else {
+            Plan::new(files, shard_count, self.reason)
         }
     }
 
@@ -214,8 +215,11 @@ mod tests {
         mut files: Vec<Candidate>,
         scope: CompactionScope,
     ) -> (Vec<(usize, Reason)>, u64) {
-        let (mut request, busy) = (CompactionRequest::new(scope), BTreeSet::new());
-        let (mut plans, mut peak_bytes, mut next_id) = (Vec::new(), 0, 100);
+        let mut request = CompactionRequest::new(scope);
+        let busy = BTreeSet::new();
+        let mut plans = Vec::new();
+        let mut peak_bytes = 0;
+        let mut next_id = 100;
         request.refresh(&files, &busy);
         while let Some(plan) = request.plan(&files, &strategy()) {
             let (inputs, others): (Vec<_>, Vec<_>) =
@@ -225,9 +229,10 @@ mod tests {
             let spans_shards = inputs.iter().any(|file| {
                 shard_for_token(file.token_min, 4) != shard_for_token(file.token_max, 4)
             });
-            let mut outputs = match spans_shards {
-                true => quarters(next_id, (bytes >> 20) / 4),
-                false => vec![Candidate { file_bytes: bytes, ..inputs[0].clone() }],
+            let mut outputs = if spans_shards {
+                quarters(next_id, (bytes >> 20) / 4)
+            } else {
+                vec![Candidate { file_bytes: bytes, ..inputs[0].clone() }]
             };
             for output in &mut outputs {
                 output.id = SsTableId([next_id; 16]);

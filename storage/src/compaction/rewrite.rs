@@ -229,8 +229,8 @@ impl Rewriter {
             open_deletion: Deletion::NONE,
         };
         if current.header.static_row.is_some() || !current.header.deletion.is_none() {
-            let (purge, deletion) =
-                (current.purge_policy(purge_policy_for), current.header.deletion);
+            let purge = current.purge_policy(purge_policy_for);
+            let deletion = current.header.deletion;
             if let Some(encoded) = current.header.static_row.take() {
                 let row = RowRef::parse(&encoded)?;
                 let surviving_row =

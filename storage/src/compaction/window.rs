@@ -90,10 +90,12 @@ impl Strategy for TimeWindowStrategy {
 
     fn pending_compactions(&self, candidates: &[Candidate], now: i64) -> usize {
         let (windows, first_active) = self.windows(candidates, now);
-        let window_pending = |(window, files): (&i64, &Vec<Candidate>)| match *window < first_active
-        {
-            true => usize::from(files.len() > 1),
-            false => self.active_window_strategy.pending_compactions(files, now),
+        let window_pending = |(window, files): (&i64, &Vec<Candidate>)| {
+            if *window < first_active {
+                usize::from(files.len() > 1)
+            } else {
+                self.active_window_strategy.pending_compactions(files, now)
+            }
         };
         windows.iter().map(window_pending).sum()
     }

@@ -79,7 +79,8 @@ impl EngineInner {
     /// Returns the token of the first partition at or after `start`. Blocks on disk I/O.
     fn next_token(&self, file: &Arc<SsTable>, start: Token) -> Result<Option<Token>> {
         let mut source = Source::from_sstable(file);
-        let (blocks, mut missing) = (BlockingAccess::new(Some(&self.cache)), BlockList::default());
+        let blocks = BlockingAccess::new(Some(&self.cache));
+        let mut missing = BlockList::default();
         let mut access = SourceAccess { blocks: &blocks, missing: &mut missing };
         source.seek_next(&PartitionBound::Before(start), &mut access)?;
         Ok(source.key().map(|key| key.token))
@@ -94,7 +95,8 @@ impl EngineInner {
         let table_state =
             state.tables.get(&id).filter(|table_state| !table_state.cleanups.is_empty());
         let Some(table_state) = table_state else { return Ok(false) };
-        let (view, position) = (table.view.load(), table_state.last_cleanup_position());
+        let view = table.view.load();
+        let position = table_state.last_cleanup_position();
         if let Some(file) = view.sstables().iter().find(|file| table_state.needs_cleanup(file.id()))
         {
             if let Some(cause) = table.corruption.cause(file.id()) {

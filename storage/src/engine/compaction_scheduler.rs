@@ -38,7 +38,8 @@ struct State {
 
 impl CompactionScheduler {
     pub(super) fn new(clock: Arc<dyn Clock>) -> CompactionScheduler {
-        let (signal, rate_limiter) = (Arc::new(Signal::new()), RateLimiter::default());
+        let signal = Arc::new(Signal::new());
+        let rate_limiter = RateLimiter::default();
         CompactionScheduler { clock, signal, rate_limiter, state: Mutex::default() }
     }
 

@@ -171,7 +171,9 @@ impl Engine {
             self.inner.metrics.compactions_stopped.add(count as u64);
             compactions.aborted.stopped += count as u64;
             compactions.requested.clear();
-            compactions.running.iter().for_each(|entry| entry.stop());
+            for entry in compactions.running.iter() {
+                entry.stop();
+            }
             stopped_count += count;
         }
         self.inner.compactions.signal.notify_all();

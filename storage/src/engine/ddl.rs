@@ -76,7 +76,9 @@ impl EngineInner {
             self.flushes.signal.notify_all();
             let empty_memtable = self.memory.new_memtable(id, position);
             let view = self.log.with_lock(|_| table.clear(&change_guard, empty_memtable));
-            view.sstables().iter().for_each(|file| self.cache.evict_table(file.handle()));
+            for file in view.sstables().iter() {
+                self.cache.evict_table(file.handle());
+            }
         } else {
             let position = self.log.with_lock(|tail| tail);
             self.commit(vec![Edit::DropTable { table: id, position }])?;

@@ -221,9 +221,10 @@ impl SpanSink for DigestSink {
         let key = header.key.as_ref();
         if self.digest.bytes >= self.node_bytes {
             // A token is the shortest bound.
-            self.cut(match self.key.as_ref().is_some_and(|last| last.token == key.token) {
-                true => PartitionBound::AtKey(key.to_key()).into(),
-                false => PartitionBound::Before(key.token).into(),
+            self.cut(if self.key.as_ref().is_some_and(|last| last.token == key.token) {
+                PartitionBound::AtKey(key.to_key()).into()
+            } else {
+                PartitionBound::Before(key.token).into()
             });
         }
         self.key = Some(header.key.clone());

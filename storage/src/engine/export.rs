@@ -44,7 +44,8 @@ impl Engine {
         let scanner = self.scan(table, &spans, ScanOptions::KEEP_ALL)?;
         let options = self.inner.writer_options(&*self.inner.tables.get(table)?);
         let writer = SpanWriter::new(SsTableWriter::buffered(id, options)?, file_bytes_max);
-        let (buffer, writer) = (Vec::new(), Some(writer));
+        let buffer = Vec::new();
+        let writer = Some(writer);
         Ok(SsTableExport { scanner, writer, buffer, consumed: 0, resume_from: None })
     }
 }
@@ -142,7 +143,8 @@ impl SpanWriter {
         {
             self.split_at = Some(SpanBound::Position(key.clone(), Slice::copy(position)));
             if !self.open_deletion.is_none() {
-                let (before, after) = (self.open_deletion, Deletion::NONE);
+                let before = self.open_deletion;
+                let after = Deletion::NONE;
                 self.output.push_ref(UnfilteredRef::Marker { position, before, after })?;
             }
         }

@@ -159,14 +159,16 @@ fn switch_memtable(inner: &EngineInner, table: &Table) -> Option<FlushTarget> {
     let view = table.view.load();
     let handle = view.flushing.first()?.clone();
     let next = view.flushing.get(1).unwrap_or(&view.active);
-    let (start, end) = (handle.start, next.start);
+    let start = handle.start;
+    let end = next.start;
     Some(FlushTarget { handle, end, log_intervals: vec![(start, end)] })
 }
 
 fn start_rewrite(inner: &EngineInner, table: &Table, target: &FlushTarget) -> Rewriter {
     let mut options = inner.writer_options(table);
     options.log_intervals.clone_from(&target.log_intervals);
-    let (manifest, cache) = (inner.manifest.clone(), inner.cache.clone());
+    let manifest = inner.manifest.clone();
+    let cache = inner.cache.clone();
     let output = ShardedWriter::new(manifest, cache, options, 1);
     // The end position of a memtable filled by replay is arbitrary. That is safe, because replay
     // has already omitted cleaned-up ranges.
@@ -217,7 +219,8 @@ pub(crate) fn sstable_added_edits(
     table: TableId,
     file: &SsTable,
 ) -> impl Iterator<Item = Edit> + use<> {
-    let (id, file_bytes) = (file.id(), file.file_bytes());
+    let id = file.id();
+    let file_bytes = file.file_bytes();
     let tokens = file.stats().keys.as_ref().map(|(first, last)| Edit::SsTableTokens {
         table,
         id,

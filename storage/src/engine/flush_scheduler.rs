@@ -97,7 +97,9 @@ impl FlushScheduler {
 
     /// Requests a flush of these tables.
     pub(super) fn request<'a>(&self, tables: impl IntoIterator<Item = &'a Arc<Table>>) {
-        tables.into_iter().for_each(|table| table.needs_flush.store(true, Ordering::Release));
+        for table in tables {
+            table.needs_flush.store(true, Ordering::Release);
+        }
         self.signal.notify_all();
     }
 

@@ -63,7 +63,8 @@ pub(super) fn open_index_files(
     cache: &BlockCache,
     rebuild_signal: &Arc<Signal>,
 ) -> Result<Vec<Error>> {
-    let (dir, mut discarded) = (table_dir.join(DIRECTORY_NAME), Vec::new());
+    let dir = table_dir.join(DIRECTORY_NAME);
+    let mut discarded = Vec::new();
     let io_error = |error| Error::io("opening the index directory", &dir, error);
     if !disk.exists(&dir).map_err(io_error)? {
         return Ok(discarded);
@@ -105,7 +106,8 @@ impl EngineInner {
     }
 
     fn start_index_build(&self, table: &Table, base: Arc<SsTable>) -> Result<IndexBuilder> {
-        let (disk, indexes) = (&self.manifest.directory().disk, table.view.load().indexes.clone());
+        let disk = &self.manifest.directory().disk;
+        let indexes = table.view.load().indexes.clone();
         IndexBuilder::new(disk, base, indexes, self.options.index_segment_bytes)
     }
 
@@ -265,7 +267,8 @@ impl Engine {
     /// Fails if the table does not exist.
     pub fn index_status(&self, table: TableId, index: IndexId) -> Result<IndexStatus> {
         let table = self.inner.tables.get(table)?;
-        let (view, running) = (table.view.load(), table.compactions().index_build.running);
+        let view = table.view.load();
+        let running = table.compactions().index_build.running;
         let mut status = IndexStatus::default();
         for base in view.sstables() {
             status.sstables += 1;

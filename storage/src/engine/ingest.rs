@@ -45,7 +45,9 @@ impl OpenIngests {
 
     /// Requires the table's view lock.
     pub(super) fn record_cleanup(&self, tokens: &[(Token, Token)]) {
-        self.0.lock().iter().for_each(|cleaned_up| cleaned_up.lock().extend_from_slice(tokens));
+        for cleaned_up in self.0.lock().iter() {
+            cleaned_up.lock().extend_from_slice(tokens);
+        }
     }
 }
 
@@ -88,9 +90,12 @@ impl Engine {
     /// Starts an ingest. Call this before the data is read from its source. Does not block.
     pub fn begin_ingest(&self, table: TableId) -> Result<Ingest> {
         self.inner.lifecycle.check_open()?;
-        let (table, cleaned_up) = (self.inner.tables.get(table)?, Arc::default());
+        let table = self.inner.tables.get(table)?;
+        let cleaned_up = Arc::default();
         table.ingests.0.lock().push(Arc::clone(&cleaned_up));
-        let (inner, tokens, staged) = (self.inner.clone(), Vec::new(), Vec::new());
+        let inner = self.inner.clone();
+        let tokens = Vec::new();
+        let staged = Vec::new();
         Ok(Ingest {
             inner,
             table,
@@ -155,7 +160,8 @@ impl Ingest {
     pub fn finish_file(&mut self, spans: &[Span]) -> Result<()> {
         self.run(|ingest| {
             let spans = ingest.add_spans(spans);
-            let (dir, inner) = (ingest.dir(), &ingest.inner);
+            let dir = ingest.dir();
+            let inner = &ingest.inner;
             let incoming = ingest.incoming.as_mut().ok_or_else(no_incoming_file)?;
             if let Some(file) = &incoming.file {
                 let path = dir.join(file_name(incoming.id));
@@ -188,11 +194,13 @@ impl Ingest {
     ) -> Result<u64> {
         self.run(|ingest| {
             let spans = ingest.add_spans(spans);
-            let (inner, disk) = (&ingest.inner, &ingest.inner.manifest.directory().disk);
+            let inner = &ingest.inner;
+            let disk = &ingest.inner.manifest.directory().disk;
             let file = SsTable::open(disk.as_ref(), path, &inner.cache)?;
             let mut scanner =
                 SpanScanner::for_import(inner, file, &spans, columns, dropped_columns)?;
-            let (id, options) = (inner.manifest.next_id()?, inner.writer_options(&ingest.table));
+            let id = inner.manifest.next_id()?;
+            let options = inner.writer_options(&ingest.table);
             let output = SsTableWriter::create(disk, &ingest.dir(), id, options)?;
             let mut writer = SpanWriter::new(output, u64::MAX);
             let mut copy = || {
@@ -227,7 +235,8 @@ impl Ingest {
     /// `as_of` is the logical time at which the data was read; see [`Engine::write_as_of`].
     pub fn commit(mut self, as_of: u64) -> Result<IngestOutcome> {
         self.run(|ingest| {
-            let (inner, table) = (&ingest.inner, &ingest.table);
+            let inner = &ingest.inner;
+            let table = &ingest.table;
             if ingest.incoming.is_some() {
                 return Err(Error::invalid("cannot commit an ingest with an unfinished file"));
             }
@@ -320,7 +329,8 @@ fn validate(file: &Arc<SsTable>, id: SsTableId, table: TableId, spans: &[Span]) 
     let Some((first, last)) = &file.stats().keys else {
         return reject("streamed SSTable is empty");
     };
-    let (blocks, mut missing) = (BlockingAccess::new(None), BlockList::default());
+    let blocks = BlockingAccess::new(None);
+    let mut missing = BlockList::default();
     let mut access = SourceAccess { blocks: &blocks, missing: &mut missing };
     let gap_starts = [PartitionBound::Min].into_iter().chain(spans.iter().map(|s| s.end.ceiling()));
     let gap_ends = spans.iter().map(|span| span.start.floor()).chain([PartitionBound::Max]);

@@ -21,8 +21,8 @@ pub(crate) struct MemtablePool {
 
 impl MemtablePool {
     pub(crate) fn new(options: &Options) -> Arc<MemtablePool> {
-        let (shards, bytes_max) =
-            (options.memtable_shards, options.memtable_total_bytes_max.max(1));
+        let shards = options.memtable_shards;
+        let bytes_max = options.memtable_total_bytes_max.max(1);
         Arc::new(MemtablePool {
             shards,
             bytes_max,

@@ -54,12 +54,14 @@ pub(super) fn open(
     let cache = BlockCache::new(options.block_cache_bytes as u64);
     let memory = MemtablePool::new(&options);
     let compactions = CompactionScheduler::new(clock.clone());
-    let (mut tables, mut discarded_index_files) = (Tables::new(), Vec::new());
+    let mut tables = Tables::new();
+    let mut discarded_index_files = Vec::new();
     for (id, keyspace, table_options) in listed_tables {
         let (files, unreadable) = open_files(&manifest, *id, &cache)
             .map_err(|error| error.in_table(table_options.display_name(*id)))?;
         let active = memory.new_memtable(*id, LogPosition::START);
-        let (table_options, state) = (table_options.clone(), manifest.state());
+        let table_options = table_options.clone();
+        let state = manifest.state();
         let table = Table::new(*id, *keyspace, table_options, active, files, unreadable, &state);
         let dir = manifest.directory().table_dir(*id);
         let discarded =
@@ -71,7 +73,8 @@ pub(super) fn open(
     let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
     remove_garbage(&manifest, &metrics, &tables)?;
     let state = manifest.state();
-    let (gap_max, jump_max) = (options.clock_gap_max_seconds, options.clock_jump_max_seconds);
+    let gap_max = options.clock_gap_max_seconds;
+    let jump_max = options.clock_jump_max_seconds;
     let inner = Arc::new(EngineInner {
         flushes: FlushScheduler::new(&options, clock.clone()),
         compactions,

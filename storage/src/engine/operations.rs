@@ -118,7 +118,8 @@ impl Table {
         clock: &dyn Clock,
     ) {
         let Some(sample) = std::mem::take(tracker).sample else { return };
-        let (reads, now) = (self.read_stats_for(partitions), clock.monotonic());
+        let reads = self.read_stats_for(partitions);
+        let now = clock.monotonic();
         reads.finish_sample(sample, now);
         if matches!(partitions, Partitions::Single(_)) {
             reads.record_sstables_read(sstables, sample, now);

@@ -182,7 +182,8 @@ impl Quarantine {
                     let inner = &self.inner;
                     let mut options = inner.writer_options(&self.table);
                     options.log_intervals.clone_from(&file.header().log_intervals);
-                    let (manifest, cache) = (inner.manifest.clone(), inner.cache.clone());
+                    let manifest = inner.manifest.clone();
+                    let cache = inner.cache.clone();
                     let output = ShardedWriter::new(manifest, cache, options, file.header().shards);
                     self.stage = Stage::Copy(Box::new((SalvageReader::new(file.clone()), output)));
                 }
@@ -228,18 +229,18 @@ impl Quarantine {
         replicated: &[(Token, Token)],
         purge_horizon: i64,
     ) -> Result<QuarantineReport> {
-        let (inner, table) = (self.inner.clone(), self.table.clone());
+        let inner = self.inner.clone();
+        let table = self.table.clone();
         let _close_guard = inner.lifecycle.block_close();
         inner.lifecycle.check_not_closed()?;
         let (files, lost) = self.finish_copy().map_err(|error| error.in_table(table.name()))?;
         let change_guard = table.lock_view();
         let view = table.view.load_full();
-        let paths = match view.contains(self.id) {
-            true => inner.link_into_quarantine(table.id, self.id),
-            false => {
-                let message = format!("SSTable {} is no longer live", file_name(self.id));
-                Err(Error::new(ErrorKind::NotFound, message).in_table(table.name()))
-            }
+        let paths = if view.contains(self.id) {
+            inner.link_into_quarantine(table.id, self.id)
+        } else {
+            let message = format!("SSTable {} is no longer live", file_name(self.id));
+            Err(Error::new(ErrorKind::NotFound, message).in_table(table.name()))
         };
         let (old_path, path) = paths.inspect_err(|_| drop(inner.remove_files(&files)))?;
         let incomplete = subtract(&lost, &subtract(&lost, replicated));
@@ -375,8 +376,8 @@ impl EngineInner {
     fn link_into_quarantine(&self, table: TableId, id: SsTableId) -> Result<(PathBuf, PathBuf)> {
         let directory = self.manifest.directory();
         let disk = &directory.disk;
-        let (from, dir) =
-            (directory.table_dir(table).join(file_name(id)), directory.quarantine_dir(table));
+        let from = directory.table_dir(table).join(file_name(id));
+        let dir = directory.quarantine_dir(table);
         let to = dir.join(file_name(id));
         let io_error = |error| Error::io("quarantining a corrupt SSTable", &to, error);
         disk.create_dir_all(&dir).map_err(io_error)?;

@@ -136,9 +136,10 @@ impl RepairTracker {
 impl Table {
     /// Returns the deletion time below which the range's tombstones need no further repair.
     pub(crate) fn repaired_before(&self, first: Token, last: Token) -> i64 {
-        match self.options.load().compaction.only_purge_repaired {
-            true => self.repairs.covered_before(first, last),
-            false => i64::MAX,
+        if self.options.load().compaction.only_purge_repaired {
+            self.repairs.covered_before(first, last)
+        } else {
+            i64::MAX
         }
     }
 
@@ -206,7 +207,8 @@ mod tests {
         assert_eq!(coverage.late.arrivals.len(), LATE_ARRIVALS_MAX);
         assert_eq!(coverage.earliest_late(0), i64::MIN);
         for start in 1..1000 {
-            let (exact, bound) = (start * 10 - 1, coverage.earliest_late(start * 10));
+            let exact = start * 10 - 1;
+            let bound = coverage.earliest_late(start * 10);
             assert!(exact - 1000 < bound && bound <= exact, "{bound} for {exact}");
         }
     }

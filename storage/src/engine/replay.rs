@@ -188,7 +188,8 @@ impl Replayer<'_> {
     /// Applies about [`BATCH_BYTES`] of records and returns whether the segment has more.
     fn replay_batch(&self, current: &mut ActiveSegment) -> Result<bool> {
         let batch_start = current.records.position();
-        let (mut applied_records, mut skipped_records) = (0, 0);
+        let mut applied_records = 0;
+        let mut skipped_records = 0;
         let has_more = loop {
             let Some(record) = current.records.next_with(|record| self.apply(&record)) else {
                 break false;
@@ -213,9 +214,9 @@ impl Replayer<'_> {
             progress.skipped_errors.extend(skipped.into_iter().map(|error| (current.index, error)));
         }
         drop(progress);
-        self.tables.values().for_each(|table| {
+        for table in self.tables.values() {
             table.view.load().active.update_accounting();
-        });
+        }
         if self.inner.memory.is_full() {
             self.is_full.store(true, Ordering::Release);
         }

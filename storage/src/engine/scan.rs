@@ -214,7 +214,8 @@ impl SpanScanner {
 
     fn advance(&mut self, sink: &mut impl SpanSink, budget: &mut Budget) -> Result<bool> {
         let inner = self.inner.clone();
-        let (blocks, mut missing) = (BlockingAccess::new(Some(&inner.cache)), BlockList::default());
+        let blocks = BlockingAccess::new(Some(&inner.cache));
+        let mut missing = BlockList::default();
         let mut access = SourceAccess { blocks: &blocks, missing: &mut missing };
         let mut is_stale = matches!(&self.input, ScanInput::Table(table)
             if Arc::as_ptr(&table.view.load()) != self.view.as_ptr());
@@ -263,7 +264,8 @@ impl SpanScanner {
         match &self.input {
             ScanInput::Table(table) => {
                 let view = table.view.load_full();
-                let (start, end) = (&self.start, &self.end);
+                let start = &self.start;
+                let end = &self.end;
                 let range = Partitions::Range { start: start.clone(), end: end.clone() };
                 // Repair scans incomplete ranges. It must still notice a new loss, and must not
                 // spread data that only a lost tombstone shadowed (see `quarantine`).
@@ -415,7 +417,8 @@ impl RowFilter {
         let is_unchanged = is_permanently_live(row, covering, dropped_columns)?;
         if !is_unchanged {
             scratch.clear();
-            let (ScanOptions { now, gc_before }, all) = (*options, &ColumnSet::All);
+            let ScanOptions { now, gc_before } = *options;
+            let all = &ColumnSet::All;
             let time = ReadTime::at(now);
             let stats =
                 canonical_row(row, covering, time, gc_before, all, dropped_columns, scratch)?;

@@ -92,7 +92,9 @@ impl Engine {
     pub fn partition_sizes(&self, table: TableId) -> Option<PartitionSizes> {
         let view = self.inner.tables.get(table).ok()?.view.load();
         let mut sizes = PartitionSizes::default();
-        view.sstables().iter().for_each(|sstable| sizes.merge(sstable.sizes()));
+        for sstable in view.sstables().iter() {
+            sizes.merge(sstable.sizes());
+        }
         Some(sizes)
     }
 
@@ -170,8 +172,8 @@ fn table_stats(inner: &EngineInner, table: &Table) -> TableStats {
         let largest = sstable.stats().largest_partition_bytes;
         stats.largest_partition_bytes = stats.largest_partition_bytes.max(largest);
         stats.tombstones += sstable.stats().tombstones();
-        let (heap_bytes, filter_bytes) =
-            (sstable.heap_bytes() as u64, sstable.filter_bytes() as u64);
+        let heap_bytes = sstable.heap_bytes() as u64;
+        let filter_bytes = sstable.filter_bytes() as u64;
         stats.filter_bytes += filter_bytes;
         stats.index_bytes += heap_bytes - filter_bytes;
         stats.tombstones_awaiting_repair += planner.tombstones_awaiting_repair(sstable);

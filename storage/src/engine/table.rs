@@ -179,10 +179,12 @@ impl Table {
     ) -> Arc<Table> {
         let stored = manifest.tables.get(&id);
         let late_tombstones = stored.map(|table| table.late_tombstones.clone()).unwrap_or_default();
-        let (sstables, unreadable) = (sstables.into(), unreadable.into());
+        let sstables = sstables.into();
+        let unreadable = unreadable.into();
         let dropped_columns = options.dropped_columns.clone();
         let incomplete = stored.map(|table| table.incomplete[..].into()).unwrap_or_default();
-        let (flushing, indexes) = (Vec::new(), sorted_indexes(&options));
+        let flushing = Vec::new();
+        let indexes = sorted_indexes(&options);
         let view = TableView {
             active,
             flushing,
@@ -261,8 +263,8 @@ impl Table {
 
     pub(crate) fn set_options(&self, options: TableOptions) {
         let _change_guard = self.lock_view();
-        let (dropped_columns, indexes) =
-            (options.dropped_columns.clone(), sorted_indexes(&options));
+        let dropped_columns = options.dropped_columns.clone();
+        let indexes = sorted_indexes(&options);
         let view = TableView::clone(&self.view.load());
         self.view.store(Arc::new(TableView { dropped_columns, indexes, ..view }));
         self.options.store(Arc::new(options));
@@ -325,7 +327,8 @@ impl Table {
     ) -> Arc<TableView> {
         let view = self.view.load_full();
         view.active.switch();
-        let (sstables, unreadable) = (Arc::from([]), Arc::from([]));
+        let sstables = Arc::from([]);
+        let unreadable = Arc::from([]);
         self.view.store(Arc::new(TableView {
             active: new_active,
             flushing: Vec::new(),

@@ -92,7 +92,9 @@ impl EngineInner {
         }
         if let Some(sample) = sample {
             let now = self.clock.monotonic();
-            tables.iter().for_each(|table| table.writes.finish_sample(sample, now));
+            for table in tables.iter() {
+                table.writes.finish_sample(sample, now);
+            }
         }
         self.metrics.writes.add(1);
         self.metrics.write_bytes.add(mutations.iter().map(|bytes| bytes.len() as u64).sum());

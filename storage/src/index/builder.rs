@@ -239,7 +239,8 @@ impl IndexBuilder {
         budget.spend_row(row.map_or(0, |row| row.len()));
         let (segment, Some(writer)) = (&mut self.segment, &mut self.writer) else { return Ok(()) };
         let row = key.indexed_row(row.map(|row| RowRef::parse(row)).transpose()?);
-        let (row_id, mut has_terms) = (segment.key_count, false);
+        let row_id = segment.key_count;
+        let mut has_terms = false;
         for (index, entries) in self.indexes.iter().zip(&mut segment.entries) {
             index.for_each_term(row, |term| has_terms |= entries.add(term, row_id, budget));
         }
@@ -283,7 +284,9 @@ impl IndexBuilder {
         let finished = || Error::invalid("index build resumed after it ended");
         let writer = self.writer.as_mut().ok_or_else(finished)?;
         let mut header = vec![VERSION];
-        self.indexes.iter().for_each(|index| header.put_u64_be(index.id.0));
+        for index in self.indexes.iter() {
+            header.put_u64_be(index.id.0);
+        }
         start_partition(writer, CATALOG)?;
         for (number, value) in (0_u32..).zip([&header].into_iter().chain(&self.catalog)) {
             write_value(writer, &key_block_position(number), value)?;

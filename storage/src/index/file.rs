@@ -221,7 +221,8 @@ fn read_graph(
     index: &IndexOptions,
 ) -> Result<Option<SegmentGraph>> {
     let IndexKind::Vectors { dimension, similarity } = index.kind else { return Ok(None) };
-    let (start, end) = (term_position(ordinal, &[]), term_position(ordinal + 1, &[]));
+    let start = term_position(ordinal, &[]);
+    let end = term_position(ordinal + 1, &[]);
     let chunks = read_values(sstable, segment, &PositionRange::new(start.into(), end.into()))?;
     let Some((postings, chunks)) = chunks.split_first() else { return Ok(None) };
     let mut row_ids = RoaringBitmap::new();
@@ -235,7 +236,8 @@ fn read_graph(
 
 /// Reads the values in a range of one partition. Blocks on disk I/O.
 fn read_values(sstable: &Arc<SsTable>, token: i64, range: &PositionRange) -> Result<Vec<Slice>> {
-    let (mut cursor, blocks) = (sstable.cursor(), BlockingAccess::new(None));
+    let mut cursor = sstable.cursor();
+    let blocks = BlockingAccess::new(None);
     let mut read = || {
         seek(&mut cursor, &blocks, token, range)?;
         let mut values = Vec::new();
@@ -335,7 +337,8 @@ impl KeyReader {
         let block = match &mut self.block {
             Some((s, n, block)) if (*s, *n) == (segment, number) => block,
             slot => {
-                let (start, end) = (key_block_position(number), key_block_position(number + 1));
+                let start = key_block_position(number);
+                let end = key_block_position(number + 1);
                 let range = PositionRange::new(start.into(), end.into());
                 let value = access.read_index(&self.file, |blocks| {
                     seek(&mut self.cursor, blocks, segment as i64, &range)?;

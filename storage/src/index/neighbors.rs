@@ -43,13 +43,15 @@ impl NeighborSearch {
         index: &IndexOptions,
         count: usize,
     ) -> Option<NeighborSearch> {
-        let (mut files, mut pending) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut pending = Vec::new();
         for sstable in view.sstables_for(&command.partitions) {
             let file = sstable.index_file().filter(|file| file.ordinal(index.id).is_some())?;
             pending.extend((0..file.segments.len()).map(|segment| (files.len(), segment)));
             files.push(KeyReader::new(file));
         }
-        let (tokens, results) = (command.partitions.token_bounds(), Vec::new());
+        let tokens = command.partitions.token_bounds();
+        let results = Vec::new();
         Some(NeighborSearch { count, tokens, memtables_searched: 0, files, pending, results })
     }
 

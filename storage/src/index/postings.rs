@@ -95,7 +95,8 @@ impl Postings {
         let Postings::Indexed(postings) = self else { return None };
         let matches = postings.segment.as_ref()?;
         let (row_id, _) = matches.last_resolved.as_ref().filter(|(_, last)| last == key)?;
-        let (file, segment) = (postings.keys.file.clone(), matches.number);
+        let file = postings.keys.file.clone();
+        let segment = matches.number;
         Some(RowLocation { file, segment, row_id: *row_id })
     }
 

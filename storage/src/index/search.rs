@@ -113,7 +113,9 @@ impl Union {
         }
         let is_backward = self.last_target.as_ref().is_some_and(|last| target < last);
         if is_backward {
-            self.sources.iter_mut().for_each(|(_, head)| *head = None);
+            for (_, head) in self.sources.iter_mut() {
+                *head = None;
+            }
         }
         self.last_target = Some(target.clone());
         for (postings, head) in &mut self.sources {
@@ -196,7 +198,8 @@ impl IndexSearch {
             Some(skipped) if skipped.0 <= *target && *target <= skipped.1 => skipped,
             slot => slot.insert((target.clone(), target.clone())),
         };
-        let (mut agreeing, mut next_union) = (0, 0);
+        let mut agreeing = 0;
+        let mut next_union = 0;
         while !end.is_before(candidate.partition.as_ref()) {
             if agreeing == self.unions.len() || self.rejected_keys >= REJECTED_KEYS_MAX {
                 self.rejected_keys = 0;

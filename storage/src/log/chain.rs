@@ -165,7 +165,8 @@ pub(crate) fn check_records(
     records: &[u8],
     count: u32,
 ) -> Result<(), (u64, &'static str)> {
-    let (mut offset, mut decoded_count) = (0, 0u32);
+    let mut offset = 0;
+    let mut decoded_count = 0u32;
     while let Some(rest) = records.get(offset..).filter(|rest| !rest.is_empty()) {
         let record_position = position + offset as u64;
         let record = RecordRef::decode(rest, salt, record_position)
@@ -239,7 +240,8 @@ fn find_correcting_flip(
     mut validate: impl FnMut(&[u8]) -> bool,
 ) -> Option<usize> {
     for bit in 0..bytes.len() * 8 {
-        let (byte_index, mask) = (bit / 8, 1 << (bit % 8));
+        let byte_index = bit / 8;
+        let mask = 1 << (bit % 8);
         bytes.get_mut(byte_index).map(|byte| *byte ^= mask)?;
         let is_valid = validate(bytes);
         bytes.get_mut(byte_index).map(|byte| *byte ^= mask)?;

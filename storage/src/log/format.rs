@@ -297,7 +297,8 @@ mod tests {
     use super::*;
 
     fn header() -> SegmentHeader {
-        let (base, previous) = (1 << 40, 1 << 39);
+        let base = 1 << 40;
+        let previous = 1 << 39;
         SegmentHeader { id: [7; 16], base, capacity: 4096, created_micros: -3, previous }
     }
 

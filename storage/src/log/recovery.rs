@@ -68,7 +68,8 @@ struct RecoveryPlan {
 pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<RecoveredLog> {
     let mut skipped_errors = Vec::new();
     let mut scanned = Vec::new();
-    let (mut bytes, mut unreadable) = (Vec::new(), BTreeSet::new());
+    let mut bytes = Vec::new();
+    let mut unreadable = BTreeSet::new();
     let mut next_base = options.min_position.0;
     for base in store.scan()? {
         match open_segment(store, base) {

@@ -249,7 +249,8 @@ impl Records {
             ChainEntry::Seal { .. } => self.finish(),
             ChainEntry::Invalid(reason) => {
                 self.handle_corruption(reason)?;
-                let (header, salt) = (&self.segment.header, self.segment.salt);
+                let header = &self.segment.header;
+                let salt = self.segment.salt;
                 match find_header(header, salt, &self.contents, self.offset + 1) {
                     Some((group_offset, _)) => {
                         self.offset = group_offset;
@@ -296,7 +297,8 @@ impl Records {
         let RecordRef { tables, mutations, size } = record;
         let end = start + size as u64;
         mark_dirty(&mut self.dirty, &tables, start, end);
-        let (start, end) = (LogPosition(start), LogPosition(end));
+        let start = LogPosition(start);
+        let end = LogPosition(end);
         let result = visit(RecordView { start, end, tables, mutations });
         let result = result.map_err(|error| match error.location() {
             ErrorLocation::File { .. } => error,

@@ -261,13 +261,16 @@ impl CommitLog {
         let buffer = std::mem::take(&mut worker.buffer);
         let (mut closed_groups, mut open_group) = self.tail.lock().take_groups(buffer);
         let durable = self.durable().0;
-        let (mut bytes, mut records) = (0, 0);
+        let mut bytes = 0;
+        let mut records = 0;
         for group in closed_groups.iter_mut().chain(&mut open_group) {
             group.finish(durable);
-            let (length, end) = (group.bytes.len(), group.end());
+            let length = group.bytes.len();
+            let end = group.end();
             let is_zeroed_ahead = group.segment.is_new && self.durability.acknowledges_after_sync();
             group.pad(if is_zeroed_ahead { ZERO_AHEAD_BYTES } else { PAGE_BYTES });
-            let (segment, offset) = (&group.segment, group.offset());
+            let segment = &group.segment;
+            let offset = group.offset();
             segment.file.write_all_at(offset, &group.bytes).map_err(|error| {
                 Error::io("writing the commit log", &segment.path, error)
                     .at_file(&segment.path, Some(offset))

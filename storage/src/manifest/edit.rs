@@ -170,7 +170,9 @@ impl Edit {
             Edit::TruncateTable { table, position, sstables } => {
                 let count = sstables.len() as u64;
                 put_varints(out, TRUNCATE_TABLE, &[table.0.into(), position.0, count]);
-                sstables.iter().for_each(|id| out.put_bytes(&id.0));
+                for id in sstables.iter() {
+                    out.put_bytes(&id.0);
+                }
             }
             Edit::AddSsTable { table, id, file_bytes } => {
                 put_varints(out, ADD_SSTABLE, &[table.0.into()]);
@@ -193,11 +195,15 @@ impl Edit {
             Edit::LogDurable { position } => put_varints(out, LOG_DURABLE, &[position.0]),
             Edit::LogClosed { files } => {
                 put_varints(out, LOG_CLOSED, &[files.len() as u64]);
-                files.iter().for_each(|name| out.put_bytes_varint(name.as_bytes()));
+                for name in files.iter() {
+                    out.put_bytes_varint(name.as_bytes());
+                }
             }
             Edit::LogGaps { positions } => {
                 put_varints(out, LOG_GAPS, &[positions.len() as u64]);
-                positions.iter().for_each(|position| out.put_varint(position.0));
+                for position in positions.iter() {
+                    out.put_varint(position.0);
+                }
             }
             Edit::SsTableTokens { table, id, first, last } => {
                 put_varints(out, TOKENS, &[table.0.into()]);
@@ -213,7 +219,9 @@ impl Edit {
                 put_varints(out, CLEANUP, &[table.0.into(), position.0]);
                 put_pairs(out, tokens.iter().map(|(first, last)| (first.0, last.0)));
                 out.put_varint(sstables.len() as u64);
-                sstables.iter().for_each(|id| out.put_bytes(&id.0));
+                for id in sstables.iter() {
+                    out.put_bytes(&id.0);
+                }
             }
             Edit::CleanupComplete { table, position } => {
                 put_varints(out, CLEANUP_COMPLETE, &[table.0.into(), position.0]);
@@ -243,7 +251,8 @@ impl Edit {
                 Edit::DropTable { table: read_table_id(reader)?, position: read_position(reader)? }
             }
             TRUNCATE_TABLE => {
-                let (table, position) = (read_table_id(reader)?, read_position(reader)?);
+                let table = read_table_id(reader)?;
+                let position = read_position(reader)?;
                 Edit::TruncateTable { table, position, sstables: read_sstable_ids(reader)? }
             }
             ADD_SSTABLE => Edit::AddSsTable {
@@ -291,7 +300,8 @@ impl Edit {
                 id: SsTableId(read_array(reader)?),
             },
             CLEANUP => {
-                let (table, position) = (read_table_id(reader)?, read_position(reader)?);
+                let table = read_table_id(reader)?;
+                let position = read_position(reader)?;
                 let tokens = read_pairs(reader, Token)?;
                 Edit::Cleanup { table, position, tokens, sstables: read_sstable_ids(reader)? }
             }
@@ -381,7 +391,9 @@ impl fmt::Display for Edit {
 
 fn put_varints(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
     out.put_u8(kind);
-    numbers.iter().for_each(|number| out.put_varint(*number));
+    for number in numbers.iter() {
+        out.put_varint(*number);
+    }
 }
 
 fn put_pairs(out: &mut Vec<u8>, pairs: impl ExactSizeIterator<Item = (i64, i64)>) {

@@ -266,7 +266,9 @@ pub(super) fn encode_header(number: u64, salt: u32) -> Vec<u8> {
 
 fn put_edits(out: &mut Vec<u8>, edits: &[Edit]) {
     out.put_u8(KIND_EDITS);
-    edits.iter().for_each(|edit| edit.encode(out));
+    for edit in edits.iter() {
+        edit.encode(out);
+    }
 }
 
 /// Appends a frame to `out`, which starts at file offset `base`.

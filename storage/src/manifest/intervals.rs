@@ -18,7 +18,8 @@ impl IntervalSet {
         if start >= end {
             return;
         }
-        let (mut start, mut end) = (start, end);
+        let mut start = start;
+        let mut end = end;
         if let Some((&previous_start, &previous_end)) = self.0.range(..=start).next_back()
             && previous_end >= start
         {

@@ -137,7 +137,8 @@ impl Manifest {
             Err(AppendError::Aborted(error)) => return Err(error),
             Err(AppendError::Indeterminate(error)) => {
                 let message = error.to_string();
-                let (kind, location) = (error.kind(), error.location().clone());
+                let kind = error.kind();
+                let location = error.location().clone();
                 writer.failure = Some(Arc::new(error));
                 return Err(Error::new(kind, message).at(location));
             }

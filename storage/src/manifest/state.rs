@@ -145,7 +145,8 @@ impl ManifestState {
                 }
             }
             Edit::Cleanup { table, position, tokens, sstables } => {
-                let (tokens, sstables) = (tokens.clone(), sstables.clone());
+                let tokens = tokens.clone();
+                let sstables = sstables.clone();
                 let cleanup = PendingCleanup { position: *position, tokens, sstables };
                 self.table_mut(table)?.cleanups.push(cleanup);
             }
@@ -211,7 +212,8 @@ impl ManifestState {
             edits.push(Edit::LogGaps { positions: self.log_gaps.clone() });
         }
         for (&table, state) in &self.tables {
-            let (keyspace, position) = (state.keyspace, state.created_at);
+            let keyspace = state.keyspace;
+            let position = state.created_at;
             edits.push(Edit::CreateTable { table, keyspace, position });
             if state.truncated_at > LogPosition(0) {
                 let position = state.truncated_at;
@@ -283,7 +285,9 @@ mod tests {
 
     fn state(edits: &[Edit]) -> ManifestState {
         let mut state = ManifestState::default();
-        edits.iter().for_each(|edit| state.apply(edit).unwrap());
+        for edit in edits.iter() {
+            state.apply(edit).unwrap();
+        }
         state
     }
 

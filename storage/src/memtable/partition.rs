@@ -198,7 +198,8 @@ impl WideIter {
             (None, _) => false,
             (Some(_), None) => true,
             (Some(marker), Some(row)) => {
-                let (row, marker) = (row.position(), marker.position().as_bytes());
+                let row = row.position();
+                let marker = marker.position().as_bytes();
                 if self.reversed { marker > row } else { marker <= row }
             }
         }

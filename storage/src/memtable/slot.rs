@@ -316,7 +316,8 @@ impl WidePartition {
 
     fn add_row(&mut self, position: &[u8], row: RowRef<'_>, scratch: &mut Vec<u8>) -> Result<()> {
         let mut result = Ok(());
-        let (mut bytes_before, mut bytes_after) = (0, 0);
+        let mut bytes_before = 0;
+        let mut bytes_after = 0;
         self.rows.update(position, |existing| match existing {
             Some(existing) => {
                 bytes_before = existing.heap_bytes();

@@ -35,9 +35,8 @@ impl<'a> UpdateSummary<'a> {
 
     #[inline]
     fn validate(update: &TableUpdateRef<'a>, is_strict: bool) -> Result<UpdateSummary<'a>> {
-        let check = |row: &RowRef<'_>, timestamps: &mut TimestampRange| match is_strict {
-            true => row.validate_into(timestamps),
-            false => check_row(row, timestamps),
+        let check = |row: &RowRef<'_>, timestamps: &mut TimestampRange| {
+            if is_strict { row.validate_into(timestamps) } else { check_row(row, timestamps) }
         };
         let mut timestamps = TimestampRange::NONE;
         let mut has_static_row = false;
@@ -46,7 +45,9 @@ impl<'a> UpdateSummary<'a> {
             check(&row, &mut timestamps)?;
             has_static_row = !row.is_empty();
         }
-        let (mut rows, mut last_row, mut range_timestamps) = (0, None, TimestampRange::NONE);
+        let mut rows = 0;
+        let mut last_row = None;
+        let mut range_timestamps = TimestampRange::NONE;
         let mut visit_row = |position: &'a [u8], row: RowRef<'a>| {
             if position.last() != Some(&position::ROW) {
                 return Err(Error::corrupt("row has an invalid clustering position"));

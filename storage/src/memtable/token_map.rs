@@ -107,7 +107,8 @@ mod tests {
     /// along the way.
     fn fill(shard: u64, shard_bits: u32, token: impl Fn(u64) -> i64) -> TokenMap<u64> {
         let random = SeededRandom::new(1);
-        let (mut map, mut reference) = (TokenMap::new(shard, shard_bits), BTreeMap::new());
+        let mut map = TokenMap::new(shard, shard_bits);
+        let mut reference = BTreeMap::new();
         for number in 0..30_000 {
             let key = Token(token(random.next_u64()));
             *map.entry(key).or_default() = number;

@@ -250,7 +250,8 @@ mod tests {
         assert_wins(Cell::expiring(C, 2, 5, 9, b"b"), Cell::expiring(C, 2, 5, 9, b"a"));
         assert_wins(Cell::tombstone(C, 2, 9), Cell::tombstone(C, 2, 8));
         assert_wins(Cell::live(C, 2, &[0x80]), Cell::live(C, 2, &[0x7F, 1]));
-        let (short, long) = (Cell::live(C, 2, b""), Cell::live(C, 2, b"").with_original_path(b"1"));
+        let short = Cell::live(C, 2, b"");
+        let long = Cell::live(C, 2, b"").with_original_path(b"1");
         assert_wins(long, short);
     }
 

@@ -78,7 +78,8 @@ impl Shard {
         let mut host = [0; 16];
         host.copy_from_slice(reader.bytes(16)?);
         let generation = reader.u32_be()?;
-        let (clock, count) = (reader.i64_le()?, reader.i64_le()?);
+        let clock = reader.i64_le()?;
+        let count = reader.i64_le()?;
         Ok(Shard { id: CounterId { host, generation }, clock, count })
     }
 
@@ -144,8 +145,10 @@ pub(crate) fn clocks(value: &[u8]) -> Result<Option<(i64, i64)>> {
 
 /// Appends the union of two counter values to `out`, keeping the newer version of each shard.
 pub fn merge(left: &[u8], right: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    let (mut left_shards, mut right_shards) = (shards(left)?, shards(right)?);
-    let (mut left, mut right) = (left_shards.next(), right_shards.next());
+    let mut left_shards = shards(left)?;
+    let mut right_shards = shards(right)?;
+    let mut left = left_shards.next();
+    let mut right = right_shards.next();
     loop {
         let order = match (&left, &right) {
             (None, None) => return Ok(()),
@@ -187,7 +190,9 @@ mod tests {
 
     fn value(shards: &[Shard]) -> Vec<u8> {
         let mut out = Vec::new();
-        shards.iter().for_each(|shard| shard.encode(&mut out));
+        for shard in shards.iter() {
+            shard.encode(&mut out);
+        }
         out
     }
 
@@ -195,7 +200,8 @@ mod tests {
     fn merge_keeps_newer_version_of_each_shard() {
         let left = value(&[shard(1, 10, 5), shard(2, 7, 1)]);
         let right = value(&[shard(1, 9, 50), shard(2, 8, 2), shard(3, 1, -4)]);
-        let (mut out, mut reversed) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut reversed = Vec::new();
         merge(&left, &right, &mut out).unwrap();
         merge(&right, &left, &mut reversed).unwrap();
         assert_eq!(out, value(&[shard(1, 10, 5), shard(2, 8, 2), shard(3, 1, -4)]));

@@ -27,7 +27,9 @@ pub(crate) fn prefetch<T: ?Sized>(block: &Arc<T>) {
 pub(crate) fn prefetch_slice<T>(items: &[T]) {
     let step = (CACHE_LINE_BYTES / size_of::<T>()).max(1);
     let indexes = (0..items.len() + step - 1).step_by(step).take(PREFETCH_LINES_MAX);
-    indexes.for_each(|index| prefetch_index(items, index.min(items.len().saturating_sub(1))));
+    for index in indexes {
+        prefetch_index(items, index.min(items.len().saturating_sub(1)));
+    }
 }
 
 /// Empties a reusable buffer, and frees it if a large row has made it grow.

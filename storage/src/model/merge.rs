@@ -237,7 +237,8 @@ impl<'o, 'a> Reconciler<'o, 'a> {
     /// deletions.
     pub(crate) fn new(writer: RowWriter<'o, 'a>, row_deletion: Deletion) -> Reconciler<'o, 'a> {
         let shadow_filter = ShadowFilter::new(row_deletion);
-        let (shards, scratch) = (Vec::new(), Vec::new());
+        let shards = Vec::new();
+        let scratch = Vec::new();
         Reconciler {
             writer,
             shadow_filter,

@@ -68,7 +68,8 @@ impl RangeTombstones {
         // Everything before `covered_to` is already in `fragments`.
         let mut covered_to = range.start.clone();
         for fragment in &overlapping {
-            let (start, end) = (&fragment.start, &fragment.end);
+            let start = &fragment.start;
+            let end = &fragment.end;
             fragments.push(start, end.min(&range.start), fragment.deletion);
             let gap_end = start.min(&range.end);
             if covered_to < *gap_end {
@@ -187,7 +188,8 @@ impl Markers {
         if exit_position.is_some_and(|exit_position| exit_position != entry_position) {
             return None;
         }
-        let (entry_position, deletion) = (entry_position.clone(), next.deletion);
+        let entry_position = entry_position.clone();
+        let deletion = next.deletion;
         self.open_fragment = Some((next_exit_position.clone(), deletion));
         self.upcoming_fragment = self.next_fragment();
         Some((entry_position, deletion))

@@ -95,11 +95,15 @@ mod tests {
             let [a, b] = [(); 2].map(|()| random.next_u64() as usize % tokens.len());
             (a.min(b), a.max(b))
         };
-        let (mut times, mut model) = (RepairTimes::default(), [RepairTimes::NEVER; 9]);
+        let mut times = RepairTimes::default();
+        let mut model = [RepairTimes::NEVER; 9];
         for round in 0..500 {
-            let ((first, last), time) = (range(), round / 10 + (random.next_u64() % 3) as i64);
+            let (first, last) = range();
+            let time = round / 10 + (random.next_u64() % 3) as i64;
             times.raise(tokens[first], tokens[last], time);
-            model[first..=last].iter_mut().for_each(|old| *old = time.max(*old));
+            for old in model[first..=last].iter_mut() {
+                *old = time.max(*old);
+            }
             for (token, expected) in tokens.iter().zip(model) {
                 assert_eq!(times.oldest(*token, *token), expected);
             }

@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn clone_from_replaces_block_and_range() {
-        let (first, second) = (Slice::copy(b"abcdef"), Slice::copy(b"ghi"));
+        let first = Slice::copy(b"abcdef");
+        let second = Slice::copy(b"ghi");
         let mut slice = first.subslice(0..2);
         for next in [first.subslice(3..6), second.subslice(1..2), second.clone(), first.clone()] {
             slice.clone_from(&next);

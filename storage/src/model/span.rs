@@ -211,7 +211,8 @@ impl Span {
             SpanBound::Position(own_key, position) if own_key == key => Some(position.clone()),
             _ => None,
         };
-        let (start, end) = (inside(&self.start), inside(&self.end));
+        let start = inside(&self.start);
+        let end = inside(&self.end);
         if start.is_none() && end.is_none() {
             return None;
         }

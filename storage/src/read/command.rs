@@ -133,10 +133,11 @@ pub enum PartitionProgress {
 impl PartitionProgress {
     /// Returns the progress just after the row at `position`, in read order.
     pub(crate) fn after_row(position: &[u8], reversed: bool) -> PartitionProgress {
-        PartitionProgress::UpTo(match reversed {
-            true => Slice::copy(position),
+        PartitionProgress::UpTo(if reversed {
+            Slice::copy(position)
+        } else {
             // The smallest byte string greater than `position`.
-            false => Slice::from([position, &[0]].concat()),
+            Slice::from([position, &[0]].concat())
         })
     }
 

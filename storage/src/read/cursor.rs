@@ -111,7 +111,8 @@ impl Cursor {
     /// Returns the command and position from which another replica can continue a read that has
     /// failed or is suspended, without repeating or skipping a row.
     pub fn remainder(&self, command: &ReadCommand) -> (ReadCommand, Option<PagingPosition>) {
-        let (mut command, state) = (command.clone(), &self.live_rows);
+        let mut command = command.clone();
+        let state = &self.live_rows;
         let Some(key) = self.partition().cloned() else { return (command, None) };
         match &mut command.partitions {
             Partitions::Single(_) => {}
@@ -150,7 +151,8 @@ impl Cursor {
             }
         }
         let view = iterator.view(view);
-        let (columns, dropped_columns) = (&command.columns, &view.dropped_columns);
+        let columns = &command.columns;
+        let dropped_columns = &view.dropped_columns;
         let time = context.time;
         let mut consumer = LiveRows { state, command, time, columns, dropped_columns, sink };
         let outcome = iterator.run(&view, command, &mut consumer, budget, context);

@@ -128,7 +128,8 @@ impl RowKey {
             PartitionBound::AtKey(key) => RowKey::for_partition(key.clone()),
             PartitionBound::AfterKey(key) => RowKey::after_partition(key),
             _ => {
-                let (token, key) = (bound.first_token()?, Slice::default());
+                let token = bound.first_token()?;
+                let key = Slice::default();
                 RowKey::for_partition(PartitionKey { token, key })
             }
         })
@@ -136,7 +137,8 @@ impl RowKey {
 
     /// Copies the key, so that it no longer keeps the block that it was read from in memory.
     pub(crate) fn detach(&self) -> RowKey {
-        let (partition, position) = (self.partition.as_ref().to_key(), Slice::copy(&self.position));
+        let partition = self.partition.as_ref().to_key();
+        let position = Slice::copy(&self.position);
         RowKey { partition, position }
     }
 

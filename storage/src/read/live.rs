@@ -167,9 +167,10 @@ impl Consumer for LiveRows<'_> {
     #[inline]
     fn end_partition(&mut self, _: &PartitionHeader) -> Flow {
         self.state.last_position.clear();
-        match std::mem::take(&mut self.state.is_partition_started) {
-            true => self.sink.end_partition(),
-            false => Flow::Continue,
+        if std::mem::take(&mut self.state.is_partition_started) {
+            self.sink.end_partition()
+        } else {
+            Flow::Continue
         }
     }
 

@@ -116,7 +116,8 @@ impl NearestSearch {
     }
 
     fn search_neighbors(&mut self, view: &TableView, metrics: &Metrics) -> Stage {
-        let (index, count) = (&self.ranking.index, self.neighbor_count);
+        let index = &self.ranking.index;
+        let count = self.neighbor_count;
         if let Some(ranked) = &self.ranked_candidates {
             return self.score_neighbors(ranked.iter().take(count).cloned().collect());
         }
@@ -161,12 +162,13 @@ impl NearestSearch {
                 Stage::Collecting(search, target, found) => {
                     let end = PartitionBound::After(self.command.partitions.token_bounds().1);
                     if let Some(key) = search.seek(target, &end, access)? {
-                        *target = match key.position.is_empty() {
-                            true => RowKey::after_partition(&key.partition),
-                            false => RowKey {
+                        *target = if key.position.is_empty() {
+                            RowKey::after_partition(&key.partition)
+                        } else {
+                            RowKey {
                                 partition: key.partition.clone(),
                                 position: [&key.position, &[0][..]].concat().into(),
-                            },
+                            }
                         };
                         let location = search.location(&key);
                         found.push((key.detach(), location));
@@ -187,8 +189,10 @@ impl NearestSearch {
                     self.score_neighbors(neighbors)
                 }
                 Stage::Scoring(read, bound) => {
-                    let ((scan, state), command) = (&mut **read, &self.command);
-                    let (columns, dropped_columns) = (&command.columns, &view.dropped_columns);
+                    let (scan, state) = &mut **read;
+                    let command = &self.command;
+                    let columns = &command.columns;
+                    let dropped_columns = &view.dropped_columns;
                     let sink = &mut self.ranking;
                     let time = ReadTime::at(command.now);
                     let mut rows =

@@ -115,7 +115,9 @@ pub(super) fn sources_for_key(
 ) -> Result<()> {
     view.check_token(key.token)?;
     // The filters' cache misses overlap with each other and with those of the memtables.
-    view.sstables().iter().for_each(|table| table.prefetch_filter(key.token));
+    for table in view.sstables().iter() {
+        table.prefetch_filter(key.token);
+    }
     for memtable in view.memtables() {
         if let Some(partition) = memtable.partition(key) {
             add(Source::from_memtable_partition(memtable.clone(), partition));
@@ -134,7 +136,9 @@ pub(super) fn select_sstables(
     decide: impl Fn(&SsTable) -> SourceDecision,
     mut add: impl FnMut(&Arc<SsTable>),
 ) {
-    let (mut skipped_by_key, mut skipped_by_filter, mut skipped_by_position) = (0, 0, 0);
+    let mut skipped_by_key = 0;
+    let mut skipped_by_filter = 0;
+    let mut skipped_by_position = 0;
     for table in view.sstables() {
         match decide(table) {
             SourceDecision::Read => add(table),

@@ -457,7 +457,8 @@ impl<C: Consumer> ScanDriver<'_, C> {
     /// Determines the candidates of the command's selection. Returns the first stage of visiting
     /// them, or `None` if the read must scan.
     fn start_selection(&mut self, view: &TableView) -> Result<Option<ScanStage>> {
-        let (command, metrics) = (self.command, self.metrics);
+        let command = self.command;
+        let metrics = self.metrics;
         let mut stage = ScanStage::Selecting;
         match &command.selection {
             RowSelection::All => {}
@@ -490,14 +491,15 @@ impl<C: Consumer> ScanDriver<'_, C> {
         let Some(candidates) = self.candidates else {
             return Ok(partitions.keys().get(*key_index).cloned());
         };
-        let (budget, has_advanced) = (&mut *self.budget, &mut self.has_advanced);
+        let budget = &mut *self.budget;
+        let has_advanced = &mut self.has_advanced;
         let access = &mut IndexAccess { sources: &mut self.access, budget, has_advanced };
         if let Partitions::Range { start, end } = partitions {
             return candidates.next_partition(&self.progress.first_bound(start), end, access);
         }
         while let Some(key) = partitions.keys().get(*key_index) {
-            let (start, end) =
-                (PartitionBound::AtKey(key.clone()), PartitionBound::AfterKey(key.clone()));
+            let start = PartitionBound::AtKey(key.clone());
+            let end = PartitionBound::AfterKey(key.clone());
             if let Some(key) = candidates.next_partition(&start, &end, access)? {
                 return Ok(Some(key));
             }
@@ -550,7 +552,8 @@ impl<C: Consumer> ScanDriver<'_, C> {
         loop {
             match &mut scan.stage {
                 ScanStage::Ranking(search) => {
-                    let (budget, has_advanced) = (&mut *self.budget, &mut self.has_advanced);
+                    let budget = &mut *self.budget;
+                    let has_advanced = &mut self.has_advanced;
                     let access =
                         &mut IndexAccess { sources: &mut self.access, budget, has_advanced };
                     match search.run(&scan.view, self.metrics, access) {
@@ -853,7 +856,8 @@ impl<C: Consumer> ScanDriver<'_, C> {
             let mut unread = consumed.map(|consumed| consumed.remaining_slice(slice, *reversed));
             let mut range = unread.as_ref().unwrap_or(slice);
             if let Some(candidates) = self.candidates.as_mut().filter(|_| !range.is_empty()) {
-                let (budget, has_advanced) = (&mut *self.budget, &mut self.has_advanced);
+                let budget = &mut *self.budget;
+                let has_advanced = &mut self.has_advanced;
                 let access = &mut IndexAccess { sources: &mut self.access, budget, has_advanced };
                 let Some(next) = candidates.next_slice(key, range, *reversed, access)? else {
                     cursor.index += 1;

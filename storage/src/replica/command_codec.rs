@@ -102,7 +102,9 @@ impl ReplicaCommand {
         }
         if let Some(columns) = columns {
             out.put_varint(columns.len() as u64);
-            columns.iter().for_each(|column| out.put_varint(u64::from(column.0)));
+            for column in columns.iter() {
+                out.put_varint(u64::from(column.0));
+            }
         }
         put_selection(out, &read.selection);
         if let Some(paging_position) = &self.resume_from {
@@ -141,12 +143,18 @@ fn put_selection(out: &mut impl Put, selection: &RowSelection) {
             let partitions = || list.rows.chunk_by(|a, b| a.partition == b.partition);
             out.put_varint(partitions().count() as u64);
             for rows in partitions() {
-                rows.iter().take(1).for_each(|row| put_key(out, &row.partition));
+                for row in rows.iter().take(1) {
+                    put_key(out, &row.partition);
+                }
                 out.put_varint(rows.len() as u64);
-                rows.iter().for_each(|row| out.put_bytes_varint(&row.position));
+                for row in rows.iter() {
+                    out.put_bytes_varint(&row.position);
+                }
             }
             out.put_u8(u8::from(list.end.is_some()));
-            list.end.iter().for_each(|end| put_paging_position(out, end));
+            for end in list.end.iter() {
+                put_paging_position(out, end);
+            }
         }
     }
 }
@@ -160,7 +168,9 @@ fn put_partitions(out: &mut impl Put, partitions: &Partitions) {
         Partitions::Many(keys) => {
             out.put_u8(MANY);
             out.put_varint(keys.len() as u64);
-            keys.iter().for_each(|key| put_key(out, key));
+            for key in keys.iter() {
+                put_key(out, key);
+            }
         }
         Partitions::Range { start, end } => {
             out.put_u8(RANGE);

@@ -133,7 +133,8 @@ impl RowList {
             progress.remaining_slice(&PositionRange::full(), command.reversed)
         };
         let end = ends.into_iter().min_by(|(a, a_progress), (b, b_progress)| {
-            let (a_rest, b_rest) = (unread(a_progress), unread(b_progress));
+            let a_rest = unread(a_progress);
+            let b_rest = unread(b_progress);
             let by_rest = (a_rest.is_empty(), &a_rest.start, &b_rest.end);
             a.cmp(b).then(by_rest.cmp(&(b_rest.is_empty(), &b_rest.start, &a_rest.end)))
         });

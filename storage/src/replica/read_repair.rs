@@ -144,9 +144,10 @@ impl MutationBatcher {
         }
         if let Some((start, deletion)) = self.open_range.take() {
             let position = position.clone();
-            let range = match reversed {
-                false => PositionRange { start, end: position },
-                true => PositionRange { start: position, end: start },
+            let range = if reversed {
+                PositionRange { start: position, end: start }
+            } else {
+                PositionRange { start, end: position }
             };
             let bytes = range.start.len() + range.end.len();
             // A page can end at the marker that opens a range.
@@ -189,7 +190,8 @@ impl MutationBatcher {
             self.open_range = range;
         }
         self.bytes += bytes;
-        let (keyspace, table) = (self.keyspace, self.table);
+        let keyspace = self.keyspace;
+        let table = self.table;
         let new_builder = || MutationBuilder::new(keyspace, key.as_ref());
         self.builder.get_or_insert_with(new_builder).table(table)
     }
@@ -239,9 +241,10 @@ impl<'a> RowDiff<'a> {
             .liveness()
             .filter(|_| needs_full_row || merged.liveness() != replica_row.liveness())
             .filter(|liveness| !horizon.omits_liveness(liveness));
-        let deletion = match needs_full_row || merged.deletion() != replica_row.deletion() {
-            true => horizon.filter(merged.deletion()),
-            false => Deletion::NONE,
+        let deletion = if needs_full_row || merged.deletion() != replica_row.deletion() {
+            horizon.filter(merged.deletion())
+        } else {
+            Deletion::NONE
         };
         let mut entries = replica_row.entries();
         let next_replica_entry = entries.next().transpose()?;

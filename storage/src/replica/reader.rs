@@ -353,9 +353,8 @@ fn containing_slice<'c>(
     command: &'c ReadCommand,
     is_row: bool,
 ) -> Option<&'c PositionRange> {
-    let is_before = |slice: &PositionRange| match is_row {
-        true => slice.end.as_bytes() <= position,
-        false => slice.end.as_bytes() < position,
+    let is_before = |slice: &PositionRange| {
+        if is_row { slice.end.as_bytes() <= position } else { slice.end.as_bytes() < position }
     };
     let index = command.slices.partition_point(is_before);
     command.slices.get(index).filter(|slice| slice.start.as_bytes() <= position)

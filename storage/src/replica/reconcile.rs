@@ -58,9 +58,10 @@ impl PageRequest {
 
     /// Like [`PageRequest::command`], but borrows `base` if it already describes this page.
     pub fn borrow_command<'a>(&self, base: &'a ReplicaCommand) -> Cow<'a, ReplicaCommand> {
-        match self.only_partition.is_none() && self.from == base.resume_from {
-            true => Cow::Borrowed(base),
-            false => Cow::Owned(self.command(base)),
+        if self.only_partition.is_none() && self.from == base.resume_from {
+            Cow::Borrowed(base)
+        } else {
+            Cow::Owned(self.command(base))
         }
     }
 }
@@ -145,7 +146,8 @@ impl Reconciliation {
         {
             let shared = shared.clone();
             self.streams.resize(self.replica_count, shared);
-            let (table, bytes_max) = (self.command.table, self.mutation_bytes_max);
+            let table = self.command.table;
+            let bytes_max = self.mutation_bytes_max;
             let new_batcher =
                 || MutationBatcher::new(self.keyspace, table, bytes_max, self.purge_horizon);
             self.repair_batchers.resize_with(self.replica_count, new_batcher);
@@ -190,7 +192,9 @@ impl Reconciliation {
     pub fn set_purge_horizon(&mut self, gc_before: i64) {
         let horizon = PurgeHorizon { now: self.command.now, gc_before };
         self.purge_horizon = horizon;
-        self.repair_batchers.iter_mut().for_each(|batcher| batcher.horizon = horizon);
+        for batcher in self.repair_batchers.iter_mut() {
+            batcher.horizon = horizon;
+        }
     }
 
     /// Runs until a page is needed, the sink stops, or the read is complete.
@@ -543,9 +547,10 @@ fn merge_versions<'a>(
         [row] if covering.is_none() => Ok((!row.is_empty()).then_some(*row)),
         rows => {
             buffer.clear();
-            match merge_rows(rows, covering, buffer)? {
-                true => RowRef::parse(buffer).map(Some),
-                false => Ok(None),
+            if merge_rows(rows, covering, buffer)? {
+                RowRef::parse(buffer).map(Some)
+            } else {
+                Ok(None)
             }
         }
     }

@@ -74,7 +74,8 @@ impl ReplicaRead {
             }
         };
         iterator.limit_work(command.work_max);
-        let (page, tracker) = (PageState::NotStarted, ReadTracker::default());
+        let page = PageState::NotStarted;
+        let tracker = ReadTracker::default();
         ReplicaRead { command, iterator, page, progress, tracker }
     }
 
@@ -219,13 +220,15 @@ impl PageConsumer<'_> {
         let time = self.time;
         let columns = &self.command.read.columns;
         let progress = &mut *self.progress;
-        let (dropped, scratch) = (self.dropped_columns, &mut progress.scratch);
+        let dropped = self.dropped_columns;
+        let scratch = &mut progress.scratch;
         let live = row.map(|row| live_row_ref(row, covering, time, columns, dropped, scratch));
         let (stats, row) = live.transpose()?.unwrap_or_default();
         let live = IndexedRow { key: &header.key.key, position, row };
-        let is_match = match position.is_empty() {
-            true => filter.matches_partition(live)?,
-            false => row.is_some() && filter.matches_row(live)?,
+        let is_match = if position.is_empty() {
+            filter.matches_partition(live)?
+        } else {
+            row.is_some() && filter.matches_row(live)?
         };
         if stats.tombstones > 0 && !is_match && !position.is_empty() && !uses_index(filter) {
             progress.tombstones.add(stats.tombstones);
@@ -249,16 +252,21 @@ impl Consumer for PageConsumer<'_> {
                 return Ok(if is_match { Flow::Continue } else { Flow::NextPartition });
             }
         }
-        let (progress, read) = (&mut *self.progress, &self.command.read);
+        let progress = &mut *self.progress;
+        let read = &self.command.read;
         let stats = self.writer.begin_partition(header, self.command)?;
         if stats.exists && self.filter.is_none() {
             progress.tombstones.add(stats.tombstones);
         }
         progress.is_static_only = stats.exists && !is_resumed;
-        Ok(match progress.is_static_only && read.distinct {
-            true if read.slices.is_empty() => Flow::NextPartition,
-            true => self.end_partition_at(PartitionProgress::BeforeRows),
-            false => Flow::Continue,
+        Ok(if progress.is_static_only && read.distinct {
+            if read.slices.is_empty() {
+                Flow::NextPartition
+            } else {
+                self.end_partition_at(PartitionProgress::BeforeRows)
+            }
+        } else {
+            Flow::Continue
         })
     }
 
@@ -271,7 +279,8 @@ impl Consumer for PageConsumer<'_> {
                 self.writer.begin_partition(header, self.command)?;
             }
         }
-        let (progress, read) = (&mut *self.progress, &self.command.read);
+        let progress = &mut *self.progress;
+        let read = &self.command.read;
         let stats = self.writer.write_row(&header.key, row, self.command)?;
         if stats.tombstones > 0 && (stats.exists || !self.filter.is_some_and(uses_index)) {
             progress.tombstones.add(stats.tombstones);
@@ -323,7 +332,8 @@ impl Consumer for PageConsumer<'_> {
         if list_end.is_none() && (!is_written || is_last || !self.writer.is_full(self.command)) {
             return Flow::Continue;
         }
-        let (key, rows) = (header.key.clone(), self.progress.partition_rows);
+        let key = header.key.clone();
+        let rows = self.progress.partition_rows;
         self.progress.stopped_at = Some(PagingPosition { key, progress, partition_rows: rows });
         Flow::Stop
     }

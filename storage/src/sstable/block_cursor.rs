@@ -136,9 +136,12 @@ impl BlockCursor {
                 continue;
             };
             let steps = 0..count.min(index.count());
-            let entry_indexes = steps.map_while(|step| match forward {
-                true => Some(first_entry + step).filter(|entry_index| *entry_index < index.count()),
-                false => first_entry.checked_sub(step),
+            let entry_indexes = steps.map_while(|step| {
+                if forward {
+                    Some(first_entry + step).filter(|entry_index| *entry_index < index.count())
+                } else {
+                    first_entry.checked_sub(step)
+                }
             });
             let locations = entry_indexes.map_while(|entry_index| index.location(entry_index).ok());
             let mut bytes = 0;
@@ -211,7 +214,8 @@ impl BlockCursor {
         match &self.current {
             None => Ok(Ordering::Less),
             Some(position) => {
-                let (leaf_index, entry) = (position.leaf.leaf_index, position.entry);
+                let leaf_index = position.leaf.leaf_index;
+                let entry = position.entry;
                 self.compare_separator(leaf_index, entry, target)
             }
         }

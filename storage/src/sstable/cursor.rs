@@ -101,7 +101,8 @@ impl CursorPartition {
 impl SsTableCursor {
     pub(super) fn new(table: Arc<SsTable>) -> SsTableCursor {
         let block_cursor = BlockCursor::new(table);
-        let (slice, current) = (SliceReader::new(), SliceStep::End);
+        let slice = SliceReader::new();
+        let current = SliceStep::End;
         SsTableCursor { block_cursor, partition: None, slice, current, target: Vec::new() }
     }
 
@@ -281,7 +282,8 @@ impl SsTableCursor {
                 let message = "partition header at the indexed position";
                 return Err(CodecError { offset: entry.entries_start, expected: message });
             }
-            let (content, token) = (data.content(), data.token(index)?);
+            let content = data.content();
+            let token = data.token(index)?;
             let partition = self.partition.get_or_insert_with(|| {
                 CursorPartition::new(
                     key.cloned().unwrap_or_else(|| PartitionKey { token, key: content.clone() }),

@@ -75,7 +75,8 @@ impl SsTable {
 
     /// Estimates the on-disk bytes of blocks up to `token`.
     fn stored_bytes_up_to(&self, token: Token, last: Token) -> f64 {
-        let (index, blocks) = (self.top_index(), self.blocks_range());
+        let index = self.top_index();
+        let blocks = self.blocks_range();
         let end = |leaf_index: usize| {
             let entry = index.entry(leaf_index);
             entry.map_or(blocks.start, |entry| entry.offset + u64::from(entry.stored_len))
@@ -98,6 +99,8 @@ impl SsTable {
 /// Returns the token prefix of a separator, zero-padded if the separator is shorter.
 fn separator_token(separator: &[u8]) -> Token {
     let mut bytes = [0; 8];
-    bytes.iter_mut().zip(separator).for_each(|(byte, separator_byte)| *byte = *separator_byte);
+    for (byte, separator_byte) in bytes.iter_mut().zip(separator) {
+        *byte = *separator_byte;
+    }
     read_token(&mut Reader::new(&bytes)).unwrap_or(Token(i64::MIN))
 }

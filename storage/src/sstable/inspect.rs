@@ -50,7 +50,9 @@ pub fn inspect(
     let table = SsTable::open(disk, path, &BlockCache::new(0))?;
     emit_line("sections");
     for section in table.sections() {
-        let (section_name, offset, length) = (&section.name, section.offset, section.length);
+        let section_name = &section.name;
+        let offset = section.offset;
+        let length = section.length;
         let crc = if section.has_block_checksums {
             "per block".into()
         } else {
@@ -61,7 +63,9 @@ pub fn inspect(
     describe_stats(table.stats(), emit_line);
     describe_sizes(table.sizes(), emit_line);
     emit_line("filter");
-    table.filter().describe().for_each(|text| emit_line(&format!("  {text}")));
+    for text in table.filter().describe() {
+        emit_line(&format!("  {text}"));
+    }
     let index_result = describe_index(&table, options.blocks, emit_line);
     if options.rows {
         describe_rows(&table, emit_line)?;
@@ -91,7 +95,8 @@ fn format_deletion(format_deletion: Deletion) -> String {
 fn describe_header(header: &Header, emit_line: &mut dyn FnMut(&str)) {
     emit_line("header");
     emit_line(&format!("  id {}", header.id));
-    let (table, shards) = (header.table.0, header.shards);
+    let table = header.table.0;
+    let shards = header.shards;
     emit_line(&format!("  table {table}, shards {shards}, written at {}", header.written_at));
     emit_line(&format!("  compression {:?}", header.compression));
     emit_line(&format!("  origin {}", hex(&header.origin)));
@@ -172,7 +177,9 @@ fn describe_index(table: &SsTable, blocks: bool, emit_line: &mut dyn FnMut(&str)
             continue;
         };
         let separator = hex(top.separator(number));
-        let (offset, stored_len, rows) = (entry.offset, entry.stored_len, entry.rows_before);
+        let offset = entry.offset;
+        let stored_len = entry.stored_len;
+        let rows = entry.rows_before;
         let text = format!("{stored_len} bytes at {offset}, {rows} rows before, from {separator}");
         emit_line(&format!("  index block {number}: {text}"));
         if blocks {
@@ -193,13 +200,16 @@ fn describe_leaf(
     for number in 0..index.count() {
         let entry = index.entry(number, &mut separator);
         let entry = entry.map_err(|e| table.block_error(index_ref, e))?;
-        let (offset, stored_len, rows) = (entry.offset, entry.stored_len, entry.rows);
+        let offset = entry.offset;
+        let stored_len = entry.stored_len;
+        let rows = entry.rows;
         emit_line(&format!("    data block {number}: {stored_len} bytes at {offset}, {rows} rows"));
         emit_line(&format!("      from {}", hex(&separator)));
         let data_ref = table.block_ref(offset, stored_len);
         let block = table.read_block(data_ref)?;
         let data = block.data().map_err(|e| table.block_error(data_ref, e))?;
-        let (partitions, content) = (data.partition_count(), data.content().len());
+        let partitions = data.partition_count();
+        let content = data.content().len();
         let suffix = if data.continues() { ", last partition continues" } else { "" };
         emit_line(&format!("      {content} bytes uncompressed, {partitions} partitions{suffix}"));
     }
@@ -209,8 +219,10 @@ fn describe_leaf(
 /// Prints all readable rows, then fails with the first error if any block was unreadable.
 fn describe_rows(table: &Arc<SsTable>, emit_line: &mut dyn FnMut(&str)) -> Result<()> {
     emit_line("rows");
-    let (mut reader, mut elements) = (SalvageReader::new(table.clone()), Vec::new());
-    let (mut has_more, mut first_error) = (true, None);
+    let mut reader = SalvageReader::new(table.clone());
+    let mut elements = Vec::new();
+    let mut has_more = true;
+    let mut first_error = None;
     while has_more {
         has_more = reader.read_block(&mut elements).unwrap_or_else(|error| {
             emit_line(&format!("  skipped an unreadable block: {error}"));
@@ -242,7 +254,8 @@ fn describe_element(element: Salvaged, emit_line: &mut dyn FnMut(&str)) -> Resul
             describe_row(&row, emit_line)?;
         }
         Salvaged::Item(Unfiltered::Marker { position, before, after }) => {
-            let (before, after) = (format_deletion(before), format_deletion(after));
+            let before = format_deletion(before);
+            let after = format_deletion(after);
             let text = format!("deletion before: {before}, after: {after}");
             emit_line(&format!("    marker {}: {text}", hex(&position)));
         }
@@ -274,8 +287,11 @@ fn describe_row(row: &[u8], emit_line: &mut dyn FnMut(&str)) -> Result<()> {
             }
             Entry::Cell(cell) => {
                 let path = cell.path.map(|path| format!(" path {}", hex(path)));
-                let (column, path) = (cell.column.0, path.unwrap_or_default());
-                let (timestamp, kind, value) = (cell.timestamp, cell.kind, hex(cell.value));
+                let column = cell.column.0;
+                let path = path.unwrap_or_default();
+                let timestamp = cell.timestamp;
+                let kind = cell.kind;
+                let value = hex(cell.value);
                 emit_line(&format!("      column {column}{path} at {timestamp}: {kind:?} {value}"));
             }
         }

@@ -67,7 +67,8 @@ impl Run {
         prefetch_slice(block.bytes(entries.clone()));
         self.arena.reserve(ARENA_BYTES_MIN);
         self.items.reserve(RUN_ENTRIES);
-        let (start, end) = (range.start.as_bytes(), range.end.as_bytes());
+        let start = range.start.as_bytes();
+        let end = range.end.as_bytes();
         let mut offset = entries.start;
         let mut edges = RunEdges::default();
         while offset < entries.end {

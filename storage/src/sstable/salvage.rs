@@ -131,7 +131,9 @@ impl SalvageReader {
         if let Some(Unfiltered::Row { position, .. }) = items.first()
             && open_deletion != self.open_deletion
         {
-            let (position, before, after) = (position.clone(), self.open_deletion, open_deletion);
+            let position = position.clone();
+            let before = self.open_deletion;
+            let after = open_deletion;
             out.push(Salvaged::Item(Unfiltered::Marker { position, before, after }));
             self.open_deletion = after;
         }

@@ -270,9 +270,10 @@ impl SliceReader {
         access: &dyn BlockAccess,
         range: &PositionRange,
     ) -> Result<(), ReadStop> {
-        let next = match self.reversed {
-            false => Some(self.run_index + 1).filter(|next| *next < self.runs.count()),
-            true => self.run_index.checked_sub(1),
+        let next = if self.reversed {
+            self.run_index.checked_sub(1)
+        } else {
+            Some(self.run_index + 1).filter(|next| *next < self.runs.count())
         };
         if let Some(next) = next {
             return self.read_run(block_cursor, next, range);
@@ -300,20 +301,22 @@ impl SliceReader {
         cursor_partition: &mut CursorPartition,
         range: &PositionRange,
     ) -> Result<bool, ReadStop> {
-        let continued = with_data_block(block_cursor, |data| match self.reversed {
-            false => Ok(self.partition_index + 1 == data.partition_count() && data.continues()),
-            true => Ok(self.partition_index == 0 && data.partition(0)?.is_continuation),
+        let continued = with_data_block(block_cursor, |data| {
+            if self.reversed {
+                Ok(self.partition_index == 0 && data.partition(0)?.is_continuation)
+            } else {
+                Ok(self.partition_index + 1 == data.partition_count() && data.continues())
+            }
         })?;
         if !continued {
             return Ok(false);
         }
-        match self.reversed {
-            false => Ok(block_cursor
-                .compare_next_separator(cursor_partition.seek_key(&range.end))?
-                .is_lt()),
-            true => Ok(block_cursor
+        if self.reversed {
+            Ok(block_cursor
                 .compare_current_separator(cursor_partition.seek_key(&range.start))?
-                .is_gt()),
+                .is_gt())
+        } else {
+            Ok(block_cursor.compare_next_separator(cursor_partition.seek_key(&range.end))?.is_lt())
         }
     }
 

@@ -225,14 +225,16 @@ impl SsTable {
         let columns = read_optional(COLUMNS)?.map(|(offset, bytes)| {
             ColumnMask::decode(&bytes).map_err(|e| reader.corrupt(COLUMNS, offset, e))
         });
-        let (sizes, columns) = (sizes.transpose()?.unwrap_or_default(), columns.transpose()?);
+        let sizes = sizes.transpose()?.unwrap_or_default();
+        let columns = columns.transpose()?;
         let (offset, bytes) = read_section(FILTER)?;
         let filter = Filter::decode(&bytes).map_err(|e| reader.corrupt(FILTER, offset, e))?;
         let (offset, bytes) = read_section(INDEX)?;
         let index = TopIndex::decode(&bytes).map_err(|e| reader.corrupt(INDEX, offset, e))?;
         let blocks = find_section(BLOCKS)?;
         let blocks = blocks.offset..blocks.end();
-        let (path, handle) = (path.to_owned(), cache.new_handle());
+        let path = path.to_owned();
+        let handle = cache.new_handle();
         Ok(Arc::new(SsTable {
             path,
             file,

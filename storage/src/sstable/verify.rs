@@ -89,7 +89,8 @@ impl SsTable {
 
     /// Checks the scanned totals against the statistics and index.
     fn verify_counts(&self, scan: &ScanState) -> Result<()> {
-        let (stats, index) = (self.stats(), self.top_index());
+        let stats = self.stats();
+        let index = self.top_index();
         let counts = [
             (scan.offset, self.blocks_range().end, "blocks do not end at the section boundary"),
             (scan.partitions, stats.partitions, "partition count does not match the statistics"),

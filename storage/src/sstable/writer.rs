@@ -191,7 +191,8 @@ impl SsTableWriter {
         self.check_row_size(added_bytes)?;
         self.write_partition_header(header.key.as_ref(), header.deletion, static_row, added_bytes)?;
         self.last_position.clear();
-        let (key, open_deletion) = (header.key.clone(), Deletion::NONE);
+        let key = header.key.clone();
+        let open_deletion = Deletion::NONE;
         self.current = Some(CurrentPartition { key, open_deletion, last_was_marker: false });
         Ok(())
     }
@@ -311,9 +312,10 @@ impl SsTableWriter {
             }
             UnfilteredRef::Marker { position, .. } => position.len(),
         };
-        match is_row {
-            true => check_row_length(position.len())?,
-            false => check_bound_length(position.len())?,
+        if is_row {
+            check_row_length(position.len())?;
+        } else {
+            check_bound_length(position.len())?;
         }
         if is_after {
             self.maybe_split_block(position, added_bytes)?;
@@ -417,8 +419,8 @@ impl SsTableWriter {
     /// the file on failure.
     pub fn finish(mut self, cache: &BlockCache) -> Result<Arc<SsTable>> {
         let (disk, dir) = self.location.take().ok_or_else(|| order_error("there is no file"))?;
-        let (path, temp_path) =
-            (dir.join(file_name(self.id)), dir.join(file_name(self.id) + UNFINISHED_SUFFIX));
+        let path = dir.join(file_name(self.id));
+        let temp_path = dir.join(file_name(self.id) + UNFINISHED_SUFFIX);
         let mut publish = || {
             self.write_trailer()?;
             self.output.finish()?;

@@ -61,14 +61,11 @@ fn write(db: &TestDb, partitions: std::ops::Range<u8>, row: u8, is_deletion: boo
     for n in partitions {
         let mut cells = RowBuilder::new();
         let timestamp = db.wall_micros();
-        match is_deletion {
-            true => {
-                cells.deletion(Deletion::new(timestamp, db.now()));
-            }
-            false => {
-                let value: Vec<u8> = (0..200).map(|i: u8| i.wrapping_mul(n | 1) ^ row).collect();
-                cells.cell(Cell::live(ColumnId(1), timestamp, &value));
-            }
+        if is_deletion {
+            cells.deletion(Deletion::new(timestamp, db.now()));
+        } else {
+            let value: Vec<u8> = (0..200).map(|i: u8| i.wrapping_mul(n | 1) ^ row).collect();
+            cells.cell(Cell::live(ColumnId(1), timestamp, &value));
         }
         let key = key(n);
         let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());

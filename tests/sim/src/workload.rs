@@ -206,9 +206,10 @@ impl ClientTask {
             None => session.execute(&statements.create_register, (k,)).await?,
         };
         let mut oracle = locked(&self.context.oracle);
-        match rows.applied()? {
-            true => oracle.acknowledge_increment(register),
-            false => oracle.reject_increment(register),
+        if rows.applied()? {
+            oracle.acknowledge_increment(register);
+        } else {
+            oracle.reject_increment(register);
         }
         Ok(())
     }

@@ -156,7 +156,8 @@ impl Display for CreateFunction {
         write!(f, "{}(", self.name)?;
         write_separated_by(f, &self.arguments, ", ", |f, (name, kind)| write!(f, "{name} {kind}"))?;
         f.write_str(if self.called_on_null { ") CALLED" } else { ") RETURNS NULL" })?;
-        let (returns, language) = (&self.returns, &self.language);
+        let returns = &self.returns;
+        let language = &self.language;
         write!(f, " ON NULL INPUT RETURNS {returns} LANGUAGE {language} AS ")?;
         if self.body.contains("$$") || self.body.ends_with('$') {
             return write_string_literal(f, &self.body);

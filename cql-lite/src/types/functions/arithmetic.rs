@@ -163,7 +163,9 @@ fn operation_error(
 
 fn numeric_operation(operator: Operator, left: &CqlType, right: &CqlType) -> ScalarFunction {
     let result = result_type(left, right);
-    let (left_type, right_type, returns) = (left.clone(), right.clone(), result.clone());
+    let left_type = left.clone();
+    let right_type = right.clone();
+    let returns = result.clone();
     let arguments = vec![left.clone(), right.clone()];
     ScalarFunction::new(operator.function_name(), arguments, result, move |values| {
         let [Some(left), Some(right)] = values else { return Ok(None) };
@@ -187,7 +189,8 @@ fn compute(operator: Operator, ty: &CqlType, a: &Number, b: &Number) -> Result<N
                 CqlType::Float => f64::from(number.to_f32()),
                 _ => number.to_f64(),
             };
-            let (a, b) = (operand(a), operand(b));
+            let a = operand(a);
+            let b = operand(b);
             let result = match operator {
                 Operator::Add => a + b,
                 Operator::Subtract => a - b,

@@ -18,7 +18,8 @@ pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     }
     let from_blob = name.strip_prefix("blob_as_").or_else(|| name.strip_prefix("blobas"));
     let Some(ty) = from_blob.and_then(native_type) else { return Vec::new() };
-    let (target, function_name) = (ty.clone(), name.to_owned());
+    let target = ty.clone();
+    let function_name = name.to_owned();
     vec![ScalarFunction::new(name, vec![CqlType::Blob], ty, move |values| {
         let Some(bytes) = values.first().copied().flatten() else { return Ok(None) };
         if validate(&target, bytes).is_err() {

@@ -32,7 +32,8 @@ pub fn cast(from: &CqlType, to: &CqlType) -> Option<ScalarFunction> {
     if from == to || (from, to) == (&CqlType::Ascii, &CqlType::Text) {
         return Some(reinterpret(from, to));
     }
-    let (source, target) = (from.clone(), to.clone());
+    let source = from.clone();
+    let target = to.clone();
     if from.is_numeric() && to.is_numeric() && *to != CqlType::Counter {
         return Some(ScalarFunction::unary(&name, from.clone(), to.clone(), move |bytes| {
             Number::read(&source, bytes)?.map(|number| number.write(&target)).transpose()

@@ -75,7 +75,8 @@ impl ExactSum {
             self.non_finite += value;
             return;
         }
-        let (exponent, fraction) = ((value.to_bits() >> 52) & 0x7ff, value.to_bits() << 12 >> 12);
+        let exponent = (value.to_bits() >> 52) & 0x7ff;
+        let fraction = value.to_bits() << 12 >> 12;
         let (mantissa, shift) = match exponent {
             0 => (fraction, 0),
             _ => (fraction | (1 << 52), exponent as usize - 1),
@@ -118,7 +119,9 @@ impl MergeableSum {
             }
             MergeableSum::Values(values) => {
                 let mut sum = ExactSum::new();
-                values.iter().chain([&value]).for_each(|value| sum.add(*value));
+                for value in values.iter().chain([&value]) {
+                    sum.add(*value);
+                }
                 *self = MergeableSum::Exact(sum);
             }
         }
@@ -129,7 +132,9 @@ impl MergeableSum {
         match (&mut *self, later) {
             (_, MergeableSum::Values(values)) => values.into_iter().for_each(|v| self.add(v)),
             (MergeableSum::Values(values), MergeableSum::Exact(mut sum)) => {
-                values.iter().for_each(|value| sum.add(*value));
+                for value in values.iter() {
+                    sum.add(*value);
+                }
                 *self = MergeableSum::Exact(sum);
             }
             (MergeableSum::Exact(sum), MergeableSum::Exact(later)) => {
@@ -146,7 +151,9 @@ impl MergeableSum {
         match self {
             MergeableSum::Values(values) => {
                 let mut sum = KahanSum::default();
-                values.iter().for_each(|value| sum.add(*value));
+                for value in values.iter() {
+                    sum.add(*value);
+                }
                 count.map_or(sum.total(), |count| sum.mean(count))
             }
             MergeableSum::Exact(sum) => match (sum.scaled(0), count) {
@@ -168,7 +175,9 @@ impl MergeableSum {
         match self {
             MergeableSum::Values(values) => {
                 out.put_u8(0);
-                values.iter().for_each(|value| out.put_f64_be(*value));
+                for value in values.iter() {
+                    out.put_f64_be(*value);
+                }
             }
             MergeableSum::Exact(sum) => {
                 out.put_u8(1);
@@ -193,7 +202,8 @@ impl MergeableSum {
         let mut sum = ExactSum::new();
         sum.non_finite = reader.f64_be()?;
         while !reader.is_empty() {
-            let (index, value) = (reader.u8()?, i128::from_be_bytes(reader.array()?));
+            let index = reader.u8()?;
+            let value = i128::from_be_bytes(reader.array()?);
             match sum.digits.get_mut(usize::from(index)) {
                 Some(digit) if value.unsigned_abs() < DIGIT_MAX => *digit = value,
                 _ => return Err(reader.error("a digit of a sum")),

@@ -102,7 +102,8 @@ fn floor_millis(millis: i64, duration: Duration, start: i64) -> Result<i64> {
         multiple.shift(start, false)
     };
     let not_after = |n: i64| nth_boundary(n).is_some_and(|candidate| candidate <= millis);
-    let (mut low, mut high) = (0, i64::from(i32::MAX));
+    let mut low = 0;
+    let mut high = i64::from(i32::MAX);
     while low < high {
         let middle = low + (high - low + 1) / 2;
         if not_after(middle) {

@@ -118,7 +118,8 @@ fn partial_mask(
         check_argument_type(name, argument, &expected)?;
         types.push(expected);
     }
-    let (function_name, is_ascii) = (name.to_owned(), ty == CqlType::Ascii);
+    let function_name = name.to_owned();
+    let is_ascii = ty == CqlType::Ascii;
     Ok(ScalarFunction::new(name, types, ty, move |values| {
         let value = |index: usize| values.get(index).copied().flatten();
         let padding =
@@ -209,7 +210,8 @@ fn default_mask(ty: &CqlType) -> Result<Vec<u8>> {
         CqlType::Tuple(components) => mask_components(&mut components.iter())?,
         CqlType::Udt(udt) => mask_components(&mut udt.fields.iter().map(|(_, ty)| ty))?,
         CqlType::Vector(element, dimensions) => {
-            let (mut out, component) = (Vec::new(), default_mask(element)?);
+            let mut out = Vec::new();
+            let component = default_mask(element)?;
             for _ in 0..*dimensions {
                 put_vector_element(&mut out, element, &component);
                 check_length(&out)?;

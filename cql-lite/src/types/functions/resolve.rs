@@ -255,7 +255,9 @@ fn resolve_operator(
     {
         return Ok(function);
     }
-    let (symbol, left, right) = (operator.symbol(), &left.text, &right.text);
+    let symbol = operator.symbol();
+    let left = &left.text;
+    let right = &right.text;
     match best_matches(operator.overloads(), arguments, receiver).as_slice() {
         [] => Err(ValueError::invalid(format!(
             "the '{symbol}' operation is not supported between {left} and {right}"
@@ -324,7 +326,8 @@ fn select_overload(
 }
 
 fn check_arguments(name: &str, function: &ScalarFunction, arguments: &[Argument]) -> Result<()> {
-    let (required, provided) = (function.arguments.len(), arguments.len());
+    let required = function.arguments.len();
+    let provided = arguments.len();
     if required != provided {
         return Err(ValueError::invalid(format!(
             "Invalid number of arguments in call to function system.{name}: {required} required \

@@ -67,7 +67,8 @@ fn now_millis(environment: &dyn Environment) -> i64 {
 }
 
 fn conversion(name: &str, from: &CqlType, to: &CqlType) -> ScalarFunction {
-    let (source, target) = (from.clone(), to.clone());
+    let source = from.clone();
+    let target = to.clone();
     ScalarFunction::unary(name, from.clone(), to.clone(), move |bytes| {
         convert(&source, &target, bytes)
     })

@@ -55,10 +55,13 @@ impl FixedPoint {
 
 /// Returns `ln(a / b) * one` for `b <= a <= 2b`, as `2 * atanh((a - b) / (a + b))`.
 fn ln_ratio(a: &BigInt, b: &BigInt, one: &BigInt) -> BigInt {
-    let (numerator, denominator) = (a - b, a + b);
+    let numerator = a - b;
+    let denominator = a + b;
     let mut power = one * &numerator / &denominator;
-    let (numerator, denominator) = (numerator.pow(2), denominator.pow(2));
-    let (mut sum, mut divisor) = (BigInt::ZERO, 1_u32);
+    let numerator = numerator.pow(2);
+    let denominator = denominator.pow(2);
+    let mut sum = BigInt::ZERO;
+    let mut divisor = 1_u32;
     while power != BigInt::ZERO {
         sum += &power / divisor;
         power = power * &numerator / &denominator;
@@ -96,8 +99,11 @@ pub(super) fn exp(argument: &Decimal) -> Result<Decimal> {
     let fixed = FixedPoint::for_argument(argument)?;
     let x = argument.with_scale(fixed.scale).ok_or_else(too_many_digits)?.unscaled;
     // e^x = 10^tens * e^rest
-    let (tens, rest) = (&x / &fixed.ln10, &x % &fixed.ln10);
-    let (mut sum, mut term, mut index) = (BigInt::ZERO, fixed.one.clone(), 1_u32);
+    let tens = &x / &fixed.ln10;
+    let rest = &x % &fixed.ln10;
+    let mut sum = BigInt::ZERO;
+    let mut term = fixed.one.clone();
+    let mut index = 1_u32;
     while term != BigInt::ZERO {
         sum += &term;
         term = term * &rest / &fixed.one / index;

@@ -82,7 +82,9 @@ pub fn encode_component(
         }
     }
     if descending {
-        out.iter_mut().skip(start).for_each(|byte| *byte = !*byte);
+        for byte in out.iter_mut().skip(start) {
+            *byte = !*byte;
+        }
     }
     Ok(())
 }

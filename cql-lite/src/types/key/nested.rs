@@ -151,5 +151,7 @@ fn patch_length(out: &mut [u8], offset: usize) {
 fn patch_i32(out: &mut [u8], offset: usize, value: usize) {
     let mut bytes = Vec::with_capacity(4);
     bytes.put_i32_be(value as i32);
-    out.iter_mut().skip(offset).zip(bytes).for_each(|(slot, byte)| *slot = byte);
+    for (slot, byte) in out.iter_mut().skip(offset).zip(bytes) {
+        *slot = byte;
+    }
 }

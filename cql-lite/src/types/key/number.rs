@@ -89,7 +89,9 @@ pub(super) fn decode_varint(source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Re
 }
 
 fn invert(out: &mut [u8], start: usize) {
-    out.iter_mut().skip(start).for_each(|byte| *byte = !*byte);
+    for byte in out.iter_mut().skip(start) {
+        *byte = !*byte;
+    }
 }
 
 pub(super) fn encode_decimal(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {

@@ -87,7 +87,9 @@ fn put_signed<const N: usize>(bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
 
 fn get_signed<const N: usize>(source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
     let mut body = source.array::<N>()?;
-    body.iter_mut().take(1).for_each(|byte| *byte ^= 0x80);
+    for byte in body.iter_mut().take(1) {
+        *byte ^= 0x80;
+    }
     out.put_bytes(&body);
     Ok(())
 }
@@ -125,8 +127,12 @@ fn uuid_to_key(uuid: &[u8; 16]) -> [u8; 16] {
     let version = g & 0xf0;
     // Shift the 48 bits before the version right by four.
     let join_nibbles = |high: u8, low: u8| high << 4 | low >> 4;
-    let (v0, v1, v2) = (version | a >> 4, join_nibbles(a, b), join_nibbles(b, c));
-    let (v3, v4, v5) = (join_nibbles(c, d), join_nibbles(d, e), join_nibbles(e, f));
+    let v0 = version | a >> 4;
+    let v1 = join_nibbles(a, b);
+    let v2 = join_nibbles(b, c);
+    let v3 = join_nibbles(c, d);
+    let v4 = join_nibbles(d, e);
+    let v5 = join_nibbles(e, f);
     [v0, v1, v2, v3, v4, v5, f << 4 | g & 0x0f, h, i, j, k, l, m, n, o, p]
 }
 
@@ -137,8 +143,12 @@ fn key_to_uuid(key: &[u8; 16]) -> [u8; 16] {
         return [e, f, g, h, c, d, a, b, i, j, k, l, m, n, o, p];
     }
     let join_nibbles = |high: u8, low: u8| high << 4 | low >> 4;
-    let (v0, v1, v2) = (join_nibbles(a, b), join_nibbles(b, c), join_nibbles(c, d));
-    let (v3, v4, v5) = (join_nibbles(d, e), join_nibbles(e, f), join_nibbles(f, g));
+    let v0 = join_nibbles(a, b);
+    let v1 = join_nibbles(b, c);
+    let v2 = join_nibbles(c, d);
+    let v3 = join_nibbles(d, e);
+    let v4 = join_nibbles(e, f);
+    let v5 = join_nibbles(f, g);
     [v0, v1, v2, v3, v4, v5, a & 0xf0 | g & 0x0f, h, i, j, k, l, m, n, o, p]
 }
 

@@ -42,7 +42,9 @@ impl<'a> KeyReader<'a> {
         let (head, rest) = self.rest.split_first_chunk::<N>().ok_or_else(truncated)?;
         self.rest = rest;
         let mut bytes = *head;
-        bytes.iter_mut().for_each(|byte| *byte ^= self.mask);
+        for byte in bytes.iter_mut() {
+            *byte ^= self.mask;
+        }
         Ok(bytes)
     }
 

@@ -206,7 +206,8 @@ fn parse_day(text: &str) -> Option<i64> {
             fields.consume("-") && fields.0.bytes().take_while(u8::is_ascii_digit).count() == 2;
         fields.number(2).filter(|_| is_valid_width).and_then(|number| u32::try_from(number).ok())
     };
-    let (month, day) = (two_digits()?, two_digits()?);
+    let month = two_digits()?;
+    let day = two_digits()?;
     let date = CivilDate::new(if negative { -year } else { year }, month, day)?;
     fields.0.is_empty().then(|| date.to_days())
 }
@@ -249,8 +250,10 @@ pub fn print_timestamp_json(millis: i64) -> String {
 fn print_timestamp(millis: i64, separator: char) -> String {
     let date = CivilDate::from_days(millis.div_euclid(DAY_MILLIS));
     let time = millis.rem_euclid(DAY_MILLIS);
-    let (hours, minutes) = (time / 3_600_000, time / 60_000 % 60);
-    let (seconds, millis) = (time / 1_000 % 60, time % 1_000);
+    let hours = time / 3_600_000;
+    let minutes = time / 60_000 % 60;
+    let seconds = time / 1_000 % 60;
+    let millis = time % 1_000;
     let day = print_civil(date);
     format!("{day}{separator}{hours:02}:{minutes:02}:{seconds:02}.{millis:03}Z")
 }
@@ -273,7 +276,8 @@ fn print_civil(date: CivilDate) -> String {
 pub fn print_time(nanos: i64) -> String {
     let seconds = nanos.div_euclid(1_000_000_000);
     let fraction = nanos.rem_euclid(1_000_000_000);
-    let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
+    let hours = seconds / 3_600;
+    let minutes = seconds / 60 % 60;
     format!("{hours:02}:{minutes:02}:{:02}.{fraction:09}", seconds % 60)
 }
 

@@ -232,11 +232,13 @@ impl ErrorKind {
                 Some(ErrorKind::WriteTimeout { counts: *counts, write_type, contentions: None })
             }
             ErrorKind::WriteFailure { counts, write_type, .. } if v3 => {
-                let (counts, write_type) = (*counts, *write_type);
+                let counts = *counts;
+                let write_type = *write_type;
                 Some(ErrorKind::WriteTimeout { counts, write_type, contentions: None })
             }
             ErrorKind::ReadFailure { counts, data_present, .. } if v3 => {
-                let (counts, data_present) = (*counts, *data_present);
+                let counts = *counts;
+                let data_present = *data_present;
                 Some(ErrorKind::ReadTimeout { counts, data_present })
             }
             ErrorKind::FunctionFailure { .. } | ErrorKind::CdcWriteFailure if v3 => {

@@ -87,7 +87,8 @@ impl Store for DirectoryStore {
 
     fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<BTreeMap<String, u64>>> {
         Box::pin(async move {
-            let (mut objects, mut dirs) = (BTreeMap::new(), vec![dir.to_owned()]);
+            let mut objects = BTreeMap::new();
+            let mut dirs = vec![dir.to_owned()];
             while let Some(dir) = dirs.pop() {
                 let entries = match self.disk.list(&self.root.join(&dir)) {
                     Ok(entries) => entries,

@@ -86,7 +86,8 @@ impl S3Store {
 
 /// Collects at least `part_bytes`, or all that remains.
 async fn next_part(chunks: &mut Chunks<'_>, part_bytes: u64) -> Result<PutPayload> {
-    let (mut part, mut bytes) = (Vec::new(), 0);
+    let mut part = Vec::new();
+    let mut bytes = 0;
     while bytes < part_bytes
         && let Some(chunk) = chunks.next().await.transpose()?
     {
@@ -104,7 +105,8 @@ impl Store for S3Store {
         chunks: Chunks<'a>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let (path, failed) = (self.path(key)?, |error| self.error("write", key, error));
+            let path = self.path(key)?;
+            let failed = |error| self.error("write", key, error);
             let mut chunks: Chunks<'_> = Box::pin(chunks.fuse());
             if bytes <= PART_BYTES_MIN {
                 let payload = next_part(&mut chunks, u64::MAX).await?;

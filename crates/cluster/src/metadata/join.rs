@@ -144,15 +144,18 @@ pub(super) async fn register(
     if cluster_id.non_nil().is_some_and(|id| id != inner.cluster_id) {
         return Err(MembershipError::ForeignCluster.into());
     }
-    let (candidate, host) = (&request.member, request.member.host_id);
+    let candidate = &request.member;
+    let host = request.member.host_id;
     let dead = match check_predecessor(inner, &proposer, &request).await? {
         Predecessor::None => None,
         Predecessor::Dead { host, live } => Some((host, live)),
         Predecessor::Respond(response) => return Ok(response),
     };
-    let (token_seed, liveness) = (proposer.context.random.next_u64(), &proposer.context.liveness);
+    let token_seed = proposer.context.random.next_u64();
+    let liveness = &proposer.context.liveness;
     let plan = |cluster_state: &ClusterState| -> Result<Vec<Change>> {
-        let (cluster_level, node_level) = (cluster_state.feature_level, candidate.feature_level);
+        let cluster_level = cluster_state.feature_level;
+        let node_level = candidate.feature_level;
         if node_level < cluster_level {
             return Err(MembershipError::FeatureLevelTooLow {
                 cluster: cluster_level,
@@ -169,7 +172,8 @@ pub(super) async fn register(
         if let Some(predecessor) = replace::find_predecessor(cluster_state, &request)? {
             let dead = dead.as_ref().filter(|(host, _)| *host == predecessor.host_id);
             let (_, live) = dead.ok_or(MetadataError::PredecessorSuspected(predecessor.host_id))?;
-            let (host, num_tokens) = (predecessor.host_id, predecessor.tokens.len());
+            let host = predecessor.host_id;
+            let num_tokens = predecessor.tokens.len();
             let inherits_tokens = predecessor.replaces.is_some()
                 || matches!(predecessor.state, MemberState::Normal | MemberState::Leaving);
             if inherits_tokens && num_tokens != request.tokens.num_tokens {
@@ -225,14 +229,16 @@ async fn check_predecessor(
             let survey = Survey::run(inner, proposer, &[]).await;
             survey.check_majority()?;
             let is_current = |(_, report): (_, &MemberReport)| report.last_entry.1 <= state.epoch;
-            return match survey.most_up_to_date().is_some_and(is_current) {
-                true => invalid(error),
-                false => Err(error.into()),
+            return if survey.most_up_to_date().is_some_and(is_current) {
+                invalid(error)
+            } else {
+                Err(error.into())
             };
         }
         Err(error) => return Err(error.into()),
     };
-    let (host, address) = (predecessor.host_id, predecessor.internode_address);
+    let host = predecessor.host_id;
+    let address = predecessor.internode_address;
     let survey = Survey::run(inner, proposer, &[host]).await;
     if survey.has_reached(&host) {
         return match request.replace_address {
@@ -244,9 +250,10 @@ async fn check_predecessor(
     let live = survey.responders();
     // Report obstacles at once rather than after the delay.
     replace::plan(&state, predecessor, &request.member, &live)?;
-    Ok(match request.confirmed_dead == Some(host) {
-        true => Predecessor::Dead { host, live },
-        false => Predecessor::Respond(Response::Suspect(host)),
+    Ok(if request.confirmed_dead == Some(host) {
+        Predecessor::Dead { host, live }
+    } else {
+        Predecessor::Respond(Response::Suspect(host))
     })
 }
 

@@ -156,7 +156,8 @@ impl<'a> Proposer<'a> {
             let matching = members.iter().filter(|(_, status)| *status == expected);
             matching.map(|(host, _)| *host).collect()
         };
-        let (lagging, down) = (hosts_with(AckStatus::Lagging), hosts_with(AckStatus::Down));
+        let lagging = hosts_with(AckStatus::Lagging);
+        let down = hosts_with(AckStatus::Down);
         ChangeOutcome { state: self.inner.state.load_full(), lagging, down }
     }
 
@@ -167,7 +168,8 @@ impl<'a> Proposer<'a> {
         timeout: Duration,
         mut plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
     ) -> Result<Option<u64>, E> {
-        let (inner, runtime) = (self.inner, &self.context.runtime);
+        let inner = self.inner;
+        let runtime = &self.context.runtime;
         let deadline = inner.clock.monotonic() + timeout;
         let Some(_permit) = runtime.timeout(timeout, inner.proposal_permit.acquire()).await else {
             return Err(self.commit_timeout_error(false, timeout).into());
@@ -243,7 +245,8 @@ impl<'a> Proposer<'a> {
 
     /// Proposes locally if this node is the leader, and forwards to the leader otherwise.
     async fn propose(&self, base: u64, config: Option<Config>, payload: Bytes) -> ProposalOutcome {
-        let (local_config, local_payload) = (config.clone(), payload.clone());
+        let local_config = config.clone();
+        let local_payload = payload.clone();
         let input =
             |reply| Input::Propose { base, config: local_config, payload: local_payload, reply };
         // The driver does not respond while its disk is full.
@@ -285,9 +288,10 @@ impl<'a> Proposer<'a> {
 
     pub(super) async fn applied_by(&self, epoch: u64) -> BTreeSet<HostId> {
         let query = |host: HostId| async move {
-            let has_applied = match host == self.inner.host_id {
-                true => self.inner.state.load().epoch >= epoch,
-                false => self.has_applied(host, epoch, FORWARD_TIMEOUT).await,
+            let has_applied = if host == self.inner.host_id {
+                self.inner.state.load().epoch >= epoch
+            } else {
+                self.has_applied(host, epoch, FORWARD_TIMEOUT).await
             };
             has_applied.then_some(host)
         };
@@ -340,7 +344,8 @@ impl<'a> Proposer<'a> {
     fn commit_timeout_error(&self, may_commit: bool, timeout: Duration) -> MetadataError {
         self.inner.commit_timeouts.fetch_add(1, Ordering::Relaxed);
         let config = self.inner.state.load().members.raft_config();
-        let (voters, majority) = (config.voters.len(), config.majority());
+        let voters = config.voters.len();
+        let majority = config.majority();
         MetadataError::CommitTimeout { timeout, majority, voters, may_commit }
     }
 }

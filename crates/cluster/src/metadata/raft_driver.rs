@@ -81,7 +81,8 @@ impl RaftDriver {
         let Recovered { log: entries, vote, commit_index: commit, .. } = recovered;
         let last_dispatched = inner.state.load().epoch;
         let now = inner.clock.monotonic();
-        let (id, random) = (inner.host_id, context.random.clone());
+        let id = inner.host_id;
+        let random = context.random.clone();
         let raft = Raft::new(id, context.raft_timeouts, random, vote, entries, commit, now);
         let driver = RaftDriver {
             inner,
@@ -156,7 +157,8 @@ impl RaftDriver {
                 }
             }
             Input::Report { reached, reply } => {
-                let (term, config) = (self.raft.term(), Config::clone(self.raft.config()));
+                let term = self.raft.term();
+                let config = Config::clone(self.raft.config());
                 let report = MemberReport { term, last_entry: self.last_entry(), config, reached };
                 PendingResponse::Proposal(reply, Response::Report(report))
             }
@@ -202,7 +204,8 @@ impl RaftDriver {
         let changes = recovery::plan(&state, local_id, survivors);
         let id = ProposalId(self.context.random.uuid_v4());
         let config = state.with_changes(state.epoch + 1, id, &changes)?.members.raft_config();
-        let (payload, clock) = (encode_payload(&id, &changes).into(), &self.inner.clock);
+        let payload = encode_payload(&id, &changes).into();
+        let clock = &self.inner.clock;
         tracing::warn!(term, epoch = state.epoch, "metadata recovery: becoming the only voter");
         Ok(self.raft.force_leadership(
             term,
@@ -254,7 +257,8 @@ impl RaftDriver {
     fn try_persist(&mut self, unpersisted: &Unpersisted) -> Result<(), MetadataLogError> {
         let now = self.inner.clock.monotonic();
         if let Some(snapshot) = &unpersisted.snapshot {
-            let (vote, commit) = (self.raft.hard_state(), self.raft.commit_index());
+            let vote = self.raft.hard_state();
+            let commit = self.raft.commit_index();
             self.log.replace(snapshot, &vote, &unpersisted.entries, commit)?;
             self.raft.on_persisted(now);
             self.last_dispatched = snapshot.index;
@@ -297,7 +301,8 @@ impl RaftDriver {
     /// Returns a snapshot of the applied state.
     fn snapshot(&self) -> Option<Snapshot> {
         let state = self.inner.state.load_full();
-        let (index, log) = (state.epoch, self.raft.log());
+        let index = state.epoch;
+        let log = self.raft.log();
         let term = log.term_at(index)?;
         Some(Snapshot { index, term, config: log.config_at(index).clone(), state: state.encode() })
     }
@@ -335,7 +340,9 @@ impl RaftDriver {
         if !peers.is_empty()
             && let Some(snapshot) = self.snapshot()
         {
-            peers.into_iter().for_each(|peer| self.raft.send_snapshot(peer, snapshot.clone()));
+            for peer in peers {
+                self.raft.send_snapshot(peer, snapshot.clone());
+            }
         }
         for (peer, message) in self.raft.take_messages() {
             self.send_rpc(peer, message);
@@ -351,14 +358,17 @@ impl RaftDriver {
         };
         let request = self.inner.encode_request(&self.context, peer, RequestBody::Raft(message));
         let call = self.context.transport.call(to, request);
-        let (runtime, sender) = (self.context.runtime.clone(), self.sender.clone());
+        let runtime = self.context.runtime.clone();
+        let sender = self.sender.clone();
         let inner = self.inner.clone();
         let guard = super::TaskGuard(self.inner.clone());
         self.inner.live_tasks.fetch_add(1, Ordering::SeqCst);
         let rpc = async move {
             let reply = runtime.timeout(RPC_TIMEOUT, call).await;
             let reply = reply.and_then(Result::ok).and_then(|reply| Response::decode(&reply).ok());
-            reply.iter().for_each(|reply| inner.check_for_removal(reply));
+            for reply in reply.iter() {
+                inner.check_for_removal(reply);
+            }
             let input = match reply {
                 Some(Response::Raft(message)) => {
                     Input::Message { from: peer, message, reply: None }

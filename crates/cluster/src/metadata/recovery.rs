@@ -66,7 +66,8 @@ async fn survey_survivors(
     if let Some(host) = lost.iter().find(|host| survey.has_reached(host)) {
         return Err(MembershipError::LostMemberIsAlive(inner.describe_peer(host)).into());
     }
-    let (state, responders) = (inner.state.load_full(), survey.responders());
+    let state = inner.state.load_full();
+    let responders = survey.responders();
     let missing: Vec<String> = (state.members.active().map(|member| member.host_id))
         .filter(|host| !responders.contains(host) && !lost.contains(host) && !state.is_fenced(host))
         .map(|host| inner.describe_peer(&host))
@@ -80,7 +81,8 @@ async fn survey_survivors(
 async fn force_leadership(inner: &Inner, survey: &Survey) -> Result<Response> {
     let local_report = survey.most_up_to_date().filter(|(host, _)| *host == inner.host_id);
     let last_entry = local_report.ok_or(MembershipError::RecoveryRaced)?.1.last_entry;
-    let (term, survivors) = (survey.highest_term().saturating_add(TERM_GAP), survey.responders());
+    let term = survey.highest_term().saturating_add(TERM_GAP);
+    let survivors = survey.responders();
     let input = |reply| Input::Recover { last_entry, term, survivors, reply };
     inner.call_driver(input).await.ok_or(MetadataError::Stopping)
 }
@@ -93,7 +95,8 @@ pub(super) fn plan(
 ) -> Vec<Change> {
     let mut changes = Vec::new();
     for member in state.members.active() {
-        let (host, voter) = (member.host_id, member.host_id == leader);
+        let host = member.host_id;
+        let voter = member.host_id == leader;
         if member.voter != voter {
             changes.push(Change::PutMember(Member { voter, ..Member::clone(member) }));
         }

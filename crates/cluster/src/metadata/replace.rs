@@ -92,7 +92,8 @@ pub(super) fn check_location(owner: &Member, candidate: &Member) -> Result<(), M
     if (&owner.data_center, &owner.rack) == (&candidate.data_center, &candidate.rack) {
         return Ok(());
     }
-    let (data_center, rack) = (owner.data_center.clone(), owner.rack.clone());
+    let data_center = owner.data_center.clone();
+    let rack = owner.rack.clone();
     Err(MembershipError::LocationMismatch { host: owner.host_id, data_center, rack })
 }
 
@@ -108,7 +109,8 @@ fn check_live_replicas(
         let required = (replicas.len() / 2 + 1).min(replicas.len().saturating_sub(1));
         replicas.iter().filter(|host| live.contains(host)).count() >= required
     };
-    let (mut keyspaces, mut down) = (Vec::new(), BTreeSet::new());
+    let mut keyspaces = Vec::new();
+    let mut down = BTreeSet::new();
     for keyspace in state.schema.keyspaces().values() {
         if keyspace.kind != KeyspaceKind::User || keyspace.tables.is_empty() {
             continue;
@@ -139,6 +141,7 @@ fn check_live_replicas(
     }
     let down = down.iter().filter_map(|host| state.members.get(host));
     let down: Vec<String> = down.map(|member| member.internode_address.to_string()).collect();
-    let (keyspaces, down) = (keyspaces.join(", "), down.join(", "));
+    let keyspaces = keyspaces.join(", ");
+    let down = down.join(", ");
     Err(MembershipError::NoLiveQuorum { host: owner.host_id, keyspaces, down })
 }

@@ -65,7 +65,8 @@ impl Survey {
     /// Fails unless a majority of the latest known configuration responded.
     pub(super) fn check_majority(&self) -> Result<(), MembershipError> {
         let config = self.most_up_to_date().map(|(_, report)| report.config.clone());
-        let (config, responders) = (config.unwrap_or_default(), self.responders());
+        let config = config.unwrap_or_default();
+        let responders = self.responders();
         if config.is_majority(&responders) {
             return Ok(());
         }

@@ -42,7 +42,9 @@ impl Config {
     pub fn encode(&self, out: &mut Vec<u8>) {
         for set in [&self.voters, &self.learners] {
             out.put_varint(set.len() as u64);
-            set.iter().for_each(|id| out.put_bytes(&id.0));
+            for id in set.iter() {
+                out.put_bytes(&id.0);
+            }
         }
     }
 

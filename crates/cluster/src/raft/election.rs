@@ -21,7 +21,8 @@ impl Raft {
         let term = self.hard_state.term + u64::from(pre_vote);
         self.votes_granted.clear();
         self.votes_granted.insert(self.id);
-        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let last_index = self.log.last_index();
+        let last_term = self.log.last_term();
         let request = Message::RequestVote {
             pre_vote,
             term,
@@ -44,7 +45,8 @@ impl Raft {
                 self.become_leader(now);
                 // Append a no-op: entries from earlier terms commit only through an entry of the
                 // current term.
-                let (index, term) = (self.log.last_index() + 1, self.hard_state.term);
+                let index = self.log.last_index() + 1;
+                let term = self.hard_state.term;
                 let payload = Bytes::new();
                 self.log.push(Entry { index, term, wall_micros: 0, config: None, payload });
                 self.broadcast_append(now);

@@ -122,7 +122,9 @@ impl Message {
                 out.put_u64_le(*prev_log_term);
                 out.put_u64_le(*leader_commit);
                 out.put_varint(entries.len() as u64);
-                entries.iter().for_each(|entry| entry.encode(out));
+                for entry in entries.iter() {
+                    entry.encode(out);
+                }
             }
             Message::AppendEntriesResponse { term, success, index } => {
                 out.put_u8(APPEND_ENTRIES_RESPONSE);
@@ -165,7 +167,8 @@ impl Message {
                 granted: read_flag(r)?,
             },
             APPEND_ENTRIES => {
-                let (prev_log_index, prev_log_term) = (r.u64_le()?, r.u64_le()?);
+                let prev_log_index = r.u64_le()?;
+                let prev_log_term = r.u64_le()?;
                 let leader_commit = r.u64_le()?;
                 let error = r.error("number of entries");
                 let count = r.varint()?;
@@ -185,7 +188,8 @@ impl Message {
                 Message::AppendEntriesResponse { term, success: read_flag(r)?, index: r.u64_le()? }
             }
             INSTALL_SNAPSHOT => {
-                let (index, snapshot_term) = (r.u64_le()?, r.u64_le()?);
+                let index = r.u64_le()?;
+                let snapshot_term = r.u64_le()?;
                 let config = Arc::new(Config::decode(r)?);
                 let state = Bytes::copy_from_slice(r.bytes_varint(STATE_BYTES_MAX)?);
                 let snapshot = Snapshot { index, term: snapshot_term, config, state };
@@ -215,12 +219,11 @@ impl Entry {
 
     /// Decodes an entry written by [`Entry::encode`].
     pub fn decode(reader: &mut Reader<'_>) -> Result<Entry, CodecError> {
-        let (index, term) = (reader.u64_le()?, reader.u64_le()?);
+        let index = reader.u64_le()?;
+        let term = reader.u64_le()?;
         let wall_micros = reader.i64_le()?;
-        let config = match read_flag(reader)? {
-            true => Some(Arc::new(Config::decode(reader)?)),
-            false => None,
-        };
+        let config =
+            if read_flag(reader)? { Some(Arc::new(Config::decode(reader)?)) } else { None };
         let payload = Bytes::copy_from_slice(reader.bytes_varint(ENTRY_BYTES_MAX)?);
         Ok(Entry { index, term, wall_micros, config, payload })
     }

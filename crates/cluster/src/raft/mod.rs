@@ -311,7 +311,8 @@ impl Raft {
         wall_micros: i64,
         now: Duration,
     ) -> u64 {
-        let (index, term) = (self.log.last_index() + 1, term.max(self.hard_state.term + 1));
+        let index = self.log.last_index() + 1;
+        let term = term.max(self.hard_state.term + 1);
         self.hard_state = HardState { term, voted_for: Some(self.id) };
         self.hard_state_dirty = true;
         self.log.push(Entry { index, term, wall_micros, config: Some(Arc::new(config)), payload });

@@ -14,7 +14,9 @@ impl Raft {
     /// Sends each peer its missing entries, or a heartbeat if one is due.
     pub(super) fn broadcast_append(&mut self, now: Duration) {
         let peers: Vec<HostId> = self.peers.keys().copied().collect();
-        peers.into_iter().for_each(|peer| self.send_append(peer, now));
+        for peer in peers {
+            self.send_append(peer, now);
+        }
     }
 
     fn send_append(&mut self, to: HostId, now: Duration) {
@@ -39,7 +41,8 @@ impl Raft {
             self.needs_snapshot.insert(to);
             return;
         };
-        let (term, leader_commit) = (self.hard_state.term, self.commit_index);
+        let term = self.hard_state.term;
+        let leader_commit = self.commit_index;
         let entries = take_batch(self.log.entries_from(prev_log_index + 1));
         self.outbox.push((
             to,
@@ -181,9 +184,12 @@ impl Raft {
         let config = self.config().clone();
         let mut index = self.log.last_index();
         while index > self.commit_index {
-            let has_entry = |id: &HostId| match *id == self.id {
-                true => self.persisted_index >= index,
-                false => self.peers.get(id).is_some_and(|peer| peer.match_index >= index),
+            let has_entry = |id: &HostId| {
+                if *id == self.id {
+                    self.persisted_index >= index
+                } else {
+                    self.peers.get(id).is_some_and(|peer| peer.match_index >= index)
+                }
             };
             let acks: BTreeSet<HostId> = config.voters.iter().copied().filter(has_entry).collect();
             let has_quorum = config.is_majority(&acks);

@@ -168,7 +168,8 @@ impl Objective {
         if self.is_rack_local && owner.rack != JOINING.rack {
             return *next;
         }
-        let (mut replicas, mut repeats) = (Replicas { len: 1, ..Replicas::default() }, 0);
+        let mut replicas = Replicas { len: 1, ..Replicas::default() };
+        let mut repeats = 0;
         replicas.nodes[0] = owner;
         for node in next.nodes() {
             if replicas.len == self.factor {
@@ -214,7 +215,8 @@ impl Allocator {
     /// Returns `None` if the data center has no tokens.
     fn new(ring: &Ring, joining: &Member, request: TokenRequest) -> Option<Allocator> {
         let mut racks = BTreeMap::from([(joining.rack.as_str(), JOINING.rack)]);
-        let (mut tokens, mut token_counts) = (Vec::new(), vec![0.0]);
+        let mut tokens = Vec::new();
+        let mut token_counts = vec![0.0];
         let members = ring.members.iter().filter(|member| {
             member.data_center == joining.data_center && !member.tokens.is_empty()
         });
@@ -300,7 +302,9 @@ impl Allocator {
         let Allocator { tokens, token_counts, objectives, work } = self;
         let range = tokens.partition_point(|(token, _)| *token < sample) % tokens.len();
         // The change in cost is `constant + linear * x + quadratic * x²` for a new range of width x.
-        let (mut constant, mut linear, mut quadratic) = (0.0, 0.0, 0.0);
+        let mut constant = 0.0;
+        let mut linear = 0.0;
+        let mut quadratic = 0.0;
         let mut undo_log = Vec::new();
         for objective in objectives {
             let split = objective.replicas_before(JOINING, &objective.replicas[range]);
@@ -362,7 +366,8 @@ impl Allocator {
 
     /// Recomputes the replicas of `range`, whose owner has changed, and of the ranges before it.
     fn update_replicas(&mut self, range: usize) {
-        let (tokens, next) = (&self.tokens, (range + 1) % self.tokens.len());
+        let tokens = &self.tokens;
+        let next = (range + 1) % self.tokens.len();
         for objective in &mut self.objectives {
             let mut replicas = objective.replicas[next];
             for earlier in preceding(next, tokens.len()) {

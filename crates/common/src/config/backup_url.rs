@@ -23,9 +23,10 @@ impl BackupUrl<'_> {
     pub fn parse(url: &str) -> Result<BackupUrl<'_>, &'static str> {
         let Some(rest) = url.strip_prefix("s3://") else {
             let path = url.strip_prefix("file://").unwrap_or(url);
-            return match path.starts_with('/') {
-                true => Ok(BackupUrl::Directory(path)),
-                false => Err("expected an absolute path or s3://BUCKET/PREFIX"),
+            return if path.starts_with('/') {
+                Ok(BackupUrl::Directory(path))
+            } else {
+                Err("expected an absolute path or s3://BUCKET/PREFIX")
             };
         };
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));

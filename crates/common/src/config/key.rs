@@ -94,14 +94,16 @@ impl std::fmt::Display for ValueRange {
             }
             ValueRange::Number(min, max) => write!(f, "an integer from {min} to {max}"),
             ValueRange::Size(min, max) => {
-                let (min, max) = (units::format_size(*min), units::format_size(*max));
+                let min = units::format_size(*min);
+                let max = units::format_size(*max);
                 write!(f, "a size from {min} to {max} (B, KiB, MiB, GiB, TiB)")
             }
             ValueRange::Rate(min, max) => {
                 write!(f, "a rate from {} to {}", format_rate(*min), format_rate(*max))
             }
             ValueRange::Time(min, max) => {
-                let (min, max) = (units::format_duration(*min), units::format_duration(*max));
+                let min = units::format_duration(*min);
+                let max = units::format_duration(*max);
                 write!(f, "a duration from {min} to {max} (ns, us, ms, s, m, h, d)")
             }
             ValueRange::Switch => write!(f, "true or false"),

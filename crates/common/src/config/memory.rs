@@ -55,7 +55,8 @@ impl Config {
     #[must_use]
     pub fn sized_for(mut self, memory_bytes: u64) -> Config {
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        let (auto, share) = (std::mem::take(&mut self.auto_sizes), memory_bytes / MEMORY_DIVISOR);
+        let auto = std::mem::take(&mut self.auto_sizes);
+        let share = memory_bytes / MEMORY_DIVISOR;
         if auto.block_cache {
             self.block_cache_bytes = to_usize(share);
         }
@@ -167,7 +168,9 @@ mod tests {
     /// Returns the cache, total memtable and flush sizes in MiB.
     fn sizes(memory_bytes: u64, options: &[&str]) -> [usize; 3] {
         let mut config = Config::for_server();
-        options.iter().for_each(|option| config.set_option(option).unwrap());
+        for option in options.iter() {
+            config.set_option(option).unwrap();
+        }
         let config = config.sized_for(memory_bytes);
         config.validate().unwrap();
         assert!(config.settings().all(|(_, value)| value != AUTO));

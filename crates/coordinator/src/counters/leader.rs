@@ -105,7 +105,8 @@ impl CounterLeader {
         let Coordinator { clock, metadata, replica, .. } = &*coordinator;
         let time_remaining = message.deadline.saturating_sub(clock.monotonic());
         replica.catch_up(request.placement_epoch, time_remaining).await?;
-        let (placement_epoch, ring_epoch) = (request.placement_epoch, metadata.ring_epoch());
+        let placement_epoch = request.placement_epoch;
+        let ring_epoch = metadata.ring_epoch();
         if !coordinator.is_counter_leader(&mutation)? {
             // The sender used an outdated ring, or the local disk is full or has lost data.
             // Another replica must lead.
@@ -140,7 +141,8 @@ impl Coordinator {
         for record in &records {
             let mutation = MutationRef::parse(record)?;
             for update in mutation.tables() {
-                let (update, key) = (update?, partition_key(&mutation));
+                let update = update?;
+                let key = partition_key(&mutation);
                 let rows = selection.partition(mutation.keyspace(), update.table(), key);
                 for row in update.rows() {
                     rows.select_row(row?.0);

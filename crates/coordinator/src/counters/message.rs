@@ -66,7 +66,8 @@ impl<'a> CounterMutation<'a> {
         if reader.u8()? != VERSION {
             return Err(invalid_request);
         }
-        let (placement_epoch, code) = (reader.u64_le()?, reader.u16_le()?);
+        let placement_epoch = reader.u64_le()?;
+        let code = reader.u16_le()?;
         let consistency = Consistency::decode(code).map_err(|_| invalid_request)?;
         Ok(CounterMutation { placement_epoch, consistency, mutation: reader.rest() })
     }

@@ -87,7 +87,8 @@ impl Coordinator {
         self.check_open()?;
         let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
         let counts = self.check_replicas(&self.metadata.state(), &slices, params.consistency)?;
-        let (coordinator, context) = (self.clone(), context.clone());
+        let coordinator = self.clone();
+        let context = context.clone();
         Ok(ReplicatedWrite::from_future(async move {
             let results = records
                 .iter()
@@ -132,7 +133,8 @@ impl Coordinator {
             for leader in leaders {
                 let address = leader.target.address.ip();
                 context.trace_event(|| format!("Sending COUNTER_MUTATION message to {address}"));
-                let (verb, timeout) = (Verb::CounterMutation, self.timeouts.counter_write);
+                let verb = Verb::CounterMutation;
+                let timeout = self.timeouts.counter_write;
                 let request = self.peer_request(context, verb, payload.clone(), timeout);
                 match peers.internode.request(&leader.target, request).await {
                     Ok(response) => return decode_leader_response(&response).map(|()| None),

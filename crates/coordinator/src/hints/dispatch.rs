@@ -223,7 +223,9 @@ mod tests {
             ..DispatchOptions::default()
         };
         let mut dispatch = HintDispatch::new(options);
-        [A, B, C].into_iter().for_each(|target| dispatch.mark_has_hints(target));
+        for target in [A, B, C] {
+            dispatch.mark_has_hints(target);
+        }
         dispatch
     }
 
@@ -236,7 +238,9 @@ mod tests {
         let mut dispatch = dispatch();
         assert_eq!(dispatch.next_batches(millis(0)), []);
         assert_eq!(dispatch.wake_at(), None);
-        [A, B, C].into_iter().for_each(|target| dispatch.mark_up(target, millis(5)));
+        for target in [A, B, C] {
+            dispatch.mark_up(target, millis(5));
+        }
         assert_eq!(dispatch.wake_at(), Some(millis(5)));
         assert_eq!(targets(&dispatch.next_batches(millis(5))), [A, B]);
         assert_eq!(dispatch.next_batches(millis(5)), []);
@@ -273,7 +277,8 @@ mod tests {
     fn failures_back_off_and_shrink_batches() {
         let mut dispatch = dispatch();
         dispatch.mark_up(A, millis(0));
-        let (mut waits, mut sizes) = (Vec::new(), Vec::new());
+        let mut waits = Vec::new();
+        let mut sizes = Vec::new();
         let mut now = millis(0);
         for _ in 0..8 {
             let batches = dispatch.next_batches(now);

@@ -32,9 +32,10 @@ impl FlushTracker {
     pub(super) fn has_succeeded(&self, number: u64) -> Option<bool> {
         // Load `last_ended` first, because `end` stores it after `last_succeeded`.
         let has_ended = self.last_ended.load(Ordering::SeqCst) >= number;
-        match self.last_succeeded.load(Ordering::SeqCst) >= number {
-            true => Some(true),
-            false => has_ended.then_some(false),
+        if self.last_succeeded.load(Ordering::SeqCst) >= number {
+            Some(true)
+        } else {
+            has_ended.then_some(false)
         }
     }
 }

@@ -120,7 +120,8 @@ impl Header {
         }
         let version = reader.u16_le().map_err(codec_error)?;
         if version > FORMAT_VERSION {
-            let (path, supported) = (path.to_owned(), FORMAT_VERSION);
+            let path = path.to_owned();
+            let supported = FORMAT_VERSION;
             return Err(HintFileError::UnsupportedVersion { path, found: version, supported });
         }
         let reserved = reader.u16_le().map_err(codec_error)?;
@@ -170,7 +171,8 @@ impl HintHeader {
             return None;
         }
         let length = reader.u32_le().ok()? as usize;
-        let (synced_len, created_micros) = (reader.u64_le().ok()?, reader.i64_le().ok()?);
+        let synced_len = reader.u64_le().ok()?;
+        let created_micros = reader.i64_le().ok()?;
         let write_epoch = reader.u64_le().ok()?;
         let expected_crc = crc32_salted(salt, header.get(..reader.position())?);
         let is_valid = reader.u32_le().ok()? == expected_crc && length <= MUTATION_BYTES_MAX;

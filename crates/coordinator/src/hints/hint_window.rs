@@ -79,8 +79,8 @@ impl DowntimeTracker {
         let mut peers = BTreeMap::new();
         for entry in disk.list(dir)? {
             let Some((target, seconds)) = parse_name(&entry.name) else { continue };
-            let (carried_over, file) =
-                (Duration::from_secs(seconds.into()), Some(dir.join(&entry.name)));
+            let carried_over = Duration::from_secs(seconds.into());
+            let file = Some(dir.join(&entry.name));
             peers.insert(
                 target,
                 Downtime { first_seen: now, carried_over, persisted_at: now, file },
@@ -149,8 +149,10 @@ mod tests {
     #[test]
     fn downtime_persists_across_restart_until_peer_returns() {
         let seconds = Duration::from_secs;
-        let (down_peer, recovered_peer) = (HostId([1; 16]), HostId([0xf2; 16]));
-        let (disk, dir): (Arc<dyn Disk>, _) = (Arc::new(MemoryDisk::new()), Path::new("/hints"));
+        let down_peer = HostId([1; 16]);
+        let recovered_peer = HostId([0xf2; 16]);
+        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
+        let dir = Path::new("/hints");
         disk.create_dir_all(dir).unwrap();
         let open = |now| DowntimeTracker::open(disk.clone(), dir, seconds(now)).unwrap();
         let names = || -> Vec<String> {

@@ -42,7 +42,8 @@ pub fn inspect(
     };
     let target = header.target;
     write_line(&format!("hints for host {target}, file {}, {length} bytes", header.sequence));
-    let (mut count, mut offset) = (0_u64, HEADER_BYTES);
+    let mut count = 0_u64;
+    let mut offset = HEADER_BYTES;
     loop {
         match read_record(&bytes, offset, salt) {
             HintRecord::Hint { header, mutation, end } => {

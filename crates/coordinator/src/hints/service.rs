@@ -146,7 +146,9 @@ impl InFlightBatch {
         }
         let Some(hints) = self.hints.upgrade() else { return };
         let succeeded = !self.failed.load(Ordering::SeqCst);
-        let (target, cursor, count) = (self.target, self.cursor, self.count);
+        let target = self.target;
+        let cursor = self.cursor;
+        let count = self.count;
         hints.in_flight.fetch_sub(count, Ordering::Relaxed);
         hints.delivery_results.lock().push(DeliveryResult {
             target,
@@ -371,7 +373,9 @@ impl Hints {
     /// Runs the worker until it is stopped. Blocks on disk I/O.
     pub async fn run(self: Arc<Self>) {
         let mut dispatch = HintDispatch::new(DispatchOptions::default());
-        self.store.backlog().keys().for_each(|target| dispatch.mark_has_hints(*target));
+        for target in self.store.backlog().keys() {
+            dispatch.mark_has_hints(*target);
+        }
         let mut next_flush = self.context.clock.monotonic() + FLUSH_INTERVAL;
         let mut error_logged = false;
         loop {
@@ -415,10 +419,7 @@ impl Hints {
                 dispatch.mark_up(target, now);
             } else {
                 self.downtime.record_down(target, now);
-                match is_leaving {
-                    true => dispatch.mark_up(target, now),
-                    false => dispatch.mark_down(target),
-                }
+                if is_leaving { dispatch.mark_up(target, now) } else { dispatch.mark_down(target) }
             }
         }
     }
@@ -436,7 +437,9 @@ impl Hints {
             Err(_) => {}
         }
         self.flush_ended.notify_all();
-        self.store.backlog().keys().for_each(|target| dispatch.mark_has_hints(*target));
+        for target in self.store.backlog().keys() {
+            dispatch.mark_has_hints(*target);
+        }
     }
 
     fn process_delivery_results(&self, dispatch: &mut HintDispatch, now: Duration) {
@@ -493,9 +496,10 @@ impl Hints {
         // A live target may still reject hints, for example on a full disk.
         let is_up = self.context.liveness.is_up(&target) && !dispatch.uses_alternate_route(target);
         let is_transfer = is_leaving && !is_up;
-        let member = match is_transfer {
-            true => self.next_transfer_peer(&state, target),
-            false => state.members.get(&target),
+        let member = if is_transfer {
+            self.next_transfer_peer(&state, target)
+        } else {
+            state.members.get(&target)
         };
         let Some(member) = member else {
             self.store.rewind(target);
@@ -521,20 +525,23 @@ impl Hints {
             self.is_redirected(&in_flight_batch, redirect::ownership_version(&state));
         let mut redirected = Vec::new();
         for hint in batch.hints {
-            let new_replicas = match is_transfer {
-                true => None,
-                false => redirect::redirect_targets(&self.context.locator, &state, target, &hint),
+            let new_replicas = if is_transfer {
+                None
+            } else {
+                redirect::redirect_targets(&self.context.locator, &state, target, &hint)
             };
             if let Some(replicas) = new_replicas {
-                match already_redirected {
-                    true => in_flight_batch.respond(0, Ok(Bytes::new())),
-                    false => redirected.push((hint, replicas)),
+                if already_redirected {
+                    in_flight_batch.respond(0, Ok(Bytes::new()));
+                } else {
+                    redirected.push((hint, replicas));
                 }
                 continue;
             }
-            let (verb, payload) = match is_transfer {
-                true => (Verb::HintStore, transfer::encode(target, &hint.as_new())),
-                false => (Verb::HintedMutation, encode_delivery(&state, &hint)),
+            let (verb, payload) = if is_transfer {
+                (Verb::HintStore, transfer::encode(target, &hint.as_new()))
+            } else {
+                (Verb::HintedMutation, encode_delivery(&state, &hint))
             };
             let request = Request { verb, payload, deadline, trace: None };
             let result = self.context.internode.request_with_callback(

@@ -264,7 +264,8 @@ impl HintStore {
             });
             pending.targets.entry(target).or_default().stored_bytes += bytes;
         }
-        let (files, pending) = (Mutex::new(files), Mutex::new(pending));
+        let files = Mutex::new(files);
+        let pending = Mutex::new(pending);
         let window = Mutex::new(options.window);
         Ok(HintStore { disk, random, options, window, files, pending })
     }
@@ -425,7 +426,8 @@ impl HintStore {
         let mut files = self.files();
         let mut batch = HintBatch::default();
         let Some(target) = files.targets.get_mut(&target) else { return Ok(batch) };
-        let (mut bytes, start_cursor) = (0, target.read_cursor);
+        let mut bytes = 0;
+        let start_cursor = target.read_cursor;
         while bytes < bytes_max {
             match self.load(target) {
                 Ok(true) => {}

@@ -60,7 +60,8 @@ fn decode(payload: &[u8]) -> Result<(HostId, NewHint<'_>), CodecError> {
         return Err(invalid);
     }
     let target = reader.bytes(16)?.first_chunk().copied().ok_or(invalid)?;
-    let (created_micros, write_epoch) = (reader.i64_le()?, reader.u64_le()?);
+    let created_micros = reader.i64_le()?;
+    let write_epoch = reader.u64_le()?;
     Ok((HostId(target), NewHint { mutation: reader.rest(), created_micros, write_epoch }))
 }
 
@@ -124,8 +125,8 @@ impl Hints {
             if self.is_stopping() {
                 return Err(CoordinatorError::Stopping);
             }
-            let (now, delivered_count) =
-                (self.now(), self.stats().delivered.load(Ordering::Relaxed));
+            let now = self.now();
+            let delivered_count = self.stats().delivered.load(Ordering::Relaxed);
             if stall_deadline.is_zero() || delivered_count != last_delivered {
                 (last_delivered, stall_deadline) = (delivered_count, now + TRANSFER_STALL_TIMEOUT);
             }

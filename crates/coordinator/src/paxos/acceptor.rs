@@ -97,8 +97,8 @@ impl Coordinator {
             let timeout = context.deadline.saturating_sub(self.clock.monotonic());
             Box::pin(self.replica.catch_up(*placement_epoch, timeout)).await?;
         }
-        let (key, reservations) =
-            ((partition.table, partition.key.token), &self.paxos.reservations);
+        let key = (partition.table, partition.key.token);
+        let reservations = &self.paxos.reservations;
         let lock = self.locks.lock(&[key]).await;
         match phase {
             Phase::Prepare(..)
@@ -114,10 +114,12 @@ impl Coordinator {
         let (stored, mut position) = self.load_paxos_state(partition).await?;
         // Load the bounds afterwards, so that they cover whatever a purge has hidden.
         let bounds = self.check_voter(request)?;
-        let (floor, repaired, is_incomplete) =
-            (bounds.floor, bounds.repaired, bounds.is_incomplete());
+        let floor = bounds.floor;
+        let repaired = bounds.repaired;
+        let is_incomplete = bounds.is_incomplete();
         let scope = if *is_local { self.local_scope(proposer) } else { Scope::Global };
-        let (store, highest) = (&self.paxos.store, stored.highest());
+        let store = &self.paxos.store;
+        let highest = stored.highest();
         let rejection = Ok((
             Response { is_incomplete, vote: Vote::Rejected(floor.max(highest)) },
             LogPosition::START,
@@ -170,7 +172,8 @@ impl Coordinator {
     /// Checks that this node may vote on `request`, and returns the bounds for its partition.
     fn check_voter(&self, request: &Request) -> Result<Bounds> {
         let Request { placement_epoch, partition, .. } = request;
-        let (state, placement_epoch) = (self.metadata.state(), *placement_epoch);
+        let state = self.metadata.state();
+        let placement_epoch = *placement_epoch;
         if placement_epoch < state.ring_epoch {
             return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch: state.ring_epoch });
         }
@@ -211,7 +214,8 @@ impl Coordinator {
         if let Some(loaded) = store::load(&self.replica, partition, false)? {
             return Ok(loaded);
         }
-        let (replica, partition) = (self.replica.clone(), partition.clone());
+        let replica = self.replica.clone();
+        let partition = partition.clone();
         let load = self.workers.disk().run(move || store::load(&replica, &partition, true));
         let loaded = load.await.map_err(ReplicaError::Pool)??;
         loaded.ok_or_else(|| ReplicaError::malformed("Paxos state", "the read did not complete"))
@@ -230,7 +234,8 @@ impl Coordinator {
             (*read, status) = Box::pin(finish).await?;
         }
         if matches!(status, ReadStatus::TombstoneLimit) {
-            let (scanned, limit) = (read.tombstones(), command.read.tombstones_max);
+            let scanned = read.tombstones();
+            let limit = command.read.tombstones_max;
             return Err(ReplicaError::TooManyTombstones { scanned, limit });
         }
         Ok((Slice::copy(read.page().unwrap_or_default()), read.newest_log_position()))
@@ -238,7 +243,8 @@ impl Coordinator {
 
     /// Returns whether this node is the only replica of `partition`, which is not moving.
     pub(crate) fn is_only_voter(&self, partition: &Partition) -> bool {
-        let (state, token) = (self.metadata.state(), partition.key.token);
+        let state = self.metadata.state();
+        let token = partition.key.token;
         self.locator.placement(&state, partition.keyspace).is_ok_and(|placement| {
             placement.replication_factor() == 1
                 && placement.is_sole_replica(token)
@@ -260,7 +266,8 @@ impl Coordinator {
         if !self.replica.engine().acknowledges_after_sync() && state.members.active().count() > 1 {
             return false;
         }
-        let (key, host) = ((partition.table, partition.key.token), self.metadata.host_id());
+        let key = (partition.table, partition.key.token);
+        let host = self.metadata.host_id();
         if !self.paxos.reservations.admit(key, host, None, || self.clock.monotonic()) {
             return false;
         }

@@ -115,12 +115,13 @@ impl Electorate {
         consistency: Consistency,
         is_repair: bool,
     ) -> Result<Electorate> {
-        let (state, locator) = (coordinator.metadata.state(), &coordinator.locator);
+        let state = coordinator.metadata.state();
+        let locator = &coordinator.locator;
         if state.schema.table_by_id(partition.table).is_none() {
             return Err(Error::invalid("the table no longer exists"));
         }
-        let (mut placement, token) =
-            (locator.placement(&state, partition.keyspace)?, partition.key.token.0);
+        let mut placement = locator.placement(&state, partition.keyspace)?;
+        let token = partition.key.token.0;
         let previous = previous_groups(&placement, token, consistency, is_repair);
         if is_repair {
             placement = placement.after_transition().clone();
@@ -239,7 +240,8 @@ impl Electorate {
         for (index, node) in voters.iter().filter_map(|i| Some((*i, self.placement.node(*i)?))) {
             if let Some(peers) = coordinator.peers().filter(|_| !node.is_self) {
                 let payload = payload.get_or_insert_with(|| request.encode()).clone();
-                let (deadline, trace) = (context.deadline, context.trace.clone());
+                let deadline = context.deadline;
+                let trace = context.trace.clone();
                 let request =
                     helenus_internode::Request { verb: Verb::Paxos, payload, deadline, trace };
                 remote.push((index, peers.internode.request(&node.target, request)));
@@ -281,7 +283,8 @@ impl Electorate {
     ) -> std::result::Result<Reports, RoundError> {
         let (contacts, mut spares) =
             self.voters.split_at(self.contact_count.load(Ordering::Relaxed));
-        let (mut remote, mut local) = (Vec::new(), self.local_voter());
+        let mut remote = Vec::new();
+        let mut local = self.local_voter();
         self.send(coordinator, context, request, contacts, &mut remote);
         let mut local_vote = pin!(async {
             let (response, position) =
@@ -289,8 +292,11 @@ impl Electorate {
             coordinator.replica.wait_until_durable(position).await?;
             Ok::<_, ReplicaError>(response)
         });
-        let (mut reports, mut agreed, mut failures) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut incomplete, mut timer) = (Vec::new(), None);
+        let mut reports = Vec::new();
+        let mut agreed = Vec::new();
+        let mut failures = Vec::new();
+        let mut incomplete = Vec::new();
+        let mut timer = None;
         let time_remaining = || context.deadline.saturating_sub(coordinator.clock.monotonic());
         let speculation_delay = coordinator.paxos.round_time() * SPECULATION_ROUNDS;
         let speculation_delay =
@@ -325,10 +331,13 @@ impl Electorate {
                 !spares.is_empty()
             };
             let Some((index, result)) = response else {
-                remote.iter().for_each(|(index, _)| self.deprioritize(coordinator, *index));
-                match contact_spares(&mut remote) {
-                    true => continue,
-                    false => return Err(RoundError::NoQuorum(self.counts(&agreed), failures)),
+                for (index, _) in remote.iter() {
+                    self.deprioritize(coordinator, *index);
+                }
+                if contact_spares(&mut remote) {
+                    continue;
+                } else {
+                    return Err(RoundError::NoQuorum(self.counts(&agreed), failures));
                 }
             };
             if result.is_err() {

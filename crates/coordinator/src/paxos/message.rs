@@ -94,9 +94,11 @@ impl Proposal {
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Proposal, CodecError> {
-        let (origin, write_epoch) = (read_ballot(reader)?, reader.varint()?);
+        let origin = read_ballot(reader)?;
+        let write_epoch = reader.varint()?;
         let mut history = History::starting_after(read_ballot(reader)?);
-        let (count, mut previous) = (reader.varint()?, history.start);
+        let count = reader.varint()?;
+        let mut previous = history.start;
         if count > HISTORY_LEN_MAX as u64 {
             return Err(reader.error("length of a Paxos history"));
         }
@@ -185,12 +187,16 @@ impl Request {
         match &self.phase {
             Phase::Probe(command) => {
                 out.put_u8(PROBE);
-                command.iter().for_each(|command| command.encode(&mut out));
+                for command in command.iter() {
+                    command.encode(&mut out);
+                }
             }
             Phase::Prepare(ballot, command) => {
                 out.put_u8(PREPARE);
                 out.put_i64_le(ballot.0);
-                command.iter().for_each(|command| command.encode(&mut out));
+                for command in command.iter() {
+                    command.encode(&mut out);
+                }
             }
             Phase::Propose(ballot, proposal) => {
                 out.put_u8(PROPOSE);
@@ -211,13 +217,15 @@ impl Request {
         if reader.u8()? != VERSION {
             return Err(reader.error("Paxos request version 1").into());
         }
-        let (placement_epoch, is_local) = (reader.u64_le()?, reader.u8()? != 0);
+        let placement_epoch = reader.u64_le()?;
+        let is_local = reader.u8()? != 0;
         let mut priority = None;
         if reader.u8()? != 0 {
             let [age, duration] = [reader.varint()?, reader.varint()?].map(Duration::from_micros);
             priority = Some(Priority { age, duration });
         }
-        let (keyspace, table) = (KeyspaceId(reader.u32_le()?), TableId(reader.u32_le()?));
+        let keyspace = KeyspaceId(reader.u32_le()?);
+        let table = TableId(reader.u32_le()?);
         let token = Token(reader.i64_le()?);
         let key = PartitionKey { token, key: Slice::copy(reader.bytes_varint(MAX_KEY_BYTES)?) };
         let partition = Partition { keyspace, table, key };
@@ -227,8 +235,8 @@ impl Request {
                 Phase::Prepare(read_ballot(&mut reader)?, read_command(reader.rest(), &partition)?)
             }
             PROPOSE => {
-                let (ballot, proposal) =
-                    (read_ballot(&mut reader)?, Proposal::decode(&mut reader)?);
+                let ballot = read_ballot(&mut reader)?;
+                let proposal = Proposal::decode(&mut reader)?;
                 check_mutation(&proposal.mutation, &partition)?;
                 Phase::Propose(ballot, proposal)
             }
@@ -250,9 +258,10 @@ fn read_command(bytes: &[u8], partition: &Partition) -> Result<Option<ReplicaCom
     command.bytes_max = command.bytes_max.min(PAGE_BYTES_MAX);
     let has_key =
         matches!(&command.read.partitions, Partitions::Single(key) if *key == partition.key);
-    match has_key && command.read.table == partition.table {
-        true => Ok(Some(command)),
-        false => Err(Error::invalid("the read is for another partition")),
+    if has_key && command.read.table == partition.table {
+        Ok(Some(command))
+    } else {
+        Err(Error::invalid("the read is for another partition"))
     }
 }
 
@@ -313,7 +322,9 @@ impl Response {
                 {
                     out.put_i64_le(ballot.0);
                 }
-                state.accepted.iter().for_each(|(_, proposal)| proposal.encode(out));
+                for (_, proposal) in state.accepted.iter() {
+                    proposal.encode(out);
+                }
                 out.put_bytes(page);
             }
             Vote::Accepted => out.put_u8(ACCEPTED),
@@ -335,7 +346,8 @@ impl Response {
         let vote = match reader.u8()? {
             STATE => {
                 let repaired = read_ballot(reader)?;
-                let (promised, committed) = (read_ballot(reader)?, read_ballot(reader)?);
+                let promised = read_ballot(reader)?;
+                let committed = read_ballot(reader)?;
                 let accepted = match read_ballot(reader)? {
                     Ballot::NONE => None,
                     ballot => Some((ballot, Proposal::decode(reader)?)),
@@ -374,7 +386,9 @@ mod tests {
     #[test]
     fn history_reports_only_outcomes_that_it_covers() {
         let mut history = History::starting_after(Ballot(1));
-        (1..=HISTORY_LEN_MAX as i64 + 1).for_each(|index| history.push(Ballot(index * 10)));
+        for index in 1..=HISTORY_LEN_MAX as i64 + 1 {
+            history.push(Ballot(index * 10));
+        }
         assert_eq!(history.contains(Ballot(10)), None);
         assert_eq!(history.contains(Ballot(11)), Some(false));
         assert_eq!(history.contains(Ballot(20)), Some(true));
@@ -401,7 +415,8 @@ mod tests {
         let state = AcceptorState { promised: Ballot(12), accepted, committed: Ballot(8) };
         let report = Report { state, repaired: Ballot(3), page: Slice::copy(b"page") };
         for vote in [Vote::Report(report), Vote::Accepted, Vote::Rejected(Ballot(5))] {
-            let (response, mut payload) = (Response { is_incomplete: true, vote }, Vec::new());
+            let response = Response { is_incomplete: true, vote };
+            let mut payload = Vec::new();
             response.encode(&mut payload);
             assert_eq!(Response::decode(&payload), Ok(response));
         }

@@ -150,7 +150,8 @@ impl Proposer {
         consistency: Consistency,
         kind: TransactionKind,
     ) -> Proposer {
-        let (timeouts, started_at) = (&coordinator.timeouts, coordinator.clock.monotonic());
+        let timeouts = &coordinator.timeouts;
+        let started_at = coordinator.clock.monotonic();
         let timeout = if kind == TransactionKind::Write { timeouts.write } else { timeouts.read };
         Proposer {
             coordinator: coordinator.clone(),
@@ -196,7 +197,9 @@ impl Proposer {
             };
         }
         // Read repair needs the values of all columns.
-        command.iter_mut().for_each(|command| command.read.columns = ColumnSet::All);
+        for command in command.iter_mut() {
+            command.read.columns = ColumnSet::All;
+        }
         let prepared = Box::pin(self.prepare(command.clone(), false)).await?;
         // Pages that differ may merge into fewer rows than requested. The rest would be read after
         // the proposal, which does not validate it.
@@ -318,8 +321,8 @@ impl Proposer {
         }
         check_mutation(mutation, &self.partition)?;
         let overhead = PROPOSAL_OVERHEAD_BYTES + self.partition.key.key.len();
-        let (bytes, bytes_max) =
-            (mutation.len(), self.coordinator.write_bytes_max().saturating_sub(overhead));
+        let bytes = mutation.len();
+        let bytes_max = self.coordinator.write_bytes_max().saturating_sub(overhead);
         if bytes > bytes_max {
             return Err(Error::invalid(format!(
                 "Mutation of {bytes} bytes is too large for the maximum size of {bytes_max} bytes"
@@ -520,8 +523,9 @@ impl Proposer {
             yield_per_page: false,
             deferred: false,
         };
-        let (coordinator, context, Partition { keyspace, table, key }) =
-            (&self.coordinator, &self.context, &self.partition);
+        let coordinator = &self.coordinator;
+        let context = &self.context;
+        let Partition { keyspace, table, key } = &self.partition;
         let read = coordinator.read_pages(context, *keyspace, command.clone(), params, pages)?;
         let mut task = Box::new(RowsRead {
             read,
@@ -590,8 +594,8 @@ impl Proposer {
             Phase::Propose(ballot, _) => format!("Paxos propose with ballot {}", ballot.0),
         });
         let coordinator = &self.coordinator;
-        let (mut request, start) =
-            (electorate.request(&self.partition, phase), coordinator.clock.monotonic());
+        let mut request = electorate.request(&self.partition, phase);
+        let start = coordinator.clock.monotonic();
         request.priority = (self.contentions > 0).then(|| Priority {
             age: start.saturating_sub(self.started_at),
             duration: (coordinator.paxos.round_time() * RESERVATION_ROUNDS).max(RESERVATION_MIN),
@@ -705,12 +709,12 @@ impl Proposer {
 
     fn timeout(&self, counts: ResponseCounts, message: String) -> Error {
         let counts = ResponseCounts { consistency: self.consistency, ..counts };
-        let (write_type, contentions) = (WriteType::Cas, Some(self.contentions));
-        match self.is_write() {
-            true => {
-                Error::new(ErrorKind::WriteTimeout { counts, write_type, contentions }, message)
-            }
-            false => Error::new(ErrorKind::ReadTimeout { counts, data_present: false }, message),
+        let write_type = WriteType::Cas;
+        let contentions = Some(self.contentions);
+        if self.is_write() {
+            Error::new(ErrorKind::WriteTimeout { counts, write_type, contentions }, message)
+        } else {
+            Error::new(ErrorKind::ReadTimeout { counts, data_present: false }, message)
         }
     }
 
@@ -739,9 +743,10 @@ impl Proposer {
                 .iter()
                 .any(|(_, reason)| *reason == failure_reason::READ_TOO_MANY_TOMBSTONES);
         let (failures, message) = describe_failures(counts.received as usize, failures);
-        let kind = match is_read_failure {
-            true => ErrorKind::ReadFailure { counts, failures, data_present: false },
-            false => ErrorKind::WriteFailure { counts, failures, write_type: WriteType::Cas },
+        let kind = if is_read_failure {
+            ErrorKind::ReadFailure { counts, failures, data_present: false }
+        } else {
+            ErrorKind::WriteFailure { counts, failures, write_type: WriteType::Cas }
         };
         Error::new(kind, message)
     }

@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn oldest_transaction_holds_partition_until_release_or_expiry() {
-        let (reservations, key) = (Reservations::new(), (TableId(1), Token(-9)));
+        let reservations = Reservations::new();
+        let key = (TableId(1), Token(-9));
         let ms = Duration::from_millis;
         let admit = |host, age: Option<u64>, now| {
             let priority = age.map(|age| Priority { age: ms(age), duration: ms(10) });

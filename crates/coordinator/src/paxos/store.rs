@@ -213,7 +213,8 @@ pub(super) fn load(
     let mut command = ReadCommand::new(TABLE, Partitions::Single(partition.key.clone()), 0);
     let [prefix @ .., _] = paxos_table::row_position(partition.table);
     command.slices = vec![PositionRange::for_prefix(&prefix)];
-    let (mut cursor, mut stored) = (Cursor::new(&command), Ok(StoredPartition::default()));
+    let mut cursor = Cursor::new(&command);
+    let mut stored = Ok(StoredPartition::default());
     let mut sink = |_: &[u8], row: RowRef<'_>| {
         stored = StoredPartition::decode(row.bytes());
         Flow::Continue
@@ -280,7 +281,8 @@ impl PaxosStore {
 
     /// Raises a bound. The caller must submit the returned position.
     fn raise(&self, keyspace: KeyspaceId, column: Column, ballot: Ballot) -> Result<LogPosition> {
-        let (key, id) = (bounds_key(), column.id(keyspace));
+        let key = bounds_key();
+        let id = column.id(keyspace);
         let position =
             self.write(paxos_table::mutation(key.as_ref(), BOUNDS_TABLE, id, ballot, &[]))?;
         // Publish it only now, so that a write that relies on it follows it in the commit log.
@@ -312,7 +314,8 @@ impl PaxosStore {
     ) -> Result<LogPosition> {
         self.extend(partition.keyspace, ballot, ballot)?;
         let Partition { keyspace, table, key } = partition;
-        let (column, value) = (Column::Promised.id(*keyspace), [scope as u8]);
+        let column = Column::Promised.id(*keyspace);
+        let value = [scope as u8];
         self.write(paxos_table::mutation(key.as_ref(), *table, column, ballot, &value))
     }
 
@@ -386,8 +389,8 @@ impl PaxosStore {
         visit: impl FnMut(&PartitionKey, TableId, &[u8]) -> Result<bool>,
     ) -> Result<(Option<PartitionKey>, LogPosition)> {
         let command = ReadCommand::new(TABLE, partitions, 0);
-        let (mut cursor, mut sink) =
-            (Cursor::new(&command), RowVisitor { visit, key: None, result: Ok(true) });
+        let mut cursor = Cursor::new(&command);
+        let mut sink = RowVisitor { visit, key: None, result: Ok(true) };
         let status = self.replica.read_rows_blocking(&command, &mut cursor, &mut sink)?;
         sink.result?;
         let is_complete = matches!(status, ReadStatus::Done);
@@ -409,10 +412,8 @@ impl PaxosStore {
             let is_dropped =
                 !existing.contains(&keyspace) && keyspace < state.schema.next_keyspace_id();
             let previous = stored.get(&keyspace).map_or(Ballot::NONE, |bounds| bounds.repaired);
-            let repaired = match is_dropped {
-                true => Ballot(i64::MAX),
-                false => self.bounds(state, keyspace).repaired,
-            };
+            let repaired =
+                if is_dropped { Ballot(i64::MAX) } else { self.bounds(state, keyspace).repaired };
             if repaired > previous {
                 // After a restart, the metadata may briefly be older than what was purged.
                 let position = self.raise(keyspace, Column::Repaired, repaired)?;

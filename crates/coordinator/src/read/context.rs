@@ -165,13 +165,15 @@ impl ReadContext {
 
     /// Sends a request whose response will carry `tag`.
     pub(super) fn send(&mut self, contact: &ReadReplica, verb: Verb, payload: Bytes, tag: u32) {
-        let (deadline, trace) = (self.request.deadline, self.request.trace.clone());
+        let deadline = self.request.deadline;
+        let trace = self.request.trace.clone();
         let request = Request { verb, payload, deadline, trace };
         let handler = self.responses.clone();
         let internode = &self.services.internode;
-        let result = match self.deferred {
-            true => internode.request_deferred(&contact.target, request, handler, tag),
-            false => internode.request_with_callback(&contact.target, request, handler, tag),
+        let result = if self.deferred {
+            internode.request_deferred(&contact.target, request, handler, tag)
+        } else {
+            internode.request_with_callback(&contact.target, request, handler, tag)
         };
         if let Err(error) = result {
             self.send_failures.push((tag, ReplicaResponse::Remote(Err(error))));
@@ -229,7 +231,8 @@ impl ReadContext {
         // applied.
         let epoch = self.placement_epoch;
         let payload = || {
-            let (placement_epoch, write_epoch) = (epoch, epoch);
+            let placement_epoch = epoch;
+            let write_epoch = epoch;
             mutation_message::encode(&MutationMessage {
                 placement_epoch,
                 write_epoch,
@@ -261,7 +264,8 @@ impl ReadContext {
         mutation: &[u8],
         sources: &[[u8; 16]],
     ) -> Result<(), ReplicaError> {
-        let (replica, origin) = (&self.services.replica, WriteOrigin::ReadRepair);
+        let replica = &self.services.replica;
+        let origin = WriteOrigin::ReadRepair;
         let position =
             replica.apply_read_repair(mutation, sources, self.placement_epoch, origin)?;
         self.hold_until = self.hold_until.max(position);
@@ -305,7 +309,8 @@ impl ReadContext {
     }
 
     fn send_read_repair(&mut self, contact: &ReadReplica, read_repair: ReadRepair) {
-        let (tag, payload) = (self.next_tag(), read_repair.payload.clone());
+        let tag = self.next_tag();
+        let payload = read_repair.payload.clone();
         self.read_repair_bytes += payload.len();
         self.read_repairs.insert(tag, read_repair);
         let address = contact.target.address.ip();

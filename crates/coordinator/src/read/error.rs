@@ -60,7 +60,8 @@ impl ReadError {
         let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
         match self {
             ReadError::Timeout { received, block_for, data_present } => {
-                let (received, block_for) = (to_i32(received), to_i32(block_for));
+                let received = to_i32(received);
+                let block_for = to_i32(block_for);
                 let counts = ResponseCounts { consistency, received, block_for };
                 let message = format!("Operation timed out - received only {received} responses.");
                 Error::new(ErrorKind::ReadTimeout { counts, data_present }, message)
@@ -68,7 +69,8 @@ impl ReadError {
             ReadError::Failure { received, block_for, data_present, failures, cause } => {
                 let (failures, mut message) = failure::describe_failures(received, &failures);
                 message.extend(cause.map(|cause| format!(" ({cause})")));
-                let (received, block_for) = (to_i32(received), to_i32(block_for));
+                let received = to_i32(received);
+                let block_for = to_i32(block_for);
                 let counts = ResponseCounts { consistency, received, block_for };
                 Error::new(ErrorKind::ReadFailure { counts, failures, data_present }, message)
             }

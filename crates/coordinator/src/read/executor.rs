@@ -413,15 +413,17 @@ impl ReadExecutor {
         let data_input = inputs.iter().find(is_self).or(inputs.first()).copied();
         let mut local_request = None;
         for input in inputs {
-            let kind = match uses_digests && Some(input) != data_input {
-                true => ReadKind::Digest,
-                false => ReadKind::Page,
+            let kind = if uses_digests && Some(input) != data_input {
+                ReadKind::Digest
+            } else {
+                ReadKind::Page
             };
             let Some(contact) = self.inputs.get(input).copied() else { continue };
-            match self.input_contact(input).is_some_and(|contact| contact.is_self) {
+            if self.input_contact(input).is_some_and(|contact| contact.is_self) {
                 // Issue the local read last, so that remote replicas work concurrently.
-                true => local_request = Some((contact, input)),
-                false => self.send_request(contact, input, kind, context),
+                local_request = Some((contact, input));
+            } else {
+                self.send_request(contact, input, kind, context)
             }
         }
         if let Some((contact, input)) = local_request {
@@ -456,7 +458,8 @@ impl ReadExecutor {
         if let Some(protection) = &self.protection {
             command.to_mut().read.selection = protection.selection(page_request);
         }
-        let (tag, sent_at) = (context.next_tag(), context.now());
+        let tag = context.next_tag();
+        let sent_at = context.now();
         // A local read triggers speculation only once it needs disk I/O.
         let speculate_at =
             if replica.is_self { None } else { context.speculation_deadline(replica, sent_at) };
@@ -474,12 +477,14 @@ impl ReadExecutor {
             let limit = &mut command.read.tombstones_max;
             *limit = limit.saturating_sub(earlier_tombstones);
             let read = ReplicaRead::new(command).with_tracker(std::mem::take(&mut context.tracker));
-            let (read, host_id) = (Box::new(read), replica.host_id);
+            let read = Box::new(read);
+            let host_id = replica.host_id;
             self.local_read =
                 Some(LocalRead { tag, read, pool_result: None, host_id, sent_at, span });
             return;
         }
-        let (epoch, is_initial) = (context.placement_epoch, !self.is_ownership_confirmed);
+        let epoch = context.placement_epoch;
+        let is_initial = !self.is_ownership_confirmed;
         let payload =
             ReadRequest::encode(epoch, is_initial, kind, context.request.client, &command);
         context.request.trace_event(|| {
@@ -513,7 +518,8 @@ impl ReadExecutor {
             };
             let Some(overdue) = round.requests.iter_mut().find(is_overdue) else { return };
             overdue.speculate_at = None;
-            let (input, contact) = (overdue.input, overdue.contact);
+            let input = overdue.input;
+            let contact = overdue.contact;
             let elapsed = now.saturating_sub(overdue.sent_at);
             // A local read always completes and records its actual latency then.
             let is_failure = |contact: &&ReadReplica| !elapsed.is_zero() && !contact.is_self;
@@ -554,7 +560,8 @@ impl ReadExecutor {
             Err(error) => {
                 latencies.record_failure(&contact.host_id, latency, now);
                 request.state = RequestState::Failed;
-                let (input, is_timeout) = (request.input, error == RequestError::Timeout);
+                let input = request.input;
+                let is_timeout = error == RequestError::Timeout;
                 if let RequestError::Failed(failure) = error {
                     self.is_plan_stale |= requires_replan(&failure);
                     self.failures.push((contact.target.address, reason(failure.code)));
@@ -646,7 +653,8 @@ impl ReadExecutor {
             return;
         };
         request.state = RequestState::Failed;
-        let (input, contact) = (request.input, request.contact);
+        let input = request.input;
+        let contact = request.contact;
         if let Some(contact) = self.contacts.replicas.get(contact) {
             self.failures.push((contact.target.address, reason(error.code())));
         }

@@ -90,12 +90,11 @@ impl HostLatency {
 
     fn update_mean(&self, latency: Duration, now: Duration) {
         let latency = micros(latency);
-        let mean = match self.is_expired(now) {
-            true => latency,
-            false => {
-                let mean = self.mean.load(Ordering::Relaxed);
-                mean - (mean >> MEAN_SHIFT) + (latency >> MEAN_SHIFT)
-            }
+        let mean = if self.is_expired(now) {
+            latency
+        } else {
+            let mean = self.mean.load(Ordering::Relaxed);
+            mean - (mean >> MEAN_SHIFT) + (latency >> MEAN_SHIFT)
         };
         self.mean.store(mean, Ordering::Relaxed);
         let score = self.score.load(Ordering::Relaxed);
@@ -238,13 +237,21 @@ mod tests {
             latencies.speculation_delay(&HostId([1; 16]), P99, TIMEOUT).unwrap()
         };
         assert_eq!(delay(&latencies), DELAY_DEFAULT);
-        (0..980).for_each(|_| latencies.record(&HostId([1; 16]), millis(5), millis(1)));
-        (0..20).for_each(|_| latencies.record(&HostId([1; 16]), millis(50), millis(1)));
+        for _ in 0..980 {
+            latencies.record(&HostId([1; 16]), millis(5), millis(1));
+        }
+        for _ in 0..20 {
+            latencies.record(&HostId([1; 16]), millis(50), millis(1));
+        }
         assert!(delay(&latencies) >= millis(50) && delay(&latencies) < millis(63));
         // Old slow samples decay.
-        (0..5000).for_each(|_| latencies.record(&HostId([1; 16]), millis(1), millis(1)));
+        for _ in 0..5000 {
+            latencies.record(&HostId([1; 16]), millis(1), millis(1));
+        }
         assert_eq!(delay(&latencies), DELAY_MIN);
-        (0..5000).for_each(|_| latencies.record(&HostId([1; 16]), TIMEOUT, millis(1)));
+        for _ in 0..5000 {
+            latencies.record(&HostId([1; 16]), TIMEOUT, millis(1));
+        }
         assert_eq!(delay(&latencies), TIMEOUT / 2);
         assert_eq!(
             latencies.speculation_delay(&HostId([1; 16]), SpeculativeRetryPolicy::Never, TIMEOUT),
@@ -263,7 +270,9 @@ mod tests {
     #[test]
     fn min_and_max_policies_pick_shorter_and_longer_delay() {
         let latencies = LatencyTracker::default();
-        (0..1000).for_each(|_| latencies.record(&HostId([1; 16]), millis(30), millis(1)));
+        for _ in 0..1000 {
+            latencies.record(&HostId([1; 16]), millis(30), millis(1));
+        }
         let delay = |speculation| {
             latencies.speculation_delay(&HostId([1; 16]), speculation, TIMEOUT).unwrap()
         };
@@ -280,11 +289,19 @@ mod tests {
         let latencies = LatencyTracker::default();
         let now = millis(1000);
         assert_eq!(ranked_hosts(&latencies, now), [1, 2, 3]);
-        (0..50).for_each(|_| latencies.record(&HostId([1; 16]), millis(12), now));
-        (0..50).for_each(|_| latencies.record(&HostId([3; 16]), millis(1), now));
+        for _ in 0..50 {
+            latencies.record(&HostId([1; 16]), millis(12), now);
+        }
+        for _ in 0..50 {
+            latencies.record(&HostId([3; 16]), millis(1), now);
+        }
         assert_eq!(ranked_hosts(&latencies, now), [1, 2, 3], "all below the latency floor");
-        (0..50).for_each(|_| latencies.record(&HostId([1; 16]), millis(200), now));
-        (0..50).for_each(|_| latencies.record(&HostId([2; 16]), millis(40), now));
+        for _ in 0..50 {
+            latencies.record(&HostId([1; 16]), millis(200), now);
+        }
+        for _ in 0..50 {
+            latencies.record(&HostId([2; 16]), millis(40), now);
+        }
         assert_eq!(ranked_hosts(&latencies, now), [3, 2, 1]);
         for round in 0..200 {
             latencies.record(&HostId([2; 16]), millis(35 + round % 9), now);
@@ -294,12 +311,16 @@ mod tests {
         latencies.mark_stale(&HostId([3; 16]), now);
         assert_eq!(ranked_hosts(&latencies, now), [2, 1, 3], "a fast but stale node ranks last");
         let previous_delay = latencies.speculation_delay(&HostId([2; 16]), P99, TIMEOUT);
-        (0..50).for_each(|_| latencies.record_failure(&HostId([2; 16]), millis(900), now));
+        for _ in 0..50 {
+            latencies.record_failure(&HostId([2; 16]), millis(900), now);
+        }
         assert_eq!(latencies.speculation_delay(&HostId([2; 16]), P99, TIMEOUT), previous_delay);
         assert_eq!(ranked_hosts(&latencies, now), [1, 2, 3]);
         // Scores and stale marks expire.
         let later = now + SCORE_TTL.max(STALE_PENALTY_DURATION) + millis(1);
-        (0..2).for_each(|_| latencies.record(&HostId([1; 16]), millis(100), later));
+        for _ in 0..2 {
+            latencies.record(&HostId([1; 16]), millis(100), later);
+        }
         assert_eq!(ranked_hosts(&latencies, later), [2, 3, 1]);
         latencies.retain(|host| *host == HostId([1; 16]));
         assert_eq!(latencies.hosts.load().len(), 1);

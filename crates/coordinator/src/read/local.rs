@@ -51,7 +51,8 @@ impl LocalRead {
         if can_shed && pool.pending() >= POOL_BACKLOG_MAX {
             return Err(ReplicaError::Pool(PoolError::Full));
         }
-        let (services, queue) = (services.clone(), queue.clone());
+        let services = services.clone();
+        let queue = queue.clone();
         pool.submit(client, move || self.run_on_pool(status, &services, queue))
             .map_err(ReplicaError::Pool)
     }
@@ -66,7 +67,9 @@ impl LocalRead {
             return self.record_abandoned(services);
         }
         let mut guard = CompletionGuard { queue, tag: self.tag, result: None };
-        self.span.iter().for_each(|span| helenus_replica::trace_resume(span, &status));
+        for span in self.span.iter() {
+            helenus_replica::trace_resume(span, &status);
+        }
         let pool_result = services.replica.resume_page(&*services.clock, &mut self.read, status);
         if guard.queue.is_closed() {
             self.record_abandoned(services);

@@ -82,10 +82,12 @@ impl Coordinator {
             || placement.is_local_only()
             || consistency == Consistency::NodeLocal
         {
-            let (start, end) = (start.clone(), end.clone());
+            let start = start.clone();
+            let end = end.clone();
             return Ok(vec![ScanRange { start, end, replicas: Arc::default() }]);
         }
-        let (block_for, now) = (placement.block_for(consistency), self.clock.monotonic());
+        let block_for = placement.block_for(consistency);
+        let now = self.clock.monotonic();
         let groups = self.group_ranges(&placement, &block_for, consistency, false, (start, end))?;
         let to_range = |group: ReplicaGroup| {
             let affinity = affinity_key(&group.partitions);
@@ -224,9 +226,10 @@ impl Coordinator {
     fn replica_rank(&self, node: &ReplicaNode, now: Duration) -> ReplicaRank {
         let Some(peers) = self.peers() else { return ReplicaRank::default() };
         let (is_stale, latency) = peers.reads.latencies.rank(&node.host_id, now);
-        match node.is_self {
-            true => (is_stale, latency.saturating_sub(LOCAL_RANK_BONUS)),
-            false => (is_stale, latency),
+        if node.is_self {
+            (is_stale, latency.saturating_sub(LOCAL_RANK_BONUS))
+        } else {
+            (is_stale, latency)
         }
     }
 
@@ -371,7 +374,8 @@ fn intersect(
     end: &PartitionBound,
 ) -> Option<(PartitionBound, PartitionBound)> {
     let (low, high) = range.bounds();
-    let (start, end) = (low.max(start.clone()), high.min(end.clone()));
+    let start = low.max(start.clone());
+    let end = high.min(end.clone());
     (start < end).then_some((start, end))
 }
 
@@ -453,16 +457,18 @@ fn is_speculation_disabled(text: &str) -> bool {
 /// `MAX(50ms,99p)`.
 pub(super) fn parse_speculation(text: &str) -> SpeculativeRetryPolicy {
     let node_index = |text: &str, suffix| text.strip_suffix(suffix)?.trim().parse::<f64>().ok();
-    let lower = match text.bytes().any(|byte| byte.is_ascii_uppercase()) {
-        true => Cow::Owned(text.to_ascii_lowercase()),
-        false => Cow::Borrowed(text),
+    let lower = if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        Cow::Owned(text.to_ascii_lowercase())
+    } else {
+        Cow::Borrowed(text)
     };
     let percent = |text: &str| node_index(text, "percentile").or_else(|| node_index(text, "p"));
     let delay = |text: &str| Duration::try_from_secs_f64(node_index(text, "ms")? / 1000.0).ok();
     let parse_pair = |function: &str| {
         let inner = lower.strip_prefix(function)?.trim().strip_prefix('(')?.strip_suffix(')')?;
         let (left, right) = inner.split_once(',')?;
-        let (left, right) = (left.trim(), right.trim());
+        let left = left.trim();
+        let right = right.trim();
         Some((percent(left).or_else(|| percent(right))?, delay(left).or_else(|| delay(right))?))
     };
     if lower == "always" {

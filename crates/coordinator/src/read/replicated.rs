@@ -151,7 +151,8 @@ impl ReplicatedRead {
             if self.context.now() >= self.context.request.deadline {
                 return Err(subread.timeout_error());
             }
-            let (partition, rows) = (&mut self.last_partition, &mut self.concurrency.rows_emitted);
+            let partition = &mut self.last_partition;
+            let rows = &mut self.concurrency.rows_emitted;
             let mut tracking_sink = TrackingSink { sink, partition, rows };
             let status = match subread.try_read(&mut self.context, &mut tracking_sink, budget) {
                 Err(_) if self.replanner.should_replan(subread) => continue,
@@ -171,7 +172,8 @@ impl ReplicatedRead {
                 Poll::Ready(_) => return Ok(status),
                 Poll::Pending => {
                     self.start_prefetch()?;
-                    let (prefetched, context) = (&mut self.prefetched, &mut self.context);
+                    let prefetched = &mut self.prefetched;
+                    let context = &mut self.context;
                     if !prefetched
                         .iter_mut()
                         .all(|subread| subread.advance_prefetch(context, budget))

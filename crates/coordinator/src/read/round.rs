@@ -91,10 +91,7 @@ impl Round {
 
     /// Evaluates the round, given that `block_for` responses are required.
     pub(super) fn status(&self, block_for: usize) -> RoundStatus {
-        match self.uses_digests {
-            true => self.digest_status(block_for),
-            false => self.pages_status(block_for),
-        }
+        if self.uses_digests { self.digest_status(block_for) } else { self.pages_status(block_for) }
     }
 
     fn digest_status(&self, block_for: usize) -> RoundStatus {
@@ -136,9 +133,10 @@ impl Round {
         let contacts = std::iter::once(data_replica)
             .chain(other_responses.map(|request| request.contact))
             .collect();
-        match all_match {
-            true => RoundStatus::Matched(contacts, page.clone()),
-            false => RoundStatus::Mismatch(contacts),
+        if all_match {
+            RoundStatus::Matched(contacts, page.clone())
+        } else {
+            RoundStatus::Mismatch(contacts)
         }
     }
 
@@ -170,24 +168,19 @@ impl Round {
 
     /// Returns the response count to report in an error.
     pub(super) fn received(&self, block_for: usize) -> usize {
-        match self.uses_digests {
-            true => {
-                let has_responded = |request: &&ReplicaPageRequest| {
-                    matches!(request.state, RequestState::Page(_) | RequestState::Digest(_))
-                };
-                self.requests.iter().filter(has_responded).count()
-            }
-            false => {
-                let has_page = |page_request: &&PageRequest| {
-                    let mut requests = self
-                        .requests
-                        .iter()
-                        .filter(|request| request.input == page_request.replica);
-                    requests.any(|request| matches!(request.state, RequestState::Page(_)))
-                };
-                let received = self.needed_pages.iter().filter(has_page).count();
-                block_for.saturating_sub(self.needed_pages.len() - received)
-            }
+        if self.uses_digests {
+            let has_responded = |request: &&ReplicaPageRequest| {
+                matches!(request.state, RequestState::Page(_) | RequestState::Digest(_))
+            };
+            self.requests.iter().filter(has_responded).count()
+        } else {
+            let has_page = |page_request: &&PageRequest| {
+                let mut requests =
+                    self.requests.iter().filter(|request| request.input == page_request.replica);
+                requests.any(|request| matches!(request.state, RequestState::Page(_)))
+            };
+            let received = self.needed_pages.iter().filter(has_page).count();
+            block_for.saturating_sub(self.needed_pages.len() - received)
         }
     }
 

@@ -335,7 +335,8 @@ impl Coordinator {
         if params.consistency.is_serial()
             && let Some(rounds) = self.start_serial_read(context, keyspace, &command, params)
         {
-            let (consistency, source) = (params.consistency, Source::Paxos(rounds));
+            let consistency = params.consistency;
+            let source = Source::Paxos(rounds);
             return Ok(Read {
                 keyspace,
                 consistency,
@@ -348,7 +349,8 @@ impl Coordinator {
         let mut span = None;
         let source = match self.plan_read(keyspace, &command, &params)? {
             Some(plan) => {
-                let (from, tracker) = (params.paging_position(&command), ReadTracker::default());
+                let from = params.paging_position(&command);
+                let tracker = ReadTracker::default();
                 let read = self.replicated_read(context, &command, from, params, plan, tracker)?;
                 Source::Replicas(read, Handover::default())
             }
@@ -390,9 +392,11 @@ impl Coordinator {
         if partitions.is_empty() {
             return None;
         }
-        let (coordinator, context, command) = (self.clone(), context.clone(), command.clone());
-        let (from, speculative_retry) =
-            (params.paging_position(&command), params.speculative_retry.to_owned());
+        let coordinator = self.clone();
+        let context = context.clone();
+        let command = command.clone();
+        let from = params.paging_position(&command);
+        let speculative_retry = params.speculative_retry.to_owned();
         let ReadParams { consistency, rows_hint, yield_per_page, .. } = params;
         Some(Box::pin(async move {
             let params = ReadParams {

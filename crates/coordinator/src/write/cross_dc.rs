@@ -138,7 +138,8 @@ impl CrossDcSender<'_> {
             deadline: self.deadline,
         });
         let forwarding = ForwardingInfo { callback, nodes, deadline: self.now + forward_timeout };
-        let (request, callback) = (request.clone(), self.handler.clone());
+        let request = request.clone();
+        let callback = self.handler.clone();
         self.internode
             .request_forwarded(&node.target, request, callback, forwarder_tag, forwarding)
             .is_ok()

@@ -154,7 +154,8 @@ impl WriteResponseHandler {
     }
 
     fn error(&self, mutation: &MutationState) -> Error {
-        let (counts, write_type) = (self.mutation_response_counts(mutation), self.write_type);
+        let counts = self.mutation_response_counts(mutation);
+        let write_type = self.write_type;
         if mutation.failures.is_empty() {
             let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
             let received = counts.received;
@@ -175,10 +176,11 @@ impl WriteResponseHandler {
             created_micros: self.created_micros,
             write_epoch: message.write_epoch,
         };
-        match node.is_self {
+        if node.is_self {
             // The local disk is full, so store the hint on a peer.
-            true => self.hints.store_on_peer(&hint),
-            false => mutation.hinted |= self.hints.accept(node.host_id, &hint),
+            self.hints.store_on_peer(&hint)
+        } else {
+            mutation.hinted |= self.hints.accept(node.host_id, &hint);
         }
     }
 

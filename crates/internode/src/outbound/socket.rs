@@ -81,7 +81,8 @@ pub(super) async fn run(connection: Arc<OutboundConnection>) {
 }
 
 fn log_close(connection: &OutboundConnection, close_reason: &CloseReason) {
-    let (peer, channel) = (connection.target.address, connection.channel.name());
+    let peer = connection.target.address;
+    let channel = connection.channel.name();
     match close_reason {
         CloseReason::Idle | CloseReason::Stopped => {}
         // Routine whenever a peer joins or restarts. Gossip logs the peers that go down.
@@ -262,7 +263,8 @@ impl SocketTask {
                     return Err(CloseReason::io("cannot write", &io::ErrorKind::WriteZero.into()));
                 }
                 Poll::Ready(Ok(sent)) => {
-                    let (connection, metrics) = (&self.connection, &self.connection.shared.metrics);
+                    let connection = &self.connection;
+                    let metrics = &self.connection.shared.metrics;
                     connection.increment_counters(
                         &connection.counters.sent_bytes,
                         &metrics.sent_bytes,

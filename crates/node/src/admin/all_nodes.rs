@@ -100,7 +100,8 @@ impl AdminService {
         command: Command,
         is_cluster_wide: bool,
     ) -> Result<(Vec<T>, Vec<String>)> {
-        let (mut parts, mut unreachable) = (Vec::new(), Vec::new());
+        let mut parts = Vec::new();
+        let mut unreachable = Vec::new();
         if !is_cluster_wide {
             parts.push(serde_json::from_value(self.execute_locally(command).await?)?);
             return Ok((parts, unreachable));

@@ -91,8 +91,9 @@ fn describe(command: &Command) -> String {
             *value = "*******".into();
         }
     }
-    match arguments.is_empty() {
-        true => name.to_owned(),
-        false => format!("{name} {}", Value::Object(arguments)),
+    if arguments.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{name} {}", Value::Object(arguments))
     }
 }

@@ -63,7 +63,8 @@ impl AdminService {
             BackupAction::Verify { .. } => "backup verify",
             BackupAction::Prune { .. } => "backup prune",
         };
-        let (backups, default_keep) = (self.backups.clone(), self.config.backup_keep);
+        let backups = self.backups.clone();
+        let default_keep = self.config.backup_keep;
         self.spawn_task(kind, url.clone(), |task| async move {
             Ok(match action {
                 BackupAction::Create => to_value(backups.backup(&url, &task).await?),

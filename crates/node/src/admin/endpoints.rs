@@ -33,7 +33,9 @@ fn split_key_components(text: &str) -> Vec<String> {
         let current = components.last_mut();
         match c {
             '\\' if chars.peek() == Some(&':') => {
-                current.into_iter().for_each(|component| component.push(':'));
+                if let Some(component) = current {
+                    component.push(':');
+                }
                 chars.next();
             }
             ':' => components.push(String::new()),

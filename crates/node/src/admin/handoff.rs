@@ -37,11 +37,12 @@ pub struct PendingHints {
 
 pub(super) fn set_enabled(hints: &Hints, enabled: bool) {
     hints.set_enabled(enabled);
-    match enabled {
-        true => tracing::info!("hinted handoff enabled"),
-        false => tracing::warn!(
+    if enabled {
+        tracing::info!("hinted handoff enabled")
+    } else {
+        tracing::warn!(
             "hinted handoff disabled: writes missed by down replicas will not be replayed"
-        ),
+        )
     }
 }
 

@@ -51,7 +51,8 @@ pub struct OperationSample {
 impl OperationSample {
     /// Summarizes the requests between two snapshots of a histogram of nanoseconds.
     fn between(before: &BucketCounts, after: &BucketCounts) -> OperationSample {
-        let (mut recent, mut before) = (BucketCounts::default(), before.bins().peekable());
+        let mut recent = BucketCounts::default();
+        let mut before = before.bins().peekable();
         for (bucket, count) in after.bins() {
             let earlier = before.next_if(|(other, _)| *other == bucket).map_or(0, |bin| bin.1);
             recent.add(bucket, count.saturating_sub(earlier));

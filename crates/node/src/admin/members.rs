@@ -262,9 +262,10 @@ pub(super) fn status(
             address: member.internode_address.ip().to_string(),
             port: member.internode_address.port(),
             native_address: member.cql_address.to_string(),
-            load: match is_local {
-                true => Some(store.load_bytes()),
-                false => endpoint_state.and_then(|node| node.load),
+            load: if is_local {
+                Some(store.load_bytes())
+            } else {
+                endpoint_state.and_then(|node| node.load)
             },
             tokens: member.tokens.len(),
             owns: ownership.share(&member.host_id),
@@ -317,7 +318,8 @@ pub(super) fn describe_cluster(
     membership: &Membership,
     clock_skews: &ClockSkews,
 ) -> ClusterDescription {
-    let (state, raft_status) = (membership.metadata.state(), membership.metadata.raft_status());
+    let state = membership.metadata.state();
+    let raft_status = membership.metadata.raft_status();
     let local_id = membership.metadata.host_id();
     let view = membership.gossip().map(|gossip| gossip.view());
     let mut schema_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -328,9 +330,10 @@ pub(super) fn describe_cluster(
         let is_local = member.host_id == local_id;
         let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
         let up = membership.liveness.is_up(&member.host_id);
-        let epoch = match is_local {
-            true => Some(state.epoch),
-            false => endpoint_state.and_then(|node| node.metadata_epoch),
+        let epoch = if is_local {
+            Some(state.epoch)
+        } else {
+            endpoint_state.and_then(|node| node.metadata_epoch)
         };
         let schema_version = match epoch {
             Some(epoch) if up => schema_version_at(&state, epoch)
@@ -339,9 +342,10 @@ pub(super) fn describe_cluster(
         };
         let address = member.internode_address.to_string();
         schema_versions.entry(schema_version).or_default().push(address.clone());
-        let release = match is_local {
-            true => Some(env!("CARGO_PKG_VERSION").to_owned()),
-            false => endpoint_state.and_then(|node| release_version(node, &state)),
+        let release = if is_local {
+            Some(env!("CARGO_PKG_VERSION").to_owned())
+        } else {
+            endpoint_state.and_then(|node| release_version(node, &state))
         };
         let release = release.unwrap_or_else(|| "unknown".to_owned());
         database_versions.entry(release).or_default().push(address.clone());
@@ -382,7 +386,8 @@ pub(super) fn describe_cluster(
 /// Returns all gossip endpoint states, including those of nodes that have left.
 pub(super) fn gossip_info(membership: &Membership) -> Vec<GossipInfo> {
     let Some(reader) = membership.gossip().map(|gossip| gossip.reader()) else { return Vec::new() };
-    let (state, heartbeats) = (membership.metadata.state(), reader.heartbeats());
+    let state = membership.metadata.state();
+    let heartbeats = reader.heartbeats();
     let info = |node: &EndpointView| {
         let heartbeat = heartbeats.iter().find(|heartbeat| heartbeat.host == node.host);
         let states = application_states(node, &state).into_iter();
@@ -428,7 +433,8 @@ pub struct MetadataRecovery {
 
 impl MetadataRecovery {
     pub(super) fn new(outcome: &ChangeOutcome) -> MetadataRecovery {
-        let (mut fenced, mut lagging) = (Vec::new(), Vec::new());
+        let mut fenced = Vec::new();
+        let mut lagging = Vec::new();
         for member in outcome.state.members.active() {
             let host = &member.host_id;
             if outcome.state.is_fenced(host) {

@@ -93,7 +93,8 @@ impl AdminService {
         let Some(operation) = id.and_then(|id| state.operations.get(id)) else {
             return Ok(Value::Null);
         };
-        let (service, id) = (self.clone(), operation.id);
+        let service = self.clone();
+        let id = operation.id;
         let description = format!("operation {id}: {}", subject(&state, operation));
         self.spawn_task(operation.kind.name(), description, |task| async move {
             service.follow(Some(id), &task).await?;
@@ -146,7 +147,8 @@ impl AdminService {
     /// Starts the decommission of this node, unless it is in progress.
     pub(crate) async fn start_decommission(&self, force: bool) -> Result<Option<OperationId>> {
         self.require_cluster()?;
-        let (metadata, host) = (&self.store.metadata, self.store.metadata.host_id());
+        let metadata = &self.store.metadata;
+        let host = self.store.metadata.host_id();
         let precondition = move |state: &ClusterState| {
             let mut peers = state.members.active().filter(|member| member.host_id != host);
             if !peers.any(|peer| peer.state == MemberState::Normal) {
@@ -169,7 +171,8 @@ impl AdminService {
         name: &str,
         force: bool,
     ) -> Result<Option<OperationId>> {
-        let (metadata, host) = (&self.store.metadata, self.membership.resolve_member(name)?);
+        let metadata = &self.store.metadata;
+        let host = self.membership.resolve_member(name)?;
         let is_up = |host: &HostId| self.coordinator.locator.is_member_up(host);
         if host == metadata.host_id() {
             return Err(CommandError::LocalNode);
@@ -214,7 +217,8 @@ impl AdminService {
         keyspace: Option<&str>,
     ) -> Result<Option<OperationId>> {
         self.require_cluster()?;
-        let (metadata, mut id) = (&self.store.metadata, None);
+        let metadata = &self.store.metadata;
+        let mut id = None;
         let plan = |state: &ClusterState| {
             let rebuild = plan_rebuild(state, metadata.host_id(), source_data_center, keyspace)?;
             let running = state.operations.active().find(|op| op.kind == rebuild.kind);

@@ -149,7 +149,8 @@ impl AdminService {
         };
         let acquire = |_| self.timed_samplings.try_acquire().ok_or_else(busy);
         let _permit = options.duration().map(acquire).transpose()?;
-        let (count, cluster) = (options.count, options.cluster);
+        let count = options.count;
+        let cluster = options.cluster;
         let (parts, unreachable) =
             self.gather::<NodePartitions>(Command::TopPartitions(options), cluster).await?;
         let mut sizes = BTreeMap::<_, u64>::new();
@@ -189,7 +190,8 @@ fn merge<'a>(
     parts: impl Iterator<Item = &'a AccessCounts>,
     count_per_table: usize,
 ) -> Vec<HotPartition> {
-    let (mut totals, mut counters) = (BTreeMap::<_, f64>::new(), BTreeMap::<_, (u64, u64)>::new());
+    let mut totals = BTreeMap::<_, f64>::new();
+    let mut counters = BTreeMap::<_, (u64, u64)>::new();
     for part in parts {
         for (keyspace, table, total) in &part.totals {
             *totals.entry((keyspace, table)).or_default() += *total as f64;

@@ -97,6 +97,8 @@ impl AdminService {
     pub(super) fn add_repair_ages(&self, nodes: &mut [NodeStatus]) {
         let ages = self.repair_ages(None).into_iter();
         let mut ages: BTreeMap<_, _> = ages.map(|(host, age)| (host.to_string(), age)).collect();
-        nodes.iter_mut().for_each(|node| node.unrepaired = ages.remove(&node.host_id));
+        for node in nodes.iter_mut() {
+            node.unrepaired = ages.remove(&node.host_id);
+        }
     }
 }

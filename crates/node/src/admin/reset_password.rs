@@ -22,7 +22,8 @@ impl AdminService {
             return Err(Error::invalid("the password must not be empty or contain NUL").into());
         }
         let role = role.unwrap_or_else(|| self.config.auth.superuser_name.clone());
-        let (cost, mut salt) = (self.config.auth.bcrypt_cost, [0; 16]);
+        let cost = self.config.auth.bcrypt_cost;
+        let mut salt = [0; 16];
         self.random.fill(&mut salt);
         let hash = self
             .run_blocking(move |_| Ok(helenus_auth::password::hash(password, cost, salt)))

@@ -50,7 +50,8 @@ pub(super) fn token_pairs(ranges: &[(Token, Token)]) -> Vec<(i64, i64)> {
 impl AdminService {
     /// Verifies the tables and rewrites their corrupt SSTables. Blocks on disk I/O.
     pub(super) async fn scrub(&self, tables: &[Arc<Table>], task: &Task) -> Result<ScrubReport> {
-        let (store, mut report) = (&self.store, ScrubReport::default());
+        let store = &self.store;
+        let mut report = ScrubReport::default();
         task.set_total(tables.len() as u64, "tables");
         for table in tables {
             begin_table(task, table)?;

@@ -131,7 +131,9 @@ impl AdminService {
         if self.readiness.is_starting() && command.access() != Access::Read && !controls_operation {
             return Err(AdminError::Starting);
         }
-        let (store, membership, maintenance) = (&*self.store, &*self.membership, &self.maintenance);
+        let store = &*self.store;
+        let membership = &*self.membership;
+        let maintenance = &self.maintenance;
         let schema = store.metadata.schema();
         match command {
             Command::Status { keyspace } => {
@@ -236,7 +238,8 @@ impl AdminService {
                 Ok(Value::Null)
             }
             Command::Compact { scope, tokens } => {
-                let (service, tables) = (self.clone(), resolve_selection(&schema, &scope)?);
+                let service = self.clone();
+                let tables = resolve_selection(&schema, &scope)?;
                 self.spawn_task("compact", scope.to_string(), |task| async move {
                     service.compact_tables(&tables, tokens, &task).await?;
                     Ok(Value::Null)
@@ -269,19 +272,22 @@ impl AdminService {
                 to_json(traffic::StreamThroughput { bytes_per_second })
             }
             Command::Verify(scope) => {
-                let (service, tables) = (self.clone(), resolve_selection(&schema, &scope)?);
+                let service = self.clone();
+                let tables = resolve_selection(&schema, &scope)?;
                 self.spawn_task("verify", scope.to_string(), |task| async move {
                     to_json(service.verify_tables(&tables, &task).await?)
                 })
             }
             Command::Scrub(scope) => {
-                let (service, tables) = (self.clone(), resolve_selection(&schema, &scope)?);
+                let service = self.clone();
+                let tables = resolve_selection(&schema, &scope)?;
                 self.spawn_task("scrub", scope.to_string(), |task| async move {
                     to_json(service.scrub(&tables, &task).await?)
                 })
             }
             Command::RebuildIndex { keyspace, table, indexes } => {
-                let (service, table) = (self.clone(), resolve_table(&schema, &keyspace, &table)?);
+                let service = self.clone();
+                let table = resolve_table(&schema, &keyspace, &table)?;
                 indexes::check_names(&table, &indexes)?;
                 let description = format!("{keyspace}.{}", table.name);
                 self.spawn_task("rebuild_index", description, |task| async move {
@@ -313,7 +319,8 @@ impl AdminService {
                 self.spawn_follower(rebuild.await?)
             }
             Command::Cleanup(scope) => {
-                let (service, tables) = (self.clone(), resolve_selection(&schema, &scope)?);
+                let service = self.clone();
+                let tables = resolve_selection(&schema, &scope)?;
                 self.spawn_task("cleanup", scope.to_string(), |task| async move {
                     to_json(service.cleanup(&tables, &task).await?)
                 })
@@ -422,7 +429,8 @@ impl AdminService {
     /// Verifies the tables' SSTables in full and returns their number.
     async fn verify_tables(&self, tables: &[Arc<Table>], task: &Task) -> Result<usize> {
         let engine = &self.store.engine;
-        let (mut sstable_count, mut details) = (0, Vec::new());
+        let mut sstable_count = 0;
+        let mut details = Vec::new();
         task.set_total(tables.len() as u64, "tables");
         for table in tables {
             begin_table(task, table)?;

@@ -214,16 +214,17 @@ impl AdminService {
     /// Executes [`Command::TraceStatement`].
     pub(super) async fn trace_statement(self: &Arc<Self>, id: String) -> Result<()> {
         let command = Command::TraceStatement { id: id.clone() };
-        match self.gather::<bool>(command, true).await?.0.contains(&true) {
-            true => Ok(()),
-            false => Err(AdminError::Invalid(format!(
+        if !self.gather::<bool>(command, true).await?.0.contains(&true) {
+            return Err(AdminError::Invalid(format!(
                 "no live node has statistics of statement {id}; `helenus statementstats` lists the ids"
-            ))),
+            )));
         }
+        Ok(())
     }
 
     pub(super) fn local_spans(&self, id: &str) -> Result<Vec<TraceSpan>> {
-        let (id, address) = (parse_trace_id(id)?, self.membership.addresses.internode);
+        let id = parse_trace_id(id)?;
+        let address = self.membership.addresses.internode;
         let node = self.node_name(&address.ip().to_string(), address.port());
         let to_span = |span: SpanData| TraceSpan {
             id: format!("{:016x}", span.id),

@@ -155,10 +155,12 @@ pub(super) fn info(
     membership: &Membership,
     is_listening: bool,
 ) -> NodeInfo {
-    let (identity, engine) = (store.identity.get(), &store.engine);
+    let identity = store.identity.get();
+    let engine = &store.engine;
     let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
     let uptime = store.clock.monotonic().saturating_sub(store.opened_at);
-    let (state, raft_status) = (store.metadata.state(), store.metadata.raft_status());
+    let state = store.metadata.state();
+    let raft_status = store.metadata.raft_status();
     let active_members = || state.members.active();
     let sync_mode = config.settings().find(|(name, _)| *name == "commit_log.sync");
     NodeInfo {
@@ -169,9 +171,10 @@ pub(super) fn info(
         cluster_id: identity.cluster_id.to_string(),
         address: membership.addresses.internode.to_string(),
         native_address: membership.addresses.clients.to_string(),
-        state: match engine.is_drained() {
-            true => "drained".to_owned(),
-            false => membership.local_state().unwrap_or(MemberState::Registered).to_string(),
+        state: if engine.is_drained() {
+            "drained".to_owned()
+        } else {
+            membership.local_state().unwrap_or(MemberState::Registered).to_string()
         },
         gossip_active: membership.gossip().is_some(),
         native_transport_active: is_listening && !engine.is_drained(),

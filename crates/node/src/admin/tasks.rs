@@ -37,9 +37,11 @@ impl AdminService {
         let task = self.task_registry.start(kind, description.clone());
         let id = task.id();
         tracing::info!(task = %id, kind, description, "task started");
-        let (work, tracker) = (run(task.clone()), self.tracker.clone());
+        let work = run(task.clone());
+        let tracker = self.tracker.clone();
         self.tracker.spawn_worker("helenus-task", async move {
-            let (mut work, mut stopped) = (pin!(work), pin!(tracker.stopped()));
+            let mut work = pin!(work);
+            let mut stopped = pin!(tracker.stopped());
             let outcome = poll_fn(|context| match work.as_mut().poll(context) {
                 Poll::Pending => stopped.as_mut().poll(context).map(|()| Err(AdminError::Stopping)),
                 ready => ready,

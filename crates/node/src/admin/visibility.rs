@@ -74,13 +74,14 @@ pub(super) fn visible_result(
             let report: TraceReport = serde_json::from_value(result)?;
             let attribute = |name: &str| report.root()?.attributes.get(name);
             let names = attribute("db.namespace").zip(attribute("db.collection.name"));
-            match authorizer.may_select(names.and_then(|(keyspace, name)| table(keyspace, name))) {
-                true => to_json(report),
-                false => Err(Error::unauthorized(format!(
+            if authorizer.may_select(names.and_then(|(keyspace, name)| table(keyspace, name))) {
+                to_json(report)
+            } else {
+                Err(Error::unauthorized(format!(
                     "User {} has no SELECT permission on the table of trace {id}",
                     identity.name()
                 ))
-                .into()),
+                .into())
             }
         }
         Command::TopPartitions(_) => {

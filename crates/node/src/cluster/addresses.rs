@@ -132,9 +132,12 @@ impl Seeds {
                 Seed::Name(host, port) => {
                     let lookup = resolve(network, runtime, &host).await;
                     let local = local.internode;
-                    let chosen_ip = lookup.map(|resolved| match resolved.contains(&local.ip()) {
-                        true => Some(local.ip()),
-                        false => choose_address(&resolved, local.ip()),
+                    let chosen_ip = lookup.map(|resolved| {
+                        if resolved.contains(&local.ip()) {
+                            Some(local.ip())
+                        } else {
+                            choose_address(&resolved, local.ip())
+                        }
                     });
                     match chosen_ip {
                         Ok(Some(ip)) => Ok(SocketAddr::new(ip, port)),

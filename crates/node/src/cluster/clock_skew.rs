@@ -93,7 +93,8 @@ fn estimate_skew(sent_at: i64, peer_time: i64, round_trip: i64) -> SkewSample {
 async fn probe(internode: &Internode, clock: &dyn Clock, target: &Target) -> Option<SkewSample> {
     let deadline = internode.deadline(PING_TIMEOUT);
     let ping = Request { verb: Verb::Ping, payload: Vec::new().into(), deadline, trace: None };
-    let (sent_at, started_at) = (clock.wall_micros(), clock.monotonic());
+    let sent_at = clock.wall_micros();
+    let started_at = clock.monotonic();
     let response = internode.request(target, ping).await.ok()?;
     let round_trip = clock.monotonic().saturating_sub(started_at);
     let peer_time = Reader::new(&response).i64_be().ok()?;
@@ -101,16 +102,18 @@ async fn probe(internode: &Internode, clock: &dyn Clock, target: &Target) -> Opt
 }
 
 fn log_skew_change(host_id: HostId, target: &Target, sample: SkewSample, is_skewed: bool) {
-    let (peer, ahead_ms) = (target.address, sample.offset / 1000);
-    match is_skewed {
-        true => tracing::warn!(
+    let peer = target.address;
+    let ahead_ms = sample.offset / 1000;
+    if is_skewed {
+        tracing::warn!(
             %peer,
             %host_id,
             ahead_ms,
             "clock skew detected: writes may be ordered incorrectly; synchronize both \
              nodes with NTP"
-        ),
-        false => tracing::info!(%peer, %host_id, ahead_ms, "clock skew resolved"),
+        )
+    } else {
+        tracing::info!(%peer, %host_id, ahead_ms, "clock skew resolved")
     }
 }
 

@@ -34,7 +34,8 @@ pub(super) fn load_or_create_host_id(
     config: &Config,
 ) -> Result<HostId, OpenError> {
     prepare_empty_directory(platform, config)?;
-    let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
+    let disk = platform.disk.as_ref();
+    let dir = &config.data_dir;
     let path = dir.join(pending_join::FILE_NAME);
     if let Some(host_id) = pending_join::load(disk, dir).map_err(io_error("cannot read", &path))? {
         return Ok(host_id);
@@ -172,7 +173,8 @@ impl Discovery<'_> {
 
     /// Resolves the configured seeds and adds the former peer.
     pub(super) async fn resolve_seeds(&self) -> Seeds {
-        let (network, runtime) = (self.messaging.network.as_ref(), &self.platform.runtime);
+        let network = self.messaging.network.as_ref();
+        let runtime = &self.platform.runtime;
         let mut seeds = Seeds::resolve(self.config, self.addresses, network, runtime).await;
         if let Some(peer) = self.former_peer.filter(|peer| !seeds.addresses.contains(peer)) {
             seeds.addresses.truncate(helenus_gossip::SEEDS_MAX - 1);
@@ -217,7 +219,8 @@ impl Discovery<'_> {
             confirmed_dead,
         };
         let transport = messaging.transport();
-        let (mut rejection, mut failure) = (None, None);
+        let mut rejection = None;
+        let mut failure = None;
         for seed in seeds {
             match join(&platform.runtime, transport.as_ref(), *seed, &request).await {
                 Err(error @ MetadataError::Rejected(_)) => rejection = Some(error),
@@ -269,9 +272,10 @@ impl SeedTimer {
         }
         let is_only_seed = *addresses == [local] && unresolved.is_empty();
         let timeout = if is_only_seed { Duration::ZERO } else { self.timeout };
-        match now >= *self.candidate_since.get_or_insert(now) + timeout {
-            true => InitDecision::Initialize,
-            false => InitDecision::Wait(WaitReason::SeedTimeout(timeout)),
+        if now >= *self.candidate_since.get_or_insert(now) + timeout {
+            InitDecision::Initialize
+        } else {
+            InitDecision::Wait(WaitReason::SeedTimeout(timeout))
         }
     }
 }

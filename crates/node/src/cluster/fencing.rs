@@ -119,7 +119,8 @@ pub(super) fn prepare_rejoin(
     config: &Config,
     identity: Option<&Identity>,
 ) -> Result<Option<SocketAddr>, OpenError> {
-    let (disk, dir) = (platform.disk.as_ref(), config.data_dir.as_path());
+    let disk = platform.disk.as_ref();
+    let dir = config.data_dir.as_path();
     let Some(marker) = read_marker(disk, dir, REJOIN_FILE)? else { return Ok(None) };
     let path = dir.join(REJOIN_FILE);
     let is_id = |id: &str| id.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
@@ -188,7 +189,8 @@ fn move_entries(
     select: &dyn Fn(&str) -> bool,
 ) -> io::Result<()> {
     for entry in disk.list(from)?.into_iter().filter(|entry| select(&entry.name)) {
-        let (source, target) = (from.join(&entry.name), to.join(&entry.name));
+        let source = from.join(&entry.name);
+        let target = to.join(&entry.name);
         if entry.is_dir {
             disk.create_dir_all(&target)?;
             disk.sync_dir(to)?;

@@ -194,7 +194,8 @@ impl Membership {
         register_metadata_verbs(&messaging.verbs, &self.metadata);
         let result = messaging.gossip.announce(announcement).await;
         result.map_err(|error| OpenError::Cluster(error.to_string()))?;
-        let (address, generation) = (self.addresses.internode, identity.gossip_generation);
+        let address = self.addresses.internode;
+        let generation = identity.gossip_generation;
         tracing::info!(%address, generation, "started gossip");
         Ok(())
     }
@@ -225,7 +226,8 @@ impl Membership {
     /// Waits until the node has the cluster metadata, and the range movement driver has streamed
     /// its ranges and moved it to the normal state.
     async fn bootstrap(&self, streaming_progress: impl Fn() -> Option<StreamingProgress>) {
-        let (metadata, runtime) = (&self.metadata, self.tasks.runtime());
+        let metadata = &self.metadata;
+        let runtime = self.tasks.runtime();
         tracing::info!("JOINING: starting bootstrap");
         loop {
             let epoch = metadata.signal().version();
@@ -267,7 +269,8 @@ impl Membership {
     /// coordinator reports replicas as unavailable merely because gossip has not converged.
     async fn await_peers(&self) {
         let Some(gossip) = self.gossip() else { return };
-        let (local_id, runtime) = (self.metadata.host_id(), self.tasks.runtime());
+        let local_id = self.metadata.host_id();
+        let runtime = self.tasks.runtime();
         let wait = async {
             loop {
                 let epoch = gossip.changed().version();
@@ -294,7 +297,8 @@ impl Membership {
     /// Waits, with a timeout, until this node's metadata is as recent as its peers'. The local copy is
     /// sufficient for reads and writes, and the peers may be down.
     async fn await_metadata_catch_up(&self) {
-        let (metadata, runtime) = (&self.metadata, self.tasks.runtime());
+        let metadata = &self.metadata;
+        let runtime = self.tasks.runtime();
         let Some(gossip) = self.gossip() else { return };
         let local_id = self.metadata.host_id();
         let is_current = || {
@@ -307,8 +311,8 @@ impl Membership {
         };
         let wait = async {
             loop {
-                let (metadata_epoch, gossip_epoch) =
-                    (metadata.signal().version(), gossip.changed().version());
+                let metadata_epoch = metadata.signal().version();
+                let gossip_epoch = gossip.changed().version();
                 if is_current() {
                     return;
                 }
@@ -341,7 +345,8 @@ impl Membership {
     /// Waits, with a timeout, until a node that is due to become a voter is one. Until then, the
     /// loss of another node could cost the Raft group its majority.
     pub(crate) async fn await_promotion(&self) {
-        let (metadata, local_id) = (&self.metadata, self.metadata.host_id());
+        let metadata = &self.metadata;
+        let local_id = self.metadata.host_id();
         let wait = async {
             loop {
                 let version = metadata.signal().version();
@@ -370,7 +375,8 @@ impl Membership {
 
     /// Returns why the node is no longer part of its cluster, if it is not.
     fn departure(&self) -> Option<ShutdownReason> {
-        let (state, local_id) = (self.metadata.state(), self.metadata.host_id());
+        let state = self.metadata.state();
+        let local_id = self.metadata.host_id();
         let admission = self.internode().map(Internode::admission);
         let fence = match admission.and_then(Admission::local_fence) {
             Some(fence) => Some((fence.reason == Some(RejectReason::Left), fence.text.clone())),

@@ -45,7 +45,8 @@ pub(crate) async fn open_member(
 ) -> Result<(Arc<LocalStore>, Addresses, Option<ClusterConnection>), OpenError> {
     let addresses = Addresses::resolve(config, network.as_ref(), &platform.runtime).await?;
     let (lock, identity) = lock_directory(platform, config)?;
-    let (disk, dir) = (platform.disk.as_ref(), &config.data_dir);
+    let disk = platform.disk.as_ref();
+    let dir = &config.data_dir;
     let provisional_fence = fencing::check_recorded_fence(disk, dir)?;
     let former_peer = fencing::prepare_rejoin(platform, config, identity.as_ref())?;
     let needs_peers = former_peer.is_some()
@@ -197,7 +198,8 @@ fn check_fence(
     messaging: &Messaging,
 ) -> Result<(), OpenError> {
     let Some(fence) = messaging.internode.admission().local_fence() else { return Ok(()) };
-    let (disk, internode) = (platform.disk.as_ref(), Some(&*messaging.internode));
+    let disk = platform.disk.as_ref();
+    let internode = Some(&*messaging.internode);
     let message = fencing::record_fence(disk, &config.data_dir, internode, &fence.text);
     Err(OpenError::Cluster(message))
 }
@@ -238,7 +240,8 @@ async fn check_with_peers(
 
 /// Rejects a change of `cluster.num_tokens`, because tokens are allocated only once.
 fn check_num_tokens(config: &Config, identity: &Identity) -> Result<(), OpenError> {
-    let (current, configured) = (identity.tokens.len(), config.num_tokens);
+    let current = identity.tokens.len();
+    let configured = config.num_tokens;
     if current == configured {
         return Ok(());
     }
@@ -258,8 +261,8 @@ fn check_location(
 ) -> Result<(), OpenError> {
     let state = metadata.state();
     let Some(member) = state.members.get(&metadata.host_id()) else { return Ok(()) };
-    let (registered_location, configured_location) =
-        ((&member.data_center, &member.rack), (&config.data_center, &config.rack));
+    let registered_location = (&member.data_center, &member.rack);
+    let configured_location = (&config.data_center, &config.rack);
     if is_standalone || registered_location == configured_location {
         return Ok(());
     }

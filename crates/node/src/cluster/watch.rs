@@ -43,7 +43,8 @@ pub(crate) async fn follow_seed_names(
         let lookup = Seeds::resolve(&config, &membership.addresses, &**network, tasks.runtime());
         let stopped = pin!(tasks.stopped());
         let Either::Left((seeds, _)) = select(pin!(lookup), stopped).await else { return };
-        let (mut seeds, view) = (seeds.addresses, gossip.view());
+        let mut seeds = seeds.addresses;
+        let view = gossip.view();
         seeds.retain(|seed| !view.nodes().any(|node| node.up && node.address == Some(*seed)));
         gossip.gossip_with(seeds);
     }
@@ -61,9 +62,10 @@ impl ClusterWatcher {
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
         let Some(Messaging { gossip, internode, .. }) = self.membership.messaging() else { return };
-        let (metadata, local_id) = (&self.store.metadata, self.store.metadata.host_id());
-        let (mut next_load_publish, mut notified_state) =
-            (Duration::ZERO, NotifiedState::default());
+        let metadata = &self.store.metadata;
+        let local_id = self.store.metadata.host_id();
+        let mut next_load_publish = Duration::ZERO;
+        let mut notified_state = NotifiedState::default();
         let mut previous: Option<Arc<ClusterState>> = None;
         while !self.tasks.is_stopping() {
             let signals =

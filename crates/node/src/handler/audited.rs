@@ -80,7 +80,8 @@ impl RequestHandler {
         summary: Option<&RequestSummary<'_>>,
         execution: &Result<Execution>,
     ) -> Option<Box<StatementAudit>> {
-        let (log, summary) = (self.services().audit.as_ref()?, summary?);
+        let log = self.services().audit.as_ref()?;
+        let summary = summary?;
         let category = summary.prepared.audit_category();
         let is_denied = matches!(execution, Err(error) if *error.kind == ErrorKind::Unauthorized);
         (is_denied || log.includes(category)).then(|| begin(log, category, client, summary))

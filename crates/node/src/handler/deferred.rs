@@ -41,12 +41,16 @@ impl RequestMonitor for PendingResponse {
         if self.reservation.as_ref().is_some_and(ResponseReservation::cannot_be_satisfied) {
             return Err(out_of_memory());
         }
-        self.ticket.iter().for_each(|ticket| ticket.mark_queued(now));
+        for ticket in self.ticket.iter() {
+            ticket.mark_queued(now);
+        }
         Ok(())
     }
 
     fn on_running(&mut self, now: Duration) {
-        self.ticket.iter().for_each(|ticket| ticket.mark_running(now));
+        for ticket in self.ticket.iter() {
+            ticket.mark_running(now);
+        }
     }
 }
 

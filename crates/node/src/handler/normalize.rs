@@ -24,7 +24,8 @@ pub(super) fn statement_text(text: &str) -> String {
 pub(super) fn normalize(text: &str, literals: Literals, chars_max: usize) -> String {
     let mut lexer = Lexer::new(text);
     let mut normalized = String::with_capacity(text.len().min(chars_max));
-    let (mut previous, mut previous_end) = ("", 0);
+    let mut previous = "";
+    let mut previous_end = 0;
     // The offset and nesting depth of a list that has contained only values so far.
     let mut list: Option<(usize, usize)> = None;
     // Stop at a lexer error, since literals cannot be identified after it.

@@ -129,7 +129,9 @@ mod tests {
         values.push(BoundValue::Null).unwrap();
         let format = |values: &Values<'_>| format_sizes(&value_sizes(values), values.len());
         assert_eq!(format(&values.values()), "6, null");
-        (0..40).for_each(|_| values.push(BoundValue::Unset).unwrap());
+        for _ in 0..40 {
+            values.push(BoundValue::Unset).unwrap();
+        }
         assert!(format(&values.values()).ends_with(", unset, 10 more"));
     }
 }

@@ -85,7 +85,8 @@ impl RequestHandler {
             // Set the id now, so that it is carried along if the response is detached.
             out.tracing_id(span.trace().session_id);
             let (description, parameters) = request.describe();
-            let (command, client) = (request.command(), context.client.address.ip());
+            let command = request.command();
+            let client = context.client.address.ip();
             tracer.retain(span.trace(), TracedRequest { command, description, parameters, client });
         }
         context.observation.span = Some(span);
@@ -156,7 +157,8 @@ impl RequestHandler {
             // The client did not ask for this trace, so it records no values.
             let mut parameters = trace_parameters(options);
             parameters.insert("query".to_owned(), text.clone());
-            let (command, description) = ("QUERY", "Execute CQL3 query");
+            let command = "QUERY";
+            let description = "Execute CQL3 query";
             let client = context.client.address.ip();
             let request = TracedRequest { command, description, parameters, client };
             self.shared.state.tracer.retain(span.trace(), request);

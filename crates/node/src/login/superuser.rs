@@ -58,7 +58,8 @@ pub(crate) fn read_password(disk: &dyn Disk, path: &Path) -> std::io::Result<Str
 
 /// Starts a task that creates the first superuser, retrying until it exists or the node stops.
 pub(crate) fn create(services: &Arc<Services>, tasks: &TaskTracker, password: String) {
-    let (services, tracker) = (services.clone(), tasks.clone());
+    let services = services.clone();
+    let tracker = tasks.clone();
     tasks.spawn("first superuser", async move {
         let Ok(hash) = services.hash_pool.hash(&password).await else { return };
         let name = &services.auth.superuser_name;

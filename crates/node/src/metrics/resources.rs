@@ -57,7 +57,8 @@ pub(super) fn register(registry: &Registry, admin: &Arc<AdminService>) {
         let admin = admin.clone();
         registry.callback(name, help, kind, move || read(&admin).map_or_else(Vec::new, unlabeled));
     }
-    let (config, store) = (&admin.config, &admin.store);
+    let config = &admin.config;
+    let store = &admin.store;
     let uptime = store.clock.monotonic().saturating_sub(store.opened_at);
     registry
         .gauge("process_start_time_seconds", "Unix time at which the node started.", Vec::new())

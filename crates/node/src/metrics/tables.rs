@@ -62,7 +62,8 @@ pub(super) fn register(registry: &Registry, admin: &Arc<AdminService>) {
     let cache = Arc::new(Mutex::new(CachedStats::default()));
     for (name, help, read) in DEFINITIONS {
         let kind = if name.ends_with("_total") { MetricKind::Counter } else { MetricKind::Gauge };
-        let (admin, cache) = (admin.clone(), cache.clone());
+        let admin = admin.clone();
+        let cache = cache.clone();
         registry.callback(name, help, kind, move || {
             let mut cache = cache.lock();
             let tables = cache.get(&admin).iter();
@@ -80,7 +81,8 @@ pub(super) fn register(registry: &Registry, admin: &Arc<AdminService>) {
 
 /// A histogram per table would have over 150 series.
 fn p99_latencies(admin: &AdminService) -> Vec<(Labels, f64)> {
-    let (schema, now) = (admin.store.metadata.schema(), admin.store.clock.monotonic());
+    let schema = admin.store.metadata.schema();
+    let now = admin.store.clock.monotonic();
     let mut samples = Vec::new();
     for table in schema.tables().values() {
         for (kind, work) in [

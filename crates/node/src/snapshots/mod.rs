@@ -297,7 +297,8 @@ impl Snapshots {
 
     /// Returns every snapshot directory and whether it is complete.
     fn snapshot_dirs(&self) -> Result<Vec<(PathBuf, bool)>> {
-        let (disk, root) = (self.disk.as_ref(), self.root());
+        let disk = self.disk.as_ref();
+        let root = self.root();
         let list_error = |error| io_error("cannot list", &root, error);
         if !disk.exists(&root).map_err(list_error)? {
             return Ok(Vec::new());

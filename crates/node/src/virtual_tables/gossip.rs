@@ -17,7 +17,8 @@ fn saturating_int(value: u64) -> Cell {
 impl NodeVirtualTables {
     pub(super) fn gossip_info(&self, table: &Table) -> Vec<Vec<Cell>> {
         let Some(reader) = self.gossip.as_ref() else { return Vec::new() };
-        let (state, heartbeats) = (self.metadata.state(), reader.heartbeats());
+        let state = self.metadata.state();
+        let heartbeats = reader.heartbeats();
         let row = |node: &EndpointView| {
             let address = node.address?;
             let heartbeat = heartbeats.iter().find(|heartbeat| heartbeat.host == node.host);

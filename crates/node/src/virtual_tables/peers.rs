@@ -12,7 +12,8 @@ use helenus_schema::system::values::{Cell, inet, int, text, uuid};
 
 impl NodeVirtualTables {
     fn visible_peers(&self) -> Vec<Arc<Member>> {
-        let (local_id, state) = (self.metadata.host_id(), self.metadata.state());
+        let local_id = self.metadata.host_id();
+        let state = self.metadata.state();
         let view = self.gossip.as_ref().map(GossipReader::view).unwrap_or_default();
         visible_members(&self.addresses, &local_id, &state, &view).into_values().cloned().collect()
     }
@@ -33,7 +34,8 @@ impl NodeVirtualTables {
 
     pub(super) fn peers(&self, schema: &Schema) -> Vec<Vec<Cell>> {
         let row = |member: Arc<Member>| {
-            let (internode, clients) = (member.internode_address, member.cql_address);
+            let internode = member.internode_address;
+            let clients = member.cql_address;
             vec![
                 inet(internode.ip()),
                 text(&member.data_center),
@@ -51,7 +53,8 @@ impl NodeVirtualTables {
 
     pub(super) fn peers_v2(&self, schema: &Schema) -> Vec<Vec<Cell>> {
         let row = |member: Arc<Member>| {
-            let (internode, clients) = (member.internode_address, member.cql_address);
+            let internode = member.internode_address;
+            let clients = member.cql_address;
             vec![
                 inet(internode.ip()),
                 int(i32::from(internode.port())),

@@ -100,7 +100,9 @@ impl Authorizer<'_> {
         &self,
         plans: impl IntoIterator<Item = &'p ModifyPlan>,
     ) -> Result<ResultMasks> {
-        let (mut first_table, mut masked_table, mut probed_columns) = (None, None, Vec::new());
+        let mut first_table = None;
+        let mut masked_table = None;
+        let mut probed_columns = Vec::new();
         for plan in plans {
             // The result has the columns of the first plan, which may predate an `ALTER TABLE`.
             let result_table = *first_table.get_or_insert(&plan.table);

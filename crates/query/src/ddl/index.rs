@@ -44,9 +44,12 @@ pub(super) fn create(
     if matches!(class, Ok(IndexClass::Sasi)) {
         warnings.push(SASI_WARNING.to_owned());
     }
-    let already_exists = |message: String| match statement.if_not_exists {
-        true => Ok(DdlPlan { warnings: warnings.clone(), ..DdlPlan::no_op() }),
-        false => Err(Error::invalid(message)),
+    let already_exists = |message: String| {
+        if statement.if_not_exists {
+            Ok(DdlPlan { warnings: warnings.clone(), ..DdlPlan::no_op() })
+        } else {
+            Err(Error::invalid(message))
+        }
     };
     let keyspace = existing_keyspace(schema, keyspace)?;
     let table_name = statement.table.name.as_str();
@@ -198,7 +201,8 @@ fn resolve_target<'t>(
 ) -> Result<(&'t Column, IndexTarget)> {
     let name = target.column.as_str();
     let column = table.column(name).ok_or_else(|| {
-        let (name, table) = (maybe_quote(name), full_name(table));
+        let name = maybe_quote(name);
+        let table = full_name(table);
         Error::invalid(format!("Undefined column name {name} in table {table}"))
     })?;
     let target = match target.kind {
@@ -215,7 +219,9 @@ fn resolve_target<'t>(
 }
 
 fn check_target(table: &Table, column: &Column, target: IndexTarget) -> Result<()> {
-    let (name, ty, function) = (&column.name, &column.ty, target.function());
+    let name = &column.name;
+    let ty = &column.ty;
+    let function = target.function();
     let is_frozen_collection = ty.is_collection() && !ty.is_multi_cell();
     let message = if ty.contains_duration() && !ty.is_vector() {
         let subject = match ty.unfrozen() {

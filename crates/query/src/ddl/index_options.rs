@@ -143,7 +143,8 @@ fn check_vector_options(index: &Index, term_type: &CqlType) -> Result<()> {
             valid.join(", ")
         )))
     };
-    let (functions, goals) = (["EUCLIDEAN", "DOT_PRODUCT", "COSINE"], ["LATENCY", "RECALL"]);
+    let functions = ["EUCLIDEAN", "DOT_PRODUCT", "COSINE"];
+    let goals = ["LATENCY", "RECALL"];
     if let Some(value) = unrecognized("similarity_function", &functions) {
         return reject(format!("Similarity function {value}"), &functions);
     }
@@ -174,7 +175,8 @@ pub(super) fn check_sasi(column: &Column, index: &Index) -> Result<()> {
                 return Err(Error::config(format!("{name} does not support type {}", column.ty)));
             }
             "NonTokenizingAnalyzer" => {
-                let (lower, upper) = (flag("normalize_lowercase"), flag("normalize_uppercase"));
+                let lower = flag("normalize_lowercase");
+                let upper = flag("normalize_uppercase");
                 if flag("case_sensitive").is_some() && lower.or(upper).is_some() {
                     return Err(Error::config(
                         "case_sensitive option cannot be specified together with either \

@@ -232,7 +232,8 @@ fn rename_column(
     to: &Identifier,
     if_exists: bool,
 ) -> Result<()> {
-    let (old_name, new_name) = (from.as_str(), to.as_str());
+    let old_name = from.as_str();
+    let new_name = to.as_str();
     let Some(column) = table.column(old_name) else {
         if if_exists {
             return Ok(());

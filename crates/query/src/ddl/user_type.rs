@@ -143,7 +143,8 @@ fn with_field(
 ) -> Result<UdtType> {
     check_field_type(ty)?;
     let mut new = old.clone();
-    let (field, type_display) = (field.as_str(), full_name(old));
+    let field = field.as_str();
+    let type_display = full_name(old);
     if old.field(field).is_some() {
         if if_not_exists {
             return Ok(new);
@@ -234,7 +235,9 @@ fn dependent_changes(keyspace: &Keyspace, new: &Arc<UdtType>) -> Vec<Change> {
         }
         let mut table = Table::clone(table);
         let replace_in_columns = |columns: &mut Vec<Column>| {
-            columns.iter_mut().for_each(|column| column.ty = replace_udt(&column.ty, new));
+            for column in columns.iter_mut() {
+                column.ty = replace_udt(&column.ty, new);
+            }
         };
         replace_in_columns(&mut table.partition_key);
         replace_in_columns(&mut table.clustering);

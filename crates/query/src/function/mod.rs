@@ -220,7 +220,8 @@ pub(crate) fn resolve(
 }
 
 fn resolve_token(arguments: &[Argument], partition_key: &[CqlType]) -> Result<Function> {
-    let (required, provided) = (partition_key.len(), arguments.len());
+    let required = partition_key.len();
+    let provided = arguments.len();
     if required != provided {
         return Err(Error::invalid(format!(
             "Invalid number of arguments in call to function system.token: {required} required \

@@ -165,8 +165,8 @@ impl<'a> DefinitionGuard<'a> {
                 )
             }
         };
-        let (min, max) =
-            (self.limits.minimum_replication_factor, self.limits.maximum_replication_factor);
+        let min = self.limits.minimum_replication_factor;
+        let max = self.limits.maximum_replication_factor;
         self.warnings.extend(REPLICAS_MIN.check_min(min, count as u64, message("below"))?);
         self.warnings.extend(REPLICAS_MAX.check_max(max, count as u64, message("above"))?);
         Ok(())
@@ -189,7 +189,9 @@ impl<'a> DefinitionGuard<'a> {
             )));
         }
         self.warnings.extend(PROPERTIES.warn_discouraged(&provided, &warned, subject));
-        ignored.iter().for_each(|name| properties.remove(name));
+        for name in ignored.iter() {
+            properties.remove(name);
+        }
         Ok(())
     }
 

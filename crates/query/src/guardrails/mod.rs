@@ -121,7 +121,8 @@ impl Guardrail {
         value: u64,
         message: impl FnOnce(Violation) -> String,
     ) -> Result<Option<String>> {
-        let (warn, fail) = (threshold.warn(), threshold.fail());
+        let warn = threshold.warn();
+        let fail = threshold.fail();
         if fail != u64::MAX && value < fail {
             return Err(self.error(&message(Violation::Failure(fail))));
         }

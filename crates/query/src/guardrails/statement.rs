@@ -58,7 +58,8 @@ pub(crate) fn check_select(
     if is_system_table {
         return Ok(());
     }
-    let (subject, provided) = ("read consistency levels", [consistency.name()]);
+    let subject = "read consistency levels";
+    let provided = [consistency.name()];
     let disallowed = consistency_names(&limits.read_consistency_levels_disallowed);
     READ_CONSISTENCY_LEVELS.reject_disallowed(&provided, &disallowed, subject)?;
     let warned = consistency_names(&limits.read_consistency_levels_warned);
@@ -138,8 +139,8 @@ pub(crate) fn check_modifications(
 ) -> Result<()> {
     let limits = &services.guardrails.limits;
     let serial_consistency = options.serial_consistency.unwrap_or(Consistency::Serial);
-    let (subject, provided) =
-        ("write consistency levels", [options.consistency.name(), serial_consistency.name()]);
+    let subject = "write consistency levels";
+    let provided = [options.consistency.name(), serial_consistency.name()];
     let disallowed = consistency_names(&limits.write_consistency_levels_disallowed);
     WRITE_CONSISTENCY_LEVELS.reject_disallowed(&provided, &disallowed, subject)?;
     let warned = consistency_names(&limits.write_consistency_levels_warned);
@@ -158,9 +159,9 @@ pub(crate) fn check_modifications(
         let Some(timestamp) = timestamp else { continue };
         let feature = "User provided timestamps (USING TIMESTAMP)";
         USER_TIMESTAMPS.ensure_enabled(limits.user_timestamps_enabled, feature)?;
-        check_timestamp(limits, &plan.table, timestamp, now)?.into_iter().for_each(|w| {
+        if let Some(w) = check_timestamp(limits, &plan.table, timestamp, now)? {
             writer.warn(w);
-        });
+        }
     }
     Ok(())
 }

@@ -58,7 +58,8 @@ impl MutationSet {
                 shard.encode(&mut value);
                 row.cell(Cell::counter(column, shard.clock, &value));
             }
-            let (update, row) = (self.partition(keyspace, &key).table(table), row.finish()?);
+            let update = self.partition(keyspace, &key).table(table);
+            let row = row.finish()?;
             if let Some(position) = position {
                 update.row(&position, &row);
             } else {

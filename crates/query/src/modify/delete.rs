@@ -19,7 +19,8 @@ pub(crate) fn prepare(
     table: &Arc<Table>,
     statement: &Delete,
 ) -> Result<ModifyPlan> {
-    let (mut regulars, mut statics) = (Vec::new(), Vec::new());
+    let mut regulars = Vec::new();
+    let mut statics = Vec::new();
     for target in &statement.targets {
         let name = match target {
             DeleteTarget::Column(name) => name,

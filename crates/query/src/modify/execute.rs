@@ -56,7 +56,9 @@ impl WriteRequest<'_> {
             let keyspace = self.request.keyspace_id(&statement.plan.table)?;
             let write_context = self.write_context(&environment, &value_guard);
             let mutation = statement.plan.write_simple(keyspace, &write_context)?;
-            value_guard.into_warnings().into_iter().for_each(|warning| writer.warn(warning));
+            for warning in value_guard.into_warnings() {
+                writer.warn(warning);
+            }
             return self.write_blind(mutation.as_deref().as_slice(), epoch, writer);
         }
         let write_type = self.write_type();
@@ -95,7 +97,8 @@ impl WriteRequest<'_> {
         environment: &'c Environment<'c>,
         value_guard: &'c ValueGuard<'c>,
     ) -> WriteContext<'c> {
-        let (services, now_seconds) = (self.request.services, self.request.now_seconds());
+        let services = self.request.services;
+        let now_seconds = self.request.now_seconds();
         WriteContext::new(services, environment, value_guard, self.timestamp, now_seconds)
     }
 
@@ -210,7 +213,8 @@ impl WriteRequest<'_> {
             now: context.timestamp_micros,
             now_seconds: self.request.now_seconds(),
         };
-        let (coordinator, params) = (&services.coordinator, self.update_params(write_type));
+        let coordinator = &services.coordinator;
+        let params = self.update_params(write_type);
         let update_start = if is_conditional {
             if selection.partitions().count() > 1 {
                 return Err(Error::invalid(

@@ -68,7 +68,8 @@ pub(crate) fn compile_attributes(
     attributes: &ast::Attributes,
 ) -> Result<(Option<Term>, Option<Term>)> {
     // Compile repeated attributes too, so that their bind markers are registered.
-    let (mut timestamp, mut ttl) = (None, None);
+    let mut timestamp = None;
+    let mut ttl = None;
     for attribute in &attributes.list {
         match attribute {
             ast::Attribute::Timestamp(term) => {

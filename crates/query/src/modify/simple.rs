@@ -70,7 +70,8 @@ impl ModifyPlan {
                 }
                 TermValue::Bytes(bytes) => {
                     context.guard.check_value(&operation.column, &bytes)?;
-                    let (ttl, expiry) = (times.ttl, times.expiry());
+                    let ttl = times.ttl;
+                    let expiry = times.expiry();
                     row.cell(Cell::expiring(id, times.timestamp, ttl, expiry, &bytes));
                 }
             }

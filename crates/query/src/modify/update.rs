@@ -21,7 +21,8 @@ pub(crate) fn prepare(
 ) -> Result<ModifyPlan> {
     check_counter_attributes(table, &statement.attributes)?;
     let (timestamp, ttl) = compile_attributes(compiler, &statement.attributes)?;
-    let (mut regulars, mut statics) = (Vec::new(), Vec::new());
+    let mut regulars = Vec::new();
+    let mut statics = Vec::new();
     for assignment in &statement.assignments {
         let (column_ref, column) = find_column(table, assignment.column.as_str())?;
         if column_ref.kind.is_key() {

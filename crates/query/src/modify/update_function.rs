@@ -70,12 +70,14 @@ impl Update for Modification {
 impl Modification {
     fn evaluate(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
         let meter = &self.meter().holding(rows.bytes());
-        let (services, is_conditional) = (&*self.services, self.conditional_key.is_some());
+        let services = &*self.services;
+        let is_conditional = self.conditional_key.is_some();
         if is_conditional && !self.conditions_satisfied(rows, meter)? {
             return Ok((Vec::new(), Evaluation::ConditionFailed));
         }
         let guard = ValueGuard::new(&services.guardrails);
-        let (mut reads, mut mutations) = (ReadSet::new(rows), MutationSet::default());
+        let mut reads = ReadSet::new(rows);
+        let mut mutations = MutationSet::default();
         let list_operations = Cell::new(0);
         let list_operations = is_conditional.then_some(&list_operations);
         for (plan, bindings, keyspace) in &self.statements {
@@ -102,7 +104,8 @@ impl Modification {
 type ResultColumn = (ColumnRef, String, CqlType);
 
 fn column_spec(table: &Table, name: &str, ty: CqlType) -> ColumnSpec {
-    let (keyspace, table) = (table.keyspace.clone(), table.name.clone());
+    let keyspace = table.keyspace.clone();
+    let table = table.name.clone();
     ColumnSpec { keyspace, table, name: name.to_owned(), ty }
 }
 
@@ -117,7 +120,9 @@ impl Modification {
         let UpdateOutcome { update, rows, output, write } = updated;
         match output {
             Evaluation::Applied { warnings } => {
-                warnings.into_iter().for_each(|warning| writer.warn(warning));
+                for warning in warnings {
+                    writer.warn(warning);
+                }
                 match update.statements.first().filter(|_| update.conditional_key.is_some()) {
                     Some((plan, ..)) => Self::respond_applied_only(&plan.table, true, writer),
                     None => writer.void(),
@@ -245,7 +250,8 @@ impl Modification {
         statics: &[ColumnRef],
         meter: &Meter,
     ) -> Result<Vec<StoredRow<'r>>> {
-        let (mut key, mut condition_positions) = (None, BTreeSet::new());
+        let mut key = None;
+        let mut condition_positions = BTreeSet::new();
         // All statements are on the same partition.
         for (plan, bindings, _) in &self.statements {
             let bindings = bindings.borrow();

@@ -224,7 +224,8 @@ impl ModifyPlan {
         reads: &mut ReadSet<'_>,
         mutations: &mut MutationSet,
     ) -> Result<()> {
-        let (environment, clustering) = (context.environment, &self.table.clustering);
+        let environment = context.environment;
+        let clustering = &self.table.clustering;
         let keys = self.partition_keys(environment)?;
         let target = match &self.target {
             Target::Rows(restrictions) => {
@@ -318,7 +319,8 @@ impl ModifyPlan {
         // cell deletions still win against writes of the same batch, as in Cassandra.
         let range_deletion =
             if context.is_conditional { times.overwrite_deletion() } else { times.deletion() };
-        let (mut bytes, mut counters) = (mutations.bytes, std::mem::take(&mut mutations.counters));
+        let mut bytes = mutations.bytes;
+        let mut counters = std::mem::take(&mut mutations.counters);
         let table = mutations.partition(keyspace, key).table(self.table.id);
         if !self.statics.is_empty() {
             let mut row = RowBuilder::new();
@@ -346,7 +348,8 @@ impl ModifyPlan {
                 }
             }
             BoundTarget::Rows(rows) => {
-                let (is_single_row, mut written_positions) = (rows.len() == 1, BTreeSet::new());
+                let is_single_row = rows.len() == 1;
+                let mut written_positions = BTreeSet::new();
                 for values in rows {
                     let (position, original_key) = clustering_position(&self.table, values)?;
                     // Skip duplicate rows, so that a counter is not incremented twice.

@@ -559,7 +559,8 @@ fn push_clustering_filters(
     let mut push = |index: usize, predicate: FilterPredicate| {
         filters.extend(Filter::new(table, column(index), predicate));
     };
-    let (first, end) = (part.first_column, part.end());
+    let first = part.first_column;
+    let end = part.end();
     let single_term = |TupleBound { term, inclusive, .. }| {
         let term = match term {
             TupleTerm::Components(mut terms) if terms.len() == 1 => terms.pop(),
@@ -577,7 +578,8 @@ fn push_clustering_filters(
         }
         ClusteringRestrictionKind::InSingle(values) => push(first, FilterPredicate::In(values)),
         ClusteringRestrictionKind::Slice { lower, upper } => {
-            let (lower, upper) = (lower.map(single_term), upper.map(single_term));
+            let lower = lower.map(single_term);
+            let upper = upper.map(single_term);
             push(first, FilterPredicate::Range(lower.transpose()?, upper.transpose()?));
         }
         ClusteringRestrictionKind::InTuples { .. } | ClusteringRestrictionKind::InMarker { .. }
@@ -590,8 +592,9 @@ fn push_clustering_filters(
         | ClusteringRestrictionKind::InMarker { .. } => {
             let columns = table.clustering.get(first..end).unwrap_or_default().to_vec();
             let restriction = Arc::new((part, columns));
-            (first..end)
-                .for_each(|index| push(index, FilterPredicate::Component(restriction.clone())));
+            for index in first..end {
+                push(index, FilterPredicate::Component(restriction.clone()));
+            }
         }
     }
     Ok(())

@@ -78,7 +78,8 @@ impl Filter {
         column: ColumnRef,
         predicate: FilterPredicate,
     ) -> Option<Filter> {
-        let (definition, operator) = (column.definition(table)?.clone(), predicate.operator());
+        let definition = column.definition(table)?.clone();
+        let operator = predicate.operator();
         let target = match operator {
             Some(IndexOperator::Equal(target)) => target,
             _ => IndexTarget::Simple,
@@ -87,7 +88,8 @@ impl Filter {
         let mut indexes: Vec<SupportingIndex> = (table.indexes.iter())
             .filter(|index| operator.is_some_and(|operator| index.supports(&definition, operator)))
             .filter_map(|index| {
-                let (id, reader) = (index.engine_options(table)?.id, index.reader(table)?.into());
+                let id = index.engine_options(table)?.id;
+                let reader = index.reader(table)?.into();
                 Some(SupportingIndex { definition: index.clone(), id, reader })
             })
             .collect();

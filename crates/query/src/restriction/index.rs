@@ -42,7 +42,8 @@ pub(super) fn are_served(table: &Table, columns: &[&RestrictedColumn<'_>]) -> bo
 
 /// Returns the error for `expr(name, …)`, which none of the index classes supports.
 pub(super) fn custom_expression_error(table: &Table, name: &QualifiedName) -> Error {
-    let (index, table_name) = (name.name.as_str(), format!("{}.{}", table.keyspace, table.name));
+    let index = name.name.as_str();
+    let table_name = format!("{}.{}", table.keyspace, table.name);
     if name.keyspace.as_ref().is_some_and(|keyspace| keyspace.as_str() != table.keyspace) {
         return Error::invalid(format!(
             "Target index {index} cannot be used to query {table_name}"

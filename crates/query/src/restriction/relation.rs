@@ -151,7 +151,8 @@ fn operator_name(predicate: &Predicate) -> &'static str {
 }
 
 fn check_column(column: &Column, predicate: &Predicate) -> Result<()> {
-    let (name, ty) = (&column.name, &column.ty);
+    let name = &column.name;
+    let ty = &column.ty;
     if matches!(predicate, Predicate::ContainsKey(_)) && !matches!(ty.unfrozen(), CqlType::Map(..))
     {
         return Err(Error::invalid(format!("Cannot use CONTAINS KEY on non-map column {name}")));
@@ -242,7 +243,9 @@ fn compile_single_column(
             ColumnPredicate::In(InTerms::List(terms)) => terms,
             _ => &[],
         };
-        terms.iter().for_each(|term| compiler.markers.record_column_value(column, term));
+        for term in terms.iter() {
+            compiler.markers.record_column_value(column, term);
+        }
     }
     Ok(predicates
         .into_iter()

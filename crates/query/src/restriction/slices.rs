@@ -350,7 +350,8 @@ fn slice_ranges(
         Ok(Some((bound.values(columns, environment)?, bound.inclusive)))
     };
     let descending = columns.first().is_some_and(|column| column.descending);
-    let (lower, upper) = (evaluate_bound(lower)?, evaluate_bound(upper)?);
+    let lower = evaluate_bound(lower)?;
+    let upper = evaluate_bound(upper)?;
     let mut ranges = Vec::new();
     for prefix in prefixes {
         let ranges_for_bound = |bound: &Option<(Option<Vec<_>>, bool)>, is_lower: bool| match bound
@@ -361,8 +362,8 @@ fn slice_ranges(
             Some((None, _)) if is_lower == descending => Ok(Vec::new()),
             _ => Ok(vec![PositionRange::for_prefix(prefix)]),
         };
-        let (lower_ranges, upper_ranges) =
-            (ranges_for_bound(&lower, true)?, ranges_for_bound(&upper, false)?);
+        let lower_ranges = ranges_for_bound(&lower, true)?;
+        let upper_ranges = ranges_for_bound(&upper, false)?;
         for low in &lower_ranges {
             for high in &upper_ranges {
                 ranges.push(low.intersect(high));

@@ -23,9 +23,11 @@ pub(super) fn permission_set(permissions: &Permissions) -> PermissionSet {
 
 impl Planner<'_> {
     pub(super) fn set_membership(&self, grant: &RoleGrant, is_member: bool) -> Result<RoleChange> {
-        let (name, member_name) = (&grant.role.name, &grant.grantee.name);
+        let name = &grant.role.name;
+        let member_name = &grant.grantee.name;
         self.require(Permission::Authorize, &Resource::Role(name.clone()))?;
-        let (role, member) = (self.existing(name, name)?, self.existing(member_name, member_name)?);
+        let role = self.existing(name, name)?;
+        let member = self.existing(member_name, member_name)?;
         if is_member {
             self.check_not_member(member, role)?;
             // This would create a cycle.
@@ -37,10 +39,10 @@ impl Planner<'_> {
     }
 
     fn check_not_member(&self, member: &Arc<Role>, role: &Role) -> Result<()> {
-        match self.roles.inherited(member).iter().any(|granted| granted.id == role.id) {
-            true => Err(Error::invalid(format!("{} is a member of {}", member.name, role.name))),
-            false => Ok(()),
+        if self.roles.inherited(member).iter().any(|granted| granted.id == role.id) {
+            return Err(Error::invalid(format!("{} is a member of {}", member.name, role.name)));
         }
+        Ok(())
     }
 
     /// Plans a GRANT or REVOKE. The change is committed even if it seems to have no effect, since
@@ -69,9 +71,10 @@ impl Planner<'_> {
             ));
         }
         let held = role.grants.get(&resource).copied().unwrap_or_default();
-        let (permissions, unchanged, reason) = match is_grant {
-            true => (held.union(requested), requested.intersection(held), "already"),
-            false => (held.difference(requested), requested.difference(held), "not"),
+        let (permissions, unchanged, reason) = if is_grant {
+            (held.union(requested), requested.intersection(held), "already")
+        } else {
+            (held.difference(requested), requested.difference(held), "not")
         };
         let warning = (!unchanged.is_empty())
             .then(|| format!("Role '{name}' was {reason} granted {unchanged} on {resource}"));
@@ -110,10 +113,10 @@ impl Planner<'_> {
                 "Altering permissions on builtin functions is not supported",
             ));
         }
-        match self.state.has_resource(resource) {
-            true => Ok(()),
-            false => Err(Error::invalid(format!("{subject} doesn't exist"))),
+        if !self.state.has_resource(resource) {
+            return Err(Error::invalid(format!("{subject} doesn't exist")));
         }
+        Ok(())
     }
 }
 

@@ -49,7 +49,9 @@ impl Listing {
         });
         for row in self.rows {
             output.response().with_writer(|writer| {
-                row.iter().for_each(|cell| writer.cell(cell.as_deref()));
+                for cell in row.iter() {
+                    writer.cell(cell.as_deref());
+                }
                 writer.end_row();
             });
             output.reserve(0)?;
@@ -69,7 +71,8 @@ impl<'a> Planner<'a> {
             ("datacenters", CqlType::Text),
         ];
         let row = |role: &Arc<Role>| {
-            let (superuser, login) = (boolean(role.superuser), boolean(role.login));
+            let superuser = boolean(role.superuser);
+            let login = boolean(role.login);
             vec![text(&role.name), superuser, login, map::<&str, &str>([]), self.datacenters(role)]
         };
         Ok(Listing::new("roles", columns, self.visible_roles(list)?.into_iter().map(row)))
@@ -160,7 +163,8 @@ impl<'a> Planner<'a> {
             let mut grants: Vec<_> = grants.map(|(on, held)| (on.clone(), *held)).collect();
             grants.sort_by_cached_key(|(resource, _)| resource.name());
             grants.into_iter().flat_map(move |(resource, held)| {
-                let (name, resource) = (Arc::clone(&role.name), resource.to_string());
+                let name = Arc::clone(&role.name);
+                let resource = resource.to_string();
                 held.intersection(selected).iter().map(move |permission| {
                     vec![text(&name), text(&name), text(&resource), text(permission.name())]
                 })

@@ -116,7 +116,9 @@ impl RoleStatement {
         }
         output.response().with_writer(|writer| {
             writer.void();
-            plan.warning.into_iter().chain(warnings).for_each(|warning| writer.warn(warning));
+            for warning in plan.warning.into_iter().chain(warnings) {
+                writer.warn(warning);
+            }
         });
         Ok(())
     }
@@ -128,7 +130,8 @@ impl RoleStatement {
         password_hash: Option<&str>,
     ) -> Result<RolePlan<'_>> {
         let Plan::Role(statement) = &self.prepared.plan else { return Err(misplanned()) };
-        let (roles, identity) = (&*state.roles, &self.identity);
+        let roles = &*state.roles;
+        let identity = &self.identity;
         let authorizer = Authorizer::new(services, roles, identity)?;
         if *identity == Identity::Anonymous {
             return Err(Error::unauthorized(

@@ -209,7 +209,8 @@ impl Planner<'_> {
     }
 
     pub(super) fn add_identity(&self, statement: &AddIdentity) -> Result<RolePlan<'static>> {
-        let (identity, name) = (&statement.identity.name, &statement.role.name);
+        let identity = &statement.identity.name;
+        let name = &statement.role.name;
         self.require(Permission::Create, &Resource::AllRoles)?;
         let role = self.roles.get(name);
         let message = "Only superusers can bind identities to a role with superuser status";
@@ -240,16 +241,17 @@ impl Planner<'_> {
 
     /// Requires the client to be a superuser if `target` is one.
     fn protect_superuser(&self, target: Option<&Arc<Role>>, message: &str) -> Result<()> {
-        match target.is_some_and(|role| self.is_superuser(role)) {
-            true => self.authorizer.require_superuser(message),
-            false => Ok(()),
+        if target.is_some_and(|role| self.is_superuser(role)) {
+            self.authorizer.require_superuser(message)
+        } else {
+            Ok(())
         }
     }
 }
 
 fn already_exists(name: &str, if_not_exists: bool) -> Result<RolePlan<'static>> {
-    match if_not_exists {
-        true => Ok(RolePlan::default()),
-        false => Err(Error::invalid(format!("{name} already exists"))),
+    if !if_not_exists {
+        return Err(Error::invalid(format!("{name} already exists")));
     }
+    Ok(RolePlan::default())
 }

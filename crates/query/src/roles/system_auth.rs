@@ -30,7 +30,8 @@ pub fn rows(roles: &Roles, table: &str, authenticator: Authenticator) -> Vec<Vir
             .map(|role| {
                 let hash =
                     role.password_hash.as_ref().filter(|_| authenticator != Authenticator::None);
-                let (login, superuser) = (boolean(role.login), boolean(role.superuser));
+                let login = boolean(role.login);
+                let superuser = boolean(role.superuser);
                 vec![
                     text(&role.name),
                     login,

@@ -79,7 +79,9 @@ impl Aggregates {
             _ => (Grouping::Hash, hash_groups(compiler, statement)?),
         };
         let mut calls = Vec::new();
-        outputs.iter().for_each(|output| collect_calls(output, &mut calls));
+        for output in outputs.iter() {
+            collect_calls(output, &mut calls);
+        }
         if calls.is_empty() && grouping == Grouping::Single {
             return Ok(None);
         }
@@ -91,12 +93,18 @@ impl Aggregates {
             )));
         }
         let mut shown = NeededColumns::outside_aggregates();
-        outputs.iter().for_each(|output| shown.add_selector(output));
-        restrictions.nearest.iter().for_each(|ordering| shown.add(ordering.column));
+        for output in outputs.iter() {
+            shown.add_selector(output);
+        }
+        for ordering in restrictions.nearest.iter() {
+            shown.add(ordering.column);
+        }
         let shown = shown.columns.iter().filter_map(|column| column.definition(compiler.table));
         let mut needed = NeededColumns::default();
         let arguments = calls.iter().filter_map(|call| call.argument.as_ref());
-        key.iter().chain(arguments).for_each(|input| needed.add_selector(input));
+        for input in key.iter().chain(arguments) {
+            needed.add_selector(input);
+        }
         let reads = |kind| needed.columns.iter().any(|column| column.kind == kind);
         let mut filtered = restrictions.filters.iter().map(|filter| filter.column.kind);
         Ok(Some(Aggregates {
@@ -125,9 +133,12 @@ impl Aggregates {
 
     /// Returns an empty accumulator for each aggregate.
     pub(super) fn new_accumulators(&self, is_partial: bool) -> Vec<Accumulator> {
-        let new = |call: &AggregateCall| match is_partial {
-            true => call.function.mergeable_accumulator(),
-            false => call.function.accumulator(),
+        let new = |call: &AggregateCall| {
+            if is_partial {
+                call.function.mergeable_accumulator()
+            } else {
+                call.function.accumulator()
+            }
         };
         self.calls.iter().map(new).collect()
     }
@@ -136,12 +147,15 @@ impl Aggregates {
 fn collect_calls(selector: &Selector, calls: &mut Vec<(usize, AggregateCall)>) {
     match selector {
         Selector::Aggregate { function, argument, index } => {
-            let (function, argument) = ((**function).clone(), argument.as_deref().cloned());
+            let function = (**function).clone();
+            let argument = argument.as_deref().cloned();
             calls.push((*index, AggregateCall { function, argument }));
         }
         Selector::Call(call) => call.arguments.iter().for_each(|part| collect_calls(part, calls)),
         Selector::Composite { components: parts, .. } => {
-            parts.iter().for_each(|part| collect_calls(part, calls));
+            for part in parts.iter() {
+                collect_calls(part, calls);
+            }
         }
         Selector::Field { base, .. }
         | Selector::Element { base, .. }

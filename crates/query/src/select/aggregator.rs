@@ -364,7 +364,8 @@ impl Aggregator {
 
     fn begin_group(&mut self, position: &[u8], row: &[u8]) -> Result<usize> {
         let partition_key = self.key.as_ref().map_or(&[][..], |key| &key.key);
-        let (static_row, row) = (&self.shown_cells(&self.static_row)?, &self.shown_cells(row)?);
+        let static_row = &self.shown_cells(&self.static_row)?;
+        let row = &self.shown_cells(row)?;
         let first_row = FirstRow { partition_key, static_row, position, row };
         Ok(self.groups.push(Group {
             key: self.group_key.clone(),

@@ -47,7 +47,8 @@ impl<'a> Evaluator<'a> {
             }
             Selector::Element { base, .. } => {
                 let mut base_selection = self.select_cells(base, next_term)?;
-                let (ty, key) = (base.ty(), self.next_term_value(next_term));
+                let ty = base.ty();
+                let key = self.next_term_value(next_term);
                 let indexes =
                     matching_indexes(&ty, base_selection.value.as_deref(), &|key_type, other| {
                         key.as_deref().is_some_and(|key| compare(key_type, other, key).is_eq())

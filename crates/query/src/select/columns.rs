@@ -42,7 +42,9 @@ impl NeededColumns {
             Selector::Term { .. } => {}
             Selector::Call(call) => call.arguments.iter().for_each(|a| self.add_selector(a)),
             Selector::Composite { components: parts, .. } => {
-                parts.iter().for_each(|part| self.add_selector(part));
+                for part in parts.iter() {
+                    self.add_selector(part);
+                }
             }
             Selector::Field { base, .. }
             | Selector::Element { base, .. }

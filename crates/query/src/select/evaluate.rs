@@ -277,7 +277,9 @@ fn serialize_composite(ty: &CqlType, components: &[Option<&[u8]>]) -> Result<Vec
     let pack = |count: usize, components: &[Option<&[u8]>]| {
         let mut out = Vec::new();
         out.put_i32_be(count as i32);
-        components.iter().for_each(|part| serialization::put_length_prefixed(&mut out, *part));
+        for part in components.iter() {
+            serialization::put_length_prefixed(&mut out, *part);
+        }
         out
     };
     match ty.unfrozen() {
@@ -365,7 +367,8 @@ pub(super) struct SliceBounds<'a> {
 
 impl SliceBounds<'_> {
     pub(super) fn contains(&self, key_type: &CqlType, key: &[u8]) -> bool {
-        let (low, high) = (self.low.as_deref(), self.high.as_deref());
+        let low = self.low.as_deref();
+        let high = self.high.as_deref();
         low.is_none_or(|low| compare(key_type, key, low) != Ordering::Less)
             && high.is_none_or(|high| compare(key_type, key, high) != Ordering::Greater)
     }

@@ -97,9 +97,10 @@ impl SelectExecution {
         let environment = request.environment(bindings);
         let mut limits = evaluate_limits(plan, services, request, &environment)?;
         let is_top_k = plan.restrictions.nearest.is_some();
-        let consistency = match is_top_k {
-            true => check_top_k(plan, request, &limits, writer)?,
-            false => options.consistency,
+        let consistency = if is_top_k {
+            check_top_k(plan, request, &limits, writer)?
+        } else {
+            options.consistency
         };
         // The `LIMIT` of a sorted query applies after all rows are read.
         let sort_limit = limits.rows;
@@ -124,7 +125,9 @@ impl SelectExecution {
             && is_paged
         {
             let warning = check_page_size(guardrails, &plan.table, u64::from(page_size))?;
-            warning.into_iter().for_each(|warning| writer.warn(warning));
+            if let Some(warning) = warning {
+                writer.warn(warning);
+            }
         }
         let page_size = page_size.map_or(AGGREGATE_PAGE_ROWS, u64::from);
         let now_seconds = request.now_seconds();
@@ -410,7 +413,8 @@ impl SelectExecution {
         meter: &Meter,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<()> {
-        let (mut fraction, mut rows_read) = (1.0, self.progress.rows_read);
+        let mut fraction = 1.0;
+        let mut rows_read = self.progress.rows_read;
         if let RowSource::Scan(scan) = &self.source {
             (fraction, rows_read) = (scan.scanned_fraction(), scan.stats.rows);
         }
@@ -519,9 +523,10 @@ impl SelectTask {
                 _ => return Ok(self.select.newest_position()),
             };
             scan.wait(&services, context).await;
-            let status = match scan.needs_worker() || has_sorted_rows {
-                true => Poll::Ready(ReadStatus::Yield),
-                false => Poll::Pending,
+            let status = if scan.needs_worker() || has_sorted_rows {
+                Poll::Ready(ReadStatus::Yield)
+            } else {
+                Poll::Pending
             };
             self = services.coordinator.complete_read(context, self, status, output).await?;
         }
@@ -602,7 +607,8 @@ fn emit_aggregated(
     status: &Poll<ReadStatus>,
     rows: &mut RowSink<'_, '_>,
 ) -> Result<()> {
-    let (table, limits) = (&rows.plan.table, &services.guardrails.limits);
+    let table = &rows.plan.table;
+    let limits = &services.guardrails.limits;
     rows.progress.rows_read = aggregator.rows_read;
     aggregator.failure.take().map_or(Ok(()), Err)?;
     aggregator.groups.check_limits(table, limits)?;
@@ -720,7 +726,8 @@ fn read_params<'a>(
     consistency: Consistency,
     page_size: u64,
 ) -> ReadParams<'a> {
-    let (limits, by_page) = (&progress.limits, plan.aggregates.is_some());
+    let limits = &progress.limits;
+    let by_page = plan.aggregates.is_some();
     ReadParams {
         consistency,
         speculative_retry: &plan.table.options.speculative_retry,
@@ -851,7 +858,8 @@ fn check_top_k(
     limits: &SelectLimits,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Consistency> {
-    let (requested, limit) = (request.options.consistency, limits.rows);
+    let requested = request.options.consistency;
+    let limit = limits.rows;
     if plan.aggregates.is_some() {
         return Err(Error::invalid("Top-K queries can not be run with aggregation"));
     }
@@ -905,8 +913,10 @@ fn new_progress(
     masks: Option<Arc<ColumnMasks>>,
     environment: &Environment<'_>,
 ) -> Result<SelectProgress> {
-    let (mut filter, mut query_vector) = (None, Vec::new());
-    let (filters, ordering) = (&plan.restrictions.filters, &plan.restrictions.nearest);
+    let mut filter = None;
+    let mut query_vector = Vec::new();
+    let filters = &plan.restrictions.filters;
+    let ordering = &plan.restrictions.nearest;
     if !filters.is_empty() || ordering.is_some() {
         let mut predicates = Vec::new();
         for filter in filters {
@@ -915,7 +925,8 @@ fn new_progress(
         let mut nearest = None;
         if let Some(ordering) = ordering {
             query_vector = ordering.bind(environment)?;
-            let (vector, limit) = (query_vector.clone(), sort_limit as usize);
+            let vector = query_vector.clone();
+            let limit = sort_limit as usize;
             nearest = ordering.index.map(|index| NearestNeighbors { index, vector, limit });
         }
         filter = Some(Arc::new(BoundFilter::new(predicates, nearest)));
@@ -973,7 +984,9 @@ fn check_in_guardrails(
         let count = command.slices.len() as u64;
         warnings.push(check_combinations(guardrails, "clustering key", count)?);
     }
-    warnings.into_iter().flatten().for_each(|warning| writer.warn(warning));
+    for warning in warnings.into_iter().flatten() {
+        writer.warn(warning);
+    }
     Ok(())
 }
 

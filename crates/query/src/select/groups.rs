@@ -28,7 +28,9 @@ impl<'a> FirstRow<'a> {
     pub(super) fn encode(self) -> Vec<u8> {
         let fields = [self.partition_key, self.static_row, self.position, self.row];
         let mut out = Vec::with_capacity(fields.iter().map(|field| field.len() + 2).sum());
-        fields.iter().for_each(|field| out.put_bytes_varint(field));
+        for field in fields.iter() {
+            out.put_bytes_varint(field);
+        }
         out
     }
 

@@ -121,14 +121,19 @@ impl SelectPlan {
         let mut probed = NeededColumns::default();
         if !matches!(partition, PartitionRestriction::None) || key_token_bounds.is_some() {
             let kind = ColumnKind::PartitionKey;
-            (0..self.table.partition_key.len())
-                .for_each(|index| probed.add(ColumnRef { kind, index }));
+            for index in 0..self.table.partition_key.len() {
+                probed.add(ColumnRef { kind, index });
+            }
         }
         for index in clustering.iter().flat_map(|part| part.first_column..part.end()) {
             probed.add(ColumnRef { kind: ColumnKind::Clustering, index });
         }
-        filters.iter().for_each(|filter| probed.add(filter.column));
-        nearest.iter().for_each(|ordering| probed.add(ordering.column));
+        for filter in filters.iter() {
+            probed.add(filter.column);
+        }
+        for ordering in nearest.iter() {
+            probed.add(ordering.column);
+        }
         for (selector, _) in self.aggregates.iter().flat_map(|aggregates| &aggregates.key) {
             if matches!(selector, Selector::Call(_)) || self.grouping() == Some(Grouping::Hash) {
                 probed.add_selector(selector);

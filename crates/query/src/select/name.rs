@@ -87,7 +87,8 @@ impl Display for ColumnName<'_, Selector> {
                 write!(f, "cast({} as {})", self.child(&cast.selector), cast.target.name())
             }
             Selector::Function(call) => {
-                let (name, arguments) = (call.name.name.as_str(), self.list(&call.arguments));
+                let name = call.name.name.as_str();
+                let arguments = self.list(&call.arguments);
                 match name.strip_prefix("cast_as_") {
                     Some(ty) => write!(f, "cast({arguments} as {ty})"),
                     None if counts_rows(name, &call.arguments) => f.write_str("count"),
@@ -188,7 +189,8 @@ impl Display for TypeHintName<'_> {
             }
             TypeKind::Set(element) => write!(f, "{open}set<{}>{close}", nested(element, frozen)),
             TypeKind::Map(key, value) => {
-                let (key, value) = (nested(key, frozen), nested(value, frozen));
+                let key = nested(key, frozen);
+                let value = nested(value, frozen);
                 write!(f, "{open}map<{key}, {value}>{close}")
             }
             TypeKind::Tuple(types) => {

@@ -87,15 +87,21 @@ pub(crate) fn prepare(
     let is_scan = table.source == TableSource::Stored && !restrictions.partition.selects_keys();
     let scan_limit = compile_scan_limit(compiler, statement, aggregates.as_ref(), is_scan)?;
     let mut needed_columns = NeededColumns::default();
-    outputs.iter().for_each(|output| needed_columns.add_selector(output));
-    restrictions.filters.iter().for_each(|filter| needed_columns.add(filter.column));
+    for output in outputs.iter() {
+        needed_columns.add_selector(output);
+    }
+    for filter in restrictions.filters.iter() {
+        needed_columns.add(filter.column);
+    }
     for sort in sort.iter().flatten() {
         if let SortKey::Column(column) = sort.key {
             needed_columns.add(column);
         }
     }
     let inputs = aggregates.iter().flat_map(Aggregates::inputs);
-    inputs.for_each(|input| needed_columns.add_selector(input));
+    for input in inputs {
+        needed_columns.add_selector(input);
+    }
     let plain_columns = outputs
         .iter()
         .map(|output| match output {
@@ -191,7 +197,9 @@ fn result_columns(
 
 fn selects_only_static(table: &Table, outputs: &[Selector]) -> bool {
     let mut needed_columns = NeededColumns::default();
-    outputs.iter().for_each(|output| needed_columns.add_selector(output));
+    for output in outputs.iter() {
+        needed_columns.add_selector(output);
+    }
     !table.statics.is_empty()
         && needed_columns.columns.iter().any(|column| column.kind == ColumnKind::Static)
         && needed_columns
@@ -213,7 +221,9 @@ fn check_distinct(
         ));
     }
     let mut needed_columns = NeededColumns::default();
-    outputs.iter().for_each(|output| needed_columns.add_selector(output));
+    for output in outputs.iter() {
+        needed_columns.add_selector(output);
+    }
     let name = |column: &ColumnRef| column.definition(table).map_or("", |column| &column.name);
     let is_disallowed =
         |column: &&ColumnRef| matches!(column.kind, ColumnKind::Clustering | ColumnKind::Regular);
@@ -281,7 +291,8 @@ fn compile_group_ordering(
         Selection::All => &[],
     };
     let compile = |ordering: &ast::Ordering| {
-        let (syntax, text) = (&ordering.selector, ordering.selector.to_string());
+        let syntax = &ordering.selector;
+        let text = ordering.selector.to_string();
         let by_name = match syntax {
             ast::Selector::Column(name) => (list.iter().position(|item| has_alias(item, name)))
                 .or_else(|| names.iter().position(|other| other == name.as_str())),

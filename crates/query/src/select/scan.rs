@@ -184,7 +184,8 @@ impl RangeScan {
             first.resume = resume;
         }
         context.trace_event(|| {
-            let (splits, nodes) = (scan.splits.len(), nodes.len().max(1));
+            let splits = scan.splits.len();
+            let nodes = nodes.len().max(1);
             format!("Aggregating {splits} token ranges on up to {nodes} nodes")
         });
         Ok(scan)
@@ -206,7 +207,8 @@ impl RangeScan {
     /// Appends the splits of the numbered slices of `ranges`, which are contiguous.
     fn add_slices(&mut self, ranges: &[ScanRange], slices: &[usize]) {
         let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return };
-        let (low, high) = (i128::from(token(&first.start)), i128::from(token(&last.end)));
+        let low = i128::from(token(&first.start));
+        let high = i128::from(token(&last.end));
         let boundary = |slice: usize| match slice {
             0 => PartitionBound::Min,
             SLICES => PartitionBound::Max,
@@ -216,12 +218,13 @@ impl RangeScan {
             }
         };
         for slice in slices {
-            let (start, end, previous_len) =
-                (boundary(*slice), boundary(slice + 1), self.splits.len());
+            let start = boundary(*slice);
+            let end = boundary(slice + 1);
+            let previous_len = self.splits.len();
             let skipped = ranges.partition_point(|range| range.end <= start);
             for range in ranges.iter().skip(skipped).take_while(|range| range.start < end) {
-                let (start, end) =
-                    ((&start).max(&range.start).clone(), (&end).min(&range.end).clone());
+                let start = (&start).max(&range.start).clone();
+                let end = (&end).min(&range.end).clone();
                 if start < end {
                     self.insert(self.splits.len(), ScanRange { start, end, ..range.clone() });
                 }
@@ -356,7 +359,8 @@ impl RangeScan {
         if let Some(outcome) = self.outcome.take() {
             self.record(outcome)?;
         }
-        let (table, limits) = (&self.template.query.plan.table, &services.guardrails.limits);
+        let table = &self.template.query.plan.table;
+        let limits = &services.guardrails.limits;
         let is_ordered = self.template.query.aggregates.grouping == Grouping::PrimaryKey;
         while let Some(first) = self.splits.front_mut() {
             let merged = self.slice_groups.as_mut().unwrap_or(&mut self.groups);
@@ -437,7 +441,8 @@ impl RangeScan {
         let parts_max = SPLITS_PER_STEP * self.steps_max / unfinished.count().max(1);
         let horizon = self.horizon();
         let Some(split) = self.splits.get_mut(index) else { return };
-        let (low, high) = (token(&split.range.start), token(&split.range.end));
+        let low = token(&split.range.start);
+        let high = token(&split.range.end);
         let width = horizon.min(high as f64) - low as f64;
         let pages = width * rows_per_token / self.template.page_rows as f64;
         let parts = ((pages / SPLIT_PAGES_MIN) as usize).min(parts_max);
@@ -459,7 +464,9 @@ impl RangeScan {
             tails.push(ScanRange { start, end, replicas: Arc::clone(&split.range.replicas) });
         }
         let last = index + tails.len();
-        tails.into_iter().for_each(|range| self.insert(index + 1, range));
+        for range in tails {
+            self.insert(index + 1, range);
+        }
         if let Some(last) = self.splits.get_mut(last) {
             last.ends_slice = ends_slice;
         }
@@ -479,7 +486,9 @@ fn token(bound: &PartitionBound) -> i64 {
 /// Returns the slices to scan, in order. Every prefix of a time-limited scan is a uniform sample.
 fn choose_slices(limit: ScanLimit, random: &dyn Random) -> Vec<usize> {
     let mut slices: Vec<usize> = (0..SLICES).collect();
-    (1..SLICES).for_each(|index| slices.swap(index, random.below(index as u64 + 1) as usize));
+    for index in 1..SLICES {
+        slices.swap(index, random.below(index as u64 + 1) as usize);
+    }
     if let ScanLimit::Sample(fraction) = limit {
         slices.truncate(((fraction * SLICES as f64).round() as usize).max(1));
         slices.sort_unstable();
@@ -509,7 +518,8 @@ impl Attempts {
     /// final: it is that of an ordinary read at the query's consistency level.
     async fn run(self, split: u64, nodes: Vec<Node>) -> StepOutcome {
         let runtime = &self.services.coordinator.runtime;
-        let (mut attempts, mut untried) = (FuturesUnordered::new(), nodes.iter());
+        let mut attempts = FuturesUnordered::new();
+        let mut untried = nodes.iter();
         let mut failed_peers = Vec::new();
         loop {
             if let Some(node) = untried.next() {

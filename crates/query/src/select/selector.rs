@@ -474,7 +474,8 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
                 let mut bound = |term: &Option<ast::Term>| {
                     term.as_ref().map(|term| self.terms.compile(term, &receiver)).transpose()
                 };
-                let (from, to) = (bound(from)?, bound(to)?);
+                let from = bound(from)?;
+                let to = bound(to)?;
                 Ok(Selector::Slice { base, from, to, ty, is_multi_cell })
             }
         }

@@ -266,7 +266,8 @@ impl RowSink<'_, '_> {
                 return Ok(false);
             }
             let first = FirstRow::decode(&group.first_row)?;
-            let (key, projection) = (decorate_key(first.partition_key), &self.plan.projection);
+            let key = decorate_key(first.partition_key);
+            let projection = &self.plan.projection;
             let static_row = Some(first.static_row).filter(|row| !row.is_empty());
             let current = &mut self.progress.current;
             current.enter_partition(
@@ -330,7 +331,9 @@ impl RowSink<'_, '_> {
         accumulators: &mut [Accumulator],
         fraction: f64,
     ) -> Result<()> {
-        accumulators.iter_mut().for_each(|accumulator| accumulator.set_scanned_fraction(fraction));
+        for accumulator in accumulators.iter_mut() {
+            accumulator.set_scanned_fraction(fraction);
+        }
         // An empty group has no values to mask.
         let masks = self.progress.masks.as_deref().filter(|_| first_row.is_some());
         let row = first_row.unwrap_or_default();

@@ -101,7 +101,8 @@ impl Sorter {
     /// reverses the clustering order. In a result column, null is the smallest value. Ties keep
     /// their read order.
     fn sort_and_truncate(&mut self, plan: &SelectPlan) {
-        let (columns, reversed) = (plan.sort.as_deref().unwrap_or_default(), plan.reversed);
+        let columns = plan.sort.as_deref().unwrap_or_default();
+        let reversed = plan.reversed;
         self.rows.sort_by(|a, b| {
             let pairs = columns.iter().zip(a.keys.iter().zip(&b.keys));
             let mut orders = pairs.map(|(column, (a, b))| {

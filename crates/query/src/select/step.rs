@@ -182,7 +182,9 @@ impl Step {
         out.put_varint(terms.values.len() as u64);
         for value in &terms.values {
             out.put_u8(u8::from(value.is_some()));
-            value.iter().for_each(|value| out.put_bytes_varint(value));
+            for value in value.iter() {
+                out.put_bytes_varint(value);
+            }
         }
         put_checkpoint(&mut out, self.resume.as_ref());
         ReplicaCommand::new(self.command.clone()).encode(&mut out);
@@ -220,8 +222,10 @@ impl Step {
         let masks = read_flag(reader)?.then(|| ColumnMasks::new(&plan.table, false).map(Arc::new));
         let now = reader.zigzag().map_err(malformed)?;
         let mut limit = || reader.varint().map(|limit| limit.wrapping_sub(1)).map_err(malformed);
-        let (page_rows, rows_max, groups_max, per_partition) =
-            (limit()?, limit()?, limit()?, limit()?);
+        let page_rows = limit()?;
+        let rows_max = limit()?;
+        let groups_max = limit()?;
+        let per_partition = limit()?;
         let mut values = Vec::new();
         for _ in 0..reader.varint().map_err(malformed)? {
             let value = read_flag(reader)?.then(|| read_bytes(reader)).transpose()?;
@@ -256,9 +260,13 @@ impl Partial {
     fn encode(&self) -> Result<Bytes> {
         let ReadStats { rows, tombstones, max_page_tombstones, token } = self.stats;
         let mut out = Vec::new();
-        [rows, tombstones, max_page_tombstones].into_iter().for_each(|count| out.put_varint(count));
+        for count in [rows, tombstones, max_page_tombstones] {
+            out.put_varint(count);
+        }
         out.put_u8(u8::from(token.is_some()));
-        token.iter().for_each(|token| out.put_i64_be(token.0));
+        for token in token.iter() {
+            out.put_i64_be(token.0);
+        }
         put_checkpoint(&mut out, self.checkpoint.as_ref());
         self.groups.encode(&mut out)?;
         Ok(out.into())
@@ -267,10 +275,13 @@ impl Partial {
     pub(super) fn decode(aggregates: &Aggregates, payload: &[u8]) -> Result<Partial> {
         let reader = &mut Reader::new(payload);
         let mut count = || reader.varint().map_err(malformed);
-        let (rows, tombstones, max_page_tombstones) = (count()?, count()?, count()?);
+        let rows = count()?;
+        let tombstones = count()?;
+        let max_page_tombstones = count()?;
         let token = read_flag(reader)?.then(|| reader.i64_be().map(Token).map_err(malformed));
         let stats = ReadStats { rows, tombstones, max_page_tombstones, token: token.transpose()? };
-        let (checkpoint, groups) = (read_checkpoint(reader)?, Groups::decode(aggregates, reader)?);
+        let checkpoint = read_checkpoint(reader)?;
+        let groups = Groups::decode(aggregates, reader)?;
         if !reader.is_empty() {
             return Err(malformed(reader.error("the end of a partial aggregate")));
         }

@@ -137,7 +137,9 @@ impl Condition {
             Condition::In(operands) => {
                 out.put_u8(0);
                 out.put_varint(operands.len() as u64);
-                operands.iter().for_each(|operand| out.put_bytes_varint(operand));
+                for operand in operands.iter() {
+                    out.put_bytes_varint(operand);
+                }
             }
             Condition::Range(lower, upper) => {
                 out.put_u8(1);
@@ -230,7 +232,8 @@ impl Predicate {
     }
 
     fn matches(&self, row: IndexedRow<'_>) -> Result<bool> {
-        let (reader, ty) = (&self.reader, self.reader.value_type());
+        let reader = &self.reader;
+        let ty = self.reader.value_type();
         reader.any_value(row, |cell_path, value| {
             reader.analyzer.any_term(value, |term| self.condition.matches(ty, cell_path, term))
         })
@@ -400,7 +403,9 @@ impl RowFilter for BoundFilter {
     fn encode(&self, out: &mut Vec<u8>) {
         let put_index = |out: &mut Vec<u8>, index: Option<IndexId>| {
             out.put_u8(u8::from(index.is_some()));
-            index.into_iter().for_each(|index| out.put_u64_le(index.0));
+            if let Some(index) = index {
+                out.put_u64_le(index.0);
+            }
         };
         out.put_varint(self.predicates.len() as u64);
         for predicate in &self.predicates {
@@ -412,7 +417,9 @@ impl RowFilter for BoundFilter {
         if let Some(nearest) = &self.nearest {
             out.put_varint(nearest.limit as u64);
             out.put_varint(nearest.vector.len() as u64);
-            nearest.vector.iter().for_each(|component| out.put_u32_le(component.to_bits()));
+            for component in nearest.vector.iter() {
+                out.put_u32_le(component.to_bits());
+            }
         }
     }
 }

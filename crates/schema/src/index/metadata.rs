@@ -35,8 +35,10 @@ impl Index {
 
     /// Returns the `CREATE INDEX` statement. `table` is the indexed table.
     pub fn create_statement(&self, table: &Table) -> String {
-        let (keyspace, table_name) = (maybe_quote(&table.keyspace), maybe_quote(&table.name));
-        let (name, target) = (maybe_quote(&self.name), self.format_target(table));
+        let keyspace = maybe_quote(&table.keyspace);
+        let table_name = maybe_quote(&table.name);
+        let name = maybe_quote(&self.name);
+        let target = self.format_target(table);
         let definition = format!("INDEX {name} ON {keyspace}.{table_name} ({target})");
         let mut options = self.options.clone();
         let Some(class) = options.remove(Index::CLASS_OPTION) else {
@@ -81,7 +83,8 @@ impl Keyspace {
     /// Returns the first of `base`, `base_1`, `base_2`, … that names no index of this keyspace or
     /// of `table`, which need not be in the keyspace yet.
     pub fn available_index_name(&self, table: &Table, base: &str) -> String {
-        let (mut name, mut suffix) = (base.to_owned(), 0);
+        let mut name = base.to_owned();
+        let mut suffix = 0;
         while self.index(&name).is_some() || table.indexes.iter().any(|index| index.name == name) {
             suffix += 1;
             name = format!("{base}_{suffix}");

@@ -251,7 +251,8 @@ fn check_thresholds(map: &BTreeMap<String, String>) -> Result<()> {
             ))
         })
     };
-    let (min, max) = (parse("min_threshold")?, parse("max_threshold")?);
+    let min = parse("min_threshold")?;
+    let max = parse("max_threshold")?;
     if min <= 0 || max <= 0 {
         return Err(invalid_option(
             "Disabling compaction by setting compaction thresholds to 0 has \

@@ -40,8 +40,10 @@ impl TraceParent {
                 Some(number << 4 | u128::from(digit))
             })
         };
-        let (version, trace_id) = (next_number(2)?, next_number(32)?);
-        let (span_id, flags) = (next_number(16)? as u64, next_number(2)?);
+        let version = next_number(2)?;
+        let trace_id = next_number(32)?;
+        let span_id = next_number(16)? as u64;
+        let flags = next_number(2)?;
         // Later versions may append fields.
         let is_valid_version = version != 0xff && (version > 0 || fields.next().is_none());
         (is_valid_version && trace_id != 0 && span_id != 0).then(|| TraceParent {

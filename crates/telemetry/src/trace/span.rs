@@ -179,7 +179,8 @@ impl Span {
     pub fn event(&self, activity: impl Into<String>) {
         let activity = truncated(activity.into());
         tracing::debug!(parent: &self.0.mirror, "{activity}");
-        let (trace, now) = (&self.0.trace, self.0.trace.now());
+        let trace = &self.0.trace;
+        let now = self.0.trace.now();
         trace.add_event(now, &activity);
         self.update(|open| {
             if open.data.events.len() < super::EVENTS_MAX {
@@ -227,7 +228,8 @@ pub(super) enum Parent<'a> {
 impl SpanState {
     fn end(&self) {
         let Some(OpenSpan { mut data, commit_log_wait }) = self.open.lock().take() else { return };
-        let (trace, now) = (&self.trace, self.trace.now());
+        let trace = &self.trace;
+        let now = self.trace.now();
         if let Some((start, position)) = commit_log_wait {
             if data.error.is_none() && trace.is_retained() {
                 trace.add_event(now, &format!("The commit log has reached position {position}"));

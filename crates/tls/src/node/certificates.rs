@@ -118,7 +118,8 @@ impl Certificates {
             let verifier = NodeVerifier::new(load_roots(file)?, config.node_identities.clone());
             let verifier = Arc::new(verifier.map_err(|error| file.error(error))?);
             // A certificate that peers reject would isolate this node as its connections expire.
-            let (leaf, intermediates) = (key.value.end_entity_cert()?, &key.value.cert[1..]);
+            let leaf = key.value.end_entity_cert()?;
+            let intermediates = &key.value.cert[1..];
             verifier.verify(leaf, intermediates, time.now()).map_err(|error| {
                 let prefix = format!("nodes that trust {} would reject it", file.path.display());
                 let rustls::Error::InvalidCertificate(error) = error else {

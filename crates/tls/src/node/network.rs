@@ -65,7 +65,8 @@ pub(super) struct PortNetwork<N> {
 
 impl<N: Deref<Target: Network> + Send + Sync> Network for PortNetwork<N> {
     fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
-        let (bind, port) = (self.inner.bind(address), self.port);
+        let bind = self.inner.bind(address);
+        let port = self.port;
         let shared = self.shared.clone();
         match shared.filter(|shared| shared.listener_mode(port) != TlsMode::Disabled) {
             None => bind,
@@ -76,7 +77,8 @@ impl<N: Deref<Target: Network> + Send + Sync> Network for PortNetwork<N> {
     }
 
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        let (connect, port) = (self.inner.connect(address), self.port);
+        let connect = self.inner.connect(address);
+        let port = self.port;
         match self.shared.as_ref().filter(|shared| shared.connects_with_tls(port)) {
             None => connect,
             Some(shared) => Box::pin(async move {
@@ -113,7 +115,8 @@ impl Listener for PortListener {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<(Box<dyn Stream>, SocketAddr)>> {
         let (inner, peer) = ready!(self.inner.poll_accept(context))?;
-        let (port, certificates) = (self.port, self.shared.current());
+        let port = self.port;
+        let certificates = self.shared.current();
         let is_required = self.shared.listener_mode(port) == TlsMode::Required;
         let stream = AcceptedStream::Undetermined {
             inner,

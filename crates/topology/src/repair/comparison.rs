@@ -116,11 +116,14 @@ impl Comparison<'_> {
             .into_iter()
             .map(|(first, last)| Span::tokens(first, last));
         let mut cursor = LevelCursor::new(LEVEL_BYTES[0], spans);
-        let (mut batch, mut passed) = (vec![Vec::new(); self.peers.len()], 0);
+        let mut batch = vec![Vec::new(); self.peers.len()];
+        let mut passed = 0;
         while !cursor.remaining.is_empty() {
             let segment = self.compare_next(&mut cursor, self.peers).await?;
             self.summary.lock().bytes_compared += segment.local_bytes;
-            batch.iter_mut().zip(segment.mismatches).for_each(|(all, new)| all.extend(new));
+            for (all, new) in batch.iter_mut().zip(segment.mismatches) {
+                all.extend(new);
+            }
             let is_full = |mismatches: &Vec<Mismatch>| {
                 mismatches.len() >= BATCH_SPANS
                     || mismatches.iter().map(Mismatch::bytes).sum::<u64>() >= BATCH_BYTES
@@ -165,7 +168,9 @@ impl Comparison<'_> {
         let mut batch = vec![Vec::new(); self.peers.len()];
         while !cursor.remaining.is_empty() {
             let segment = self.compare_next(&mut cursor, self.peers).await?;
-            batch.iter_mut().zip(segment.mismatches).for_each(|(all, new)| all.extend(new));
+            for (all, new) in batch.iter_mut().zip(segment.mismatches) {
+                all.extend(new);
+            }
         }
         Ok(batch)
     }
@@ -237,7 +242,8 @@ impl Comparison<'_> {
         let rest = Span::after(&cursor.remaining, &end);
         let requests = try_join_all(peers.iter().map(|peer| self.remote_digests(peer, &spans)));
         let (responses, next_nodes) = join(requests, self.split(&rest, cursor.node_bytes)).await;
-        let (responses, next_nodes) = (responses?, next_nodes?);
+        let responses = responses?;
+        let next_nodes = next_nodes?;
         // A replica with much more data stops early, and the segment ends there.
         match responses.iter().map(|(_, end)| end).min().filter(|stop| **stop < end) {
             None => (cursor.remaining, cursor.next_nodes) = (rest, Some(next_nodes)),
@@ -289,7 +295,9 @@ impl Comparison<'_> {
         node_bytes: u64,
         limits: ScanLimits,
     ) -> Result<ScannedNodes> {
-        let (table, options, mode) = (self.table.id, self.options, self.mode);
+        let table = self.table.id;
+        let options = self.options;
+        let mode = self.mode;
         let scan = self.service.run_blocking(move |service| {
             let nodes = service.scan(table, options, &spans, node_bytes, limits)?;
             // A pull is how an incomplete range is restored.
@@ -307,7 +315,8 @@ impl Comparison<'_> {
         peer: &HostId,
         spans: &[Span],
     ) -> Result<(Vec<Digest>, SpanBound)> {
-        let (table, options) = (self.table.id, self.options);
+        let table = self.table.id;
+        let options = self.options;
         let request = Request::Digest { table, options, spans: spans.to_vec() };
         let unexpected = || RepairError::UnexpectedResponse(self.service.describe(peer));
         let Response::Digests { digests, partial_end } = self.call(peer, request).await? else {
@@ -326,7 +335,8 @@ impl Comparison<'_> {
         source: HostId,
         target: HostId,
     ) -> Result<()> {
-        let (table, will_record) = (self.table.id, self.will_record);
+        let table = self.table.id;
+        let will_record = self.will_record;
         self.count_differences(leaves);
         while !leaves.is_empty() {
             let mut volume = 0;

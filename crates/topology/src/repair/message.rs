@@ -152,7 +152,9 @@ impl Response {
                     out.put_varint(digest.bytes);
                 }
                 out.put_u8(u8::from(partial_end.is_some()));
-                partial_end.iter().for_each(|bound| bound.encode(&mut out));
+                for bound in partial_end.iter() {
+                    bound.encode(&mut out);
+                }
             }
             Response::Fetched { bytes } => {
                 out.put_u8(FETCH);
@@ -270,7 +272,8 @@ mod tests {
 
     #[test]
     fn requests_round_trip_and_reject_truncation() {
-        let (table, first) = (TableId(5), Span::tokens(Token(1), Token(2)));
+        let table = TableId(5);
+        let first = Span::tokens(Token(1), Token(2));
         let adjacent = Span { start: first.end.clone(), ..Span::tokens(Token(0), Token(4)) };
         let spans = vec![first, adjacent, Span::tokens(Token(8), Token(9))];
         let options = ScanOptions { now: 10, gc_before: i64::MIN };

@@ -21,7 +21,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until the service stops. Blocks on disk I/O.
 pub(super) async fn run(service: &RepairService) {
-    let (mut next_report, mut is_failing) = (Duration::ZERO, false);
+    let mut next_report = Duration::ZERO;
+    let mut is_failing = false;
     loop {
         let is_final = service.sleep(POLL_INTERVAL).await.is_err();
         service.track_tables();
@@ -31,7 +32,9 @@ pub(super) async fn run(service: &RepairService) {
             if !is_failing {
                 tracing::warn!(%error, "cannot store which replicas need repair, retrying");
             }
-            lost.iter().for_each(|host| service.hints.record_lost(*host));
+            for host in lost.iter() {
+                service.hints.record_lost(*host);
+            }
         }
         is_failing = stored.is_err();
         if is_final {
@@ -51,7 +54,8 @@ pub(super) async fn run(service: &RepairService) {
 /// Returns the hosts to report now. The leader adds the members that have left, whose hints may be
 /// lost.
 fn reportable(service: &RepairService, mut hosts: BTreeSet<HostId>) -> BTreeSet<HostId> {
-    let (state, raft) = (service.metadata().state(), service.metadata().raft_status());
+    let state = service.metadata().state();
+    let raft = service.metadata().raft_status();
     hosts.retain(|host| {
         raft.leader.is_some() && (service.is_up(host) || state.members.has_left(host))
     });

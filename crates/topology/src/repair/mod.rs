@@ -242,7 +242,9 @@ impl RepairService {
             first_seen: Mutex::default(),
         };
         service.track_tables();
-        service.first_seen.lock().values_mut().for_each(|table| table.is_new = false);
+        for table in service.first_seen.lock().values_mut() {
+            table.is_new = false;
+        }
         Ok(Arc::new(service))
     }
 
@@ -295,7 +297,8 @@ impl RepairService {
         };
         for job in &jobs {
             if let Some(down) = participants(job).iter().find(|host| !self.is_up(host)) {
-                let (table, peer) = (table_name(&job.table), self.describe(down));
+                let table = table_name(&job.table);
+                let peer = self.describe(down);
                 return Err(RepairError::ReplicaRequired { table, peer });
             }
         }
@@ -321,7 +324,8 @@ impl RepairService {
         scope: &RepairScope,
     ) -> Vec<ReplicatedRange> {
         let (start, end) = scope.token_range.unwrap_or((i64::MAX, i64::MAX));
-        let (limits, mut selected) = (job::unwrap_range(start, end), Vec::new());
+        let limits = job::unwrap_range(start, end);
+        let mut selected = Vec::new();
         for range in ranges {
             let rank = range.natural.iter().position(|host| *host == self.host_id());
             if rank.is_some_and(|rank| rank == 0 || !scope.primary_only) {
@@ -394,7 +398,8 @@ impl RepairService {
         member: Option<HostId>,
         groups_of: impl Fn(TableId, &[HostId]) -> Groups,
     ) -> BTreeMap<Groups::Item, RepairAge> {
-        let (state, now) = (self.metadata().state(), self.now_seconds());
+        let state = self.metadata().state();
+        let now = self.now_seconds();
         let mut ages: BTreeMap<Groups::Item, RepairAge> = BTreeMap::new();
         for keyspace in user_keyspaces(&state) {
             let mut ranges = replicated_ranges(self, &state, keyspace);
@@ -428,7 +433,8 @@ impl RepairService {
     ///
     /// Fails if this node's data directory is stale.
     pub async fn check_directory(self: &Arc<Self>) -> Result<()> {
-        let (state, local_host) = (self.metadata().state(), self.host_id());
+        let state = self.metadata().state();
+        let local_host = self.host_id();
         let has_data = |state| !matches!(state, MemberState::Registered | MemberState::Left);
         if state.members.get(&local_host).is_some_and(|member| has_data(member.state)) {
             let peers = state.members.active().filter(|member| member.host_id != local_host);
@@ -513,7 +519,8 @@ impl RepairService {
             Request::Fetch { .. } => FETCH_TIMEOUT,
             _ => REQUEST_TIMEOUT,
         });
-        let (verb, payload) = (request.verb(), request.encode(self.header_for(host)));
+        let verb = request.verb();
+        let payload = request.encode(self.header_for(host));
         let request_bytes = payload.len();
         let request = helenus_internode::Request { verb, payload, deadline, trace: None };
         let response = self.internode.request(&Target { address, host_id: Some(*host) }, request);
@@ -538,18 +545,17 @@ impl RepairService {
         task: &Task,
     ) -> Result<u64> {
         self.check_running()?;
-        let bytes = match will_record {
-            true => {
-                // A fetch waits for disk space, while the comparison suspends the purging that
-                // could free it.
-                let fetch = self.streams.fetch_for_recorded_repair(source, table, spans, task);
-                let Some(result) = self.runtime.timeout(FETCH_TIMEOUT, fetch).await else {
-                    task.set_waiting(None);
-                    return Err(RepairError::FetchTimeout(self.describe(&source)));
-                };
-                result?
-            }
-            false => self.streams.fetch_for_repair(source, table, spans, task).await?,
+        let bytes = if will_record {
+            // A fetch waits for disk space, while the comparison suspends the purging that
+            // could free it.
+            let fetch = self.streams.fetch_for_recorded_repair(source, table, spans, task);
+            let Some(result) = self.runtime.timeout(FETCH_TIMEOUT, fetch).await else {
+                task.set_waiting(None);
+                return Err(RepairError::FetchTimeout(self.describe(&source)));
+            };
+            result?
+        } else {
+            self.streams.fetch_for_repair(source, table, spans, task).await?
         };
         self.metrics.received_bytes.add(bytes);
         Ok(bytes)
@@ -557,13 +563,15 @@ impl RepairService {
 
     /// Returns options under which digests omit the tombstones that any replica may have purged.
     fn scan_options(&self, table: &Table, tokens: &[Tokens]) -> ScanOptions {
-        let (repairs, now) = (self.metadata().state().repairs.clone(), self.now_seconds());
+        let repairs = self.metadata().state().repairs.clone();
+        let now = self.now_seconds();
         let horizon = |(first, last): &Tokens| repairs.purge_horizon(table, *first, *last, now);
         ScanOptions { now, gc_before: tokens.iter().map(horizon).min().unwrap_or(i64::MIN) }
     }
 
     fn track_tables(&self) {
-        let (schema, at) = (self.metadata().schema(), self.now_seconds());
+        let schema = self.metadata().schema();
+        let at = self.now_seconds();
         let mut first_seen = self.first_seen.lock();
         first_seen.retain(|table, _| schema.table_by_id(*table).is_some());
         for table in schema.tables().keys() {

@@ -61,7 +61,8 @@ impl RepairService {
         for verb in [Verb::Repair, Verb::RepairSequence] {
             let service = self.clone();
             verbs.register(verb, move |from, message, _| {
-                let (service, sender) = (service.clone(), from.host_id);
+                let service = service.clone();
+                let sender = from.host_id;
                 HandlerOutcome::Pending(Box::pin(async move {
                     let timeout = message.deadline.saturating_sub(service.clock().monotonic());
                     let response = service.respond(sender, &message.payload);
@@ -125,7 +126,8 @@ impl RepairService {
     }
 
     fn prepare(&self, table: TableId, will_record: bool) -> Result<Response> {
-        let (engine, state) = (self.engine(), self.metadata().state());
+        let engine = self.engine();
+        let state = self.metadata().state();
         let started_at = if will_record { engine.prepare_repair(table)? } else { i64::MIN };
         // A Paxos value may be committed again until a Paxos repair covers it. The tombstones that
         // shadow it must stay until then.

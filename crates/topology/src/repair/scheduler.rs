@@ -108,20 +108,23 @@ impl<'a> Scheduler<'a> {
 
     /// Returns a value that changes whenever a plan may change for a reason other than time.
     fn inputs(&self) -> (u64, bool, Vec<bool>) {
-        let (service, state) = (self.service, self.service.metadata().state());
+        let service = self.service;
+        let state = self.service.metadata().state();
         let liveness = state.members.active().map(|member| service.is_up(&member.host_id));
         (state.epoch, service.metadata().raft_status().leader.is_some(), liveness.collect())
     }
 
     fn plan(&mut self, state: &Arc<ClusterState>) -> Plan {
-        let (service, local_host) = (self.service, self.service.host_id());
+        let service = self.service;
+        let local_host = self.service.host_id();
         if std::mem::replace(&mut self.ring_epoch, state.ring_epoch) != state.ring_epoch {
             self.history.clear();
         }
         self.history.retain(|(table, _), _| state.schema.table_by_id(*table).is_some());
         let departed = state.members.all().filter(|member| member.state == MemberState::Left);
         let departed: Vec<HostId> = departed.map(|member| member.host_id).collect();
-        let (mut candidates, mut blockers) = (Vec::new(), BTreeMap::new());
+        let mut candidates = Vec::new();
+        let mut blockers = BTreeMap::new();
         for keyspace in user_keyspaces(state) {
             let mut ranges = replicated_ranges(service, state, keyspace);
             // Repairing a pending replica would duplicate its streams.
@@ -235,7 +238,8 @@ impl<'a> Scheduler<'a> {
         let throughput = Some(service.config.throughput);
         let mut session =
             RepairSession::new(service, state.clone(), &task, jobs, Mode::Synchronize, throughput);
-        let (mut runs, mut failure) = (Vec::new(), None);
+        let mut runs = Vec::new();
+        let mut failure = None;
         for job in jobs {
             let start = self.now();
             let live = job.replicas.iter().copied().filter(|host| service.is_up(host)).collect();
@@ -268,9 +272,9 @@ impl<'a> Scheduler<'a> {
         if task.is_cancelled() {
             // Leave the operator time to act on whatever made them cancel.
             let not_before = self.now() + RETRY_DELAY_MAX;
-            jobs.iter().for_each(|job| {
+            for job in jobs.iter() {
                 self.history.entry(job_key(job)).or_default().not_before = not_before
-            });
+            }
         }
         let result = session.finish(failure.map_or(committed, Err));
         let summary = result.map_err(|error| error.to_string());

@@ -112,7 +112,8 @@ impl<'a> RepairSession<'a> {
         job: &RepairJob,
         participants: &BTreeSet<HostId>,
     ) -> Result<bool> {
-        let (service, table) = (self.service, &job.table);
+        let service = self.service;
+        let table = &job.table;
         let will_record = self.mode == Mode::Synchronize && *participants == job.replicas;
         let prepared = self.prepare(table.id, participants, will_record).await?;
         let mut tokens = job.tokens.clone();
@@ -126,7 +127,8 @@ impl<'a> RepairSession<'a> {
             if tokens.len() < count {
                 let reason =
                     if prepared.has_pending_cleanup { PENDING_CLEANUP } else { INCOMPLETE_RANGE };
-                let (name, peer) = (table_name(table), service.describe(host));
+                let name = table_name(table);
+                let peer = service.describe(host);
                 self.warn(format!("skipped ranges of {name}: on {peer}, {reason}"));
             }
         }
@@ -181,7 +183,8 @@ impl<'a> RepairSession<'a> {
         hosts: &BTreeSet<HostId>,
         will_record: bool,
     ) -> Result<Vec<(HostId, Prepared)>> {
-        let (service, cache) = (self.service, &self.prepared);
+        let service = self.service;
+        let cache = &self.prepared;
         let prepare = |host: HostId| async move {
             if let Some(prepared) = cache.get(&(table, host)) {
                 return Ok((host, prepared.clone()));
@@ -256,7 +259,8 @@ impl<'a> RepairSession<'a> {
         let requests =
             join_all(replicas.iter().map(|(host, _)| service.call(host, Request::Finish)));
         let responses = service.unless_stopped(requests).await?;
-        let (mut sequences, mut failure) = (BTreeMap::new(), None);
+        let mut sequences = BTreeMap::new();
+        let mut failure = None;
         for (replica @ (host, expected), response) in replicas.iter().zip(responses) {
             let error = match response {
                 Ok((Response::Finished { generation, sequence }, _)) if generation == *expected => {

@@ -49,7 +49,8 @@ impl RepairStateFile {
             path,
             source,
         })?;
-        let (write_lock, state) = (Mutex::new(()), Mutex::new(state));
+        let write_lock = Mutex::new(());
+        let state = Mutex::new(state);
         Ok(RepairStateFile { disk, dir: dir.to_owned(), write_lock, state })
     }
 
@@ -111,7 +112,9 @@ fn encode(state: &LocalRepairState) -> Vec<u8> {
     let mut bytes = HEADER.to_vec();
     bytes.put_u64_le(state.sequence);
     bytes.put_varint(state.unreported.len() as u64);
-    state.unreported.iter().for_each(|host| bytes.put_bytes(&host.0));
+    for host in state.unreported.iter() {
+        bytes.put_bytes(&host.0);
+    }
     let checksum = crc32(&bytes);
     bytes.put_u32_le(checksum);
     bytes

@@ -90,7 +90,9 @@ impl StreamRequest {
                 out.put_varint(options.chunk_bytes as u64);
                 out.put_varint(options.file_bytes);
                 out.put_varint(options.spans.len() as u64);
-                options.spans.iter().for_each(|span| span.encode(&mut out));
+                for span in options.spans.iter() {
+                    span.encode(&mut out);
+                }
             }
             RequestKind::Next(sequence) => {
                 out.put_u8(NEXT);
@@ -126,7 +128,8 @@ impl SessionOptions {
             _ => return Err(reader.error("unknown stream purpose")),
         };
         let chunk_bytes = reader.varint()?.clamp(1, CHUNK_BYTES_MAX as u64) as usize;
-        let (file_bytes, count) = (reader.varint()?, reader.varint()?);
+        let file_bytes = reader.varint()?;
+        let count = reader.varint()?;
         if count > SPANS_MAX {
             return Err(reader.error("too many spans"));
         }
@@ -195,7 +198,8 @@ mod tests {
     #[test]
     fn messages_round_trip_and_reject_other_lengths() {
         let spans = vec![Span::tokens(Token(-1), Token(9))];
-        let (table, purpose) = (TableId(7), Purpose::Repair);
+        let table = TableId(7);
+        let purpose = Purpose::Repair;
         let options =
             SessionOptions { epoch: 5, table, purpose, chunk_bytes: 100, file_bytes: 900, spans };
         for kind in [RequestKind::Open(options), RequestKind::Next(300), RequestKind::Close] {

@@ -207,7 +207,8 @@ impl StreamReceiver {
             "Bytes received by streaming.",
             Vec::new(),
         );
-        let (rate_limiter, rate_changed) = (RateLimiter::default(), Signal::new());
+        let rate_limiter = RateLimiter::default();
+        let rate_changed = Signal::new();
         StreamReceiver { context, runtime, workers, rate_limiter, rate_changed, bytes_received }
     }
 
@@ -261,12 +262,14 @@ impl StreamReceiver {
 
 impl Fetch<'_> {
     async fn run(&self) -> Result<u64> {
-        let (context, source) = (&self.receiver.context, self.source);
+        let context = &self.receiver.context;
+        let source = self.source;
         let table = context.metadata().state().schema.table_by_id(self.table).cloned();
         let table = table.map(|table| format!("{}.{}", table.keyspace, table.name));
         let started_at = context.coordinator.clock.monotonic();
         let mut checkpoint = Checkpoint { bound: Span::ALL.start, bytes: 0 };
-        let (mut failures, mut last_error) = (0, String::new());
+        let mut failures = 0;
+        let mut last_error = String::new();
         loop {
             let previous_bound = checkpoint.bound.clone();
             let result = self.transfer(&mut checkpoint).await;
@@ -290,7 +293,8 @@ impl Fetch<'_> {
             self.receiver.runtime.sleep(RETRY_DELAY).await;
         }
         if checkpoint.bytes > 0 {
-            let (spans, bytes) = (self.spans.len(), checkpoint.bytes);
+            let spans = self.spans.len();
+            let bytes = checkpoint.bytes;
             let elapsed = context.coordinator.clock.monotonic().saturating_sub(started_at);
             let took_ms = elapsed.as_secs_f64() * 1000.0;
             tracing::info!(%source, table, spans, bytes, took_ms, "stream received");
@@ -329,7 +333,9 @@ impl Fetch<'_> {
 
     /// Receives one file with the start of `spans`.
     async fn receive(&self, spans: Vec<Span>) -> Result<ReceivedFile> {
-        let (receiver, table, context) = (self.receiver, self.table, &self.receiver.context);
+        let receiver = self.receiver;
+        let table = self.table;
+        let context = &self.receiver.context;
         let engine = receiver.engine().clone();
         let headroom_bytes = self.disk_headroom_bytes.load(Ordering::Relaxed);
         let (mut ingest, file) = receiver
@@ -344,7 +350,8 @@ impl Fetch<'_> {
         let (Some(member), Some(peers)) = (member, context.coordinator.peers()) else {
             return Err(StreamError::UnknownSource(self.source));
         };
-        let (peer, epoch) = (member.internode_address, state.epoch);
+        let peer = member.internode_address;
+        let epoch = state.epoch;
         let target = Target { address: peer, host_id: Some(self.source) };
         let mut session = Session { internode: &peers.internode, target, file, is_finished: false };
         let rate = Some(receiver.rate()).filter(|rate| *rate > 0).unwrap_or(u64::MAX);
@@ -358,7 +365,9 @@ impl Fetch<'_> {
         };
         let invalid = |reason: String| StreamError::InvalidResponse { peer, reason };
         let mut window = VecDeque::from([session.request(RequestKind::Open(options))]);
-        let (mut requested, mut bytes, mut status) = (0, 0_u64, FileStatus::More);
+        let mut requested = 0;
+        let mut bytes = 0_u64;
+        let mut status = FileStatus::More;
         while status == FileStatus::More
             && let Some(response) = window.pop_front()
         {
@@ -374,7 +383,8 @@ impl Fetch<'_> {
                 requested += 1;
                 window.push_back(session.request(RequestKind::Next(requested)));
             }
-            let (data, engine) = (response.slice_ref(chunk.data), receiver.engine().clone());
+            let data = response.slice_ref(chunk.data);
+            let engine = receiver.engine().clone();
             let chunk_bytes = data.len() as u64;
             bytes += chunk_bytes;
             receiver.bytes_received.add(chunk_bytes);

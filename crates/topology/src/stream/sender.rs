@@ -72,7 +72,8 @@ impl Turn {
     /// Hands the session to the request for the next chunk.
     fn pass(mut self, session: Box<Session>) {
         if let Some(slot) = self.sender.sessions.lock().get_mut(&self.id) {
-            let (next_sequence, last_used) = (slot.next_sequence + 1, self.sender.now());
+            let next_sequence = slot.next_sequence + 1;
+            let last_used = self.sender.now();
             *slot = SessionSlot { next_sequence, session: Some(session), last_used };
         }
         self.keeps_session = true;
@@ -130,7 +131,8 @@ impl StreamSender {
                 return HandlerOutcome::RESPONDED;
             }
         };
-        let (id, timeout) = ((peer, request.file), message.deadline.saturating_sub(self.now()));
+        let id = (peer, request.file);
+        let timeout = message.deadline.saturating_sub(self.now());
         let sender = self.clone();
         match request.kind {
             RequestKind::Open(options) => {
@@ -159,7 +161,8 @@ impl StreamSender {
         timeout: Duration,
         chunk: impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static,
     ) -> HandlerOutcome {
-        let (context, runtime) = (self.context.clone(), self.runtime.clone());
+        let context = self.context.clone();
+        let runtime = self.runtime.clone();
         HandlerOutcome::Pending(Box::pin(async move {
             let result = match context.unless_stopped(runtime.timeout(timeout, chunk)).await {
                 Ok(Some(result)) => result.map(Into::into),
@@ -209,20 +212,22 @@ impl StreamSender {
     /// Checks that this node may serve the session. Returns whether it is a natural replica of all
     /// spans.
     fn check_source(&self, options: &SessionOptions) -> Result<bool, Failure> {
-        let (coordinator, state) = (&self.context.coordinator, self.context.metadata().state());
+        let coordinator = &self.context.coordinator;
+        let state = self.context.metadata().state();
         let unknown_table = || Failure::new(failure::UNKNOWN_TABLE, "the table does not exist");
         let table = state.schema.table_by_id(options.table).ok_or_else(unknown_table)?;
         let keyspace = state.schema.keyspace(&table.keyspace).ok_or_else(unknown_table)?;
         let placement =
             coordinator.locator.placement(&state, keyspace.id).map_err(|_| unknown_table())?;
-        let (local_index, end_tokens) =
-            (placement.local_index(), Vec::from_iter(placement.end_tokens()));
+        let local_index = placement.local_index();
+        let end_tokens = Vec::from_iter(placement.end_tokens());
         let is_repair = options.purpose != Purpose::RangeMovement;
         let incomplete = coordinator.replica.engine().incomplete_ranges(options.table);
         let mut is_natural = true;
         for (Token(first), Token(last)) in options.spans.iter().filter_map(Span::token_range) {
             let reject = |code, reason: &str| {
-                let (name, epoch) = (format!("{}.{}", table.keyspace, table.name), state.epoch);
+                let name = format!("{}.{}", table.keyspace, table.name);
+                let epoch = state.epoch;
                 let message = format!(
                     "the source {reason} tokens {first} to {last} of {name} at epoch {epoch}"
                 );
@@ -273,7 +278,8 @@ impl StreamSender {
         let (session, mut response, bytes) = self
             .run(move || {
                 let data = session.export.next_chunk(session.options.chunk_bytes)?;
-                let (response, bytes) = (Chunk::encode_data(data), data.len() as u64);
+                let response = Chunk::encode_data(data);
+                let bytes = data.len() as u64;
                 Ok((session, response, bytes))
             })
             .await?;
@@ -312,10 +318,12 @@ impl StreamSender {
     pub(super) async fn expire_idle_sessions(&self) {
         loop {
             let changed = any_notified([&self.sessions_changed]);
-            let (now, is_empty) = (self.now(), self.sessions.lock().is_empty());
-            let waited = match is_empty {
-                true => self.context.wait(changed, None).await,
-                false => self.context.sleep(IDLE_TIMEOUT).await,
+            let now = self.now();
+            let is_empty = self.sessions.lock().is_empty();
+            let waited = if is_empty {
+                self.context.wait(changed, None).await
+            } else {
+                self.context.sleep(IDLE_TIMEOUT).await
             };
             if waited.is_err() {
                 return self.sessions.lock().clear();
@@ -331,8 +339,8 @@ impl StreamSender {
 
     fn record_sent(&self, peer: HostId, bytes: u64) {
         self.bytes_sent.add(bytes);
-        let (ring_epoch, mut by_peer) =
-            (self.context.metadata().ring_epoch(), self.bytes_by_peer.lock());
+        let ring_epoch = self.context.metadata().ring_epoch();
+        let mut by_peer = self.bytes_by_peer.lock();
         if by_peer.0 < ring_epoch {
             *by_peer = (ring_epoch, BTreeMap::new());
         }
@@ -340,8 +348,8 @@ impl StreamSender {
     }
 
     pub(super) fn bytes_by_peer(&self) -> Vec<(HostId, u64)> {
-        let (ring_epoch, by_peer) =
-            (self.context.metadata().ring_epoch(), self.bytes_by_peer.lock());
+        let ring_epoch = self.context.metadata().ring_epoch();
+        let by_peer = self.bytes_by_peer.lock();
         let entries = by_peer.1.iter().filter(|_| by_peer.0 == ring_epoch);
         entries.map(|(peer, bytes)| (*peer, *bytes)).collect()
     }

@@ -108,7 +108,8 @@ impl Connection {
             if !self.backlog.is_behind(self.now) || !self.try_reserve_chunk() {
                 break;
             }
-            let (mut chunk, mut is_drained) = (BytesMut::with_capacity(CHUNK_BYTES), false);
+            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+            let mut is_drained = false;
             while !is_drained && chunk.len() < CHUNK_BYTES {
                 let max = CHUNK_BYTES - chunk.len();
                 is_drained = matches!(read(&mut chunk, max)?, Poll::Pending | Poll::Ready(0));
@@ -126,7 +127,8 @@ impl Connection {
 
     /// Backlogs leave room for the largest frame, and half of the rest for responses.
     fn try_reserve_chunk(&mut self) -> bool {
-        let (limits, memory) = (&self.services.limits, &self.services.memory);
+        let limits = &self.services.limits;
+        let memory = &self.services.memory;
         self.is_ready()
             && !self.is_output_full()
             && self.backlog.buffer_bytes < limits.connection_bytes_in_flight_max

@@ -50,7 +50,8 @@ impl Future for DeferredRequest {
 
     /// Converts a panic into an error response.
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CompletedRequest> {
-        let (version, stream) = (self.version, self.stream);
+        let version = self.version;
+        let stream = self.stream;
         let future = self.future.as_mut();
         match catch_unwind(AssertUnwindSafe(|| future.poll(context))) {
             Ok(Poll::Ready(response)) => {

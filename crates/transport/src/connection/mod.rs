@@ -757,7 +757,9 @@ impl Connection {
         budget: &mut Budget,
     ) {
         let start = self.output.ready.len();
-        let (services, client, memory) = (&self.services, &self.client, &self.response_memory);
+        let services = &self.services;
+        let client = &self.client;
+        let memory = &self.response_memory;
         let dispatcher = Dispatcher { services, client, memory, class: WorkClass::Inline };
         let result = dispatcher.dispatch(request, bytes, body, budget, &mut self.output.ready);
         self.now = self.services.clock.monotonic();
@@ -929,7 +931,9 @@ impl Connection {
 
     /// Fails with OVERLOADED if a request must be rejected immediately.
     fn admit(&mut self, request: &Request<'_>) -> Result<(), ErrorBody> {
-        let (services, client, now) = (&self.services, &self.client, self.now);
+        let services = &self.services;
+        let client = &self.client;
+        let now = self.now;
         let delay = self.backlog.delay(now);
         if self.statement_count.is_multiple_of(QUEUE_DELAY_SAMPLE_INTERVAL) {
             services.metrics.queue_delay.record(delay);

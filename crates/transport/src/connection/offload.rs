@@ -123,7 +123,9 @@ pub(crate) struct ReadBatch {
 impl ReadBatch {
     /// Executes queued reads without blocking. Pass the batch to [`Connection::complete_batch`].
     pub(crate) fn run(&mut self) {
-        let (services, client, memory) = (&self.services, &self.client, &self.response_memory);
+        let services = &self.services;
+        let client = &self.client;
+        let memory = &self.response_memory;
         let dispatcher = Dispatcher { services, client, memory, class: WorkClass::Inline };
         let started_at = services.clock.monotonic();
         self.run_time = Duration::ZERO;

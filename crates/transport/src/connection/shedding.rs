@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn shedding_starts_late_keeps_the_delay_short_and_ends() {
-        let (limits, mut shedder) = (Limits::default(), LoadShedder::default());
+        let limits = Limits::default();
+        let mut shedder = LoadShedder::default();
         let mut admit =
             |now, delay, is_read| shedder.admit(&limits, millis(now), millis(delay), || is_read);
         assert!(admit(0, 1_500, false) && admit(5_000, 1_500, false), "within the timeout");

@@ -67,7 +67,8 @@ impl Change {
     /// Splits a write at sector boundaries. Other changes are atomic.
     fn sectors(&self) -> Vec<(Option<u64>, Change)> {
         let Change::Write { offset, bytes } = self else { return vec![(None, self.clone())] };
-        let (mut position, mut rest) = (*offset, bytes.as_slice());
+        let mut position = *offset;
+        let mut rest = bytes.as_slice();
         let mut pieces = Vec::new();
         while !rest.is_empty() {
             let to_boundary = (SECTOR_BYTES - position % SECTOR_BYTES) as usize;

@@ -53,7 +53,8 @@ impl<F: Clone> Namespace<F> {
     /// an older change could be applied after a newer one.
     pub(super) fn sync(&mut self, dir: &Path) {
         let mut names = BTreeSet::new();
-        let (mut synced, mut unsynced) = (Vec::new(), Vec::new());
+        let mut synced = Vec::new();
+        let mut unsynced = Vec::new();
         for change in self.pending.drain(..).rev() {
             if change.touches(dir, &names) {
                 names.extend(change.0.iter().map(|(path, _)| path.clone()));

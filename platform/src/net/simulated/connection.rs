@@ -241,7 +241,9 @@ impl Connection {
         let end = self.endpoint(side);
         end.killed = true;
         end.reset_at.get_or_insert(arrives_at);
-        self.endpoints.iter_mut().for_each(|end| end.wake(wakers));
+        for end in self.endpoints.iter_mut() {
+            end.wake(wakers);
+        }
     }
 
     /// Resets both sides immediately, regardless of link state.

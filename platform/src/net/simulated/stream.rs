@@ -73,7 +73,8 @@ impl Stream for SimStream {
         buffer: &mut BytesMut,
         max: usize,
     ) -> Poll<io::Result<usize>> {
-        let (id, side) = (self.id, self.side);
+        let id = self.id;
+        let side = self.side;
         let outcome = self.shared.update(|state, now, wakers| {
             let (delivered_until, is_blocked) = delivery_horizon(state, id, side, now);
             let Some(connection) = state.connections.get_mut(&id) else {
@@ -111,7 +112,8 @@ impl Stream for SimStream {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         }
-        let (id, side) = (self.id, self.side);
+        let id = self.id;
+        let side = self.side;
         let capacity = self.shared.update(|state, now, wakers| {
             let (delivered_until, is_blocked) = delivery_horizon(state, id, side, now);
             let Some(connection) = state.connections.get(&id) else { return WriteCapacity::Killed };
@@ -155,7 +157,8 @@ impl Stream for SimStream {
     }
 
     fn poll_shutdown(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let (id, side) = (self.id, self.side);
+        let id = self.id;
+        let side = self.side;
         self.shared.update(|state, now, wakers| {
             let Some(outbound) = state.connections.get(&id).map(|c| c.direction(side)) else {
                 return;
@@ -171,7 +174,8 @@ impl Stream for SimStream {
 
 impl Drop for SimStream {
     fn drop(&mut self) {
-        let (id, side) = (self.id, self.side);
+        let id = self.id;
+        let side = self.side;
         self.shared.update(|state, now, wakers| {
             let Some(outbound) = state.connections.get(&id).map(|c| c.direction(side)) else {
                 return;

@@ -116,7 +116,9 @@ impl SimGroup {
             }
             None => return,
         };
-        parked.into_iter().for_each(|task| self.inner.ready.push(task));
+        for task in parked {
+            self.inner.ready.push(task);
+        }
     }
 
     /// Delays each poll of a worker by a random time of up to `delay_max`, simulating a slow disk.

@@ -125,7 +125,9 @@ impl VectorGraph {
         for (layer, candidates) in layers.iter().enumerate().take(top_layer(node) + 1) {
             let links = self.select_diverse(candidates, LINKS_INITIAL);
             *self.links_mut(node, layer) = links;
-            links.as_slice().iter().for_each(|neighbor| self.link(*neighbor, node, layer));
+            for neighbor in links.as_slice().iter() {
+                self.link(*neighbor, node, layer);
+            }
         }
         if top_layer(node) >= layers.len() {
             self.entry = Some(node);
@@ -189,7 +191,8 @@ impl VectorGraph {
     ) -> Vec<Neighbor> {
         let mut visited = vec![0u64; self.len().div_ceil(64)];
         let mut visit = |node: u32| {
-            let (word, bit) = (&mut visited[node as usize / 64], 1 << (node % 64));
+            let word = &mut visited[node as usize / 64];
+            let bit = 1 << (node % 64);
             std::mem::replace(word, *word | bit) & bit == 0
         };
         // Sorted. The flag is set once the node is expanded, as are all nodes before `next`.
@@ -225,7 +228,8 @@ impl VectorGraph {
     /// Selects up to `limit` of the sorted `candidates`, skipping any that is closer to a selected
     /// node than to the target (algorithm 4 of the paper).
     fn select_diverse(&self, candidates: &[Neighbor], limit: usize) -> Links {
-        let (mut nodes, mut targets) = (Vec::with_capacity(limit), Vec::with_capacity(limit));
+        let mut nodes = Vec::with_capacity(limit);
+        let mut targets = Vec::with_capacity(limit);
         for candidate in candidates {
             let distance = |selected| self.vectors.measure(selected, candidate.node()).distance();
             if targets.iter().all(|selected| distance(selected) >= candidate.distance()) {
@@ -257,7 +261,9 @@ impl VectorGraph {
     /// Appends the graph to `out`, in the layout of the module documentation.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         self.vectors.encode(out);
-        self.links.iter().for_each(|links| put_list(out, links.as_slice()));
+        for links in self.links.iter() {
+            put_list(out, links.as_slice());
+        }
         out.put_varint(self.entry.map_or(0, |entry| u64::from(entry) + 1));
         out.put_varint(self.duplicates.len() as u64);
         for (original, duplicates) in &self.duplicates {
@@ -302,7 +308,9 @@ impl VectorGraph {
 
 fn put_list(out: &mut Vec<u8>, nodes: &[u32]) {
     out.put_varint(nodes.len() as u64);
-    nodes.iter().for_each(|node| out.put_varint((*node).into()));
+    for node in nodes.iter() {
+        out.put_varint((*node).into());
+    }
 }
 
 fn read_list(

@@ -42,7 +42,8 @@ fn dot(a: &[f32], b: &[f32]) -> f32 {
 }
 
 fn sum_pairs(a: &[f32], b: &[f32], term: impl Fn(f32, f32) -> f32) -> f32 {
-    let ((a_chunks, a_tail), (b_chunks, b_tail)) = (a.as_chunks::<LANES>(), b.as_chunks::<LANES>());
+    let (a_chunks, a_tail) = a.as_chunks::<LANES>();
+    let (b_chunks, b_tail) = b.as_chunks::<LANES>();
     let tail: f32 = a_tail.iter().zip(b_tail).map(|(a, b)| term(*a, *b)).sum();
     if a_chunks.is_empty() {
         return tail;

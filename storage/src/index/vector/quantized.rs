@@ -213,7 +213,9 @@ impl VectorSet {
         };
         let mut quantized = VectorSet::new(self.dimension, self.similarity);
         quantized.reference = (0..self.dimension).map(median).collect();
-        nodes.clone().for_each(|node| quantized.push_normalized(self.row(&self.components, node)));
+        for node in nodes.clone() {
+            quantized.push_normalized(self.row(&self.components, node));
+        }
 
         let mut preserved = 0;
         for probe in 0..SAMPLE_PROBES {
@@ -257,9 +259,11 @@ impl VectorSet {
             let score = metric.score(&target.components, self.row(&self.components, node));
             return Neighbor::new(-score, node);
         }
-        let (a, b) = (target.factors, self.factors[node as usize]);
+        let a = target.factors;
+        let b = self.factors[node as usize];
         // The terms nearly cancel for close vectors, so they need double precision.
-        let (a_scale, b_scale) = (f64::from(a.scale), f64::from(b.scale));
+        let a_scale = f64::from(a.scale);
+        let b_scale = f64::from(b.scale);
         let dot = a_scale * b_scale * f64::from(dot(&target.codes, self.row(&self.codes, node)));
         let distance = if metric == Similarity::DotProduct {
             -dot
@@ -351,7 +355,8 @@ fn dot(a: &[i16], b: &[i8]) -> i32 {
     let sum = |a: &[i16], b: &[i8]| {
         a.iter().zip(b).map(|(a, b)| i32::from(*a) * i32::from(*b)).fold(0, i32::wrapping_add)
     };
-    let ((a_blocks, a_tail), (b_blocks, b_tail)) = (a.as_chunks::<32>(), b.as_chunks::<32>());
+    let (a_blocks, a_tail) = a.as_chunks::<32>();
+    let (b_blocks, b_tail) = b.as_chunks::<32>();
     let blocks = a_blocks.iter().zip(b_blocks).map(|(a, b)| sum(a, b));
     blocks.fold(sum(a_tail, b_tail), i32::wrapping_add)
 }

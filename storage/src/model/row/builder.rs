@@ -151,7 +151,8 @@ impl RowBuilder {
         }
         let active_deletion = self.deletion.newer(self.last_entry.deletion);
         self.needs_sort |= active_deletion.deletes(entry.timestamp());
-        let (base, previous_column) = (self.base, self.last_entry.column);
+        let base = self.base;
+        let previous_column = self.last_entry.column;
         let mut writer = self.writer();
         if let Some(base) = base {
             writer.resume(base, previous_column);

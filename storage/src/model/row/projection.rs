@@ -27,7 +27,8 @@ impl<'a, 's> RowProjector<'a, 's> {
     #[inline(always)]
     pub(crate) fn new(row: RowRef<'a>, scratch: &'s mut Vec<u8>) -> RowProjector<'a, 's> {
         scratch.clear();
-        let (entries, after_prefix) = (row.entries(), row.entries.len());
+        let entries = row.entries();
+        let after_prefix = row.entries.len();
         RowProjector { row, entries, current: &[], after_prefix, column: 0, copy: scratch }
     }
 

@@ -62,9 +62,10 @@ impl<T: TreeItem> TreeIter<T> {
     #[inline]
     pub(crate) fn advance(&mut self) {
         let Some(items) = self.leaf.as_deref().map(Node::items) else { return };
-        let next_index = match self.reversed {
-            false => Some(self.index + 1).filter(|index| *index < items.len()),
-            true => self.index.checked_sub(1),
+        let next_index = if self.reversed {
+            self.index.checked_sub(1)
+        } else {
+            Some(self.index + 1).filter(|index| *index < items.len())
         };
         match next_index {
             Some(index) => self.index = index,
@@ -75,9 +76,12 @@ impl<T: TreeItem> TreeIter<T> {
 
     #[inline]
     fn stop_at_bound(&mut self) {
-        let is_out_of_range = |item: &T| match self.reversed {
-            false => compare(item.key(), &self.end).is_ge(),
-            true => compare(item.key(), &self.start).is_lt(),
+        let is_out_of_range = |item: &T| {
+            if self.reversed {
+                compare(item.key(), &self.start).is_lt()
+            } else {
+                compare(item.key(), &self.end).is_ge()
+            }
         };
         if self.peek().is_some_and(is_out_of_range) {
             self.leaf = None;
@@ -85,9 +89,12 @@ impl<T: TreeItem> TreeIter<T> {
     }
 
     fn next_leaf(&mut self) {
-        let entry = self.peek().and_then(|last| match self.reversed {
-            false => self.tree.seek(last.key(), false),
-            true => self.tree.seek_back_leaf(last.key(), false),
+        let entry = self.peek().and_then(|last| {
+            if self.reversed {
+                self.tree.seek_back_leaf(last.key(), false)
+            } else {
+                self.tree.seek(last.key(), false)
+            }
         });
         (self.leaf, self.index) =
             entry.map_or((None, 0), |(leaf, index)| (Some(leaf.clone()), index));

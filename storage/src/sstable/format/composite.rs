@@ -97,8 +97,10 @@ pub(crate) fn shared_prefix_len(a: &[u8], b: &[u8]) -> usize {
     let words = a_words.iter().zip(b_words).take_while(|(x, y)| x == y).count();
     let tail = |bytes: &[u8]| bytes.len().min(words * 8);
     debug_assert!(a_rest.len() < 8);
-    let (a_tail, b_tail) = (a.get(tail(a)..), b.get(tail(b)..));
-    let (a_tail, b_tail) = (a_tail.unwrap_or_default(), b_tail.unwrap_or_default());
+    let a_tail = a.get(tail(a)..);
+    let b_tail = b.get(tail(b)..);
+    let a_tail = a_tail.unwrap_or_default();
+    let b_tail = b_tail.unwrap_or_default();
     words * 8 + a_tail.iter().zip(b_tail).take_while(|(x, y)| x == y).count()
 }
 
@@ -134,7 +136,8 @@ mod tests {
         }
         for a in &tuples {
             for b in &tuples {
-                let (left, right) = (composite(a.0, a.1, a.2), composite(b.0, b.1, b.2));
+                let left = composite(a.0, a.1, a.2);
+                let right = composite(b.0, b.1, b.2);
                 assert_eq!(left.cmp(&right), a.cmp(b), "{a:?} {b:?}");
             }
         }

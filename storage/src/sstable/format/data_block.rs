@@ -223,9 +223,10 @@ impl DataBlock {
     fn read_offset(&self, array: Range<usize>, index: usize) -> Result<usize, CodecError> {
         let is_wide = self.flags & WIDE != 0;
         let array = self.bytes(array);
-        let offset = match is_wide {
-            true => array.as_chunks().0.get(index).map(|bytes| u32::from_le_bytes(*bytes) as usize),
-            false => array.as_chunks().0.get(index).map(|bytes| u16::from_le_bytes(*bytes).into()),
+        let offset = if is_wide {
+            array.as_chunks().0.get(index).map(|bytes| u32::from_le_bytes(*bytes) as usize)
+        } else {
+            array.as_chunks().0.get(index).map(|bytes| u16::from_le_bytes(*bytes).into())
         };
         let offset = offset.filter(|offset| *offset <= self.entries_end);
         offset.ok_or(self.error("data block offset out of range"))
@@ -288,7 +289,8 @@ impl DataBlock {
         key: &[u8],
     ) -> Result<(usize, bool), CodecError> {
         self.prefetch_directory();
-        let (mut partition, mut end) = (0, self.partition_count);
+        let mut partition = 0;
+        let mut end = self.partition_count;
         while partition < end {
             let middle = partition.midpoint(end);
             if self.token(middle)? < token {
@@ -320,7 +322,8 @@ impl DataBlock {
     /// Decodes a partition header.
     #[inline(always)]
     pub(crate) fn partition(&self, partition: usize) -> Result<PartitionEntry, CodecError> {
-        let (start, end) = (self.partition_start(partition)?, self.partition_end(partition)?);
+        let start = self.partition_start(partition)?;
+        let end = self.partition_end(partition)?;
         self.read_entries(
             start,
             end,
@@ -367,7 +370,8 @@ impl DataBlock {
 
     /// Returns the index of the first run offset that is at or after `offset`.
     fn run_lower_bound(&self, offset: usize) -> Result<usize, CodecError> {
-        let (mut low, mut high) = (0, self.run_count);
+        let mut low = 0;
+        let mut high = self.run_count;
         while low < high {
             let middle = low.midpoint(high);
             if self.run_offset(middle)? < offset {
@@ -398,7 +402,8 @@ impl DataBlock {
 
     /// Returns the last run that starts at or before `position`, or the first run if there is none.
     pub(crate) fn find_run(&self, runs: &Runs, position: &[u8]) -> Result<usize, CodecError> {
-        let (mut low, mut high) = (0, runs.count());
+        let mut low = 0;
+        let mut high = runs.count();
         // Invariant: run `low` starts at or before `position` or is run 0; runs from `high` on
         // start after it.
         while high - low > 1 {
@@ -423,8 +428,8 @@ impl DataBlock {
             #[inline(always)]
             |reader| {
                 let flags = reader.u8()?;
-                let (marker, is_run_start) =
-                    (flags & ENTRY_MARKER != 0, flags & ENTRY_RUN_START != 0);
+                let marker = flags & ENTRY_MARKER != 0;
+                let is_run_start = flags & ENTRY_RUN_START != 0;
                 let known_flags =
                     ENTRY_MARKER | ENTRY_RUN_START | ENTRY_OPEN | ENTRY_BEFORE | ENTRY_AFTER;
                 let is_consistent = (marker || flags & (ENTRY_BEFORE | ENTRY_AFTER) == 0)
@@ -435,12 +440,13 @@ impl DataBlock {
                 let open_deletion = read_deletion_if(reader, flags & ENTRY_OPEN)?;
                 let shared_len = if is_run_start { 0 } else { reader.varint()? as usize };
                 let position_suffix = read_range(reader, offset, usize::MAX)?;
-                let body = match marker {
-                    false => EntryBody::Row(read_range(reader, offset, usize::MAX)?),
-                    true => EntryBody::Marker {
+                let body = if marker {
+                    EntryBody::Marker {
                         before: read_deletion_if(reader, flags & ENTRY_BEFORE)?,
                         after: read_deletion_if(reader, flags & ENTRY_AFTER)?,
-                    },
+                    }
+                } else {
+                    EntryBody::Row(read_range(reader, offset, usize::MAX)?)
                 };
                 Ok(Entry {
                     is_run_start,

@@ -210,10 +210,7 @@ impl DataBuilder {
             out.put_bytes(&self.tokens);
         }
         for offset in self.starts.iter().chain(&self.runs) {
-            match is_wide {
-                true => out.put_u32_le(*offset),
-                false => out.put_u16_le(*offset as u16),
-            }
+            if is_wide { out.put_u32_le(*offset) } else { out.put_u16_le(*offset as u16) }
         }
         out.put_u32_le(self.starts.len() as u32);
         out.put_u32_le(self.runs.len() as u32);

@@ -111,7 +111,9 @@ impl FilterSegment {
         out.put_varint(self.keys);
         out.put_u8(self.probes);
         out.put_varint(self.lines.len() as u64);
-        self.lines.iter().flatten().for_each(|word| out.put_u64_le(*word));
+        for word in self.lines.iter().flatten() {
+            out.put_u64_le(*word);
+        }
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<FilterSegment, CodecError> {
@@ -169,7 +171,9 @@ impl Filter {
     /// Appends the section.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.segments.len() as u64);
-        self.segments.iter().for_each(|segment| segment.encode(out));
+        for segment in self.segments.iter() {
+            segment.encode(out);
+        }
     }
 
     /// Reads the section.
@@ -199,9 +203,11 @@ impl Filter {
     /// Returns one line of text per segment.
     pub(crate) fn describe(&self) -> impl Iterator<Item = String> + '_ {
         self.segments.iter().map(|segment| {
-            let (token, lines) = (segment.first_token.0, segment.lines.len());
+            let token = segment.first_token.0;
+            let lines = segment.lines.len();
             let bits = lines as f64 * LINE_BITS / segment.keys.max(1) as f64;
-            let (keys, probes) = (segment.keys, segment.probes);
+            let keys = segment.keys;
+            let probes = segment.probes;
             format!("from token {token}: {keys} keys, {bits:.1} bits per key, {probes} probes")
         })
     }
@@ -220,7 +226,8 @@ fn expected_fp_rate(bits_per_key: f64, probes: u32) -> f64 {
     let mean = LINE_BITS / bits_per_key;
     let p_clear_after_one_key = (1.0 - 1.0 / LINE_BITS).powi(probes as i32);
     let mut poisson_weight = (-mean).exp();
-    let (mut p_bit_clear, mut fp_rate) = (1.0, 0.0);
+    let mut p_bit_clear = 1.0;
+    let mut fp_rate = 0.0;
     for keys in 1..(mean * 2.0) as u32 + 64 {
         poisson_weight *= mean / f64::from(keys);
         p_bit_clear *= p_clear_after_one_key;
@@ -249,7 +256,8 @@ impl FilterParams {
             let fp_rates = (1..=PROBES_MAX).map(|probes| (expected_fp_rate(bits, probes), probes));
             fp_rates.min_by(|a, b| a.0.total_cmp(&b.0)).unwrap_or((1.0, 1))
         };
-        let (mut low, mut high) = (1.0, BITS_PER_KEY_MAX);
+        let mut low = 1.0;
+        let mut high = BITS_PER_KEY_MAX;
         for _ in 0..8 {
             let middle = (low + high) / 2.0;
             if best_probe_count(middle).0 <= fp_rate {
@@ -321,7 +329,9 @@ mod tests {
 
     fn filter(fp_rate: f64, tokens: impl Iterator<Item = i64>) -> Filter {
         let mut builder = FilterBuilder::new(fp_rate);
-        tokens.for_each(|token| builder.add(Token(token)));
+        for token in tokens {
+            builder.add(Token(token));
+        }
         let mut section = Vec::new();
         builder.finish().encode(&mut section);
         for len in (0..section.len()).step_by(97) {

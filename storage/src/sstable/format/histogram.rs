@@ -128,7 +128,9 @@ mod tests {
             );
         }
         let mut reversed = TombstoneHistogram::default();
-        times.iter().rev().for_each(|time| reversed.add(*time, 1));
+        for time in times.iter().rev() {
+            reversed.add(*time, 1);
+        }
         assert_eq!(histogram, reversed);
     }
 
@@ -137,7 +139,9 @@ mod tests {
         let mut histogram = TombstoneHistogram::default();
         histogram.add(i64::MAX, 2);
         histogram.add(-5, 3);
-        (0..1000).for_each(|n| histogram.add(n << 50, 1));
+        for n in 0..1000 {
+            histogram.add(n << 50, 1);
+        }
         assert_eq!(histogram.total(), 1005);
         let mut out = Vec::new();
         histogram.encode(&mut out);

@@ -103,10 +103,7 @@ impl IndexBuilder {
         out.put_bytes(&self.runs);
         let is_wide = self.offsets.iter().chain(&self.rows).any(|n| u32::try_from(*n).is_err());
         for number in self.offsets.iter().chain(&self.rows) {
-            match is_wide {
-                true => out.put_u64_le(*number),
-                false => out.put_u32_le(*number as u32),
-            }
+            if is_wide { out.put_u64_le(*number) } else { out.put_u32_le(*number as u32) }
         }
         out.put_u64_le(self.first_entry.map_or(0, |first| first.offset));
         out.put_u64_le(self.first_entry.map_or(0, |first| first.rows_before));
@@ -144,7 +141,8 @@ impl IndexBlock {
         let trailer_start =
             length.checked_sub(TRAILER_BYTES).ok_or(error("truncated index block trailer"))?;
         let mut trailer = Reader::new(content.get(trailer_start..).unwrap_or_default());
-        let (first_offset, rows_before_first) = (trailer.u64_le()?, trailer.u64_le()?);
+        let first_offset = trailer.u64_le()?;
+        let rows_before_first = trailer.u64_le()?;
         let count = trailer.u32_le()? as usize;
         let is_wide = match trailer.u8()? {
             0 => false,
@@ -185,7 +183,8 @@ impl IndexBlock {
     }
 
     fn read_abbreviations(&mut self) -> Result<(), CodecError> {
-        let (mut first, mut separator) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut separator = Vec::new();
         self.entry(0, &mut first)?;
         self.entry(self.count - 1, &mut separator)?;
         // Separators are sorted, so the common prefix of the first and last is common to all.
@@ -261,7 +260,8 @@ impl IndexBlock {
 
     /// Returns the index of the data block at file offset `offset`.
     pub(crate) fn find_offset(&self, offset: u64) -> Option<usize> {
-        let (mut low, mut high) = (0, self.count);
+        let mut low = 0;
+        let mut high = self.count;
         while high - low > 1 {
             let middle = low.midpoint(high);
             if self.location(middle).ok()?.offset <= offset {
@@ -413,14 +413,16 @@ mod tests {
     fn block(count: u64) -> (Vec<Vec<u8>>, IndexBlock) {
         let mut builder = IndexBuilder::default();
         let mut separators = Vec::new();
-        let (mut offset, mut rows_before) = (100, 7);
+        let mut offset = 100;
+        let mut rows_before = 7;
         for n in 0..count {
             // Vary the lengths, use long shared prefixes, and make some separators a prefix of the
             // next.
             let number = (n / 2 * 1000).to_string();
             let mut separator = format!("head{:0>9}", number).into_bytes();
             separator.extend_from_slice(if n % 2 == 0 { b"" } else { b"tail" });
-            let (stored, rows) = (10 + n as u32, n as u32 % 5);
+            let stored = 10 + n as u32;
+            let rows = n as u32 % 5;
             builder.add(&separator, IndexEntry { offset, stored_len: stored, rows_before, rows });
             offset += u64::from(stored);
             rows_before += u64::from(rows);

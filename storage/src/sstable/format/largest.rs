@@ -44,9 +44,11 @@ impl LargestPartitions {
 
     /// Reads the section.
     pub(crate) fn decode(section: &[u8]) -> Result<LargestPartitions, CodecError> {
-        let (mut reader, mut largest) = (Reader::new(section), LargestPartitions::default());
+        let mut reader = Reader::new(section);
+        let mut largest = LargestPartitions::default();
         while !reader.is_empty() {
-            let (bytes, token) = (reader.varint()?, read_token(&mut reader)?);
+            let bytes = reader.varint()?;
+            let token = read_token(&mut reader)?;
             largest.add(PartitionKeyRef { token, key: reader.bytes_varint(usize::MAX)? }, bytes);
         }
         Ok(largest)

@@ -122,8 +122,12 @@ impl SsTableStats {
     /// Appends the section.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut copy = self.clone();
-        copy.count_fields_mut().iter().for_each(|count| out.put_u64_le(**count));
-        copy.time_fields_mut().iter().for_each(|time| out.put_i64_le(**time));
+        for count in copy.count_fields_mut().iter() {
+            out.put_u64_le(**count);
+        }
+        for time in copy.time_fields_mut().iter() {
+            out.put_i64_le(**time);
+        }
         out.put_varint(self.largest_row_bytes);
         out.put_varint(self.largest_partition_bytes);
         out.put_u8(u8::from(self.keys.is_some()));

@@ -117,7 +117,8 @@ impl TopIndex {
     /// Returns the last index block whose separator is at or before `target`, or the first if there
     /// is none.
     pub(crate) fn search(&self, target: &[u8]) -> usize {
-        let (mut low, mut high) = (0, self.entries.len());
+        let mut low = 0;
+        let mut high = self.entries.len();
         while high - low > 1 {
             let middle = low.midpoint(high);
             if self.separator(middle) <= target {

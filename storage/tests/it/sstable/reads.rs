@@ -271,20 +271,21 @@ fn adjacent_blocks_are_fetched_together() {
         let mut cursor = table.cursor();
         let (mut misses, mut rows, mut is_started) = (0, 0, false);
         loop {
-            let stop = match is_started {
-                false => cursor.seek_partition(&access, &target).map(|seek_result| {
-                    assert!(seek_result.is_some());
-                    cursor.slice(&PositionRange::full(), reversed);
-                    is_started = true;
-                }),
-                true => match cursor.next(&access) {
+            let stop = if is_started {
+                match cursor.next(&access) {
                     Ok(None) => break,
                     Ok(Some(_)) => {
                         rows += 1;
                         Ok(())
                     }
                     Err(stop) => Err(stop),
-                },
+                }
+            } else {
+                cursor.seek_partition(&access, &target).map(|seek_result| {
+                    assert!(seek_result.is_some());
+                    cursor.slice(&PositionRange::full(), reversed);
+                    is_started = true;
+                })
             };
             if let Err(stop) = stop {
                 let ReadStop::Missing(block) = stop else { panic!("{stop:?}") };

@@ -133,9 +133,12 @@ impl IndexedTable {
     /// Returns a statement that creates or drops an index. Queries stay valid either way.
     pub fn change_index(&self, random: &dyn Random) -> Option<String> {
         let index = random.below(INDEX_TARGETS.len() as u64) as usize;
-        self.has_indexes.then(|| match random.next_bool(0.7) {
-            true => self.create_index(index),
-            false => format!("DROP INDEX IF EXISTS {}.{}_{index}", self.keyspace, self.name),
+        self.has_indexes.then(|| {
+            if random.next_bool(0.7) {
+                self.create_index(index)
+            } else {
+                format!("DROP INDEX IF EXISTS {}.{}_{index}", self.keyspace, self.name)
+            }
         })
     }
 
@@ -143,9 +146,10 @@ impl IndexedTable {
     pub fn write(&mut self, random: &dyn Random, now_in_seconds: i32) -> Write {
         // Replacing a map deletes it at the preceding timestamp.
         self.timestamp += 2;
-        let cql = match random.next_bool(0.15) {
-            true => self.delete(random),
-            false => self.update(random, now_in_seconds),
+        let cql = if random.next_bool(0.15) {
+            self.delete(random)
+        } else {
+            self.update(random, now_in_seconds)
         };
         Write { cql, timestamp: self.timestamp, now_in_seconds }
     }
@@ -305,15 +309,17 @@ impl IndexedTable {
         let per_partition = if is_distinct { 1 } else { limit("PER PARTITION LIMIT", 3) };
         let rows = partitions.iter().flat_map(|(_, rows)| rows.iter().take(per_partition));
         let rows = rows.take(limit("LIMIT", 6));
-        let selection = match is_distinct {
-            true => "p, q, s",
-            false => pick(random, &["p, q, c, d", "p, q, c, d, s, t, a, b, u"]),
+        let selection = if is_distinct {
+            "p, q, s"
+        } else {
+            pick(random, &["p, q, c, d", "p, q, c, d, s, t, a, b, u"])
         };
         let project =
             |row: &Row| selection.split(", ").map(|name| row.get(&(name, 0)).copied()).collect();
-        let (selection, expected) = match is_count {
-            true => ("count(*)", vec![vec![Some(rows.count() as u64)]]),
-            false => (selection, rows.map(project).collect()),
+        let (selection, expected) = if is_count {
+            ("count(*)", vec![vec![Some(rows.count() as u64)]])
+        } else {
+            (selection, rows.map(project).collect())
         };
         let cql = format!(
             "SELECT {}{selection} FROM {}.{}{}{}{suffix} ALLOW FILTERING",

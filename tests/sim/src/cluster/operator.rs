@@ -348,10 +348,12 @@ impl Simulation {
             }
         }
         for node in self.inventory.evicted.clone() {
-            match self.has_stopped(node) {
-                true if node == subject && recovery.retires => self.retire(node),
-                true => self.start_empty(node),
-                false => {}
+            if self.has_stopped(node) {
+                if node == subject && recovery.retires {
+                    self.retire(node)
+                } else {
+                    self.start_empty(node)
+                }
             }
         }
         // A node that has left the cluster keeps its files as they are.

@@ -357,9 +357,10 @@ impl ClientTask {
     }
 
     async fn write(&mut self, text: &str, write: Write, is_batch: bool) {
-        let consistency = match is_batch {
-            true => ConsistencyModel::random_level(&self.random),
-            false => ConsistencyModel::random_write_level(&self.random),
+        let consistency = if is_batch {
+            ConsistencyModel::random_level(&self.random)
+        } else {
+            ConsistencyModel::random_write_level(&self.random)
         };
         self.write_at(text, write, consistency).await;
     }

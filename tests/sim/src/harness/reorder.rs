@@ -56,9 +56,10 @@ impl Network for ReorderingNetwork {
         let reordering = self.reordering.clone();
         Box::pin(async move {
             let listener = self.host.bind(address).await?;
-            Ok(match address.port() == reordering.port {
-                true => Box::new(ReorderingListener { listener, reordering }),
-                false => listener,
+            Ok(if address.port() == reordering.port {
+                Box::new(ReorderingListener { listener, reordering })
+            } else {
+                listener
             })
         })
     }
@@ -66,9 +67,10 @@ impl Network for ReorderingNetwork {
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             let stream = self.host.connect(address).await?;
-            Ok(match address.port() == self.reordering.port {
-                true => ReorderingStream::boxed(stream, &self.reordering),
-                false => stream,
+            Ok(if address.port() == self.reordering.port {
+                ReorderingStream::boxed(stream, &self.reordering)
+            } else {
+                stream
             })
         })
     }

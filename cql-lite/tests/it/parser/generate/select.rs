@@ -33,9 +33,10 @@ impl Generator<'_> {
             relations: self.repeat(0, Self::relation),
             group_by: self.repeat(0, Self::selector),
             order_by: self.repeat(0, |generator| Ordering {
-                selector: match allow_filtering && generator.flag() {
-                    true => Selector::CountRows(Position::START),
-                    false => Selector::Column(generator.name()),
+                selector: if allow_filtering && generator.flag() {
+                    Selector::CountRows(Position::START)
+                } else {
+                    Selector::Column(generator.name())
                 },
                 ann_of: generator.option(Self::term),
                 direction: generator.one_of(&[Direction::Ascending, Direction::Descending]),

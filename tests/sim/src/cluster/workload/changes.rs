@@ -134,10 +134,10 @@ impl ClientTask {
         }
         let required = changes.acknowledged.union(&surviving);
         let missing: Vec<_> = required.filter(|row| !changes.received.contains_key(row)).collect();
-        match missing.is_empty() {
-            true => Ok(()),
-            false => Err(format!("the change log lacks the rows {missing:?}")),
+        if !missing.is_empty() {
+            return Err(format!("the change log lacks the rows {missing:?}"));
         }
+        Ok(())
     }
 }
 

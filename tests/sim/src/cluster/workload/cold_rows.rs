@@ -10,9 +10,10 @@ use super::{
 
 impl ClientTask {
     pub(super) async fn write_cold_rows(&mut self) {
-        let consistency = match self.random.next_bool(0.7) {
-            true => Consistency::Quorum,
-            false => ConsistencyModel::random_write_level(&self.random),
+        let consistency = if self.random.next_bool(0.7) {
+            Consistency::Quorum
+        } else {
+            ConsistencyModel::random_write_level(&self.random)
         };
         // Inserts outnumber deletions, so some rows are old when they are deleted, and some remain.
         if self.cold_partitions.is_empty() || self.random.next_bool(0.6) {

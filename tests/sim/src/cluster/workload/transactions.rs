@@ -169,10 +169,8 @@ impl ClientTask {
     /// LOCAL_SERIAL is linearizable only if all transactions use the same data center.
     fn serial_scope(&self, key: usize) -> (Consistency, Vec<usize>) {
         let mut nodes = self.context.members();
-        let is_local = match self.context.multi_dc {
-            true => !key.is_multiple_of(3),
-            false => self.random.next_bool(0.2),
-        };
+        let is_local =
+            if self.context.multi_dc { !key.is_multiple_of(3) } else { self.random.next_bool(0.2) };
         if is_local && self.context.multi_dc {
             nodes.retain(|node| (*node == 0) == (key % 3 == 1));
         }
@@ -190,12 +188,13 @@ impl ClientTask {
         }
         // EACH_QUORUM, the last level, is invalid with `SimpleStrategy`.
         let levels = COMMIT_LEVELS.len() - usize::from(!self.context.multi_dc);
-        let params = match transaction.is_write() {
-            true => QueryParams {
+        let params = if transaction.is_write() {
+            QueryParams {
                 serial_consistency: Some(serial),
                 ..QueryParams::new(COMMIT_LEVELS[pick(&self.random, levels)])
-            },
-            false => QueryParams::new(serial),
+            }
+        } else {
+            QueryParams::new(serial)
         };
         let index =
             locked(&self.context.oracle).transactions.history.invoke(key as u64, transaction);

@@ -19,9 +19,10 @@ impl ClientTask {
             return self.write_at(&text, write, Consistency::Quorum).await;
         }
         let key = first + self.random.below(READ_KEYS_PER_CLIENT);
-        let restriction = match self.random.next_bool(0.5) {
-            true => format!("k = {key}"),
-            false => format!("token(k) >= token({key}) AND token(k) <= token({key})"),
+        let restriction = if self.random.next_bool(0.5) {
+            format!("k = {key}")
+        } else {
+            format!("token(k) >= token({key}) AND token(k) <= token({key})")
         };
         let text = format!("SELECT k, v FROM sim.quiet WHERE {restriction}");
         self.read(&text, &[key], Consistency::Quorum).await;

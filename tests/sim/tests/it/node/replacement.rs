@@ -92,9 +92,12 @@ fn run_until_member_is(cluster: &SimCluster, node: usize, state: MemberState) ->
 }
 
 fn files(disk: &dyn Disk, dir: &Path) -> Vec<(PathBuf, u64)> {
-    let entries = disk.list(dir).unwrap().into_iter().flat_map(|entry| match entry.is_dir {
-        true => files(disk, &dir.join(entry.name)),
-        false => vec![(dir.join(entry.name), entry.len)],
+    let entries = disk.list(dir).unwrap().into_iter().flat_map(|entry| {
+        if entry.is_dir {
+            files(disk, &dir.join(entry.name))
+        } else {
+            vec![(dir.join(entry.name), entry.len)]
+        }
     });
     entries.collect()
 }

@@ -118,9 +118,10 @@ fn role_statements_match_cassandra() {
             line.contains("rl_") || line.starts_with("error") || line.starts_with("system_auth.")
         });
         // Cassandra's message quotes the statement, which may contain a password.
-        let is_same = match expected.first().is_some_and(|line| line.contains("Failed parsing")) {
-            true => actual.first().is_some_and(|line| line.starts_with("error 2000")),
-            false => actual == expected,
+        let is_same = if expected.first().is_some_and(|line| line.contains("Failed parsing")) {
+            actual.first().is_some_and(|line| line.starts_with("error 2000"))
+        } else {
+            actual == expected
         };
         if !is_same {
             differences.push(format!("{line}\nexpected {expected:#?}\nactual {actual:#?}"));

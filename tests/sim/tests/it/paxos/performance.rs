@@ -69,9 +69,10 @@ fn check_contention(replication_factor: usize, skew_micros: [i64; 3]) {
                 if clock.monotonic() >= end {
                     break;
                 }
-                let transaction = match is_increment {
-                    true => swap(Cell::A(0), Some(value), value + 1),
-                    false => Transaction::Write(vec![always]),
+                let transaction = if is_increment {
+                    swap(Cell::A(0), Some(value), value + 1)
+                } else {
+                    Transaction::Write(vec![always])
                 };
                 let rows = client.execute(&transaction.cql(KEY), options).await.unwrap().unwrap();
                 match rows.iter().next().unwrap()[..] {

@@ -138,9 +138,10 @@ fn errors_report_response_counts() {
             let (result, elapsed) =
                 cluster.timed(|| cluster.read(*coordinator, &cluster.full_scan(), *consistency));
             assert_eq!(describe(&result.unwrap_err().kind), *expected, "{behaviors:?}");
-            match expected.starts_with("timeout") {
-                true => assert!(elapsed >= READ_TIMEOUT, "{behaviors:?}: {elapsed:?}"),
-                false => assert!(elapsed < READ_TIMEOUT / 4, "{behaviors:?}: {elapsed:?}"),
+            if expected.starts_with("timeout") {
+                assert!(elapsed >= READ_TIMEOUT, "{behaviors:?}: {elapsed:?}")
+            } else {
+                assert!(elapsed < READ_TIMEOUT / 4, "{behaviors:?}: {elapsed:?}")
             }
         }
     }

@@ -130,9 +130,10 @@ fn filtered_queries_match_a_single_replica() {
                 }
             }
             let filter = filters[cluster.random_index(filters.len())];
-            query.cql = match query.cql.contains("WHERE") {
-                true => query.cql.replace("WHERE", &format!("WHERE {filter} AND")),
-                false => query.cql.replace("TABLE", &format!("TABLE WHERE {filter}")),
+            query.cql = if query.cql.contains("WHERE") {
+                query.cql.replace("WHERE", &format!("WHERE {filter} AND"))
+            } else {
+                query.cql.replace("TABLE", &format!("TABLE WHERE {filter}"))
             };
             cluster.assert_reads_all_writes(cluster.random_index(4), &query, All);
         }

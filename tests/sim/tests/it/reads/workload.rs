@@ -31,9 +31,10 @@ fn text_or_null(random: &SeededRandom) -> String {
 fn slice(random: &SeededRandom) -> String {
     let bound = |operators: &[&str]| {
         let (operator, a, b) = (pick(random, operators), random.below(5), random.below(8));
-        match random.next_bool(0.5) {
-            true => format!("(a) {operator} ({a})"),
-            false => format!("(a, b) {operator} ({a}, {b})"),
+        if random.next_bool(0.5) {
+            format!("(a) {operator} ({a})")
+        } else {
+            format!("(a, b) {operator} ({a}, {b})")
         }
     };
     match random.below(4) {
@@ -102,14 +103,16 @@ impl Query {
             }
         }
         if !is_distinct && random.next_bool(0.7) {
-            restrictions.push(match random.next_bool(0.7) {
-                true => slice(random),
-                false => format!("a IN ({}, {})", random.below(5), random.below(5)),
+            restrictions.push(if random.next_bool(0.7) {
+                slice(random)
+            } else {
+                format!("a IN ({}, {})", random.below(5), random.below(5))
             });
         }
-        let selection = match is_distinct {
-            true => "DISTINCT p, s",
-            false => pick(random, &["*", "*", "*", "p, a, b, v", "p, a, b, t, m", "a, w"]),
+        let selection = if is_distinct {
+            "DISTINCT p, s"
+        } else {
+            pick(random, &["*", "*", "*", "p, a, b, v", "p, a, b, t, m", "a, w"])
         };
         let mut cql = format!("SELECT {selection} FROM TABLE");
         if !restrictions.is_empty() {
