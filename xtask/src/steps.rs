@@ -46,7 +46,11 @@ pub(crate) const CI: &[Step] = &[
         summary: "Installs what the other suites need",
         needs: &[],
         after: &["dependencies"],
-        commands: &["tests/tools/install-packages"],
+        commands: &[
+            "tests/tools/install-packages",
+            // Concurrent Maven processes can corrupt the plugins that both download.
+            "tests/tools/cassandra fetch",
+        ],
     },
     Step {
         name: "docs",
@@ -208,6 +212,13 @@ pub(crate) const EXTENDED: &[Step] = &[
         commands: &["tests/conformance/run differential --seed $(date +%s) --statements 10000"],
     },
     Step {
+        name: "failover",
+        summary: "Twenty node failures, with limits on the recovery time",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["CLUSTER_FAILURES=20 tests/clients/run target/release/helenus -k cluster"],
+    },
+    Step {
         name: "write-order",
         summary: "10,000 alternations of plain and conditional writes",
         needs: &["packages", "build"],
@@ -254,7 +265,7 @@ pub(crate) const EXTENDED: &[Step] = &[
         summary: "All container tests, and the Helm chart",
         needs: &["packages", "build"],
         after: &[],
-        commands: &["tests/containers/run target/release/helenus --extended"],
+        commands: &["CLUSTER_FAILURES=20 tests/containers/run target/release/helenus --extended"],
     },
 ];
 
