@@ -1,12 +1,12 @@
 //! Runs the node as a child process and samples its resource usage.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use cql_lite::wire::ProtocolVersion::V4;
 use helenus_client::raw::RawClient;
+use helenus_launcher::{free_address, with_serve_arguments};
 
 use crate::cpu::process_cpu_time;
 
@@ -79,21 +79,16 @@ impl Drop for Node {
 }
 
 fn spawn(binary: &Path, dir: &Path, mode: &str) -> (Child, u16, Duration) {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = free_address().port();
     let start_time = Instant::now();
     (launch(binary, dir, mode, port), port, wait_until_serving(port, start_time))
 }
 
 fn launch(binary: &Path, dir: &Path, mode: &str, port: u16) -> Child {
-    Command::new(binary)
-        .args(["serve", "--data-dir"])
-        .arg(dir)
-        .args(["--cql-port", &port.to_string(), "--set", "http.port=0"])
-        .args(["--set", "listen.storage_port=0"])
-        .args(["--set", &format!("commit_log.sync={mode}")])
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap()
+    let address = ([127, 0, 0, 1], port).into();
+    let sync = format!("commit_log.sync={mode}");
+    let mut command = with_serve_arguments(Command::new(binary), dir, address, &[&sync]);
+    command.stdout(Stdio::null()).stderr(Stdio::inherit()).spawn().unwrap()
 }
 
 /// Waits for the first response and returns the time since `start_time`.
