@@ -1,6 +1,6 @@
 //! Sets of tokens, as lists of inclusive ranges.
 
-use helenus_coordinator::{Placement, Replicas};
+use helenus_cluster::placement::{Placement, Replicas};
 
 /// Inclusive `(first, last)` token ranges.
 pub(crate) type Ranges = Vec<(i64, i64)>;

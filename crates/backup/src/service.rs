@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::{BackupUrl, Config};
 use helenus_common::task::{Task, TaskRegistry};
-use helenus_coordinator::ReplicaLocator;
 use helenus_internode::{Internode, VerbRegistry};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;

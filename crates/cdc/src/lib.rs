@@ -16,4 +16,4 @@ mod service;
 mod stream;
 
 pub use message::Recovery;
-pub use service::CdcService;
+pub use service::{CdcContext, CdcService};

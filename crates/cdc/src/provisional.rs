@@ -25,34 +25,33 @@ const PROMOTED_ENTRIES_MAX: usize = 256;
 
 /// Processes the queue until it is empty.
 pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostId) -> Result<()> {
-    let coordinator = &service.coordinator;
     let outbox = &service.outbox;
     loop {
         let pending = outbox.pending(queue);
-        let state = coordinator.metadata.state();
+        let state = service.metadata.state();
         if pending.is_empty() {
             return Ok(());
         }
-        let is_up = coordinator.locator.is_member_up(&source);
-        let local = state.members.get(&coordinator.metadata.host_id());
+        let is_up = service.locator.is_member_up(&source);
+        let local = state.members.get(&service.metadata.host_id());
         let is_leaving = local.is_some_and(|member| member.state == MemberState::LeftRing);
         let member = (state.members.get(&source))
             .filter(|_| !state.members.has_left(&source) && !state.lost_members.contains(&source));
         let has_log = state.schema.table_by_id(queue.table).is_some_and(|t| t.has_change_log());
-        match member.zip(coordinator.peers()) {
+        match member.zip(service.internode.as_ref()) {
             _ if !has_log => outbox.trim(queue, pending.end),
-            Some((member, peers)) if is_up => {
+            Some((member, internode)) if is_up => {
                 let target = Target { address: member.internode_address, host_id: Some(source) };
                 let payload = Message::Drain(queue.table).encode();
-                let deadline = peers.internode.deadline(DRAIN_TIMEOUT);
+                let deadline = internode.deadline(DRAIN_TIMEOUT);
                 let request = Request { verb: Verb::Cdc, payload, deadline, trace: None };
                 let failed = |reason| CdcError::Drain { peer: target.address, reason };
-                let response = peers.internode.request(&target, request).await;
+                let response = internode.request(&target, request).await;
                 let payload = response.map_err(|error| failed(error.to_string()))?;
                 match Drained::decode(&payload).map_err(|error| failed(error.to_string()))? {
                     Drained { recovery: Recovery::Clean, .. } => outbox.trim(queue, pending.end),
                     Drained { recovery, uptime_micros } => {
-                        let now = coordinator.clock.wall_micros();
+                        let now = service.clock.wall_micros();
                         let restarted_at = now.saturating_sub_unsigned(uptime_micros);
                         // A streamed file has only acknowledged writes, but a coordinator's read
                         // repair can have its own unsynced ones.

@@ -12,11 +12,12 @@ use std::time::Duration;
 use cql_lite::types::text::hex;
 use cql_lite::wire::{Consistency, WriteType};
 use futures_util::future::try_join_all;
+use helenus_cluster::placement::{NodeIndex, Placement};
 use helenus_cluster::state::ClusterState;
 use helenus_common::context::RequestContext;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
-use helenus_coordinator::{NodeIndex, Placement, WriteOptions, WriteStart};
+use helenus_coordinator::WriteOptions;
 use helenus_internode::Verb;
 use helenus_platform::signal::any_notified;
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence, Watermark};
@@ -124,10 +125,10 @@ impl Publisher<'_> {
             while InjectedFault::StallChangePublisher.is_active() {
                 service.runtime.sleep(BATCH_INTERVAL).await;
             }
-            let changed = any_notified([outbox.signal(), service.coordinator.metadata.signal()]);
+            let changed = any_notified([outbox.signal(), service.metadata.signal()]);
             let pending = outbox.pending(self.queue);
             // Loaded after `pending`, so that the schema is at least as new as the entries.
-            let state = service.coordinator.metadata.state();
+            let state = service.metadata.state();
             let Some(schema) = self.schema(&state) else {
                 outbox.trim(self.queue, pending.end);
                 return Ok(());
@@ -139,7 +140,7 @@ impl Publisher<'_> {
             let may_read = has_work && deferred_count < DEFERRED_IDS_MAX;
             if may_read {
                 let start = self.next;
-                let read_at = service.coordinator.clock.monotonic();
+                let read_at = service.clock.monotonic();
                 let (end, ids) = self.publish(&state, &schema, start..pending.end, true).await?;
                 if !ids.is_empty() {
                     self.deferred.push_back(DeferredBatch { range: start..end, ids, read_at });
@@ -178,7 +179,7 @@ impl Publisher<'_> {
         schema: &Arc<LogSchema>,
     ) -> Result<()> {
         while let Some(batch) = self.deferred.front_mut() {
-            let now = self.service.coordinator.clock.monotonic();
+            let now = self.service.clock.monotonic();
             let backlogged_at = {
                 let published = self.service.published.lock();
                 batch.ids.retain(|id| !published.contains(*id));
@@ -228,13 +229,12 @@ impl Publisher<'_> {
     ) -> Result<Batch> {
         let service = self.service;
         let table = self.queue.table;
-        let coordinator = &service.coordinator;
-        let placement = coordinator.locator.placement(state, schema.keyspace)?;
+        let placement = service.locator.placement(state, schema.keyspace)?;
         let stream = self
             .stream
             .filter(|stream| stream.log == schema.log.id && stream.ttl == schema.ttl())
             .unwrap_or_else(|| {
-                Stream::new(schema, coordinator.clock.wall_micros(), service.random.next_u64())
+                Stream::new(schema, service.clock.wall_micros(), service.random.next_u64())
             });
         let reader = BatchReader {
             service: service.clone(),
@@ -250,7 +250,7 @@ impl Publisher<'_> {
         let mut batch = service.on_worker(move |_| reader.read(range)).await?;
         service.set_backlog(table, batch.first_captured_micros);
         // An event must not describe a write that a power loss could revert.
-        coordinator.replica.wait_until_logged(batch.position).await?;
+        service.replica.wait_until_logged(batch.position).await?;
         self.write(schema, std::mem::take(&mut batch.mutations)).await?;
         service.events_published.add(batch.event_count as u64);
         self.stream = Some(batch.stream);
@@ -260,11 +260,11 @@ impl Publisher<'_> {
             drop(service.outbox.raise(Watermark::Generation(table), batch.generation));
         }
         for (node, ids) in std::mem::take(&mut batch.published) {
-            match (placement.node(node), coordinator.peers()) {
-                (Some(node), Some(peers)) if !node.is_self => {
+            match (placement.node(node), service.internode.as_ref()) {
+                (Some(node), Some(internode)) if !node.is_self => {
                     let report = Message::Published { is_backlogged: batch.end < range_end, ids };
                     // A lost report only causes duplicates.
-                    drop(peers.internode.send(&node.target, Verb::Cdc, report.encode()));
+                    drop(internode.send(&node.target, Verb::Cdc, report.encode()));
                 }
                 _ => service.published.lock().extend(&ids),
             }
@@ -274,13 +274,13 @@ impl Publisher<'_> {
 
     /// Writes the rows and then the end offset, retrying for a small part of the retention period.
     async fn write(&self, schema: &LogSchema, mutations: Append) -> Result<()> {
-        let coordinator = &self.service.coordinator;
+        let service = &self.service;
         let retry_time = RETRY_TIME_MAX.min(Duration::from_secs(schema.ttl().into()) / 4);
-        let deadline = coordinator.clock.monotonic() + retry_time;
+        let deadline = service.clock.monotonic() + retry_time;
         for group in [mutations.rows, mutations.end_offset] {
             while let Err(error) = try_join_all(group.iter().map(|m| self.write_once(m))).await {
-                let is_dropped = coordinator.metadata.schema().table_by_id(schema.log.id).is_none();
-                if is_dropped || coordinator.clock.monotonic() + RETRY_DELAY >= deadline {
+                let is_dropped = service.metadata.schema().table_by_id(schema.log.id).is_none();
+                if is_dropped || service.clock.monotonic() + RETRY_DELAY >= deadline {
                     return Err(error);
                 }
                 self.service.report_failure(self.queue.table, &error);
@@ -291,15 +291,13 @@ impl Publisher<'_> {
     }
 
     async fn write_once(&self, mutation: &[u8]) -> Result<()> {
-        let coordinator = &self.service.coordinator;
-        let context = RequestContext::new(coordinator.clock.wall_micros());
+        let service = &self.service;
+        let context = RequestContext::new(service.clock.wall_micros());
         let options = WriteOptions::new(Consistency::Quorum, WriteType::Simple, 1);
-        let epoch = coordinator.metadata.state().required_epoch();
-        let position = match coordinator.write(&context, &[mutation], epoch, options)? {
-            WriteStart::Local(position) => Some(position),
-            WriteStart::Pending(write) => write.outcome().await?,
-        };
-        Ok(coordinator.replica.wait_until_logged(position.unwrap_or(LogPosition::START)).await?)
+        let epoch = service.metadata.state().required_epoch();
+        let write = service.coordinator.write(&context, &[mutation], epoch, options)?;
+        let position = write.outcome().await?;
+        Ok(service.replica.wait_until_logged(position.unwrap_or(LogPosition::START)).await?)
     }
 }
 
@@ -307,9 +305,9 @@ impl BatchReader {
     fn read(mut self, range: Range<Sequence>) -> Result<Batch> {
         let service = self.service.clone();
         let schema = self.schema.clone();
-        let coordinator = &service.coordinator;
-        let now_micros = coordinator.clock.wall_micros();
-        let row_bytes_max = coordinator.write_bytes_max().saturating_sub(MUTATION_OVERHEAD_BYTES);
+        let now_micros = service.clock.wall_micros();
+        let row_bytes_max =
+            service.coordinator.write_bytes_max().saturating_sub(MUTATION_OVERHEAD_BYTES);
         let mut encoder = Encoder::new(&schema, now_micros, row_bytes_max);
         let mut batch = Batch {
             end: range.end,
@@ -352,7 +350,7 @@ impl BatchReader {
         }
         (batch.generation, batch.event_count) = (self.generation, encoder.rows.len());
         if !encoder.rows.is_empty() {
-            let host = coordinator.metadata.host_id();
+            let host = service.metadata.host_id();
             let rows = encoder.rows.iter().filter_map(|range| encoder.bytes.get(range.clone()));
             let rows: Vec<&[u8]> = rows.collect();
             batch.mutations =
@@ -388,9 +386,9 @@ impl BatchReader {
             return Ok(());
         }
         self.add_truncation(encoder, entry.generation, entry.captured_micros)?;
-        let coordinator = &self.service.coordinator;
+        let service = &self.service;
         if entry.mutation.is_empty() {
-            let origin = [coordinator.metadata.host_id().0, sequence.to_be_bytes()].concat();
+            let origin = [service.metadata.host_id().0, sequence.to_be_bytes()].concat();
             let id = self.schema.change_id(entry.generation, &origin);
             // A deferred batch is read twice, and its signals were published the first time.
             return if self.may_defer {
@@ -412,7 +410,7 @@ impl BatchReader {
         let mut is_up = |index: &NodeIndex| {
             *is_up.entry(*index).or_insert_with(|| {
                 let node = self.placement.node(*index);
-                node.is_some_and(|node| coordinator.locator.is_member_up(&node.host_id))
+                node.is_some_and(|node| service.locator.is_member_up(&node.host_id))
             })
         };
         let first_live = replicas.natural.iter().copied().find(&mut is_up);

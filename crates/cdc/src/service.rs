@@ -8,13 +8,18 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
+use helenus_cluster::locator::ReplicaLocator;
+use helenus_cluster::metadata::Metadata;
 use helenus_coordinator::Coordinator;
-use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
+use helenus_internode::{
+    Failure, HandlerOutcome, IncomingMessage, Internode, Response, Verb, VerbRegistry,
+};
+use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::any_notified;
 use helenus_replica::outbox::{Outbox, QueueId, Watermark};
-use helenus_replica::{ReplicaError, failure};
+use helenus_replica::{LocalReplica, ReplicaError, Workers, failure};
 use helenus_storage::model::TableId;
 use helenus_telemetry::{Counter, LogRateLimiter, MetricKind, Registry};
 use parking_lot::Mutex;
@@ -26,10 +31,32 @@ use crate::{provisional, publisher};
 
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// Dependencies of the [`CdcService`].
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct CdcContext {
+    pub coordinator: Arc<Coordinator>,
+    pub replica: LocalReplica,
+    pub metadata: Arc<Metadata>,
+    pub locator: Arc<ReplicaLocator>,
+    /// `None` on a standalone node.
+    pub internode: Option<Arc<Internode>>,
+    pub outbox: Arc<Outbox>,
+    pub workers: Arc<Workers>,
+    pub clock: Arc<dyn Clock>,
+    pub runtime: Arc<dyn Runtime>,
+    pub random: Arc<dyn Random>,
+}
+
 /// Publishes this node's captured changes.
 pub struct CdcService {
     pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) replica: LocalReplica,
+    pub(crate) metadata: Arc<Metadata>,
+    pub(crate) locator: Arc<ReplicaLocator>,
+    pub(crate) internode: Option<Arc<Internode>>,
     pub(crate) outbox: Arc<Outbox>,
+    workers: Arc<Workers>,
+    pub(crate) clock: Arc<dyn Clock>,
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) random: Arc<dyn Random>,
     pub(crate) published: Mutex<PublishedIds>,
@@ -51,16 +78,9 @@ impl std::fmt::Debug for CdcService {
 
 impl CdcService {
     /// Creates the service and registers its metrics. It publishes while [`CdcService::run`] runs.
-    pub fn new(
-        coordinator: Arc<Coordinator>,
-        outbox: Arc<Outbox>,
-        runtime: Arc<dyn Runtime>,
-        random: Arc<dyn Random>,
-        recovery: Recovery,
-        registry: &Registry,
-    ) -> Arc<CdcService> {
+    pub fn new(context: CdcContext, recovery: Recovery, registry: &Registry) -> Arc<CdcService> {
         let backlogs = Arc::<Mutex<BTreeMap<TableId, i64>>>::default();
-        let clock = coordinator.clock.clone();
+        let clock = context.clock.clone();
         let oldest = backlogs.clone();
         registry.callback(
             "helenus_cdc_publish_lag_seconds",
@@ -74,11 +94,17 @@ impl CdcService {
         let counter = |name, help| registry.counter(name, help, Vec::new());
         Arc::new(CdcService {
             recovery,
-            started_at: coordinator.clock.monotonic(),
-            coordinator,
-            outbox,
-            runtime,
-            random,
+            started_at: context.clock.monotonic(),
+            coordinator: context.coordinator,
+            replica: context.replica,
+            metadata: context.metadata,
+            locator: context.locator,
+            internode: context.internode,
+            outbox: context.outbox,
+            workers: context.workers,
+            clock: context.clock,
+            runtime: context.runtime,
+            random: context.random,
             published: Mutex::default(),
             events_published: counter(
                 "helenus_cdc_events_published_total",
@@ -109,7 +135,7 @@ impl CdcService {
         self: Arc<Self>,
         message: &IncomingMessage,
     ) -> std::result::Result<HandlerOutcome, ReplicaError> {
-        let now = self.coordinator.clock.monotonic();
+        let now = self.clock.monotonic();
         let malformed = |error| ReplicaError::malformed("CDC message", error);
         let table = match Message::decode(&message.payload).map_err(malformed)? {
             Message::Drain(table) => table,
@@ -138,7 +164,7 @@ impl CdcService {
     /// Processes the outbox. Never completes; drop the future to stop. Entries that remain are
     /// published after the next start.
     pub async fn run(self: Arc<Self>) {
-        let metadata = &self.coordinator.metadata;
+        let metadata = &self.metadata;
         let outbox = &self.outbox;
         for table in metadata.schema().tables().values() {
             if table.options.cdc && !table.has_change_log() {
@@ -222,7 +248,7 @@ impl CdcService {
             let stored = self.on_worker(|s| Ok(s.outbox.watermark(Watermark::Recovery)?)).await?;
             recovery = recovery.max(Recovery::from_code(stored));
         }
-        let uptime = self.coordinator.clock.monotonic().saturating_sub(self.started_at);
+        let uptime = self.clock.monotonic().saturating_sub(self.started_at);
         Ok(Drained { recovery, uptime_micros: uptime.as_micros() as u64 })
     }
 
@@ -232,7 +258,7 @@ impl CdcService {
         job: impl FnOnce(&CdcService) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let service = self.clone();
-        let job = self.coordinator.workers.disk().run(move || job(&service));
+        let job = self.workers.disk().run(move || job(&service));
         job.await.map_err(ReplicaError::Pool)?
     }
 
@@ -245,7 +271,7 @@ impl CdcService {
 
     pub(crate) fn report_failure(&self, table: TableId, error: &CdcError) {
         self.failures.increment();
-        if let Some(suppressed) = self.log_limiter.admit(self.coordinator.clock.monotonic()) {
+        if let Some(suppressed) = self.log_limiter.admit(self.clock.monotonic()) {
             let table = self.table_name(table);
             tracing::warn!(table, %error, suppressed, "failed to publish changes, retrying");
         }
@@ -253,7 +279,7 @@ impl CdcService {
 
     /// Returns the name of a table that has a change log.
     fn table_name(&self, table: TableId) -> Option<String> {
-        let schema = self.coordinator.metadata.schema();
+        let schema = self.metadata.schema();
         let table = schema.table_by_id(table).filter(|table| table.has_change_log())?;
         Some(format!("{}.{}", table.keyspace, table.name))
     }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::change::ProposalId;
+use crate::placement::Placement;
 use helenus_common::HostId;
 use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions};
 
@@ -75,4 +76,12 @@ pub fn altered_state(
     };
     let change = Change::Schema(helenus_schema::Change::PutKeyspace(definition));
     state.with_changes(state.epoch + 1, ProposalId([2; 16]), &[change]).unwrap()
+}
+
+/// Returns the first node's placement of `ks`, with one node per entry of `data_centers`.
+pub fn placement(options: &BTreeMap<String, String>, data_centers: &[&str]) -> Placement {
+    let members =
+        (1..).zip(data_centers).map(|(number, name)| member(number, name, MemberState::Normal));
+    let state = state(options, members.collect());
+    Placement::new(&state, state.schema.keyspace("ks").unwrap(), &HostId([1; 16]))
 }

@@ -1,23 +1,27 @@
 //! Cluster metadata: node identity, the Raft-replicated metadata log, the membership and schema
-//! derived from it, and the token ring.
+//! derived from it, the token ring, replica placement and consistency levels.
 
 pub mod change;
 pub mod checkpoint;
 pub mod cluster_init;
+pub mod consistency_level;
 pub mod error;
 pub mod fence;
-#[cfg(feature = "fixtures")]
+#[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 pub mod gossip_service;
 pub mod identity;
 pub mod inspect;
 pub mod internode_transport;
+pub mod locator;
 pub mod members;
 pub mod metadata;
 pub mod metadata_log;
 pub mod operation;
 pub mod ownership_transition;
 pub mod pending_join;
+pub mod placement;
+pub mod quorums;
 pub mod raft;
 pub mod repair_history;
 pub mod replica_repairs;

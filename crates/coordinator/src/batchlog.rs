@@ -23,7 +23,7 @@ use helenus_platform::random::Random;
 use helenus_replica::{LocalReplica, ReplicaError, WriteWaitQueue, batchlog};
 
 use crate::error::CoordinatorError;
-use crate::placement::{self, ReplicaNode};
+use helenus_cluster::placement::{self, ReplicaNode};
 
 /// Stores, removes and transfers batchlog entries across the cluster.
 pub struct Batchlog<'a> {

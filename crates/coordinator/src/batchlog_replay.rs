@@ -13,7 +13,7 @@ use helenus_telemetry::{Counter, Gauge, Registry};
 
 use crate::hints::{GcGraceLookup, SchemaGcGrace};
 use crate::requests::Coordinator;
-use crate::write::{WriteOptions, WriteStart};
+use crate::write::WriteOptions;
 
 /// A batch is replayed once it is older than this many write timeouts.
 const REPLAY_AGE_IN_TIMEOUTS: u32 = 2;
@@ -156,10 +156,7 @@ async fn replay_mutations(
     let options = WriteOptions::new(consistency, kind, records.len());
     let options = WriteOptions { created_micros: Some(created_micros), ..options };
     let context = RequestContext::new(created_micros);
-    match coordinator.write(&context, records, write_epoch, options)? {
-        WriteStart::Local(_) => Ok(()),
-        WriteStart::Pending(write) => write.outcome().await.map(drop),
-    }
+    coordinator.write(&context, records, write_epoch, options)?.outcome().await.map(drop)
 }
 
 #[cfg(test)]

@@ -13,12 +13,12 @@ use helenus_platform::runtime::Runtime;
 use super::counters::LocalCounterId;
 use super::error::CoordinatorError;
 use super::hints::Hints;
-use super::locator::ReplicaLocator;
 use super::locks::PartitionLocks;
 use super::paxos::Paxos;
 use super::read::ReadServices;
 use super::timestamps::TimestampGenerator;
 use super::write::SlowForwarders;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::transport::Liveness;
 use helenus_common::config::Timeouts;
@@ -58,38 +58,35 @@ pub struct CoordinatorServices {
     /// The id of this node's counter shards.
     pub counter_id: Arc<LocalCounterId>,
     /// Paxos state.
-    pub paxos: Paxos,
+    pub paxos: Arc<Paxos>,
+    /// Client writes that wait for memtable space.
+    pub write_queue: WriteWaitQueue,
     /// This node's internode address, reported as the failed replica when a local read fails.
     pub address: SocketAddr,
 }
 
 /// Executes client requests against their replicas.
 pub struct Coordinator {
-    /// The local replica.
-    pub replica: LocalReplica,
-    /// Cluster metadata.
-    pub metadata: Arc<Metadata>,
-    /// Clock.
-    pub clock: Arc<dyn Clock>,
+    pub(super) replica: LocalReplica,
+    pub(super) metadata: Arc<Metadata>,
+    pub(super) clock: Arc<dyn Clock>,
     pub(super) random: Arc<dyn Random>,
     pub(super) timeouts: Timeouts,
-    /// Timers.
-    pub runtime: Arc<dyn Runtime>,
+    pub(super) runtime: Arc<dyn Runtime>,
     /// Thread pools for reads that are long or need disk I/O.
-    pub workers: Arc<Workers>,
-    /// Paxos state.
-    pub paxos: Paxos,
+    pub(super) workers: Arc<Workers>,
+    pub(super) paxos: Arc<Paxos>,
     pub(super) timestamps: Arc<TimestampGenerator>,
     /// The id of this node's counter shards.
-    pub counter_id: Arc<LocalCounterId>,
+    pub(super) counter_id: Arc<LocalCounterId>,
     pub(super) address: SocketAddr,
     /// Serializes the read-before-write requests and Paxos votes on this node's data.
     pub(super) locks: PartitionLocks,
     /// Replica placement and liveness.
-    pub locator: Arc<ReplicaLocator>,
+    pub(super) locator: Arc<ReplicaLocator>,
     pub(super) slow_forwarders: Arc<SlowForwarders>,
     /// Client writes that wait for memtable space.
-    pub write_queue: WriteWaitQueue,
+    pub(super) write_queue: WriteWaitQueue,
     /// Whether a replicated write has a local commit log record whose write-out is still deferred.
     pub(super) has_deferred_writes: AtomicBool,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
@@ -113,8 +110,6 @@ impl Coordinator {
     ) -> Coordinator {
         let CoordinatorServices { replica, locator, clock, random, runtime, .. } = services;
         let metadata = replica.metadata().clone();
-        let write_queue =
-            WriteWaitQueue::for_clients(replica.clone(), clock.clone(), runtime.clone());
         Coordinator {
             replica,
             metadata,
@@ -130,16 +125,11 @@ impl Coordinator {
             locks: PartitionLocks::new(),
             locator,
             slow_forwarders: Arc::default(),
-            write_queue,
+            write_queue: services.write_queue,
             has_deferred_writes: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             peers,
         }
-    }
-
-    /// Returns the client request timeouts.
-    pub fn timeouts(&self) -> &Timeouts {
-        &self.timeouts
     }
 
     /// Returns the maximum combined size in bytes of one request's mutations.
@@ -149,7 +139,7 @@ impl Coordinator {
     }
 
     /// Returns the peer services, or `None` on a standalone node.
-    pub fn peers(&self) -> Option<&Peers> {
+    pub(super) fn peers(&self) -> Option<&Peers> {
         self.peers.as_ref()
     }
 
@@ -158,7 +148,7 @@ impl Coordinator {
     /// # Errors
     ///
     /// Fails on a standalone node.
-    pub fn require_peers(&self) -> Result<&Peers, CoordinatorError> {
+    pub(super) fn require_peers(&self) -> Result<&Peers, CoordinatorError> {
         self.peers().ok_or(CoordinatorError::Standalone)
     }
 

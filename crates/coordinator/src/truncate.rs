@@ -6,13 +6,13 @@
 
 use helenus_cluster::change::Change;
 use helenus_cluster::metadata::ChangeOutcome;
+use helenus_cluster::placement::Placement;
+use helenus_cluster::quorums;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_schema::Table;
 
-use super::placement::Placement;
-use super::quorums;
 use super::requests::Coordinator;
 
 impl Coordinator {

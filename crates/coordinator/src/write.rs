@@ -26,8 +26,8 @@ use parking_lot::Mutex;
 use super::batchlog::Batchlog;
 use super::error::CoordinatorError;
 use super::locks::PartitionGuard;
-use super::placement::Replicas;
 use super::requests::{Coordinator, Peers};
+use helenus_cluster::placement::Replicas;
 use helenus_cluster::state::ClusterState;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
@@ -99,6 +99,57 @@ pub enum WriteStart {
     /// Waiting for replicas.
     Pending(ReplicatedWrite),
 }
+
+impl WriteStart {
+    /// Waits until the consistency level is met, like [`ReplicatedWrite::outcome`]. A local write
+    /// is ready at once.
+    #[inline]
+    pub async fn outcome(self) -> Result<Option<LogPosition>> {
+        match self {
+            WriteStart::Local(position) => Ok(Some(position)),
+            WriteStart::Pending(write) => write.outcome().await,
+        }
+    }
+}
+
+/// The reason that an attempt to start a write failed.
+enum StartError {
+    /// Nothing was written, and the attempt may be repeated once a flush has freed space.
+    MemtablesFull,
+    Other(Error),
+}
+
+impl StartError {
+    fn is_memtable_full(&self) -> bool {
+        matches!(self, StartError::MemtablesFull)
+    }
+}
+
+impl From<Error> for StartError {
+    fn from(error: Error) -> StartError {
+        StartError::Other(error)
+    }
+}
+
+impl From<ReplicaError> for StartError {
+    fn from(error: ReplicaError) -> StartError {
+        match error {
+            ReplicaError::MemtablesFull => StartError::MemtablesFull,
+            error => StartError::Other(error.into()),
+        }
+    }
+}
+
+impl From<StartError> for Error {
+    fn from(error: StartError) -> Error {
+        match error {
+            StartError::MemtablesFull => ReplicaError::MemtablesFull.into(),
+            StartError::Other(error) => error,
+        }
+    }
+}
+
+type StartResult = std::result::Result<WriteStart, StartError>;
 
 /// A write that is waiting for its replicas.
 pub struct ReplicatedWrite(PendingWrite);
@@ -277,10 +328,11 @@ impl Coordinator {
         }
         self.check_open()?;
         match self.try_write(context, records, write_epoch, options, &mut locks) {
-            Err(error) if error.is_overloaded() => {
+            Err(StartError::MemtablesFull) => {
                 Ok(self.write_with_backpressure(context, records, write_epoch, options, locks))
             }
-            result => result,
+            Err(StartError::Other(error)) => Err(error),
+            Ok(write) => Ok(write),
         }
     }
 
@@ -321,7 +373,7 @@ impl Coordinator {
         write_epoch: u64,
         options: WriteOptions,
         locks: &mut Option<PartitionGuard>,
-    ) -> Result<WriteStart> {
+    ) -> StartResult {
         let state = self.metadata.state();
         if options.paxos_ballot.is_none() {
             self.check_capture_size(&state, records, 0)?;
@@ -343,7 +395,7 @@ impl Coordinator {
                 })));
             }
             let retry = self.write_to_replicas(context, records, write_epoch, options);
-            return retry.map_err(|error| to_indeterminate(error, kind, counts));
+            return retry.map_err(|error| to_indeterminate(error.into(), kind, counts).into());
         }
         if options.write_type == WriteType::Cas {
             let ResponseCounts { consistency, block_for, .. } =
@@ -352,7 +404,8 @@ impl Coordinator {
             return Err(Error::new(
                 ErrorKind::Unavailable { consistency, required: block_for, alive: 0 },
                 "the partition has started to move and nothing was written: try again",
-            ));
+            )
+            .into());
         }
         if is_logged {
             let write = self.write_logged(context, records, write_epoch, options, locks.take());
@@ -425,11 +478,8 @@ impl Coordinator {
             let write_result = coordinator.await_memtable_space(&records, kind, write).await;
             drop(locks);
             // The batchlog replicas replay the batch regardless of any failure from here on.
-            let position =
-                match write_result.map_err(|error| to_indeterminate(error, kind, counts))? {
-                    WriteStart::Local(position) => Some(position),
-                    WriteStart::Pending(write) => write.outcome().await?,
-                };
+            let write = write_result.map_err(|error| to_indeterminate(error, kind, counts))?;
+            let position = write.outcome().await?;
             if let Some(position) = position {
                 // Wait for the commit log before removing the entry: losing the local part to a
                 // power failure would leave the batch partially applied.
@@ -472,7 +522,7 @@ impl Coordinator {
         records: &[&[u8]],
         write_epoch: u64,
         options: WriteOptions,
-    ) -> Result<WriteStart> {
+    ) -> StartResult {
         let state = self.metadata.state();
         let consistency = options.consistency;
         let mut mutations = PerMutation::with_capacity(records.len());
@@ -511,7 +561,7 @@ impl Coordinator {
             });
             replica_sets.push(replicas);
         }
-        let peers = self.require_peers()?;
+        let peers = self.require_peers().map_err(Error::from)?;
         // Write locally first, so that full memtables reject the write before any replica has it.
         let position = match local_records.as_slice() {
             [] => None,
@@ -530,11 +580,10 @@ impl Coordinator {
             // Rewriting the local mutations is idempotent.
             let retry = self.write_to_replicas(context, records, write_epoch, options);
             return retry.map_err(|error| match position {
-                Some(_) => to_indeterminate(
-                    error,
-                    options.write_type,
-                    self.initial_response_counts(records, consistency),
-                ),
+                Some(_) => {
+                    let counts = self.initial_response_counts(records, consistency);
+                    to_indeterminate(error.into(), options.write_type, counts).into()
+                }
                 None => error,
             });
         }
@@ -707,23 +756,20 @@ impl Coordinator {
             let result =
                 coordinator.await_memtable_space(&records, options.write_type, write).await;
             drop(locks);
-            match result? {
-                WriteStart::Local(position) => Ok(Some(position)),
-                WriteStart::Pending(write) => write.outcome().await,
-            }
+            result?.outcome().await
         }))
     }
 
     /// Retries `write` until memtable space is available or the write timeout expires.
-    async fn await_memtable_space<T>(
+    async fn await_memtable_space(
         &self,
         records: &[&[u8]],
         kind: WriteType,
-        write: impl FnMut() -> Result<T>,
-    ) -> Result<T> {
+        write: impl FnMut() -> StartResult,
+    ) -> Result<WriteStart> {
         let bytes = records.iter().map(|record| record.len()).sum();
         let deadline = self.clock.monotonic() + self.write_timeout(kind);
-        self.write_queue.retry(bytes, deadline, Error::is_overloaded, write).await
+        Ok(self.write_queue.retry(bytes, deadline, StartError::is_memtable_full, write).await?)
     }
 }
 

@@ -110,10 +110,7 @@ impl Coordinator {
         }
         let coordinator = self.clone();
         WriteStart::Pending(ReplicatedWrite::from_future(async move {
-            let position = match write {
-                WriteStart::Local(position) => Some(position),
-                WriteStart::Pending(write) => write.outcome().await?,
-            };
+            let position = write.outcome().await?;
             // The sync often takes long enough, and then no timer is needed. If it fails, so does
             // the caller's wait for the same position.
             if let Some(position) = position

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::identity::IdentityError;
+use helenus_cluster::locator::ReplicaLocator;
+use helenus_cluster::placement::{Placement, ReplicaNode, ReplicationFactors};
 use helenus_common::HostId;
 use helenus_common::config::DiskFailurePolicy;
 use helenus_common::task::Task;
-use helenus_coordinator::{Placement, ReplicaLocator, ReplicaNode, ReplicationFactors};
 use helenus_replica::ReplicaError;
 use helenus_replica::outbox::{self, QueueId};
 use helenus_schema::Table;

@@ -33,7 +33,7 @@ use helenus_coordinator::read::SMALL_BUDGET_UNITS;
 use helenus_query::{
     Authorizer, Deferred, Execution, Prepared, Request, Services, prepare as prepare_statement,
 };
-use helenus_replica::Workers;
+use helenus_replica::{Workers, WriteWaitQueue};
 use helenus_schema::Schema;
 use helenus_telemetry::{
     LogRateLimiter, OperationType, PartitionSampler, RequestTables, Span, StatementStatsTable,
@@ -95,6 +95,7 @@ pub(crate) struct RequestState {
     pub(crate) statements: Arc<StatementCache>,
     pub(crate) running: Arc<RunningRequests>,
     pub(crate) rejections: Arc<RejectionCounts>,
+    pub(crate) write_queue: WriteWaitQueue,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) statement_stats: Arc<StatementStatsTable>,
     pub(crate) partitions: Arc<PartitionSampler>,
@@ -293,7 +294,7 @@ impl Handler for RequestHandler {
 
     fn is_backlogged(&self) -> bool {
         self.workers().is_backlogged(WORKER_BACKLOG_MAX)
-            || self.services().coordinator.write_queue.is_congested()
+            || self.shared.state.write_queue.is_congested()
     }
 
     fn failure(&self) -> Option<ErrorBody> {
@@ -571,7 +572,7 @@ impl RequestHandler {
     }
 
     fn engine(&self) -> &Engine {
-        self.shared.services.coordinator.replica.engine()
+        self.shared.services.replica.engine()
     }
 
     fn metadata(&self) -> &Metadata {

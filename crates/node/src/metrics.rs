@@ -90,7 +90,7 @@ impl NodeMetrics {
             "helenus_writes_waiting_bytes",
             "Bytes of client writes waiting for memtable space.",
             MetricKind::Gauge,
-            move || unlabeled(admin.coordinator.write_queue.bytes() as f64),
+            move || unlabeled(admin.requests.write_queue.bytes() as f64),
         );
         let admin = self.admin.clone();
         registry.callback(

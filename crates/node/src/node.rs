@@ -11,8 +11,9 @@ use futures_util::future::{Either, select};
 use helenus_auth::HashPool;
 use helenus_auth::audit::AuditLog;
 use helenus_backup::{BackupContext, BackupService};
-use helenus_cdc::{CdcService, Recovery};
+use helenus_cdc::{CdcContext, CdcService, Recovery};
 use helenus_cluster::identity::Identity;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::operation::OperationId;
 use helenus_cluster::raft::RaftTimeouts;
@@ -21,12 +22,13 @@ use helenus_common::config::{Config, Seed};
 use helenus_common::task::{Task, TaskRegistry};
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
-use helenus_coordinator::{Coordinator, CoordinatorServices, ReplicaLocator, TimestampGenerator};
+use helenus_coordinator::read::ReadMetrics;
+use helenus_coordinator::{Coordinator, CoordinatorServices, TimestampGenerator};
 use helenus_internode::Internode;
 use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::BoxFuture;
 use helenus_query::{Guardrails, Services};
-use helenus_replica::LocalReplica;
+use helenus_replica::{LocalReplica, WriteWaitQueue};
 use helenus_schema::TableSource;
 use helenus_storage::Engine;
 use helenus_telemetry::{PartitionSampler, Registry, TableLatencies, Tracer};
@@ -228,10 +230,19 @@ impl Node {
         let liveness = membership.gossip().map(|gossip| gossip.liveness());
         let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone())
             .with_outbox(store.outbox.clone());
+        let internode = membership.messaging().map(|messaging| messaging.internode.clone());
+        let paxos = Arc::new(Paxos::open(replica.clone(), platform.clock.wall_micros(), &registry));
+        let locator = ReplicaLocator::new(store.metadata.host_id(), liveness);
+        let write_queue = WriteWaitQueue::for_clients(
+            replica.clone(),
+            platform.clock.clone(),
+            platform.runtime.clone(),
+        );
         let coordinator_services = CoordinatorServices {
-            paxos: Paxos::open(replica.clone(), platform.clock.wall_micros(), &registry),
-            replica,
-            locator: ReplicaLocator::new(store.metadata.host_id(), liveness),
+            paxos: paxos.clone(),
+            write_queue: write_queue.clone(),
+            replica: replica.clone(),
+            locator: locator.clone(),
             clock: platform.clock.clone(),
             random: platform.random.clone(),
             runtime: platform.runtime.clone(),
@@ -262,19 +273,25 @@ impl Node {
         } else {
             Recovery::Clean
         };
-        let cdc = CdcService::new(
-            coordinator.clone(),
-            store.outbox.clone(),
-            platform.runtime.clone(),
-            platform.random.clone(),
-            recovery,
-            &registry,
-        );
+        let cdc_context = CdcContext {
+            coordinator: coordinator.clone(),
+            replica: replica.clone(),
+            metadata: store.metadata.clone(),
+            locator: locator.clone(),
+            internode: internode.clone(),
+            outbox: store.outbox.clone(),
+            workers: store.workers.clone(),
+            clock: platform.clock.clone(),
+            runtime: platform.runtime.clone(),
+            random: platform.random.clone(),
+        };
+        let cdc = CdcService::new(cdc_context, recovery, &registry);
 
         let requests = RequestState {
             statements: Arc::new(StatementCache::new(config.prepared_statements_bytes)),
             running: Arc::default(),
             rejections: Arc::default(),
+            write_queue,
             tracer,
             statement_stats: Arc::default(),
             partitions: Arc::new(PartitionSampler::new(platform.clock.clone())),
@@ -292,6 +309,8 @@ impl Node {
             statements: requests.statements.clone(),
             clients: clients.clone(),
             gossip: gossip.clone(),
+            internode: internode.clone(),
+            locator: locator.clone(),
             latencies: latencies.clone(),
             running: requests.running.clone(),
             task_registry: task_registry.clone(),
@@ -300,7 +319,13 @@ impl Node {
         };
         let services = Services {
             metadata: store.metadata.clone(),
-            coordinator: coordinator.clone(),
+            coordinator,
+            replica: replica.clone(),
+            locator: locator.clone(),
+            internode: internode.clone(),
+            workers: store.workers.clone(),
+            runtime: platform.runtime.clone(),
+            timeouts: config.timeouts,
             clock: platform.clock.clone(),
             random: platform.random.clone(),
             timestamps: store.timestamps.clone(),
@@ -344,14 +369,10 @@ impl Node {
             runtime: platform.runtime.clone(),
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),
-            locator: coordinator.locator.clone(),
-            internode: membership.messaging().map(|messaging| messaging.internode.clone()),
+            locator: locator.clone(),
+            internode,
             task_registry: store.task_registry.clone(),
-            host: Box::new(NodeBackupHost {
-                store: store.clone(),
-                replica: coordinator.replica.clone(),
-                tasks: tasks.clone(),
-            }),
+            host: Box::new(NodeBackupHost { store: store.clone(), replica, tasks: tasks.clone() }),
         };
         let admin = Arc::new(AdminService {
             backups: BackupService::new(backup_context, &registry),
@@ -360,7 +381,8 @@ impl Node {
             maintenance: maintenance.clone(),
             membership: membership.clone(),
             clock_skews: Arc::<ClockSkews>::default(),
-            coordinator,
+            locator,
+            paxos,
             replication: replication.clone(),
             readiness: readiness.clone(),
             server_metrics: server_metrics.clone(),
@@ -792,7 +814,7 @@ impl Node {
     pub fn queues(&self) -> Vec<QueueUsage> {
         let workers = &self.shared.store.workers;
         let internode = self.shared.membership.internode();
-        queue_usage(&self.services().coordinator, workers, internode)
+        queue_usage(&self.shared.admin.requests.write_queue, workers, internode)
     }
 
     /// Returns the node's configuration.
@@ -877,6 +899,18 @@ impl Node {
     #[must_use]
     pub fn internode(&self) -> Option<&Internode> {
         self.shared.membership.internode()
+    }
+
+    /// Returns the node's Paxos state.
+    #[must_use]
+    pub fn paxos(&self) -> &Paxos {
+        &self.shared.admin.paxos
+    }
+
+    /// Returns the metrics of replicated reads, or `None` on a standalone node.
+    #[must_use]
+    pub fn read_metrics(&self) -> Option<&ReadMetrics> {
+        self.shared.replication.as_ref().map(|replication| &*replication.read_metrics)
     }
 
     /// Returns the hint service, or `None` on a standalone node.

@@ -1,9 +1,8 @@
 //! Sizes and limits of the node's internal queues, for checking that they stay bounded.
 
 use super::store::POOL_QUEUE_CAPACITY;
-use helenus_coordinator::Coordinator;
 use helenus_internode::{Direction, FORWARD_TARGETS_MAX, Internode};
-use helenus_replica::Workers;
+use helenus_replica::{Workers, WriteWaitQueue};
 
 /// Size of a keepalive ping. Pings bypass the queue limit, with at most one per connection.
 const PING_BYTES: usize = 64;
@@ -21,14 +20,14 @@ pub struct QueueUsage {
 
 /// Returns the usage of the memory, worker and internode queues.
 pub(crate) fn queue_usage(
-    coordinator: &Coordinator,
+    write_queue: &WriteWaitQueue,
     workers: &Workers,
     internode: Option<&Internode>,
 ) -> Vec<QueueUsage> {
     let mut queues = vec![QueueUsage {
         name: "client write bytes waiting for memory",
-        size: coordinator.write_queue.bytes(),
-        limit: coordinator.write_queue.bytes_max(),
+        size: write_queue.bytes(),
+        limit: write_queue.bytes_max(),
     }];
     let pools = workers.stats();
     queues.extend(pools.map(|(pool_name, pool)| QueueUsage {

@@ -17,10 +17,10 @@ use helenus_common::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::PartitionKey;
 
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, ErrorKind, Result};
-use helenus_coordinator::Coordinator;
-use helenus_internode::{Failure, HandlerOutcome, Request, Target, Verb, VerbRegistry};
+use helenus_internode::{Failure, HandlerOutcome, Internode, Request, Target, Verb, VerbRegistry};
 use helenus_query::decorate_key;
 use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
 use helenus_replica::failure;
@@ -47,11 +47,15 @@ pub(super) fn session_id(ticks: i64, owner: [u8; 4], host_id: HostId) -> [u8; 16
 /// does not respond are omitted. Returns `None` if no peer can have rows.
 pub(super) fn fetch(
     metadata: &Metadata,
-    coordinator: &Coordinator,
+    internode: &Arc<Internode>,
+    locator: &Arc<ReplicaLocator>,
+    timeout: Duration,
     table: &Arc<Table>,
     keys: &[PartitionKey],
 ) -> Option<RemoteRows> {
-    let peers = coordinator.peers().filter(|_| table.keyspace == KEYSPACE)?.clone();
+    if table.keyspace != KEYSPACE {
+        return None;
+    }
     let state = metadata.state();
     let local_id = metadata.host_id();
     let ids: Vec<[u8; 16]> = keys.iter().filter_map(|key| (*key.key).try_into().ok()).collect();
@@ -64,8 +68,10 @@ pub(super) fn fetch(
     if members.is_empty() {
         return None;
     }
-    let deadline = peers.internode.deadline(coordinator.timeouts().read);
+    let deadline = internode.deadline(timeout);
     let table = Arc::clone(table);
+    let internode = Arc::clone(internode);
+    let locator = Arc::clone(locator);
     Some(Box::pin(async move {
         let mut rows = Vec::new();
         let mut fetched_bytes = 0;
@@ -81,14 +87,14 @@ pub(super) fn fetch(
                 } else if failed_hosts.contains(&host) {
                     continue;
                 } else {
-                    deadline.min(peers.internode.deadline(REPLICA_TIMEOUT))
+                    deadline.min(internode.deadline(REPLICA_TIMEOUT))
                 };
                 let verb = Verb::TraceRead;
                 let payload = payload.clone();
                 let request = Request { verb, payload, deadline, trace: None };
                 let target = Target { address, host_id: Some(host) };
-                let is_up = peers.liveness.is_up(&host);
-                let response = is_up.then(|| peers.internode.request(&target, request));
+                let is_up = locator.is_member_up(&host);
+                let response = is_up.then(|| internode.request(&target, request));
                 requests.push((host, address, response));
             }
             for (host, address, response) in requests {

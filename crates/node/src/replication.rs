@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use helenus_common::config::Config;
+use helenus_storage::Engine;
 
 use super::cluster::Messaging;
 use super::corruption::CorruptionRecovery;
@@ -21,7 +22,10 @@ use helenus_coordinator::{
 use helenus_internode::VerbRegistry;
 use helenus_replica::ReplicaVerbHandler;
 use helenus_telemetry::Registry;
-use helenus_topology::{RangeMovementDriver, RepairContext, RepairService, StreamService};
+use helenus_topology::{
+    RangeMovementContext, RangeMovementDriver, RepairContext, RepairService, StreamService,
+    TopologyServices,
+};
 
 /// The services of a node that replicates data with peers.
 pub(crate) struct Replication {
@@ -30,6 +34,8 @@ pub(crate) struct Replication {
     pub(crate) range_movements: Arc<RangeMovementDriver>,
     pub(crate) streams: Arc<StreamService>,
     pub(crate) repair: Arc<RepairService>,
+    pub(crate) read_metrics: Arc<ReadMetrics>,
+    engine: Engine,
     replica: Arc<ReplicaVerbHandler>,
     counter_leader: Arc<CounterLeader>,
     paxos: Arc<PaxosVerbHandler>,
@@ -49,16 +55,7 @@ impl Replication {
     ) -> Result<Replication, OpenError> {
         let internode = &messaging.internode;
         let liveness = messaging.gossip.liveness();
-        let options = HintOptions {
-            window: config.max_hint_window,
-            ..HintOptions::new(config.data_dir.join("hints"))
-        };
-        let dir = options.dir.clone();
-        let hint_store = HintStore::open(platform.disk.clone(), platform.random.clone(), options)
-            .map_err(|error| OpenError::Hints(error.into()))?;
-        let downtime =
-            DowntimeTracker::open(platform.disk.clone(), &dir, platform.clock.monotonic())
-                .map_err(|error| OpenError::Hints(error.into()))?;
+        let (hint_store, downtime) = open_hints(platform, config)?;
         let clock = &platform.clock;
         let runtime = &platform.runtime;
         let hints_context = HintsContext {
@@ -81,22 +78,28 @@ impl Replication {
             latencies: Arc::default(),
             metrics: ReadMetrics::new(registry),
         });
+        let read_metrics = reads.metrics.clone();
+        let replica = services.replica.clone();
+        let locator = services.locator.clone();
+        let paxos = services.paxos.clone();
+        let topology = TopologyServices {
+            replica: replica.clone(),
+            locator: locator.clone(),
+            internode: Some(internode.clone()),
+            liveness: Some(liveness.clone()),
+            clock: clock.clone(),
+            runtime: runtime.clone(),
+        };
         let peers = Peers { internode: internode.clone(), liveness, reads, hints: hints.clone() };
         let coordinator = Arc::new(Coordinator::new(services, config.timeouts, Some(peers)));
         let throughput = config.stream_throughput as u64;
-        let streams =
-            StreamService::new(coordinator.clone(), runtime.clone(), throughput, registry);
-        if store.may_have_lost_writes.load(Ordering::SeqCst) {
-            hints.record_lost(host_id);
-        }
-        if store.may_have_lost_hints {
-            // A target with stored hints was probably receiving more at the time of the crash.
-            for target in hints.backlog().keys() {
-                hints.record_lost(*target);
-            }
-        }
+        let streams = StreamService::new(topology.clone(), throughput, registry);
+        record_crash_losses(store, &hints);
         let repair_context = RepairContext {
-            coordinator: coordinator.clone(),
+            replica: replica.clone(),
+            locator: locator.clone(),
+            paxos: paxos.clone(),
+            clock: clock.clone(),
             internode: internode.clone(),
             hints: hints.clone(),
             streams: streams.clone(),
@@ -108,28 +111,34 @@ impl Replication {
         };
         let repair = RepairService::open(repair_context, config)
             .map_err(|error| OpenError::Cluster(error.to_string()))?;
-        let range_movements = RangeMovementDriver::new(
-            coordinator.clone(),
-            runtime.clone(),
-            streams.clone(),
-            repair.clone(),
-            config.bootstrap_timeout,
-        );
+        let movement_context = RangeMovementContext {
+            services: topology,
+            coordinator: coordinator.clone(),
+            hints: hints.clone(),
+            paxos,
+            workers: store.workers.clone(),
+            streams: streams.clone(),
+            repair: repair.clone(),
+        };
+        let range_movements =
+            RangeMovementDriver::new(movement_context, config.timeouts, config.bootstrap_timeout);
         let corruption_recovery = Arc::new(CorruptionRecovery {
             store: store.clone(),
-            locator: coordinator.locator.clone(),
+            locator,
             repair: repair.clone(),
             streams: streams.clone(),
             policy: config.disk_failure_policy,
         });
         Ok(Replication {
+            read_metrics,
+            engine: store.engine.clone(),
             corruption_recovery,
             hints,
             range_movements: Arc::new(range_movements),
             streams,
             repair,
             replica: ReplicaVerbHandler::new(
-                coordinator.replica.clone(),
+                replica,
                 store.workers.clone(),
                 clock.clone(),
                 runtime.clone(),
@@ -176,7 +185,7 @@ impl Replication {
     /// Rejects all requests and shuts the node down if its data directory turns out to be stale.
     pub(crate) async fn stop_if_stale(self: Arc<Self>, failure_state: Arc<FailureState>) {
         if let Some(error) = self.repair.watch_directory().await {
-            self.coordinator.replica.engine().drain();
+            self.engine.drain();
             failure_state.set_fatal(error.to_string());
         }
     }
@@ -186,6 +195,35 @@ impl Replication {
         while !tasks.is_stopping() {
             self.batchlog_replayer.run_round().await;
             tasks.sleep(BatchlogReplayer::INTERVAL).await;
+        }
+    }
+}
+
+fn open_hints(
+    platform: &Platform,
+    config: &Config,
+) -> Result<(HintStore, DowntimeTracker), OpenError> {
+    let options = HintOptions {
+        window: config.max_hint_window,
+        ..HintOptions::new(config.data_dir.join("hints"))
+    };
+    let dir = options.dir.clone();
+    let hint_store = HintStore::open(platform.disk.clone(), platform.random.clone(), options)
+        .map_err(|error| OpenError::Hints(error.into()))?;
+    let downtime = DowntimeTracker::open(platform.disk.clone(), &dir, platform.clock.monotonic())
+        .map_err(|error| OpenError::Hints(error.into()))?;
+    Ok((hint_store, downtime))
+}
+
+/// Records the nodes that may lack writes because this node crashed.
+fn record_crash_losses(store: &LocalStore, hints: &Hints) {
+    if store.may_have_lost_writes.load(Ordering::SeqCst) {
+        hints.record_lost(store.metadata.host_id());
+    }
+    if store.may_have_lost_hints {
+        // A target with stored hints was probably receiving more at the time of the crash.
+        for target in hints.backlog().keys() {
+            hints.record_lost(*target);
         }
     }
 }

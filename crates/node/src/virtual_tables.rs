@@ -13,6 +13,7 @@ mod traces;
 
 use std::sync::Arc;
 
+use helenus_internode::Internode;
 use helenus_platform::clock::Clock;
 use helenus_storage::Engine;
 use helenus_storage::model::PartitionKey;
@@ -22,12 +23,12 @@ use super::handler::{RunningRequests, StatementCache};
 use super::remote_traces;
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::identity::{Identity, IdentityFile};
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::Config;
 use helenus_common::error::Result;
 use helenus_common::task::{TaskRegistry, TaskStatus};
 use helenus_common::{CQL_VERSION, NATIVE_PROTOCOL_VERSION, PARTITIONER, RELEASE_VERSION};
-use helenus_coordinator::Coordinator;
 use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
 use helenus_query::system_auth;
 use helenus_replica::Workers;
@@ -50,6 +51,8 @@ pub(super) struct NodeVirtualTables {
     pub(super) statements: Arc<StatementCache>,
     pub(super) clients: Arc<Clients>,
     pub(super) gossip: Option<GossipReader>,
+    pub(super) internode: Option<Arc<Internode>>,
+    pub(super) locator: Arc<ReplicaLocator>,
     pub(super) workers: Arc<Workers>,
     pub(super) latencies: Arc<TableLatencies>,
     pub(super) running: Arc<RunningRequests>,
@@ -122,13 +125,10 @@ impl VirtualTableProvider for NodeVirtualTables {
         })
     }
 
-    fn remote_rows(
-        &self,
-        coordinator: &Coordinator,
-        table: &Arc<Table>,
-        keys: &[PartitionKey],
-    ) -> Option<RemoteRows> {
-        remote_traces::fetch(&self.metadata, coordinator, table, keys)
+    fn remote_rows(&self, table: &Arc<Table>, keys: &[PartitionKey]) -> Option<RemoteRows> {
+        let internode = self.internode.as_ref()?;
+        let timeout = self.config.timeouts.read;
+        remote_traces::fetch(&self.metadata, internode, &self.locator, timeout, table, keys)
     }
 }
 

@@ -155,9 +155,6 @@ impl Deferred {
                 return Ok(None);
             }
         };
-        match write {
-            WriteStart::Local(position) => Ok(Some(position)),
-            WriteStart::Pending(write) => Ok(write.outcome().await?.or(read_position)),
-        }
+        Ok(write.outcome().await?.or(read_position))
     }
 }

@@ -390,7 +390,7 @@ fn describe_cluster(
 /// Returns a serialized map from each range's end token to its replicas' addresses.
 fn range_ownership(services: &Services, keyspace: &Keyspace) -> Result<Vec<u8>> {
     let state = services.metadata.state();
-    let placement = services.coordinator.locator.placement(&state, keyspace.id)?;
+    let placement = services.locator.placement(&state, keyspace.id)?;
     // The keys are text, so they sort lexicographically.
     let end_tokens: BTreeMap<String, i64> =
         state.ring.ranges().map(|range| (range.end.to_string(), range.end)).collect();

@@ -2,14 +2,18 @@
 
 use std::sync::Arc;
 
+use helenus_internode::Internode;
 use helenus_platform::clock::Clock;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::random::Random;
+use helenus_platform::runtime::Runtime;
+use helenus_replica::{LocalReplica, Workers};
 
 use helenus_auth::HashPool;
 use helenus_auth::audit::AuditLog;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::config::{AuthConfig, InternalClients};
+use helenus_common::config::{AuthConfig, InternalClients, Timeouts};
 use helenus_coordinator::{Coordinator, TimestampGenerator};
 use helenus_telemetry::PartitionSampler;
 
@@ -23,6 +27,18 @@ pub struct Services {
     pub metadata: Arc<Metadata>,
     /// Executes reads and writes against replicas.
     pub coordinator: Arc<Coordinator>,
+    /// The local replica.
+    pub replica: LocalReplica,
+    /// Replica placement and liveness.
+    pub locator: Arc<ReplicaLocator>,
+    /// Sends aggregate steps to replicas. `None` on a standalone node.
+    pub internode: Option<Arc<Internode>>,
+    /// Thread pools for long computations.
+    pub workers: Arc<Workers>,
+    /// Timers.
+    pub runtime: Arc<dyn Runtime>,
+    /// The client request timeouts.
+    pub timeouts: Timeouts,
     /// The provider of virtual table rows.
     pub virtual_tables: Arc<dyn VirtualTableProvider>,
     /// The time source.

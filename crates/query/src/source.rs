@@ -18,7 +18,6 @@ use helenus_storage::model::{
 use helenus_storage::{Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::Coordinator;
 use helenus_schema::{Column, Schema, Table};
 
 use super::request::Request;
@@ -43,12 +42,7 @@ pub trait VirtualTableProvider: Send + Sync {
 
     /// Fetches rows of the partitions `keys` from other nodes. Returns `None` if other nodes cannot
     /// have any.
-    fn remote_rows(
-        &self,
-        _coordinator: &Coordinator,
-        _table: &Arc<Table>,
-        _keys: &[PartitionKey],
-    ) -> Option<RemoteRows> {
+    fn remote_rows(&self, _table: &Arc<Table>, _keys: &[PartitionKey]) -> Option<RemoteRows> {
         None
     }
 }

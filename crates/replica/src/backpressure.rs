@@ -16,7 +16,8 @@ const WRITE_BYTES_MIN: usize = 4 << 10;
 const CLIENTS_BYTES_MAX: usize = 64 << 20;
 const PEERS_BYTES_MAX: usize = 2 << 20;
 
-/// A byte-limited set of writes waiting for memtable space.
+/// A byte-limited set of writes waiting for memtable space. Clones share state.
+#[derive(Clone)]
 pub struct WriteWaitQueue {
     replica: LocalReplica,
     clock: Arc<dyn Clock>,

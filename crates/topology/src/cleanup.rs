@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use helenus_cluster::checkpoint::{merge_tokens, split_tokens};
 use helenus_cluster::members::MemberState;
+use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
+use helenus_common::config::Timeouts;
 use helenus_common::task::Task;
-use helenus_coordinator::Placement;
 use helenus_platform::signal::any_notified;
 use helenus_replica::ReplicaError;
 use helenus_schema::{Table, TableSource};
@@ -39,13 +40,14 @@ fn placement_version(state: &ClusterState) -> PlacementVersion {
 /// Removes the data that this node no longer replicates.
 pub(crate) struct Cleanup {
     context: Arc<TopologyContext>,
+    timeouts: Timeouts,
     /// The latest placement, and the monotonic time at which it was first observed.
     observed: Mutex<Option<(PlacementVersion, Duration)>>,
 }
 
 impl Cleanup {
-    pub(crate) fn new(context: Arc<TopologyContext>) -> Cleanup {
-        Cleanup { context, observed: Mutex::new(None) }
+    pub(crate) fn new(context: Arc<TopologyContext>, timeouts: Timeouts) -> Cleanup {
+        Cleanup { context, timeouts, observed: Mutex::new(None) }
     }
 
     /// Cleans up all tables at startup and after each change of placement, until stopped. Blocks on
@@ -104,7 +106,7 @@ impl Cleanup {
 
     async fn clean_table(&self, table: &Table, task: &Task) -> Result<u64> {
         let context = &*self.context;
-        let replica = &self.context.coordinator.replica;
+        let replica = &self.context.replica;
         let engine = replica.engine();
         let size = || engine.table_stats(table.id).map_or(0, |stats| stats.sstable_bytes);
         let size_before = size();
@@ -113,7 +115,7 @@ impl Cleanup {
         loop {
             let state = context.metadata().state();
             let Some(keyspace) = state.schema.keyspace(&table.keyspace) else { return Ok(0) };
-            let placement = context.coordinator.locator.placement(&state, keyspace.id);
+            let placement = context.locator.placement(&state, keyspace.id);
             let host = context.metadata().host_id();
             let tokens = placement.map_or(Vec::new(), |p| unowned_tokens(&state, &p, &host));
             if tokens.is_empty() {
@@ -139,9 +141,8 @@ impl Cleanup {
 
     /// Returns how much longer requests that were planned before `version` may take.
     fn drain_time(&self, version: PlacementVersion) -> Duration {
-        let coordinator = &self.context.coordinator;
-        let now = coordinator.clock.monotonic();
-        let timeouts = coordinator.timeouts();
+        let now = self.context.clock.monotonic();
+        let timeouts = &self.timeouts;
         let mut observed = self.observed.lock();
         observed.take_if(|(observed, _)| *observed != version);
         let (_, since) = observed.get_or_insert((version, now));
@@ -170,7 +171,7 @@ fn unowned_tokens(
 
 /// Waits until the engine has finished every cleanup of the table.
 pub(crate) async fn wait_for_cleanup(context: &TopologyContext, table: TableId) -> Result<()> {
-    let engine = context.coordinator.replica.engine();
+    let engine = context.replica.engine();
     loop {
         // Dropping or truncating the table also ends its cleanup.
         let changed = any_notified([engine.progress_signal(), context.metadata().signal()]);

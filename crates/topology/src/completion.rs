@@ -15,10 +15,10 @@ use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::transition_member;
 use helenus_cluster::operation::{Operation, OperationId, OperationKind, OperationPhase};
+use helenus_cluster::placement::Placement;
 use helenus_cluster::ring::{Ring, Strategy};
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
-use helenus_coordinator::Placement;
 
 /// Returns the changes that change ownership for one operation, or for all that are ready. Empty
 /// while streaming is outstanding.

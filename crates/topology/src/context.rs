@@ -8,43 +8,74 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
+use helenus_cluster::transport::Liveness;
 use helenus_common::HostId;
 use helenus_common::task::Task;
-use helenus_coordinator::Coordinator;
+use helenus_internode::Internode;
+use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified};
+use helenus_replica::LocalReplica;
 
 use crate::error::{Result, TopologyError};
 
 const COMMIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The node's services that streaming and range movements use. Without peers, `internode` and
+/// `liveness` are `None`.
+#[derive(Clone)]
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct TopologyServices {
+    pub replica: LocalReplica,
+    pub locator: Arc<ReplicaLocator>,
+    pub internode: Option<Arc<Internode>>,
+    pub liveness: Option<Arc<dyn Liveness>>,
+    pub clock: Arc<dyn Clock>,
+    pub runtime: Arc<dyn Runtime>,
+}
+
 pub(crate) struct TopologyContext {
-    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) replica: LocalReplica,
+    pub(crate) locator: Arc<ReplicaLocator>,
+    pub(crate) internode: Option<Arc<Internode>>,
+    liveness: Option<Arc<dyn Liveness>>,
+    pub(crate) clock: Arc<dyn Clock>,
     pub(crate) runtime: Arc<dyn Runtime>,
     stopping: AtomicBool,
     stop_signal: Signal,
 }
 
 impl TopologyContext {
-    pub(crate) fn new(coordinator: Arc<Coordinator>, runtime: Arc<dyn Runtime>) -> TopologyContext {
+    pub(crate) fn new(services: TopologyServices) -> TopologyContext {
+        let TopologyServices { replica, locator, internode, liveness, clock, runtime } = services;
         let stopping = AtomicBool::new(false);
         let stop_signal = Signal::new();
-        TopologyContext { coordinator, runtime, stopping, stop_signal }
+        TopologyContext {
+            replica,
+            locator,
+            internode,
+            liveness,
+            clock,
+            runtime,
+            stopping,
+            stop_signal,
+        }
     }
 
     pub(crate) fn metadata(&self) -> &Metadata {
-        &self.coordinator.metadata
+        self.replica.metadata()
     }
 
     pub(crate) fn is_up(&self, host: &HostId) -> bool {
-        self.coordinator.locator.is_member_up(host)
+        self.locator.is_member_up(host)
     }
 
     /// Returns a signal that is notified when a peer may have gone up or down.
     pub(crate) fn liveness_signal(&self) -> &Signal {
-        let signal = self.coordinator.peers().and_then(|peers| peers.liveness.changed());
+        let signal = self.liveness.as_ref().and_then(|liveness| liveness.changed());
         signal.unwrap_or(self.metadata().signal())
     }
 

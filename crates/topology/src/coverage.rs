@@ -8,9 +8,9 @@ use helenus_common::HostId;
 use helenus_storage::model::{KeyspaceId, Token};
 
 use helenus_cluster::checkpoint::{CheckpointKey, merge_tokens, split_tokens};
+use helenus_cluster::placement::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
+use helenus_cluster::quorums::stale_replicas;
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::quorums::stale_replicas;
-use helenus_coordinator::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_schema::{Keyspace, KeyspaceKind};
 
 /// Iterates over the keyspaces that are replicated.

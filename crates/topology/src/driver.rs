@@ -18,6 +18,7 @@ use helenus_platform::signal::any_notified;
 use crate::completion::completion_changes;
 use crate::context::TopologyContext;
 use crate::error::{Result, TopologyError};
+use crate::paxos_repair::PaxosRepairContext;
 use crate::progress_barrier;
 
 /// Members do not announce the epochs that they apply, so the leader polls them at this interval
@@ -25,9 +26,13 @@ use crate::progress_barrier;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Drives all operations while this node is the metadata leader, until stopped.
-pub(crate) async fn run(context: &TopologyContext, bootstrap_timeout: Duration) {
+pub(crate) async fn run(
+    context: &TopologyContext,
+    paxos: &PaxosRepairContext,
+    bootstrap_timeout: Duration,
+) {
     let metadata = context.metadata();
-    let mut leader = Leader { context, bootstrap_timeout, down_since: BTreeMap::new() };
+    let mut leader = Leader { context, paxos, bootstrap_timeout, down_since: BTreeMap::new() };
     let mut logged = metadata.state().operations.clone();
     loop {
         // Also notified when the leadership changes.
@@ -63,6 +68,7 @@ fn log_phase_changes(previous: &Operations, state: &ClusterState) {
 
 struct Leader<'a> {
     context: &'a TopologyContext,
+    paxos: &'a PaxosRepairContext,
     bootstrap_timeout: Duration,
     /// The time since which each joining member has been down, as observed by this leader.
     down_since: BTreeMap<HostId, Duration>,
@@ -73,7 +79,8 @@ impl Leader<'_> {
         self.abort_dead_joins(state).await?;
         let context = self.context;
         if let Some(transition) = &state.transition {
-            return progress_barrier::try_complete(context, state, transition.start_epoch).await;
+            let start_epoch = transition.start_epoch;
+            return progress_barrier::try_complete(context, self.paxos, state, start_epoch).await;
         }
         let is_up = |host: &HostId| context.is_up(host);
         context.metadata().commit(|current| completion_changes(current, &is_up)).await
@@ -84,7 +91,7 @@ impl Leader<'_> {
             let member_state = state.members.get(host).map(|member| member.state);
             matches!(member_state, Some(MemberState::Registered | MemberState::Joining))
         };
-        let now = self.context.coordinator.clock.monotonic();
+        let now = self.context.clock.monotonic();
         let hosts = state.members.active().map(|member| member.host_id);
         let down = hosts.filter(|host| is_joining(state, host) && !self.context.is_up(host));
         self.down_since =

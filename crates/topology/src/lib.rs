@@ -18,10 +18,11 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
+pub use context::TopologyServices;
 pub use coverage::regained_ranges;
 pub use error::TopologyError;
 pub use operations::{OperationProgress, plan_rebuild, plan_removal, subject};
-pub use range_movement::RangeMovementDriver;
+pub use range_movement::{RangeMovementContext, RangeMovementDriver};
 pub use receiver::{StreamingProgress, StreamingStats};
 pub use repair::{
     RepairAge, RepairContext, RepairError, RepairScope, RepairService, RepairSummary,

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use helenus_cluster::change::{Change, ProposalId};
 use helenus_cluster::checkpoint::CheckpointKey;
 use helenus_cluster::error::{MembershipError, MetadataError};
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::transition_member;
 use helenus_cluster::operation::{Operation, OperationKind, OperationPhase};
+use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
-use helenus_coordinator::{Placement, ReplicaLocator};
 use helenus_storage::model::Token;
 
 use crate::completion::empty_target_data_center;

@@ -21,17 +21,18 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use helenus_cluster::change::Change;
+use helenus_cluster::placement::{NodeIndex, Placement, Replicas, ReplicationFactors};
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 use helenus_common::error::ErrorKind;
+use helenus_coordinator::Coordinator;
 use helenus_coordinator::paxos::message::Partition;
-use helenus_coordinator::paxos::{Ballot, Scope, intersects_quorums};
-use helenus_coordinator::{NodeIndex, Placement, Replicas, ReplicationFactors};
+use helenus_coordinator::paxos::{Ballot, Paxos, Scope, intersects_quorums};
 use helenus_internode::{Failure, HandlerOutcome, Target, Verb, VerbRegistry};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::signal::any_notified;
-use helenus_replica::{ReplicaError, failure, paxos_table};
+use helenus_replica::{ReplicaError, Workers, failure, paxos_table};
 use helenus_storage::JobKind;
 use helenus_storage::model::{KeyspaceId, MAX_KEY_BYTES, PartitionKey, Slice, Token};
 
@@ -174,8 +175,18 @@ impl Response {
     }
 }
 
+/// The services that Paxos repair and purging use.
+pub(crate) struct PaxosRepairContext {
+    pub(crate) topology: Arc<TopologyContext>,
+    /// Completes unresolved rounds.
+    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) paxos: Arc<Paxos>,
+    pub(crate) workers: Arc<Workers>,
+    pub(crate) write_timeout: Duration,
+}
+
 /// Serves [`Verb::PaxosRepair`].
-pub(crate) fn register_verbs(context: &Arc<TopologyContext>, verbs: &VerbRegistry) {
+pub(crate) fn register_verbs(context: &Arc<PaxosRepairContext>, verbs: &VerbRegistry) {
     let context = Arc::downgrade(context);
     verbs.register(Verb::PaxosRepair, move |_, message, _| {
         let context = context.upgrade();
@@ -191,13 +202,12 @@ pub(crate) fn register_verbs(context: &Arc<TopologyContext>, verbs: &VerbRegistr
     });
 }
 
-async fn serve(context: &TopologyContext, request: Request) -> Result<Response, ReplicaError> {
-    let coordinator = &context.coordinator;
-    coordinator.replica.catch_up(request.epoch, STATUS_TIMEOUT).await?;
-    let state = coordinator.metadata.state();
-    let store = &coordinator.paxos.store;
+async fn serve(context: &PaxosRepairContext, request: Request) -> Result<Response, ReplicaError> {
+    context.topology.replica.catch_up(request.epoch, STATUS_TIMEOUT).await?;
+    let state = context.topology.metadata().state();
+    let store = &context.paxos.store;
     let mut response =
-        Response { now_micros: coordinator.clock.wall_micros(), ..Response::default() };
+        Response { now_micros: context.topology.clock.wall_micros(), ..Response::default() };
     for keyspace in user_keyspaces(&state).map(|keyspace| keyspace.id) {
         let bounds = store.bounds(&state, keyspace);
         response.ceilings.extend(bounds.oldest_unrepaired().map(|_| (keyspace, bounds.ceiling)));
@@ -209,16 +219,17 @@ async fn serve(context: &TopologyContext, request: Request) -> Result<Response, 
     for (keyspace, bound) in request.bounds.iter().filter(|_| request.after.is_none()) {
         store.raise_floor(*keyspace, *bound).await?;
     }
-    let scanner = coordinator.clone();
+    let paxos = context.paxos.clone();
+    let locator = context.topology.locator.clone();
     let scan = move || {
         let mut rounds = Vec::new();
         let mut rows = 0;
-        let end = scanner.paxos.store.scan(request.after, |key, table, stored| {
+        let end = paxos.store.scan(request.after, |key, table, stored| {
             let keyspace =
                 state.schema.table_by_id(table).and_then(|t| state.schema.keyspace(&t.keyspace));
             if let Some((&keyspace, bound)) =
                 keyspace.and_then(|k| request.bounds.get_key_value(&k.id))
-                && let Ok(placement) = scanner.locator.placement(&state, keyspace)
+                && let Ok(placement) = locator.placement(&state, keyspace)
                 && let Some(scope) = stored
                     .unresolved_round(*bound, || !is_stable(&placement, key.token, &request.absent))
                 && is_voter(&placement, key.token)
@@ -231,11 +242,11 @@ async fn serve(context: &TopologyContext, request: Request) -> Result<Response, 
         end.map(|end| (rounds, end))
     };
     let (rounds, (last_key, position)) =
-        coordinator.workers.disk().run(scan).await.map_err(ReplicaError::Pool)??;
+        context.workers.disk().run(scan).await.map_err(ReplicaError::Pool)??;
     // The commits that the scan saw must survive a power loss.
-    coordinator.replica.wait_until_durable(position).await?;
+    context.topology.replica.wait_until_durable(position).await?;
     let run_round = |(partition, scope): (Partition, Scope)| async move {
-        (partition.keyspace, coordinator.resolve_paxos(partition, scope).await)
+        (partition.keyspace, context.coordinator.resolve_paxos(partition, scope).await)
     };
     let rounds: Vec<_> = rounds.into_iter().map(run_round).collect();
     let mut rounds = futures_util::stream::iter(rounds).buffer_unordered(CONCURRENT_ROUNDS_MAX);
@@ -271,7 +282,7 @@ fn is_stable(placement: &Placement, token: Token, absent: &BTreeSet<HostId>) -> 
 
 /// One attempt of the leader.
 struct Session<'a> {
-    context: &'a TopologyContext,
+    context: &'a PaxosRepairContext,
     state: &'a Arc<ClusterState>,
     /// The Status responses of the members that take part.
     participants: BTreeMap<HostId, Response>,
@@ -280,12 +291,12 @@ struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    async fn begin(context: &'a TopologyContext, state: &'a Arc<ClusterState>) -> Session<'a> {
+    async fn begin(context: &'a PaxosRepairContext, state: &'a Arc<ClusterState>) -> Session<'a> {
         let is_forced =
             state.transition.is_some() && state.operations.active().any(|op| op.is_forced);
         let mut session = Session { context, state, participants: BTreeMap::new(), is_forced };
         let hosts = state.members.active().map(|member| member.host_id);
-        let hosts: Vec<HostId> = hosts.filter(|host| context.is_up(host)).collect();
+        let hosts: Vec<HostId> = hosts.filter(|host| context.topology.is_up(host)).collect();
         let request = Request { epoch: state.required_epoch(), ..Request::default() };
         let responses = join_all(hosts.iter().map(|host| session.call(*host, &request))).await;
         let responses = hosts.into_iter().zip(responses);
@@ -297,11 +308,15 @@ impl<'a> Session<'a> {
     async fn call(&self, host: HostId, request: &Request) -> Option<Response> {
         let timeout = if request.bounds.is_empty() { STATUS_TIMEOUT } else { RESOLVE_TIMEOUT };
         let address = self.state.members.get(&host)?.internode_address;
-        let result = if host == self.context.metadata().host_id() {
-            let serve = self.context.runtime.timeout(timeout, serve(self.context, request.clone()));
+        let result = if host == self.context.topology.metadata().host_id() {
+            let serve = self
+                .context
+                .topology
+                .runtime
+                .timeout(timeout, serve(self.context, request.clone()));
             serve.await?.map_err(|error| error.to_string())
         } else {
-            let internode = &self.context.coordinator.peers()?.internode;
+            let internode = self.context.topology.internode.as_ref()?;
             let payload = request.encode();
             let deadline = internode.deadline(timeout);
             let request = helenus_internode::Request {
@@ -337,7 +352,7 @@ impl<'a> Session<'a> {
     /// Returns whether the participants intersect every quorum of a keyspace, globally and in each
     /// data center. With `only_moved`, considers only the quorums that the transition changes.
     fn covers(&self, keyspace: KeyspaceId, only_moved: bool) -> bool {
-        let Ok(placement) = self.context.coordinator.locator.placement(self.state, keyspace) else {
+        let Ok(placement) = self.context.topology.locator.placement(self.state, keyspace) else {
             return true;
         };
         let group_is_covered = |factor: usize,
@@ -347,7 +362,7 @@ impl<'a> Session<'a> {
             nodes.retain(|node| {
                 data_center.is_none_or(|name| node.data_center == *name)
                     && !self.state.members.is_being_removed(&node.host_id)
-                    && (!self.is_forced || self.context.is_up(&node.host_id))
+                    && (!self.is_forced || self.context.topology.is_up(&node.host_id))
             });
             let statuses = || nodes.iter().filter_map(|node| self.participants.get(&node.host_id));
             let complete = statuses().filter(|status| !status.incomplete.contains(&keyspace));
@@ -464,8 +479,8 @@ impl<'a> Session<'a> {
                 ballot: bound.0,
             };
             let changes = |_: &ClusterState| bounds.iter().map(change).collect();
-            self.context.commit_if_ring_unchanged(self.state.ring_epoch, changes).await?;
-            self.context.coordinator.paxos.metrics.repairs.increment();
+            self.context.topology.commit_if_ring_unchanged(self.state.ring_epoch, changes).await?;
+            self.context.paxos.metrics.repairs.increment();
         }
         self.check(requested.into_keys().find(|keyspace| !bounds.contains_key(keyspace)))
     }
@@ -488,7 +503,7 @@ impl<'a> Session<'a> {
 /// A member reports its ceiling only after it has applied the ownership change, and from then on
 /// rejects the rounds that were planned without the new replicas.
 pub(crate) async fn repair_before_transition_ends(
-    context: &TopologyContext,
+    context: &PaxosRepairContext,
     state: &Arc<ClusterState>,
 ) -> Result<()> {
     let session = Session::begin(context, state).await;
@@ -496,12 +511,12 @@ pub(crate) async fn repair_before_transition_ends(
     session.check(keyspaces.map(|keyspace| keyspace.id).find(|id| !session.covers(*id, true)))?;
     let mut bounds = session.ceilings();
     bounds.retain(|keyspace, _| {
-        let placement = context.coordinator.locator.placement(state, *keyspace);
+        let placement = context.topology.locator.placement(state, *keyspace);
         placement.is_ok_and(|placement| {
             placement.ranges().iter().any(|range| range.replicas.previous.is_some())
         })
     });
-    let now = context.coordinator.clock.wall_micros();
+    let now = context.topology.clock.wall_micros();
     let lead = bounds.values().map(|bound| bound.0.saturating_sub(now) / 1_000_000).max();
     if let Some(seconds) = lead.filter(|seconds| *seconds > SKEW_WARNING_SECONDS) {
         tracing::warn!(
@@ -514,15 +529,14 @@ pub(crate) async fn repair_before_transition_ends(
 }
 
 /// Repairs the ballots that are too old to belong to a running transaction.
-async fn repair_old_ballots(context: &TopologyContext, state: &Arc<ClusterState>) -> Result<()> {
+async fn repair_old_ballots(context: &PaxosRepairContext, state: &Arc<ClusterState>) -> Result<()> {
     let session = Session::begin(context, state).await;
     // The median keeps one fast clock from pushing the timestamps of a whole keyspace ahead.
     let mut clocks: Vec<i64> =
         session.participants.values().map(|status| status.now_micros).collect();
     clocks.sort_unstable();
     let Some(now) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return Ok(()) };
-    let age =
-        i64::try_from((context.coordinator.timeouts().write * 2).as_micros()).unwrap_or(i64::MAX);
+    let age = i64::try_from((context.write_timeout * 2).as_micros()).unwrap_or(i64::MAX);
     let mut bounds = session.ceilings();
     bounds.retain(|keyspace, bound| {
         let repaired = state.paxos_repaired(*keyspace);
@@ -539,15 +553,16 @@ async fn repair_old_ballots(context: &TopologyContext, state: &Arc<ClusterState>
 }
 
 /// Runs periodic repairs while this node is the metadata leader, until stopped.
-pub(crate) async fn run_periodic(context: &TopologyContext) {
-    let metadata = context.metadata();
+pub(crate) async fn run_periodic(context: &PaxosRepairContext) {
+    let metadata = context.topology.metadata();
     let mut failures = 0_u32;
-    while context.sleep(REPAIR_INTERVAL).await.is_ok() {
+    while context.topology.sleep(REPAIR_INTERVAL).await.is_ok() {
         let state = metadata.state();
         if metadata.raft_status().role != Role::Leader || state.transition.is_some() {
             continue;
         }
-        let Ok(result) = context.unless_stopped(repair_old_ballots(context, &state)).await else {
+        let Ok(result) = context.topology.unless_stopped(repair_old_ballots(context, &state)).await
+        else {
             return;
         };
         failures = if result.is_ok() { 0 } else { failures.wrapping_add(1) };
@@ -560,25 +575,24 @@ pub(crate) async fn run_periodic(context: &TopologyContext) {
 }
 
 /// Purges this node's Paxos state after each repair, until stopped. Blocks on disk I/O.
-pub(crate) async fn run_purge(context: &TopologyContext) {
+pub(crate) async fn run_purge(context: &PaxosRepairContext) {
     loop {
-        let changed = any_notified([context.metadata().signal()]);
-        let Ok(result) = context.unless_stopped(purge(context)).await else { return };
+        let changed = any_notified([context.topology.metadata().signal()]);
+        let Ok(result) = context.topology.unless_stopped(purge(context)).await else { return };
         if let Err(error) = result {
             tracing::debug!(%error, "cannot purge Paxos state, retrying");
         }
-        if context.wait(changed, Some(REPAIR_INTERVAL)).await.is_err() {
+        if context.topology.wait(changed, Some(REPAIR_INTERVAL)).await.is_err() {
             return;
         }
     }
 }
 
-async fn purge(context: &TopologyContext) -> Result<(), ReplicaError> {
-    let coordinator = &context.coordinator;
-    let engine = coordinator.replica.engine();
-    let store = &coordinator.paxos.store;
-    store.recover_from_corruption(coordinator.clock.wall_micros()).await?;
-    if !store.purge(&coordinator.metadata.state()).await? {
+async fn purge(context: &PaxosRepairContext) -> Result<(), ReplicaError> {
+    let engine = context.topology.replica.engine();
+    let store = &context.paxos.store;
+    store.recover_from_corruption(context.topology.clock.wall_micros()).await?;
+    if !store.purge(&context.topology.metadata().state()).await? {
         return Ok(());
     }
     let table = Some(paxos_table::TABLE);

@@ -12,11 +12,12 @@ use helenus_common::fault_injection::InjectedFault;
 use crate::context::TopologyContext;
 use crate::coverage::is_transition_complete;
 use crate::error::Result;
-use crate::paxos_repair;
+use crate::paxos_repair::{self, PaxosRepairContext};
 
 /// Ends the transition that began at `start_epoch`, if enough previous replicas have observed it.
 pub(crate) async fn try_complete(
     context: &TopologyContext,
+    paxos: &PaxosRepairContext,
     state: &Arc<ClusterState>,
     start_epoch: u64,
 ) -> Result<()> {
@@ -24,7 +25,7 @@ pub(crate) async fn try_complete(
     let acknowledged_by = metadata.applied_by(start_epoch).await?;
     let is_up = |host: &HostId| context.is_up(host);
     if is_transition_complete(state, |host| acknowledged_by.contains(host), is_up) {
-        let repair = paxos_repair::repair_before_transition_ends(context, state);
+        let repair = paxos_repair::repair_before_transition_ends(paxos, state);
         #[cfg(feature = "fault-injection")]
         let repair = async {
             if InjectedFault::SkipPaxosRepairOnRangeMovement.is_active() {
@@ -53,7 +54,7 @@ mod tests {
     use helenus_cluster::change::ProposalId;
     use helenus_cluster::fixtures::{member, simple_strategy, state};
     use helenus_cluster::members::{Member, MemberState};
-    use helenus_coordinator::{Placement, PlacementProvider};
+    use helenus_cluster::placement::{Placement, PlacementProvider};
     use helenus_schema::fixtures::sample_table;
     use helenus_schema::{KeyspaceDefinition, KeyspaceOptions};
 

@@ -37,22 +37,26 @@ use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::transition_member;
 use helenus_cluster::operation::{Operation, OperationKind, OperationPhase};
+use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
+use helenus_common::config::Timeouts;
 use helenus_common::task::Task;
 use helenus_coordinator::Coordinator;
-use helenus_coordinator::Placement;
+use helenus_coordinator::hints::Hints;
+use helenus_coordinator::paxos::Paxos;
 use helenus_internode::{HandlerOutcome, Request, Target, Verb, VerbRegistry};
 use helenus_platform::codec::{Put, Reader};
-use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::any_notified;
+use helenus_replica::Workers;
 use helenus_schema::Keyspace;
 use helenus_schema::Table;
 
 use crate::cleanup::Cleanup;
-use crate::context::TopologyContext;
+use crate::context::{TopologyContext, TopologyServices};
 use crate::coverage::user_keyspaces;
 use crate::error::{Result, TopologyError};
+use crate::paxos_repair::PaxosRepairContext;
 use crate::receiver::{RangeReceiver, StreamingProgress, StreamingStats};
 use crate::repair::RepairService;
 use crate::stream::StreamService;
@@ -68,9 +72,25 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// Delay after a failure that requires operator action, which may resolve it without a restart.
 const PERMANENT_RETRY_DELAY: Duration = Duration::from_secs(30);
 
+/// Dependencies of the [`RangeMovementDriver`].
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct RangeMovementContext {
+    pub services: TopologyServices,
+    pub coordinator: Arc<Coordinator>,
+    pub hints: Arc<Hints>,
+    pub paxos: Arc<Paxos>,
+    pub workers: Arc<Workers>,
+    pub streams: Arc<StreamService>,
+    pub repair: Arc<RepairService>,
+}
+
 /// Drives the range movements that involve this node.
 pub struct RangeMovementDriver {
     context: Arc<TopologyContext>,
+    /// Closed and drained before this node leaves.
+    coordinator: Arc<Coordinator>,
+    hints: Arc<Hints>,
+    paxos_repair: Arc<PaxosRepairContext>,
     receiver: RangeReceiver,
     cleanup: Cleanup,
     bootstrap_timeout: Duration,
@@ -123,21 +143,30 @@ impl Backoff {
 }
 
 impl RangeMovementDriver {
-    /// Creates the driver for a coordinator with peers. `bootstrap_timeout` bounds the wait for a
-    /// joining node that is down, and for a replica that gives up a range and is down.
+    /// Creates the driver. `bootstrap_timeout` bounds the wait for a joining node that is down, and
+    /// for a replica that gives up a range and is down.
     pub fn new(
-        coordinator: Arc<Coordinator>,
-        runtime: Arc<dyn Runtime>,
-        streams: Arc<StreamService>,
-        repair: Arc<RepairService>,
+        context: RangeMovementContext,
+        timeouts: Timeouts,
         bootstrap_timeout: Duration,
     ) -> RangeMovementDriver {
-        let context = Arc::new(TopologyContext::new(coordinator, runtime));
-        let receiver = RangeReceiver::new(context.clone(), streams, repair, bootstrap_timeout);
+        let RangeMovementContext { services, coordinator, hints, paxos, workers, streams, repair } =
+            context;
+        let context = Arc::new(TopologyContext::new(services));
+        let paxos_repair = PaxosRepairContext {
+            topology: context.clone(),
+            coordinator: coordinator.clone(),
+            paxos,
+            workers,
+            write_timeout: timeouts.write,
+        };
         RangeMovementDriver {
-            receiver,
-            cleanup: Cleanup::new(context.clone()),
+            receiver: RangeReceiver::new(context.clone(), streams, repair, bootstrap_timeout),
+            cleanup: Cleanup::new(context.clone(), timeouts),
+            paxos_repair: Arc::new(paxos_repair),
             context,
+            coordinator,
+            hints,
             bootstrap_timeout,
         }
     }
@@ -159,7 +188,7 @@ impl RangeMovementDriver {
 
     /// Serves [`Verb::PaxosRepair`] and [`Verb::StreamStatus`], whose payloads docs/format specifies.
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
-        crate::paxos_repair::register_verbs(&self.context, verbs);
+        crate::paxos_repair::register_verbs(&self.paxos_repair, verbs);
         let driver = Arc::downgrade(self);
         verbs.register(Verb::StreamStatus, move |_, _, reply| {
             let progress =
@@ -196,7 +225,7 @@ impl RangeMovementDriver {
     }
 
     async fn query_peer(&self, target: &Target) -> Option<(u64, Option<String>)> {
-        let internode = &self.context.coordinator.peers()?.internode;
+        let internode = self.context.internode.as_ref()?;
         let payload = Bytes::new();
         let deadline = internode.deadline(STATUS_TIMEOUT);
         let request = Request { verb: Verb::StreamStatus, payload, deadline, trace: None };
@@ -214,17 +243,17 @@ impl RangeMovementDriver {
     /// Runs separately from [`RangeMovementDriver::run`], which may be busy streaming for a long
     /// time.
     pub async fn run_leader(self: Arc<Self>) {
-        crate::driver::run(&self.context, self.bootstrap_timeout).await;
+        crate::driver::run(&self.context, &self.paxos_repair, self.bootstrap_timeout).await;
     }
 
     /// Runs periodic Paxos repairs while this node is the metadata leader, until stopped.
     pub async fn run_paxos_repair(self: Arc<Self>) {
-        crate::paxos_repair::run_periodic(&self.context).await;
+        crate::paxos_repair::run_periodic(&self.paxos_repair).await;
     }
 
     /// Purges repaired Paxos state, until stopped. Blocks on disk I/O.
     pub async fn run_paxos_purge(self: Arc<Self>) {
-        crate::paxos_repair::run_purge(&self.context).await;
+        crate::paxos_repair::run_purge(&self.paxos_repair).await;
     }
 
     /// Cleans up after each ownership change, until stopped. Blocks on disk I/O.
@@ -330,7 +359,7 @@ impl RangeMovementDriver {
         }
         // The node owns no ranges, and no peer still treats it as a replica.
         self.drain_outbox().await?;
-        drain_writes(context).await?;
+        drain_writes(context, &self.coordinator).await?;
         self.transfer_batchlog_and_hints().await?;
         let leave = |current: &ClusterState| -> Result<Vec<Change>, MetadataError> {
             let member = current.members.get(&host).filter(|m| m.state == MemberState::LeftRing);
@@ -344,7 +373,7 @@ impl RangeMovementDriver {
 
     /// Returns whether a range movement requires this node to stream.
     fn is_receiver(&self, state: &Arc<ClusterState>) -> bool {
-        let locator = &self.context.coordinator.locator;
+        let locator = &self.context.locator;
         let mut placements =
             user_keyspaces(state).filter_map(|k| locator.placement(state, k.id).ok());
         placements.any(|placement| {
@@ -378,7 +407,7 @@ impl RangeMovementDriver {
     async fn drain_outbox(&self) -> Result<()> {
         let context = &*self.context;
         let host = self.context.metadata().host_id();
-        let Some(outbox) = context.coordinator.replica.outbox() else { return Ok(()) };
+        let Some(outbox) = context.replica.outbox() else { return Ok(()) };
         let give_up = async {
             let is_forced = |op: &Operation| op.is_forced && op.kind.host() == Some(host);
             let lacks_quorum = |state: &ClusterState, keyspace: &Keyspace| {
@@ -400,21 +429,24 @@ impl RangeMovementDriver {
 
     /// Transfers the batchlog and hints to peers before decommission.
     async fn transfer_batchlog_and_hints(&self) -> Result<()> {
-        let coordinator = &self.context.coordinator;
+        let coordinator = &self.coordinator;
         // While this node still coordinates writes, some batches are always in flight, so use a
         // cutoff.
         let cutoff_micros =
-            if coordinator.is_closed() { i64::MAX } else { coordinator.clock.wall_micros() };
+            if coordinator.is_closed() { i64::MAX } else { self.context.clock.wall_micros() };
         let count = coordinator.batchlog()?.transfer(cutoff_micros).await?;
         if count > 0 {
             tracing::info!(count, "transferred batchlog to peers");
         }
-        Ok(coordinator.require_peers()?.hints.wait_for_transfer().await?)
+        Ok(self.hints.wait_for_transfer().await?)
     }
 }
 
 /// Stops coordinating writes and waits for those in flight, so that any hints they create can be
 /// transferred.
-pub(crate) async fn drain_writes(context: &TopologyContext) -> Result<()> {
-    context.sleep(context.coordinator.close().unwrap_or_default()).await
+pub(crate) async fn drain_writes(
+    context: &TopologyContext,
+    coordinator: &Coordinator,
+) -> Result<()> {
+    context.sleep(coordinator.close().unwrap_or_default()).await
 }

@@ -193,7 +193,7 @@ impl RangeReceiver {
         let mut plan = Plan::default();
         let mut assigned_widths = BTreeMap::<HostId, u128>::new();
         for keyspace in user_keyspaces(state).filter(|k| stored_tables(k).next().is_some()) {
-            let locator = &self.context.coordinator.locator;
+            let locator = &self.context.locator;
             let Ok(placement) = &locator.placement(state, keyspace.id) else { continue };
             let key =
                 CheckpointKey { keyspace: keyspace.id, host, rebuild: rebuild.map(|op| op.id) };
@@ -250,7 +250,7 @@ impl RangeReceiver {
 
     /// Fails while a replica that gives up the range has been down for less than the timeout.
     fn check_givers(&self, range: RangeReplicas<'_>, rebuild: Option<&Operation>) -> Result<()> {
-        let now = self.context.coordinator.clock.monotonic();
+        let now = self.context.clock.monotonic();
         let mut down_since = self.givers_down_since.lock();
         let givers = range.absent_givers(&|host| self.context.is_up(host));
         let awaited = givers.into_iter().filter(|_| rebuild.is_none()).find(|giver| {
@@ -331,7 +331,7 @@ impl RangeReceiver {
         route: &Route,
         task: &Task,
     ) -> Result<()> {
-        if self.context.coordinator.replica.engine().has_pending_cleanup(table.id).unwrap_or(true) {
+        if self.context.replica.engine().has_pending_cleanup(table.id).unwrap_or(true) {
             task.set_waiting(Some(
                 "cleanup of ranges that this node replicated earlier".to_owned(),
             ));

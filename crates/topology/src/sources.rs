@@ -9,10 +9,10 @@
 use std::collections::BTreeSet;
 
 use helenus_cluster::operation::{Operation, OperationKind, OperationPhase};
+use helenus_cluster::placement::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
+use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
-use helenus_coordinator::quorums::quorum;
-use helenus_coordinator::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_schema::Keyspace;
 
 use crate::error::{Result, TopologyError};

@@ -11,23 +11,25 @@ use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{Runtime, SimRuntime};
 use helenus_storage::{Engine, Options};
 
-use crate::context::TopologyContext;
+use crate::context::{TopologyContext, TopologyServices};
 use crate::error::TopologyError;
 use crate::range_movement::{Backoff, drain_writes};
 use helenus_cluster::fixtures::member;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::Timeouts;
 use helenus_coordinator::Coordinator;
+use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::{CoordinatorServices, LocalCounterId, TimestampGenerator};
 use helenus_internode::RequestError;
-use helenus_replica::Workers;
+use helenus_replica::{Workers, WriteWaitQueue};
 use helenus_storage::model::counter::CounterId;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a single node's context and its simulated clock, whose monotonic time starts at zero.
-fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>) {
+fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>, Coordinator) {
     let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
     let runtime = SimRuntime::new(1, clock.clone());
     let (disk, random) = (Arc::new(MemoryDisk::default()), Arc::new(SeededRandom::new(1)));
@@ -40,12 +42,17 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>) {
     let options = Options::new("/engine");
     let tables = [helenus_replica::paxos_table::engine_table()];
     let engine = Engine::open(options, disk, clock.clone(), random.clone(), &tables).unwrap();
-    let locator = helenus_coordinator::ReplicaLocator::new(metadata.host_id(), None);
+    let locator = ReplicaLocator::new(metadata.host_id(), None);
     let replica = helenus_replica::LocalReplica::new(engine, Arc::new(metadata));
     let services = CoordinatorServices {
-        locator,
-        paxos: helenus_coordinator::paxos::Paxos::open(replica.clone(), 0, &Default::default()),
-        replica,
+        locator: locator.clone(),
+        paxos: Arc::new(Paxos::open(replica.clone(), 0, &Default::default())),
+        write_queue: WriteWaitQueue::for_clients(
+            replica.clone(),
+            clock.clone(),
+            Arc::new(runtime.clone()),
+        ),
+        replica: replica.clone(),
         clock: clock.clone(),
         random,
         runtime: Arc::new(runtime.clone()),
@@ -55,24 +62,32 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>) {
         address: ([127, 0, 0, 1], 7000).into(),
     };
     let coordinator = Coordinator::new(services, Timeouts::default(), None);
-    let context = TopologyContext::new(Arc::new(coordinator), Arc::new(runtime.clone()));
-    (clock, runtime, Arc::new(context))
+    let context = TopologyContext::new(TopologyServices {
+        replica,
+        locator,
+        internode: None,
+        liveness: None,
+        clock: clock.clone(),
+        runtime: Arc::new(runtime.clone()),
+    });
+    (clock, runtime, Arc::new(context), coordinator)
 }
 
 #[test]
 fn stop_interrupts_drain_at_any_point() {
-    let (clock, runtime, context) = single_node();
+    let (clock, runtime, context, coordinator) = single_node();
     let (stopper, sleep) = (context.clone(), runtime.sleep(SECOND));
     let stop = async move {
         sleep.await;
         stopper.stop();
     };
     runtime.spawn("stop", Box::pin(stop));
-    runtime.block_on(1_000, async move { drain_writes(&context).await }).unwrap().unwrap_err();
+    let drain = async move { drain_writes(&context, &coordinator).await };
+    runtime.block_on(1_000, drain).unwrap().unwrap_err();
     assert_eq!(clock.monotonic().as_secs(), 1);
 
     // Stop immediately after the flag is checked.
-    let (clock, runtime, context) = single_node();
+    let (clock, runtime, context, _) = single_node();
     let wait = async move {
         let stop = async {
             context.stop();

@@ -172,10 +172,7 @@ impl Coordinator {
                     update.complete(self, context, &mut ()).await?.write?
                 }
             };
-        match write {
-            WriteStart::Local(position) => Ok(Some(position)),
-            WriteStart::Pending(write) => write.outcome().await,
-        }
+        write.outcome().await
     }
 }
 

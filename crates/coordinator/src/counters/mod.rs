@@ -23,12 +23,12 @@ pub use leader::{CounterLeader, CounterUpdate};
 pub use local_id::LocalCounterId;
 pub use message::{CounterMutation, decode_leader_response, unassigned_counter_id};
 
-use super::placement::{Placement, ReplicaNode};
 use super::requests::Coordinator;
 use super::update::{UpdateParams, UpdateStart};
 use super::write::{
     CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, ReplicatedWrite, WriteStart, indeterminate_error,
 };
+use helenus_cluster::placement::{Placement, ReplicaNode};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{RequestError, Verb};

@@ -22,7 +22,7 @@ use super::store::{
 };
 use super::{redirect, transfer};
 use crate::error::CoordinatorError;
-use crate::locator::ReplicaLocator;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;

@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts};
 use futures_util::FutureExt;
+use helenus_cluster::consistency_level::{BlockFor, quorum};
+use helenus_cluster::placement::{NodeIndex, Placement, Replicas};
 use helenus_cluster::state::ClusterState;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
@@ -25,8 +27,6 @@ use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::paxos_table::Ballot;
 
 use super::message::{Partition, Phase, Report, Request, Response, Vote};
-use crate::consistency_level::{BlockFor, quorum};
-use crate::placement::{NodeIndex, Placement, Replicas};
 use crate::requests::Coordinator;
 
 /// A round contacts the spare voters once it has taken this many times the average.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
+use helenus_cluster::placement::NodeIndex;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
@@ -25,7 +26,6 @@ use super::message::{
 };
 use super::store::Scope;
 use crate::locks::PartitionGuard;
-use crate::placement::NodeIndex;
 use crate::read::{Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS};
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, SelectedRows};
@@ -377,12 +377,7 @@ impl Proposer {
         let context = RequestContext { deadline: Duration::MAX, ..self.context.clone() };
         let start =
             self.coordinator.write(&context, &[&proposal.mutation], proposal.write_epoch, options);
-        async move {
-            match start? {
-                WriteStart::Local(position) => Ok(position),
-                WriteStart::Pending(write) => Ok(write.outcome().await?.unwrap_or_default()),
-            }
-        }
+        async move { Ok(start?.outcome().await?.unwrap_or_default()) }
     }
 
     /// Runs a prepare round, or a probe, and completes the latest proposal that it finds.

@@ -51,6 +51,7 @@ mod task;
 use std::sync::Arc;
 
 use cql_lite::wire::Consistency;
+use helenus_cluster::placement::ReplicaNode;
 use helenus_common::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
@@ -61,8 +62,6 @@ use helenus_storage::{ReadCommand, ReadTracker};
 use helenus_common::context::RequestContext;
 use helenus_internode::{Internode, Target};
 use helenus_replica::{LocalReplica, Workers};
-
-use crate::placement::ReplicaNode;
 
 pub use error::ReadError;
 pub use latency::{LatencyTracker, SpeculativeRetryPolicy};

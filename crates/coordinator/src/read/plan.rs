@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
+use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::members::PARTIAL_AGGREGATES_LEVEL;
+use helenus_cluster::placement::{NodeIndex, NodeIndexes, PlacedRange, Placement, ReplicaNode};
 use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
 use helenus_storage::{Partitions, ReadCommand};
 use smallvec::SmallVec;
 
 use super::{Planner, ReadParams, ReadReplica, ReplicaCandidates, SpeculativeRetryPolicy, Subread};
-use crate::consistency_level::BlockFor;
-use crate::placement::{NodeIndex, NodeIndexes, PlacedRange, Placement, ReplicaNode};
 use crate::requests::Coordinator;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
@@ -493,7 +493,7 @@ pub(super) fn parse_speculation(text: &str) -> SpeculativeRetryPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::tests::placement;
+    use helenus_cluster::fixtures::placement;
     use helenus_cluster::fixtures::{network_topology_strategy, simple_strategy};
     use helenus_storage::model::{Slice, Token};
 

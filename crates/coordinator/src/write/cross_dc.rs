@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement};
 use helenus_common::HostId;
 use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::response_handler::{RemoteResult, WriteResponseHandler, decode_tag, encode_tag};
-use crate::placement::{NodeIndex, NodeIndexes, Placement};
 use helenus_internode::{
     FORWARD_TARGETS_MAX, Failure, ForwardingInfo, Internode, Request, RequestError,
     ResponseCallback, Verb,

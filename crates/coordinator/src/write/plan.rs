@@ -6,9 +6,9 @@ use cql_lite::wire::{Consistency, ResponseCounts};
 use helenus_storage::model::MutationRef;
 
 use super::response_handler::to_i32;
-use crate::consistency_level::BlockFor;
-use crate::placement::{NodeIndexes, Placement, Replicas};
 use crate::requests::Coordinator;
+use helenus_cluster::consistency_level::BlockFor;
+use helenus_cluster::placement::{NodeIndexes, Placement, Replicas};
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::Result;
 

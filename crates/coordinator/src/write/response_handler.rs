@@ -9,10 +9,10 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
-use crate::consistency_level::BlockFor;
 use crate::hints::{Hints, NewHint};
-use crate::placement::{NodeIndex, NodeIndexes, Placement};
 use crate::read::ReadServices;
+use helenus_cluster::consistency_level::BlockFor;
+use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement};
 use helenus_common::context::RequestContext;
 use helenus_common::error::Error;
 use helenus_internode::{RequestError, ResponseCallback};

@@ -8,8 +8,8 @@ use helenus_platform::murmur3;
 use serde::{Deserialize, Serialize};
 
 use super::error::{AdminError, Result};
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::Coordinator;
 use helenus_schema::Table;
 
 /// A natural or pending replica of a partition.
@@ -78,7 +78,7 @@ fn parse_partition_key(table: &Table, text: &str) -> Result<Vec<u8>> {
 
 /// Returns the natural replicas of a partition, followed by its pending replicas.
 pub(super) fn endpoints(
-    coordinator: &Coordinator,
+    locator: &ReplicaLocator,
     state: &Arc<ClusterState>,
     table: &Table,
     key: &str,
@@ -86,7 +86,7 @@ pub(super) fn endpoints(
     let token = murmur3::token(&parse_partition_key(table, key)?);
     let keyspace = state.schema.keyspace(&table.keyspace);
     let id = keyspace.ok_or_else(|| AdminError::UnknownKeyspace(table.keyspace.clone()))?.id;
-    let placement = coordinator.locator.placement(state, id)?;
+    let placement = locator.placement(state, id)?;
     let replicas = placement.replicas(token);
     let natural = replicas.natural.iter().map(|index| (index, false));
     let is_pending = |index: &u16| !replicas.natural.contains(index);

@@ -64,7 +64,7 @@ impl AdminService {
     }
 
     async fn status(&self, state: &Arc<ClusterState>, operation: &Operation) -> OperationStatus {
-        let progress = OperationProgress::new(state, operation, &self.coordinator.locator);
+        let progress = OperationProgress::new(state, operation, &self.locator);
         let (bytes, blocked_on) = match &self.replication {
             Some(replication) => {
                 replication.range_movements.query_receivers(&progress.receivers).await
@@ -173,7 +173,7 @@ impl AdminService {
     ) -> Result<Option<OperationId>> {
         let metadata = &self.store.metadata;
         let host = self.membership.resolve_member(name)?;
-        let is_up = |host: &HostId| self.coordinator.locator.is_member_up(host);
+        let is_up = |host: &HostId| self.locator.is_member_up(host);
         if host == metadata.host_id() {
             return Err(CommandError::LocalNode);
         }

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use helenus_auth::audit::AuditLog;
 use helenus_backup::BackupService;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::operation::OperationId;
 use helenus_common::config::Config;
 use helenus_common::task::{Task, TaskRegistry};
-use helenus_coordinator::Coordinator;
 use helenus_coordinator::hints::Hints;
+use helenus_coordinator::paxos::Paxos;
 use helenus_platform::random::Random;
 use helenus_schema::{Schema, Table, TableSource};
 use helenus_storage::model::LogPosition;
@@ -100,7 +101,8 @@ pub(crate) struct AdminService {
     pub(crate) maintenance: Arc<StorageMaintenance>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) clock_skews: Arc<ClockSkews>,
-    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) locator: Arc<ReplicaLocator>,
+    pub(crate) paxos: Arc<Paxos>,
     /// `None` on a standalone node.
     pub(crate) replication: Option<Arc<Replication>>,
     pub(crate) backups: Arc<BackupService>,
@@ -151,20 +153,18 @@ impl AdminService {
             Command::GetEndpoints { keyspace, table, key } => {
                 let state = store.metadata.state();
                 let table = resolve_table(&state.schema, &keyspace, &table)?;
-                to_json(endpoints::endpoints(&self.coordinator, &state, &table, &key)?)
+                to_json(endpoints::endpoints(&self.locator, &state, &table, &key)?)
             }
-            Command::NetStats => to_json(traffic::net_stats(
-                membership,
-                &self.coordinator,
-                self.replication.as_deref(),
-            )?),
+            Command::NetStats => {
+                to_json(traffic::net_stats(membership, &self.locator, self.replication.as_deref())?)
+            }
             Command::TpStats => to_json(self.pool_stats()),
             Command::ProxyHistograms => {
                 let now = store.clock.monotonic();
                 to_json(traffic::proxy_histograms(
                     &self.server_metrics,
                     &self.latencies,
-                    &self.coordinator.paxos.metrics,
+                    &self.paxos.metrics,
                     now,
                 ))
             }

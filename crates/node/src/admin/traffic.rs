@@ -13,8 +13,8 @@ use super::histograms::percentiles;
 use crate::cluster::Membership;
 use crate::replication::Replication;
 use crate::store::LocalStore;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::Coordinator;
 use helenus_coordinator::paxos::PaxosMetrics;
 use helenus_internode::{
     Channel, ConnectionInfo, ConnectionState, Direction, Internode, VerbStats,
@@ -251,7 +251,7 @@ fn channel_stats(connections: &[ConnectionStats]) -> Vec<ChannelStats> {
 
 pub(super) fn net_stats(
     membership: &Membership,
-    coordinator: &Coordinator,
+    locator: &ReplicaLocator,
     replication: Option<&Replication>,
 ) -> Result<NetStats> {
     let connection_infos =
@@ -261,7 +261,7 @@ pub(super) fn net_stats(
     connections.sort_by(|a, b| {
         (&a.address, &b.direction, &a.channel).cmp(&(&b.address, &a.direction, &b.channel))
     });
-    let read_metrics = coordinator.peers().map(|peers| peers.reads.metrics.clone());
+    let read_metrics = replication.map(|replication| &replication.read_metrics);
     let state = membership.metadata.state();
     let progress = replication.and_then(|replication| replication.range_movements.progress());
     let mode = membership.local_state().map(|state| state.to_string().to_uppercase());
@@ -271,7 +271,7 @@ pub(super) fn net_stats(
             Some("LEFT") => "DECOMMISSIONED".to_owned(),
             Some(state) => state.to_owned(),
         },
-        moves: range_movements(coordinator, &state)?,
+        moves: range_movements(locator, &state)?,
         receiving: progress.map(|progress| InboundStreamStats {
             ranges_total: progress.ranges_total,
             ranges_done: progress.ranges_completed,
@@ -282,10 +282,8 @@ pub(super) fn net_stats(
         sending: replication
             .map_or_else(Vec::new, |replication| outbound_stream_stats(replication, &state)),
         read_repair_blocking: read_metrics
-            .as_ref()
             .map_or(0, |read_metrics| read_metrics.digest_mismatches.get()),
         read_repair_mutations: read_metrics
-            .as_ref()
             .map_or(0, |read_metrics| read_metrics.read_repairs.get()),
         channels: channel_stats(&connections),
         connections,
@@ -306,7 +304,7 @@ fn outbound_stream_stats(
 
 /// Returns all range movements in progress in the cluster.
 fn range_movements(
-    coordinator: &Coordinator,
+    locator: &ReplicaLocator,
     state: &Arc<ClusterState>,
 ) -> Result<Vec<RangeMovement>> {
     let mut movements = Vec::new();
@@ -314,7 +312,7 @@ fn range_movements(
         if keyspace.kind != KeyspaceKind::User {
             continue;
         }
-        let placement = coordinator.locator.placement(state, keyspace.id)?;
+        let placement = locator.placement(state, keyspace.id)?;
         let mut targets: BTreeMap<u16, (usize, BTreeSet<u16>)> = BTreeMap::new();
         for range in placement.ranges() {
             for pending in range.replicas.streaming_targets() {

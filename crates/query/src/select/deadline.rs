@@ -9,8 +9,10 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, ErrorKind};
 use helenus_common::context::RequestContext;
 use helenus_common::error::Error;
-use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadError};
+use helenus_platform::clock::Clock;
+
+use crate::services::Services;
 
 /// When a deferred read must end, on the monotonic clock.
 #[derive(Debug, Clone, Copy)]
@@ -25,13 +27,13 @@ impl Deadline {
     /// Starts the timeout of `read`. A short page ends after half of it, or half of the driver's,
     /// which leaves time for the replicas' current pages and for read repairs.
     pub(super) fn start(
-        coordinator: &Coordinator,
+        services: &Services,
         context: &RequestContext,
         read: &Read,
         can_page: bool,
     ) -> Deadline {
-        let now = coordinator.clock.monotonic();
-        let timeout = read.timeout(coordinator);
+        let now = services.clock.monotonic();
+        let timeout = read.timeout(&services.coordinator);
         if !can_page {
             return Deadline::Timeout(now + timeout);
         }
@@ -40,18 +42,18 @@ impl Deadline {
     }
 
     /// Asks `read` to pause if a short page is due.
-    pub(super) fn pause_if_due(self, coordinator: &Coordinator, read: &mut Read) {
+    pub(super) fn pause_if_due(self, clock: &dyn Clock, read: &mut Read) {
         if let Deadline::ShortPage(at) = self
-            && coordinator.clock.monotonic() >= at
+            && clock.monotonic() >= at
         {
             read.pause();
         }
     }
 
     /// Returns whether an unfinished local read must fail. A replicated one fails by itself.
-    pub(super) fn has_expired(self, coordinator: &Coordinator, read: &Read) -> bool {
+    pub(super) fn has_expired(self, clock: &dyn Clock, read: &Read) -> bool {
         let Deadline::Timeout(at) = self else { return false };
-        read.is_local() && coordinator.clock.monotonic() >= at
+        read.is_local() && clock.monotonic() >= at
     }
 
     /// Adds the remedy to the timeout of a read whose replicas did respond, but had too much to read.

@@ -217,7 +217,7 @@ impl SelectExecution {
         if let RowSource::Stored(read) = &self.source
             && self.aggregator.is_none()
         {
-            let deadline = Deadline::start(&services.coordinator, context, read, self.can_page());
+            let deadline = Deadline::start(services, context, read, self.can_page());
             self.deadline = Some(deadline);
         }
         Ok(Execution::deferred(RemainingWork::Select(Box::new(self), status)))
@@ -310,7 +310,7 @@ impl SelectExecution {
             RowSource::Virtual(read, _) => Poll::Ready(read.read(sink(&mut rows, aggregator))?),
             RowSource::Stored(read) => {
                 if let Some(deadline) = self.deadline {
-                    deadline.pause_if_due(coordinator, read);
+                    deadline.pause_if_due(&*services.clock, read);
                 }
                 let mut status = read.try_read(coordinator, sink(&mut rows, aggregator), budget);
                 // If the disk is merely slow, range reads switch replicas between pages, and other
@@ -328,7 +328,8 @@ impl SelectExecution {
                 match (status, self.deadline) {
                     (Err(error), Some(deadline)) => return Err(deadline.explain(read, error)),
                     (Ok(status), Some(deadline))
-                        if !is_finished(&status) && deadline.has_expired(coordinator, read) =>
+                        if !is_finished(&status)
+                            && deadline.has_expired(&*services.clock, read) =>
                     {
                         return Err(local_timeout(self.consistency));
                     }
@@ -748,7 +749,7 @@ fn open_virtual_table(
     command: ReadCommand,
     progress: &SelectProgress,
 ) -> Result<RowSource> {
-    let Services { virtual_tables, coordinator, .. } = &**request.services;
+    let virtual_tables = &request.services.virtual_tables;
     let keys = match &command.partitions {
         Partitions::Single(key) => Some(std::slice::from_ref(key)),
         Partitions::Many(keys) => Some(keys.as_slice()),
@@ -763,7 +764,7 @@ fn open_virtual_table(
     let mut rows = virtual_tables.rows(request.schema, &plan.table, keys)?;
     rows.retain(|row| visibility.includes_row(row));
     super::client_addresses::translate(request, &plan.table, &mut rows);
-    let remote = keys.and_then(|keys| virtual_tables.remote_rows(coordinator, &plan.table, keys));
+    let remote = keys.and_then(|keys| virtual_tables.remote_rows(&plan.table, keys));
     // Each row is compared with each slice.
     request.meter.charge(8 * rows.len() * command.slices.len())?;
     let read = VirtualTableRead::new(&plan.table, command, rows, progress.last_emitted.clone())?;

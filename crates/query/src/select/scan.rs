@@ -18,6 +18,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use helenus_common::HostId;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
+use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::{ReadReplica, ScanRange};
 use helenus_internode::{Request, Verb};
 use helenus_platform::random::Random;
@@ -146,7 +147,7 @@ impl RangeScan {
             coordinator.plan_scan(template.keyspace, template.consistency, &template.command)?;
         let replicas = ranges.iter().flat_map(|range| range.replicas.iter());
         let nodes = replicas.map(|node| node.host_id).collect::<std::collections::BTreeSet<_>>();
-        let steps_per_node = coordinator.workers.compute().stats().workers;
+        let steps_per_node = services.workers.compute().stats().workers;
         let grouping = template.query.aggregates.grouping;
         // A range with too few tokens for its slices is read completely.
         let bounds = ranges.first().zip(ranges.last());
@@ -169,7 +170,7 @@ impl RangeScan {
             groups: Groups::new(grouping),
             slice_groups: time_limit.map(|_| Groups::new(grouping)),
             slices_done: None,
-            timer: time_limit.map(|duration| coordinator.runtime.sleep(duration)),
+            timer: time_limit.map(|duration| services.runtime.sleep(duration)),
             tokens_seen: 0.0,
             groups_seen: 0.0,
             stats: ReadStats::default(),
@@ -517,7 +518,7 @@ impl Attempts {
     /// Tries `nodes` in order and returns the first result. They include this node, whose error is
     /// final: it is that of an ordinary read at the query's consistency level.
     async fn run(self, split: u64, nodes: Vec<Node>) -> StepOutcome {
-        let runtime = &self.services.coordinator.runtime;
+        let runtime = &self.services.runtime;
         let mut attempts = FuturesUnordered::new();
         let mut untried = nodes.iter();
         let mut failed_peers = Vec::new();
@@ -575,12 +576,12 @@ impl Attempts {
     }
 
     async fn request(&self, peer: &ReadReplica) -> Result<StepOutput> {
-        let Services { coordinator, aggregate_metrics, .. } = &*self.services;
-        let internode = &coordinator.require_peers()?.internode;
+        let Services { internode, timeouts, aggregate_metrics, .. } = &*self.services;
+        let internode = internode.as_ref().ok_or(CoordinatorError::Standalone)?;
         let request = Request {
             verb: Verb::Aggregate,
             payload: self.step.encode(self.schema_epoch, self.context.client),
-            deadline: internode.deadline(coordinator.timeouts().range + STEP_DURATION),
+            deadline: internode.deadline(timeouts.range + STEP_DURATION),
             trace: self.context.trace.clone(),
         };
         aggregate_metrics.bytes_exchanged.add(request.payload.len() as u64);

@@ -14,6 +14,7 @@ use helenus_common::error::{Error, Result};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint};
 use helenus_internode::{Failure, HandlerOutcome, Response, Verb, VerbRegistry};
+use helenus_platform::clock::Clock;
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::{Meter, WorkClass};
@@ -149,8 +150,15 @@ impl Step {
         aggregator.groups_remaining = self.groups_max;
         let pages = InternalPages::default();
         let memory = services.memory.empty_permit();
-        let task =
-            Box::new(StepTask { step: self, read, aggregator, pages, pause_at: None, memory });
+        let task = Box::new(StepTask {
+            step: self,
+            read,
+            aggregator,
+            pages,
+            clock: Arc::clone(&services.clock),
+            pause_at: None,
+            memory,
+        });
         let status = Poll::Ready(ReadStatus::Yield);
         let task = coordinator.complete_read(context, task, status, &mut ()).await?;
         let StepTask { read, aggregator, pages, memory, .. } = *task;
@@ -203,7 +211,7 @@ impl Step {
         }
         let client = ClientId(reader.u64_le().map_err(malformed)?);
         let schema_epoch = reader.varint().map_err(malformed)?;
-        services.coordinator.replica.catch_up(schema_epoch, timeout).await?;
+        services.replica.catch_up(schema_epoch, timeout).await?;
         let schema = services.metadata.schema();
         if schema.epoch != schema_epoch {
             return Err(Error::server("the schema has changed"));
@@ -321,6 +329,7 @@ struct StepTask {
     read: Read,
     aggregator: Aggregator,
     pages: InternalPages,
+    clock: Arc<dyn Clock>,
     pause_at: Option<Duration>,
     /// Covers the groups.
     memory: MemoryPermit,
@@ -338,7 +347,7 @@ impl ReadTask<()> for Box<StepTask> {
         (): &mut (),
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>> {
-        let StepTask { step, read, aggregator, pages, pause_at, memory } = &mut **self;
+        let StepTask { step, read, aggregator, pages, clock, pause_at, memory } = &mut **self;
         let weight = step.query.plan.row_weight + step.query.filter_cost.weight();
         aggregator.meter = context.meter();
         let mut status =
@@ -360,7 +369,7 @@ impl ReadTask<()> for Box<StepTask> {
         }
         pages.update(read, aggregator.rows_read, step.page_rows);
         if aggregator.key.is_some() {
-            let now = coordinator.clock.monotonic();
+            let now = clock.monotonic();
             if now >= *pause_at.get_or_insert(now + STEP_DURATION) {
                 aggregator.rows_max = 0;
             }
@@ -399,7 +408,7 @@ async fn respond(
     payload: &[u8],
 ) -> Result<(Bytes, LogPosition)> {
     let services = services.upgrade().ok_or_else(|| Error::server("the node is stopping"))?;
-    let Coordinator { runtime, workers, .. } = &*services.coordinator;
+    let Services { runtime, workers, .. } = &*services;
     let timeout = context.deadline.saturating_sub(services.clock.monotonic());
     let response = runtime.timeout(timeout, async {
         let (step, client) = Step::decode(&services, payload, timeout).await?;

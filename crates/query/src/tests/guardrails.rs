@@ -108,8 +108,7 @@ fn tombstone_failure_stops_the_read_immediately() {
     for c in 0..2000 {
         node.run(&format!("DELETE FROM t WHERE k = 1 AND c = {c}")).unwrap();
     }
-    let tombstones_scanned =
-        || node.services.coordinator.replica.engine().metrics().read_tombstones.get();
+    let tombstones_scanned = || node.services.replica.engine().metrics().read_tombstones.get();
     let initial_count = tombstones_scanned();
     node.run("SELECT * FROM t WHERE k = 1").unwrap_err();
     assert!(

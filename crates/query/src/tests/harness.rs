@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 
 use crate::source::{VirtualRow, VirtualTableProvider};
 use crate::{DeferredOutput, Execution, Guardrails, Prepared, Request, Services, execute, prepare};
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
 use helenus_cluster::metadata::{Applier, Metadata, MetadataContext};
 use helenus_cluster::state::ClusterState;
@@ -30,9 +31,10 @@ use helenus_common::config::Timeouts;
 use helenus_common::config::{Guardrails as Limits, Threshold};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
+use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::read::RequestMonitor;
 use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, TimestampGenerator};
-use helenus_replica::Workers;
+use helenus_replica::{Workers, WriteWaitQueue};
 use helenus_schema::system::rows as schema_rows;
 use helenus_schema::{Change, Schema, Table};
 
@@ -174,9 +176,14 @@ impl TestNode {
         let counter_id = CounterId { host: [9; 16], generation: 1 };
         let replica = helenus_replica::LocalReplica::new(engine, metadata.clone());
         let coordinator_services = CoordinatorServices {
-            paxos: helenus_coordinator::paxos::Paxos::open(replica.clone(), 0, &Default::default()),
-            replica,
-            locator: helenus_coordinator::ReplicaLocator::new(metadata.host_id(), None),
+            paxos: Arc::new(Paxos::open(replica.clone(), 0, &Default::default())),
+            write_queue: WriteWaitQueue::for_clients(
+                replica.clone(),
+                shared_clock.clone(),
+                Arc::new(runtime.clone()),
+            ),
+            replica: replica.clone(),
+            locator: ReplicaLocator::new(metadata.host_id(), None),
             clock: shared_clock.clone(),
             random: random.clone(),
             runtime: Arc::new(runtime.clone()),
@@ -185,6 +192,8 @@ impl TestNode {
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             address: ([127, 0, 0, 1], 7000).into(),
         };
+        let locator = coordinator_services.locator.clone();
+        let workers = coordinator_services.workers.clone();
         let coordinator = Coordinator::new(coordinator_services, Timeouts::default(), None);
         let hash_pool = helenus_auth::HashPool::new(
             Arc::new(runtime.clone()),
@@ -198,6 +207,12 @@ impl TestNode {
             partitions: Arc::new(helenus_telemetry::PartitionSampler::new(shared_clock.clone())),
             metadata,
             coordinator: Arc::new(coordinator),
+            replica,
+            locator,
+            internode: None,
+            workers,
+            runtime: Arc::new(runtime.clone()),
+            timeouts: Timeouts::default(),
             virtual_tables: Arc::new(SchemaTables),
             clock: shared_clock.clone(),
             random,

@@ -62,7 +62,7 @@ pub(super) fn replicated_ranges(
     keyspace: &Keyspace,
 ) -> Vec<ReplicatedRange> {
     // The keyspace comes from `state`, so it has a placement.
-    let Ok(placement) = service.coordinator.locator.placement(state, keyspace.id) else {
+    let Ok(placement) = service.locator.placement(state, keyspace.id) else {
         return Vec::new();
     };
     let host_id = |index: &u16| Some(placement.node(*index)?.host_id);

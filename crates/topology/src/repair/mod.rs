@@ -33,19 +33,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{Either, join, join_all, select};
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::HostId;
 use helenus_common::config::Config;
 use helenus_common::task::{Task, TaskRegistry};
-use helenus_coordinator::Coordinator;
 use helenus_coordinator::hints::Hints;
+use helenus_coordinator::paxos::Paxos;
 use helenus_internode::{Internode, Target};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified};
+use helenus_replica::LocalReplica;
 use helenus_schema::Table;
 use helenus_storage::model::{TableId, Token};
 use helenus_storage::{Engine, ScanOptions, Span};
@@ -135,7 +137,10 @@ pub struct RepairAge {
 /// Dependencies of the [`RepairService`].
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct RepairContext<'a> {
-    pub coordinator: Arc<Coordinator>,
+    pub replica: LocalReplica,
+    pub locator: Arc<ReplicaLocator>,
+    pub paxos: Arc<Paxos>,
+    pub clock: Arc<dyn Clock>,
     pub internode: Arc<Internode>,
     pub hints: Arc<Hints>,
     pub streams: Arc<StreamService>,
@@ -174,7 +179,10 @@ struct FirstSeen {
 /// Coordinates repairs and takes part in those of other nodes.
 pub struct RepairService {
     // Immutable.
-    coordinator: Arc<Coordinator>,
+    replica: LocalReplica,
+    locator: Arc<ReplicaLocator>,
+    paxos: Arc<Paxos>,
+    clock: Arc<dyn Clock>,
     internode: Arc<Internode>,
     hints: Arc<Hints>,
     streams: Arc<StreamService>,
@@ -209,17 +217,20 @@ impl RepairService {
     ///
     /// Fails if the `REPAIR` file is unreadable.
     pub fn open(context: RepairContext<'_>, config: &Config) -> Result<Arc<RepairService>> {
-        let RepairContext { coordinator, internode, hints, streams, tasks, runtime, .. } = context;
+        let RepairContext { internode, hints, streams, tasks, runtime, .. } = context;
         let state_file = RepairStateFile::open(context.disk, &config.data_dir)?;
         let pool = BlockingPool::new(
             runtime.as_ref(),
-            coordinator.clock.clone(),
+            context.clock.clone(),
             "helenus-repair",
             SCAN_THREADS,
             SCAN_QUEUE_CAPACITY,
         );
         let service = RepairService {
-            coordinator,
+            replica: context.replica,
+            locator: context.locator,
+            paxos: context.paxos,
+            clock: context.clock,
             internode,
             hints,
             streams,
@@ -621,7 +632,7 @@ impl RepairService {
     }
 
     fn is_up(&self, host: &HostId) -> bool {
-        self.coordinator.locator.is_member_up(host)
+        self.locator.is_member_up(host)
     }
 
     fn host_id(&self) -> HostId {
@@ -629,15 +640,15 @@ impl RepairService {
     }
 
     fn metadata(&self) -> &Metadata {
-        &self.coordinator.metadata
+        self.replica.metadata()
     }
 
     fn engine(&self) -> &Engine {
-        self.coordinator.replica.engine()
+        self.replica.engine()
     }
 
     fn clock(&self) -> &dyn Clock {
-        self.coordinator.clock.as_ref()
+        self.clock.as_ref()
     }
 
     fn now_seconds(&self) -> i64 {

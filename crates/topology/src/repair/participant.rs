@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_cluster::checkpoint::merge_tokens;
+use helenus_cluster::placement::PlacedRange;
 use helenus_common::HostId;
 use helenus_common::task::Task;
-use helenus_coordinator::PlacedRange;
 use helenus_internode::{Failure, HandlerOutcome, Verb, VerbRegistry};
 use helenus_platform::cpu::yield_cpu;
 use helenus_replica::failure;
@@ -83,7 +83,7 @@ impl RepairService {
         if request == Request::Sequence {
             return Ok(Response::Sequence.encode(self.header_for(&sender)));
         }
-        self.coordinator.replica.catch_up(header.epoch, EPOCH_TIMEOUT).await?;
+        self.replica.catch_up(header.epoch, EPOCH_TIMEOUT).await?;
         let response = self.serve(sender, request).await?;
         Ok(response.encode(self.header_for(&sender)))
     }
@@ -133,9 +133,8 @@ impl RepairService {
         // shadow it must stay until then.
         let keyspace =
             state.schema.table_by_id(table).and_then(|t| state.schema.keyspace(&t.keyspace));
-        let oldest_proposal = keyspace.and_then(|keyspace| {
-            self.coordinator.paxos.store.bounds(&state, keyspace.id).oldest_unrepaired()
-        });
+        let oldest_proposal = keyspace
+            .and_then(|keyspace| self.paxos.store.bounds(&state, keyspace.id).oldest_unrepaired());
         Ok(Response::Prepared(Prepared {
             generation: self.generation,
             started_at: oldest_proposal
@@ -166,8 +165,7 @@ impl RepairService {
         let state = self.metadata().state();
         let table = state.schema.table_by_id(table);
         let keyspace = table.and_then(|table| state.schema.keyspace(&table.keyspace));
-        let placement =
-            keyspace.map(|keyspace| self.coordinator.locator.placement(&state, keyspace.id));
+        let placement = keyspace.map(|keyspace| self.locator.placement(&state, keyspace.id));
         let Some(Ok(placement)) = placement else { return Err(RepairError::TableDropped) };
         let local = placement.local_index();
         let is_foreign = |range: &&PlacedRange| {

@@ -23,15 +23,13 @@ use std::sync::Arc;
 
 use helenus_common::HostId;
 use helenus_common::task::Task;
-use helenus_coordinator::Coordinator;
 use helenus_internode::{Verb, VerbRegistry};
 use helenus_platform::pool::BlockingPool;
-use helenus_platform::runtime::Runtime;
 use helenus_storage::Span;
 use helenus_storage::model::TableId;
 use helenus_telemetry::Registry;
 
-use crate::context::TopologyContext;
+use crate::context::{TopologyContext, TopologyServices};
 use message::Purpose;
 pub use receiver::StreamError;
 use receiver::StreamReceiver;
@@ -57,22 +55,22 @@ impl std::fmt::Debug for StreamService {
 }
 
 impl StreamService {
-    /// Creates the service for a coordinator with peers. See [`StreamService::set_throughput`].
+    /// Creates the service. See [`StreamService::set_throughput`].
     pub fn new(
-        coordinator: Arc<Coordinator>,
-        runtime: Arc<dyn Runtime>,
+        services: TopologyServices,
         bytes_per_second: u64,
         registry: &Registry,
     ) -> Arc<StreamService> {
+        let runtime = services.runtime.clone();
         let workers = BlockingPool::new(
             &*runtime,
-            coordinator.clock.clone(),
+            services.clock.clone(),
             "helenus-sstable",
             WORKER_THREADS,
             WORKER_QUEUE_CAPACITY,
         );
         let workers = Arc::new(workers);
-        let context = Arc::new(TopologyContext::new(coordinator, runtime.clone()));
+        let context = Arc::new(TopologyContext::new(services));
         let sender = StreamSender::new(context.clone(), runtime.clone(), workers.clone(), registry);
         let receiver = StreamReceiver::new(context.clone(), runtime, workers.clone(), registry);
         receiver.set_rate(bytes_per_second);

@@ -239,13 +239,13 @@ impl StreamReceiver {
     }
 
     fn engine(&self) -> &Engine {
-        self.context.coordinator.replica.engine()
+        self.context.replica.engine()
     }
 
     /// Charges `bytes` against the rate limit and waits until they are within it.
     async fn throttle(&self, bytes: u64) {
         let rate_changed = any_notified([&self.rate_changed]);
-        let now = self.context.coordinator.clock.monotonic();
+        let now = self.context.clock.monotonic();
         self.rate_limiter.consume(bytes, now);
         if let Some(resume_at) = self.rate_limiter.wait_until(now) {
             self.runtime.timeout(resume_at - now, rate_changed).await;
@@ -266,7 +266,7 @@ impl Fetch<'_> {
         let source = self.source;
         let table = context.metadata().state().schema.table_by_id(self.table).cloned();
         let table = table.map(|table| format!("{}.{}", table.keyspace, table.name));
-        let started_at = context.coordinator.clock.monotonic();
+        let started_at = context.clock.monotonic();
         let mut checkpoint = Checkpoint { bound: Span::ALL.start, bytes: 0 };
         let mut failures = 0;
         let mut last_error = String::new();
@@ -279,7 +279,7 @@ impl Fetch<'_> {
             }
             if !error.is_backpressure() {
                 failures += 1;
-                let is_up = context.coordinator.locator.is_member_up(&source);
+                let is_up = context.locator.is_member_up(&source);
                 if failures == ATTEMPTS_MAX || !error.is_transient() || !is_up {
                     self.task.set_waiting(None);
                     return Err(error);
@@ -295,7 +295,7 @@ impl Fetch<'_> {
         if checkpoint.bytes > 0 {
             let spans = self.spans.len();
             let bytes = checkpoint.bytes;
-            let elapsed = context.coordinator.clock.monotonic().saturating_sub(started_at);
+            let elapsed = context.clock.monotonic().saturating_sub(started_at);
             let took_ms = elapsed.as_secs_f64() * 1000.0;
             tracing::info!(%source, table, spans, bytes, took_ms, "stream received");
         }
@@ -347,13 +347,13 @@ impl Fetch<'_> {
             .await?;
         let state = context.metadata().state();
         let member = state.members.active().find(|member| member.host_id == self.source);
-        let (Some(member), Some(peers)) = (member, context.coordinator.peers()) else {
+        let (Some(member), Some(internode)) = (member, &context.internode) else {
             return Err(StreamError::UnknownSource(self.source));
         };
         let peer = member.internode_address;
         let epoch = state.epoch;
         let target = Target { address: peer, host_id: Some(self.source) };
-        let mut session = Session { internode: &peers.internode, target, file, is_finished: false };
+        let mut session = Session { internode, target, file, is_finished: false };
         let rate = Some(receiver.rate()).filter(|rate| *rate > 0).unwrap_or(u64::MAX);
         let options = SessionOptions {
             epoch,
@@ -418,7 +418,7 @@ impl Fetch<'_> {
             ingest.mark_as_repair();
         }
         // The source may not have published the changes in this file yet.
-        let replica = &self.receiver.context.coordinator.replica;
+        let replica = &self.receiver.context.replica;
         let queue = QueueId { table: self.table, source: Some(self.source) };
         if let Some(outbox) = replica.outbox()
             && let Some(position) = outbox.append_resync(queue)?

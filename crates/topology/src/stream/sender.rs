@@ -115,7 +115,7 @@ impl StreamSender {
     }
 
     fn now(&self) -> Duration {
-        self.context.coordinator.clock.monotonic()
+        self.context.clock.monotonic()
     }
 
     pub(super) fn receive(
@@ -192,7 +192,7 @@ impl StreamSender {
         options: SessionOptions,
         catch_up_timeout: Duration,
     ) -> Result<Box<Session>, Failure> {
-        let replica = &self.context.coordinator.replica;
+        let replica = &self.context.replica;
         replica.catch_up(options.epoch, catch_up_timeout).await?;
         let ring_epoch = self.context.metadata().ring_epoch();
         let SessionOptions { table, ref spans, file_bytes, .. } = options;
@@ -212,17 +212,17 @@ impl StreamSender {
     /// Checks that this node may serve the session. Returns whether it is a natural replica of all
     /// spans.
     fn check_source(&self, options: &SessionOptions) -> Result<bool, Failure> {
-        let coordinator = &self.context.coordinator;
+        let context = &self.context;
         let state = self.context.metadata().state();
         let unknown_table = || Failure::new(failure::UNKNOWN_TABLE, "the table does not exist");
         let table = state.schema.table_by_id(options.table).ok_or_else(unknown_table)?;
         let keyspace = state.schema.keyspace(&table.keyspace).ok_or_else(unknown_table)?;
         let placement =
-            coordinator.locator.placement(&state, keyspace.id).map_err(|_| unknown_table())?;
+            context.locator.placement(&state, keyspace.id).map_err(|_| unknown_table())?;
         let local_index = placement.local_index();
         let end_tokens = Vec::from_iter(placement.end_tokens());
         let is_repair = options.purpose != Purpose::RangeMovement;
-        let incomplete = coordinator.replica.engine().incomplete_ranges(options.table);
+        let incomplete = context.replica.engine().incomplete_ranges(options.table);
         let mut is_natural = true;
         for (Token(first), Token(last)) in options.spans.iter().filter_map(Span::token_range) {
             let reject = |code, reason: &str| {
@@ -300,7 +300,7 @@ impl StreamSender {
         }
         self.check_source(&session.options)?;
         // The receiver must not keep a write, above all a counter shard, that this node could lose.
-        let replica = &self.context.coordinator.replica;
+        let replica = &self.context.replica;
         replica.wait_until_logged(session.export.newest_log_position()).await?;
         let resume_from = session.export.resume_from().cloned();
         resume_from.map_or(FileStatus::Complete, FileStatus::Split).encode(&mut response);

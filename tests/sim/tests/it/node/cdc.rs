@@ -316,7 +316,7 @@ fn copy_unpublished_write_and_crash(cluster: &SimCluster, copy: fn(&SimCluster))
     let mutation = super::insert_mutation(&node, 7);
     let origin = helenus_replica::WriteOrigin::Coordinator { deferred: false };
     InjectedFault::StallChangePublisher.scope(|| {
-        node.services().coordinator.replica.apply(&[&mutation], u64::MAX, origin).unwrap();
+        node.services().replica.apply(&[&mutation], u64::MAX, origin).unwrap();
         drop(node);
         copy(cluster);
         cluster.crash(0);

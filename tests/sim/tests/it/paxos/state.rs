@@ -21,7 +21,7 @@ impl Script {
             count += 1;
             true
         };
-        node.services().coordinator.paxos.store.scan(None, visit).unwrap();
+        node.paxos().store.scan(None, visit).unwrap();
         count
     }
 
@@ -190,7 +190,7 @@ fn chosen_value_survives_corrupt_paxos_sstable() {
     cluster.run_until("a Paxos repair covers the lost state", || {
         let node = cluster.node(1);
         let keyspace = node.metadata().schema().keyspace("sim").unwrap().id;
-        let store = &node.services().coordinator.paxos.store;
+        let store = &node.paxos().store;
         !store.bounds(&node.metadata().state(), keyspace).is_incomplete()
     });
     script.exclude(0);

@@ -47,7 +47,7 @@ fn quorum_read_tolerates_one_faulty_replica() {
             failed += replica.failed_reads.get();
         }
         for node in cluster.nodes().map(|node| cluster.node(node)) {
-            let metrics = &node.services().coordinator.peers().unwrap().reads.metrics;
+            let metrics = node.read_metrics().unwrap();
             speculative_retries += metrics.speculative_retries.get();
             retries += metrics.retries.get();
         }

@@ -43,8 +43,9 @@ impl Sink for Transcript {
 /// Scans `k.t` at `ALL` through node 0 with `units` of work per step, cancelling every wait once.
 /// Returns the rows and the number of yields.
 fn scan(cluster: &ReadCluster, units: u64) -> (Vec<String>, usize) {
-    let coordinator = cluster.node(0).services().coordinator.clone();
-    let schema = coordinator.metadata.schema();
+    let services = cluster.node(0).services().clone();
+    let coordinator = services.coordinator.clone();
+    let schema = services.metadata.schema();
     let (keyspace, table) = (schema.keyspace("k").unwrap().id, schema.table("k", "t").unwrap().id);
     let ring = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     // Evaluate TTLs at the same instant in every scan.
@@ -57,7 +58,7 @@ fn scan(cluster: &ReadCluster, units: u64) -> (Vec<String>, usize) {
         yield_per_page: false,
         deferred: false,
     };
-    let context = RequestContext::new(coordinator.clock.wall_micros());
+    let context = RequestContext::new(services.clock.wall_micros());
     let mut read = coordinator.read(&context, keyspace, command, params).unwrap();
     cluster.block_on(async move {
         let (mut transcript, mut yields) = (Transcript::default(), 0);

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use cql_lite::wire::{Consistency, ErrorKind};
 
-use super::placement::{Handoff, NodeIndex, Placement, Replicas, ReplicationFactors};
+use crate::placement::{Handoff, NodeIndex, Placement, Replicas, ReplicationFactors};
+
 use helenus_common::error::{Error, Result};
 
 /// Replica responses required to satisfy a consistency level.
@@ -22,6 +23,7 @@ pub enum BlockFor {
 
 impl BlockFor {
     /// Returns the total number of responses required.
+    #[inline]
     pub fn total(&self) -> usize {
         match self {
             BlockFor::Any(count) | BlockFor::LocalDc(count) => *count,
@@ -31,18 +33,21 @@ impl BlockFor {
 }
 
 /// Returns the size of a majority of `factor` replicas.
+#[inline]
 pub fn quorum(factor: usize) -> usize {
     factor / 2 + 1
 }
 
 impl Placement {
     /// Returns the keyspace's total replication factor.
+    #[inline]
     pub fn replication_factor(&self) -> usize {
         self.factors.total()
     }
 
     /// Returns the responses required for a read at `consistency`. The write-only ANY is treated as
     /// ONE.
+    #[inline]
     pub fn block_for(&self, consistency: Consistency) -> BlockFor {
         self.block_for_with(&self.factors, consistency)
     }
@@ -87,6 +92,7 @@ impl Placement {
     ///
     /// Unlike in Cassandra, ANY also waits for pending replicas (a hint suffices). Otherwise the
     /// write could end up on no replica.
+    #[inline]
     pub fn block_for_write(
         &self,
         consistency: Consistency,
@@ -243,11 +249,13 @@ impl Placement {
     }
 
     /// Returns whether `nodes` satisfy the requirement.
+    #[inline]
     pub fn is_satisfied(&self, block_for: &BlockFor, nodes: &[NodeIndex]) -> bool {
         self.shortfall(block_for, nodes).is_none()
     }
 
     /// Returns how many of `nodes` count toward the requirement.
+    #[inline]
     pub fn count_toward(&self, block_for: &BlockFor, nodes: &[NodeIndex]) -> usize {
         let nodes = || nodes.iter().filter_map(|node_index| self.node(*node_index));
         match block_for {
@@ -289,6 +297,7 @@ impl Placement {
     /// # Errors
     ///
     /// Returns Unavailable with the consistency level and the required and live counts.
+    #[inline]
     pub fn ensure_available(
         &self,
         consistency: Consistency,
@@ -312,8 +321,7 @@ impl Placement {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::tests::placement;
-    use helenus_cluster::fixtures::{network_topology_strategy, simple_strategy};
+    use crate::fixtures::{network_topology_strategy, placement, simple_strategy};
 
     fn total(options: &BTreeMap<String, String>, consistency: Consistency) -> usize {
         placement(options, &["a", "a", "a", "b", "b", "b"]).block_for(consistency).total()

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use helenus_cluster::state::ClusterState;
-use helenus_cluster::transport::Liveness;
 use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
 use helenus_storage::model::KeyspaceId;
 
 use crate::placement::{NodeIndex, NodeIndexes, Placement, PlacementProvider};
 use crate::quorums;
+use crate::state::ClusterState;
+use crate::transport::Liveness;
 
 /// Combines replica placement with peer liveness.
 pub struct ReplicaLocator {
@@ -30,6 +30,7 @@ impl ReplicaLocator {
     /// # Errors
     ///
     /// Fails if the keyspace has been dropped.
+    #[inline]
     pub fn placement(
         &self,
         state: &Arc<ClusterState>,
@@ -40,6 +41,7 @@ impl ReplicaLocator {
     }
 
     /// Returns whether `host` is this node or a peer that is considered up.
+    #[inline]
     pub fn is_member_up(&self, host: &HostId) -> bool {
         *host == self.local_host || self.liveness.as_ref().is_some_and(|l| l.is_up(host))
     }
@@ -50,7 +52,7 @@ impl ReplicaLocator {
     /// # Errors
     ///
     /// Returns Unavailable with the required and available counts of the first range that fails.
-    pub(crate) fn check_majorities(
+    pub fn check_majorities(
         &self,
         state: &Arc<ClusterState>,
         keyspace: KeyspaceId,
@@ -60,12 +62,14 @@ impl ReplicaLocator {
     }
 
     /// Returns whether the member is considered up.
+    #[inline]
     fn is_up(&self, placement: &Placement, node_index: NodeIndex) -> bool {
         placement.node(node_index).is_some_and(|node| self.is_member_up(&node.host_id))
     }
 
-    /// Returns the live subset of `numbers`.
-    pub(crate) fn alive(&self, placement: &Placement, node_indexes: &[NodeIndex]) -> NodeIndexes {
+    /// Returns the live subset of `node_indexes`.
+    #[inline]
+    pub fn alive(&self, placement: &Placement, node_indexes: &[NodeIndex]) -> NodeIndexes {
         node_indexes
             .iter()
             .copied()

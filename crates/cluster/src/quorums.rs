@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use cql_lite::wire::{Consistency, ErrorKind};
+
+use crate::placement::{Placement, ReplicaNode, ReplicationFactors};
 use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
 
 pub use crate::consistency_level::quorum;
-use crate::placement::{Placement, ReplicaNode, ReplicationFactors};
 
 /// A quorum size and the replicas it is drawn from.
 type Quorum<'a> = (usize, Vec<&'a ReplicaNode>);
@@ -81,7 +82,7 @@ pub fn stale_replicas<'a>(
 /// # Errors
 ///
 /// Returns Unavailable for the first range without a majority.
-pub(super) fn check_majorities(
+pub fn check_majorities(
     placement: &Placement,
     is_available: impl Fn(&HostId) -> bool,
 ) -> Result<()> {
@@ -115,7 +116,7 @@ pub(super) fn check_majorities(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use helenus_cluster::fixtures::{altered_state, network_topology_strategy, simple_strategy};
+    use crate::fixtures::{altered_state, network_topology_strategy, simple_strategy};
 
     type Replication = std::collections::BTreeMap<String, String>;
 

@@ -7,7 +7,7 @@
 //! and the new ring.
 //!
 //! A former replica also stays pending while reads may still use the previous ring
-//! ([`OwnershipTransition`](helenus_cluster::ownership_transition::OwnershipTransition)).
+//! ([`OwnershipTransition`](crate::ownership_transition::OwnershipTransition)).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::quorums::stale_replicas;
-use helenus_cluster::members::Member;
-use helenus_cluster::ring::{MemberIndex, ReplicaMap, Ring, Strategy};
-use helenus_cluster::state::ClusterState;
+use crate::members::Member;
+use crate::quorums::stale_replicas;
+use crate::ring::{MemberIndex, ReplicaMap, Ring, Strategy};
+use crate::state::ClusterState;
 use helenus_internode::Target;
 use helenus_schema::{Keyspace, KeyspaceKind};
 
@@ -44,7 +44,7 @@ pub struct ReplicaNode {
 pub type NodeIndex = u16;
 
 /// The nodes involved in one request, stored inline at common replication factors.
-pub(crate) type NodeIndexes = SmallVec<[NodeIndex; 8]>;
+pub type NodeIndexes = SmallVec<[NodeIndex; 8]>;
 
 /// The replicas of one token range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,6 +103,7 @@ pub enum ReplicationFactors {
 
 impl ReplicationFactors {
     /// Returns the total number of replicas per partition.
+    #[inline]
     pub fn total(&self) -> usize {
         match self {
             ReplicationFactors::Global(factor) => *factor,
@@ -331,6 +332,7 @@ impl Placement {
     }
 
     /// Returns the replicas of `token`.
+    #[inline]
     pub fn replicas(&self, token: i64) -> &Arc<Replicas> {
         static EMPTY: std::sync::LazyLock<Arc<Replicas>> = std::sync::LazyLock::new(Arc::default);
         let index = self.end_tokens.partition_point(|end| *end < token);
@@ -339,34 +341,40 @@ impl Placement {
     }
 
     /// Returns the replication factors that applied to [`Replicas::previous`].
+    #[inline]
     pub fn factors_before_transition(&self) -> &ReplicationFactors {
         self.previous_factors.as_ref().unwrap_or(&self.factors)
     }
 
     /// Returns the placement without the previous replicas of an ownership transition. Node indexes
     /// are the same.
-    pub(crate) fn after_transition(self: &Arc<Self>) -> &Arc<Placement> {
+    #[inline]
+    pub fn after_transition(self: &Arc<Self>) -> &Arc<Placement> {
         self.after_transition.as_ref().unwrap_or(self)
     }
 
     /// Returns this data center's replication factor, or `None` if replication is not per data
     /// center.
-    pub(crate) fn local_factor(&self, factors: &ReplicationFactors) -> Option<usize> {
+    #[inline]
+    pub fn local_factor(&self, factors: &ReplicationFactors) -> Option<usize> {
         let ReplicationFactors::PerDataCenter(factors) = factors else { return None };
         Some(factors.get(&self.local_data_center).copied().unwrap_or(0))
     }
 
     /// Returns whether the replication factor is 1, or was before the ownership transition.
-    pub(crate) fn has_or_had_one_replica(&self) -> bool {
+    #[inline]
+    pub fn has_or_had_one_replica(&self) -> bool {
         self.factors.total() == 1 || self.factors_before_transition().total() == 1
     }
 
     /// Returns whether this node is the only replica of every partition.
+    #[inline]
     pub fn is_local_only(&self) -> bool {
         self.is_local_only
     }
 
     /// Returns whether this node is the only replica of `token`.
+    #[inline]
     pub fn is_sole_replica(&self, token: Token) -> bool {
         let replicas = || self.replicas(token.0);
         self.is_local_only
@@ -375,6 +383,7 @@ impl Placement {
     }
 
     /// Returns the member at the given index.
+    #[inline]
     pub fn node(&self, node_index: NodeIndex) -> Option<&ReplicaNode> {
         self.nodes.get(usize::from(node_index))
     }
@@ -385,6 +394,7 @@ impl Placement {
     }
 
     /// Returns this node's index, if it is a member.
+    #[inline]
     pub fn local_index(&self) -> Option<NodeIndex> {
         self.nodes.iter().position(|node| node.is_self).and_then(|index| u16::try_from(index).ok())
     }
@@ -430,7 +440,7 @@ impl PlacedRange {
 }
 
 /// Returns all members that have not left, as seen from `local_host`.
-pub(super) fn nodes(state: &ClusterState, local_host: &HostId) -> Arc<[ReplicaNode]> {
+pub fn nodes(state: &ClusterState, local_host: &HostId) -> Arc<[ReplicaNode]> {
     let local_dc = state.members.get(local_host).map(|member| member.data_center.clone());
     let node = |member: &Arc<Member>| ReplicaNode {
         host_id: member.host_id,
@@ -465,6 +475,7 @@ impl PlacementProvider {
     }
 
     /// Returns the keyspace's placement in `state`, or `None` if the keyspace does not exist.
+    #[inline]
     pub fn get(&self, state: &Arc<ClusterState>, keyspace: KeyspaceId) -> Option<Arc<Placement>> {
         let cache = self.cache.load();
         if cache.epoch == state.epoch {
@@ -515,24 +526,15 @@ impl PlacementProvider {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
-    use helenus_cluster::change::Change;
-    use helenus_cluster::change::ProposalId;
-    use helenus_cluster::fixtures::{member, network_topology_strategy, simple_strategy, state};
-    use helenus_cluster::members::MemberState;
+    use crate::change::Change;
+    use crate::change::ProposalId;
+    use crate::fixtures::{member, network_topology_strategy, placement, simple_strategy, state};
+    use crate::members::MemberState;
 
     fn placement_for(state: &ClusterState, local_host: u8) -> Placement {
         Placement::new(state, state.schema.keyspace("ks").unwrap(), &HostId([local_host; 16]))
-    }
-
-    /// Returns the first node's placement, with one node per entry of `data_centers`.
-    pub(crate) fn placement(
-        options: &BTreeMap<String, String>,
-        data_centers: &[&str],
-    ) -> Placement {
-        let member = |(index, name): (u8, &&str)| member(index, name, MemberState::Normal);
-        placement_for(&state(options, (1..).zip(data_centers).map(member).collect()), 1)
     }
 
     #[test]
