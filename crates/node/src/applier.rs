@@ -12,13 +12,12 @@ use helenus_storage::{Engine, ErrorKind, TableOptions};
 use super::schema_events::schema_events;
 use super::snapshots::Snapshots;
 use helenus_cluster::identity::{IdentityError, IdentityFile};
-use helenus_cluster::members::CDC_LEVEL;
 use helenus_cluster::metadata::Applier;
 use helenus_cluster::placement::{PlacedRange, Placement};
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::LocalCounterId;
-use helenus_replica::outbox;
+use helenus_replica::local_tables;
 use helenus_schema::{Change, Schema, Table, TableSource};
 use helenus_telemetry::TableLatencies;
 use helenus_topology::regained_ranges;
@@ -98,11 +97,12 @@ impl Applier for EngineApplier {
         self.disk_full
             .store(result.as_ref().is_err_and(IdentityError::is_disk_full), Ordering::SeqCst);
         result.map_err(|error| apply_error("recording the metadata epoch", &error))?;
-        if new_state.feature_level >= CDC_LEVEL && self.engine.table_stats(outbox::TABLE).is_none()
-        {
-            let (id, keyspace, options) = outbox::engine_table();
-            let result = self.engine.create_table(id, keyspace, options);
-            result.map_err(|error| self.engine_error("creating the CDC outbox", &error))?;
+        for table in local_tables::at_level(new_state.feature_level) {
+            if table.feature_level > 0 && self.engine.table_stats(table.id).is_none() {
+                let (id, keyspace, options) = table.engine_table();
+                let result = self.engine.create_table(id, keyspace, options);
+                result.map_err(|error| self.engine_error("creating a local table", &error))?;
+            }
         }
         let mut other_changes = changes.iter().filter(|change| !truncates_existing(change));
         other_changes.try_for_each(|change| self.apply_change(old_state, new_state, change))?;

@@ -13,7 +13,8 @@ use helenus_common::HostId;
 use helenus_common::config::DiskFailurePolicy;
 use helenus_common::task::Task;
 use helenus_replica::ReplicaError;
-use helenus_replica::outbox::{self, QueueId};
+use helenus_replica::local_tables::{self, CorruptionPolicy};
+use helenus_replica::outbox::QueueId;
 use helenus_schema::Table;
 use helenus_storage::model::{TableId, Token};
 use helenus_storage::{CorruptSsTable, ErrorKind, Quarantine, QuarantineReport, SalvageMode, Span};
@@ -147,15 +148,15 @@ impl LocalStore {
     pub(crate) fn commit_quarantine(&self, quarantine: Quarantine) -> Result<QuarantineReport> {
         let state = self.metadata.state();
         let id = quarantine.table();
-        if id == helenus_replica::paxos_table::TABLE {
-            return Err(RecoveryError::PaxosState);
-        }
-        if id == outbox::TABLE {
-            // Unpublished changes may be lost.
-            for table in state.schema.tables().keys() {
-                self.outbox.append_resync(QueueId::changes(*table))?;
+        match local_tables::corruption_policy(id) {
+            Some(CorruptionPolicy::RecoverPaxosState) => return Err(RecoveryError::PaxosState),
+            Some(CorruptionPolicy::ResyncChangeLogs) => {
+                for table in state.schema.tables().keys() {
+                    self.outbox.append_resync(QueueId::changes(*table))?;
+                }
+                self.engine.sync_log()?;
             }
-            self.engine.sync_log()?;
+            Some(CorruptionPolicy::AwaitOperator) | None => {}
         }
         let table = state.schema.table_by_id(id);
         if table.is_some_and(|table| table.counter) {
@@ -236,7 +237,8 @@ impl CorruptionRecovery {
     }
 
     /// Returns whether the file can be quarantined without an operator: other replicas have all of
-    /// its data or it belongs to the CDC outbox, and `disk_failure_policy` does not require the node to stop.
+    /// its data or its [`CorruptionPolicy`] allows it, and `disk_failure_policy` does not require
+    /// the node to stop.
     fn is_recoverable(&self, file: &CorruptSsTable) -> bool {
         let keeps_running = match self.policy {
             DiskFailurePolicy::Ignore => true,
@@ -245,7 +247,8 @@ impl CorruptionRecovery {
         };
         let is_replicated = !self.store.local_ranges(file.table, true).is_empty()
             && self.store.local_ranges(file.table, false).is_empty();
-        keeps_running && (is_replicated || file.table == outbox::TABLE)
+        let policy = local_tables::corruption_policy(file.table);
+        keeps_running && (is_replicated || policy == Some(CorruptionPolicy::ResyncChangeLogs))
     }
 
     fn salvage(&self, file: &str, mode: SalvageMode, task: &Task) -> Result<()> {

@@ -5,7 +5,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
-use helenus_cluster::members::CDC_LEVEL;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::{Config, DurabilityMode};
 use helenus_common::task::TaskRegistry;
@@ -13,8 +12,9 @@ use helenus_coordinator::{LocalCounterId, TimestampGenerator};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::DiskLock;
 use helenus_platform::runtime::Runtime;
-use helenus_replica::outbox::{self, Outbox};
-use helenus_replica::{Workers, batchlog, paxos_table};
+use helenus_replica::Workers;
+use helenus_replica::local_tables::{self, LocalTable};
+use helenus_replica::outbox::Outbox;
 use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
 use helenus_storage::model::counter::CounterId;
 use helenus_storage::{Durability, Engine, ErrorKind, ErrorLocation, Options};
@@ -266,9 +266,8 @@ fn open_engine(
 ) -> Result<Engine, OpenError> {
     let options = engine_options(platform, config, identity);
     let mut tables = engine_tables(&metadata.schema());
-    tables.extend([batchlog::engine_table(), paxos_table::engine_table()]);
-    // An older version would drop the table after a rollback, and its id cannot be reused.
-    tables.extend((metadata.state().feature_level >= CDC_LEVEL).then(outbox::engine_table));
+    let feature_level = metadata.state().feature_level;
+    tables.extend(local_tables::at_level(feature_level).map(LocalTable::engine_table));
     let disk = platform.disk.clone();
     let clock = platform.clock.clone();
     let random = platform.random.clone();

@@ -17,18 +17,17 @@ use helenus_common::HostId;
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::murmur3;
 use helenus_storage::model::{
-    Cell, ColumnId, Deletion, Entry, KeyspaceId, Liveness, LogPosition, MutationBuilder,
-    MutationRef, PartitionBound, PartitionKey, PartitionKeyRef, RowBuilder, RowRef, TableId, Token,
+    Cell, ColumnId, Deletion, Entry, Liveness, LogPosition, MutationBuilder, MutationRef,
+    PartitionBound, PartitionKey, PartitionKeyRef, RowBuilder, RowRef, TableId, Token,
 };
-use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, ReadStatus, Sink, TableOptions};
+use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use crate::error::ReplicaError;
 use crate::local::{LocalReplica, WriteOrigin};
+use crate::local_tables::{BATCHLOG, KEYSPACE};
 
-/// Id of the batchlog table. The schema never allocates it.
-pub const TABLE: TableId = TableId(u32::MAX - 1);
-/// Id of the batchlog table's keyspace.
-pub const KEYSPACE: KeyspaceId = KeyspaceId(u32::MAX - 1);
+/// Id of the batchlog table.
+pub const TABLE: TableId = BATCHLOG.id;
 const COLUMN: ColumnId = ColumnId(1);
 const VERSION: u8 = 2;
 const ID_BYTES: usize = 16;
@@ -36,13 +35,6 @@ const ID_BYTES: usize = 16;
 const WRITE_EPOCH: u64 = u64::MAX;
 /// Maximum number of batches per scan.
 const SCAN_BATCHES_MAX: usize = 128;
-
-/// Returns the ids and options with which the engine opens the batchlog table.
-pub fn engine_table() -> (TableId, KeyspaceId, TableOptions) {
-    let name = Some("system.batches".into());
-    // The table is not replicated, so tombstones can be purged at once.
-    (TABLE, KEYSPACE, TableOptions { name, gc_grace_seconds: 0, ..TableOptions::default() })
-}
 
 fn partition_key(id: &[u8]) -> PartitionKeyRef<'_> {
     PartitionKeyRef { token: Token(murmur3::token(id)), key: id }
@@ -204,6 +196,8 @@ pub fn stored_batches(
 
 #[cfg(test)]
 mod tests {
+    use helenus_storage::model::KeyspaceId;
+
     use super::*;
     use helenus_cluster::change::ProposalId;
 
@@ -236,7 +230,7 @@ mod tests {
 
     #[test]
     fn batch_is_stored_until_removed_and_malformed_payloads_are_rejected() {
-        let replica = crate::tests::Fixture::new(&[engine_table()]).replica;
+        let replica = crate::tests::Fixture::new(&[BATCHLOG.engine_table()]).replica;
         let mut row = RowBuilder::new();
         row.liveness(Liveness::new(7));
         let mut mutation = MutationBuilder::new(KeyspaceId(3), partition_key(b"key"));

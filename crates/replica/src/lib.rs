@@ -10,6 +10,7 @@ pub mod batchlog;
 mod error;
 pub mod failure;
 mod local;
+pub mod local_tables;
 pub mod mutation_message;
 pub mod outbox;
 pub mod paxos_table;

@@ -19,23 +19,21 @@ use helenus_platform::murmur3;
 use helenus_platform::signal::{Signal, any_notified};
 use helenus_schema::cdc::CdcRole;
 use helenus_storage::model::{
-    Cell, ColumnId, Deletion, Entry, KeyspaceId, LogPosition, MutationBuilder, MutationRef,
-    PartitionBound, PartitionKey, PartitionKeyRef, PositionRange, RowBuilder, RowRef, Slice,
-    TableId, Token, position,
+    Cell, ColumnId, Deletion, Entry, LogPosition, MutationBuilder, MutationRef, PartitionBound,
+    PartitionKey, PartitionKeyRef, PositionRange, RowBuilder, RowRef, Slice, TableId, Token,
+    position,
 };
-use helenus_storage::{
-    Cursor, Engine, Flow, Partitions, ReadCommand, Sink, TableOptions, WriteOutcome,
-};
+use helenus_storage::{Cursor, Engine, Flow, Partitions, ReadCommand, Sink, WriteOutcome};
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use crate::error::ReplicaError;
+use crate::local_tables::{KEYSPACE, OUTBOX};
 
 type Result<T> = std::result::Result<T, ReplicaError>;
 
-/// Id of the outbox table. The schema never allocates it.
-pub const TABLE: TableId = TableId(u32::MAX - 3);
-const KEYSPACE: KeyspaceId = crate::batchlog::KEYSPACE;
+/// Id of the outbox table.
+pub const TABLE: TableId = OUTBOX.id;
 const COLUMN: ColumnId = ColumnId(1);
 const VERSION: u8 = 1;
 /// The marker byte of an ascending clustering component.
@@ -47,12 +45,6 @@ const DELETION_TIMESTAMP: i64 = 2;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// The partition of the [`Watermark`]s.
 const WATERMARKS_KEY: &[u8] = b"g";
-
-/// Returns the ids and options with which the engine opens the outbox table.
-pub fn engine_table() -> (TableId, KeyspaceId, TableOptions) {
-    let name = Some("system.cdc_outbox".into());
-    (TABLE, KEYSPACE, TableOptions { name, gc_grace_seconds: 0, ..TableOptions::default() })
-}
 
 /// An entry's place in its queue. The high 64 bits increase with every start of the node.
 pub type Sequence = u128;

@@ -5,16 +5,16 @@
 //! lets compaction purge a keyspace's repaired ballots like the cells of a dropped column.
 //! docs/format/paxos.md specifies the values.
 
+use helenus_storage::Result;
 use helenus_storage::model::{
     Cell, ColumnId, KeyspaceId, MutationBuilder, MutationRef, PartitionKeyRef, RowBuilder, TableId,
     position,
 };
-use helenus_storage::{Result, TableOptions};
 
-/// Id of the Paxos table. The schema never allocates it.
-pub const TABLE: TableId = TableId(u32::MAX - 2);
-/// Id of the Paxos table's keyspace.
-pub const KEYSPACE: KeyspaceId = crate::batchlog::KEYSPACE;
+use crate::local_tables::{KEYSPACE, PAXOS};
+
+/// Id of the Paxos table.
+pub const TABLE: TableId = PAXOS.id;
 
 const COLUMNS_PER_KEYSPACE: u32 = 8;
 /// The marker byte of an ascending clustering component.
@@ -81,12 +81,6 @@ impl Column {
         let column = Column::ALL.get((id.0 % COLUMNS_PER_KEYSPACE) as usize)?;
         Some((KeyspaceId(id.0 / COLUMNS_PER_KEYSPACE), *column))
     }
-}
-
-/// Returns the ids and options with which the engine opens the Paxos table.
-pub fn engine_table() -> (TableId, KeyspaceId, TableOptions) {
-    let name = Some("system.paxos".into());
-    (TABLE, KEYSPACE, TableOptions { name, gc_grace_seconds: 0, ..TableOptions::default() })
 }
 
 /// Returns the clustering position of the row for a partition of `table`.

@@ -40,7 +40,7 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>, Coordin
         Metadata::create(disk.clone(), clock.clone(), dir, ClusterId([1; 16]), local_member)
             .unwrap();
     let options = Options::new("/engine");
-    let tables = [helenus_replica::paxos_table::engine_table()];
+    let tables = [helenus_replica::local_tables::PAXOS.engine_table()];
     let engine = Engine::open(options, disk, clock.clone(), random.clone(), &tables).unwrap();
     let locator = ReplicaLocator::new(metadata.host_id(), None);
     let replica = helenus_replica::LocalReplica::new(engine, Arc::new(metadata));

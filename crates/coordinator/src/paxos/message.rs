@@ -365,13 +365,13 @@ impl Response {
 
 #[cfg(test)]
 mod tests {
-    use helenus_replica::paxos_table;
+    use helenus_replica::{local_tables, paxos_table};
 
     use super::*;
 
     fn partition() -> Partition {
         let key = PartitionKey { token: Token(-5), key: Slice::copy(b"key") };
-        Partition { keyspace: paxos_table::KEYSPACE, table: paxos_table::TABLE, key }
+        Partition { keyspace: local_tables::KEYSPACE, table: paxos_table::TABLE, key }
     }
 
     fn proposal() -> Proposal {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use helenus_cluster::state::ClusterState;
 use helenus_platform::codec::Reader;
 use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
-use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin};
+use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin, local_tables};
 use helenus_storage::model::{
     ColumnDrop, DroppedColumns, Entry, KeyspaceId, LogPosition, PartitionBound, PartitionKey,
     PositionRange, RowRef, Slice, TableId, Token,
@@ -431,7 +431,7 @@ impl PaxosStore {
                 is_readded: true,
             }));
         }
-        let (.., options) = paxos_table::engine_table();
+        let (.., options) = local_tables::PAXOS.engine_table();
         let options = TableOptions { dropped_columns: DroppedColumns::new(drops), ..options };
         self.replica.engine().alter_table(TABLE, options).map_err(ReplicaError::Write)?;
         Ok(has_changed)

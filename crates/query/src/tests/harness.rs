@@ -157,7 +157,7 @@ impl TestNode {
             disk,
             shared_clock.clone(),
             random.clone(),
-            &[helenus_replica::paxos_table::engine_table()],
+            &[helenus_replica::local_tables::PAXOS.engine_table()],
         )
         .unwrap();
         let coordinator_read_size = Threshold::new(u64::MAX, 4 << 20);
