@@ -20,12 +20,13 @@ use helenus_storage::{JobKind, Snapshot, SnapshotFile};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{FileEntry, Manifest, NodeEntry};
+use crate::message::Step;
 use crate::repository::{self, ListedBackup, SSTABLES};
-use crate::service::{BackupContext, BackupService, check_cancelled};
-use crate::steps::{self, Step};
+use crate::steps::{self, StepRunner};
 use crate::store::{self, Store};
 
 /// Number of snapshots attempted while the schema or the ring changes.
@@ -75,30 +76,31 @@ pub(crate) fn user_tables(state: &ClusterState) -> Vec<Arc<Table>> {
     tables.filter(|table| !table.is_cdc_table()).cloned().collect()
 }
 
-pub(crate) async fn coordinate(
-    service: &Arc<BackupService>,
-    url: &str,
-    task: &Task,
-) -> Result<BackupSummary> {
-    let context = &service.context;
+/// Backs up the whole cluster to `url`, unless `task` is cancelled.
+pub(crate) async fn run(runner: &Arc<StepRunner>, url: &str, task: &Task) -> Result<BackupSummary> {
+    runner.context.with_cancellation(task, Box::pin(coordinate(runner, url, task))).await
+}
+
+async fn coordinate(runner: &Arc<StepRunner>, url: &str, task: &Task) -> Result<BackupSummary> {
+    let context = &runner.context;
     let store = store::open(context, url)?;
     let clock = context.clock.clone();
     let id = context.random.next_u64();
     let mut lease = Lease::create(&*store, clock, id, Holder::Backup).await?;
-    let result = coordinate_with_lease(service, url, &*store, &mut lease, task).await;
+    let result = coordinate_with_lease(runner, url, &*store, &mut lease, task).await;
     lease.release().await;
     result
 }
 
 async fn coordinate_with_lease(
-    service: &Arc<BackupService>,
+    runner: &Arc<StepRunner>,
     url: &str,
     store: &dyn Store,
     lease: &mut Lease<'_>,
     task: &Task,
 ) -> Result<BackupSummary> {
-    let context = &service.context;
-    let metadata = &service.context.metadata;
+    let context = &runner.context;
+    let metadata = &runner.context.metadata;
     lease.await_prunes(context, task).await?;
     let started_at = context.clock.wall_micros();
     let cluster = metadata.cluster_id();
@@ -107,7 +109,7 @@ async fn coordinate_with_lease(
     for _ in 0..ATTEMPTS_MAX {
         let flush = Step::Flush { url: url.to_owned(), lease: lease.key.clone() };
         let members = steps::participants(&metadata.state());
-        let flushed = steps::run(service, &members, |_| flush.clone(), Some(lease), task).await?;
+        let flushed = steps::run(runner, &members, |_| flush.clone(), Some(lease), task).await?;
         let state = metadata.state();
         let tables = user_tables(&state);
         let mut manifest = Manifest::new(&name, started_at, cluster, &state);
@@ -124,7 +126,7 @@ async fn coordinate_with_lease(
         check_coverage(&manifest, &tables, &skipped_nodes)?;
 
         let upload = Step::Upload { url: url.to_owned(), epoch: state.required_epoch() };
-        let uploads = steps::run(service, &members, |_| upload.clone(), Some(lease), task).await?;
+        let uploads = steps::run(runner, &members, |_| upload.clone(), Some(lease), task).await?;
         skipped_nodes.extend(uploads.failures);
         manifest.nodes.clear();
         let mut newer_epoch = None;
@@ -245,12 +247,12 @@ pub(crate) async fn flush(
 
 /// Snapshots every table as of the metadata at `epoch`, and uploads the new SSTables.
 pub(crate) async fn upload(
-    service: &BackupService,
+    context: &BackupContext,
+    throttle: &UploadThrottle,
     url: &str,
     epoch: u64,
     task: &Task,
 ) -> Result<Upload> {
-    let context = &service.context;
     let store = store::open(context, url)?;
     let dir = context.temporary_dir()?;
     let Some((mut node, files)) = snapshot(context, epoch, &dir.path, task).await? else {
@@ -259,7 +261,7 @@ pub(crate) async fn upload(
     task.set_total(files.iter().map(|file| file.bytes).sum(), "bytes");
     let prefix = format!("{SSTABLES}/{}", node.host_id);
     let existing = store.list(&prefix).await?;
-    let uploader = Uploader { service, store: &*store, prefix, existing, task };
+    let uploader = Uploader { context, throttle, store: &*store, prefix, existing, task };
     let mut entries = BTreeMap::<u32, Vec<FileEntry>>::new();
     for file in &files {
         check_cancelled(task)?;
@@ -362,7 +364,8 @@ impl UploadThrottle {
 }
 
 struct Uploader<'a> {
-    service: &'a BackupService,
+    context: &'a BackupContext,
+    throttle: &'a UploadThrottle,
     store: &'a dyn Store,
     prefix: String,
     /// This node's objects in the repository, with their sizes.
@@ -376,7 +379,7 @@ impl Uploader<'_> {
     /// The tail checksum distinguishes files with the same id, which a node creates if its disk is
     /// rolled back. The file checksum is in the name so that a reused file need not be read.
     async fn upload(&self, file: &SnapshotFile) -> Result<FileEntry> {
-        let context = &self.service.context;
+        let context = self.context;
         let task = self.task;
         let sstable = SsTable::open(&*context.disk, &file.path, &BlockCache::new(0))?;
         let tokens =
@@ -410,7 +413,7 @@ impl Uploader<'_> {
         let chunks = futures_util::stream::iter(offsets).then(|offset| async move {
             let chunk = read_chunk(source, file, offset)?;
             let bytes = chunk.len() as u64;
-            self.service.throttle.admit(context, bytes, task).await?;
+            self.throttle.admit(context, bytes, task).await?;
             task.advance(bytes);
             task.add_bytes(bytes);
             Ok(chunk)

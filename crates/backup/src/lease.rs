@@ -15,8 +15,8 @@ use helenus_common::task::Task;
 use helenus_platform::clock::Clock;
 use serde::{Deserialize, Serialize};
 
+use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::service::BackupContext;
 use crate::store::Store;
 
 const DIR: &str = "leases";

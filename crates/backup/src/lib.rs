@@ -13,12 +13,16 @@
 //! | `repository`, `lease` | Lists and prunes backups, excluding concurrent operations |
 //! | `schedule` | Periodic backups with retention |
 //! | [`manifest`] | The contents of a backup or snapshot, and its quorum coverage |
+//! | `steps`, `message` | Starts and polls the steps on each node |
+//! | `context` | The node's services, and cancellation |
 //! | `store` | Object storage: a directory or S3 |
 
 mod backup;
+mod context;
 mod error;
 mod lease;
 pub mod manifest;
+mod message;
 mod ranges;
 mod repository;
 mod restore;
@@ -31,7 +35,9 @@ mod steps;
 mod store;
 
 pub use backup::BackupSummary;
+pub use context::{BackupContext, BackupHost};
 pub use error::BackupError;
 pub use repository::{ListedBackup, PruneSummary};
-pub use restore::{RestoreOptions, RestoreSummary};
-pub use service::{BackupContext, BackupHost, BackupService};
+pub use restore::RestoreSummary;
+pub use restore_plan::RestoreOptions;
+pub use service::BackupService;

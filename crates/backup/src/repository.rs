@@ -13,10 +13,11 @@ use helenus_common::ClusterId;
 use helenus_common::task::Task;
 use serde::{Deserialize, Serialize};
 
+use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{self, Manifest};
-use crate::store::Store;
+use crate::store::{self, Store};
 
 const BACKUPS: &str = "backups";
 pub(crate) const SSTABLES: &str = "sstables";
@@ -118,9 +119,29 @@ pub(crate) async fn list(store: &dyn Store) -> Result<Vec<ListedBackup>> {
     Ok(backups)
 }
 
+/// Prunes the repository at `url` under a lease, unless `task` is cancelled.
+pub(crate) async fn prune_cluster(
+    context: &BackupContext,
+    url: &str,
+    keep: usize,
+    cluster: Option<&str>,
+    task: &Task,
+) -> Result<PruneSummary> {
+    let work = async {
+        let store = store::open(context, url)?;
+        let clock = context.clock.clone();
+        let id = context.random.next_u64();
+        let mut lease = Lease::create(&*store, clock, id, Holder::Prune).await?;
+        let result = prune(&*store, &mut lease, keep, cluster, task).await;
+        lease.release().await;
+        result
+    };
+    context.with_cancellation(task, Box::pin(work)).await
+}
+
 /// Keeps the newest `keep` backups of each cluster and deletes the others, then the SSTables that no
 /// backup needs. With `cluster`, only the backups with that [`cluster_tag`] are deleted.
-pub(crate) async fn prune(
+async fn prune(
     store: &dyn Store,
     lease: &mut Lease<'_>,
     keep: usize,

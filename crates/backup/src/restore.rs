@@ -17,40 +17,19 @@ use helenus_storage::{Ingest, IngestOutcome};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{catch_up, is_unchanged};
+use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
 use crate::manifest::FileEntry;
+use crate::message::{CorruptCopy, LoadStep, Step, VerifyStep};
 use crate::ranges::{self, Ranges, WHOLE_RING};
-use crate::restore_plan::{RestorePlan, TableMapping};
+use crate::restore_plan::{RestoreOptions, RestorePlan, TableMapping};
 use crate::restore_roles::BackedUpRoles;
-use crate::service::{BackupContext, BackupService, check_cancelled};
-use crate::source::{CorruptCopy, Source, SourceId, VerifyStep};
-use crate::steps::{self, Step};
+use crate::source::Source;
+use crate::steps::{self, StepRunner};
 
 /// Number of loads attempted while the ring changes.
 const ATTEMPTS_MAX: usize = 3;
-
-/// What to restore, and where to.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreOptions {
-    /// One repository, or the snapshot directories of one or more nodes.
-    pub urls: Vec<String>,
-    /// The backup's name. Defaults to the latest.
-    pub backup: Option<String>,
-    /// A keyspace or `keyspace.table` to restore instead of everything.
-    pub only: Option<String>,
-    /// A new name for `only`, in the same form.
-    pub rename: Option<String>,
-    /// The replication factor, in every data center, of the keyspaces that are created.
-    pub replication_factor: Option<usize>,
-    /// Merges into tables that are not empty.
-    pub force: bool,
-    /// Accepts a source whose intact replicas do not intersect every write quorum.
-    pub partial: bool,
-    /// Also adds the backup's roles and their permissions. Existing roles keep their options.
-    #[serde(default)]
-    pub roles: bool,
-}
 
 /// The outcome of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,26 +48,16 @@ pub struct RestoreSummary {
     pub warnings: Vec<String>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct LoadStep {
-    source: SourceId,
-    tables: Vec<TableMapping>,
-    /// Whole copies are skipped, since a lost file may hold tombstones for rows in the others.
-    skipped: Vec<CorruptCopy>,
-    /// The metadata epoch at which the mappings and the nodes were chosen.
-    epoch: u64,
-}
-
 pub(crate) async fn coordinate(
-    service: &Arc<BackupService>,
+    runner: &Arc<StepRunner>,
     options: &RestoreOptions,
     task: &Task,
 ) -> Result<RestoreSummary> {
-    let context = &service.context;
+    let context = &runner.context;
     let source = Source::open(context, &options.urls, options.backup.as_deref()).await?;
     let schema = source.manifest.schema()?;
     let lease = source.lease(context).await;
-    let mut restore = Restore { service, options, source: &source, schema, lease, task };
+    let mut restore = Restore { runner, options, source: &source, schema, lease, task };
     let result = restore.run().await;
     if let Some(lease) = restore.lease {
         lease.release().await;
@@ -97,7 +66,7 @@ pub(crate) async fn coordinate(
 }
 
 struct Restore<'a> {
-    service: &'a Arc<BackupService>,
+    runner: &'a Arc<StepRunner>,
     options: &'a RestoreOptions,
     source: &'a Source,
     /// The source's schema.
@@ -124,7 +93,7 @@ fn merge_warning(state: &ClusterState, plan: &RestorePlan) -> Option<String> {
 
 impl Restore<'_> {
     async fn run(&mut self) -> Result<RestoreSummary> {
-        let context = &self.service.context;
+        let context = &self.runner.context;
         if let Some(lease) = &mut self.lease {
             lease.await_prunes(context, self.task).await?;
         }
@@ -176,7 +145,7 @@ impl Restore<'_> {
             let name = &self.source.manifest.name;
             return Err(BackupError::Rejected(format!("{name} contains no roles: omit --roles")));
         }
-        let cluster_id = hex(&self.service.context.metadata.cluster_id().0);
+        let cluster_id = hex(&self.runner.context.metadata.cluster_id().0);
         let roles =
             BackedUpRoles { roles, is_same_cluster: self.source.manifest.cluster_id == cluster_id };
         roles.plan(state).map(|_| roles)
@@ -223,13 +192,13 @@ impl Restore<'_> {
     }
 
     fn plan(&self, state: &ClusterState) -> Result<RestorePlan> {
-        RestorePlan::new(&self.schema, state, self.options, &*self.service.context.random)
+        RestorePlan::new(&self.schema, state, self.options, &*self.runner.context.random)
     }
 
     /// Returns all members that hold data, which must be up.
     fn members(&self, state: &ClusterState) -> Result<Vec<Arc<Member>>> {
         let members = steps::participants(state);
-        let locator = &self.service.context.locator;
+        let locator = &self.runner.context.locator;
         match members.iter().find(|member| !locator.is_member_up(&member.host_id)) {
             None => Ok(members),
             Some(member) => Err(BackupError::Rejected(format!(
@@ -263,7 +232,7 @@ impl Restore<'_> {
         };
         let step =
             |index| Step::Verify(VerifyStep { share: (index, members.len()), ..step.clone() });
-        let results = steps::run(self.service, &members, step, self.lease.as_mut(), self.task);
+        let results = steps::run(self.runner, &members, step, self.lease.as_mut(), self.task);
         let values = results.await?.require_all()?;
         let mut corrupt = BTreeMap::new();
         for value in values {
@@ -276,7 +245,7 @@ impl Restore<'_> {
 
     /// Loads the data on every node, again if the ring changes meanwhile. Returns the bytes added.
     async fn load(&mut self, skipped: &[CorruptCopy]) -> Result<u64> {
-        let metadata = &self.service.context.metadata;
+        let metadata = &self.runner.context.metadata;
         for _ in 0..ATTEMPTS_MAX {
             let state = metadata.state();
             let plan = self.plan(&state)?;
@@ -291,7 +260,7 @@ impl Restore<'_> {
             let step = Step::Load(LoadStep { source, tables: plan.mappings, skipped, epoch });
             let lease = self.lease.as_mut();
             let results =
-                steps::run(self.service, &members, |_| step.clone(), lease, self.task).await;
+                steps::run(self.runner, &members, |_| step.clone(), lease, self.task).await;
             // A repair that ran meanwhile did not see all restored tombstones. The commit also
             // brings this node's state up to date for the checks below.
             let reset = self.reset_repair_history(&plan.targets).await;
@@ -316,7 +285,7 @@ impl Restore<'_> {
             let existing = tables.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
             Ok(existing.map(|table| Change::ResetRepairHistory { table: table.id }).collect())
         };
-        self.service.context.metadata.change(plan).await.map(drop)
+        self.runner.context.metadata.change(plan).await.map(drop)
     }
 }
 

@@ -16,10 +16,31 @@ use helenus_storage::model::{KeyspaceId, TableId};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, Result};
-use crate::restore::RestoreOptions;
 
 const KEYSPACE_NAME_CHARS_MAX: usize = 48;
 const TABLE_NAME_CHARS_MAX: usize = 222;
+
+/// What to restore, and where to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreOptions {
+    /// One repository, or the snapshot directories of one or more nodes.
+    pub urls: Vec<String>,
+    /// The backup's name. Defaults to the latest.
+    pub backup: Option<String>,
+    /// A keyspace or `keyspace.table` to restore instead of everything.
+    pub only: Option<String>,
+    /// A new name for `only`, in the same form.
+    pub rename: Option<String>,
+    /// The replication factor, in every data center, of the keyspaces that are created.
+    pub replication_factor: Option<usize>,
+    /// Merges into tables that are not empty.
+    pub force: bool,
+    /// Accepts a source whose intact replicas do not intersect every write quorum.
+    pub partial: bool,
+    /// Also adds the backup's roles and their permissions. Existing roles keep their options.
+    #[serde(default)]
+    pub roles: bool,
+}
 
 /// The ids of a table and of its non-key columns, in the source and in the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -10,15 +10,17 @@ use helenus_cluster::members::MemberState;
 use helenus_common::task::Task;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
-use crate::backup::user_tables;
+use crate::backup::{self, user_tables};
+use crate::context::BackupContext;
 use crate::error::Result;
 use crate::repository::{self, cluster_of, cluster_tag};
-use crate::service::{BackupContext, BackupService};
+use crate::steps::StepRunner;
 use crate::store;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 
+#[derive(Clone)]
 pub(crate) struct ScheduleMetrics {
     last_success: Arc<Gauge>,
     failures: Arc<Counter>,
@@ -41,8 +43,8 @@ impl ScheduleMetrics {
     }
 }
 
-pub(crate) async fn run(service: Arc<BackupService>) {
-    let context = &service.context;
+pub(crate) async fn run(runner: Arc<StepRunner>, metrics: ScheduleMetrics) {
+    let context = &runner.context;
     let interval = context.config.backup_interval;
     let mut latest = None;
     loop {
@@ -51,10 +53,10 @@ pub(crate) async fn run(service: Arc<BackupService>) {
         if !is_scheduler(context) || user_tables(&context.metadata.state()).is_empty() {
             continue;
         }
-        if let Err(error) = back_up_if_due(&service, &mut latest).await {
+        if let Err(error) = back_up_if_due(&runner, &metrics, &mut latest).await {
             let retry_in = interval.min(RETRY_DELAY);
             tracing::warn!(%error, ?retry_in, "scheduled backup failed");
-            service.metrics.failures.increment();
+            metrics.failures.increment();
             context.runtime.sleep(retry_in).await;
         }
     }
@@ -70,31 +72,32 @@ fn is_scheduler(context: &BackupContext) -> bool {
 
 /// `latest` caches the name and start time of this cluster's latest backup.
 async fn back_up_if_due(
-    service: &Arc<BackupService>,
+    runner: &Arc<StepRunner>,
+    metrics: &ScheduleMetrics,
     latest: &mut Option<(String, i64)>,
 ) -> Result<()> {
-    let context = &service.context;
-    let config = &service.context.config;
+    let context = &runner.context;
+    let config = &runner.context.config;
     let cluster = cluster_tag(context.metadata.cluster_id());
-    let age = refresh_latest(service, &cluster, latest).await?;
+    let age = refresh_latest(context, metrics, &cluster, latest).await?;
     if age.is_some_and(|age| age < config.backup_interval) {
         return Ok(());
     }
     let task =
         context.task_registry.start("backup", format!("scheduled, to {}", config.backup_url));
-    let result = back_up_and_prune(service, &cluster, &task).await;
+    let result = back_up_and_prune(runner, &cluster, &task).await;
     task.finish(result.as_ref().map(Clone::clone).map_err(ToString::to_string));
     result?;
-    refresh_latest(service, &cluster, latest).await.map(drop)
+    refresh_latest(context, metrics, &cluster, latest).await.map(drop)
 }
 
 /// Updates `latest` and the metric, and returns the age of the latest backup.
 async fn refresh_latest(
-    service: &BackupService,
+    context: &BackupContext,
+    metrics: &ScheduleMetrics,
     cluster: &str,
     latest: &mut Option<(String, i64)>,
 ) -> Result<Option<Duration>> {
-    let context = &service.context;
     let store = store::open(context, &context.config.backup_url)?;
     let names = repository::names(&*store).await?;
     let Some(name) = names.into_iter().rfind(|name| cluster_of(name) == cluster) else {
@@ -111,19 +114,26 @@ async fn refresh_latest(
         },
     };
     *latest = Some((name, started_at));
-    service.metrics.last_success.set(started_at / 1_000_000);
+    metrics.last_success.set(started_at / 1_000_000);
     let age = context.clock.wall_micros().saturating_sub(started_at);
     Ok(Some(Duration::from_micros(age.unsigned_abs())))
 }
 
 async fn back_up_and_prune(
-    service: &Arc<BackupService>,
+    runner: &Arc<StepRunner>,
     cluster: &str,
     task: &Task,
 ) -> Result<serde_json::Value> {
-    let config = &service.context.config;
-    let summary = service.backup(&config.backup_url, task).await?;
+    let config = &runner.context.config;
+    let summary = backup::run(runner, &config.backup_url, task).await?;
     task.set_activity("pruning");
-    service.prune_cluster(&config.backup_url, config.backup_keep, Some(cluster), task).await?;
+    repository::prune_cluster(
+        &runner.context,
+        &config.backup_url,
+        config.backup_keep,
+        Some(cluster),
+        task,
+    )
+    .await?;
     Ok(serde_json::to_value(summary)?)
 }

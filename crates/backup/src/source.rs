@@ -7,28 +7,18 @@ use helenus_common::config::BackupUrl;
 use helenus_common::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_storage::model::{LogPosition, TableId};
-use serde::{Deserialize, Serialize};
 
 use crate::backup::catch_up;
+use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{FileEntry, Manifest, SNAPSHOT_FILE_NAME};
+use crate::message::{CorruptCopy, SourceId, Step, VerifyStep};
 use crate::repository::{self, ListedBackup};
-use crate::service::{BackupContext, BackupService, check_cancelled};
-use crate::steps::{self, Step};
+use crate::steps::{self, StepRunner};
 use crate::store::{self, DirectoryStore, Store};
 
 const CHUNK_BYTES: u64 = 8 << 20;
-
-/// Identifies a source to other nodes.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct SourceId {
-    urls: Vec<String>,
-    /// The backup's name, or `None` for snapshots.
-    name: Option<String>,
-    /// The manifest's checksum, which detects different contents at the same path.
-    fingerprint: u32,
-}
 
 pub(crate) struct Source {
     pub(crate) id: SourceId,
@@ -180,29 +170,6 @@ fn merge_snapshots(context: &BackupContext, urls: &[String]) -> Result<Manifest>
     merged.ok_or(BackupError::InvalidUrl("none was given"))
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct VerifyStep {
-    pub(crate) source: SourceId,
-    /// The ids of the source's tables whose files are verified.
-    pub(crate) tables: Vec<u32>,
-    /// This node's index, and the number of nodes that divide a backup's files among them.
-    pub(crate) share: (usize, usize),
-    /// The ids of this cluster's tables that must hold no data, as of the metadata at `epoch`.
-    pub(crate) empty_tables: Vec<u32>,
-    pub(crate) epoch: u64,
-    /// Whether missing and corrupt files are returned instead of failing the step.
-    pub(crate) tolerates_corruption: bool,
-}
-
-/// One node's copy of a table, of which a file is missing or corrupt.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct CorruptCopy {
-    pub(crate) host_id: String,
-    /// The table's id in the source.
-    pub(crate) table: u32,
-    pub(crate) error: String,
-}
-
 pub(crate) async fn verify(
     context: &BackupContext,
     step: &VerifyStep,
@@ -256,12 +223,12 @@ pub(crate) async fn verify(
 
 /// Verifies a whole backup on this node.
 pub(crate) async fn verify_backup(
-    service: &Arc<BackupService>,
+    runner: &Arc<StepRunner>,
     url: &str,
     name: Option<String>,
     task: &Task,
 ) -> Result<ListedBackup> {
-    let context = &service.context;
+    let context = &runner.context;
     let source = Source::open(context, &[url.to_owned()], name.as_deref()).await?;
     let tables: Vec<_> = source.manifest.schema()?.tables().values().cloned().collect();
     source.manifest.check_coverage(&tables, "It can only be restored with --partial")?;
@@ -277,7 +244,7 @@ pub(crate) async fn verify_backup(
     let host = context.metadata.host_id();
     let local = state.members.get(&host).cloned().ok_or(BackupError::ClusterChanged)?;
     let mut lease = source.lease(context).await;
-    let results = steps::run(service, &[local], |_| step.clone(), lease.as_mut(), task).await;
+    let results = steps::run(runner, &[local], |_| step.clone(), lease.as_mut(), task).await;
     if let Some(lease) = lease {
         lease.release().await;
     }

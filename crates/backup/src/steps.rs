@@ -15,16 +15,15 @@ use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
 use helenus_common::task::{Task, TaskId, TaskStatus};
 use helenus_internode::{Failure, HandlerOutcome, Request, Response, Target, Verb, VerbRegistry};
+use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::backup;
+use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
-use crate::restore::{self, LoadStep};
-use crate::service::{BackupService, check_cancelled};
-use crate::source::{self, VerifyStep};
+use crate::message::Step;
 
 const VERSION: u32 = 1;
 /// A node delays its response by this long unless the step finishes.
@@ -37,45 +36,6 @@ const ABANDONED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Each step occupies a thread.
 const STEPS_MAX: usize = 16;
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Step {
-    Flush { url: String, lease: String },
-    Upload { url: String, epoch: u64 },
-    Verify(VerifyStep),
-    Load(LoadStep),
-}
-
-impl Step {
-    fn description(&self) -> &'static str {
-        match self {
-            Step::Flush { .. } => "flushing memtables",
-            Step::Upload { .. } => "uploading SSTables",
-            Step::Verify(_) => "verifying the source",
-            Step::Load(_) => "loading SSTables",
-        }
-    }
-
-    /// A backup tolerates failed nodes, but a restore needs all of them.
-    fn needs_every_node(&self) -> bool {
-        matches!(self, Step::Verify(_) | Step::Load(_))
-    }
-
-    async fn run(self, service: &BackupService, task: &Task) -> Result<Value> {
-        let context = &service.context;
-        Ok(match self {
-            Step::Flush { url, lease } => backup::flush(context, &url, &lease, task).await?.into(),
-            Step::Upload { url, epoch } => {
-                serde_json::to_value(backup::upload(service, &url, epoch, task).await?)?
-            }
-            Step::Verify(step) => {
-                serde_json::to_value(source::verify(context, &step, task).await?)?
-            }
-            Step::Load(step) => restore::load(context, &step, task).await?.into(),
-        })
-    }
-}
-
 #[derive(Clone, Serialize, Deserialize)]
 struct StepRequest {
     version: u32,
@@ -84,9 +44,29 @@ struct StepRequest {
     step: Option<Step>,
 }
 
-/// The steps that this node runs or whose results it still holds, by id.
-#[derive(Default)]
-pub(crate) struct RunningSteps(Mutex<BTreeMap<u64, RunningStep>>);
+/// Performs this node's part of a step.
+pub(crate) trait StepExecutor: Send + Sync {
+    fn execute<'a>(
+        &'a self,
+        context: &'a BackupContext,
+        step: Step,
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<Value>>;
+}
+
+/// Runs steps on this node and requests them from others.
+pub(crate) struct StepRunner {
+    pub(crate) context: BackupContext,
+    executor: Box<dyn StepExecutor>,
+    /// The steps that this node runs or whose results it still holds, by id.
+    steps: Mutex<BTreeMap<u64, RunningStep>>,
+}
+
+impl StepRunner {
+    pub(crate) fn new(context: BackupContext, executor: Box<dyn StepExecutor>) -> StepRunner {
+        StepRunner { context, executor, steps: Mutex::default() }
+    }
+}
 
 struct RunningStep {
     task: TaskId,
@@ -95,15 +75,15 @@ struct RunningStep {
     result: Option<Value>,
 }
 
-pub(crate) fn register_verbs(service: &Arc<BackupService>, verbs: &VerbRegistry) {
-    // Weak because the service owns internode messaging, which owns this handler.
-    let service = Arc::downgrade(service);
+pub(crate) fn register_verbs(runner: &Arc<StepRunner>, verbs: &VerbRegistry) {
+    // Weak because the runner owns internode messaging, which owns this handler.
+    let runner = Arc::downgrade(runner);
     verbs.register(Verb::Backup, move |_, message, _| {
-        let service = Weak::upgrade(&service);
+        let runner = Weak::upgrade(&runner);
         HandlerOutcome::Pending(Box::pin(async move {
             let respond = async {
-                let service = service.ok_or(BackupError::Cancelled)?;
-                let status = handle(&service, serde_json::from_slice(&message.payload)?).await?;
+                let runner = runner.ok_or(BackupError::Cancelled)?;
+                let status = handle(&runner, serde_json::from_slice(&message.payload)?).await?;
                 Ok::<_, BackupError>(serde_json::to_vec(&status)?.into())
             };
             let failure = |error: BackupError| Failure::new(FAILURE_CODE, error.to_string());
@@ -115,30 +95,30 @@ pub(crate) fn register_verbs(service: &Arc<BackupService>, verbs: &VerbRegistry)
 const FAILURE_CODE: u16 = Failure::FIRST_VERB_CODE + 1;
 
 /// Starts, polls or ends a step. Does not block.
-async fn handle(service: &Arc<BackupService>, request: StepRequest) -> Result<TaskStatus> {
-    let context = &service.context;
+async fn handle(runner: &Arc<StepRunner>, request: StepRequest) -> Result<TaskStatus> {
+    let context = &runner.context;
     let StepRequest { version, id, step } = request;
     if version != VERSION {
         return Err(BackupError::Rejected(format!("unsupported message version {version}")));
     }
     let Some(step) = step else {
-        let step = service.steps.0.lock().remove(&id);
+        let step = runner.steps.lock().remove(&id);
         return Ok(step
             .and_then(|step| context.task_registry.cancel(step.task))
             .unwrap_or_default());
     };
-    let task = start(service, id, step)?;
+    let task = start(runner, id, step)?;
     context.runtime.timeout(POLL_INTERVAL, context.task_registry.finished(task)).await;
     let mut status = context.task_registry.get(task).ok_or(BackupError::Cancelled)?;
-    status.result = service.steps.0.lock().get(&id).and_then(|step| step.result.clone());
+    status.result = runner.steps.lock().get(&id).and_then(|step| step.result.clone());
     Ok(status)
 }
 
 /// Returns the task of a step, starting it if it is new.
-fn start(service: &Arc<BackupService>, id: u64, step: Step) -> Result<TaskId> {
-    let context = &service.context;
+fn start(runner: &Arc<StepRunner>, id: u64, step: Step) -> Result<TaskId> {
+    let context = &runner.context;
     let now = context.clock.monotonic();
-    let mut steps = service.steps.0.lock();
+    let mut steps = runner.steps.lock();
     if let Some(step) = steps.get_mut(&id) {
         step.polled_at = now;
         return Ok(step.task);
@@ -152,28 +132,29 @@ fn start(service: &Arc<BackupService>, id: u64, step: Step) -> Result<TaskId> {
     let task_id = task.id();
     steps.insert(id, RunningStep { task: task_id, polled_at: now, result: None });
     drop(steps);
-    context.host.spawn_worker(Box::pin(run_locally(service.clone(), id, step, task)));
+    context.host.spawn_worker(Box::pin(run_locally(runner.clone(), id, step, task)));
     Ok(task_id)
 }
 
-async fn run_locally(service: Arc<BackupService>, id: u64, step: Step, task: Task) {
-    let context = &service.context;
+async fn run_locally(runner: Arc<StepRunner>, id: u64, step: Step, task: Task) {
+    let context = &runner.context;
     let cancel_when_abandoned = async {
         let is_polled = |step: &RunningStep| {
             context.clock.monotonic().saturating_sub(step.polled_at) < ABANDONED_TIMEOUT
         };
-        while service.steps.0.lock().get(&id).is_some_and(is_polled) {
+        while runner.steps.lock().get(&id).is_some_and(is_polled) {
             context.runtime.sleep(REQUEST_TIMEOUT).await;
         }
         task.cancel();
     };
-    let work = Box::pin(context.with_cancellation(&task, step.run(&service, &task)));
+    let work = runner.executor.execute(context, step, &task);
+    let work = Box::pin(context.with_cancellation(&task, work));
     let result = match select(work, pin!(cancel_when_abandoned)).await {
         Either::Left((result, _)) => result,
         Either::Right(((), work)) => work.await,
     };
     let outcome = result.map_err(|error| error.to_string()).map(|value| {
-        if let Some(step) = service.steps.0.lock().get_mut(&id) {
+        if let Some(step) = runner.steps.lock().get_mut(&id) {
             step.result = Some(value);
         }
         Value::Null
@@ -206,7 +187,7 @@ impl StepResults {
 
 /// The coordinator's side of one step.
 struct StepDriver<'a> {
-    service: &'a Arc<BackupService>,
+    runner: &'a Arc<StepRunner>,
     task: &'a Task,
     id: u64,
     is_aborted: AtomicBool,
@@ -216,16 +197,16 @@ struct StepDriver<'a> {
 
 /// Runs `step_for(index)` on each member and waits for all of them, renewing `lease` meanwhile.
 pub(crate) async fn run(
-    service: &Arc<BackupService>,
+    runner: &Arc<StepRunner>,
     members: &[Arc<Member>],
     step_for: impl Fn(usize) -> Step,
     lease: Option<&mut Lease<'_>>,
     task: &Task,
 ) -> Result<StepResults> {
-    let context = &service.context;
+    let context = &runner.context;
     let id = context.random.next_u64();
     let is_aborted = AtomicBool::new(false);
-    let driver = StepDriver { service, task, id, is_aborted, statuses: Mutex::default() };
+    let driver = StepDriver { runner, task, id, is_aborted, statuses: Mutex::default() };
     task.set_activity(step_for(0).description());
     let mut polls = Vec::new();
     for (index, member) in members.iter().enumerate() {
@@ -272,7 +253,7 @@ impl StepDriver<'_> {
         member: &Member,
         step: Step,
     ) -> Option<std::result::Result<Value, String>> {
-        let context = &self.service.context;
+        let context = &self.runner.context;
         let mut responded_at = context.clock.monotonic();
         let outcome = loop {
             if self.task.is_cancelled() || self.is_aborted.load(Ordering::SeqCst) {
@@ -318,10 +299,10 @@ impl StepDriver<'_> {
         member: &Member,
         step: Option<Step>,
     ) -> std::result::Result<TaskStatus, String> {
-        let context = &self.service.context;
+        let context = &self.runner.context;
         let request = StepRequest { version: VERSION, id: self.id, step };
         if member.host_id == context.metadata.host_id() {
-            return handle(self.service, request).await.map_err(|error| error.to_string());
+            return handle(self.runner, request).await.map_err(|error| error.to_string());
         }
         let internode = context.internode.as_ref().ok_or("internode messaging is disabled")?;
         let payload = serde_json::to_vec(&request).map_err(|error| error.to_string())?.into();

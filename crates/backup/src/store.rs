@@ -15,8 +15,8 @@ use helenus_platform::runtime::BoxFuture;
 
 pub(crate) use directory::DirectoryStore;
 
+use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::service::BackupContext;
 
 /// The contents of an object that is being written. An error aborts the write.
 pub(crate) type Chunks<'a> = BoxStream<'a, Result<Bytes>>;

@@ -12,9 +12,9 @@ use helenus_common::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::{KeyspaceId, Token};
 
-use crate::operation::OperationId;
+use crate::operation::{OperationId, Operations};
 use crate::ring::{ReplicaMap, Strategy};
-use crate::state::ClusterState;
+use crate::topology_snapshot::TopologySnapshot;
 
 /// Identifies the receiver of a keyspace's ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,9 +101,14 @@ impl Checkpoints {
     }
 
     /// Drops the checkpoints that the change from `before` to `after` invalidates.
-    pub(super) fn invalidate(&mut self, before: &ClusterState, after: &ClusterState) {
+    pub(super) fn invalidate(
+        &mut self,
+        before: &TopologySnapshot<'_>,
+        after: &TopologySnapshot<'_>,
+        operations: &Operations,
+    ) {
         let keyspaces: BTreeSet<_> = after.schema.keyspaces().values().map(|k| k.id).collect();
-        let is_active = |id| after.operations.active().any(|operation| operation.id == id);
+        let is_active = |id| operations.active().any(|operation| operation.id == id);
         self.tokens.retain(|key, _| {
             keyspaces.contains(&key.keyspace) && key.rebuild.is_none_or(is_active)
         });
@@ -137,7 +142,7 @@ struct Layout {
 }
 
 impl Layout {
-    fn new(state: &ClusterState, keyspace: KeyspaceId) -> Option<Layout> {
+    fn new(state: &TopologySnapshot<'_>, keyspace: KeyspaceId) -> Option<Layout> {
         let next = &state.schema.keyspaces().values().find(|k| k.id == keyspace)?.options;
         let current = state.previous_replication.get(&keyspace).unwrap_or(&next.replication);
         let current = Strategy::parse(current).ok()?;

@@ -6,8 +6,8 @@ use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
 use helenus_storage::model::KeyspaceId;
 
+use crate::consistency_level;
 use crate::placement::{NodeIndex, NodeIndexes, Placement, PlacementProvider};
-use crate::quorums;
 use crate::state::ClusterState;
 use crate::transport::Liveness;
 
@@ -58,7 +58,7 @@ impl ReplicaLocator {
         keyspace: KeyspaceId,
         is_available: impl Fn(&HostId) -> bool,
     ) -> Result<()> {
-        quorums::check_majorities(&*self.placement(state, keyspace)?, is_available)
+        consistency_level::check_majorities(&*self.placement(state, keyspace)?, is_available)
     }
 
     /// Returns whether the member is considered up.

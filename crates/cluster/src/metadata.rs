@@ -23,9 +23,10 @@ mod propose;
 mod raft_driver;
 mod recovery;
 mod replace;
+mod shared;
 mod survey;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -35,155 +36,38 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use async_lock::Semaphore;
 use bytes::Bytes;
-use helenus_common::error::Error as ClientError;
 use helenus_common::{ClusterId, HostId};
-use helenus_platform::channel::{self, Sender};
+use helenus_platform::channel;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
-use helenus_platform::random::Random;
-use helenus_platform::runtime::{BoxFuture, Runtime};
+use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
 use helenus_schema::Schema;
 use parking_lot::Mutex;
 
-use self::apply::{ApplyTask, ApplyWorker};
+use self::apply::ApplyWorker;
 use self::propose::{AGREEMENT_TIMEOUT, COMMIT_TIMEOUT, Proposer};
-use self::raft_driver::{Input, RaftDriver};
+use self::raft_driver::RaftDriver;
+use self::shared::{Inner, Input, Result, TaskGuard};
 use super::change::{Change, ProposalId, encode_payload};
 use super::error::{MembershipError, MetadataError};
 use super::members::{FEATURE_LEVEL, Member, MemberState, Members};
-use super::metadata_log::{MetadataLog, Recovered};
-use super::raft::{Entry, HardState, RaftTimeouts, Role, Snapshot};
+use super::metadata_log::MetadataLog;
+use super::operation_plan::transition_member;
+use super::raft::{Entry, HardState, Role, Snapshot};
 use super::state::ClusterState;
-use super::transport::{
-    Liveness, MemberAddress, MetadataTransport, Request, RequestBody, Response,
-};
+use super::transport::{Request, RequestBody, Response};
 
-pub use self::join::{JoinRequest, JoinResponse, join, transition_member};
+pub use self::join::{JoinResponse, join};
 pub use self::propose::ChangeOutcome;
-
-type Result<T, E = MetadataError> = std::result::Result<T, E>;
+pub use self::shared::{Applier, MetadataContext, RaftStatus};
+pub use super::transport::JoinRequest;
 
 const INBOX_CAPACITY: usize = 1024;
-
-/// Applies the side effects of a change after it commits and before it becomes visible.
-pub trait Applier: Send + Sync {
-    /// Prepares for `changes`, which were planned against `_old_state`. Runs before the proposal on
-    /// the proposing node, and before [`Applier::apply`] on other nodes. Blocks on disk I/O.
-    ///
-    /// # Errors
-    ///
-    /// An error aborts the proposal on the proposing node. Other nodes apply the changes
-    /// regardless.
-    fn prepare(
-        &self,
-        _old_state: &ClusterState,
-        _changes: &[helenus_schema::Change],
-    ) -> Result<(), ClientError> {
-        Ok(())
-    }
-
-    /// Applies the transition from `old_state` to `new_state`. Runs on a worker and blocks on disk
-    /// I/O.
-    ///
-    /// # Errors
-    ///
-    /// After an error the change remains committed and is applied at the next start. The node must
-    /// not proceed as if it had been applied.
-    fn apply(
-        &self,
-        old_state: &ClusterState,
-        new_state: &ClusterState,
-        changes: &[helenus_schema::Change],
-    ) -> Result<(), ClientError>;
-
-    /// Returns whether `apply` failed because the disk is full, in which case it is retried.
-    fn is_disk_full(&self) -> bool {
-        false
-    }
-
-    /// Called after the new state is published and before its waiters are woken. Must not block.
-    fn on_published(&self, _old_state: &ClusterState, _new_state: &ClusterState) {}
-}
-
-/// The node services and settings that [`Metadata`] needs to participate in the Raft group.
-#[derive(Clone)]
-pub struct MetadataContext {
-    /// Runs the workers and tasks.
-    pub runtime: Arc<dyn Runtime>,
-    /// The source of randomness.
-    pub random: Arc<dyn Random>,
-    /// Applies committed changes.
-    pub applier: Arc<dyn Applier>,
-    /// Sends requests to other members.
-    pub transport: Arc<dyn MetadataTransport>,
-    /// Reports which members are up.
-    pub liveness: Arc<dyn Liveness>,
-    /// This node's desired member record: addresses, location and feature level. Tokens, state and
-    /// voter flag are assigned by the cluster and ignored here.
-    pub local_member: Member,
-    /// Raft timeouts.
-    pub raft_timeouts: RaftTimeouts,
-}
 
 /// A node's handle to the cluster metadata; see the module documentation.
 pub struct Metadata {
     inner: Arc<Inner>,
-}
-
-/// State shared by the handle, the Raft driver, the applier and the maintenance task.
-struct Inner {
-    // Immutable after open.
-    cluster_id: ClusterId,
-    host_id: HostId,
-    clock: Arc<dyn Clock>,
-    // Set once.
-    context: OnceLock<(MetadataContext, Sender<Input>)>,
-    /// A fatal error. Once set, changes are rejected until the node restarts.
-    failure: OnceLock<MetadataError>,
-    // Internally synchronized.
-    state: ArcSwap<ClusterState>,
-    /// Written by the Raft driver.
-    raft_status: ArcSwap<RaftStatus>,
-    /// Notified when a state is published, the Raft status changes, a failure occurs or the node
-    /// stops.
-    changed: Signal,
-    /// Serializes local proposals, which would otherwise conflict with each other. Not an
-    /// `async_lock::Mutex`, whose fairness reads the system clock and so breaks simulation.
-    proposal_permit: Semaphore,
-    stopping: AtomicBool,
-    /// A peer reported that this node has left. The entry that records it is never replicated to
-    /// this node.
-    removal_reported: AtomicBool,
-    /// Set while a log write or a committed change, respectively, waits for disk space.
-    log_disk_full: AtomicBool,
-    apply_disk_full: AtomicBool,
-    /// Number of workers and tasks still running.
-    live_tasks: AtomicUsize,
-    commit_timeouts: AtomicU64,
-    ack_timeouts: AtomicU64,
-    /// Monotonic time of the last schema change, in milliseconds.
-    schema_changed_at: AtomicU64,
-    // Individually locked.
-    /// Members whose current address differs from the one in the cluster state.
-    address_overrides: Mutex<BTreeMap<HostId, SocketAddr>>,
-    /// Taken by `start`.
-    recovered_log: Mutex<Option<(MetadataLog, Recovered)>>,
-    apply_queue: Mutex<VecDeque<ApplyTask>>,
-    apply_signal: Signal,
-    /// Held while an entry is applied.
-    apply_lock: Mutex<()>,
-}
-
-/// A node's status in the Raft group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RaftStatus {
-    /// The node's Raft role.
-    pub role: Role,
-    /// The current term.
-    pub term: u64,
-    /// The current leader, if known.
-    pub leader: Option<HostId>,
 }
 
 /// A snapshot of the metadata service's statistics.
@@ -593,7 +477,7 @@ impl Metadata {
         let inner = self.inner.clone();
         Box::pin(async move {
             let reply = match Request::decode(&request) {
-                Ok(request) => inner.handle_request(peer, request).await,
+                Ok(request) => handle_request(&inner, peer, request).await,
                 Err(error) => Response::Rejected(format!("malformed metadata request: {error}")),
             };
             reply.encode()
@@ -608,171 +492,49 @@ impl Drop for Metadata {
     }
 }
 
-impl Inner {
-    fn context(&self) -> Result<&(MetadataContext, Sender<Input>)> {
-        let stopped = self.stopping.load(Ordering::SeqCst);
-        self.context.get().filter(|_| !stopped).ok_or(MetadataError::NotRunning)
+async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -> Response {
+    let local_id = inner.host_id;
+    let reject = |reason: &str| Response::Rejected(reason.to_owned());
+    if request.to != HostId::NIL && request.to != local_id {
+        return reject("this address now belongs to a different node");
     }
-
-    fn check_failure(&self) -> Result<()> {
-        self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+    if peer.is_some_and(|peer| peer != request.from) {
+        return reject("the sender's host id does not match its connection");
     }
-
-    fn fail(&self, error: MetadataError) {
-        tracing::error!(%error, "metadata failure, rejecting schema changes until restart");
-        // Keep the first failure: it is the root cause.
-        drop(self.failure.set(error));
-        self.changed.notify_all();
+    let is_join = matches!(request.body, RequestBody::Join(_));
+    if request.cluster_id != inner.cluster_id && !is_join {
+        return reject("the sender belongs to another cluster");
     }
-
-    fn stop(&self) {
-        if self.stopping.swap(true, Ordering::SeqCst) {
-            return;
-        }
-        if let Some((_, inbox)) = self.context.get() {
-            // If the inbox is full, the driver wakes up anyway.
-            drop(inbox.try_send(Input::Stop));
-        }
-        self.apply_signal.notify_all();
-        self.changed.notify_all();
+    let from = request.from;
+    inner.update_address(from, request.from_address);
+    if inner.state.load().members.has_left(&from) {
+        return Response::Left;
     }
-
-    /// Queues work for the applier. The queue is bounded by the size of the log.
-    fn enqueue_apply(&self, task: ApplyTask) {
-        self.apply_queue.lock().push_back(task);
-        self.apply_signal.notify_all();
-    }
-
-    async fn handle_request(&self, peer: Option<HostId>, request: Request) -> Response {
-        let local_id = self.host_id;
-        let reject = |reason: &str| Response::Rejected(reason.to_owned());
-        if request.to != HostId::NIL && request.to != local_id {
-            return reject("this address now belongs to a different node");
-        }
-        if peer.is_some_and(|peer| peer != request.from) {
-            return reject("the sender's host id does not match its connection");
-        }
-        let is_join = matches!(request.body, RequestBody::Join(_));
-        if request.cluster_id != self.cluster_id && !is_join {
-            return reject("the sender belongs to another cluster");
-        }
-        let from = request.from;
-        self.update_address(from, request.from_address);
-        if self.state.load().members.has_left(&from) {
-            return Response::Left;
-        }
-        let or_reject = |result: Result<Response>| {
-            result.unwrap_or_else(|error| Response::Rejected(error.to_string()))
-        };
-        match request.body {
-            RequestBody::Join(join) => {
-                or_reject(join::register(self, request.cluster_id, join).await)
+    let or_reject = |result: Result<Response>| {
+        result.unwrap_or_else(|error| Response::Rejected(error.to_string()))
+    };
+    match request.body {
+        RequestBody::Join(join) => or_reject(join::register(inner, request.cluster_id, join).await),
+        RequestBody::Survey { suspects } => survey::local_report(inner, &suspects).await,
+        RequestBody::Recover { lost } => or_reject(recovery::handle_forwarded(inner, &lost).await),
+        RequestBody::Raft(message) => {
+            if let Err(error) = apply::check_decodable(&message) {
+                return Response::Rejected(error.to_string());
             }
-            RequestBody::Survey { suspects } => survey::local_report(self, &suspects).await,
-            RequestBody::Recover { lost } => {
-                or_reject(recovery::handle_forwarded(self, &lost).await)
-            }
-            RequestBody::Raft(message) => {
-                if let Err(error) = apply::check_decodable(&message) {
-                    return Response::Rejected(error.to_string());
-                }
-                let input = |reply| Input::Message { from, message, reply: Some(reply) };
-                self.call_driver(input)
-                    .await
-                    .map_or_else(|| reject(&MetadataError::Stopping.to_string()), Response::Raft)
-            }
-            RequestBody::Propose { base, config, payload } => {
-                let input = |reply| Input::Propose { base, config, payload, reply };
-                // A stopped driver is not the leader: make the proposer look for the current one.
-                self.call_driver(input).await.unwrap_or(Response::NotLeader(None))
-            }
-            RequestBody::AwaitEpoch { epoch } => {
-                Response::Applied(self.wait_for_epoch(epoch, AGREEMENT_TIMEOUT).await)
-            }
+            let input = |reply| Input::Message { from, message, reply: Some(reply) };
+            inner
+                .call_driver(input)
+                .await
+                .map_or_else(|| reject(&MetadataError::Stopping.to_string()), Response::Raft)
         }
-    }
-
-    fn has_left(&self) -> bool {
-        let removal_reported = self.removal_reported.load(Ordering::SeqCst);
-        removal_reported || self.state.load().members.has_left(&self.host_id)
-    }
-
-    /// Checks whether `reply` reports that this node has left. Once the removal takes effect, the
-    /// leader no longer replicates to this node, so it may never see the entry.
-    fn check_for_removal(&self, reply: &Response) {
-        if *reply == Response::Left && !self.removal_reported.swap(true, Ordering::SeqCst) {
-            self.changed.notify_all();
+        RequestBody::Propose { base, config, payload } => {
+            let input = |reply| Input::Propose { base, config, payload, reply };
+            // A stopped driver is not the leader: make the proposer look for the current one.
+            inner.call_driver(input).await.unwrap_or(Response::NotLeader(None))
         }
-    }
-
-    fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::SeqCst)
-    }
-
-    async fn wait_for_epoch(&self, epoch: u64, timeout: Duration) -> u64 {
-        let deadline = self.clock.monotonic() + timeout;
-        loop {
-            let seen_version = self.changed.version();
-            let now = self.clock.monotonic();
-            let applied = self.state.load().epoch;
-            let should_stop = self.is_stopping() || self.failure.get().is_some() || now >= deadline;
-            if applied >= epoch || should_stop {
-                return applied;
-            }
-            let Ok((context, _)) = self.context() else { return applied };
-            let changed = self.changed.changed_since(seen_version);
-            context.runtime.timeout(deadline - now, changed).await;
+        RequestBody::AwaitEpoch { epoch } => {
+            Response::Applied(inner.wait_for_epoch(epoch, AGREEMENT_TIMEOUT).await)
         }
-    }
-
-    /// Sends an input to the Raft driver, which responds once the result is durable.
-    async fn call_driver<T>(&self, input: impl FnOnce(Sender<T>) -> Input) -> Option<T> {
-        let (_, inbox) = self.context().ok()?;
-        let (sender, mut receiver) = channel::bounded(1);
-        inbox.send(input(sender)).await.ok()?;
-        receiver.recv().await
-    }
-
-    fn encode_request(&self, context: &MetadataContext, to: HostId, body: RequestBody) -> Bytes {
-        let cluster_id = self.cluster_id;
-        let from = self.host_id;
-        let from_address = context.local_member.internode_address;
-        Request { cluster_id, from, from_address, to, body }.encode()
-    }
-
-    /// Remembers a member's current address until the log records it. Otherwise a member that
-    /// changed address could not be reached to commit that change.
-    fn update_address(&self, host: HostId, address: SocketAddr) {
-        let state = self.state.load();
-        let Some(member) = state.members.get(&host) else { return };
-        let mut address_overrides = self.address_overrides.lock();
-        if member.internode_address == address {
-            address_overrides.remove(&host);
-        } else {
-            address_overrides.insert(host, address);
-        }
-    }
-
-    /// Returns the member's address for log messages, or its host id if the address is unknown.
-    fn describe_peer(&self, host: &HostId) -> String {
-        self.address_of(host).map_or_else(|| host.to_string(), |to| to.address.to_string())
-    }
-
-    fn address_of(&self, host: &HostId) -> Option<MemberAddress> {
-        let override_address = self.address_overrides.lock().get(host).copied();
-        let committed_address = || self.state.load().members.get(host).map(|m| m.internode_address);
-        let address = override_address.or_else(committed_address)?;
-        Some(MemberAddress { host_id: Some(*host), address })
-    }
-}
-
-/// Decrements `live_tasks` when a task ends for any reason.
-struct TaskGuard(Arc<Inner>);
-
-impl Drop for TaskGuard {
-    fn drop(&mut self) {
-        self.0.live_tasks.fetch_sub(1, Ordering::SeqCst);
-        self.0.changed.notify_all();
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! Member states and replication options determine replica placement. A record adds an id, the
 //! operator's `--force` and a history. Its phase is recomputed from the cluster state with every log
-//! entry ([`Operations::advance`]), so the two cannot disagree. Only a rebuild, which changes no
+//! entry (`Operations::advance`), so the two cannot disagree. Only a rebuild, which changes no
 //! placement, is started and ended by writing its record.
 //!
 //! ```text
@@ -17,14 +17,10 @@ use std::fmt;
 
 use helenus_common::HostId;
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_schema::{KeyspaceDefinition, KeyspaceOptions};
 use helenus_storage::model::KeyspaceId;
 
-use crate::change::Change;
-use crate::error::MembershipError;
 use crate::members::{Member, MemberState, read_name};
-use crate::metadata::transition_member;
-use crate::state::ClusterState;
+use crate::topology_snapshot::TopologySnapshot;
 
 /// Number of finished operations that are kept.
 const HISTORY_MAX: usize = 32;
@@ -202,9 +198,13 @@ impl Operation {
         Ok(Operation { id, kind, phase, is_forced })
     }
 
-    /// Returns whether `changes`, which led to `state`, changed ownership on behalf of this
+    /// Returns whether the log entry that led to `state` changed ownership on behalf of this
     /// operation.
-    fn has_changed_ownership(&self, state: &ClusterState, changes: &[Change]) -> bool {
+    fn has_changed_ownership(
+        &self,
+        state: &TopologySnapshot<'_>,
+        completed: &[KeyspaceId],
+    ) -> bool {
         let is_in = |host, member_state| {
             state.members.get(host).is_some_and(|member| member.state == member_state)
         };
@@ -213,9 +213,7 @@ impl Operation {
                 is_in(host, MemberState::Normal)
             }
             OperationKind::RemoveNode { host } => is_in(host, MemberState::Left),
-            OperationKind::ReplicationChange { keyspace } => {
-                changes.contains(&Change::ReplicationChangeComplete { keyspace: *keyspace })
-            }
+            OperationKind::ReplicationChange { keyspace } => completed.contains(keyspace),
             OperationKind::Decommission { host } => is_in(host, MemberState::LeftRing),
             OperationKind::Rebuild { .. } => false,
         }
@@ -255,16 +253,18 @@ impl Operations {
         self.by_id.insert(operation.id, operation);
     }
 
-    /// Updates the records to match `state`, which resulted from `changes`.
-    pub fn advance(&mut self, state: &ClusterState, changes: &[Change]) {
+    /// Updates the records to match `state`. `completed` lists the keyspaces whose replication
+    /// change was completed by the same log entry.
+    pub(super) fn advance(&mut self, state: &TopologySnapshot<'_>, completed: &[KeyspaceId]) {
         use OperationPhase::{Aborted, Completed, Transition};
+        let previous = self.clone();
         let mut unrecorded = range_movements(state);
         for operation in self.by_id.values_mut().filter(|record| !record.phase.is_finished()) {
             let member = operation.kind.host().and_then(|host| state.members.get(&host));
             let member_state = member.map(|member| member.state);
             let movement = unrecorded.iter().position(|(kind, _)| *kind == operation.kind);
             let has_changed_ownership =
-                operation.phase == Transition || operation.has_changed_ownership(state, changes);
+                operation.phase == Transition || operation.has_changed_ownership(state, completed);
             operation.phase = match (&operation.kind, movement) {
                 (OperationKind::Rebuild { host, .. }, _) => {
                     let is_rebuildable = member_state == Some(MemberState::Normal)
@@ -274,7 +274,7 @@ impl Operations {
                 (OperationKind::Decommission { .. }, _) if has_changed_ownership => {
                     if member_state == Some(MemberState::Left) { Completed } else { Transition }
                 }
-                _ if has_changed_ownership && state.transition.is_some() => Transition,
+                _ if has_changed_ownership && state.is_in_transition => Transition,
                 _ if has_changed_ownership => Completed,
                 (_, Some(index)) => unrecorded.remove(index).1,
                 (_, None) => Aborted,
@@ -286,7 +286,7 @@ impl Operations {
         // Drop records by age, but never those that just finished: commands are waiting for them.
         let finished = self.all().rev().filter(|operation| operation.phase.is_finished());
         let was_finished = |operation: &&Operation| {
-            state.operations.get(operation.id).is_some_and(|old| old.phase.is_finished())
+            previous.get(operation.id).is_some_and(|old| old.phase.is_finished())
         };
         let expired = finished.skip(HISTORY_MAX).filter(was_finished);
         for id in expired.map(|operation| operation.id).collect::<Vec<_>>() {
@@ -296,7 +296,7 @@ impl Operations {
 }
 
 /// Returns the operations that `state` implies and that have not changed ownership yet.
-fn range_movements(state: &ClusterState) -> Vec<(OperationKind, OperationPhase)> {
+fn range_movements(state: &TopologySnapshot<'_>) -> Vec<(OperationKind, OperationPhase)> {
     let member_movement = |member: &Member| {
         let host = member.host_id;
         let join = match member.replaces {
@@ -318,80 +318,4 @@ fn range_movements(state: &ClusterState) -> Vec<(OperationKind, OperationPhase)>
     });
     let members = state.members.active().filter_map(|member| member_movement(member));
     members.chain(replication_changes).collect()
-}
-
-/// Returns the changes that abort the bootstrap, replacement, decommission or removal of `host`.
-/// Empty if it is in none that can be aborted. A joining member is removed, and a leaving one
-/// returns to normal.
-pub fn abort_member_operation(state: &ClusterState, host: &HostId) -> Vec<Change> {
-    let aborted = state.members.get(host).and_then(|member| {
-        let next_state = match member.state {
-            MemberState::Registered | MemberState::Joining => MemberState::Left,
-            MemberState::Leaving | MemberState::Removing => MemberState::Normal,
-            _ => return None,
-        };
-        transition_member(state, member, next_state).ok()
-    });
-    aborted.map(Change::PutMember).into_iter().collect()
-}
-
-/// Returns the changes that abort an operation. Empty if it is already aborted.
-///
-/// # Errors
-///
-/// Fails if the operation is unknown or has changed ownership.
-pub fn abort(state: &ClusterState, id: OperationId) -> Result<Vec<Change>, MembershipError> {
-    let operation = state.operations.get(id).ok_or(MembershipError::UnknownOperation(id))?;
-    match operation.phase {
-        OperationPhase::Registered | OperationPhase::Streaming => {}
-        OperationPhase::Transition => return Err(MembershipError::OwnershipChanged(id)),
-        OperationPhase::Completed => {
-            return Err(MembershipError::OperationFinished(id, operation.phase));
-        }
-        OperationPhase::Aborted => return Ok(Vec::new()),
-    }
-    Ok(match &operation.kind {
-        OperationKind::Rebuild { .. } => {
-            let aborted = Operation { phase: OperationPhase::Aborted, ..operation.clone() };
-            vec![Change::PutOperation(aborted)]
-        }
-        OperationKind::ReplicationChange { keyspace } => {
-            let definition = state.schema.keyspaces().values().find(|k| k.id == *keyspace);
-            let restored = definition.zip(state.previous_replication.get(keyspace));
-            let restored = restored.map(|(keyspace, replication)| KeyspaceDefinition {
-                id: keyspace.id,
-                name: keyspace.name.clone(),
-                kind: keyspace.kind,
-                options: KeyspaceOptions {
-                    replication: replication.clone(),
-                    ..keyspace.options.clone()
-                },
-            });
-            restored.map(|k| helenus_schema::Change::PutKeyspace(k).into()).into_iter().collect()
-        }
-        OperationKind::Bootstrap { host }
-        | OperationKind::Replace { host, .. }
-        | OperationKind::Decommission { host }
-        | OperationKind::RemoveNode { host } => abort_member_operation(state, host),
-    })
-}
-
-/// Returns the changes that make every participant of an operation retry at once. `force` accepts
-/// the loss of writes that only unreachable replicas hold.
-///
-/// # Errors
-///
-/// Fails if the operation is unknown or has finished.
-pub fn resume(
-    state: &ClusterState,
-    id: OperationId,
-    force: bool,
-) -> Result<Vec<Change>, MembershipError> {
-    let operation = state.operations.get(id).ok_or(MembershipError::UnknownOperation(id))?;
-    if operation.phase.is_finished() {
-        return Err(MembershipError::OperationFinished(id, operation.phase));
-    }
-    // Any log entry ends the participants' backoff, so the record need not change.
-    let is_forced = operation.is_forced || force;
-    Ok(vec![Change::PutOperation(Operation { is_forced, ..operation.clone() })])
 }

@@ -25,20 +25,7 @@ use crate::state::ClusterState;
 use helenus_internode::Target;
 use helenus_schema::{Keyspace, KeyspaceKind};
 
-/// A cluster member as seen by the coordinator.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaNode {
-    /// The member's host id.
-    pub host_id: HostId,
-    /// Internode endpoint.
-    pub target: Target,
-    /// Data center name.
-    pub data_center: String,
-    /// Whether the member is in this node's data center.
-    pub is_local_dc: bool,
-    /// Whether the member is this node.
-    pub is_self: bool,
-}
+pub use crate::replica_node::{ReplicaNode, ReplicationFactors};
 
 /// An index into [`Placement::nodes`].
 pub type NodeIndex = u16;
@@ -89,37 +76,6 @@ impl Replicas {
     pub fn streaming_targets(&self) -> impl Iterator<Item = NodeIndex> + '_ {
         let pending = self.pending.iter().filter(|node_index| !self.former.contains(node_index));
         pending.chain(&self.catching_up).copied()
-    }
-}
-
-/// A keyspace's replication factors.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReplicationFactors {
-    /// One factor that ignores data centers.
-    Global(usize),
-    /// A factor for each data center.
-    PerDataCenter(BTreeMap<String, usize>),
-}
-
-impl ReplicationFactors {
-    /// Returns the total number of replicas per partition.
-    #[inline]
-    pub fn total(&self) -> usize {
-        match self {
-            ReplicationFactors::Global(factor) => *factor,
-            ReplicationFactors::PerDataCenter(factors) => factors.values().sum(),
-        }
-    }
-
-    fn from_strategy(strategy: &Strategy, ring: &Ring) -> ReplicationFactors {
-        match strategy {
-            Strategy::Local => ReplicationFactors::Global(1),
-            Strategy::Everywhere => ReplicationFactors::Global(ring.members().len()),
-            Strategy::Simple { factor } => ReplicationFactors::Global(*factor),
-            Strategy::NetworkTopology { factors } => {
-                ReplicationFactors::PerDataCenter(factors.clone())
-            }
-        }
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use cql_lite::wire::{Consistency, ErrorKind};
+use crate::replica_node::{ReplicaNode, ReplicationFactors};
 
-use crate::placement::{Placement, ReplicaNode, ReplicationFactors};
-use helenus_common::HostId;
-use helenus_common::error::{Error, Result};
-
-pub use crate::consistency_level::quorum;
+/// Returns the size of a majority of `factor` replicas.
+#[inline]
+pub fn quorum(factor: usize) -> usize {
+    factor / 2 + 1
+}
 
 /// A quorum size and the replicas it is drawn from.
 type Quorum<'a> = (usize, Vec<&'a ReplicaNode>);
@@ -76,47 +76,13 @@ pub fn stale_replicas<'a>(
     after.1.iter().filter(is_stale).copied().collect()
 }
 
-/// Checks that `is_available` holds for a majority of each range's replicas, and for a majority in
-/// each data center if replication is per data center.
-///
-/// # Errors
-///
-/// Returns Unavailable for the first range without a majority.
-pub fn check_majorities(
-    placement: &Placement,
-    is_available: impl Fn(&HostId) -> bool,
-) -> Result<()> {
-    let check = |replicas: &[&ReplicaNode], consistency| {
-        let alive = replicas.iter().filter(|node| is_available(&node.host_id)).count();
-        let required = replicas.len() / 2 + 1;
-        if replicas.is_empty() || alive >= required {
-            return Ok(());
-        }
-        let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
-        let required = to_i32(required);
-        let alive = to_i32(alive);
-        let kind = ErrorKind::Unavailable { consistency, required, alive };
-        Err(Error::new(kind, format!("Cannot achieve consistency level {}", consistency.name())))
-    };
-    placement.ranges().iter().try_for_each(|range| {
-        let replicas = placement.resolve_nodes(&range.replicas.natural);
-        check(&replicas, Consistency::Quorum)?;
-        if let ReplicationFactors::Global(_) = placement.factors {
-            return Ok(());
-        }
-        let data_centers: BTreeSet<&str> =
-            replicas.iter().map(|node| node.data_center.as_str()).collect();
-        data_centers.into_iter().try_for_each(|data_center| {
-            let local = replicas.iter().copied().filter(|node| node.data_center == data_center);
-            check(&local.collect::<Vec<_>>(), Consistency::EachQuorum)
-        })
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::fixtures::{altered_state, network_topology_strategy, simple_strategy};
+    use crate::placement::Placement;
+    use cql_lite::wire::Consistency;
+    use helenus_common::HostId;
 
     type Replication = std::collections::BTreeMap<String, String>;
 

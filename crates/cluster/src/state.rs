@@ -23,6 +23,7 @@ use super::raft::Entry;
 use super::repair_history::RepairHistory;
 use super::replica_repairs::ReplicaRepairs;
 use super::ring::Ring;
+use super::topology_snapshot::TopologySnapshot;
 use helenus_schema::{Schema, Table, TableSource, system};
 
 const STATE_VERSION: u8 = 4;
@@ -217,10 +218,10 @@ impl ClusterState {
     ) -> Result<ClusterState, StateError> {
         let mut new_state = self.apply_changes(epoch, changes)?;
         let mut operations = Operations::clone(&new_state.operations);
-        operations.advance(&new_state, changes);
+        operations.advance(&new_state.topology(), &completed_replication_changes(changes));
         new_state.operations = Arc::new(operations);
         let mut checkpoints = Checkpoints::clone(&new_state.checkpoints);
-        checkpoints.invalidate(self, &new_state);
+        checkpoints.invalidate(&self.topology(), &new_state.topology(), &new_state.operations);
         new_state.checkpoints = Arc::new(checkpoints);
         let mut recent_proposals = VecDeque::clone(&self.recent_proposals);
         recent_proposals.push_back((epoch, id));
@@ -229,6 +230,18 @@ impl ClusterState {
         }
         new_state.recent_proposals = Arc::new(recent_proposals);
         Ok(new_state)
+    }
+
+    fn topology(&self) -> TopologySnapshot<'_> {
+        TopologySnapshot {
+            schema: &self.schema,
+            members: &self.members,
+            ring: &self.ring,
+            pending_ring: &self.pending_ring,
+            ring_epoch: self.ring_epoch,
+            previous_replication: &self.previous_replication,
+            is_in_transition: self.transition.is_some(),
+        }
     }
 
     fn apply_changes(&self, epoch: u64, changes: &[Change]) -> Result<ClusterState, StateError> {
@@ -567,6 +580,14 @@ pub fn schema_changes(changes: &[Change]) -> Vec<helenus_schema::Change> {
         _ => None,
     };
     changes.iter().filter_map(as_schema_change).collect()
+}
+
+fn completed_replication_changes(changes: &[Change]) -> Vec<KeyspaceId> {
+    let keyspace = |change: &Change| match change {
+        Change::ReplicationChangeComplete { keyspace } => Some(*keyspace),
+        _ => None,
+    };
+    changes.iter().filter_map(keyspace).collect()
 }
 
 /// Returns the changes that rebuild an encoded state from empty.

@@ -39,7 +39,6 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
 
 use super::members::{Member, put_address, read_address};
-use super::metadata::JoinRequest;
 use super::raft::{Config, ENTRY_BYTES_MAX, Message};
 use super::ring::{MEMBERS_MAX, TokenRequest};
 
@@ -114,6 +113,21 @@ impl Liveness for AlwaysUp {
     fn is_up(&self, _host_id: &HostId) -> bool {
         true
     }
+}
+
+/// A node's request to join a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JoinRequest {
+    /// The node's record, without tokens.
+    pub member: Member,
+    /// The tokens to allocate.
+    pub tokens: TokenRequest,
+    /// The address or host id of the member to replace. By default, that at the node's address.
+    pub replace_address: Option<String>,
+    /// The member that [`MetadataError::PredecessorSuspected`] has named for long enough.
+    ///
+    /// [`MetadataError::PredecessorSuspected`]: crate::error::MetadataError::PredecessorSuspected
+    pub confirmed_dead: Option<HostId>,
 }
 
 /// A request with its sender and receiver.

@@ -5,9 +5,9 @@
 //! (`ReplicaReader`), and every quorum includes one of them.
 
 use helenus_cluster::change::Change;
+use helenus_cluster::consistency_level;
 use helenus_cluster::metadata::ChangeOutcome;
 use helenus_cluster::placement::Placement;
-use helenus_cluster::quorums;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 use helenus_common::error::{Error, ErrorKind, Result};
@@ -46,7 +46,8 @@ impl Coordinator {
         if let Some(previous_state) = changed.state.before_transition() {
             // Nodes that have not seen the ownership change still read from the previous replicas.
             let placement = Placement::new(&previous_state, keyspace, &self.metadata.host_id());
-            confirmation = confirmation.and(quorums::check_majorities(&placement, has_applied));
+            confirmation =
+                confirmation.and(consistency_level::check_majorities(&placement, has_applied));
         }
         if confirmation.is_err() {
             let unconfirmed = changed.lagging.iter().chain(&changed.down);

@@ -13,8 +13,8 @@ use helenus_cluster::change::Change;
 use helenus_cluster::change::ProposalId;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
-use helenus_cluster::metadata::transition_member;
 use helenus_cluster::operation::{Operation, OperationId, OperationKind, OperationPhase};
+use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::ring::{Ring, Strategy};
 use helenus_cluster::state::ClusterState;
@@ -266,7 +266,7 @@ mod tests {
         let emptied = apply(&emptied, &[Change::TransitionComplete { start_epoch: emptied.epoch }]);
         assert_eq!(completion(&emptied), []);
         let id = emptied.operations.active().next().unwrap().id;
-        let force = helenus_cluster::operation::resume(&emptied, id, true).unwrap();
+        let force = helenus_cluster::operation_plan::resume(&emptied, id, true).unwrap();
         assert_eq!(completion(&apply(&emptied, &force)).len(), 1);
     }
 
@@ -294,7 +294,7 @@ mod tests {
         let placement =
             Placement::new(&replaced, replaced.schema.keyspace("ks").unwrap(), &HostId::NIL);
         assert!(placement.ranges().iter().all(|range| range.replicas.pending.is_empty()));
-        helenus_cluster::operation::abort(&replaced, OperationId(1)).unwrap_err();
+        helenus_cluster::operation_plan::abort(&replaced, OperationId(1)).unwrap_err();
         let start_epoch = replaced.epoch;
         assert_eq!(
             phases(&apply(&replaced, &[Change::TransitionComplete { start_epoch }])),

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
-use helenus_cluster::operation::{Operations, abort_member_operation};
+use helenus_cluster::operation::Operations;
+use helenus_cluster::operation_plan::abort_member_operation;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;

@@ -4,29 +4,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use helenus_platform::channel::Sender;
-
-use super::raft_driver::{DISK_FULL_RETRY_INTERVAL, Input};
-use super::{Applier, Inner, Result};
+use super::raft_driver::DISK_FULL_RETRY_INTERVAL;
+use super::shared::{Applier, ApplyTask, Inner, Input, Result};
 use crate::change::{ProposalId, decode_payload};
 use crate::error::{MetadataError, StateError};
 use crate::raft::{Entry, Message, Snapshot};
 use crate::state::{ClusterState, schema_changes};
-
-/// A work item for the applier.
-pub(super) enum ApplyTask {
-    /// The next committed entry.
-    Entry(Entry),
-    /// A snapshot that replaces entries the leader has compacted.
-    Snapshot(Snapshot),
-    /// Preparation for a local proposal.
-    Prepare {
-        old_state: Arc<ClusterState>,
-        changes: Vec<helenus_schema::Change>,
-        id: ProposalId,
-        reply: Sender<Result<()>>,
-    },
-}
 
 /// Checks that this build can decode the message's entries or snapshot. Undecodable data must never
 /// be persisted.

@@ -10,31 +10,19 @@ use helenus_common::{ClusterId, HostId};
 use helenus_platform::runtime::Runtime;
 
 use super::propose::{COMMIT_TIMEOUT, Proposer};
+use super::replace;
+use super::shared::{Inner, Result};
 use super::survey::Survey;
-use super::{Inner, Result, replace};
 use crate::change::Change;
 use crate::error::{MembershipError, MetadataError, StateError};
 use crate::members::{Member, MemberState};
-use crate::ring::{MEMBERS_MAX, TokenRequest, allocate_tokens};
+use crate::ring::{MEMBERS_MAX, allocate_tokens};
 use crate::state::ClusterState;
 use crate::transport::{
-    MemberAddress, MemberReport, MetadataTransport, Request, RequestBody, Response,
+    JoinRequest, MemberAddress, MemberReport, MetadataTransport, Request, RequestBody, Response,
 };
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// A node's request to join a cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JoinRequest {
-    /// The node's record, without tokens.
-    pub member: Member,
-    /// The tokens to allocate.
-    pub tokens: TokenRequest,
-    /// The address or host id of the member to replace. By default, that at the node's address.
-    pub replace_address: Option<String>,
-    /// The member that [`MetadataError::PredecessorSuspected`] has named for long enough.
-    pub confirmed_dead: Option<HostId>,
-}
 
 /// The result of a successful join request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,55 +71,6 @@ pub async fn join(
         Response::Left => Err(join_error(&MembershipError::HostIdRetired)),
         _ => Err(join_error(&"unexpected response")),
     }
-}
-
-/// Returns the member record after a transition to `state`.
-///
-/// # Errors
-///
-/// Fails if the transition is invalid or would remove the last member or the last voter.
-pub fn transition_member(
-    cluster_state: &ClusterState,
-    existing: &Member,
-    state: MemberState,
-) -> Result<Member, MembershipError> {
-    let is_valid = matches!(
-        (existing.state, state),
-        (MemberState::Registered, MemberState::Joining | MemberState::Left)
-            | (MemberState::Joining, MemberState::Normal | MemberState::Left)
-            | (MemberState::Normal, MemberState::Leaving | MemberState::Left)
-            | (MemberState::Leaving, MemberState::Normal | MemberState::LeftRing)
-            | (MemberState::Normal | MemberState::Leaving, MemberState::Removing)
-            | (MemberState::Removing, MemberState::Normal)
-            | (
-                MemberState::Leaving | MemberState::LeftRing | MemberState::Removing,
-                MemberState::Left
-            )
-    );
-    if !is_valid {
-        return Err(MembershipError::InvalidTransition { from: existing.state, to: state });
-    }
-    let mut member = Member { state, ..Member::clone(existing) };
-    let is_joining = matches!(existing.state, MemberState::Registered | MemberState::Joining);
-    let is_departure =
-        matches!(state, MemberState::LeftRing | MemberState::Removing | MemberState::Left);
-    if is_departure && !is_joining {
-        let is_normal_peer = |other: &&Arc<Member>| {
-            other.host_id != existing.host_id && other.state == MemberState::Normal
-        };
-        let mut normal_peers = cluster_state.members.active().filter(is_normal_peer).peekable();
-        if normal_peers.peek().is_none() {
-            return Err(MembershipError::LastMember);
-        }
-        if existing.voter && !normal_peers.any(|other| other.voter) {
-            return Err(MembershipError::LastVoter);
-        }
-    }
-    if state == MemberState::Left {
-        member.voter = false;
-        member.tokens.clear();
-    }
-    Ok(member)
 }
 
 /// Registers a joining node, or fails with the reason for rejecting it.

@@ -10,7 +10,7 @@ use futures_util::future::{Either, pending, select};
 use helenus_common::HostId;
 
 use super::propose::{AckStatus, COMMIT_TIMEOUT, Proposer};
-use super::{Inner, MetadataContext, Result};
+use super::shared::{Inner, MetadataContext, Result};
 use crate::change::Change;
 use crate::members::{Member, MemberState, VOTERS_MAX};
 use crate::raft::Role;

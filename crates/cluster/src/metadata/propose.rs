@@ -10,9 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use helenus_common::HostId;
 
-use super::apply::ApplyTask;
-use super::raft_driver::Input;
-use super::{Inner, MetadataContext, Result};
+use super::shared::{ApplyTask, Inner, Input, MetadataContext, Result};
 use crate::change::{Change, ProposalId, decode_payload, encode_payload};
 use crate::error::MetadataError;
 use crate::raft::{Config, ENTRY_BYTES_MAX};

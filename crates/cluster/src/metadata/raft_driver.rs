@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use helenus_common::HostId;
 use helenus_platform::channel::{Receiver, Sender};
 
-use super::apply::ApplyTask;
-use super::{Inner, MetadataContext, RaftStatus, recovery};
+use super::recovery;
+use super::shared::{ApplyTask, Inner, Input, MetadataContext, RaftStatus, TaskGuard};
 use crate::change::{ProposalId, encode_payload};
 use crate::error::{MembershipError, MetadataError};
 use crate::metadata_log::{MetadataLog, MetadataLogError, Recovered};
@@ -22,29 +21,6 @@ use crate::transport::{MemberReport, RequestBody, Response};
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// An input to the Raft driver.
-pub(super) enum Input {
-    /// A request to append an entry directly after `base`.
-    Propose { base: u64, config: Option<Config>, payload: Bytes, reply: Sender<Response> },
-    /// A Raft request, or the response to one of ours.
-    Message { from: HostId, message: Message, reply: Option<Sender<Message>> },
-    /// A request for this member's survey report.
-    Report { reached: Vec<HostId>, reply: Sender<Response> },
-    /// A request to become the only voter in `term`, if the log still ends at `last_entry`.
-    Recover {
-        last_entry: (u64, u64),
-        term: u64,
-        survivors: BTreeSet<HostId>,
-        reply: Sender<Response>,
-    },
-    /// A request to this peer failed or timed out.
-    RpcFailed(HostId),
-    /// The applier made progress.
-    Applied,
-    /// The node is stopping.
-    Stop,
-}
 
 pub(super) struct RaftDriver {
     inner: Arc<Inner>,
@@ -361,7 +337,7 @@ impl RaftDriver {
         let runtime = self.context.runtime.clone();
         let sender = self.sender.clone();
         let inner = self.inner.clone();
-        let guard = super::TaskGuard(self.inner.clone());
+        let guard = TaskGuard(self.inner.clone());
         self.inner.live_tasks.fetch_add(1, Ordering::SeqCst);
         let rpc = async move {
             let reply = runtime.timeout(RPC_TIMEOUT, call).await;

@@ -12,9 +12,8 @@ use std::time::Duration;
 use helenus_common::HostId;
 
 use super::propose::{AGREEMENT_TIMEOUT, ChangeOutcome, Proposer};
-use super::raft_driver::Input;
+use super::shared::{Inner, Input, Result};
 use super::survey::Survey;
-use super::{Inner, Result};
 use crate::change::Change;
 use crate::error::{MembershipError, MetadataError};
 use crate::members::Member;

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use helenus_common::HostId;
 use helenus_schema::KeyspaceKind;
 
-use super::join::{JoinRequest, transition_member};
 use crate::change::Change;
 use crate::error::MembershipError;
 use crate::members::{Member, MemberState};
+use crate::operation_plan::transition_member;
 use crate::ring::{ReplicaMap, Strategy};
 use crate::state::ClusterState;
+use crate::transport::JoinRequest;
 
 /// Returns the member that the sender of `request` would succeed, if any.
 pub(super) fn find_predecessor<'a>(

@@ -10,9 +10,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use helenus_common::HostId;
 
-use super::Inner;
 use super::propose::Proposer;
-use super::raft_driver::Input;
+use super::shared::{Inner, Input};
 use crate::error::MembershipError;
 use crate::transport::{MemberReport, RequestBody, Response};
 

@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts};
 use futures_util::FutureExt;
-use helenus_cluster::consistency_level::{BlockFor, quorum};
+use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndex, Placement, Replicas};
+use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};

@@ -7,7 +7,8 @@ use futures_util::future::join_all;
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::{Member, MemberState};
-use helenus_cluster::operation::{self, Operation, OperationId, OperationKind, OperationPhase};
+use helenus_cluster::operation::{Operation, OperationId, OperationKind, OperationPhase};
+use helenus_cluster::operation_plan;
 use helenus_cluster::ring::Strategy;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
@@ -200,7 +201,7 @@ impl AdminService {
         }
         let force = |state: &ClusterState| {
             // Skip those that have finished meanwhile.
-            let changes = ids.iter().filter_map(|id| operation::resume(state, *id, true).ok());
+            let changes = ids.iter().filter_map(|id| operation_plan::resume(state, *id, true).ok());
             Ok::<_, Error>(changes.flatten().collect())
         };
         self.store.metadata.change(force).await?;
@@ -232,15 +233,17 @@ impl AdminService {
     }
 
     pub(crate) async fn abort_operation(&self, id: OperationId) -> Result<()> {
-        let plan = |state: &ClusterState| operation::abort(state, id).map_err(MetadataError::from);
+        let plan =
+            |state: &ClusterState| operation_plan::abort(state, id).map_err(MetadataError::from);
         self.store.metadata.change(plan).await.map_err(Error::from)?;
         tracing::warn!(%id, "operator aborted a topology operation");
         Ok(())
     }
 
     pub(crate) async fn resume_operation(&self, id: OperationId, force: bool) -> Result<()> {
-        let plan =
-            |state: &ClusterState| operation::resume(state, id, force).map_err(MetadataError::from);
+        let plan = |state: &ClusterState| {
+            operation_plan::resume(state, id, force).map_err(MetadataError::from)
+        };
         self.store.metadata.change(plan).await.map_err(Error::from)?;
         tracing::info!(%id, force, "operator resumed a topology operation");
         Ok(())

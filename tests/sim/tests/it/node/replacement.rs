@@ -7,7 +7,7 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, Event, StatusChangeKind, TopologyChangeKind};
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
-use helenus_cluster::operation::abort_member_operation;
+use helenus_cluster::operation_plan::abort_member_operation;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 use helenus_node::admin::protocol::Command;

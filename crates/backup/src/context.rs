@@ -1,0 +1,127 @@
+//! The node's services that backup and restore use, with cancellation and temporary directories.
+
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use helenus_cluster::locator::ReplicaLocator;
+use helenus_cluster::metadata::Metadata;
+use helenus_common::config::{BackupUrl, Config};
+use helenus_common::task::{Task, TaskRegistry};
+use helenus_internode::Internode;
+use helenus_platform::clock::Clock;
+use helenus_platform::disk::Disk;
+use helenus_platform::random::Random;
+use helenus_platform::runtime::{BoxFuture, Runtime};
+use helenus_storage::Engine;
+use helenus_storage::model::TableId;
+
+use crate::error::{BackupError, Result};
+
+/// Time for a cancelled operation to clean up before it is dropped.
+const CANCELLATION_GRACE: Duration = Duration::from_secs(5);
+
+/// What backup and restore need from the node.
+pub trait BackupHost: Send + Sync {
+    /// Runs `future` on a thread that may block, and drops it at shutdown.
+    fn spawn_worker(&self, future: BoxFuture<'static, ()>);
+
+    /// Durably switches to a new counter id. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the identity cannot be written.
+    fn renew_counter_id(&self) -> std::result::Result<(), String>;
+
+    /// Durably queues a resync event for the table's change log, if it has one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node cannot write.
+    fn signal_resync(&self, table: TableId) -> BoxFuture<'_, std::result::Result<(), String>>;
+}
+
+/// The node's services that backup and restore use.
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct BackupContext {
+    pub config: Arc<Config>,
+    pub disk: Arc<dyn Disk>,
+    pub clock: Arc<dyn Clock>,
+    pub random: Arc<dyn Random>,
+    pub runtime: Arc<dyn Runtime>,
+    pub engine: Engine,
+    pub metadata: Arc<Metadata>,
+    pub locator: Arc<ReplicaLocator>,
+    /// `None` on a standalone node.
+    pub internode: Option<Arc<Internode>>,
+    pub task_registry: Arc<TaskRegistry>,
+    pub host: Box<dyn BackupHost>,
+}
+
+impl BackupContext {
+    /// Sleeps, or fails as soon as `task` is cancelled.
+    pub(crate) async fn sleep(&self, duration: Duration, task: &Task) -> Result<()> {
+        task.unless_cancelled(self.runtime.sleep(duration)).await.ok_or(BackupError::Cancelled)
+    }
+
+    /// Awaits `work`, which should clean up and fail when `task` is cancelled. It is dropped if it
+    /// takes too long to do so, for example while retrying a request to S3.
+    pub(crate) async fn with_cancellation<T>(
+        &self,
+        task: &Task,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let grace_elapsed = async {
+            task.cancelled().await;
+            self.runtime.sleep(CANCELLATION_GRACE).await;
+        };
+        match select(pin!(work), pin!(grace_elapsed)).await {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => Err(BackupError::Cancelled),
+        }
+    }
+
+    /// Creates a directory among the snapshots. It has no manifest, so if the node crashes, the
+    /// next start removes it as an incomplete snapshot.
+    pub(crate) fn temporary_dir(&self) -> Result<TemporaryDir> {
+        let name = format!("snapshots/.backup-{:016x}", self.random.next_u64());
+        let dir = TemporaryDir { disk: self.disk.clone(), path: self.config.data_dir.join(name) };
+        self.create_dir(&dir.path)?;
+        Ok(dir)
+    }
+
+    /// Fails if `url` names a directory that does not exist.
+    pub(crate) fn require_directory(&self, url: &str) -> Result<()> {
+        let Ok(BackupUrl::Directory(path)) = BackupUrl::parse(url) else { return Ok(()) };
+        match self.disk.exists(Path::new(path)) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(BackupError::Rejected(format!("directory {path} does not exist"))),
+            Err(error) => Err(BackupError::store("read", path, error)),
+        }
+    }
+
+    pub(crate) fn create_dir(&self, path: &Path) -> Result<()> {
+        let result = self.disk.create_dir_all(path);
+        result.map_err(|error| BackupError::store("create", path.display(), error))
+    }
+}
+
+pub(crate) fn check_cancelled(task: &Task) -> Result<()> {
+    if task.is_cancelled() { Err(BackupError::Cancelled) } else { Ok(()) }
+}
+
+/// A directory that is removed when dropped.
+pub(crate) struct TemporaryDir {
+    disk: Arc<dyn Disk>,
+    pub(crate) path: PathBuf,
+}
+
+impl Drop for TemporaryDir {
+    fn drop(&mut self) {
+        if let Err(error) = self.disk.remove_dir_all(&self.path) {
+            tracing::warn!(dir = %self.path.display(), %error, "cannot remove temporary snapshot");
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! The state that the metadata handle, its workers and its tasks share, and the messages that they
+//! send to each other.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use async_lock::Semaphore;
+use bytes::Bytes;
+use helenus_common::error::Error as ClientError;
+use helenus_common::{ClusterId, HostId};
+use helenus_platform::channel::{self, Sender};
+use helenus_platform::clock::Clock;
+use helenus_platform::random::Random;
+use helenus_platform::runtime::Runtime;
+use helenus_platform::signal::Signal;
+use parking_lot::Mutex;
+
+use crate::change::ProposalId;
+use crate::error::MetadataError;
+use crate::members::Member;
+use crate::metadata_log::{MetadataLog, Recovered};
+use crate::raft::{Config, Entry, Message, RaftTimeouts, Role, Snapshot};
+use crate::state::ClusterState;
+use crate::transport::{
+    Liveness, MemberAddress, MetadataTransport, Request, RequestBody, Response,
+};
+
+pub(super) type Result<T, E = MetadataError> = std::result::Result<T, E>;
+
+/// Applies the side effects of a change after it commits and before it becomes visible.
+pub trait Applier: Send + Sync {
+    /// Prepares for `changes`, which were planned against `_old_state`. Runs before the proposal on
+    /// the proposing node, and before [`Applier::apply`] on other nodes. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// An error aborts the proposal on the proposing node. Other nodes apply the changes
+    /// regardless.
+    fn prepare(
+        &self,
+        _old_state: &ClusterState,
+        _changes: &[helenus_schema::Change],
+    ) -> Result<(), ClientError> {
+        Ok(())
+    }
+
+    /// Applies the transition from `old_state` to `new_state`. Runs on a worker and blocks on disk
+    /// I/O.
+    ///
+    /// # Errors
+    ///
+    /// After an error the change remains committed and is applied at the next start. The node must
+    /// not proceed as if it had been applied.
+    fn apply(
+        &self,
+        old_state: &ClusterState,
+        new_state: &ClusterState,
+        changes: &[helenus_schema::Change],
+    ) -> Result<(), ClientError>;
+
+    /// Returns whether `apply` failed because the disk is full, in which case it is retried.
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+
+    /// Called after the new state is published and before its waiters are woken. Must not block.
+    fn on_published(&self, _old_state: &ClusterState, _new_state: &ClusterState) {}
+}
+
+/// The node services and settings that the metadata service needs to join the Raft group.
+#[derive(Clone)]
+pub struct MetadataContext {
+    /// Runs the workers and tasks.
+    pub runtime: Arc<dyn Runtime>,
+    /// The source of randomness.
+    pub random: Arc<dyn Random>,
+    /// Applies committed changes.
+    pub applier: Arc<dyn Applier>,
+    /// Sends requests to other members.
+    pub transport: Arc<dyn MetadataTransport>,
+    /// Reports which members are up.
+    pub liveness: Arc<dyn Liveness>,
+    /// This node's desired member record: addresses, location and feature level. Tokens, state and
+    /// voter flag are assigned by the cluster and ignored here.
+    pub local_member: Member,
+    /// Raft timeouts.
+    pub raft_timeouts: RaftTimeouts,
+}
+
+/// A node's status in the Raft group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RaftStatus {
+    /// The node's Raft role.
+    pub role: Role,
+    /// The current term.
+    pub term: u64,
+    /// The current leader, if known.
+    pub leader: Option<HostId>,
+}
+
+/// An input to the Raft driver.
+pub(super) enum Input {
+    /// A request to append an entry directly after `base`.
+    Propose { base: u64, config: Option<Config>, payload: Bytes, reply: Sender<Response> },
+    /// A Raft request, or the response to one of ours.
+    Message { from: HostId, message: Message, reply: Option<Sender<Message>> },
+    /// A request for this member's survey report.
+    Report { reached: Vec<HostId>, reply: Sender<Response> },
+    /// A request to become the only voter in `term`, if the log still ends at `last_entry`.
+    Recover {
+        last_entry: (u64, u64),
+        term: u64,
+        survivors: BTreeSet<HostId>,
+        reply: Sender<Response>,
+    },
+    /// A request to this peer failed or timed out.
+    RpcFailed(HostId),
+    /// The applier made progress.
+    Applied,
+    /// The node is stopping.
+    Stop,
+}
+
+/// A work item for the applier.
+pub(super) enum ApplyTask {
+    /// The next committed entry.
+    Entry(Entry),
+    /// A snapshot that replaces entries the leader has compacted.
+    Snapshot(Snapshot),
+    /// Preparation for a local proposal.
+    Prepare {
+        old_state: Arc<ClusterState>,
+        changes: Vec<helenus_schema::Change>,
+        id: ProposalId,
+        reply: Sender<Result<()>>,
+    },
+}
+
+/// State shared by the handle, the Raft driver, the applier and the maintenance task.
+pub(super) struct Inner {
+    // Immutable after open.
+    pub(super) cluster_id: ClusterId,
+    pub(super) host_id: HostId,
+    pub(super) clock: Arc<dyn Clock>,
+    // Set once.
+    pub(super) context: OnceLock<(MetadataContext, Sender<Input>)>,
+    /// A fatal error. Once set, changes are rejected until the node restarts.
+    pub(super) failure: OnceLock<MetadataError>,
+    // Internally synchronized.
+    pub(super) state: ArcSwap<ClusterState>,
+    /// Written by the Raft driver.
+    pub(super) raft_status: ArcSwap<RaftStatus>,
+    /// Notified when a state is published, the Raft status changes, a failure occurs or the node
+    /// stops.
+    pub(super) changed: Signal,
+    /// Serializes local proposals, which would otherwise conflict with each other. Not an
+    /// `async_lock::Mutex`, whose fairness reads the system clock and so breaks simulation.
+    pub(super) proposal_permit: Semaphore,
+    pub(super) stopping: AtomicBool,
+    /// A peer reported that this node has left. The entry that records it is never replicated to
+    /// this node.
+    pub(super) removal_reported: AtomicBool,
+    /// Set while a log write or a committed change, respectively, waits for disk space.
+    pub(super) log_disk_full: AtomicBool,
+    pub(super) apply_disk_full: AtomicBool,
+    /// Number of workers and tasks still running.
+    pub(super) live_tasks: AtomicUsize,
+    pub(super) commit_timeouts: AtomicU64,
+    pub(super) ack_timeouts: AtomicU64,
+    /// Monotonic time of the last schema change, in milliseconds.
+    pub(super) schema_changed_at: AtomicU64,
+    // Individually locked.
+    /// Members whose current address differs from the one in the cluster state.
+    pub(super) address_overrides: Mutex<BTreeMap<HostId, SocketAddr>>,
+    /// Taken by `start`.
+    pub(super) recovered_log: Mutex<Option<(MetadataLog, Recovered)>>,
+    pub(super) apply_queue: Mutex<VecDeque<ApplyTask>>,
+    pub(super) apply_signal: Signal,
+    /// Held while an entry is applied.
+    pub(super) apply_lock: Mutex<()>,
+}
+
+impl Inner {
+    pub(super) fn context(&self) -> Result<&(MetadataContext, Sender<Input>)> {
+        let stopped = self.stopping.load(Ordering::SeqCst);
+        self.context.get().filter(|_| !stopped).ok_or(MetadataError::NotRunning)
+    }
+
+    pub(super) fn check_failure(&self) -> Result<()> {
+        self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    pub(super) fn fail(&self, error: MetadataError) {
+        tracing::error!(%error, "metadata failure, rejecting schema changes until restart");
+        // Keep the first failure: it is the root cause.
+        drop(self.failure.set(error));
+        self.changed.notify_all();
+    }
+
+    pub(super) fn stop(&self) {
+        if self.stopping.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        if let Some((_, inbox)) = self.context.get() {
+            // If the inbox is full, the driver wakes up anyway.
+            drop(inbox.try_send(Input::Stop));
+        }
+        self.apply_signal.notify_all();
+        self.changed.notify_all();
+    }
+
+    /// Queues work for the applier. The queue is bounded by the size of the log.
+    pub(super) fn enqueue_apply(&self, task: ApplyTask) {
+        self.apply_queue.lock().push_back(task);
+        self.apply_signal.notify_all();
+    }
+
+    pub(super) fn has_left(&self) -> bool {
+        let removal_reported = self.removal_reported.load(Ordering::SeqCst);
+        removal_reported || self.state.load().members.has_left(&self.host_id)
+    }
+
+    /// Checks whether `reply` reports that this node has left. Once the removal takes effect, the
+    /// leader no longer replicates to this node, so it may never see the entry.
+    pub(super) fn check_for_removal(&self, reply: &Response) {
+        if *reply == Response::Left && !self.removal_reported.swap(true, Ordering::SeqCst) {
+            self.changed.notify_all();
+        }
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::SeqCst)
+    }
+
+    pub(super) async fn wait_for_epoch(&self, epoch: u64, timeout: Duration) -> u64 {
+        let deadline = self.clock.monotonic() + timeout;
+        loop {
+            let seen_version = self.changed.version();
+            let now = self.clock.monotonic();
+            let applied = self.state.load().epoch;
+            let should_stop = self.is_stopping() || self.failure.get().is_some() || now >= deadline;
+            if applied >= epoch || should_stop {
+                return applied;
+            }
+            let Ok((context, _)) = self.context() else { return applied };
+            let changed = self.changed.changed_since(seen_version);
+            context.runtime.timeout(deadline - now, changed).await;
+        }
+    }
+
+    /// Sends an input to the Raft driver, which responds once the result is durable.
+    pub(super) async fn call_driver<T>(&self, input: impl FnOnce(Sender<T>) -> Input) -> Option<T> {
+        let (_, inbox) = self.context().ok()?;
+        let (sender, mut receiver) = channel::bounded(1);
+        inbox.send(input(sender)).await.ok()?;
+        receiver.recv().await
+    }
+
+    pub(super) fn encode_request(
+        &self,
+        context: &MetadataContext,
+        to: HostId,
+        body: RequestBody,
+    ) -> Bytes {
+        let cluster_id = self.cluster_id;
+        let from = self.host_id;
+        let from_address = context.local_member.internode_address;
+        Request { cluster_id, from, from_address, to, body }.encode()
+    }
+
+    /// Remembers a member's current address until the log records it. Otherwise a member that
+    /// changed address could not be reached to commit that change.
+    pub(super) fn update_address(&self, host: HostId, address: SocketAddr) {
+        let state = self.state.load();
+        let Some(member) = state.members.get(&host) else { return };
+        let mut address_overrides = self.address_overrides.lock();
+        if member.internode_address == address {
+            address_overrides.remove(&host);
+        } else {
+            address_overrides.insert(host, address);
+        }
+    }
+
+    /// Returns the member's address for log messages, or its host id if the address is unknown.
+    pub(super) fn describe_peer(&self, host: &HostId) -> String {
+        self.address_of(host).map_or_else(|| host.to_string(), |to| to.address.to_string())
+    }
+
+    pub(super) fn address_of(&self, host: &HostId) -> Option<MemberAddress> {
+        let override_address = self.address_overrides.lock().get(host).copied();
+        let committed_address = || self.state.load().members.get(host).map(|m| m.internode_address);
+        let address = override_address.or_else(committed_address)?;
+        Some(MemberAddress { host_id: Some(*host), address })
+    }
+}
+
+/// Decrements `live_tasks` when a task ends for any reason.
+pub(super) struct TaskGuard(pub(super) Arc<Inner>);
+
+impl Drop for TaskGuard {
+    fn drop(&mut self) {
+        self.0.live_tasks.fetch_sub(1, Ordering::SeqCst);
+        self.0.changed.notify_all();
+    }
+}

@@ -1,0 +1,138 @@
+//! Plans the changes that move a member to another state, or abort or resume an operation.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use std::sync::Arc;
+
+use helenus_common::HostId;
+use helenus_schema::{KeyspaceDefinition, KeyspaceOptions};
+
+use crate::change::Change;
+use crate::error::MembershipError;
+use crate::members::{Member, MemberState};
+use crate::operation::{Operation, OperationId, OperationKind, OperationPhase};
+use crate::state::ClusterState;
+
+/// Returns the member record after a transition to `state`.
+///
+/// # Errors
+///
+/// Fails if the transition is invalid or would remove the last member or the last voter.
+pub fn transition_member(
+    cluster_state: &ClusterState,
+    existing: &Member,
+    state: MemberState,
+) -> Result<Member, MembershipError> {
+    let is_valid = matches!(
+        (existing.state, state),
+        (MemberState::Registered, MemberState::Joining | MemberState::Left)
+            | (MemberState::Joining, MemberState::Normal | MemberState::Left)
+            | (MemberState::Normal, MemberState::Leaving | MemberState::Left)
+            | (MemberState::Leaving, MemberState::Normal | MemberState::LeftRing)
+            | (MemberState::Normal | MemberState::Leaving, MemberState::Removing)
+            | (MemberState::Removing, MemberState::Normal)
+            | (
+                MemberState::Leaving | MemberState::LeftRing | MemberState::Removing,
+                MemberState::Left
+            )
+    );
+    if !is_valid {
+        return Err(MembershipError::InvalidTransition { from: existing.state, to: state });
+    }
+    let mut member = Member { state, ..Member::clone(existing) };
+    let is_joining = matches!(existing.state, MemberState::Registered | MemberState::Joining);
+    let is_departure =
+        matches!(state, MemberState::LeftRing | MemberState::Removing | MemberState::Left);
+    if is_departure && !is_joining {
+        let is_normal_peer = |other: &&Arc<Member>| {
+            other.host_id != existing.host_id && other.state == MemberState::Normal
+        };
+        let mut normal_peers = cluster_state.members.active().filter(is_normal_peer).peekable();
+        if normal_peers.peek().is_none() {
+            return Err(MembershipError::LastMember);
+        }
+        if existing.voter && !normal_peers.any(|other| other.voter) {
+            return Err(MembershipError::LastVoter);
+        }
+    }
+    if state == MemberState::Left {
+        member.voter = false;
+        member.tokens.clear();
+    }
+    Ok(member)
+}
+
+/// Returns the changes that abort the bootstrap, replacement, decommission or removal of `host`.
+/// Empty if it is in none that can be aborted. A joining member is removed, and a leaving one
+/// returns to normal.
+pub fn abort_member_operation(state: &ClusterState, host: &HostId) -> Vec<Change> {
+    let aborted = state.members.get(host).and_then(|member| {
+        let next_state = match member.state {
+            MemberState::Registered | MemberState::Joining => MemberState::Left,
+            MemberState::Leaving | MemberState::Removing => MemberState::Normal,
+            _ => return None,
+        };
+        transition_member(state, member, next_state).ok()
+    });
+    aborted.map(Change::PutMember).into_iter().collect()
+}
+
+/// Returns the changes that abort an operation. Empty if it is already aborted.
+///
+/// # Errors
+///
+/// Fails if the operation is unknown or has changed ownership.
+pub fn abort(state: &ClusterState, id: OperationId) -> Result<Vec<Change>, MembershipError> {
+    let operation = state.operations.get(id).ok_or(MembershipError::UnknownOperation(id))?;
+    match operation.phase {
+        OperationPhase::Registered | OperationPhase::Streaming => {}
+        OperationPhase::Transition => return Err(MembershipError::OwnershipChanged(id)),
+        OperationPhase::Completed => {
+            return Err(MembershipError::OperationFinished(id, operation.phase));
+        }
+        OperationPhase::Aborted => return Ok(Vec::new()),
+    }
+    Ok(match &operation.kind {
+        OperationKind::Rebuild { .. } => {
+            let aborted = Operation { phase: OperationPhase::Aborted, ..operation.clone() };
+            vec![Change::PutOperation(aborted)]
+        }
+        OperationKind::ReplicationChange { keyspace } => {
+            let definition = state.schema.keyspaces().values().find(|k| k.id == *keyspace);
+            let restored = definition.zip(state.previous_replication.get(keyspace));
+            let restored = restored.map(|(keyspace, replication)| KeyspaceDefinition {
+                id: keyspace.id,
+                name: keyspace.name.clone(),
+                kind: keyspace.kind,
+                options: KeyspaceOptions {
+                    replication: replication.clone(),
+                    ..keyspace.options.clone()
+                },
+            });
+            restored.map(|k| helenus_schema::Change::PutKeyspace(k).into()).into_iter().collect()
+        }
+        OperationKind::Bootstrap { host }
+        | OperationKind::Replace { host, .. }
+        | OperationKind::Decommission { host }
+        | OperationKind::RemoveNode { host } => abort_member_operation(state, host),
+    })
+}
+
+/// Returns the changes that make every participant of an operation retry at once. `force` accepts
+/// the loss of writes that only unreachable replicas hold.
+///
+/// # Errors
+///
+/// Fails if the operation is unknown or has finished.
+pub fn resume(
+    state: &ClusterState,
+    id: OperationId,
+    force: bool,
+) -> Result<Vec<Change>, MembershipError> {
+    let operation = state.operations.get(id).ok_or(MembershipError::UnknownOperation(id))?;
+    if operation.phase.is_finished() {
+        return Err(MembershipError::OperationFinished(id, operation.phase));
+    }
+    // Any log entry ends the participants' backoff, so the record need not change.
+    let is_forced = operation.is_forced || force;
+    Ok(vec![Change::PutOperation(Operation { is_forced, ..operation.clone() })])
+}
