@@ -56,7 +56,9 @@ pub(super) fn put_span(out: &mut Vec<u8>, span: &SpanData) {
     put_message(out, 2, |out| {
         put_bytes(out, 1, &span.trace_id);
         put_bytes(out, 2, &span.id.to_be_bytes());
-        span.parent_id.inspect(|id| put_bytes(out, 4, &id.to_be_bytes()));
+        if let Some(id) = span.parent_id {
+            put_bytes(out, 4, &id.to_be_bytes());
+        }
         put_bytes(out, 5, span.name.as_bytes());
         let kind = match span.kind {
             SpanKind::Internal => 1,

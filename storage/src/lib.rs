@@ -54,7 +54,7 @@ pub use engine::{
     TableLatencies, TableStats, WriteOutcome,
 };
 pub use error::{Error, ErrorKind, ErrorLocation, Result};
-pub use model::{Span, SpanBound};
+pub use model::{SpanBound, TableSpan};
 pub use options::{CompactionOptions, Compression, Durability, Options, TableOptions};
 pub use read::{
     BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadExplanation, ReadStatus,

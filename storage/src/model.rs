@@ -36,7 +36,7 @@ pub use range_tombstones::{Markers, RangeTombstones};
 pub use repair_times::RepairTimes;
 pub use row::{Entry, RowBuilder, RowRef};
 pub use slice::Slice;
-pub use span::{Span, SpanBound};
+pub use span::{SpanBound, TableSpan};
 pub(crate) use stream::UnfilteredRef;
 pub use stream::{PartitionHeader, Unfiltered};
 

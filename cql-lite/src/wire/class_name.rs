@@ -168,8 +168,8 @@ impl<'a> Parser<'a> {
         word
     }
 
-    fn expect_char(&mut self, expect_char: char) -> Option<()> {
-        self.rest = self.rest.trim_start().strip_prefix(expect_char)?;
+    fn expect_char(&mut self, expected: char) -> Option<()> {
+        self.rest = self.rest.trim_start().strip_prefix(expected)?;
         Some(())
     }
 }

@@ -216,6 +216,8 @@ proptest! {
     #[test]
     fn arbitrary_text_does_not_panic(ty in key_type(), text in "\\PC{0,20}") {
         let _ = encode_constant(LiteralKind::String, &text, &ty);
-        let _ = parse_json(&text).map(|json| from_json(&ty, &json));
+        if let Ok(json) = parse_json(&text) {
+            let _ = from_json(&ty, &json);
+        }
     }
 }

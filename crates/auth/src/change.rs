@@ -224,7 +224,9 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
 
 fn put_optional_text(out: &mut Vec<u8>, text: Option<&str>) {
     out.put_u8(text.is_some().into());
-    text.inspect(|text| put_text(out, text));
+    if let Some(text) = text {
+        put_text(out, text);
+    }
 }
 
 fn read_text(reader: &mut Reader<'_>) -> Result<String, CodecError> {

@@ -12,7 +12,7 @@ use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_common::task::Task;
 use helenus_schema::{Schema, Table};
-use helenus_storage::model::{ColumnId, Span, TableId, Token};
+use helenus_storage::model::{ColumnId, TableId, TableSpan, Token};
 use helenus_storage::{Ingest, IngestOutcome};
 use serde::{Deserialize, Serialize};
 
@@ -390,8 +390,8 @@ impl Importer<'_> {
         dir: &Path,
     ) -> Result<u64> {
         check_cancelled(self.task)?;
-        let spans: Vec<Span> =
-            ranges.iter().map(|r| Span::tokens(Token(r.0), Token(r.1))).collect();
+        let spans: Vec<TableSpan> =
+            ranges.iter().map(|r| TableSpan::tokens(Token(r.0), Token(r.1))).collect();
         let columns: BTreeMap<ColumnId, ColumnId> = self
             .mapping
             .columns

@@ -28,10 +28,10 @@ use helenus_common::HostId;
 use helenus_platform::codec::{Put, Reader};
 use helenus_storage::model::{KeyspaceId, TableId, Token};
 
-use super::checkpoint::Checkpoint;
+use super::checkpoint::StreamingCheckpoint;
 use super::error::StateError;
 use super::members::Member;
-use super::operation::Operation;
+use super::operation::TopologyOperation;
 use helenus_schema::CHANGE_VERSION;
 
 const PAYLOAD_VERSION: u8 = 2;
@@ -91,9 +91,9 @@ pub enum Change {
         start_epoch: u64,
     },
     /// Adds or replaces the record of a topology operation.
-    PutOperation(Operation),
+    PutOperation(TopologyOperation),
     /// A member has durably streamed some of its ranges.
-    RangesStreamed(Checkpoint),
+    RangesStreamed(StreamingCheckpoint),
     /// A repair completed durably on every replica, pending ones included. Never lowers a recorded
     /// time.
     Repaired {
@@ -297,8 +297,8 @@ fn read_change(reader: &mut Reader<'_>) -> Result<Change, StateError> {
             Ok(Change::ReplicationChangeComplete { keyspace: KeyspaceId(reader.u32_le()?) })
         }
         TRANSITION_COMPLETE => Ok(Change::TransitionComplete { start_epoch: reader.u64_le()? }),
-        OPERATION => Ok(Change::PutOperation(Operation::decode(reader)?)),
-        RANGES_STREAMED => Ok(Change::RangesStreamed(Checkpoint::decode(reader)?)),
+        OPERATION => Ok(Change::PutOperation(TopologyOperation::decode(reader)?)),
+        RANGES_STREAMED => Ok(Change::RangesStreamed(StreamingCheckpoint::decode(reader)?)),
         REPAIRED => {
             let mut tables = Vec::new();
             let mut tokens = Vec::new();

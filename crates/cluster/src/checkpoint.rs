@@ -29,14 +29,14 @@ pub struct CheckpointKey {
 
 /// Token ranges that a receiver has streamed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Checkpoint {
+pub struct StreamingCheckpoint {
     /// The receiver.
     pub key: CheckpointKey,
     /// Inclusive ranges.
     pub tokens: Vec<(Token, Token)>,
 }
 
-impl Checkpoint {
+impl StreamingCheckpoint {
     /// Encodes the checkpoint:
     ///
     /// ```text
@@ -54,7 +54,7 @@ impl Checkpoint {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Checkpoint, CodecError> {
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<StreamingCheckpoint, CodecError> {
         let keyspace = KeyspaceId(reader.u32_le()?);
         let host = HostId(reader.array()?);
         let rebuild = Some(reader.varint()?).filter(|id| *id != 0).map(OperationId);
@@ -62,7 +62,7 @@ impl Checkpoint {
         for _ in 0..reader.varint()? {
             tokens.push((Token(reader.i64_le()?), Token(reader.i64_le()?)));
         }
-        Ok(Checkpoint { key: CheckpointKey { keyspace, host, rebuild }, tokens })
+        Ok(StreamingCheckpoint { key: CheckpointKey { keyspace, host, rebuild }, tokens })
     }
 }
 
@@ -91,11 +91,13 @@ impl Checkpoints {
         ranges.flat_map(|(first, last)| first.0.checked_sub(1).into_iter().chain([last.0]))
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Checkpoint> + '_ {
-        self.tokens.iter().map(|(key, tokens)| Checkpoint { key: *key, tokens: tokens.clone() })
+    pub(super) fn iter(&self) -> impl Iterator<Item = StreamingCheckpoint> + '_ {
+        self.tokens
+            .iter()
+            .map(|(key, tokens)| StreamingCheckpoint { key: *key, tokens: tokens.clone() })
     }
 
-    pub(super) fn add(&mut self, checkpoint: &Checkpoint) {
+    pub(super) fn add(&mut self, checkpoint: &StreamingCheckpoint) {
         let tokens = self.tokens.entry(checkpoint.key).or_default();
         *tokens = merge_tokens(tokens.iter().chain(&checkpoint.tokens).copied());
     }

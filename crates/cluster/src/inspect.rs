@@ -147,7 +147,9 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
             let rack = &member.rack;
             let tokens = member.tokens.len();
             emit(&format!("    member {host} {state}{voter}, {dc} {rack}, {tokens} tokens"));
-            member.replaces.inspect(|replaced| emit(&format!("      replaces {replaced}")));
+            if let Some(replaced) = member.replaces {
+                emit(&format!("      replaces {replaced}"));
+            }
             let internode_address = member.internode_address;
             let cql_address = member.cql_address;
             emit(&format!(

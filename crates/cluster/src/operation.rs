@@ -118,7 +118,7 @@ impl fmt::Display for OperationPhase {
 /// The record of a topology operation. Its ranges are those whose replicas it changes;
 /// [`Checkpoints`](crate::checkpoint::Checkpoints) holds the ones that have been streamed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Operation {
+pub struct TopologyOperation {
     /// The id that operators refer to.
     pub id: OperationId,
     /// What the operation does.
@@ -129,7 +129,7 @@ pub struct Operation {
     pub is_forced: bool,
 }
 
-impl Operation {
+impl TopologyOperation {
     /// Encodes the record:
     ///
     /// ```text
@@ -152,7 +152,9 @@ impl Operation {
             OperationKind::Rebuild { .. } => 5,
             OperationKind::ReplicationChange { .. } => 6,
         });
-        self.kind.host().inspect(|host| out.put_bytes(&host.0));
+        if let Some(host) = self.kind.host() {
+            out.put_bytes(&host.0);
+        }
         match &self.kind {
             OperationKind::Replace { replaced, .. } => out.put_bytes(&replaced.0),
             OperationKind::Rebuild { source_data_center, keyspace, .. } => {
@@ -170,7 +172,7 @@ impl Operation {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Operation, CodecError> {
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<TopologyOperation, CodecError> {
         use OperationPhase as P;
         let id = OperationId(reader.varint()?);
         let error = reader.error("operation phase");
@@ -195,7 +197,7 @@ impl Operation {
             6 => OperationKind::ReplicationChange { keyspace: KeyspaceId(reader.u32_le()?) },
             _ => return Err(error),
         };
-        Ok(Operation { id, kind, phase, is_forced })
+        Ok(TopologyOperation { id, kind, phase, is_forced })
     }
 
     /// Returns whether the log entry that led to `state` changed ownership on behalf of this
@@ -223,33 +225,33 @@ impl Operation {
 /// The operations in progress and the most recent finished ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Operations {
-    by_id: BTreeMap<OperationId, Operation>,
+    by_id: BTreeMap<OperationId, TopologyOperation>,
 }
 
 impl Operations {
     /// Returns the operation with the given id, unless it has left the history.
-    pub fn get(&self, id: OperationId) -> Option<&Operation> {
+    pub fn get(&self, id: OperationId) -> Option<&TopologyOperation> {
         self.by_id.get(&id)
     }
 
     /// Iterates over all records, oldest first.
-    pub fn all(&self) -> impl DoubleEndedIterator<Item = &Operation> {
+    pub fn all(&self) -> impl DoubleEndedIterator<Item = &TopologyOperation> {
         self.by_id.values()
     }
 
     /// Iterates over the unfinished operations, oldest first.
-    pub fn active(&self) -> impl Iterator<Item = &Operation> {
+    pub fn active(&self) -> impl Iterator<Item = &TopologyOperation> {
         self.all().filter(|operation| !operation.phase.is_finished())
     }
 
     /// Returns the record of the next operation, in the streaming phase.
-    pub fn new_record(&self, kind: OperationKind) -> Operation {
+    pub fn new_record(&self, kind: OperationKind) -> TopologyOperation {
         let last_id = self.by_id.keys().next_back().map_or(0, |id| id.0);
         let id = OperationId(last_id.saturating_add(1));
-        Operation { id, kind, phase: OperationPhase::Streaming, is_forced: false }
+        TopologyOperation { id, kind, phase: OperationPhase::Streaming, is_forced: false }
     }
 
-    pub(super) fn put(&mut self, operation: Operation) {
+    pub(super) fn put(&mut self, operation: TopologyOperation) {
         self.by_id.insert(operation.id, operation);
     }
 
@@ -281,11 +283,11 @@ impl Operations {
             };
         }
         for (kind, phase) in unrecorded {
-            self.put(Operation { phase, ..self.new_record(kind) });
+            self.put(TopologyOperation { phase, ..self.new_record(kind) });
         }
         // Drop records by age, but never those that just finished: commands are waiting for them.
         let finished = self.all().rev().filter(|operation| operation.phase.is_finished());
-        let was_finished = |operation: &&Operation| {
+        let was_finished = |operation: &&TopologyOperation| {
             previous.get(operation.id).is_some_and(|old| old.phase.is_finished())
         };
         let expired = finished.skip(HISTORY_MAX).filter(was_finished);

@@ -9,7 +9,7 @@ use helenus_schema::{KeyspaceDefinition, KeyspaceOptions};
 use crate::change::Change;
 use crate::error::MembershipError;
 use crate::members::{Member, MemberState};
-use crate::operation::{Operation, OperationId, OperationKind, OperationPhase};
+use crate::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
 use crate::state::ClusterState;
 
 /// Returns the member record after a transition to `state`.
@@ -93,7 +93,7 @@ pub fn abort(state: &ClusterState, id: OperationId) -> Result<Vec<Change>, Membe
     }
     Ok(match &operation.kind {
         OperationKind::Rebuild { .. } => {
-            let aborted = Operation { phase: OperationPhase::Aborted, ..operation.clone() };
+            let aborted = TopologyOperation { phase: OperationPhase::Aborted, ..operation.clone() };
             vec![Change::PutOperation(aborted)]
         }
         OperationKind::ReplicationChange { keyspace } => {
@@ -134,5 +134,5 @@ pub fn resume(
     }
     // Any log entry ends the participants' backoff, so the record need not change.
     let is_forced = operation.is_forced || force;
-    Ok(vec![Change::PutOperation(Operation { is_forced, ..operation.clone() })])
+    Ok(vec![Change::PutOperation(TopologyOperation { is_forced, ..operation.clone() })])
 }

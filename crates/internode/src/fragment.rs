@@ -23,10 +23,11 @@ pub(super) fn split(
     std::iter::from_fn(move || {
         let fragment = remaining.split_to(FRAGMENT_BYTES.min(remaining.len()));
         let mut message = BytesMut::with_capacity(fragment.len() + RESPONSE_HEADER_BYTES);
-        (!fragment.is_empty()).then(|| {
-            message::put_response_fragment(&mut message, id, &fragment, remaining.is_empty());
-            message
-        })
+        if fragment.is_empty() {
+            return None;
+        }
+        message::put_response_fragment(&mut message, id, &fragment, remaining.is_empty());
+        Some(message)
     })
 }
 

@@ -144,14 +144,9 @@ impl InboundConnection {
         &self.registration.state
     }
 
-    fn increment_counters(
-        &self,
-        counter: &AtomicU64,
-        totals: &[Arc<Counter>; 4],
-        increment_counters: u64,
-    ) {
-        counter.fetch_add(increment_counters, Ordering::Relaxed);
-        self.increment_channel_total(totals, increment_counters);
+    fn increment_counters(&self, counter: &AtomicU64, totals: &[Arc<Counter>; 4], amount: u64) {
+        counter.fetch_add(amount, Ordering::Relaxed);
+        self.increment_channel_total(totals, amount);
     }
 
     fn increment_channel_total(&self, totals: &[Arc<Counter>; 4], count: u64) {

@@ -17,7 +17,9 @@ use helenus_replica::local_tables::{self, CorruptionPolicy};
 use helenus_replica::outbox::QueueId;
 use helenus_schema::Table;
 use helenus_storage::model::{TableId, Token};
-use helenus_storage::{CorruptSsTable, ErrorKind, Quarantine, QuarantineReport, SalvageMode, Span};
+use helenus_storage::{
+    CorruptSsTable, ErrorKind, Quarantine, QuarantineReport, SalvageMode, TableSpan,
+};
 use helenus_topology::{RepairError, RepairService, StreamService};
 use serde_json::Value;
 
@@ -339,8 +341,10 @@ impl CorruptionRecovery {
                 // all copies is everything that is left.
                 Err(error) if error.is_source_incomplete() && has_all_peers => {
                     tracing::warn!(%error, "several replicas lost data; merging all copies");
-                    let spans: Vec<Span> =
-                        tokens.iter().map(|(first, last)| Span::tokens(*first, *last)).collect();
+                    let spans: Vec<TableSpan> = tokens
+                        .iter()
+                        .map(|(first, last)| TableSpan::tokens(*first, *last))
+                        .collect();
                     for source in sources {
                         let fetch = self.streams.fetch_for_repair(source, table, &spans, task);
                         fetch.await.map_err(RepairError::from)?;

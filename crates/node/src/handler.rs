@@ -416,7 +416,9 @@ impl RequestHandler {
                 HandlerOutcome::Responded { hold_until: hold.map(|position| position.0) }
             }
             Ok(Execution::Deferred(deferred)) if is_starved && deferred.has_exhausted_budget() => {
-                connection.memory.inspect(|memory| memory.record_rejection());
+                if let Some(memory) = connection.memory {
+                    memory.record_rejection();
+                }
                 reject_overloaded(audit, out)
             }
             Ok(Execution::Deferred(deferred)) => {
@@ -459,11 +461,13 @@ impl RequestHandler {
             return reject_overloaded(audit, out);
         }
         let is_audited_change = audit.as_ref().is_some_and(|audit| audit.may_change_metadata());
-        let permit = match is_audited_change.then(|| self.shared.audited_changes.try_acquire_arc())
-        {
-            Some(None) => return reject_overloaded(audit, out),
-            permit => permit.flatten(),
-        };
+        let mut permit = None;
+        if is_audited_change {
+            permit = self.shared.audited_changes.try_acquire_arc();
+            if permit.is_none() {
+                return reject_overloaded(audit, out);
+            }
+        }
         let now = self.services().clock.monotonic();
         let timer =
             summary.and_then(|summary| self.start_slow_query_timer(connection, &summary, now));

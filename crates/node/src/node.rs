@@ -657,7 +657,9 @@ impl Node {
         self.services().hash_pool.close();
         shared.tasks.stop();
         shared.maintenance.wake_workers();
-        shared.replication.as_ref().inspect(|replication| replication.stop());
+        if let Some(replication) = &shared.replication {
+            replication.stop();
+        }
         shared.tasks.wait_idle().await;
         if let Some(audit) = self.audit() {
             audit.close().await;

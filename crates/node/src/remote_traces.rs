@@ -94,7 +94,7 @@ pub(super) fn fetch(
                 let request = Request { verb, payload, deadline, trace: None };
                 let target = Target { address, host_id: Some(host) };
                 let is_up = locator.is_member_up(&host);
-                let response = is_up.then(|| internode.request(&target, request));
+                let response = if is_up { Some(internode.request(&target, request)) } else { None };
                 requests.push((host, address, response));
             }
             for (host, address, response) in requests {

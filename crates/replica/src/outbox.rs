@@ -341,7 +341,9 @@ impl Outbox {
         struct QueueFinder<'a>(&'a Outbox);
         impl Sink for QueueFinder<'_> {
             fn partition(&mut self, key: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
-                drop(QueueId::decode(&key.key).map(|id| self.0.queue(id)));
+                if let Some(id) = QueueId::decode(&key.key) {
+                    self.0.queue(id);
+                }
                 Flow::Continue
             }
 
@@ -423,7 +425,9 @@ impl Outbox {
         mutation.table(TABLE).range_tombstone(&position_range(0..end), deletion);
         // After a failure, the next deletion covers the entries, or they are processed again after
         // a restart.
-        drop(mutation.finish().map(|mutation| self.write(&[mutation])));
+        if let Ok(mutation) = mutation.finish() {
+            drop(self.write(&[mutation]));
+        }
         self.queue(id).lock().start = end;
         self.progress.notify_all();
     }

@@ -153,7 +153,9 @@ impl Schema {
                 Change::PutTable(table) => planner.put_base(self, Arc::unwrap_or_clone(table))?,
                 Change::DropTable { id, .. } => {
                     planner.changes.push(change);
-                    self.table_by_id(id).inspect(|base| planner.drop_log(self, base));
+                    if let Some(base) = self.table_by_id(id) {
+                        planner.drop_log(self, base);
+                    }
                 }
                 change => planner.changes.push(change),
             }
@@ -187,7 +189,9 @@ impl Planner<'_> {
     fn put_base(&mut self, previous: &Schema, mut base: Table) -> Result<()> {
         let old_base = previous.table_by_id(base.id);
         if !base.options.cdc {
-            old_base.inspect(|old_base| self.drop_log(previous, old_base));
+            if let Some(old_base) = old_base {
+                self.drop_log(previous, old_base);
+            }
             base.options.cdc_role = None;
             return self.put(base);
         }

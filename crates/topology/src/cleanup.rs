@@ -126,10 +126,11 @@ impl Cleanup {
             context.sleep(self.drain_time(version)).await?;
             task.set_waiting(None);
             let started = context.metadata().with_apply_paused(|current| {
-                (placement_version(current) == version).then(|| {
-                    replica.reject_reads_before(current.ownership_epoch);
-                    engine.cleanup(table.id, &tokens)
-                })
+                if placement_version(current) != version {
+                    return None;
+                }
+                replica.reject_reads_before(current.ownership_epoch);
+                Some(engine.cleanup(table.id, &tokens))
             });
             if started.transpose().map_err(ReplicaError::Write)?.is_some() {
                 wait_for_cleanup(context, table.id).await?;

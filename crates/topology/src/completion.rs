@@ -13,7 +13,7 @@ use helenus_cluster::change::Change;
 use helenus_cluster::change::ProposalId;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
-use helenus_cluster::operation::{Operation, OperationId, OperationKind, OperationPhase};
+use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::ring::{Ring, Strategy};
@@ -30,7 +30,7 @@ pub(crate) fn completion_changes(
         return Ok(Vec::new());
     }
     let streaming = state.operations.active().filter(|op| op.phase == OperationPhase::Streaming);
-    let ready: Vec<(&Operation, Vec<Change>)> =
+    let ready: Vec<(&TopologyOperation, Vec<Change>)> =
         streaming.filter_map(|op| Some((op, ownership_change(state, op, is_up)?))).collect();
     let mut groups: Vec<_> = ready.chunks(1).collect();
     if ready.len() > 1 {
@@ -62,7 +62,7 @@ pub(crate) fn completion_changes(
             let kind = OperationKind::Rebuild { host, source_data_center: None, keyspace: None };
             let rebuild = state.operations.new_record(kind);
             let id = OperationId(rebuild.id.0 + offset);
-            changes.push(Change::PutOperation(Operation { id, ..rebuild }));
+            changes.push(Change::PutOperation(TopologyOperation { id, ..rebuild }));
         }
         return Ok(changes);
     }
@@ -73,7 +73,7 @@ pub(crate) fn completion_changes(
 /// member is not ready for that.
 fn ownership_change(
     state: &ClusterState,
-    operation: &Operation,
+    operation: &TopologyOperation,
     is_up: &impl Fn(&HostId) -> bool,
 ) -> Option<Vec<Change>> {
     let transition = |host: &HostId, next_state| {
@@ -109,7 +109,7 @@ fn ownership_change(
 /// nodes or is losing its last one. Completing the change would leave too few replicas, or none.
 pub(crate) fn empty_target_data_center(
     state: &ClusterState,
-    operation: &Operation,
+    operation: &TopologyOperation,
 ) -> Option<String> {
     let OperationKind::ReplicationChange { keyspace: id } = &operation.kind else { return None };
     let keyspace = user_keyspaces(state).find(|keyspace| keyspace.id == *id)?;

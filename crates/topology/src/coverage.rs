@@ -176,7 +176,7 @@ mod tests {
     use super::*;
     use helenus_cluster::change::Change;
     use helenus_cluster::change::ProposalId;
-    use helenus_cluster::checkpoint::Checkpoint;
+    use helenus_cluster::checkpoint::StreamingCheckpoint;
     use helenus_cluster::fixtures::{member, network_topology_strategy, simple_strategy, state};
     use helenus_cluster::members::{Member, MemberState};
 
@@ -267,7 +267,7 @@ mod tests {
             tokens.map(|(first, last)| (first.0, last.0)).collect()
         };
         assert_eq!(removed(&joining), [(1, 50)]);
-        let checkpoint = Checkpoint { key, tokens: vec![(Token(1), Token(40))] };
+        let checkpoint = StreamingCheckpoint { key, tokens: vec![(Token(1), Token(40))] };
         let streamed = apply(&joining, Change::RangesStreamed(checkpoint));
         assert_eq!(removed(&streamed), [(41, 50)]);
         // Another node takes part of the range and is aborted. Writes to that part were missed.

@@ -8,7 +8,7 @@ use helenus_cluster::checkpoint::CheckpointKey;
 use helenus_cluster::error::{MembershipError, MetadataError};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::{Member, MemberState};
-use helenus_cluster::operation::{Operation, OperationKind, OperationPhase};
+use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
@@ -57,13 +57,14 @@ pub fn plan_removal(
         }
         MemberState::Removing => {
             let unforced = state.operations.active().filter(|op| op.kind == kind && !op.is_forced);
-            let forced = unforced.map(|op| Operation { is_forced: true, ..op.clone() });
+            let forced = unforced.map(|op| TopologyOperation { is_forced: true, ..op.clone() });
             Ok(forced.filter(|_| force).map(Change::PutOperation).collect())
         }
         MemberState::Normal | MemberState::Leaving => {
             // Demote it now: removals may complete together, and an entry may change only one voter.
             let removing = Member { voter: false, ..transition(MemberState::Removing)? };
-            let operation = Operation { is_forced: force, ..state.operations.new_record(kind) };
+            let operation =
+                TopologyOperation { is_forced: force, ..state.operations.new_record(kind) };
             let changes = vec![Change::PutMember(removing), Change::PutOperation(operation)];
             if !force {
                 let next_state =
@@ -128,7 +129,7 @@ pub fn plan_rebuild(
     host: HostId,
     source_data_center: Option<&str>,
     keyspace_name: Option<&str>,
-) -> Result<Operation> {
+) -> Result<TopologyOperation> {
     if state.members.get(&host).is_none_or(|member| member.state != MemberState::Normal) {
         return Err(Error::invalid("only a normal member can be rebuilt"));
     }
@@ -162,7 +163,7 @@ pub(crate) fn address(state: &ClusterState, host: &HostId) -> String {
 }
 
 /// Describes the node or keyspace that an operation applies to.
-pub fn subject(state: &ClusterState, operation: &Operation) -> String {
+pub fn subject(state: &ClusterState, operation: &TopologyOperation) -> String {
     let keyspace_name = |id| {
         let keyspace = state.schema.keyspaces().values().find(|keyspace| keyspace.id == id);
         keyspace.map_or("a dropped keyspace", |keyspace| keyspace.name.as_str())
@@ -198,7 +199,11 @@ pub struct OperationProgress {
 
 impl OperationProgress {
     /// Computes the progress of `operation` in `state`.
-    pub fn new(state: &Arc<ClusterState>, operation: &Operation, locator: &ReplicaLocator) -> Self {
+    pub fn new(
+        state: &Arc<ClusterState>,
+        operation: &TopologyOperation,
+        locator: &ReplicaLocator,
+    ) -> Self {
         let is_up = |host: &HostId| locator.is_member_up(host);
         let mut progress = OperationProgress::default();
         if operation.phase == OperationPhase::Streaming {
@@ -251,7 +256,7 @@ impl OperationProgress {
     fn count_ranges(
         &mut self,
         state: &Arc<ClusterState>,
-        operation: &Operation,
+        operation: &TopologyOperation,
         locator: &ReplicaLocator,
     ) {
         let rebuild = Some(operation).filter(|op| matches!(op.kind, OperationKind::Rebuild { .. }));
@@ -299,7 +304,7 @@ fn down_reason(state: &ClusterState, host: &HostId) -> String {
 
 fn transition_reason(
     state: &ClusterState,
-    operation: &Operation,
+    operation: &TopologyOperation,
     is_up: &impl Fn(&HostId) -> bool,
 ) -> String {
     let reason =

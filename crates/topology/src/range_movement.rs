@@ -35,7 +35,7 @@ use futures_util::future::{Either, join_all, select};
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
-use helenus_cluster::operation::{Operation, OperationKind, OperationPhase};
+use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
@@ -336,7 +336,7 @@ impl RangeMovementDriver {
             }
             return Ok(Step::Progressed);
         }
-        let is_own_rebuild = |operation: &&Operation| {
+        let is_own_rebuild = |operation: &&TopologyOperation| {
             matches!(operation.kind, OperationKind::Rebuild { .. })
                 && operation.kind.host() == Some(host)
         };
@@ -346,7 +346,7 @@ impl RangeMovementDriver {
                     let active = current.operations.active().filter(|op| op.id == rebuild.id);
                     let phase = OperationPhase::Completed;
                     active
-                        .map(|op| Change::PutOperation(Operation { phase, ..op.clone() }))
+                        .map(|op| Change::PutOperation(TopologyOperation { phase, ..op.clone() }))
                         .collect()
                 };
                 context.commit_if_ring_unchanged(ring_epoch, complete).await?;
@@ -387,7 +387,7 @@ impl RangeMovementDriver {
     async fn receive(
         &self,
         state: &Arc<ClusterState>,
-        rebuild: Option<&Operation>,
+        rebuild: Option<&TopologyOperation>,
     ) -> Result<bool> {
         let superseded = self.wait_until(|current| {
             current.ring_epoch != state.ring_epoch
@@ -409,7 +409,7 @@ impl RangeMovementDriver {
         let host = self.context.metadata().host_id();
         let Some(outbox) = context.replica.outbox() else { return Ok(()) };
         let give_up = async {
-            let is_forced = |op: &Operation| op.is_forced && op.kind.host() == Some(host);
+            let is_forced = |op: &TopologyOperation| op.is_forced && op.kind.host() == Some(host);
             let lacks_quorum = |state: &ClusterState, keyspace: &Keyspace| {
                 let placement = Placement::new(state, keyspace, &host);
                 keyspace.tables.values().any(|table| table.has_change_log())

@@ -17,8 +17,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use helenus_cluster::change::Change;
-use helenus_cluster::checkpoint::{Checkpoint, CheckpointKey, merge_tokens, split_tokens};
-use helenus_cluster::operation::Operation;
+use helenus_cluster::checkpoint::{CheckpointKey, StreamingCheckpoint, merge_tokens, split_tokens};
+use helenus_cluster::operation::TopologyOperation;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 #[cfg(feature = "fault-injection")]
@@ -26,7 +26,7 @@ use helenus_common::fault_injection::InjectedFault;
 use helenus_common::task::Task;
 use helenus_platform::signal::any_notified;
 use helenus_schema::{Keyspace, Table, TableSource};
-use helenus_storage::Span;
+use helenus_storage::TableSpan;
 use helenus_storage::model::Token;
 use parking_lot::Mutex;
 
@@ -86,7 +86,7 @@ impl Route {
 struct Batch {
     keyspace: Arc<Keyspace>,
     route: Route,
-    checkpoint: Checkpoint,
+    checkpoint: StreamingCheckpoint,
 }
 
 /// What this node has left to receive.
@@ -150,7 +150,7 @@ impl RangeReceiver {
     pub(crate) async fn receive(
         &self,
         state: &Arc<ClusterState>,
-        rebuild: Option<&Operation>,
+        rebuild: Option<&TopologyOperation>,
     ) -> Result<()> {
         self.givers_down_since.lock().retain(|host, _| !self.context.is_up(host));
         let mut incomplete = BTreeSet::new();
@@ -185,7 +185,7 @@ impl RangeReceiver {
     fn plan(
         &self,
         state: &Arc<ClusterState>,
-        rebuild: Option<&Operation>,
+        rebuild: Option<&TopologyOperation>,
         incomplete: &BTreeSet<HostId>,
     ) -> Plan {
         let host = self.context.metadata().host_id();
@@ -240,7 +240,7 @@ impl RangeReceiver {
                 let batches = tokens.chunks(BATCH_RANGES_MAX).map(|tokens| Batch {
                     keyspace: keyspace.clone(),
                     route: route.clone(),
-                    checkpoint: Checkpoint { key, tokens: tokens.to_vec() },
+                    checkpoint: StreamingCheckpoint { key, tokens: tokens.to_vec() },
                 });
                 plan.batches.entry(route.hosts().next().copied()).or_default().extend(batches);
             }
@@ -249,7 +249,11 @@ impl RangeReceiver {
     }
 
     /// Fails while a replica that gives up the range has been down for less than the timeout.
-    fn check_givers(&self, range: RangeReplicas<'_>, rebuild: Option<&Operation>) -> Result<()> {
+    fn check_givers(
+        &self,
+        range: RangeReplicas<'_>,
+        rebuild: Option<&TopologyOperation>,
+    ) -> Result<()> {
         let now = self.context.clock.monotonic();
         let mut down_since = self.givers_down_since.lock();
         let givers = range.absent_givers(&|host| self.context.is_up(host));
@@ -338,8 +342,8 @@ impl RangeReceiver {
             wait_for_cleanup(&self.context, table.id).await?;
             task.set_waiting(None);
         }
-        let spans: Vec<Span> =
-            tokens.iter().map(|(first, last)| Span::tokens(*first, *last)).collect();
+        let spans: Vec<TableSpan> =
+            tokens.iter().map(|(first, last)| TableSpan::tokens(*first, *last)).collect();
         if let Some(host) = route.stream_from {
             self.streams.fetch(host, table.id, &spans, task).await.map_err(|source| {
                 if source.is_incomplete() {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use helenus_cluster::operation::{Operation, OperationKind, OperationPhase};
+use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::placement::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
@@ -43,7 +43,7 @@ impl<'a> RangeReplicas<'a> {
     }
 
     /// Returns the members that stream this range on behalf of `operation`.
-    pub(crate) fn receivers(&self, operation: &Operation) -> Vec<&'a ReplicaNode> {
+    pub(crate) fn receivers(&self, operation: &TopologyOperation) -> Vec<&'a ReplicaNode> {
         let replicas = self.replicas;
         let targets: Vec<NodeIndex> = replicas.streaming_targets().collect();
         let is_affected = match &operation.kind {
@@ -65,7 +65,7 @@ impl<'a> RangeReplicas<'a> {
     }
 
     /// Iterates over the operations that move this range.
-    fn movements(&self) -> impl Iterator<Item = &'a Operation> + '_ {
+    fn movements(&self) -> impl Iterator<Item = &'a TopologyOperation> + '_ {
         self.state.operations.active().filter(|operation| {
             operation.phase == OperationPhase::Streaming
                 && !matches!(operation.kind, OperationKind::Rebuild { .. })
@@ -100,7 +100,7 @@ impl<'a> RangeReplicas<'a> {
     pub(crate) fn select_sources(
         &self,
         receiver: &ReplicaNode,
-        rebuild: Option<&Operation>,
+        rebuild: Option<&TopologyOperation>,
         is_up: &impl Fn(&HostId) -> bool,
         incomplete: &BTreeSet<HostId>,
     ) -> Result<Sources> {
@@ -140,7 +140,7 @@ impl<'a> RangeReplicas<'a> {
             }
             _ => self.check_coverage(&receiver.data_center, &is_complete),
         };
-        let operations: Vec<&Operation> = match rebuild {
+        let operations: Vec<&TopologyOperation> = match rebuild {
             Some(rebuild) => vec![rebuild],
             None => self.movements().collect(),
         };

@@ -14,7 +14,7 @@ use super::Engine;
 use super::scan::{ScanOptions, SpanScanner, SpanSink};
 use crate::error::Result;
 use crate::model::{
-    Deletion, PartitionBound, PartitionHeader, PartitionKey, Slice, Span, SpanBound, TableId,
+    Deletion, PartitionBound, PartitionHeader, PartitionKey, Slice, SpanBound, TableId, TableSpan,
 };
 use crate::read::Budget;
 
@@ -50,7 +50,7 @@ impl Engine {
     pub fn digest(
         &self,
         table: TableId,
-        spans: &[Span],
+        spans: &[TableSpan],
         options: ScanOptions,
         node_bytes: u64,
     ) -> Result<SpanDigester> {
@@ -102,7 +102,7 @@ impl SpanDigester {
     /// # Errors
     ///
     /// See [`SpanScanner::step`]. A few more items may have to be scanned to reach a bound.
-    pub fn finish(mut self) -> Result<Vec<(Span, Digest)>> {
+    pub fn finish(mut self) -> Result<Vec<(TableSpan, Digest)>> {
         while !self.is_complete {
             let start = self.sink.current.as_ref().map(|span| &span.start);
             if let Some(bound) = self.scanner.position().filter(|bound| Some(bound) > start) {
@@ -110,19 +110,19 @@ impl SpanDigester {
             }
             self.step(&mut Budget::new(1))?;
         }
-        Ok(self.sink.finish(&Span::ALL.end))
+        Ok(self.sink.finish(&TableSpan::ALL.end))
     }
 }
 
 #[derive(Default)]
 struct DigestSink {
-    spans: Vec<Span>,
+    spans: Vec<TableSpan>,
     node_bytes: u64,
-    nodes: Vec<(Span, Digest)>,
+    nodes: Vec<(TableSpan, Digest)>,
     /// Index of the current span.
     index: usize,
     /// The part of the current span that follows the last node, and its digest so far.
-    current: Option<Span>,
+    current: Option<TableSpan>,
     digest: Digest,
     bytes_hashed: u64,
     /// The current or most recent partition.
@@ -169,7 +169,7 @@ impl DigestSink {
 
     /// Ends the current node at `bound`, if that lies inside it.
     fn cut(&mut self, bound: SpanBound) {
-        let Some(Span { start, end }) = self.current.clone() else { return };
+        let Some(TableSpan { start, end }) = self.current.clone() else { return };
         if bound <= start || bound >= end {
             return;
         }
@@ -177,11 +177,12 @@ impl DigestSink {
         if let SpanBound::Position(_, position) = &bound {
             self.set_open_deletion(position, Deletion::NONE);
         }
-        self.nodes.push((Span { start, end: bound.clone() }, std::mem::take(&mut self.digest)));
+        self.nodes
+            .push((TableSpan { start, end: bound.clone() }, std::mem::take(&mut self.digest)));
         if let SpanBound::Position(_, position) = &bound {
             self.set_open_deletion(position, open_deletion);
         }
-        self.current = Some(Span { start: bound, end });
+        self.current = Some(TableSpan { start: bound, end });
     }
 
     fn cut_if_full(&mut self, position: &[u8]) {
@@ -201,7 +202,7 @@ impl DigestSink {
     }
 
     /// Returns the nodes up to `bound`, which follows every item received.
-    fn finish(mut self, bound: &SpanBound) -> Vec<(Span, Digest)> {
+    fn finish(mut self, bound: &SpanBound) -> Vec<(TableSpan, Digest)> {
         while let Some(span) = self.current.as_ref().filter(|span| span.end <= *bound) {
             if let SpanBound::Position(_, position) = span.end.clone() {
                 self.set_open_deletion(&position, Deletion::NONE);

@@ -8,8 +8,8 @@ use super::Engine;
 use super::scan::{STEP_UNITS, ScanOptions, SpanScanner, SpanSink};
 use crate::error::Result;
 use crate::model::{
-    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, Slice, Span, SpanBound,
-    SsTableId, TableId, UnfilteredRef,
+    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, Slice, SpanBound,
+    SsTableId, TableId, TableSpan, UnfilteredRef,
 };
 use crate::read::Budget;
 use crate::sstable::SsTableWriter;
@@ -36,11 +36,11 @@ impl Engine {
     pub fn export(
         &self,
         table: TableId,
-        spans: &[Span],
+        spans: &[TableSpan],
         id: SsTableId,
         file_bytes_max: u64,
     ) -> Result<SsTableExport> {
-        let spans = Span::normalize(spans.iter().cloned());
+        let spans = TableSpan::normalize(spans.iter().cloned());
         let scanner = self.scan(table, &spans, ScanOptions::KEEP_ALL)?;
         let options = self.inner.writer_options(&*self.inner.tables.get(table)?);
         let writer = SpanWriter::new(SsTableWriter::buffered(id, options)?, file_bytes_max);
@@ -98,7 +98,7 @@ impl SsTableExport {
     }
 
     /// Returns the bound at which the finished file ends, if the size limit cut it short. See
-    /// [`Span::after`].
+    /// [`TableSpan::after`].
     pub fn resume_from(&self) -> Option<&SpanBound> {
         self.resume_from.as_ref()
     }
@@ -110,7 +110,7 @@ impl SsTableExport {
     }
 }
 
-/// Writes the items of [normalized](Span::normalize) spans to one SSTable, up to a size limit.
+/// Writes the items of [normalized](TableSpan::normalize) spans to one SSTable, up to a size limit.
 pub(super) struct SpanWriter {
     pub(super) output: SsTableWriter,
     file_bytes_max: u64,

@@ -25,7 +25,9 @@ use super::scan::{STEP_UNITS, SpanScanner};
 use super::{Engine, EngineInner, Table, sstable_added_edits};
 use crate::error::{Error, Result};
 use crate::manifest::TokenRanges;
-use crate::model::{ColumnId, DroppedColumns, PartitionBound, Span, SsTableId, TableId, Token};
+use crate::model::{
+    ColumnId, DroppedColumns, PartitionBound, SsTableId, TableId, TableSpan, Token,
+};
 use crate::read::{BlockList, Budget, Source, SourceAccess};
 use crate::sstable::{BlockingAccess, SsTable, SsTableWriter, UNFINISHED_SUFFIX, file_name};
 
@@ -157,7 +159,7 @@ impl Ingest {
     ///
     /// `ErrorKind::Corrupt` if the file fails verification, was exported with another id or table,
     /// or contains a partition that none of `spans` touches.
-    pub fn finish_file(&mut self, spans: &[Span]) -> Result<()> {
+    pub fn finish_file(&mut self, spans: &[TableSpan]) -> Result<()> {
         self.run(|ingest| {
             let spans = ingest.add_spans(spans);
             let dir = ingest.dir();
@@ -188,7 +190,7 @@ impl Ingest {
     pub fn import(
         &mut self,
         path: &Path,
-        spans: &[Span],
+        spans: &[TableSpan],
         columns: &BTreeMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
     ) -> Result<u64> {
@@ -290,9 +292,9 @@ impl Ingest {
     }
 
     /// Records `spans` as ingested and returns them normalized.
-    fn add_spans(&mut self, spans: &[Span]) -> Vec<Span> {
-        let spans = Span::normalize(spans.iter().cloned());
-        self.tokens.extend(spans.iter().filter_map(Span::token_range));
+    fn add_spans(&mut self, spans: &[TableSpan]) -> Vec<TableSpan> {
+        let spans = TableSpan::normalize(spans.iter().cloned());
+        self.tokens.extend(spans.iter().filter_map(TableSpan::token_range));
         self.tokens.sort_unstable();
         self.tokens.dedup();
         spans
@@ -319,7 +321,7 @@ impl Drop for Ingest {
 }
 
 /// Checks that a received file is intact and is what was requested. `spans` are normalized.
-fn validate(file: &Arc<SsTable>, id: SsTableId, table: TableId, spans: &[Span]) -> Result<()> {
+fn validate(file: &Arc<SsTable>, id: SsTableId, table: TableId, spans: &[TableSpan]) -> Result<()> {
     let reject = |message: &'static str| Err(Error::corrupt(message).at_file(file.path(), None));
     let header = file.header();
     if header.id != id || header.table != table || !header.log_intervals.is_empty() {

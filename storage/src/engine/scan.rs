@@ -12,8 +12,8 @@ use super::{Engine, EngineInner, Table, TableView};
 use crate::error::{Error, Result};
 use crate::model::{
     Cell, ColumnId, ColumnSet, Deletion, DroppedColumns, Entry, LogPosition, PartitionBound,
-    PartitionHeader, PositionRange, ReadTime, RowBuilder, RowRef, Slice, Span, SpanBound, TableId,
-    Token, UnfilteredRef, canonical_row, is_permanently_live,
+    PartitionHeader, PositionRange, ReadTime, RowBuilder, RowRef, Slice, SpanBound, TableId,
+    TableSpan, Token, UnfilteredRef, canonical_row, is_permanently_live,
 };
 use crate::read::{
     BlockList, Budget, PartitionScanner, Partitions, ReadCommand, RowMerger, ScanStatus, Source,
@@ -65,7 +65,7 @@ pub trait SpanSink {
 pub struct SpanScanner {
     inner: Arc<EngineInner>,
     input: ScanInput,
-    spans: Vec<Span>,
+    spans: Vec<TableSpan>,
     /// Index of the current span.
     index: usize,
     /// The sources are open for the spans before this index, which have no gaps between them.
@@ -121,11 +121,11 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// Fails if the table does not exist, or if the spans fail [`Span::validate`].
+    /// Fails if the table does not exist, or if the spans fail [`TableSpan::validate`].
     pub fn scan(
         &self,
         table: TableId,
-        spans: &[Span],
+        spans: &[TableSpan],
         options: ScanOptions,
     ) -> Result<SpanScanner> {
         let table = self.inner.tables.get(table)?;
@@ -140,7 +140,7 @@ impl SpanScanner {
     pub(super) fn for_import(
         inner: &Arc<EngineInner>,
         file: Arc<SsTable>,
-        spans: &[Span],
+        spans: &[TableSpan],
         columns: &BTreeMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
     ) -> Result<SpanScanner> {
@@ -156,10 +156,10 @@ impl SpanScanner {
     fn new(
         inner: &Arc<EngineInner>,
         input: ScanInput,
-        spans: &[Span],
+        spans: &[TableSpan],
         filter: RowFilter,
     ) -> Result<SpanScanner> {
-        Span::validate(spans)?;
+        TableSpan::validate(spans)?;
         let incomplete = match &input {
             ScanInput::Table(table) => table.view.load().incomplete.clone(),
             ScanInput::File(_) => Arc::default(),

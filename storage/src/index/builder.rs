@@ -299,7 +299,9 @@ impl IndexBuilder {
 impl Drop for IndexBuilder {
     fn drop(&mut self) {
         // A leftover file is removed when the engine is next opened.
-        let _ = self.writer.take().map(SsTableWriter::abandon);
+        if let Some(writer) = self.writer.take() {
+            let _ = writer.abandon();
+        }
     }
 }
 

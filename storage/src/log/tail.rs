@@ -297,10 +297,12 @@ impl Tail {
     /// any. `buffer` becomes the new append buffer.
     pub(crate) fn take_groups(&mut self, buffer: Vec<u8>) -> (Vec<Group>, Option<Group>) {
         let closed_groups = std::mem::take(&mut self.closed_groups);
-        let open_group = (!self.open_group.bytes.is_empty()).then(|| {
+        let open_group = if self.open_group.bytes.is_empty() {
+            None
+        } else {
             let group = Group::new(&self.active, self.position, buffer);
-            std::mem::replace(&mut self.open_group, group)
-        });
+            Some(std::mem::replace(&mut self.open_group, group))
+        };
         self.waiting_records = 0;
         self.is_worker_notified = false;
         self.batch_target = usize::MAX;

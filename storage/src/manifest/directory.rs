@@ -79,8 +79,8 @@ impl Directory {
     }
 
     /// Returns a table's SSTable directory.
-    pub(crate) fn table_dir(&self, table_dir: TableId) -> PathBuf {
-        self.tables_dir().join(format!("{:08x}", table_dir.0))
+    pub(crate) fn table_dir(&self, table: TableId) -> PathBuf {
+        self.tables_dir().join(format!("{:08x}", table.0))
     }
 
     /// Returns the directory for a table's quarantined SSTables.

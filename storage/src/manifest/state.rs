@@ -194,8 +194,8 @@ impl ManifestState {
         Ok(())
     }
 
-    fn table_mut(&mut self, table_mut: &TableId) -> Result<&mut TableState, &'static str> {
-        self.tables.get_mut(table_mut).ok_or("edit for an unknown table")
+    fn table_mut(&mut self, table: &TableId) -> Result<&mut TableState, &'static str> {
+        self.tables.get_mut(table).ok_or("edit for an unknown table")
     }
 
     /// Returns the edits that rebuild this state from scratch.

@@ -138,23 +138,23 @@ impl Ord for SpanBound {
 /// A partition's deletion and static row belong to every span that touches the partition. Range
 /// tombstones are clipped to the span.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Span {
+pub struct TableSpan {
     /// The lower bound.
     pub start: SpanBound,
     /// The upper bound.
     pub end: SpanBound,
 }
 
-impl Span {
+impl TableSpan {
     /// The whole table.
-    pub const ALL: Span = Span {
+    pub const ALL: TableSpan = TableSpan {
         start: SpanBound::Partition(PartitionBound::Min),
         end: SpanBound::Partition(PartitionBound::Max),
     };
 
     /// Returns the span of the partitions with tokens in `first..=last`.
-    pub fn tokens(first: Token, last: Token) -> Span {
-        Span {
+    pub fn tokens(first: Token, last: Token) -> TableSpan {
+        TableSpan {
             start: PartitionBound::Before(first).into(),
             end: PartitionBound::After(last).into(),
         }
@@ -174,8 +174,9 @@ impl Span {
     }
 
     /// Sorts `spans`, removes empty ones, and joins those that overlap or share a bound.
-    pub fn normalize(spans: impl IntoIterator<Item = Span>) -> Vec<Span> {
-        let mut spans: Vec<Span> = spans.into_iter().filter(|span| span.start < span.end).collect();
+    pub fn normalize(spans: impl IntoIterator<Item = TableSpan>) -> Vec<TableSpan> {
+        let mut spans: Vec<TableSpan> =
+            spans.into_iter().filter(|span| span.start < span.end).collect();
         spans.sort();
         spans.dedup_by(|next, previous| {
             let is_joined = next.start <= previous.end;
@@ -188,16 +189,18 @@ impl Span {
     }
 
     /// Returns the parts of sorted, disjoint `spans` that lie after `bound`.
-    pub fn after(spans: &[Span], bound: &SpanBound) -> Vec<Span> {
+    pub fn after(spans: &[TableSpan], bound: &SpanBound) -> Vec<TableSpan> {
         let remaining = spans.iter().filter(|span| span.end > *bound);
-        let clip =
-            |span: &Span| Span { start: bound.max(&span.start).clone(), end: span.end.clone() };
+        let clip = |span: &TableSpan| TableSpan {
+            start: bound.max(&span.start).clone(),
+            end: span.end.clone(),
+        };
         remaining.map(clip).collect()
     }
 
     /// Checks that `spans` are non-empty, sorted and disjoint. Neighbors may share a bound.
-    pub fn validate(spans: &[Span]) -> Result<()> {
-        let is_ordered = |pair: &[Span]| matches!(pair, [a, b] if a.end <= b.start);
+    pub fn validate(spans: &[TableSpan]) -> Result<()> {
+        let is_ordered = |pair: &[TableSpan]| matches!(pair, [a, b] if a.end <= b.start);
         if spans.iter().all(|span| span.start < span.end) && spans.windows(2).all(is_ordered) {
             return Ok(());
         }
@@ -229,8 +232,8 @@ impl Span {
     }
 
     /// Decodes a span from untrusted input. The order of its bounds is not checked.
-    pub fn decode(reader: &mut Reader<'_>) -> Result<Span, CodecError> {
-        Ok(Span { start: SpanBound::decode(reader)?, end: SpanBound::decode(reader)? })
+    pub fn decode(reader: &mut Reader<'_>) -> Result<TableSpan, CodecError> {
+        Ok(TableSpan { start: SpanBound::decode(reader)?, end: SpanBound::decode(reader)? })
     }
 }
 
@@ -253,8 +256,8 @@ mod tests {
         ]
     }
 
-    fn span(start: usize, end: usize) -> Span {
-        Span { start: bounds()[start].clone(), end: bounds()[end].clone() }
+    fn span(start: usize, end: usize) -> TableSpan {
+        TableSpan { start: bounds()[start].clone(), end: bounds()[end].clone() }
     }
 
     #[test]
@@ -272,12 +275,13 @@ mod tests {
 
     #[test]
     fn normalize_sorts_and_joins() {
-        let spans = Span::normalize([span(4, 7), span(5, 6), span(3, 3), span(1, 2), span(0, 1)]);
+        let spans =
+            TableSpan::normalize([span(4, 7), span(5, 6), span(3, 3), span(1, 2), span(0, 1)]);
         assert_eq!(spans, [span(0, 2), span(4, 7)]);
-        assert_eq!(Span::after(&spans, &bounds()[1]), [span(1, 2), span(4, 7)]);
-        assert_eq!(Span::after(&spans, &bounds()[2]), [span(4, 7)]);
-        assert!(Span::validate(&spans).is_ok());
-        assert!(Span::validate(&[span(0, 3), span(2, 4)]).is_err());
+        assert_eq!(TableSpan::after(&spans, &bounds()[1]), [span(1, 2), span(4, 7)]);
+        assert_eq!(TableSpan::after(&spans, &bounds()[2]), [span(4, 7)]);
+        assert!(TableSpan::validate(&spans).is_ok());
+        assert!(TableSpan::validate(&[span(0, 3), span(2, 4)]).is_err());
     }
 
     #[test]

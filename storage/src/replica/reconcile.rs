@@ -466,7 +466,8 @@ impl Reconciliation {
                 stream.head(),
                 Some(StreamItem::Row { position: head, .. }) if head == position
             );
-            rows.push(match has_row.then(|| stream.take()).flatten() {
+            let item = if has_row { stream.take() } else { None };
+            rows.push(match item {
                 Some(StreamItem::Row { row, .. }) => Some(row),
                 _ => None,
             });

@@ -49,12 +49,8 @@ impl BlockCursor {
     }
 
     /// Adds the file location to an error from decoding a block.
-    pub(super) fn corruption_error(
-        &self,
-        block_ref: BlockRef,
-        corruption_error: CodecError,
-    ) -> ReadStop {
-        ReadStop::Error(self.table.block_error(block_ref, corruption_error))
+    pub(super) fn corruption_error(&self, block_ref: BlockRef, error: CodecError) -> ReadStop {
+        ReadStop::Error(self.table.block_error(block_ref, error))
     }
 
     /// Returns the index block at `leaf_index`, loading and pinning it if necessary.

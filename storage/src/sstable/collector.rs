@@ -124,23 +124,23 @@ impl StatsCollector {
         (self.stats, self.sizes)
     }
 
-    fn record_position(&mut self, record_position: &[u8]) {
+    fn record_position(&mut self, position: &[u8]) {
         if !self.has_position {
             self.has_position = true;
-            self.min_position.extend_from_slice(record_position);
-            self.max_position.extend_from_slice(record_position);
-        } else if record_position < self.min_position.as_slice() {
+            self.min_position.extend_from_slice(position);
+            self.max_position.extend_from_slice(position);
+        } else if position < self.min_position.as_slice() {
             self.min_position.clear();
-            self.min_position.extend_from_slice(record_position);
-        } else if record_position > self.max_position.as_slice() {
+            self.min_position.extend_from_slice(position);
+        } else if position > self.max_position.as_slice() {
             self.max_position.clear();
-            self.max_position.extend_from_slice(record_position);
+            self.max_position.extend_from_slice(position);
         }
     }
 
-    fn record_timestamp(&mut self, record_timestamp: i64) {
-        self.stats.min_timestamp = self.stats.min_timestamp.min(record_timestamp);
-        self.stats.max_timestamp = self.stats.max_timestamp.max(record_timestamp);
+    fn record_timestamp(&mut self, timestamp: i64) {
+        self.stats.min_timestamp = self.stats.min_timestamp.min(timestamp);
+        self.stats.max_timestamp = self.stats.max_timestamp.max(timestamp);
     }
 
     fn record_no_expiry(&mut self) {
@@ -154,9 +154,9 @@ impl StatsCollector {
         stats.drop_times.add(local_deletion_time, 1);
     }
 
-    fn record_deletion(&mut self, record_deletion: Deletion) {
-        self.record_timestamp(record_deletion.timestamp);
-        self.record_deletion_time(record_deletion.local_deletion_time);
+    fn record_deletion(&mut self, deletion: Deletion) {
+        self.record_timestamp(deletion.timestamp);
+        self.record_deletion_time(deletion.local_deletion_time);
     }
 
     fn record_cells(&mut self, row: &[u8]) -> Result<()> {

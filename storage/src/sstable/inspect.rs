@@ -82,14 +82,11 @@ fn hex(bytes: &[u8]) -> String {
     text
 }
 
-fn format_deletion(format_deletion: Deletion) -> String {
-    if format_deletion.is_none() {
+fn format_deletion(deletion: Deletion) -> String {
+    if deletion.is_none() {
         return "none".to_owned();
     }
-    format!(
-        "{} (local deletion time {})",
-        format_deletion.timestamp, format_deletion.local_deletion_time
-    )
+    format!("{} (local deletion time {})", deletion.timestamp, deletion.local_deletion_time)
 }
 
 fn describe_header(header: &Header, emit_line: &mut dyn FnMut(&str)) {

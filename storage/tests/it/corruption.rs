@@ -10,7 +10,7 @@ use helenus_storage::model::{Deletion, PartitionBound, PositionRange, Slice, Tok
 use helenus_storage::sstable::inspect::{InspectOptions, inspect};
 use helenus_storage::{
     CompactionOptions, Compression, ErrorKind, JobKind, Options, Partitions, QuarantineReport,
-    ReadCommand, Result, SalvageMode, Span, TableOptions,
+    ReadCommand, Result, SalvageMode, TableOptions, TableSpan,
 };
 
 use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position, put};
@@ -653,7 +653,10 @@ fn data_shadowed_by_a_lost_purgeable_tombstone_is_removed() {
 
         let export = |db: &TestDb| {
             let id = db.engine().begin_ingest(TABLE)?.begin_file()?;
-            db.engine().export(TABLE, &[Span::ALL], id, u64::MAX)?.next_chunk(1 << 20).map(drop)
+            db.engine()
+                .export(TABLE, &[TableSpan::ALL], id, u64::MAX)?
+                .next_chunk(1 << 20)
+                .map(drop)
         };
         let error = export(&db).err();
         let expected = may_be_purged.then_some(ErrorKind::Incomplete);

@@ -10,8 +10,8 @@ use helenus_storage::model::{
     Cell, ColumnDrop, ColumnId, Deletion, DroppedColumns, PartitionHeader, RowBuilder, TableId,
 };
 use helenus_storage::{
-    Budget, ErrorKind, Ingest, IngestOutcome, JobKind, Result, ScanOptions, Span, SpanBound,
-    SpanSink, TableOptions,
+    Budget, ErrorKind, Ingest, IngestOutcome, JobKind, Result, ScanOptions, SpanBound, SpanSink,
+    TableOptions, TableSpan,
 };
 
 use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position, put, row_count};
@@ -58,7 +58,7 @@ impl SpanSink for Items {
 pub(crate) fn scan(
     db: &TestDb,
     table: TableId,
-    spans: &[Span],
+    spans: &[TableSpan],
     options: ScanOptions,
     units: u64,
 ) -> Vec<Item> {
@@ -69,7 +69,7 @@ pub(crate) fn scan(
 }
 
 pub(crate) fn content(db: &TestDb) -> Vec<Item> {
-    scan(db, TABLE, &[Span::ALL], ScanOptions::KEEP_ALL, 100)
+    scan(db, TABLE, &[TableSpan::ALL], ScanOptions::KEEP_ALL, 100)
 }
 
 /// Starts a file in `ingest`, and returns the exported bytes and the bound at which they end.
@@ -77,7 +77,7 @@ fn export(
     source: &TestDb,
     ingest: &mut Ingest,
     table: TableId,
-    spans: &[Span],
+    spans: &[TableSpan],
     file_bytes_max: u64,
 ) -> Result<(Vec<u8>, Option<SpanBound>)> {
     let mut export = source.engine().export(table, spans, ingest.begin_file()?, file_bytes_max)?;
@@ -95,7 +95,7 @@ fn stage(
     source: &TestDb,
     target: &TestDb,
     table: TableId,
-    spans: &[Span],
+    spans: &[TableSpan],
     file_bytes_max: u64,
 ) -> Result<(Ingest, Vec<SpanBound>)> {
     let mut ingest = target.engine().begin_ingest(table)?;
@@ -106,7 +106,7 @@ fn stage(
         ingest.finish_file(&spans)?;
         let Some(bound) = resume_from else { return Ok((ingest, splits)) };
         assert!(bound > spans[0].start, "no progress at {bound:?}");
-        spans = Span::after(&spans, &bound);
+        spans = TableSpan::after(&spans, &bound);
         splits.push(bound);
     }
 }
@@ -116,7 +116,7 @@ pub(crate) fn transfer(
     source: &TestDb,
     target: &TestDb,
     table: TableId,
-    spans: &[Span],
+    spans: &[TableSpan],
     file_bytes_max: u64,
 ) -> Result<Vec<SpanBound>> {
     let (ingest, splits) = stage(source, target, table, spans, file_bytes_max)?;
@@ -125,7 +125,7 @@ pub(crate) fn transfer(
 }
 
 fn stage_all(source: &TestDb, target: &TestDb) -> Ingest {
-    stage(source, target, TABLE, &[Span::ALL], 1000).unwrap().0
+    stage(source, target, TABLE, &[TableSpan::ALL], 1000).unwrap().0
 }
 
 fn empty_db(seed: u64) -> TestDb {
@@ -155,8 +155,8 @@ fn sstable_paths(db: &TestDb) -> Vec<PathBuf> {
     paths.filter(|path| path.to_string_lossy().contains(".sst")).collect()
 }
 
-fn partition_span(n: u8) -> Span {
-    Span::tokens(key(n).token, key(n).token)
+fn partition_span(n: u8) -> TableSpan {
+    TableSpan::tokens(key(n).token, key(n).token)
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn ingest_is_atomic_under_a_crash_at_any_io_op() {
     for n in 1.. {
         let mut target = empty_db(n);
         target.disk.crash_at_io_op(target.disk.io_ops() + n);
-        let result = transfer(&source, &target, TABLE, &[Span::ALL], 1000);
+        let result = transfer(&source, &target, TABLE, &[TableSpan::ALL], 1000);
         target.disk.power_loss(PowerLossOptions::ALL[(n % 4) as usize]);
         target.drop_engine();
         target.open().unwrap();
@@ -185,7 +185,7 @@ fn ingest_is_atomic_under_a_crash_at_any_io_op() {
 fn ingest_does_not_hide_unflushed_writes_from_replay() {
     let (source, mut target) = (source_db(), empty_db(1));
     target.write(&[&put(0, 99, 5, 10)]).unwrap();
-    transfer(&source, &target, TABLE, &[Span::ALL], u64::MAX).unwrap();
+    transfer(&source, &target, TABLE, &[TableSpan::ALL], u64::MAX).unwrap();
     target.compact().unwrap();
     target.crash_and_reopen();
     let rows = read(target.engine(), &partition_read_command(&target, 0), Paging::NONE).unwrap();
@@ -235,7 +235,7 @@ fn tombstone_is_not_purged_while_older_data_is_staged() {
 #[test]
 fn corrupt_or_unrequested_files_are_rejected() {
     let (source, target) = (source_db(), empty_db(1));
-    let receive = |table, accepted: &[Span], alter: &dyn Fn(&mut Vec<u8>)| {
+    let receive = |table, accepted: &[TableSpan], alter: &dyn Fn(&mut Vec<u8>)| {
         let mut ingest = target.engine().begin_ingest(table).unwrap();
         let spans = [0, 2, 4].map(partition_span);
         let (mut bytes, _) = export(&source, &mut ingest, TABLE, &spans, u64::MAX).unwrap();
@@ -247,11 +247,14 @@ fn corrupt_or_unrequested_files_are_rejected() {
     for accepted in [[0, 2], [0, 4], [2, 4]] {
         assert_eq!(receive(TABLE, &accepted.map(partition_span), &|_| {}), Err(ErrorKind::Corrupt));
     }
-    assert_eq!(receive(OTHER_TABLE, &[Span::ALL], &|_| {}), Err(ErrorKind::Corrupt));
+    assert_eq!(receive(OTHER_TABLE, &[TableSpan::ALL], &|_| {}), Err(ErrorKind::Corrupt));
     for offset in (0..length).step_by(17) {
-        assert!(receive(TABLE, &[Span::ALL], &|bytes| bytes[offset] ^= 4).is_err(), "{offset}");
         assert!(
-            receive(TABLE, &[Span::ALL], &|bytes| bytes.truncate(offset + 1)).is_err()
+            receive(TABLE, &[TableSpan::ALL], &|bytes| bytes[offset] ^= 4).is_err(),
+            "{offset}"
+        );
+        assert!(
+            receive(TABLE, &[TableSpan::ALL], &|bytes| bytes.truncate(offset + 1)).is_err()
                 || offset + 1 == length
         );
     }
@@ -264,7 +267,7 @@ fn corrupt_source_fails_the_export_and_is_reported() {
     source.disk.flip_bit(&sstable_paths(&source)[0], 8 * 200).unwrap();
     source.crash_and_reopen();
     assert!(source.engine().corrupt_sstables().is_empty());
-    let error = transfer(&source, &target, TABLE, &[Span::ALL], u64::MAX).unwrap_err();
+    let error = transfer(&source, &target, TABLE, &[TableSpan::ALL], u64::MAX).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
     assert_eq!(source.engine().corrupt_sstables().len(), 1);
 }
@@ -273,7 +276,7 @@ fn corrupt_source_fails_the_export_and_is_reported() {
 fn scan_continues_across_flushes_and_compactions_and_fails_after_a_drop() {
     let source = source_db();
     let expected = content(&source);
-    let start = || source.engine().scan(TABLE, &[Span::ALL], ScanOptions::KEEP_ALL).unwrap();
+    let start = || source.engine().scan(TABLE, &[TableSpan::ALL], ScanOptions::KEEP_ALL).unwrap();
     let (mut scanner, mut items) = (start(), Items::default());
     while !scanner.step(&mut items, &mut Budget::new(15)).unwrap() {
         source.flush().unwrap();
@@ -291,7 +294,7 @@ fn export_reports_the_log_position_of_unsynced_writes() {
     let (source, target) = (source_db(), empty_db(1));
     let _ = source.engine().write_deferred(&[&put(3, 99, 5, 10)]).unwrap();
     let id = target.engine().begin_ingest(TABLE).unwrap().begin_file().unwrap();
-    let mut export = source.engine().export(TABLE, &[Span::ALL], id, u64::MAX).unwrap();
+    let mut export = source.engine().export(TABLE, &[TableSpan::ALL], id, u64::MAX).unwrap();
     while !export.is_finished() {
         export.next_chunk(1000).unwrap();
     }

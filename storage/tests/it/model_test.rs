@@ -196,8 +196,8 @@ impl ModelHarness {
         self.run_job_steps(JobKind::IndexBuild, build_steps as u32);
     }
 
-    fn run_job_steps(&mut self, kind: JobKind, run_job_steps: u32) {
-        for _ in 0..run_job_steps {
+    fn run_job_steps(&mut self, kind: JobKind, steps: u32) {
+        for _ in 0..steps {
             if !self.jobs.contains_key(&kind) {
                 let Some(job) = self.db.engine().next_job(kind) else { return };
                 self.jobs.insert(kind, job);

@@ -6,8 +6,8 @@ use std::time::Duration;
 use helenus_storage::model::{Cell, ColumnId, Deletion, RepairTimes, RowBuilder, RowRef, Token};
 use helenus_storage::replica::{ReconcileStatus, Reconciliation, ReplicaCommand, ReplicaRead};
 use helenus_storage::{
-    Budget, CompactionOptions, Flow, IngestOutcome, JobKind, Options, ReadStatus, Span,
-    TableOptions,
+    Budget, CompactionOptions, Flow, IngestOutcome, JobKind, Options, ReadStatus, TableOptions,
+    TableSpan,
 };
 
 use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position, put};
@@ -158,7 +158,7 @@ fn ingest_postpones_purge_unless_it_is_part_of_a_repair() {
         let mut db = open_db(false);
         advance(&db, 2 * GRACE);
         let repaired_at = repair(&db);
-        let spans = [Span::tokens(Token(i64::MIN), Token(i64::MAX))];
+        let spans = [TableSpan::tokens(Token(i64::MIN), Token(i64::MAX))];
         let mut ingest = db.engine().begin_ingest(TABLE).unwrap();
         let id = ingest.begin_file().unwrap();
         let mut export = source.engine().export(TABLE, &spans, id, u64::MAX).unwrap();

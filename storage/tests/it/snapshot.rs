@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use helenus_platform::disk::{Disk, PowerLossOptions};
 use helenus_storage::model::{
-    Cell, ColumnId, LogPosition, MutationBuilder, PartitionBound, RowBuilder, Span, TableId, Token,
+    Cell, ColumnId, LogPosition, MutationBuilder, PartitionBound, RowBuilder, TableId, TableSpan,
+    Token,
 };
 use helenus_storage::{
     JobKind, Options, Partitions, ReadCommand, Result, SnapshotFile, TableOptions,
@@ -73,7 +74,7 @@ fn restore_db(db: &TestDb, files: &[SnapshotFile]) -> Result<TestDb> {
 
 /// Imports each file into its table. The rows may only use column 1.
 pub(crate) fn import_snapshot(db: &TestDb, files: &[SnapshotFile]) -> Result<()> {
-    let spans = [Span::tokens(Token(i64::MIN), Token(i64::MAX))];
+    let spans = [TableSpan::tokens(Token(i64::MIN), Token(i64::MAX))];
     let columns = [(ColumnId(1), ColumnId(1))].into();
     files.iter().try_for_each(|file| {
         let mut ingest = db.engine().begin_ingest(file.table)?;

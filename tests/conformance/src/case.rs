@@ -15,12 +15,12 @@ pub struct Case {
     /// The name on the `case` line.
     pub name: String,
     /// The statements, in execution order.
-    pub steps: Vec<Step>,
+    pub steps: Vec<CaseStep>,
 }
 
 /// A statement with its options and expected outcome.
 #[derive(Debug, Default)]
-pub struct Step {
+pub struct CaseStep {
     pub(crate) cql: String,
     /// The line after which the recorded outcome belongs, counted from 1.
     pub(crate) last_line: usize,
@@ -64,7 +64,7 @@ impl fmt::Display for Outcome {
     }
 }
 
-impl Step {
+impl CaseStep {
     pub(crate) fn outcomes_match(&self, expected: &Outcome, observed: &Outcome) -> bool {
         match expected.error_class() {
             Some(class) if !self.compare_message => observed.error_class() == Some(class),
@@ -126,7 +126,7 @@ fn parse_line(cases: &mut Vec<Case>, number: usize, line: &str) -> Result<()> {
     }
     let steps = &mut cases.last_mut().ok_or("expected a `case` line first")?.steps;
     if keyword == "cql" {
-        steps.push(Step { cql: rest.to_owned(), last_line: number, ..Step::default() });
+        steps.push(CaseStep { cql: rest.to_owned(), last_line: number, ..CaseStep::default() });
         return Ok(());
     }
     let step = steps.last_mut().ok_or("expected a `cql` line first")?;

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use crate::Result;
-use crate::case::{Outcome, Step};
+use crate::case::{CaseStep, Outcome};
 use crate::differential::{KnownDifferences, Stats};
 use crate::session::Session;
 
@@ -79,7 +79,7 @@ impl Matrix {
         for ((request, expected), (_, observed)) in expected?.into_iter().zip(observed) {
             stats.statements += 1;
             stats.succeeded += usize::from(expected.error_class().is_none());
-            if Step::default().outcomes_match(&expected, &observed) {
+            if CaseStep::default().outcomes_match(&expected, &observed) {
                 continue;
             }
             match known.find(&request, &expected, Some(&observed)) {
@@ -156,7 +156,8 @@ impl Statement {
     }
 
     fn execute(&self, session: &mut Session, form: Form) -> Result<Outcome> {
-        let step = |cql: String, bind| Step { cql, bind, unordered: true, ..Step::default() };
+        let step =
+            |cql: String, bind| CaseStep { cql, bind, unordered: true, ..CaseStep::default() };
         let outcome = match form {
             Form::Simple => session.execute(&step(self.cql.clone(), None)),
             Form::Prepared => session.execute(&step(self.cql.clone(), Some(String::new()))),

@@ -11,7 +11,7 @@ use cql_lite::wire::{
 use helenus_client::raw::RawClient;
 use helenus_client::{ConnectOptions, execute_request};
 
-use crate::case::{Outcome, Step};
+use crate::case::{CaseStep, Outcome};
 use crate::{RETRY_TIMEOUT, Result, value};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -77,7 +77,7 @@ impl Session {
     }
 
     pub(crate) fn run(&mut self, cql: &str) -> Result<()> {
-        let outcome = self.execute(&Step { cql: cql.to_owned(), ..Step::default() })?;
+        let outcome = self.execute(&CaseStep { cql: cql.to_owned(), ..CaseStep::default() })?;
         match outcome.error_class() {
             Some(_) => Err(format!("{cql} failed:\n{outcome}").into()),
             None => Ok(()),
@@ -85,14 +85,14 @@ impl Session {
     }
 
     /// Applies the step's effect on the clock without sending its statement.
-    pub(crate) fn advance_clock(&mut self, step: &Step) {
+    pub(crate) fn advance_clock(&mut self, step: &CaseStep) {
         self.now_in_seconds += step.elapse_seconds;
     }
 
     /// Runs a step on the next node in turn.
     ///
     /// An error response is an outcome; `Err` means that the connection failed.
-    pub(crate) fn execute(&mut self, step: &Step) -> Result<Outcome> {
+    pub(crate) fn execute(&mut self, step: &CaseStep) -> Result<Outcome> {
         self.clients.rotate_left(1);
         self.advance_clock(step);
         self.warnings.clear();
@@ -143,7 +143,12 @@ impl Session {
         }))
     }
 
-    fn execute_prepared(&mut self, step: &Step, text: &str, literals: &str) -> Result<Vec<String>> {
+    fn execute_prepared(
+        &mut self,
+        step: &CaseStep,
+        text: &str,
+        literals: &str,
+    ) -> Result<Vec<String>> {
         let prepared = match self.request(&Request::Prepare(Prepare { text, keyspace: None }))? {
             Response::Result(ResultBody::Prepared(prepared)) => prepared,
             Response::Error(error) => return Ok(error_lines(&error)),
@@ -164,7 +169,7 @@ impl Session {
 
     fn fetch_pages(
         &mut self,
-        step: &Step,
+        step: &CaseStep,
         text: &str,
         prepared: Option<(&Prepared, Values<'_>)>,
     ) -> Result<Vec<String>> {
@@ -231,7 +236,7 @@ fn row_lines(page: &Rows) -> Result<Vec<String>> {
     Ok(lines.collect())
 }
 
-fn result_lines(step: &Step, columns: &[ColumnSpec], mut rows: Vec<String>) -> Vec<String> {
+fn result_lines(step: &CaseStep, columns: &[ColumnSpec], mut rows: Vec<String>) -> Vec<String> {
     if rows.is_empty() {
         rows.push("no rows".to_owned());
     } else if step.volatile {

@@ -10,7 +10,9 @@ pub(crate) struct EarlyAckHandler<H>(pub(crate) H);
 fn release_immediately(handler: &impl Handler, handled: HandlerOutcome) -> HandlerOutcome {
     match handled {
         HandlerOutcome::Responded { hold_until } => {
-            hold_until.inspect(|position| handler.write_out(*position));
+            if let Some(position) = hold_until {
+                handler.write_out(position);
+            }
             HandlerOutcome::RESPONDED
         }
         HandlerOutcome::Pending(future) => HandlerOutcome::Pending(Box::pin(async move {

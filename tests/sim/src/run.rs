@@ -132,11 +132,11 @@ impl Simulation {
     }
 
     /// Runs the node from start to stop. Returns `false` if the simulation cannot continue.
-    fn run_round(&self, run_round: u32) -> bool {
+    fn run_round(&self, round: u32) -> bool {
         let node = match Node::open(self.platform(), self.config()) {
             Ok(node) => node,
             Err(error) => {
-                return self.fail(format!("round {run_round}: failed to open the node: {error}"));
+                return self.fail(format!("round {round}: failed to open the node: {error}"));
             }
         };
         let handler: Arc<dyn Handler> = match self.options.injected_bug {
@@ -149,7 +149,7 @@ impl Simulation {
         let prepared = self.block_on({
             let session = session.clone();
             async move {
-                if run_round == 0 {
+                if round == 0 {
                     for statement in SCHEMA {
                         session.query(*statement, ()).await?;
                     }
@@ -160,12 +160,10 @@ impl Simulation {
         let statements = match prepared {
             Ok(Ok(statements)) => statements,
             Ok(Err(error)) => {
-                return self
-                    .fail(format!("round {run_round}: failed to prepare statements: {error}"));
+                return self.fail(format!("round {round}: failed to prepare statements: {error}"));
             }
             Err(stall) => {
-                return self
-                    .fail(format!("round {run_round}: failed to prepare statements: {stall}"));
+                return self.fail(format!("round {round}: failed to prepare statements: {stall}"));
             }
         };
         let (oracle, batches) = (self.oracle.clone(), self.batches.clone());
@@ -175,15 +173,15 @@ impl Simulation {
         match self.block_on(async move { verifier.verify().await }) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                return self.fail(format!("round {run_round}: verification failed: {error}"));
+                return self.fail(format!("round {round}: verification failed: {error}"));
             }
             Err(stall) => {
-                return self.fail(format!("round {run_round}: verification failed: {stall}"));
+                return self.fail(format!("round {round}: verification failed: {stall}"));
             }
         }
         self.start_clients(&context);
         drop(context);
-        self.run_until_stop(&node, run_round)
+        self.run_until_stop(&node, round)
     }
 
     fn start_clients(&self, context: &WorkloadContext) {

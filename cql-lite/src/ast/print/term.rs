@@ -79,10 +79,10 @@ pub(super) fn write_enclosed<T: Display>(
 /// Writes `{key: value, …}`.
 pub(super) fn write_entries<K: Display, V: Display>(
     f: &mut Formatter<'_>,
-    write_entries: &[(K, V)],
+    entries: &[(K, V)],
 ) -> Result {
     f.write_str("{")?;
-    write_separated_by(f, write_entries, ", ", |f, (key, value)| write!(f, "{key}: {value}"))?;
+    write_separated_by(f, entries, ", ", |f, (key, value)| write!(f, "{key}: {value}"))?;
     f.write_str("}")
 }
 

@@ -40,10 +40,10 @@ pub(super) fn encode(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()
 
 fn encode_elements(
     types: &[&CqlType],
-    encode_elements: serialization::Elements<'_>,
+    elements: serialization::Elements<'_>,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    for (ty, bytes) in types.iter().cycle().zip(encode_elements) {
+    for (ty, bytes) in types.iter().cycle().zip(elements) {
         encode_component(ty, Some(bytes?), false, out)?;
     }
     out.push(END);

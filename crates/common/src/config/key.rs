@@ -802,7 +802,11 @@ const NODE_KEYS: &[Key] = &[
         set: |config, text| {
             let location = text.strip_prefix("http://").or(text.strip_prefix("https://"));
             let is_valid = location.is_some_and(|rest| !rest.is_empty() && !rest.contains('@'));
-            (is_valid || text.is_empty()).then(|| text.clone_into(&mut config.otlp_endpoint))
+            if !is_valid && !text.is_empty() {
+                return None;
+            }
+            text.clone_into(&mut config.otlp_endpoint);
+            Some(())
         },
         show: |config| config.otlp_endpoint.clone(),
     },
@@ -850,7 +854,11 @@ const NODE_KEYS: &[Key] = &[
         range: ValueRange::BackupUrl,
         set: |config, text| {
             let is_valid = text.is_empty() || BackupUrl::parse(text).is_ok();
-            is_valid.then(|| text.clone_into(&mut config.backup_url))
+            if !is_valid {
+                return None;
+            }
+            text.clone_into(&mut config.backup_url);
+            Some(())
         },
         show: |config| config.backup_url.clone(),
     },

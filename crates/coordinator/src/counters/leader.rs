@@ -238,17 +238,17 @@ impl LocalShards<'_> {
         Ok(())
     }
 
-    fn convert_row(&self, position: Option<&[u8]>, convert_row: RowRef<'_>) -> Result<Vec<u8>> {
+    fn convert_row(&self, position: Option<&[u8]>, row: RowRef<'_>) -> Result<Vec<u8>> {
         let mut builder = RowBuilder::new();
-        if let Some(liveness) = convert_row.liveness() {
+        if let Some(liveness) = row.liveness() {
             builder.liveness(liveness);
         }
-        builder.deletion(convert_row.deletion());
-        if let Some(original_key) = convert_row.original_key() {
+        builder.deletion(row.deletion());
+        if let Some(original_key) = row.original_key() {
             builder.original_key(original_key);
         }
         let mut value = Vec::new();
-        for entry in convert_row.entries() {
+        for entry in row.entries() {
             match entry? {
                 Entry::ColumnDeletion(column, deletion) => {
                     builder.column_deletion(column, deletion);

@@ -129,7 +129,9 @@ impl ResponseCallback for InFlightBatch {
             Err(error) if failure::is_permanent(error) => {
                 // Do not block the remaining hints.
                 tracing::warn!(%error, "dropping hint permanently rejected by its target");
-                self.hints.upgrade().inspect(|hints| hints.record_lost(self.target));
+                if let Some(hints) = self.hints.upgrade() {
+                    hints.record_lost(self.target);
+                }
                 false
             }
             Err(_) => true,

@@ -388,11 +388,13 @@ impl Proposer {
     ) -> Attempt<Prepared> {
         let electorate = self.electorate()?;
         let known_repaired = Ballot(electorate.state.paxos_repaired(self.partition.keyspace));
-        let ballot = (!is_probe).then(|| {
+        let ballot = if is_probe {
+            None
+        } else {
             let now = Ballot(self.coordinator.clock.wall_micros());
             self.highest = now.max(self.highest.max(known_repaired).next());
-            self.highest
-        });
+            Some(self.highest)
+        };
         let phase = match ballot {
             None => Phase::Probe(command),
             Some(ballot) => Phase::Prepare(ballot, command),

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::{Member, MemberState};
-use helenus_cluster::operation::{Operation, OperationId, OperationKind, OperationPhase};
+use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::operation_plan;
 use helenus_cluster::ring::Strategy;
 use helenus_cluster::state::ClusterState;
@@ -64,7 +64,11 @@ impl AdminService {
         join_all(state.operations.all().map(|operation| self.status(&state, operation))).await
     }
 
-    async fn status(&self, state: &Arc<ClusterState>, operation: &Operation) -> OperationStatus {
+    async fn status(
+        &self,
+        state: &Arc<ClusterState>,
+        operation: &TopologyOperation,
+    ) -> OperationStatus {
         let progress = OperationProgress::new(state, operation, &self.locator);
         let (bytes, blocked_on) = match &self.replication {
             Some(replication) => {
@@ -194,7 +198,8 @@ impl AdminService {
     /// Forces every removal in progress and waits until they have finished.
     pub(super) async fn force_removals(&self, task: &Task) -> Result<()> {
         let state = self.store.metadata.state();
-        let is_removal = |op: &&Operation| matches!(op.kind, OperationKind::RemoveNode { .. });
+        let is_removal =
+            |op: &&TopologyOperation| matches!(op.kind, OperationKind::RemoveNode { .. });
         let ids: Vec<_> = state.operations.active().filter(is_removal).map(|op| op.id).collect();
         if ids.is_empty() {
             return Err(CommandError::NoRemoval);

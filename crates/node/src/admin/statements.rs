@@ -208,7 +208,9 @@ impl AdminService {
     pub(super) fn request_trace(&self, id: &str) -> bool {
         let stats =
             u64::from_str_radix(id, 16).ok().and_then(|id| self.requests.statement_stats.get(id));
-        stats.inspect(|stats| stats.request_trace()).is_some()
+        let Some(stats) = stats else { return false };
+        stats.request_trace();
+        true
     }
 
     /// Executes [`Command::TraceStatement`].

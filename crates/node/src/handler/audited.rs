@@ -84,7 +84,10 @@ impl RequestHandler {
         let summary = summary?;
         let category = summary.prepared.audit_category();
         let is_denied = matches!(execution, Err(error) if *error.kind == ErrorKind::Unauthorized);
-        (is_denied || log.includes(category)).then(|| begin(log, category, client, summary))
+        if !is_denied && !log.includes(category) {
+            return None;
+        }
+        Some(begin(log, category, client, summary))
     }
 }
 

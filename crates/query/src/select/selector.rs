@@ -189,18 +189,14 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         }
     }
 
-    fn compile_term(
-        &mut self,
-        compile_term: &ast::Term,
-        expected: Option<&CqlType>,
-    ) -> Result<Selector> {
-        let ty = match (expected, compile_term) {
+    fn compile_term(&mut self, term: &ast::Term, expected: Option<&CqlType>) -> Result<Selector> {
+        let ty = match (expected, term) {
             (Some(ty), _) => ty.clone(),
             (None, ast::Term::Literal(literal)) => infer_constant_type(literal.kind, &literal.text),
-            (None, _) => return Err(type_inference_error(&compile_term.to_string())),
+            (None, _) => return Err(type_inference_error(&term.to_string())),
         };
         let receiver = Receiver::new("[selection]", ty.clone());
-        Ok(Selector::Term { term: self.terms.compile(compile_term, &receiver)?, ty })
+        Ok(Selector::Term { term: self.terms.compile(term, &receiver)?, ty })
     }
 
     fn build_aggregate(
@@ -225,28 +221,22 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         })
     }
 
-    fn compile_cell_metadata(&mut self, compile_cell_metadata: &ast::CellInfo) -> Result<Selector> {
-        let (column, definition) = find_column(self.table, compile_cell_metadata.column.as_str())?;
-        let name = compile_cell_metadata.kind.name();
+    fn compile_cell_metadata(&mut self, cell_info: &ast::CellInfo) -> Result<Selector> {
+        let (column, definition) = find_column(self.table, cell_info.column.as_str())?;
+        let name = cell_info.kind.name();
         if column.kind.is_key() {
             return Err(Error::invalid(format!(
                 "Cannot use selection function {name} on PRIMARY KEY part {}",
                 definition.name
             )));
         }
-        let syntax = ast::Selector::Column(compile_cell_metadata.column.clone());
+        let syntax = ast::Selector::Column(cell_info.column.clone());
         let column_selector = Selector::Column { column, ty: definition.ty.clone() };
-        let sub_selector =
-            self.compile_path(column_selector, &syntax, &compile_cell_metadata.path)?;
+        let sub_selector = self.compile_path(column_selector, &syntax, &cell_info.path)?;
         let is_multi_cell = sub_selector.ty().is_multi_cell();
-        let sub_selector = (!compile_cell_metadata.path.is_empty()).then(|| Box::new(sub_selector));
-        let is_list = is_multi_cell && compile_cell_metadata.kind != CellInfoKind::MaxWriteTime;
-        Ok(Selector::CellMetadata {
-            kind: compile_cell_metadata.kind,
-            column,
-            sub_selector,
-            is_list,
-        })
+        let sub_selector = (!cell_info.path.is_empty()).then(|| Box::new(sub_selector));
+        let is_list = is_multi_cell && cell_info.kind != CellInfoKind::MaxWriteTime;
+        Ok(Selector::CellMetadata { kind: cell_info.kind, column, sub_selector, is_list })
     }
 
     fn compile_type_hint(&mut self, hint: &ast::SelectorTypeHint) -> Result<Selector> {

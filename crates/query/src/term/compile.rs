@@ -187,12 +187,8 @@ impl<'a> TermCompiler<'a> {
     }
 
     /// Compiles a bind marker for `receiver`.
-    pub(crate) fn compile_marker(
-        &mut self,
-        compile_marker: &ast::BindMarker,
-        receiver: &Receiver,
-    ) -> Term {
-        let name = match &compile_marker.name {
+    pub(crate) fn compile_marker(&mut self, marker: &ast::BindMarker, receiver: &Receiver) -> Term {
+        let name = match &marker.name {
             Some(name) => name.name.clone(),
             None => receiver.name.clone(),
         };
@@ -202,34 +198,30 @@ impl<'a> TermCompiler<'a> {
             name,
             ty: receiver.ty.clone(),
         };
-        self.markers.set_spec(compile_marker.index, spec);
-        Term::Marker { index: compile_marker.index, ty: receiver.ty.clone() }
+        self.markers.set_spec(marker.index, spec);
+        Term::Marker { index: marker.index, ty: receiver.ty.clone() }
     }
 
-    fn compile_literal(
-        &mut self,
-        compile_literal: &ast::Literal,
-        receiver: &Receiver,
-    ) -> Result<Term> {
+    fn compile_literal(&mut self, literal: &ast::Literal, receiver: &Receiver) -> Result<Term> {
         let ty = receiver.ty.unfrozen();
-        if !accepts_constant(compile_literal.kind, ty) {
+        if !accepts_constant(literal.kind, ty) {
             return Err(Error::invalid(format!(
                 "Invalid {} constant ({}) for \"{}\" of type {}",
-                compile_literal.kind.name(),
-                literal_text(compile_literal),
+                literal.kind.name(),
+                literal_text(literal),
                 receiver.name,
                 receiver.ty
             )));
         }
-        if *ty == CqlType::Timestamp && compile_literal.text.eq_ignore_ascii_case("now") {
+        if *ty == CqlType::Timestamp && literal.text.eq_ignore_ascii_case("now") {
             return self.compile_call("current_timestamp", &[], receiver);
         }
-        let length = compile_literal.text.len();
+        let length = literal.text.len();
         self.size.literal_bytes += length;
         if matches!(ty, CqlType::Varint | CqlType::Decimal) {
             self.meter.charge(cost::arithmetic(length))?;
         }
-        let bytes = encode_constant(compile_literal.kind, &compile_literal.text, ty)?;
+        let bytes = encode_constant(literal.kind, &literal.text, ty)?;
         Ok(Term::Constant(Some(bytes.into())))
     }
 
@@ -299,24 +291,23 @@ impl<'a> TermCompiler<'a> {
 
     fn compile_set(
         &mut self,
-        compile_set: &ast::Sequence,
+        set: &ast::Sequence,
         term: &ast::Term,
         receiver: &Receiver,
     ) -> Result<Term> {
         let element = match receiver.ty.unfrozen() {
             CqlType::Set(element) => element,
-            CqlType::Map(..) if compile_set.elements.is_empty() => {
+            CqlType::Map(..) if set.elements.is_empty() => {
                 return Self::build_composite(&receiver.ty, Vec::new());
             }
             _ => return Err(invalid_literal_error("set", term, receiver)),
         };
-        for value in &compile_set.elements {
+        for value in &set.elements {
             self.check_element("set", "value", receiver, value, element)?;
         }
         let element_receiver =
             Receiver::new(format!("value({})", receiver.name), (**element).clone());
-        let components =
-            compile_set.elements.iter().map(|value| self.compile(value, &element_receiver));
+        let components = set.elements.iter().map(|value| self.compile(value, &element_receiver));
         let components = components.collect::<Result<_>>()?;
         Self::build_composite(&receiver.ty, components)
     }
@@ -344,13 +335,9 @@ impl<'a> TermCompiler<'a> {
         Self::build_composite(&receiver.ty, components)
     }
 
-    fn compile_tuple(
-        &mut self,
-        compile_tuple: &ast::Sequence,
-        receiver: &Receiver,
-    ) -> Result<Term> {
+    fn compile_tuple(&mut self, tuple: &ast::Sequence, receiver: &Receiver) -> Result<Term> {
         let CqlType::Tuple(types) = receiver.ty.unfrozen() else {
-            if let [single] = compile_tuple.elements.as_slice() {
+            if let [single] = tuple.elements.as_slice() {
                 return self.compile(single, receiver);
             }
             return Err(Error::invalid(format!(
@@ -358,17 +345,17 @@ impl<'a> TermCompiler<'a> {
                 receiver.name, receiver.ty
             )));
         };
-        if compile_tuple.elements.len() > types.len() {
+        if tuple.elements.len() > types.len() {
             return Err(Error::invalid(format!(
                 "Invalid tuple literal for {}: too many elements. Type {} expects {} but got {}",
                 receiver.name,
                 receiver.ty,
                 types.len(),
-                compile_tuple.elements.len()
+                tuple.elements.len()
             )));
         }
         let mut components = Vec::with_capacity(types.len());
-        for (index, (element, ty)) in compile_tuple.elements.iter().zip(types).enumerate() {
+        for (index, (element, ty)) in tuple.elements.iter().zip(types).enumerate() {
             if !self.is_assignable(element, ty) {
                 return Err(Error::invalid(format!(
                     "Invalid tuple literal for {}: component {index} is not of type {ty}",

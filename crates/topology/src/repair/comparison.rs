@@ -21,7 +21,7 @@ use helenus_cluster::checkpoint::merge_tokens;
 use helenus_common::HostId;
 use helenus_common::task::Task;
 use helenus_schema::Table;
-use helenus_storage::{Digest, ScanOptions, Span, SpanBound};
+use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan};
 use parking_lot::Mutex;
 
 use super::error::{RepairError, Result};
@@ -56,7 +56,7 @@ pub(super) enum Mode {
 /// A node whose digests are not known to be equal.
 #[derive(Clone)]
 struct Mismatch {
-    span: Span,
+    span: TableSpan,
     local: Digest,
     /// `None` if the replica hashed a different span, because another replica stopped early.
     remote: Option<Digest>,
@@ -80,7 +80,7 @@ impl Mismatch {
 /// A position in one level of the tree.
 struct LevelCursor {
     node_bytes: u64,
-    remaining: Vec<Span>,
+    remaining: Vec<TableSpan>,
     /// The first local nodes of `remaining`, computed while the replicas hashed the previous ones.
     next_nodes: Option<ScannedNodes>,
 }
@@ -114,7 +114,7 @@ impl Comparison<'_> {
     pub(super) async fn run(&self, tokens: &[Tokens], on_progress: impl Fn(u64)) -> Result<()> {
         let spans = merge_tokens(tokens.to_vec())
             .into_iter()
-            .map(|(first, last)| Span::tokens(first, last));
+            .map(|(first, last)| TableSpan::tokens(first, last));
         let mut cursor = LevelCursor::new(LEVEL_BYTES[0], spans);
         let mut batch = vec![Vec::new(); self.peers.len()];
         let mut passed = 0;
@@ -132,7 +132,7 @@ impl Comparison<'_> {
                 self.resolve(&batch).await?;
                 batch.iter_mut().for_each(Vec::clear);
             }
-            let next = cursor.remaining.first().and_then(Span::token_range);
+            let next = cursor.remaining.first().and_then(TableSpan::token_range);
             let is_passed = |range: &&Tokens| next.is_none_or(|(first, _)| range.1 < first);
             let count = tokens.iter().filter(is_passed).count() as u64;
             on_progress(count - std::mem::replace(&mut passed, count));
@@ -145,9 +145,11 @@ impl Comparison<'_> {
         // An open ingest suspends purging, so a fetched tombstone stays until it has been passed
         // on.
         let has_mismatches = batch.iter().any(|mismatches| !mismatches.is_empty());
-        let _purge_guard = (self.will_record && has_mismatches)
-            .then(|| self.service.engine().begin_ingest(self.table.id))
-            .transpose()?;
+        let _purge_guard = if self.will_record && has_mismatches {
+            Some(self.service.engine().begin_ingest(self.table.id)?)
+        } else {
+            None
+        };
         self.exchange(batch).await?;
         if self.mode == Mode::Preview || self.options.gc_before == i64::MIN {
             return Ok(());
@@ -237,9 +239,9 @@ impl Comparison<'_> {
             Some(nodes) => nodes,
             None => self.split(&cursor.remaining, cursor.node_bytes).await?,
         };
-        let spans: Vec<Span> = nodes.iter().map(|(span, _)| span.clone()).collect();
-        let end = spans.last().map_or(Span::ALL.end, |span| span.end.clone());
-        let rest = Span::after(&cursor.remaining, &end);
+        let spans: Vec<TableSpan> = nodes.iter().map(|(span, _)| span.clone()).collect();
+        let end = spans.last().map_or(TableSpan::ALL.end, |span| span.end.clone());
+        let rest = TableSpan::after(&cursor.remaining, &end);
         let requests = try_join_all(peers.iter().map(|peer| self.remote_digests(peer, &spans)));
         let (responses, next_nodes) = join(requests, self.split(&rest, cursor.node_bytes)).await;
         let responses = responses?;
@@ -248,10 +250,10 @@ impl Comparison<'_> {
         match responses.iter().map(|(_, end)| end).min().filter(|stop| **stop < end) {
             None => (cursor.remaining, cursor.next_nodes) = (rest, Some(next_nodes)),
             Some(stop) => {
-                cursor.remaining = Span::after(&cursor.remaining, stop);
+                cursor.remaining = TableSpan::after(&cursor.remaining, stop);
                 nodes.retain(|(span, _)| span.start < *stop);
                 if let Some((span, _)) = nodes.pop_if(|(span, _)| span.end > *stop) {
-                    let partial = vec![Span { end: stop.clone(), ..span }];
+                    let partial = vec![TableSpan { end: stop.clone(), ..span }];
                     nodes.extend(self.scan(partial, u64::MAX, ScanLimits::NONE).await?.nodes);
                 }
             }
@@ -265,7 +267,7 @@ impl Comparison<'_> {
             let differing = compared
                 .filter(|(_, local, remote)| remote.is_none_or(|remote| remote.hash != local.hash));
             let mismatch =
-                |(span, local, remote)| Mismatch { span: Span::clone(span), local, remote };
+                |(span, local, remote)| Mismatch { span: TableSpan::clone(span), local, remote };
             differing.map(mismatch).collect()
         });
         let local_bytes = nodes.iter().map(|(_, digest)| digest.bytes).sum();
@@ -278,7 +280,7 @@ impl Comparison<'_> {
     }
 
     /// Divides a prefix of the local `spans` into nodes.
-    async fn split(&self, spans: &[Span], node_bytes: u64) -> Result<ScannedNodes> {
+    async fn split(&self, spans: &[TableSpan], node_bytes: u64) -> Result<ScannedNodes> {
         if spans.is_empty() {
             return Ok(ScannedNodes::default());
         }
@@ -291,7 +293,7 @@ impl Comparison<'_> {
 
     async fn scan(
         &self,
-        spans: Vec<Span>,
+        spans: Vec<TableSpan>,
         node_bytes: u64,
         limits: ScanLimits,
     ) -> Result<ScannedNodes> {
@@ -313,7 +315,7 @@ impl Comparison<'_> {
     async fn remote_digests(
         &self,
         peer: &HostId,
-        spans: &[Span],
+        spans: &[TableSpan],
     ) -> Result<(Vec<Digest>, SpanBound)> {
         let table = self.table.id;
         let options = self.options;
@@ -346,7 +348,7 @@ impl Comparison<'_> {
             };
             let count = leaves.iter().take(BATCH_SPANS).take_while(fits).count().max(1);
             let (batch, rest) = leaves.split_at(count);
-            let spans = Span::normalize(batch.iter().map(|leaf| leaf.span.clone()));
+            let spans = TableSpan::normalize(batch.iter().map(|leaf| leaf.span.clone()));
             let start = self.service.clock().monotonic();
             let bytes = if target == self.service.host_id() {
                 self.guard(self.service.fetch(source, table, &spans, will_record, self.task))
@@ -396,8 +398,8 @@ impl Comparison<'_> {
 }
 
 impl LevelCursor {
-    fn new(node_bytes: u64, spans: impl Iterator<Item = Span>) -> LevelCursor {
-        let remaining = Span::normalize(spans);
+    fn new(node_bytes: u64, spans: impl Iterator<Item = TableSpan>) -> LevelCursor {
+        let remaining = TableSpan::normalize(spans);
         LevelCursor { node_bytes, remaining, next_nodes: None }
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use helenus_internode::Verb;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::{TableId, Token};
-use helenus_storage::{Digest, ScanOptions, Span, SpanBound};
+use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan};
 
 use super::job::Tokens;
 
@@ -35,9 +35,9 @@ pub(super) enum Request {
     /// Returns the ranges that cannot be repaired and, if `will_record`, marks the repair's start.
     Prepare { table: TableId, will_record: bool },
     /// Returns the digests of a prefix of the spans.
-    Digest { table: TableId, options: ScanOptions, spans: Vec<Span> },
+    Digest { table: TableId, options: ScanOptions, spans: Vec<TableSpan> },
     /// Makes the receiver fetch the spans from the sender.
-    Fetch { table: TableId, will_record: bool, spans: Vec<Span> },
+    Fetch { table: TableId, will_record: bool, spans: Vec<TableSpan> },
     /// Makes everything that the receiver has scanned durable.
     Finish,
 }
@@ -237,7 +237,7 @@ fn read_list<T>(
 }
 
 /// Omits each start that equals the previous end, which halves the size of a tree level.
-fn put_spans(spans: &[Span], out: &mut Vec<u8>) {
+fn put_spans(spans: &[TableSpan], out: &mut Vec<u8>) {
     out.put_varint(spans.len() as u64);
     let mut previous_end = None;
     for span in spans {
@@ -251,7 +251,7 @@ fn put_spans(spans: &[Span], out: &mut Vec<u8>) {
     }
 }
 
-fn read_spans(reader: &mut Reader<'_>) -> Result<Vec<Span>, CodecError> {
+fn read_spans(reader: &mut Reader<'_>) -> Result<Vec<TableSpan>, CodecError> {
     let mut previous_end = None;
     read_list(reader, |reader| {
         let start = match reader.u8()? {
@@ -260,7 +260,7 @@ fn read_spans(reader: &mut Reader<'_>) -> Result<Vec<Span>, CodecError> {
         };
         let end = SpanBound::decode(reader)?;
         previous_end = Some(end.clone());
-        Ok(Span { start, end })
+        Ok(TableSpan { start, end })
     })
 }
 
@@ -273,9 +273,10 @@ mod tests {
     #[test]
     fn requests_round_trip_and_reject_truncation() {
         let table = TableId(5);
-        let first = Span::tokens(Token(1), Token(2));
-        let adjacent = Span { start: first.end.clone(), ..Span::tokens(Token(0), Token(4)) };
-        let spans = vec![first, adjacent, Span::tokens(Token(8), Token(9))];
+        let first = TableSpan::tokens(Token(1), Token(2));
+        let adjacent =
+            TableSpan { start: first.end.clone(), ..TableSpan::tokens(Token(0), Token(4)) };
+        let spans = vec![first, adjacent, TableSpan::tokens(Token(8), Token(9))];
         let options = ScanOptions { now: 10, gc_before: i64::MIN };
         for request in [
             Request::Sequence,
@@ -302,7 +303,7 @@ mod tests {
                 has_pending_cleanup: true,
                 incomplete_ranges,
             }),
-            Response::Digests { digests, partial_end: Some(Span::ALL.end) },
+            Response::Digests { digests, partial_end: Some(TableSpan::ALL.end) },
             Response::Fetched { bytes: 1 << 20 },
             Response::Finished { generation: 3, sequence: 8 },
         ] {

@@ -50,7 +50,7 @@ use helenus_platform::signal::{Signal, any_notified};
 use helenus_replica::LocalReplica;
 use helenus_schema::Table;
 use helenus_storage::model::{TableId, Token};
-use helenus_storage::{Engine, ScanOptions, Span};
+use helenus_storage::{Engine, ScanOptions, TableSpan};
 use helenus_telemetry::{Counter, Registry};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -551,7 +551,7 @@ impl RepairService {
         &self,
         source: HostId,
         table: TableId,
-        spans: &[Span],
+        spans: &[TableSpan],
         will_record: bool,
         task: &Task,
     ) -> Result<u64> {

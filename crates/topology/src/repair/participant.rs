@@ -12,7 +12,7 @@ use helenus_internode::{Failure, HandlerOutcome, Verb, VerbRegistry};
 use helenus_platform::cpu::yield_cpu;
 use helenus_replica::failure;
 use helenus_storage::model::TableId;
-use helenus_storage::{Budget, Digest, ScanOptions, Span};
+use helenus_storage::{Budget, Digest, ScanOptions, TableSpan};
 
 use super::RepairService;
 use super::error::{RepairError, Result};
@@ -50,7 +50,7 @@ impl ScanLimits {
 /// The result of a digest scan.
 #[derive(Default)]
 pub(super) struct ScannedNodes {
-    pub(super) nodes: Vec<(Span, Digest)>,
+    pub(super) nodes: Vec<(TableSpan, Digest)>,
     /// Approximate bytes read, including data that the digests omit.
     pub(super) bytes_read: u64,
 }
@@ -144,7 +144,12 @@ impl RepairService {
         }))
     }
 
-    fn digest(&self, table: TableId, options: ScanOptions, spans: &[Span]) -> Result<Response> {
+    fn digest(
+        &self,
+        table: TableId,
+        options: ScanOptions,
+        spans: &[TableSpan],
+    ) -> Result<Response> {
         let ScannedNodes { nodes, .. } =
             self.scan(table, options, spans, u64::MAX, ScanLimits::REQUEST)?;
         self.check_complete(table, spans)?;
@@ -156,8 +161,8 @@ impl RepairService {
 
     /// Fails if part of the spans has lost data, which may include tombstones, or if this node no
     /// longer replicates it and so may have cleaned it up. Call it after the scan.
-    pub(super) fn check_complete(&self, table: TableId, spans: &[Span]) -> Result<()> {
-        let ranges = merge_tokens(spans.iter().filter_map(Span::token_range));
+    pub(super) fn check_complete(&self, table: TableId, spans: &[TableSpan]) -> Result<()> {
+        let ranges = merge_tokens(spans.iter().filter_map(TableSpan::token_range));
         let overlaps = |other| ranges.iter().any(|range| intersection(*range, other).is_some());
         if self.engine().incomplete_ranges(table).into_iter().any(overlaps) {
             return Err(RepairError::IncompleteData(INCOMPLETE_RANGE));
@@ -190,7 +195,7 @@ impl RepairService {
         &self,
         table: TableId,
         options: ScanOptions,
-        spans: &[Span],
+        spans: &[TableSpan],
         node_bytes: u64,
         limits: ScanLimits,
     ) -> Result<ScannedNodes> {

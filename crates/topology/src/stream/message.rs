@@ -2,7 +2,7 @@
 
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::{SsTableId, TableId};
-use helenus_storage::{Span, SpanBound};
+use helenus_storage::{SpanBound, TableSpan};
 
 const VERSION: u8 = 1;
 
@@ -58,7 +58,7 @@ pub(super) struct SessionOptions {
     pub(super) purpose: Purpose,
     pub(super) chunk_bytes: usize,
     pub(super) file_bytes: u64,
-    pub(super) spans: Vec<Span>,
+    pub(super) spans: Vec<TableSpan>,
 }
 
 /// The next bytes of a session's file.
@@ -133,7 +133,7 @@ impl SessionOptions {
         if count > SPANS_MAX {
             return Err(reader.error("too many spans"));
         }
-        let spans = (0..count).map(|_| Span::decode(reader)).collect::<Result<_, _>>()?;
+        let spans = (0..count).map(|_| TableSpan::decode(reader)).collect::<Result<_, _>>()?;
         Ok(SessionOptions { epoch, table: TableId(table), purpose, chunk_bytes, file_bytes, spans })
     }
 }
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn messages_round_trip_and_reject_other_lengths() {
-        let spans = vec![Span::tokens(Token(-1), Token(9))];
+        let spans = vec![TableSpan::tokens(Token(-1), Token(9))];
         let table = TableId(7);
         let purpose = Purpose::Repair;
         let options =
@@ -209,7 +209,9 @@ mod tests {
             assert!((0..bytes.len()).all(|end| StreamRequest::decode(&bytes[..end]).is_err()));
             assert!(StreamRequest::decode(&[&bytes[..], &[0]].concat()).is_err());
         }
-        for status in [FileStatus::More, FileStatus::Complete, FileStatus::Split(Span::ALL.end)] {
+        for status in
+            [FileStatus::More, FileStatus::Complete, FileStatus::Split(TableSpan::ALL.end)]
+        {
             let mut bytes = Chunk::encode_data(b"data");
             status.encode(&mut bytes);
             assert_eq!(Chunk::decode(&bytes), Ok(Chunk { data: b"data", status }));

@@ -25,7 +25,7 @@ use helenus_common::HostId;
 use helenus_common::task::Task;
 use helenus_internode::{Verb, VerbRegistry};
 use helenus_platform::pool::BlockingPool;
-use helenus_storage::Span;
+use helenus_storage::TableSpan;
 use helenus_storage::model::TableId;
 use helenus_telemetry::Registry;
 
@@ -111,7 +111,7 @@ impl StreamService {
         &self,
         source: HostId,
         table: TableId,
-        spans: &[Span],
+        spans: &[TableSpan],
         task: &Task,
     ) -> Result<u64, StreamError> {
         self.receiver.fetch(source, table, spans, Purpose::RangeMovement, task).await
@@ -123,7 +123,7 @@ impl StreamService {
         &self,
         source: HostId,
         table: TableId,
-        spans: &[Span],
+        spans: &[TableSpan],
         task: &Task,
     ) -> Result<u64, StreamError> {
         self.receiver.fetch(source, table, spans, Purpose::Repair, task).await
@@ -135,7 +135,7 @@ impl StreamService {
         &self,
         source: HostId,
         table: TableId,
-        spans: &[Span],
+        spans: &[TableSpan],
         task: &Task,
     ) -> Result<u64, StreamError> {
         self.receiver.fetch(source, table, spans, Purpose::RecordedRepair, task).await

@@ -17,7 +17,7 @@ use helenus_replica::outbox::QueueId;
 use helenus_replica::{ReplicaError, failure};
 use helenus_storage::compaction::RateLimiter;
 use helenus_storage::model::{SsTableId, TableId};
-use helenus_storage::{Engine, ErrorKind, Ingest, IngestOutcome, Span, SpanBound};
+use helenus_storage::{Engine, ErrorKind, Ingest, IngestOutcome, SpanBound, TableSpan};
 use helenus_telemetry::{Counter, Registry};
 
 use super::message::{
@@ -144,7 +144,7 @@ struct Fetch<'a> {
     table: TableId,
     purpose: Purpose,
     /// Normalized.
-    spans: Vec<Span>,
+    spans: Vec<TableSpan>,
     task: &'a Task,
     /// Disk space that must be available before a file is requested. It is zero at first, so that a
     /// small transfer fits a nearly full disk, and doubles with each file that does not fit.
@@ -163,7 +163,7 @@ struct ReceivedFile {
     peer: SocketAddr,
     /// The source had applied every truncation up to this epoch.
     epoch: u64,
-    spans: Vec<Span>,
+    spans: Vec<TableSpan>,
     end: SpanBound,
     bytes: u64,
 }
@@ -225,11 +225,11 @@ impl StreamReceiver {
         &self,
         source: HostId,
         table: TableId,
-        spans: &[Span],
+        spans: &[TableSpan],
         purpose: Purpose,
         task: &Task,
     ) -> Result<u64> {
-        let spans = Span::normalize(spans.iter().cloned());
+        let spans = TableSpan::normalize(spans.iter().cloned());
         let disk_headroom_bytes = AtomicU64::new(0);
         let fetch =
             Fetch { receiver: self, source, table, purpose, spans, task, disk_headroom_bytes };
@@ -267,7 +267,7 @@ impl Fetch<'_> {
         let table = context.metadata().state().schema.table_by_id(self.table).cloned();
         let table = table.map(|table| format!("{}.{}", table.keyspace, table.name));
         let started_at = context.clock.monotonic();
-        let mut checkpoint = Checkpoint { bound: Span::ALL.start, bytes: 0 };
+        let mut checkpoint = Checkpoint { bound: TableSpan::ALL.start, bytes: 0 };
         let mut failures = 0;
         let mut last_error = String::new();
         loop {
@@ -320,7 +320,7 @@ impl Fetch<'_> {
     }
 
     /// Returns as many spans after `bound` as fit in one request.
-    fn next_spans(&self, bound: &SpanBound) -> Vec<Span> {
+    fn next_spans(&self, bound: &SpanBound) -> Vec<TableSpan> {
         let remaining = &self.spans[self.spans.partition_point(|span| span.end <= *bound)..];
         let mut encoded = Vec::new();
         let fitting = remaining.iter().take_while(|span| {
@@ -328,11 +328,11 @@ impl Fetch<'_> {
             span.encode(&mut encoded);
             fits
         });
-        Span::after(&remaining[..fitting.count()], bound)
+        TableSpan::after(&remaining[..fitting.count()], bound)
     }
 
     /// Receives one file with the start of `spans`.
-    async fn receive(&self, spans: Vec<Span>) -> Result<ReceivedFile> {
+    async fn receive(&self, spans: Vec<TableSpan>) -> Result<ReceivedFile> {
         let receiver = self.receiver;
         let table = self.table;
         let context = &self.receiver.context;

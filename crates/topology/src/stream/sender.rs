@@ -11,7 +11,7 @@ use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified};
 use helenus_replica::{ReplicaError, failure};
 use helenus_storage::model::{SsTableId, Token};
-use helenus_storage::{Span, SsTableExport};
+use helenus_storage::{SsTableExport, TableSpan};
 use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
 
@@ -224,7 +224,7 @@ impl StreamSender {
         let is_repair = options.purpose != Purpose::RangeMovement;
         let incomplete = context.replica.engine().incomplete_ranges(options.table);
         let mut is_natural = true;
-        for (Token(first), Token(last)) in options.spans.iter().filter_map(Span::token_range) {
+        for (Token(first), Token(last)) in options.spans.iter().filter_map(TableSpan::token_range) {
             let reject = |code, reason: &str| {
                 let name = format!("{}.{}", table.keyspace, table.name);
                 let epoch = state.epoch;

@@ -209,7 +209,9 @@ impl DataBlock {
         let slot = self.tokens.get(partition).ok_or(self.error("partition index out of range"))?;
         match slot.load(Relaxed) {
             UNKNOWN_TOKEN => {
-                self.read_token(partition).inspect(|token| slot.store(token.0, Relaxed))
+                let token = self.read_token(partition)?;
+                slot.store(token.0, Relaxed);
+                Ok(token)
             }
             token => Ok(Token(token)),
         }

@@ -6,7 +6,7 @@
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{PartitionBound, TableId};
 use helenus_storage::replica::ReplicaCommand;
-use helenus_storage::{Partitions, ReadCommand, Span};
+use helenus_storage::{Partitions, ReadCommand, TableSpan};
 
 use super::cluster::TestCluster;
 use super::union::env_or;
@@ -60,7 +60,7 @@ fn stream_table(cluster: &mut TestCluster, table: TableId, seed: u64) {
         source.tables.iter().map(|(table, _, options)| (*table, options.clone())).collect();
     let mut target = TestDb::new(seed, source.options.clone(), &tables);
     target.open().unwrap();
-    transfer(source, &target, table, &[Span::ALL], 1000).unwrap();
+    transfer(source, &target, table, &[TableSpan::ALL], 1000).unwrap();
     cluster.replicas.push(target);
     let digests = cluster.digests(&read);
     cluster.replicas.pop();

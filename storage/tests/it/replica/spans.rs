@@ -4,7 +4,7 @@
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{PartitionBound, PositionRange, Slice, TableId};
 use helenus_storage::replica::ReplicaCommand;
-use helenus_storage::{Budget, Digest, Partitions, ReadCommand, ScanOptions, Span, SpanBound};
+use helenus_storage::{Budget, Digest, Partitions, ReadCommand, ScanOptions, SpanBound, TableSpan};
 
 use super::cluster::TestCluster;
 use super::union::env_or;
@@ -30,16 +30,19 @@ fn random_bound(random: &SeededRandom) -> SpanBound {
 }
 
 /// Splits the whole table into adjacent spans.
-fn random_spans(random: &SeededRandom) -> Vec<Span> {
+fn random_spans(random: &SeededRandom) -> Vec<TableSpan> {
     let mut bounds: Vec<SpanBound> = (0..random.below(16)).map(|_| random_bound(random)).collect();
-    bounds.extend([Span::ALL.start, Span::ALL.end]);
+    bounds.extend([TableSpan::ALL.start, TableSpan::ALL.end]);
     bounds.sort();
     bounds.dedup();
-    bounds.windows(2).map(|pair| Span { start: pair[0].clone(), end: pair[1].clone() }).collect()
+    bounds
+        .windows(2)
+        .map(|pair| TableSpan { start: pair[0].clone(), end: pair[1].clone() })
+        .collect()
 }
 
 /// Returns a read of each partition's part of `span`.
-fn reads(table: TableId, span: &Span, now: i64) -> Vec<ReadCommand> {
+fn reads(table: TableId, span: &TableSpan, now: i64) -> Vec<ReadCommand> {
     let keys = (0..KEYS as u8).map(key).filter(|key| {
         span.start.cmp_key(key.as_ref()).is_le() && span.end.cmp_key(key.as_ref()).is_ge()
     });
@@ -96,7 +99,13 @@ fn ingested_export_equals_source_within_spans() {
                 }
             }
             let [source, target] = [0, 1].map(|replica| {
-                scan(&cluster.replicas[replica], table, &[Span::ALL], ScanOptions::KEEP_ALL, 50)
+                scan(
+                    &cluster.replicas[replica],
+                    table,
+                    &[TableSpan::ALL],
+                    ScanOptions::KEEP_ALL,
+                    50,
+                )
             });
             assert_eq!(source, target, "seed {seed}");
         }
@@ -132,17 +141,17 @@ fn scan_is_independent_of_layout_and_of_neighboring_spans() {
 fn digest_nodes(
     db: &TestDb,
     table: TableId,
-    spans: &[Span],
+    spans: &[TableSpan],
     options: ScanOptions,
     node_bytes: u64,
     units: u64,
-) -> Vec<(Span, Digest)> {
+) -> Vec<(TableSpan, Digest)> {
     let (mut remaining, mut nodes) = (spans.to_vec(), Vec::new());
     while !remaining.is_empty() {
         let mut digester = db.engine().digest(table, &remaining, options, node_bytes).unwrap();
         digester.step(&mut Budget::new(units)).unwrap();
         nodes.extend(digester.finish().unwrap());
-        remaining = Span::after(&remaining, &nodes.last().unwrap().0.end);
+        remaining = TableSpan::after(&remaining, &nodes.last().unwrap().0.end);
     }
     nodes
 }
@@ -155,7 +164,7 @@ fn digests_are_independent_of_layout_and_division_and_detect_changes() {
         populate(&mut cluster, &random, 2);
         let now = cluster.now();
         let options = ScanOptions { now, gc_before: now - random.below(150) as i64 };
-        let digests = |cluster: &TestCluster, replica: usize, table, spans: &[Span]| {
+        let digests = |cluster: &TestCluster, replica: usize, table, spans: &[TableSpan]| {
             digest_nodes(&cluster.replicas[replica], table, spans, options, u64::MAX, u64::MAX)
         };
         for table in [WIDE, COUNTERS] {
@@ -163,22 +172,26 @@ fn digests_are_independent_of_layout_and_division_and_detect_changes() {
             let spans = random_spans(&random);
             let nodes =
                 digest_nodes(&cluster.replicas[0], table, &spans, options, node_bytes, units);
-            let (spans, hashes): (Vec<Span>, Vec<u64>) =
+            let (spans, hashes): (Vec<TableSpan>, Vec<u64>) =
                 nodes.into_iter().map(|(span, digest)| (span, digest.hash)).unzip();
-            assert_eq!(Span::normalize(spans.clone()), [Span::ALL], "seed {seed}");
+            assert_eq!(TableSpan::normalize(spans.clone()), [TableSpan::ALL], "seed {seed}");
             inner_bounds +=
                 spans.iter().filter(|it| matches!(it.end, SpanBound::Position(..))).count();
             let other = digests(&cluster, 1, table, &spans);
             assert!(other.iter().map(|node| node.1.hash).eq(hashes.iter().copied()), "seed {seed}");
             let sum = hashes.into_iter().fold(0, u64::wrapping_add);
-            assert_eq!(digests(&cluster, 1, table, &[Span::ALL])[0].1.hash, sum, "seed {seed}");
+            assert_eq!(
+                digests(&cluster, 1, table, &[TableSpan::ALL])[0].1.hash,
+                sum,
+                "seed {seed}"
+            );
         }
         let mutation = cluster.encode(&ops::write(&random, KEYS));
         cluster.replicas[0].write(&[&mutation]).unwrap();
         for table in [WIDE, COUNTERS] {
             let [first, second] = [0, 1].map(|replica| {
-                let items = scan(&cluster.replicas[replica], table, &[Span::ALL], options, 50);
-                (items, digests(&cluster, replica, table, &[Span::ALL])[0].1.hash)
+                let items = scan(&cluster.replicas[replica], table, &[TableSpan::ALL], options, 50);
+                (items, digests(&cluster, replica, table, &[TableSpan::ALL])[0].1.hash)
             });
             assert_eq!(first.0 == second.0, first.1 == second.1, "seed {seed}");
             changes += usize::from(first.1 != second.1);

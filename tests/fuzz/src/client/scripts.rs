@@ -152,7 +152,9 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
                 let mode = compression.map_or(SegmentMode::Plain, |_| SegmentMode::Lz4);
                 wrap_envelopes(&frame, mode, &mut seed);
             } else {
-                compression.inspect(|compression| compress_frame(*compression, &mut frame, 0));
+                if let Some(compression) = compression {
+                    compress_frame(compression, &mut frame, 0);
+                }
                 seed.extend_from_slice(&frame);
             }
         }

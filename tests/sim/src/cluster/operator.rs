@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
-use helenus_cluster::operation::{Operation, OperationId, OperationKind, OperationPhase};
+use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::raft::Role as RaftRole;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
@@ -73,7 +73,10 @@ struct Recovery {
 }
 
 impl Recovery {
-    fn operations<'a>(&self, state: &'a ClusterState) -> impl Iterator<Item = &'a Operation> {
+    fn operations<'a>(
+        &self,
+        state: &'a ClusterState,
+    ) -> impl Iterator<Item = &'a TopologyOperation> {
         let last = self.last_operation;
         state.operations.all().filter(move |operation| Some(operation.id) > last)
     }

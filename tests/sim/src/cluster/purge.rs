@@ -9,7 +9,7 @@ use helenus_node::Node;
 use helenus_node::admin::protocol::{Command, RepairOptions};
 use helenus_platform::random::Random;
 use helenus_storage::model::{Deletion, PartitionHeader, Token};
-use helenus_storage::{Budget, ScanOptions, Span, SpanSink};
+use helenus_storage::{Budget, ScanOptions, SpanSink, TableSpan};
 
 use super::operator::{is_in_flight, shared_tables};
 use super::workload::{FIRST_COLD_KEY, ROWS_PER_PARTITION};
@@ -28,7 +28,7 @@ struct StoredPartitions(BTreeSet<Vec<u8>>);
 impl StoredPartitions {
     fn scan(node: &Node) -> Option<StoredPartitions> {
         let table = node.metadata().schema().table("sim", "cold")?.id;
-        let all = [Span::tokens(Token(i64::MIN), Token(i64::MAX))];
+        let all = [TableSpan::tokens(Token(i64::MIN), Token(i64::MAX))];
         let mut scanner = node.engine().scan(table, &all, ScanOptions::KEEP_ALL).ok()?;
         let mut partitions = StoredPartitions::default();
         while !scanner.step(&mut partitions, &mut Budget::UNLIMITED.clone()).ok()? {}

@@ -10,7 +10,7 @@ use helenus_platform::disk::Disk;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_sim::SimCluster;
 use helenus_storage::model::{PartitionBound, RowRef, TableId, Token};
-use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, Span};
+use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, TableSpan};
 
 use super::{flush, insert_mutation};
 
@@ -50,7 +50,7 @@ fn table(cluster: &SimCluster) -> TableId {
     cluster.node(1).metadata().schema().table("k", "t").unwrap().id
 }
 
-fn start_fetch(cluster: &SimCluster, target: usize, spans: Vec<Span>) -> (Task, Outcome) {
+fn start_fetch(cluster: &SimCluster, target: usize, spans: Vec<TableSpan>) -> (Task, Outcome) {
     let streams = cluster.node(target).stream_service().unwrap().clone();
     let (source, table) = (cluster.node(1 - target).metadata().host_id(), table(cluster));
     let task = Task::detached();
@@ -90,7 +90,7 @@ fn fetch_is_durable_on_both_nodes_and_joins_many_spans() {
     let source = cluster.node(1);
     let _ = source.engine().write_deferred(&[&insert_mutation(&source, -1)]).unwrap();
     drop(source);
-    let span = |n: i64| Span::tokens(Token(n << 52), Token((n << 52) + ((1 << 52) - 1)));
+    let span = |n: i64| TableSpan::tokens(Token(n << 52), Token((n << 52) + ((1 << 52) - 1)));
     let (_, outcome) = start_fetch(&cluster, 0, (-2048..2048).rev().map(span).collect());
     assert!(finish(&cluster, &outcome).unwrap() > 400 * ROWS as u64);
     assert_eq!(file_count(&cluster), 2, "the spans need two requests");
@@ -107,7 +107,8 @@ fn fetch_is_durable_on_both_nodes_and_joins_many_spans() {
 #[test]
 fn throttled_fetch_resumes_from_the_last_committed_file() {
     let cluster = setup(2, SLOW);
-    let (started_at, (task, outcome)) = (cluster.now(), start_fetch(&cluster, 0, vec![Span::ALL]));
+    let (started_at, (task, outcome)) =
+        (cluster.now(), start_fetch(&cluster, 0, vec![TableSpan::ALL]));
     cluster.run_until("a file is committed", || local_rows(&cluster, 0) > 0);
     cluster.run_for(Duration::from_secs(2));
     let committed: u64 =
@@ -131,7 +132,7 @@ fn throttled_fetch_resumes_from_the_last_committed_file() {
 fn ring_change_discards_the_file_in_flight() {
     let cluster = setup(7, SLOW);
     cluster.create_keyspace("other", 1);
-    let (task, outcome) = start_fetch(&cluster, 0, vec![Span::ALL]);
+    let (task, outcome) = start_fetch(&cluster, 0, vec![TableSpan::ALL]);
     cluster.run_for(Duration::from_secs(1));
     cluster.ddl(
         "ALTER KEYSPACE other WITH replication = {'class': 'NetworkTopologyStrategy', 'dc0': 1}",
@@ -146,7 +147,7 @@ fn ring_change_discards_the_file_in_flight() {
 fn cancelled_or_failed_fetch_leaves_no_partial_file() {
     let cluster = setup(3, SLOW);
     for expected in ["cancelled", "failed to stream from"] {
-        let (task, outcome) = start_fetch(&cluster, 0, vec![Span::ALL]);
+        let (task, outcome) = start_fetch(&cluster, 0, vec![TableSpan::ALL]);
         cluster.run_for(Duration::from_secs(2));
         assert_eq!(file_count(&cluster), 1);
         if expected == "cancelled" {
@@ -163,7 +164,7 @@ fn cancelled_or_failed_fetch_leaves_no_partial_file() {
 #[test]
 fn truncation_discards_a_file_in_flight() {
     let cluster = setup(4, SLOW);
-    let (_, outcome) = start_fetch(&cluster, 0, vec![Span::ALL]);
+    let (_, outcome) = start_fetch(&cluster, 0, vec![TableSpan::ALL]);
     cluster.run_for(Duration::from_secs(2));
     cluster.ddl("TRUNCATE k.t");
     cluster.execute(1, "INSERT INTO k.t (a) VALUES (1)", Consistency::One).unwrap();
@@ -174,9 +175,9 @@ fn truncation_discards_a_file_in_flight() {
 #[test]
 fn source_rejects_ranges_that_it_does_not_replicate_and_dropped_tables() {
     let cluster = setup(5, SLOW);
-    let message = finish(&cluster, &start_fetch(&cluster, 1, vec![Span::ALL]).1).unwrap_err();
+    let message = finish(&cluster, &start_fetch(&cluster, 1, vec![TableSpan::ALL]).1).unwrap_err();
     assert!(message.contains("does not replicate") && message.contains("k.t"), "{message}");
-    let (_, outcome) = start_fetch(&cluster, 0, vec![Span::ALL]);
+    let (_, outcome) = start_fetch(&cluster, 0, vec![TableSpan::ALL]);
     cluster.run_for(Duration::from_secs(1));
     cluster.ddl("DROP TABLE k.t");
     assert!(finish(&cluster, &outcome).is_err());
@@ -185,7 +186,7 @@ fn source_rejects_ranges_that_it_does_not_replicate_and_dropped_tables() {
 #[test]
 fn sessions_are_bounded_and_expire_after_the_receiver_dies() {
     let cluster = setup(6, SLOW);
-    let fetches = [(); 33].map(|()| start_fetch(&cluster, 0, vec![Span::ALL]));
+    let fetches = [(); 33].map(|()| start_fetch(&cluster, 0, vec![TableSpan::ALL]));
     cluster.run_for(Duration::from_secs(2));
     let waiting = Vec::from_iter(fetches.iter().filter_map(|(task, _)| task.status().waiting));
     assert!(
@@ -198,7 +199,7 @@ fn sessions_are_bounded_and_expire_after_the_receiver_dies() {
     cluster.start(0);
     cluster.await_serving([0]);
     cluster.await_all_up();
-    let (task, outcome) = start_fetch(&cluster, 0, vec![Span::ALL]);
+    let (task, outcome) = start_fetch(&cluster, 0, vec![TableSpan::ALL]);
     cluster.run_for(Duration::from_secs(2));
     assert!(task.status().waiting.is_some());
     cluster.run_for(Duration::from_secs(120));
