@@ -71,6 +71,8 @@ pub(crate) const CI: &[Step] = &[
             // The container image needs a static binary.
             "export RUSTC_WRAPPER=$PWD/tests/containers/rustc-static",
             "cargo test --workspace --locked --no-run",
+            // Selecting a test target gives the dependencies the same features as above.
+            "cargo build --workspace --locked --bins --test tidy",
         ],
     },
     Step {
@@ -78,7 +80,7 @@ pub(crate) const CI: &[Step] = &[
         summary: "The README's test command",
         needs: &["build"],
         after: &[],
-        commands: &["cargo test --workspace --locked"],
+        commands: &["cargo test --workspace --locked --no-fail-fast"],
     },
     Step {
         name: "clients",
