@@ -10,7 +10,7 @@ use crate::test_timeout::{SlowTests, TEST_TIMEOUT};
 
 const LOG_DIR: &str = "target/xtask";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const STEP_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(75 * 60);
 const FAILURE_LINES: usize = 200;
 
 struct RunningStep<'a> {
