@@ -218,7 +218,7 @@ impl PartitionRows {
     ///
     /// # Errors
     ///
-    /// Fails if the read does, or if `meter` refuses the memory for a row.
+    /// Fails if the read does, or if `meter` cannot reserve memory for a row.
     pub(crate) fn collect(
         &mut self,
         coordinator: &Arc<Coordinator>,
@@ -263,7 +263,7 @@ impl PartitionRows {
     }
 }
 
-/// Copies the rows of a read. Stops it if `meter` refuses their memory.
+/// Copies the rows of a read. Stops it if `meter` cannot reserve their memory.
 struct RowCollector<'a> {
     partition: &'a mut PartitionRows,
     meter: &'a Meter,
