@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, value_parser};
+use helenus_cli::read_text;
 use helenus_common::config::NODE_IDENTITY;
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::disk::{Disk, RealDisk};
@@ -17,8 +18,6 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use x509_parser::extensions::GeneralName;
-
-use crate::options::read_text;
 
 pub(super) const HELP: &str = "Keys are ECDSA P-256 and readable only by their owner. Keep ca.key \
     off the nodes.\n\nExamples:\n  helenus cert ca --dir certs\n  helenus cert node node1 --dir \

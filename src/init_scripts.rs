@@ -8,15 +8,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use helenus_cli::read_text;
+use helenus_cli::{DEFAULT_PORT, Endpoint};
 use helenus_common::config::Config;
 use helenus_node::{INIT_PROGRESS_FILE, Node};
 use helenus_platform::channel;
 use helenus_platform::disk::{Disk, RealDisk};
 use helenus_platform::net::MemoryNetwork;
-
-use crate::connection::{DEFAULT_PORT, Endpoint};
-use crate::options::read_text;
-use crate::shell;
 
 /// Exists in the data directory while a node waits for the scripts of another.
 const AWAITING_FILE: &str = "INIT_SCRIPTS_AWAITED";
@@ -135,7 +133,7 @@ async fn run_script(node: &Node, script: &Path) -> Result<(), String> {
     let path = script.to_path_buf();
     // The shell blocks on a runtime of its own.
     std::thread::Builder::new()
-        .spawn(move || drop(sender.try_send(shell::run_unattended(endpoint, &path))))
+        .spawn(move || drop(sender.try_send(helenus_shell::run_unattended(endpoint, &path))))
         .map_err(|error| format!("cannot start a thread: {error}"))?;
     let result = receiver.recv().await.unwrap_or_else(|| Err("the shell panicked".to_owned()));
     server.stop().await;

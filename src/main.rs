@@ -9,19 +9,14 @@ mod admin;
 mod aliases;
 mod allocator;
 mod bench;
-mod cdc;
 mod cert;
-mod connection;
 mod demo;
 mod init_scripts;
 mod inspect;
 mod manual;
-mod migrate;
 mod options;
 mod otlp;
-mod progress;
 mod serve;
-mod shell;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -68,7 +63,7 @@ enum Command {
     #[command(after_help = SERVE_HELP)]
     Serve(ServeOptions),
     /// Start a CQL shell connected to a node or a local data directory
-    Shell(Box<shell::ShellOptions>),
+    Shell(Box<helenus_shell::ShellOptions>),
     /// Start a temporary three-node cluster with sample data and load, and open a shell
     #[command(after_help = demo::HELP)]
     Demo(demo::DemoOptions),
@@ -78,11 +73,11 @@ enum Command {
     #[command(after_help = BENCH_HELP)]
     Bench(bench::BenchOptions),
     /// Copy schema and data from a running Cassandra cluster
-    #[command(after_help = migrate::HELP)]
-    Migrate(Box<migrate::MigrateOptions>),
+    #[command(after_help = helenus_migrate::HELP)]
+    Migrate(Box<helenus_migrate::MigrateOptions>),
     /// Read a table's changes, publish them to Kafka, and manage their consumers
-    #[command(subcommand, after_help = cdc::HELP)]
-    Cdc(Box<cdc::CdcCommand>),
+    #[command(subcommand, after_help = helenus_bridge::HELP)]
+    Cdc(Box<helenus_bridge::CdcCommand>),
     /// Create a certificate authority, and node and client certificates for TLS
     #[command(subcommand, after_help = cert::HELP)]
     Cert(cert::CertCommand),
@@ -154,15 +149,18 @@ fn main() -> ExitCode {
             }
             serve::run(&config, &warnings)
         }
-        Command::Shell(options) => return shell::run(&options),
+        Command::Shell(options) => return helenus_shell::run(&options),
         Command::Demo(options) => match demo::run(&options) {
             Ok(code) => return code,
             Err(message) => Err(message),
         },
         Command::Admin(admin_command) => admin::run(*admin_command),
         Command::Bench(options) => bench::run(&options),
-        Command::Migrate(options) => migrate::run(&options),
-        Command::Cdc(command) => cdc::run(&command),
+        Command::Migrate(options) => helenus_migrate::run(&options),
+        Command::Cdc(command) => {
+            serve::init_logging(helenus_bridge::LOG_FILTER);
+            helenus_bridge::run(&command)
+        }
         Command::Cert(command) => cert::run(command),
         Command::Man { command } => manual::page(Cli::command(), command.as_deref()),
         Command::Completions { shell } => manual::completions(Cli::command(), shell),

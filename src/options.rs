@@ -1,15 +1,13 @@
 //! Command-line options of `helenus serve` and configuration loading.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
-use helenus_platform::disk::{Disk, RealDisk};
+use helenus_cli::read_text;
 use helenus_platform::memory_limit::memory_limit;
 
 use helenus_common::config::{Config, ConfigError};
 
-/// Maximum size of a configuration file.
-const CONFIG_BYTES_MAX: u64 = 1 << 20;
 /// The memory of a machine that does not report it.
 const ASSUMED_MEMORY_BYTES: u64 = 2 << 30;
 
@@ -69,16 +67,4 @@ impl ServeOptions {
 /// Returns the memory from which `auto` sizes are derived.
 pub(super) fn memory_bytes() -> u64 {
     memory_limit().unwrap_or(ASSUMED_MEMORY_BYTES)
-}
-
-/// Reads a small UTF-8 file, without its byte order mark.
-pub(super) fn read_text(path: &Path) -> Result<String, String> {
-    let file = RealDisk::new().open(path).map_err(|error| error.to_string())?;
-    let length = file.len().map_err(|error| error.to_string())?;
-    if length > CONFIG_BYTES_MAX {
-        return Err(format!("{length} bytes exceeds the limit of {CONFIG_BYTES_MAX}"));
-    }
-    let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
-    file.read_exact_at(0, &mut bytes).map_err(|error| error.to_string())?;
-    helenus_common::text::decode(&bytes).map(str::to_owned).map_err(|error| error.to_string())
 }

@@ -97,12 +97,13 @@ const LAYERS: &[&[&str]] = &[
     &["crates/telemetry"],
     &["crates/common", "crates/client"],
     &["crates/schema", "crates/auth", "crates/tls", "crates/internode", "crates/transport"],
-    &["crates/cluster"],
+    &["crates/cluster", "crates/cli"],
     &["crates/replica"],
     &["crates/coordinator"],
     &["crates/topology", "crates/query", "crates/backup", "crates/cdc"],
     &["crates/node"],
     &["driver", "crates/console"],
+    &["crates/shell", "crates/migrate", "crates/bridge"],
     &["tests/sim"],
 ];
 

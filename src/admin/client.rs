@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cql_lite::wire::{BoundValue, ErrorKind, QueryOptions, ResultBody, ValuesBuilder};
+use helenus_cli::Endpoint;
 use helenus_client::{ClientError, ConnectOptions, Connection};
 use helenus_node::admin::protocol::{
     Command, REMOTE_STATEMENT, RESPONSE_BYTES_MAX, Request, Response, VERSION, socket_path,
@@ -16,7 +17,6 @@ use helenus_platform::runtime::{Runtime, TokioRuntime};
 use serde_json::Value;
 
 use super::malformed_response;
-use crate::connection::Endpoint;
 
 /// Time allowed for connecting and logging in.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);

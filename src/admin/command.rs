@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use helenus_cli::{ConnectionArgs, Host};
 use helenus_node::admin::TableStatsReport;
 use helenus_node::admin::protocol::{RepairOptions, TableSelection};
 
@@ -14,7 +15,6 @@ use super::operations::OperationAction;
 use super::render::SizeFormat;
 use super::statements::{StatementStatsArgs, TopPartitionsArgs};
 use super::tasks::TaskAction;
-use crate::connection::{ConnectionArgs, Host};
 
 /// Commands that operate on a running node.
 #[derive(Debug, Subcommand)]

@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use cql_lite::wire::{Consistency, ProtocolVersion, QueryOptions};
+use helenus_cli::{ConnectionArgs, Endpoint, Host, parse_consistency};
 use helenus_client::{ClientError, ConnectOptions, Connection};
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use parking_lot::Mutex;
 
-use crate::connection::{ConnectionArgs, Endpoint, Host, parse_consistency};
 use driver::Client;
 use helenus_common::config::parse_duration;
 use report::{Recorder, Summary};

@@ -18,8 +18,8 @@ use clap::{Args, Parser};
 use futures_util::future::{Either, join_all, select};
 use helenus_platform::channel;
 use helenus_platform::runtime::{Runtime, TokioRuntime, shutdown_signal};
+use helenus_shell::ShellOptions;
 
-use crate::shell::{self, ShellOptions};
 use cluster::{Cluster, Layout};
 
 pub(super) const HELP: &str = "The nodes listen on free ports of 127.0.0.1 and keep their data and \
@@ -87,7 +87,7 @@ fn run_foreground(
     print_guide(&layout, "Type EXIT");
     let address = layout.nodes[0].cql.to_string();
     let arguments = ShellArguments::parse_from(["shell", &address, "--keyspace", shop::KEYSPACE]);
-    Ok(shell::run(&arguments.options))
+    Ok(helenus_shell::run(&arguments.options))
 }
 
 fn print_guide(layout: &Layout, exit_action: &str) {

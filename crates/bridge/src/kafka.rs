@@ -1,0 +1,401 @@
+//! The Kafka producer: partitions messages as the Java client does, and retries without limit.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use futures_util::future::{join_all, try_join_all};
+use helenus_cli::read_password;
+use helenus_driver::cdc::Location;
+use helenus_platform::clock::{Clock, RealClock};
+use helenus_platform::runtime::Runtime;
+use helenus_telemetry::{Counter, Registry};
+use helenus_tls::ClientTls;
+use rskafka::BackoffConfig;
+use rskafka::chrono::DateTime;
+use rskafka::client::error::{Error, ProtocolError};
+use rskafka::client::partition::{Compression, PartitionClient, UnknownTopicHandling};
+use rskafka::client::{ClientBuilder, Credentials, SaslConfig};
+use rskafka::record::Record;
+
+use super::Result;
+use super::envelope::Message;
+use super::skip::{SkipArgs, Undeliverable};
+
+const HEADING: &str = "Kafka options";
+/// Half of the broker's default `message.max.bytes`, which limits a record batch.
+const REQUEST_BYTES_MAX: usize = 512 << 10;
+/// Longer than the 30 seconds for which a broker waits for its replicas.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+const CREATE_TOPIC_TIMEOUT_MILLIS: i32 = 30_000;
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Mechanism {
+    Plain,
+    #[value(name = "scram-sha-256")]
+    ScramSha256,
+    #[value(name = "scram-sha-512")]
+    ScramSha512,
+}
+
+/// The brokers, the topic, and the credentials and TLS settings for Kafka.
+#[derive(Debug, Args)]
+#[command(next_help_heading = HEADING)]
+pub(super) struct KafkaArgs {
+    /// Bootstrap brokers, separated by commas
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required = true)]
+    #[arg(value_parser = parse_broker)]
+    brokers: Vec<String>,
+    /// Topic, which is created if it does not exist [default: KEYSPACE.TABLE]
+    #[arg(long)]
+    topic: Option<String>,
+    /// Number of partitions of a new topic [default: the broker's num.partitions]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
+    partitions: Option<i32>,
+    /// Connect with TLS, trusting the system's certificate authorities by default
+    #[arg(long)]
+    kafka_tls: bool,
+    /// PEM file of the certificate authorities to trust; implies --kafka-tls
+    #[arg(long, value_name = "FILE")]
+    kafka_ca_file: Option<PathBuf>,
+    /// PEM file of a client certificate; implies --kafka-tls
+    #[arg(long, value_name = "FILE", requires = "kafka_key_file")]
+    kafka_cert_file: Option<PathBuf>,
+    /// PEM file of the client certificate's private key
+    #[arg(long, value_name = "FILE", requires = "kafka_cert_file")]
+    kafka_key_file: Option<PathBuf>,
+    /// SASL mechanism
+    #[arg(long, value_name = "MECHANISM", ignore_case = true)]
+    #[arg(requires_all = ["sasl_username", "sasl_password_file"])]
+    sasl_mechanism: Option<Mechanism>,
+    /// SASL user name
+    #[arg(long, value_name = "NAME", requires = "sasl_mechanism")]
+    sasl_username: Option<String>,
+    /// File that contains the SASL password
+    #[arg(long, value_name = "FILE", requires = "sasl_mechanism")]
+    sasl_password_file: Option<PathBuf>,
+}
+
+fn parse_broker(text: &str) -> Result<String, &'static str> {
+    match text.rsplit_once(':') {
+        Some((host, port)) if !host.contains('/') && port.parse::<u16>().is_ok() => Ok(text.into()),
+        _ => Err("expected HOST:PORT, such as kafka1:9092"),
+    }
+}
+
+enum Failure {
+    Transient(String),
+    Permanent(String),
+    /// Kafka rejects the first record of a queue, and it may not be skipped.
+    Rejected(String),
+}
+
+/// A record that Kafka has not acknowledged.
+#[derive(Clone)]
+struct PendingRecord {
+    record: Record,
+    location: Option<Location>,
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let message = error.to_string();
+        // rskafka exposes the cause of a failed connection only as text.
+        let is_permanent = matches!(
+            protocol_error(&error),
+            Some(
+                ProtocolError::TopicAuthorizationFailed
+                    | ProtocolError::ClusterAuthorizationFailed
+                    | ProtocolError::InvalidTopicException
+                    | ProtocolError::InvalidPartitions
+                    | ProtocolError::InvalidRecord
+                    | ProtocolError::PolicyViolation
+            )
+        ) || [
+            "Sasl handshake failed: API error",
+            "invalid peer certificate",
+            "received fatal alert",
+        ]
+        .iter()
+        .any(|cause| message.contains(cause));
+        let message =
+            message.rsplit("Retry exceeded deadline. Source: ").next().unwrap_or_default();
+        if is_permanent {
+            Failure::Permanent(message.into())
+        } else {
+            Failure::Transient(message.into())
+        }
+    }
+}
+
+fn protocol_error(error: &Error) -> Option<ProtocolError> {
+    if let Error::ServerError { protocol_error, .. } = error { Some(*protocol_error) } else { None }
+}
+
+/// Publishes to one topic with `acks=all`.
+pub(super) struct Producer {
+    brokers: Vec<String>,
+    topic: String,
+    /// The number of partitions of a new topic, or -1 for the broker's default.
+    new_partitions: i32,
+    tls: Option<Arc<rustls::ClientConfig>>,
+    sasl: Option<SaslConfig>,
+    runtime: Arc<dyn Runtime>,
+    /// The unacknowledged records of each partition. Empty until the first connection, which fixes
+    /// the number of partitions.
+    queues: Vec<VecDeque<PendingRecord>>,
+    /// A client for each partition, or none while disconnected.
+    clients: Vec<PartitionClient>,
+    records: Arc<Counter>,
+    failures: Arc<Counter>,
+}
+
+impl Producer {
+    /// Reads the TLS and password files, but does not connect.
+    pub(super) fn new(
+        args: &KafkaArgs,
+        default_topic: String,
+        runtime: Arc<dyn Runtime>,
+        registry: &Registry,
+        labels: &helenus_telemetry::Labels,
+    ) -> Result<Self> {
+        let tls = ClientTls {
+            ca_file: args.kafka_ca_file.clone(),
+            certificate_file: args.kafka_cert_file.clone(),
+            key_file: args.kafka_key_file.clone(),
+        };
+        let tls = (args.kafka_tls || tls != ClientTls::default()).then(|| tls.config());
+        let sasl = match (args.sasl_mechanism, &args.sasl_username, &args.sasl_password_file) {
+            (Some(mechanism), Some(username), Some(file)) => {
+                let credentials = Credentials::new(username.clone(), read_password(file)?);
+                Some(match mechanism {
+                    Mechanism::Plain => SaslConfig::Plain(credentials),
+                    Mechanism::ScramSha256 => SaslConfig::ScramSha256(credentials),
+                    Mechanism::ScramSha512 => SaslConfig::ScramSha512(credentials),
+                })
+            }
+            _ => None,
+        };
+        if matches!(args.sasl_mechanism, Some(Mechanism::Plain)) && tls.is_none() {
+            tracing::warn!("SASL PLAIN without --kafka-tls sends the password in clear text");
+        }
+        let counter = |name, help| registry.counter(name, help, labels.clone());
+        Ok(Producer {
+            brokers: args.brokers.clone(),
+            topic: args.topic.clone().unwrap_or(default_topic),
+            new_partitions: args.partitions.unwrap_or(-1),
+            tls: tls.transpose().map_err(|error| error.to_string())?,
+            sasl,
+            runtime,
+            queues: Vec::new(),
+            clients: Vec::new(),
+            records: counter("helenus_cdc_kafka_records_total", "Records that Kafka acknowledged"),
+            failures: counter("helenus_cdc_kafka_failures_total", "Failed attempts to reach Kafka"),
+        })
+    }
+
+    /// Returns once each of `messages` is acknowledged or skipped. Connects even if there are none.
+    pub(super) async fn send(
+        &mut self,
+        mut messages: Vec<Message>,
+        skips: &SkipArgs,
+    ) -> Result<()> {
+        let mut delay = RETRY_DELAY_MIN;
+        loop {
+            let error = match self.attempt(&mut messages, skips).await {
+                Ok(()) => return Ok(()),
+                Err(Failure::Transient(error)) => error,
+                Err(Failure::Rejected(error)) => return Err(error),
+                Err(Failure::Permanent(error)) => {
+                    return Err(format!(
+                        "cannot publish to the Kafka topic {}: {error}",
+                        self.topic
+                    ));
+                }
+            };
+            self.clients.clear();
+            self.failures.increment();
+            tracing::warn!(topic = self.topic, error, retry_in = ?delay, "Kafka request failed, retrying");
+            self.runtime.sleep(delay).await;
+            delay = RETRY_DELAY_MAX.min(delay * 2);
+        }
+    }
+
+    /// Returns the locations of the records that a failed [`Self::send`] has left unacknowledged.
+    /// Returns `None` if they include one without a location, or if the producer is disconnected.
+    pub(super) fn unacknowledged(&self) -> Option<Vec<Location>> {
+        if self.clients.is_empty() {
+            return None;
+        }
+        self.queues.iter().flatten().map(|pending| pending.location).collect()
+    }
+
+    async fn attempt(
+        &mut self,
+        messages: &mut Vec<Message>,
+        skips: &SkipArgs,
+    ) -> Result<(), Failure> {
+        if self.clients.is_empty() {
+            self.clients = with_timeout(&*self.runtime, self.connect()).await??;
+            self.queues.resize_with(self.clients.len(), VecDeque::new);
+            tracing::info!(
+                topic = self.topic,
+                partitions = self.clients.len(),
+                "connected to Kafka"
+            );
+        }
+        let timestamp = DateTime::from_timestamp_micros(RealClock::new().wall_micros());
+        for Message { key, value, location } in messages.drain(..) {
+            let record = Record {
+                key: key.map(String::into_bytes),
+                value: Some(value.into_bytes()),
+                headers: BTreeMap::new(),
+                timestamp: timestamp.unwrap_or_default(),
+            };
+            let hash = record.key.as_ref().map(|key| (murmur2(key) & 0x7fff_ffff) as usize);
+            let pending = PendingRecord { record, location };
+            match hash {
+                Some(hash) => self.queues[hash % self.clients.len()].push_back(pending),
+                None => self.queues.iter_mut().for_each(|queue| queue.push_back(pending.clone())),
+            }
+        }
+        let partitions = self.clients.iter().zip(&mut self.queues);
+        let runtime = &*self.runtime;
+        let records = &*self.records;
+        // A request that is abandoned in flight could be appended after later records.
+        let drains =
+            partitions.map(|(client, queue)| drain(client, queue, runtime, records, skips));
+        join_all(drains).await.into_iter().collect()
+    }
+
+    async fn connect(&self) -> Result<Vec<PartitionClient>, Failure> {
+        // `send` does the retrying, so that it can log every failure.
+        let backoff = BackoffConfig { deadline: Some(Duration::ZERO), ..BackoffConfig::default() };
+        let mut builder = ClientBuilder::new(self.brokers.clone())
+            .client_id("helenus-cdc")
+            .backoff_config(backoff);
+        if let Some(tls) = &self.tls {
+            builder = builder.tls_config(tls.clone());
+        }
+        if let Some(sasl) = &self.sasl {
+            builder = builder.sasl_config(sasl.clone());
+        }
+        let client = builder.build().await?;
+        let mut count = self.queues.len();
+        if count == 0 {
+            let find = || async {
+                let topic = client.list_topics().await?.into_iter().find(|t| t.name == self.topic);
+                Ok::<_, Error>(topic.map_or(0, |topic| topic.partitions.len()))
+            };
+            if find().await? == 0 {
+                let controller = client.controller_client()?;
+                let timeout = CREATE_TOPIC_TIMEOUT_MILLIS;
+                controller.create_topic(&self.topic, self.new_partitions, -1, timeout).await?;
+                tracing::info!(topic = self.topic, "created the Kafka topic");
+            }
+            count = find().await?;
+        }
+        if count == 0 {
+            return Err(Failure::Transient("the topic has no partitions yet".to_owned()));
+        }
+        let open = |partition| {
+            client.partition_client(&self.topic, partition, UnknownTopicHandling::Error)
+        };
+        Ok(try_join_all((0..).take(count).map(open)).await?)
+    }
+}
+
+async fn with_timeout<F: Future>(
+    runtime: &(dyn Runtime + 'static),
+    request: F,
+) -> Result<F::Output, Failure> {
+    let output = runtime.timeout(REQUEST_TIMEOUT, request).await;
+    output.ok_or_else(|| Failure::Transient(format!("no response within {REQUEST_TIMEOUT:?}")))
+}
+
+/// Produces the records of `queue` in order, and removes those that are acknowledged or skipped.
+async fn drain(
+    client: &PartitionClient,
+    queue: &mut VecDeque<PendingRecord>,
+    runtime: &(dyn Runtime + 'static),
+    acknowledged: &Counter,
+    skips: &SkipArgs,
+) -> Result<(), Failure> {
+    let mut limit = REQUEST_BYTES_MAX;
+    while let Some(first) = queue.front() {
+        let mut count = 0;
+        let mut bytes = 0;
+        for PendingRecord { record, .. } in queue.iter() {
+            if count > 0 && bytes + record.approximate_size() > limit {
+                break;
+            }
+            count += 1;
+            bytes += record.approximate_size();
+        }
+        let records = queue.range(..count).map(|pending| pending.record.clone()).collect();
+        let request = client.produce(records, Compression::NoCompression);
+        let Err(error) = with_timeout(runtime, request).await? else {
+            queue.drain(..count);
+            acknowledged.add(count as u64);
+            continue;
+        };
+        let reason = match protocol_error(&error) {
+            Some(ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge) => format!(
+                "its record of {bytes} bytes exceeds Kafka's limit; raise the topic's \
+                 max.message.bytes"
+            ),
+            Some(ProtocolError::InvalidRecord) => format!("Kafka rejects its record: {error}"),
+            _ => return Err(error.into()),
+        };
+        if count > 1 {
+            limit = bytes / 2;
+            continue;
+        }
+        // Without a signal, a downstream copy would keep rows that are gone.
+        let Some(key) = &first.record.key else {
+            return Err(Failure::Permanent(format!(
+                "cannot deliver a signal: {reason}. Signals have no key, so the topic must not be \
+                 compacted"
+            )));
+        };
+        let key = String::from_utf8_lossy(key);
+        let event = Undeliverable { location: first.location, key: Some(&key), reason: &reason };
+        skips.skip_or_fail(&event).map_err(Failure::Rejected)?;
+        queue.pop_front();
+        limit = REQUEST_BYTES_MAX;
+    }
+    Ok(())
+}
+
+/// The hash of Kafka's default partitioner: 32-bit MurmurHash2 with Kafka's seed.
+fn murmur2(data: &[u8]) -> u32 {
+    const SEED: u32 = 0x9747_b28c;
+    const M: u32 = 0x5bd1_e995;
+    let (words, tail) = data.as_chunks();
+    let mut hash = SEED ^ data.len() as u32;
+    for &word in words {
+        let k = u32::from_le_bytes(word).wrapping_mul(M);
+        hash = hash.wrapping_mul(M) ^ (k ^ (k >> 24)).wrapping_mul(M);
+    }
+    if !tail.is_empty() {
+        let rest = tail.iter().rev().fold(0, |rest, &byte| rest << 8 | u32::from(byte));
+        hash = (hash ^ rest).wrapping_mul(M);
+    }
+    hash = (hash ^ (hash >> 13)).wrapping_mul(M);
+    hash ^ (hash >> 15)
+}
+
+#[cfg(test)]
+mod tests {
+    /// The expected values are those of Kafka's `UtilsTest.testMurmur2`.
+    #[test]
+    fn murmur2_matches_the_java_client() {
+        for (text, hash) in [("21", -973_932_308), ("foobar", -790_332_482), ("abc", 479_470_107)] {
+            assert_eq!(super::murmur2(text.as_bytes()).cast_signed(), hash, "{text}");
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The file formats of COPY, and the recognition of those that it does not support.
+
+use std::path::Path;
+
+use helenus_common::text::reject_wide_encoding;
+
+/// The values of the `FORMAT` option.
+pub(crate) const FORMAT_NAMES: [&str; 3] = ["CSV", "JSON", "RFC4180"];
+
+const JSON_EXTENSIONS: [&str; 3] = ["json", "jsonl", "ndjson"];
+const COMPRESSED_EXTENSIONS: [&str; 13] =
+    ["7z", "br", "bz2", "gz", "gzip", "lz4", "rar", "snappy", "tgz", "xz", "zip", "zst", "zstd"];
+const UNSUPPORTED_EXTENSIONS: [&str; 23] = [
+    "arrow", "avro", "bson", "cql", "duckdb", "feather", "html", "ods", "orc", "parq", "parquet",
+    "pdf", "pq", "sql", "sqlite", "tar", "xls", "xlsb", "xlsm", "xlsx", "xml", "yaml", "yml",
+];
+/// The first bytes of binary formats. None is plausible as the start of a text file.
+const SIGNATURES: [(&[u8], &str); 10] = [
+    (b"\x1f\x8b", "gzip"),
+    (b"\x28\xb5\x2f\xfd", "Zstandard"),
+    (b"\xfd7zXZ\0", "xz"),
+    (b"\x04\x22\x4d\x18", "LZ4"),
+    (b"BZh91AY&SY", "bzip2"),
+    (b"PK\x03\x04", "ZIP or Excel"),
+    (b"\xd0\xcf\x11\xe0", "Excel"),
+    (b"PAR1\x15", "Parquet"),
+    (b"Obj\x01", "Avro"),
+    (b"ARROW1\0\0", "Arrow"),
+];
+
+/// The format of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    /// cqlsh's CSV, in which a backslash escapes the next character.
+    Csv,
+    /// Standard CSV, in which quotes are doubled and a backslash is an ordinary character.
+    Rfc4180,
+    /// JSON Lines.
+    Json,
+}
+
+impl Format {
+    /// Parses the value of the `FORMAT` option.
+    pub(super) fn parse(name: &str) -> Result<Format, String> {
+        match name.to_ascii_uppercase().as_str() {
+            "CSV" => Ok(Format::Csv),
+            "JSON" => Ok(Format::Json),
+            "RFC4180" => Ok(Format::Rfc4180),
+            _ => Err(format!("'{name}' is not one of {}", FORMAT_NAMES.join(", "))),
+        }
+    }
+
+    /// Returns the format that a file's name implies, which is CSV unless it names another.
+    pub(super) fn from_path(path: &Path, is_export: bool) -> Result<Format, String> {
+        let extension = extension(path);
+        let remedy = if COMPRESSED_EXTENSIONS.contains(&extension.as_str()) {
+            if is_export {
+                "export to a .csv file and compress it, or pipe COPY TO STDOUT into a compressor"
+            } else {
+                "decompress the file, or pipe it into COPY FROM STDIN"
+            }
+        } else if UNSUPPORTED_EXTENSIONS.contains(&extension.as_str()) {
+            if is_export {
+                "export to a .csv or .jsonl file and convert it"
+            } else {
+                "convert the file to CSV or JSON Lines"
+            }
+        } else if JSON_EXTENSIONS.contains(&extension.as_str()) {
+            return Ok(Format::Json);
+        } else {
+            return Ok(Format::Csv);
+        };
+        Err(format!(
+            "{}: COPY does not support .{extension} files; {remedy}. To use this name for a plain \
+             text file, specify FORMAT",
+            path.display()
+        ))
+    }
+}
+
+/// Returns the extension in lower case, or an empty string.
+pub(super) fn extension(path: &Path) -> String {
+    path.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase()
+}
+
+/// Rejects input whose first bytes show that it is not UTF-8 text.
+pub(super) fn check_content(start: &[u8]) -> Result<(), String> {
+    for (signature, name) in SIGNATURES {
+        if start.starts_with(signature) {
+            return Err(format!(
+                "the content is in {name} format; decompress it, or convert it to CSV or JSON Lines"
+            ));
+        }
+    }
+    reject_wide_encoding(start).map_err(|error| error.to_string())
+}

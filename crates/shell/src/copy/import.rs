@@ -1,0 +1,588 @@
+//! COPY FROM: splits the input into chunks of whole records and distributes them to workers.
+#![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
+
+use std::collections::VecDeque;
+use std::fs::{File, OpenOptions};
+use std::io::{IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use cql_lite::types::names::maybe_quote;
+use helenus_cli::Progress;
+use helenus_common::text::strip_byte_order_mark;
+use helenus_platform::channel::{Receiver, Sender, TrySendError, bounded};
+use helenus_platform::runtime::Runtime;
+
+use super::csv::{Dialect, ScanState};
+use super::format::{Format, check_content};
+use super::ingest::{Chunk, ImportPlan, ImportStats, run_worker};
+use super::options::{CopyCommand, CopyOptions};
+use super::pattern::matching_files;
+use super::{CopyTable, quoted_list};
+use crate::batch::expand_home;
+use crate::error::ShellError;
+use crate::schema::ColumnKind;
+use crate::session::Session;
+use crate::sink::Sink;
+use crate::wait::interruptible;
+
+/// Size of one read from the input.
+const READ_BYTES: usize = 1 << 20;
+/// Maximum record size. A longer record indicates an unclosed quote.
+const RECORD_BYTES_MAX: usize = 256 << 20;
+/// Capacity of each worker's chunk queue.
+const CHUNK_QUEUE_CAPACITY: usize = 2;
+/// Interval for polling workers for queue capacity or completion.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Number of failed rows whose error is printed.
+const PRINTED_ERRORS_MAX: u64 = 5;
+
+/// Imports the command's input files into `table`.
+pub(super) fn run(
+    session: &mut Session,
+    command: &CopyCommand,
+    mut table: CopyTable,
+) -> Result<(), ShellError> {
+    let options = &command.options;
+    let mut source = InputFiles::open(command)?;
+    let mut splitter =
+        RecordSplitter { options, buffer: Vec::new(), state: ScanState::default(), scan_offset: 0 };
+    if options.header && !options.is_json() {
+        let names = splitter.read_header(&mut source)?;
+        if command.columns.is_empty() {
+            source.expected_header = Some(names.clone());
+            table.selected = names;
+            table.validate_columns()?;
+        } else if names != table.selected && names.iter().all(|n| table.selected.contains(n)) {
+            eprintln!(
+                "Warning: fields are assigned in the order of the column list, which differs from \
+                 the header ({}); omit the list to use the header",
+                names.join(", ")
+            );
+        }
+    }
+    let plan = Arc::new(build_plan(session, &table, options)?);
+    let stats = Arc::new(ImportStats::default());
+    let (sender, mut workers_done) = bounded::<()>(1);
+    let mut workers = Vec::new();
+    for _ in 0..options.connections {
+        let (chunks, chunk_receiver) = bounded(CHUNK_QUEUE_CAPACITY);
+        let plan = plan.clone();
+        let stats = stats.clone();
+        let connector = session.connector();
+        let completion_guard = sender.clone();
+        let task = async move {
+            run_worker(&plan, &connector, &stats, chunk_receiver).await;
+            // The channel closes when the last worker drops its sender.
+            drop(completion_guard);
+        };
+        session.runtime.spawn_worker("copy", Box::pin(task));
+        workers.push(chunks);
+    }
+    drop(sender);
+    let show_progress = std::io::stderr().is_terminal() && command.file.is_some();
+    let progress =
+        Progress::new(show_progress, source.total_bytes, session.now(), options.report_interval);
+    let mut importer = Importer {
+        session,
+        options,
+        stats: &stats,
+        progress,
+        errors: ErrorFile::new(&table, options),
+    };
+    let feed_result = importer.feed(&mut source, &mut splitter, &workers);
+    if feed_result.is_err() {
+        stats.stop.store(true, Ordering::SeqCst);
+    }
+    drop(workers);
+    let finish_result = importer.finish(&mut workers_done, source.bytes_read);
+    let summary = importer.summary();
+    Sink::print(&summary)?;
+    print_warnings(&stats, options);
+    feed_result.and(finish_result)?;
+    let fatal = stats.fatal.lock().take();
+    let failed =
+        stats.parse_errors.load(Ordering::Relaxed) + stats.insert_errors.load(Ordering::Relaxed);
+    match fatal {
+        Some(failure) => Err(failure),
+        None if failed > 0 => Err(ShellError::Other(format!("{failed} rows were not imported"))),
+        None => Ok(()),
+    }
+}
+
+/// Reports signs that the options do not match the input.
+fn print_warnings(stats: &ImportStats, options: &CopyOptions) {
+    let count = stats.irregular_records.load(Ordering::Relaxed);
+    if count > 0 && options.dialect.escape == options.dialect.quote {
+        eprintln!(
+            "Warning: {count} rows have text after a closing quote, and their values may be wrong. \
+             If the file escapes quotes with backslashes, import it again with FORMAT = 'CSV' and \
+             the default ESCAPE"
+        );
+    } else if count > 0 {
+        eprintln!(
+            "Warning: {count} rows have doubled quotes or backslashes that cqlsh does not write, \
+             and their values may be wrong. If the file is standard CSV, delete the imported rows \
+             and import it again WITH FORMAT = 'RFC4180'"
+        );
+    }
+    if stats.has_header_record.load(Ordering::Relaxed) {
+        eprintln!(
+            "Warning: a line with the column names was treated as data. Use HEADER = true to skip \
+             the first line of each file"
+        );
+    }
+}
+
+fn build_plan(
+    session: &mut Session,
+    table: &CopyTable,
+    options: &CopyOptions,
+) -> Result<ImportPlan, ShellError> {
+    let is_skipped = |name: &String| options.skip_columns.contains(name);
+    let names: Vec<String> =
+        table.selected.iter().filter(|name| !is_skipped(name)).cloned().collect();
+    for column in &table.columns {
+        let is_key = matches!(column.kind, ColumnKind::PartitionKey | ColumnKind::Clustering);
+        if is_key && !names.contains(&column.name) {
+            return Err(ShellError::Usage(format!(
+                "Primary key column '{}' missing or skipped",
+                column.name
+            )));
+        }
+    }
+    let mut next_bind_index = 0;
+    let bind_indexes = table.selected.iter().map(|name| {
+        let bind_index = (!is_skipped(name)).then_some(next_bind_index);
+        next_bind_index += usize::from(bind_index.is_some());
+        bind_index
+    });
+    let bind_indexes = bind_indexes.collect();
+    let is_key = |name: &String| {
+        let kind = table.column(name).map(|column| column.kind);
+        matches!(kind, Some(ColumnKind::PartitionKey | ColumnKind::Clustering))
+    };
+    let key: Vec<bool> = names.iter().map(is_key).collect();
+    let is_counter_table = table.columns.iter().any(|column| column.ty == "counter");
+    if is_counter_table && options.ttl.is_some() {
+        return Err(ShellError::Usage("counters cannot expire; remove the TTL option".to_owned()));
+    }
+    let ttl = options.ttl.map_or(String::new(), |ttl| format!(" USING TTL {ttl}"));
+    let statement = if is_counter_table {
+        counter_update(table, &names, &key)
+    } else {
+        let markers = vec!["?"; names.len()].join(", ");
+        format!(
+            "INSERT INTO {} ({}) VALUES ({markers}){ttl}",
+            table.qualified_name(),
+            quoted_list(&names)
+        )
+    };
+    // In a multi-node cluster, rows have different replicas and a mixed batch would wait for all of
+    // them.
+    let single_node =
+        !is_counter_table && session.query_all("SELECT peer FROM system.peers LIMIT 1")?.is_empty();
+    let options = options.clone();
+    let session_options = session.options(None);
+    if is_counter_table {
+        // An UPDATE binds the non-key columns first, then the key columns.
+        let columns_by_role =
+            |select_keys: bool| names.iter().zip(&key).filter(move |(_, key)| **key == select_keys);
+        let names: Vec<String> = columns_by_role(false)
+            .chain(columns_by_role(true))
+            .map(|(name, _)| name.clone())
+            .collect();
+        let bind_indexes = table
+            .selected
+            .iter()
+            .map(|name| names.iter().position(|candidate| candidate == name))
+            .collect();
+        let key = names.iter().map(is_key).collect();
+        return Ok(ImportPlan {
+            statement,
+            file_columns: table.selected.clone(),
+            bind_indexes,
+            names,
+            is_key: key,
+            is_counter_table,
+            single_node,
+            options,
+            session_options,
+        });
+    }
+    Ok(ImportPlan {
+        statement,
+        file_columns: table.selected.clone(),
+        bind_indexes,
+        names,
+        is_key: key,
+        is_counter_table,
+        single_node,
+        options,
+        session_options,
+    })
+}
+
+/// Builds the UPDATE that increments a counter table's columns.
+fn counter_update(table: &CopyTable, names: &[String], key: &[bool]) -> String {
+    let format_columns = |select_keys: bool, format_column: &dyn Fn(&str) -> String| {
+        let columns = names.iter().zip(key).filter(|(_, key)| **key == select_keys);
+        columns.map(|(name, _)| format_column(&maybe_quote(name))).collect::<Vec<_>>()
+    };
+    let assignments = format_columns(false, &|name| format!("{name} = {name} + ?")).join(", ");
+    let predicates = format_columns(true, &|name| format!("{name} = ?")).join(" AND ");
+    format!("UPDATE {} SET {assignments} WHERE {predicates}", table.qualified_name())
+}
+
+struct Importer<'a> {
+    session: &'a mut Session,
+    options: &'a CopyOptions,
+    stats: &'a ImportStats,
+    progress: Progress,
+    errors: ErrorFile,
+}
+
+impl Importer<'_> {
+    /// Splits the input into chunks and distributes them round-robin.
+    fn feed(
+        &mut self,
+        source: &mut InputFiles,
+        splitter: &mut RecordSplitter<'_>,
+        workers: &[Sender<Chunk>],
+    ) -> Result<(), ShellError> {
+        let mut skip = self.options.skip_rows;
+        let mut remaining = self.options.rows_max;
+        let start = self.session.now();
+        let mut dispatched = 0_u64;
+        let mut next_worker = 0_usize;
+        while remaining > 0 && !self.stats.stop.load(Ordering::SeqCst) {
+            let (max_records, skipping) = if skip > 0 { (skip, true) } else { (remaining, false) };
+            let max_records =
+                usize::try_from(max_records).unwrap_or(usize::MAX).min(self.options.chunk_rows);
+            let Some((bytes, rows)) = splitter.next(source, max_records)? else { break };
+            if skipping {
+                skip -= rows;
+                continue;
+            }
+            remaining -= rows;
+            let mut chunk = Chunk { bytes };
+            while let Some(worker) = workers.get(next_worker % workers.len().max(1)) {
+                next_worker += 1;
+                match worker.try_send(chunk) {
+                    Ok(()) => break,
+                    Err(TrySendError::Full(rejected)) => chunk = rejected,
+                    // The worker has recorded its error in `stats`.
+                    Err(TrySendError::Closed(_)) => return Ok(()),
+                }
+                if next_worker.is_multiple_of(workers.len()) {
+                    self.report_and_sleep(source.bytes_read)?;
+                }
+            }
+            dispatched += rows;
+            while let Some(rate) = self.options.rows_per_second {
+                let due = Duration::from_secs_f64(dispatched as f64 / rate as f64);
+                if self.session.now().saturating_sub(start) >= due {
+                    break;
+                }
+                self.report_and_sleep(source.bytes_read)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the progress line, writes failed rows and sleeps for one poll interval.
+    fn report_and_sleep(&mut self, bytes_read: u64) -> Result<(), ShellError> {
+        self.progress.update(
+            self.session.now(),
+            self.stats.inserted.load(Ordering::Relaxed),
+            bytes_read,
+        );
+        self.errors.write_failed(self.stats)?;
+        let runtime = self.session.runtime.clone();
+        let never = std::future::pending::<()>();
+        let sleep =
+            interruptible(runtime.as_ref(), &mut self.session.interrupts, POLL_INTERVAL, never);
+        runtime.block_on(sleep).map(drop)
+    }
+
+    /// Waits for the workers to finish.
+    fn finish(
+        &mut self,
+        workers_done: &mut Receiver<()>,
+        bytes_read: u64,
+    ) -> Result<(), ShellError> {
+        let mut outcome = Ok(());
+        while matches!(workers_done.try_recv(), Poll::Pending) {
+            if let Err(failure) = self.report_and_sleep(bytes_read) {
+                self.stats.stop.store(true, Ordering::SeqCst);
+                outcome = Err(failure);
+            }
+        }
+        self.errors.write_failed(self.stats)?;
+        outcome
+    }
+
+    fn summary(self) -> String {
+        let inserted = self.stats.inserted.load(Ordering::Relaxed);
+        let mut summary = self.progress.finish(self.session.now(), inserted, "imported");
+        if let Some((_, path)) = &self.errors.file {
+            let rows_written = self.errors.rows_written;
+            summary.push_str(&format!(
+                "{rows_written} failed rows were written to {}\n",
+                path.display()
+            ));
+        }
+        summary
+    }
+}
+
+/// Renames an existing error file, as cqlsh does. It may be the import's own input, in which case
+/// appending failed rows to it would make the import run forever.
+fn rotate_existing_file(path: &Path) -> Result<(), ShellError> {
+    // Devices are written to directly.
+    if !path.is_file() {
+        return Ok(());
+    }
+    let mut number = 1;
+    let backup_path = loop {
+        let mut name = path.as_os_str().to_owned();
+        name.push(format!(".{number}"));
+        let name = PathBuf::from(name);
+        if name.symlink_metadata().is_err() {
+            break name;
+        }
+        number += 1;
+    };
+    std::fs::rename(path, &backup_path).map_err(|error| ShellError::file(path, &error))?;
+    eprintln!("renamed existing file {} to {}", path.display(), backup_path.display());
+    Ok(())
+}
+
+/// The file that receives failed rows. It is created on the first failure.
+struct ErrorFile {
+    path: PathBuf,
+    file: Option<(File, PathBuf)>,
+    rows_written: u64,
+}
+
+impl ErrorFile {
+    fn new(table: &CopyTable, options: &CopyOptions) -> Self {
+        let name = || format!("import_{}_{}.err", table.keyspace, table.name);
+        let path = expand_home(&options.error_file.clone().unwrap_or_else(name));
+        ErrorFile { path, file: None, rows_written: 0 }
+    }
+
+    fn write_failed(&mut self, stats: &ImportStats) -> Result<(), ShellError> {
+        for (record, reason) in stats.take_failed() {
+            if self.file.is_none() {
+                rotate_existing_file(&self.path)?;
+                let file = OpenOptions::new().create(true).append(true).open(&self.path);
+                let file = file.map_err(|error| ShellError::file(&self.path, &error))?;
+                self.file = Some((file, self.path.clone()));
+            }
+            if self.rows_written < PRINTED_ERRORS_MAX {
+                eprintln!("Failed to import a row: {reason}");
+            }
+            self.rows_written += 1;
+            let Some((file, path)) = &mut self.file else { continue };
+            let mut record = record;
+            if record.last() != Some(&b'\n') {
+                record.push(b'\n');
+            }
+            file.write_all(&record).map_err(|error| ShellError::file(path, &error))?;
+        }
+        Ok(())
+    }
+}
+
+/// A file or standard input.
+struct Input {
+    name: String,
+    reader: Box<dyn Read>,
+    is_started: bool,
+}
+
+/// The concatenated input files, or standard input.
+struct InputFiles {
+    /// All files are opened up front, because a path may refer to a different file later.
+    inputs: VecDeque<Input>,
+    total_bytes: Option<u64>,
+    bytes_read: u64,
+    /// The dialect of each file's header line, if the files have headers.
+    header: Option<Dialect>,
+    /// The first header, if it supplies the column names.
+    expected_header: Option<Vec<String>>,
+    has_content: bool,
+}
+
+impl InputFiles {
+    fn open(command: &CopyCommand) -> Result<Self, ShellError> {
+        let options = &command.options;
+        let mut source = InputFiles {
+            inputs: VecDeque::new(),
+            total_bytes: None,
+            bytes_read: 0,
+            header: (options.header && !options.is_json()).then_some(options.dialect),
+            expected_header: None,
+            has_content: false,
+        };
+        let Some(names) = &command.file else {
+            source.push("STDIN".to_owned(), Box::new(std::io::stdin()));
+            return Ok(source);
+        };
+        let literal_path = expand_home(names);
+        let mut paths = vec![literal_path.clone()];
+        if File::open(&literal_path).is_err() {
+            paths.clear();
+            for name in names.split(',') {
+                paths.extend(matching_files(&expand_home(name.trim()))?);
+            }
+        }
+        let mut total_bytes = 0;
+        for path in &paths {
+            if !command.has_explicit_format
+                && Format::from_path(path, false).map_err(ShellError::Usage)? != options.format
+            {
+                return Err(ShellError::Usage(format!(
+                    "the name {} implies another format than '{names}'; import CSV and JSON files \
+                     separately, or specify FORMAT",
+                    path.display()
+                )));
+            }
+            let open_result = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
+            let (length, file) = open_result.map_err(|error| ShellError::file(path, &error))?;
+            total_bytes += length;
+            source.push(path.display().to_string(), Box::new(file));
+        }
+        source.total_bytes = Some(total_bytes);
+        Ok(source)
+    }
+
+    fn push(&mut self, name: String, reader: Box<dyn Read>) {
+        self.inputs.push_back(Input { name, reader, is_started: false });
+    }
+
+    /// Appends more input to `buffer`. Returns `false` at the end of the last file.
+    fn read(&mut self, buffer: &mut Vec<u8>) -> Result<bool, ShellError> {
+        while let Some(mut input) = self.inputs.pop_front() {
+            let start = buffer.len();
+            let failure = |message: String| ShellError::Other(format!("{}: {message}", input.name));
+            let length = input.reader.by_ref().take(READ_BYTES as u64).read_to_end(buffer);
+            let length = length.map_err(|error| failure(error.to_string()))?;
+            self.bytes_read += length as u64;
+            if length > 0 {
+                if !input.is_started {
+                    let bytes = buffer.get(start..).unwrap_or_default();
+                    let skipped = self.start_file(bytes).map_err(failure)?;
+                    buffer.drain(start..start + skipped);
+                    input.is_started = true;
+                }
+                self.inputs.push_front(input);
+                return Ok(true);
+            }
+            // A file may lack a trailing newline.
+            if !buffer.is_empty() && buffer.last() != Some(&b'\n') {
+                buffer.push(b'\n');
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Checks the first bytes of a file, and returns how many of them to skip.
+    fn start_file(&mut self, bytes: &[u8]) -> Result<usize, String> {
+        check_content(bytes)?;
+        if strip_byte_order_mark(bytes).is_empty() {
+            return Ok(bytes.len());
+        }
+        // The header of the first non-empty file is read as a record.
+        let is_first = !std::mem::replace(&mut self.has_content, true);
+        let Some(dialect) = self.header else { return Ok(0) };
+        if is_first {
+            return Ok(0);
+        }
+        let (length, names) = parse_header(dialect, bytes);
+        if length == READ_BYTES {
+            return Err("the header is too long; check for an unclosed quote".to_owned());
+        }
+        if self.expected_header.as_ref().is_some_and(|expected| *expected != names) {
+            return Err(format!(
+                "the header ({}) differs from that of the first file; import this file separately",
+                names.join(", ")
+            ));
+        }
+        Ok(length)
+    }
+}
+
+/// Returns the length of the first record of `bytes`, and its fields as column names.
+fn parse_header(dialect: Dialect, bytes: &[u8]) -> (usize, Vec<String>) {
+    let mut fields = Vec::new();
+    let (length, _) = dialect.read(bytes, &mut fields);
+    let names = fields.iter().map(|field| String::from_utf8_lossy(&field.text).trim().to_owned());
+    (length, names.collect())
+}
+
+/// Splits the input at record boundaries.
+struct RecordSplitter<'a> {
+    options: &'a CopyOptions,
+    buffer: Vec<u8>,
+    state: ScanState,
+    scan_offset: usize,
+}
+
+impl RecordSplitter<'_> {
+    /// Returns up to `max_records` records and their count, or `None` at the end of the input.
+    fn next(
+        &mut self,
+        source: &mut InputFiles,
+        max_records: usize,
+    ) -> Result<Option<(Vec<u8>, u64)>, ShellError> {
+        let mut end = 0;
+        let mut rows = 0;
+        loop {
+            while rows < max_records {
+                let Some(byte) = self.buffer.get(self.scan_offset) else { break };
+                self.scan_offset += 1;
+                let record_ended = if self.options.is_json() {
+                    *byte == b'\n'
+                } else {
+                    self.options.dialect.ends_record(&mut self.state, *byte)
+                };
+                if record_ended {
+                    (end, rows) = (self.scan_offset, rows + 1);
+                }
+            }
+            if rows == max_records || (self.buffer.len() >= READ_BYTES && rows > 0) {
+                break;
+            }
+            if self.buffer.len() > RECORD_BYTES_MAX {
+                return Err(ShellError::Other(
+                    "record is too long; check for an unclosed quote".to_owned(),
+                ));
+            }
+            if !source.read(&mut self.buffer)? {
+                // The remainder is an unterminated record.
+                if end < self.buffer.len() {
+                    (end, rows) = (self.buffer.len(), rows + 1);
+                }
+                break;
+            }
+        }
+        if end == 0 {
+            return Ok(None);
+        }
+        let rest = self.buffer.split_off(end);
+        self.scan_offset = self.scan_offset.saturating_sub(end);
+        Ok(Some((std::mem::replace(&mut self.buffer, rest), rows as u64)))
+    }
+
+    /// Reads the column names from the header line.
+    fn read_header(&mut self, source: &mut InputFiles) -> Result<Vec<String>, ShellError> {
+        let (line, _) = self.next(source, 1)?.unwrap_or_default();
+        Ok(parse_header(self.options.dialect, &line).1)
+    }
+}

@@ -1,0 +1,460 @@
+//! A COPY FROM worker: parses chunks and pipelines INSERTs on its connection.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use cql_lite::types::CqlType;
+use cql_lite::types::text::json::{Json, from_json, parse_json};
+use cql_lite::wire::{
+    Batch, BatchBuilder, BatchKind, BatchStatement, BoundValue, ErrorKind, Prepared,
+    ProtocolVersion, QueryOptions, Request, Response, StatementSource, ValuesBuilder,
+};
+use helenus_client::{Connection, execute_request};
+use helenus_common::text::strip_byte_order_mark;
+use helenus_platform::channel::Receiver;
+use parking_lot::Mutex;
+
+use super::csv::Field;
+use super::options::CopyOptions;
+use super::{Connector, literal};
+use crate::error::ShellError;
+use crate::wait::with_timeout;
+
+/// Number of buffered bytes that triggers a flush.
+const FLUSH_THRESHOLD_BYTES: usize = 32 << 10;
+/// Maximum rows in a multi-partition batch on a single-node cluster. Larger batches trigger a
+/// server warning.
+const MIXED_BATCH_ROWS_MAX: usize = 10;
+/// Maximum value bytes in such a batch, for the same reason.
+const MIXED_BATCH_BYTES_MAX: usize = 4 << 10;
+
+/// A sequence of complete records.
+pub(super) struct Chunk {
+    pub(super) bytes: Vec<u8>,
+}
+
+/// Describes how records map to the prepared statement.
+pub(super) struct ImportPlan {
+    pub(super) statement: String,
+    /// The name of each column in the file.
+    pub(super) file_columns: Vec<String>,
+    /// The bind marker index for each column in the file, or `None` if the column is skipped.
+    pub(super) bind_indexes: Vec<Option<usize>>,
+    /// The column name of each bind marker.
+    pub(super) names: Vec<String>,
+    /// Whether each bind marker is a primary key column.
+    pub(super) is_key: Vec<bool>,
+    pub(super) is_counter_table: bool,
+    /// Whether the cluster has one node, so that rows of different partitions can share a batch.
+    pub(super) single_node: bool,
+    pub(super) options: CopyOptions,
+    pub(super) session_options: QueryOptions<'static>,
+}
+
+/// Counters and errors shared by all workers.
+#[derive(Default)]
+pub(super) struct ImportStats {
+    pub(super) inserted: AtomicU64,
+    pub(super) parse_errors: AtomicU64,
+    pub(super) insert_errors: AtomicU64,
+    /// The number of records with an [irregular](Field::is_irregular) field.
+    pub(super) irregular_records: AtomicU64,
+    /// Whether a record consisted of the names of its columns.
+    pub(super) has_header_record: AtomicBool,
+    /// Set when an error limit is exceeded or the user cancels; stops all workers.
+    pub(super) stop: AtomicBool,
+    /// Failed records and their errors, not yet written to the error file.
+    pub(super) failed: Mutex<Vec<(Vec<u8>, String)>>,
+    /// The first error that terminated a worker.
+    pub(super) fatal: Mutex<Option<ShellError>>,
+}
+
+impl ImportStats {
+    fn record_failure(&self, record: &[u8], reason: String) {
+        let mut failed = self.failed.lock();
+        failed.push((record.to_vec(), reason));
+    }
+
+    /// Takes the records that failed since the last call.
+    pub(super) fn take_failed(&self) -> Vec<(Vec<u8>, String)> {
+        std::mem::take(&mut *self.failed.lock())
+    }
+
+    fn abort(&self, failure: ShellError) {
+        self.stop.store(true, Ordering::SeqCst);
+        let mut fatal = self.fatal.lock();
+        fatal.get_or_insert(failure);
+    }
+}
+
+/// A parsed row, ready to send.
+struct PendingRow {
+    values: ValuesBuilder,
+    /// The serialized partition key, used to group rows into batches. Empty on a single-node
+    /// cluster, where a batch may span partitions.
+    partition: Vec<u8>,
+    /// Total size of the values.
+    bytes: usize,
+    record: Range<usize>,
+}
+
+struct InFlight {
+    chunk: Arc<Chunk>,
+    rows: Vec<PendingRow>,
+    attempts: u32,
+}
+
+/// Processes chunks until the channel closes.
+pub(super) async fn run_worker(
+    plan: &ImportPlan,
+    connector: &Connector,
+    stats: &ImportStats,
+    mut chunks: Receiver<Chunk>,
+) {
+    let mut worker = match Worker::start(plan, connector, stats).await {
+        Ok(worker) => worker,
+        Err(failure) => return stats.abort(failure),
+    };
+    while let Some(chunk) = chunks.recv().await {
+        if stats.stop.load(Ordering::SeqCst) {
+            return;
+        }
+        if let Err(failure) = worker.process_chunk(Arc::new(chunk)).await {
+            return stats.abort(failure);
+        }
+    }
+    if let Err(failure) = worker.drain_to(0).await {
+        stats.abort(failure);
+    }
+}
+
+struct Worker<'a> {
+    plan: &'a ImportPlan,
+    connector: &'a Connector,
+    stats: &'a ImportStats,
+    connection: Connection,
+    prepared: Prepared,
+    in_flight: HashMap<i16, InFlight>,
+    fields: Vec<Field>,
+}
+
+impl<'a> Worker<'a> {
+    async fn start(
+        plan: &'a ImportPlan,
+        connector: &'a Connector,
+        stats: &'a ImportStats,
+    ) -> Result<Self, ShellError> {
+        let mut connection = connector.connect().await?;
+        let prepared = connection.prepare(&plan.statement).await?;
+        let in_flight = HashMap::new();
+        let fields = Vec::new();
+        Ok(Worker { plan, connector, stats, connection, prepared, in_flight, fields })
+    }
+
+    /// Parses the records of a chunk and sends their rows.
+    async fn process_chunk(&mut self, chunk: Arc<Chunk>) -> Result<(), ShellError> {
+        let mut offset = 0;
+        let mut batch_rows: Vec<PendingRow> = Vec::new();
+        let mut batch_bytes = 0;
+        let (max_rows, max_bytes) = if self.plan.single_node {
+            (self.plan.options.batch_rows_max.min(MIXED_BATCH_ROWS_MAX), MIXED_BATCH_BYTES_MAX)
+        } else {
+            (self.plan.options.batch_rows_max, usize::MAX)
+        };
+        while offset < chunk.bytes.len() {
+            let rest = chunk.bytes.get(offset..).unwrap_or_default();
+            let (length, row) = self.parse_record(rest);
+            let record = offset..offset + length;
+            offset += length.max(1);
+            match row {
+                Ok(Some(mut row)) => {
+                    row.record = record;
+                    let same_partition =
+                        batch_rows.first().is_none_or(|first| first.partition == row.partition);
+                    if !same_partition
+                        || batch_rows.len() >= max_rows
+                        || batch_bytes + row.bytes > max_bytes
+                    {
+                        self.send(&chunk, std::mem::take(&mut batch_rows)).await?;
+                        batch_bytes = 0;
+                    }
+                    batch_bytes += row.bytes;
+                    batch_rows.push(row);
+                }
+                Ok(None) => {}
+                Err(message) => {
+                    self.stats.record_failure(chunk.bytes.get(record).unwrap_or_default(), message);
+                    let errors = self.stats.parse_errors.fetch_add(1, Ordering::Relaxed) + 1;
+                    if errors > self.plan.options.parse_errors_max {
+                        return Err(error_limit_exceeded(
+                            "parse",
+                            self.plan.options.parse_errors_max,
+                        ));
+                    }
+                }
+            }
+        }
+        self.send(&chunk, batch_rows).await?;
+        Ok(self.connection.flush().await?)
+    }
+
+    /// Parses one record. Returns its length and the row, which is `None` for a blank line.
+    fn parse_record(&mut self, bytes: &[u8]) -> (usize, Result<Option<PendingRow>, String>) {
+        if self.plan.options.is_json() {
+            let end =
+                bytes.iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |end| end + 1);
+            let line = strip_byte_order_mark(bytes.get(..end).unwrap_or_default()).trim_ascii();
+            return (
+                end,
+                if line.is_empty() { Ok(None) } else { self.parse_json_row(line).map(Some) },
+            );
+        }
+        let mut fields = std::mem::take(&mut self.fields);
+        let (length, count) = self.plan.options.dialect.read(bytes, &mut fields);
+        let record_fields = fields.get(..count).unwrap_or_default();
+        let is_blank = matches!(record_fields, [field] if field.text.is_empty() && !field.quoted)
+            && self.plan.bind_indexes.len() > 1;
+        if record_fields.iter().any(|field| field.is_irregular) {
+            self.stats.irregular_records.fetch_add(1, Ordering::Relaxed);
+        }
+        let names = self.plan.file_columns.iter().map(String::as_bytes);
+        if record_fields.iter().map(|field| field.text.as_slice()).eq(names) {
+            self.stats.has_header_record.store(true, Ordering::Relaxed);
+        }
+        let row = if is_blank { Ok(None) } else { self.parse_csv_row(record_fields).map(Some) };
+        self.fields = fields;
+        (length, row)
+    }
+
+    fn parse_csv_row(&self, fields: &[Field]) -> Result<PendingRow, String> {
+        let expected = self.plan.bind_indexes.len();
+        if fields.last().is_some_and(|field| field.is_unterminated) {
+            return Err("a quote is not closed before the end of the input".to_owned());
+        }
+        if fields.len() != expected {
+            return Err(format!("expected {expected} fields, found {}", fields.len()));
+        }
+        let mut values = vec![None; self.plan.names.len()];
+        let null = self.plan.options.style.null.as_bytes();
+        for (field, bind_index) in fields.iter().zip(&self.plan.bind_indexes) {
+            let Some(bind_index) = *bind_index else { continue };
+            let ty = self.column_type(bind_index)?;
+            // Some writers quote every field, and only text can be empty without being null.
+            let is_empty = field.text.is_empty() && !matches!(ty, CqlType::Text | CqlType::Ascii);
+            if field.text == null && (!field.quoted || is_empty) {
+                continue;
+            }
+            let text = std::str::from_utf8(&field.text);
+            let text =
+                text.map_err(|_| format!("{} is not UTF-8", self.column_name(bind_index)))?;
+            let parsed = literal::parse(&self.plan.options.style, ty, text);
+            let parsed =
+                parsed.map_err(|message| format!("{}: {message}", self.column_name(bind_index)))?;
+            if let Some(value) = values.get_mut(bind_index) {
+                *value = Some(parsed);
+            }
+        }
+        self.bind_row(&values)
+    }
+
+    fn parse_json_row(&self, line: &[u8]) -> Result<PendingRow, String> {
+        let text = std::str::from_utf8(line).map_err(|_| "the line is not UTF-8".to_owned())?;
+        let json = parse_json(text).map_err(|error| error.message)?;
+        let Json::Object(members) = json else {
+            return Err("the line is not a JSON object".to_owned());
+        };
+        let mut values = vec![None; self.plan.names.len()];
+        for (name, json) in &members {
+            let bind_index = self.plan.names.iter().position(|candidate| candidate == name);
+            let Some(bind_index) = bind_index else {
+                if self.plan.options.skip_columns.contains(name) {
+                    continue;
+                }
+                return Err(format!("unknown column {name}"));
+            };
+            let value = from_json(self.column_type(bind_index)?, json);
+            let value = value.map_err(|error| format!("{name}: {}", error.message))?;
+            if let Some(slot) = values.get_mut(bind_index) {
+                *slot = value;
+            }
+        }
+        self.bind_row(&values)
+    }
+
+    fn column_name(&self, bind_index: usize) -> &str {
+        self.plan.names.get(bind_index).map_or("?", String::as_str)
+    }
+
+    fn column_type(&self, bind_index: usize) -> Result<&CqlType, String> {
+        let spec = self.prepared.bindings.get(bind_index);
+        spec.map(|spec| &spec.ty).ok_or_else(|| "the statement has too few markers".to_owned())
+    }
+
+    fn bind_row(&self, values: &[Option<Vec<u8>>]) -> Result<PendingRow, String> {
+        let mut builder = ValuesBuilder::positional();
+        for (bind_index, value) in values.iter().enumerate() {
+            let bound = match value {
+                Some(bytes) => BoundValue::Bytes(bytes),
+                None if self.plan.is_key.get(bind_index) == Some(&true) => {
+                    return Err(format!(
+                        "Cannot insert null value for primary key column '{}'",
+                        self.column_name(bind_index)
+                    ));
+                }
+                // Unlike null, an unset value does not write a tombstone.
+                None if self.connection.version() >= ProtocolVersion::V4 => BoundValue::Unset,
+                None => BoundValue::Null,
+            };
+            builder.push(bound).map_err(|error| error.to_string())?;
+        }
+        let mut partition = Vec::new();
+        let grouping_indexes =
+            if self.plan.single_node { &[] } else { &*self.prepared.key_indexes };
+        for index in grouping_indexes {
+            let value =
+                values.get(usize::from(*index)).and_then(Option::as_deref).unwrap_or_default();
+            partition.extend_from_slice(&(value.len() as u64).to_be_bytes());
+            partition.extend_from_slice(value);
+        }
+        let bytes = values.iter().flatten().map(Vec::len).sum();
+        Ok(PendingRow { values: builder, partition, bytes, record: 0..0 })
+    }
+
+    /// Sends a group of rows as one batch if it is large enough, or individually otherwise.
+    async fn send(&mut self, chunk: &Arc<Chunk>, rows: Vec<PendingRow>) -> Result<(), ShellError> {
+        let should_batch = if self.plan.single_node {
+            rows.len() > 1
+        } else {
+            rows.len() >= self.plan.options.batch_rows_min.max(2)
+                && !self.plan.is_counter_table
+                && !self.prepared.key_indexes.is_empty()
+        };
+        if should_batch {
+            return self.queue(InFlight { chunk: chunk.clone(), rows, attempts: 1 }).await;
+        }
+        for row in rows {
+            self.queue(InFlight { chunk: chunk.clone(), rows: vec![row], attempts: 1 }).await?;
+        }
+        Ok(())
+    }
+
+    async fn queue(&mut self, request: InFlight) -> Result<(), ShellError> {
+        if self.in_flight.len() >= self.plan.options.in_flight_max {
+            self.drain_to(self.plan.options.in_flight_max / 2).await?;
+        }
+        let stream = self.encode(&request)?;
+        self.in_flight.insert(stream, request);
+        if self.connection.queued_bytes() >= FLUSH_THRESHOLD_BYTES {
+            self.connection.flush().await?;
+        }
+        Ok(())
+    }
+
+    fn encode(&mut self, request: &InFlight) -> Result<i16, ShellError> {
+        let options = QueryOptions { page_size: None, ..self.plan.session_options };
+        if let [row] = request.rows.as_slice() {
+            let options =
+                QueryOptions { values: row.values.values(), skip_metadata: true, ..options };
+            return Ok(self.connection.queue(&execute_request(&self.prepared, options), false));
+        }
+        let mut batch = BatchBuilder::new();
+        for row in &request.rows {
+            let source = StatementSource::Prepared(&self.prepared.id);
+            let push_result = batch.push(&BatchStatement { source, values: row.values.values() });
+            push_result.map_err(|error| ShellError::Other(error.to_string()))?;
+        }
+        let statements = batch.statements(self.connection.version());
+        let batch = Batch { kind: BatchKind::Unlogged, statements, options };
+        Ok(self.connection.queue(&Request::Batch(batch), false))
+    }
+
+    /// Processes responses until at most `limit` requests are in flight.
+    async fn drain_to(&mut self, limit: usize) -> Result<(), ShellError> {
+        self.connection.flush().await?;
+        while self.in_flight.len() > limit {
+            let timeout = self.plan.options.page_timeout.max(std::time::Duration::from_secs(60));
+            let received =
+                with_timeout(self.connector.runtime.as_ref(), timeout, self.connection.receive())
+                    .await;
+            let timeout_error =
+                || ShellError::connection(format!("no response within {} s", timeout.as_secs()));
+            let (stream, body) = received.ok_or_else(timeout_error)??;
+            let Some(request) = self.in_flight.remove(&stream) else { continue };
+            match body.response {
+                Response::Error(error) => {
+                    let retryable = is_retryable(&error.kind) && !self.plan.is_counter_table;
+                    if request.rows.len() > 1 && !retryable {
+                        // Resend the rows individually to isolate the invalid one.
+                        for row in request.rows {
+                            let request = InFlight {
+                                chunk: request.chunk.clone(),
+                                rows: vec![row],
+                                attempts: 1,
+                            };
+                            let stream = self.encode(&request)?;
+                            self.in_flight.insert(stream, request);
+                        }
+                        self.connection.flush().await?;
+                    } else if retryable && request.attempts < self.plan.options.attempts_max {
+                        let request = InFlight { attempts: request.attempts + 1, ..request };
+                        let stream = self.encode(&request)?;
+                        self.in_flight.insert(stream, request);
+                        self.connection.flush().await?;
+                    } else {
+                        self.record_rejection(&request, &ShellError::Server(error).to_string())?;
+                    }
+                }
+                _ => drop(
+                    self.stats.inserted.fetch_add(request.rows.len() as u64, Ordering::Relaxed),
+                ),
+            }
+        }
+        Ok(())
+    }
+
+    fn record_rejection(&self, request: &InFlight, reason: &str) -> Result<(), ShellError> {
+        for row in &request.rows {
+            let record = request.chunk.bytes.get(row.record.clone()).unwrap_or_default();
+            self.stats.record_failure(record, reason.to_owned());
+        }
+        let rows = request.rows.len() as u64;
+        let errors = self.stats.insert_errors.fetch_add(rows, Ordering::Relaxed) + rows;
+        if errors > self.plan.options.insert_errors_max {
+            return Err(error_limit_exceeded("insert", self.plan.options.insert_errors_max));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Worker<'_> {
+    /// Records the in-flight rows as failed so that they reach the error file. Their outcome is
+    /// unknown, but an INSERT is safe to repeat.
+    fn drop(&mut self) {
+        for request in self.in_flight.values() {
+            for row in &request.rows {
+                let record = request.chunk.bytes.get(row.record.clone()).unwrap_or_default();
+                self.stats.record_failure(
+                    record,
+                    "the import ended before the row was acknowledged".to_owned(),
+                );
+            }
+        }
+    }
+}
+
+fn error_limit_exceeded(kind: &str, limit: u64) -> ShellError {
+    ShellError::Other(format!("Exceeded maximum number of {kind} errors {limit}"))
+}
+
+fn is_retryable(kind: &ErrorKind) -> bool {
+    matches!(
+        kind,
+        ErrorKind::Overloaded
+            | ErrorKind::Bootstrapping
+            | ErrorKind::Unavailable { .. }
+            | ErrorKind::WriteTimeout { .. }
+            | ErrorKind::WriteFailure { .. }
+    )
+}

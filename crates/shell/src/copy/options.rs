@@ -1,0 +1,448 @@
+//! Parser for the COPY command and its options.
+
+use std::path::Path;
+use std::time::Duration;
+
+use cql_lite::lexer::{Lexer, Symbol, TokenKind};
+
+use super::csv::Dialect;
+use super::format::{Format, extension};
+use crate::error::ShellError;
+use crate::print::datetime;
+use crate::print::value::ValueStyle;
+use helenus_common::suggest::closest_match;
+
+/// Names of the supported options.
+pub(crate) const OPTION_NAMES: [&str; 33] = [
+    "BEGINTOKEN",
+    "BOOLSTYLE",
+    "CHUNKSIZE",
+    "DATETIMEFORMAT",
+    "DECIMALSEP",
+    "DELIMITER",
+    "DOUBLEPRECISION",
+    "ENCODING",
+    "ENDTOKEN",
+    "ERRFILE",
+    "ESCAPE",
+    "FLOATPRECISION",
+    "FORMAT",
+    "HEADER",
+    "INGESTRATE",
+    "MAXATTEMPTS",
+    "MAXBATCHSIZE",
+    "MAXINSERTERRORS",
+    "MAXPARSEERRORS",
+    "MAXREQUESTS",
+    "MAXROWS",
+    "MINBATCHSIZE",
+    "NULL",
+    "NUMPROCESSES",
+    "PAGESIZE",
+    "PAGETIMEOUT",
+    "PREPAREDSTATEMENTS",
+    "QUOTE",
+    "REPORTFREQUENCY",
+    "SKIPCOLS",
+    "SKIPROWS",
+    "THOUSANDSSEP",
+    "TTL",
+];
+
+const EXPORT_ONLY_OPTIONS: [&str; 2] = ["BEGINTOKEN", "ENDTOKEN"];
+const IMPORT_ONLY_OPTIONS: [&str; 3] = ["INGESTRATE", "SKIPROWS", "TTL"];
+
+/// A parsed COPY command.
+#[derive(Debug)]
+pub(super) struct CopyCommand {
+    pub(super) keyspace: Option<String>,
+    pub(super) table: String,
+    /// The listed columns; empty means all columns.
+    pub(super) columns: Vec<String>,
+    pub(super) is_export: bool,
+    /// The file path, or `None` for STDIN or STDOUT.
+    pub(super) file: Option<String>,
+    pub(super) options: CopyOptions,
+    /// Whether the format was specified, and not derived from the file name.
+    pub(super) has_explicit_format: bool,
+    /// Describes options that have no effect.
+    pub(super) warnings: Vec<String>,
+}
+
+/// Options from the WITH clause, with defaults applied.
+#[derive(Debug, Clone)]
+pub(super) struct CopyOptions {
+    pub(super) format: Format,
+    pub(super) header: bool,
+    pub(super) dialect: Dialect,
+    pub(super) style: ValueStyle,
+    pub(super) rows_max: u64,
+    pub(super) skip_rows: u64,
+    pub(super) skip_columns: Vec<String>,
+    pub(super) begin_token: i64,
+    pub(super) end_token: i64,
+    pub(super) connections: usize,
+    pub(super) in_flight_max: usize,
+    pub(super) chunk_rows: usize,
+    pub(super) batch_rows_max: usize,
+    pub(super) batch_rows_min: usize,
+    pub(super) rows_per_second: Option<u64>,
+    pub(super) page_size: i32,
+    pub(super) page_timeout: Duration,
+    pub(super) attempts_max: u32,
+    pub(super) ttl: Option<u32>,
+    pub(super) error_file: Option<String>,
+    pub(super) parse_errors_max: u64,
+    pub(super) insert_errors_max: u64,
+    pub(super) report_interval: Duration,
+}
+
+impl Default for CopyOptions {
+    fn default() -> Self {
+        CopyOptions {
+            format: Format::Csv,
+            header: false,
+            dialect: Dialect { escape: b'\\', ..Dialect::default() },
+            style: ValueStyle::file(),
+            rows_max: u64::MAX,
+            skip_rows: 0,
+            skip_columns: Vec::new(),
+            begin_token: i64::MIN,
+            end_token: i64::MAX,
+            connections: 4,
+            in_flight_max: 128,
+            chunk_rows: 5_000,
+            batch_rows_max: 20,
+            batch_rows_min: 10,
+            rows_per_second: None,
+            page_size: 5_000,
+            page_timeout: Duration::from_secs(10),
+            attempts_max: 5,
+            ttl: None,
+            error_file: None,
+            parse_errors_max: u64::MAX,
+            insert_errors_max: 1_000,
+            report_interval: Duration::from_millis(250),
+        }
+    }
+}
+
+/// Parses a COPY command.
+pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
+    let mut parser = CopyParser { text, lexer: Lexer::new(text) };
+    parser.next_token();
+    let first = parser.name("table name")?;
+    let (keyspace, table) = if parser.eat_symbol(Symbol::Dot) {
+        (Some(first), parser.name("table name")?)
+    } else {
+        (None, first)
+    };
+    let mut columns = Vec::new();
+    if parser.eat_symbol(Symbol::OpenParen) {
+        loop {
+            columns.push(parser.name("column name")?);
+            if !parser.eat_symbol(Symbol::Comma) {
+                break;
+            }
+        }
+        if !parser.eat_symbol(Symbol::CloseParen) {
+            return Err(usage("expected ')' after the column list"));
+        }
+    }
+    let is_export = match parser.word().as_str() {
+        "TO" => true,
+        "FROM" => false,
+        _ => return Err(usage("expected TO or FROM after the table name")),
+    };
+    let (kind, file) = parser.next_token().ok_or_else(|| usage("missing file name"))?;
+    let file = match (kind, file.to_ascii_uppercase().as_str()) {
+        (TokenKind::String | TokenKind::QuotedName, _) => Some(file),
+        (_, "STDIN") if !is_export => None,
+        (_, "STDOUT") if is_export => None,
+        _ => return Err(usage("expected a file name in single quotes, STDIN or STDOUT")),
+    };
+    let mut options = CopyOptions::default();
+    let names = parser.options(&mut options)?;
+    let is_specified = |option: &str| names.iter().any(|name| name == option);
+    let has_explicit_format = is_specified("FORMAT");
+    if let Some(path) = file.as_deref().map(Path::new) {
+        if !has_explicit_format {
+            options.format = Format::from_path(path, is_export).map_err(ShellError::Usage)?;
+        }
+        if is_export && extension(path) == "tsv" && !is_specified("DELIMITER") {
+            return Err(usage("the default delimiter is a comma; for .tsv, add DELIMITER = '\\t'"));
+        }
+    }
+    let mut warnings = Vec::new();
+    for name in &names {
+        if is_export && IMPORT_ONLY_OPTIONS.contains(&name.as_str()) {
+            warnings.push(format!("{name} has no effect on COPY TO"));
+        } else if !is_export && EXPORT_ONLY_OPTIONS.contains(&name.as_str()) {
+            warnings.push(format!("{name} has no effect on COPY FROM"));
+        }
+    }
+    Ok(CopyCommand {
+        keyspace,
+        table,
+        columns,
+        is_export,
+        file,
+        options,
+        has_explicit_format,
+        warnings,
+    })
+}
+
+fn usage(message: &str) -> ShellError {
+    ShellError::Usage(format!("Improper COPY command: {message}; see HELP COPY"))
+}
+
+struct CopyParser<'a> {
+    text: &'a str,
+    lexer: Lexer<'a>,
+}
+
+impl CopyParser<'_> {
+    /// Returns the next token's kind and text, or `None` at the end of input.
+    fn next_token(&mut self) -> Option<(TokenKind, String)> {
+        let token = self.lexer.next_token().ok().filter(|token| token.kind != TokenKind::End)?;
+        Some((token.kind, token.text(self.text)))
+    }
+
+    fn word(&mut self) -> String {
+        self.next_token().map_or_else(String::new, |(_, text)| text.to_ascii_uppercase())
+    }
+
+    fn eat_symbol(&mut self, symbol: Symbol) -> bool {
+        let mut lookahead = self.lexer;
+        let found = lookahead.next_token().is_ok_and(|token| token.kind == symbol.into());
+        if found {
+            self.lexer = lookahead;
+        }
+        found
+    }
+
+    fn name(&mut self, description: &str) -> Result<String, ShellError> {
+        match self.next_token() {
+            Some((TokenKind::QuotedName, text)) => Ok(text),
+            Some((TokenKind::Identifier | TokenKind::Keyword(_), text)) => {
+                Ok(text.to_ascii_lowercase())
+            }
+            _ => Err(usage(&format!("missing {description}"))),
+        }
+    }
+
+    /// Parses the WITH clause into `options`, and returns the names that it specifies.
+    fn options(&mut self, options: &mut CopyOptions) -> Result<Vec<String>, ShellError> {
+        let mut names = Vec::new();
+        let mut expected = "WITH";
+        while let Some((_, word)) = self.next_token() {
+            if !word.eq_ignore_ascii_case(expected) {
+                return Err(usage(&format!("expected {expected}, found '{word}'")));
+            }
+            expected = "AND";
+            let name = self.word();
+            if !self.eat_symbol(Symbol::Equal) {
+                return Err(usage(&format!("expected '=' after {name}")));
+            }
+            let Some((_, value)) = self.next_token() else {
+                return Err(usage(&format!("missing value for {name}")));
+            };
+            options.set(&name, &value).map_err(|message| usage(&format!("{name}: {message}")))?;
+            names.push(name);
+        }
+        if options.format == Format::Rfc4180 {
+            if names.iter().any(|name| name == "ESCAPE") {
+                return Err(usage("FORMAT = 'RFC4180' doubles quotes and has no ESCAPE"));
+            }
+            options.dialect.escape = options.dialect.quote;
+            options.dialect.line_ending = "\r\n";
+        }
+        if options.begin_token > options.end_token {
+            return Err(usage("BEGINTOKEN must not be greater than ENDTOKEN"));
+        }
+        let dialect = options.dialect;
+        if dialect.delimiter == dialect.quote || dialect.delimiter == dialect.escape {
+            return Err(usage("DELIMITER must differ from QUOTE and ESCAPE"));
+        }
+        if !dialect.can_write_null(&options.style.null) {
+            return Err(usage(
+                "a NULL marker with special characters needs an ESCAPE that differs from QUOTE",
+            ));
+        }
+        Ok(names)
+    }
+}
+
+fn parse_number<T: std::str::FromStr>(value: &str) -> Result<T, String> {
+    value.parse().map_err(|_| format!("'{value}' is not a number in the valid range"))
+}
+
+/// Parses a limit, where -1 means unlimited.
+fn parse_limit(value: &str) -> Result<u64, String> {
+    if value == "-1" { Ok(u64::MAX) } else { parse_number(value) }
+}
+
+fn parse_ascii_byte(value: &str) -> Result<u8, String> {
+    match value {
+        "\\t" => Ok(b'\t'),
+        _ => match value.as_bytes() {
+            [byte] if byte.is_ascii() && *byte != b'\n' => Ok(*byte),
+            _ => Err(format!("'{value}' is not a single ASCII character")),
+        },
+    }
+}
+
+fn parse_bool(value: &str) -> Result<bool, String> {
+    match value.to_ascii_lowercase().as_str() {
+        "true" => Ok(true),
+        "false" => Ok(false),
+        _ => Err(format!("'{value}' is neither true nor false")),
+    }
+}
+
+fn parse_optional_char(value: &str) -> Result<Option<char>, String> {
+    let mut characters = value.chars();
+    match (characters.next(), characters.next()) {
+        (character, None) => Ok(character),
+        _ => Err(format!("'{value}' is more than one character")),
+    }
+}
+
+impl CopyOptions {
+    pub(super) fn is_json(&self) -> bool {
+        self.format == Format::Json
+    }
+
+    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        match name {
+            "FORMAT" => self.format = Format::parse(value)?,
+            "HEADER" => self.header = parse_bool(value)?,
+            "DELIMITER" => self.dialect.delimiter = parse_ascii_byte(value)?,
+            "QUOTE" => self.dialect.quote = parse_ascii_byte(value)?,
+            "ESCAPE" => self.dialect.escape = parse_ascii_byte(value)?,
+            "NULL" => value.clone_into(&mut self.style.null),
+            "ENCODING" => {
+                if !["utf8", "utf-8"].contains(&value.to_ascii_lowercase().as_str()) {
+                    return Err("only utf8 is supported".to_owned());
+                }
+            }
+            "DATETIMEFORMAT" => {
+                datetime::validate_format(value)?;
+                value.clone_into(&mut self.style.timestamp_format);
+            }
+            "DECIMALSEP" => {
+                let separator = parse_optional_char(value)?;
+                self.style.decimal_separator = separator.ok_or("expected exactly one character")?;
+            }
+            "THOUSANDSSEP" => self.style.thousands_separator = parse_optional_char(value)?,
+            "BOOLSTYLE" => {
+                let pair =
+                    value.split_once(',').ok_or("expected two words separated by a comma")?;
+                self.style.booleans = (pair.0.trim().to_owned(), pair.1.trim().to_owned());
+                if self.style.booleans.0 == self.style.booleans.1 {
+                    return Err("the two words must differ".to_owned());
+                }
+            }
+            "FLOATPRECISION" => self.style.float_precision = Some(parse_number(value)?),
+            "DOUBLEPRECISION" => self.style.double_precision = Some(parse_number(value)?),
+            _ => return self.set_transfer_option(name, value),
+        }
+        Ok(())
+    }
+
+    /// Sets a row selection, throughput or error limit option.
+    fn set_transfer_option(&mut self, name: &str, value: &str) -> Result<(), String> {
+        match name {
+            "MAXROWS" => self.rows_max = parse_limit(value)?,
+            "PREPAREDSTATEMENTS" if parse_bool(value)? => {}
+            "PREPAREDSTATEMENTS" => return Err("statements are always prepared".to_owned()),
+            "SKIPROWS" => self.skip_rows = parse_number(value)?,
+            "SKIPCOLS" => {
+                self.skip_columns = value.split(',').map(|name| name.trim().to_owned()).collect();
+            }
+            "BEGINTOKEN" if !value.is_empty() => self.begin_token = parse_number(value)?,
+            "ENDTOKEN" if !value.is_empty() => self.end_token = parse_number(value)?,
+            "BEGINTOKEN" | "ENDTOKEN" => {}
+            "NUMPROCESSES" => self.connections = parse_number::<usize>(value)?.clamp(1, 64),
+            "MAXREQUESTS" => self.in_flight_max = parse_number::<usize>(value)?.clamp(1, 1_024),
+            "CHUNKSIZE" => self.chunk_rows = parse_number::<usize>(value)?.clamp(1, 1_000_000),
+            "MAXBATCHSIZE" => self.batch_rows_max = parse_number::<usize>(value)?.clamp(1, 1_000),
+            "MINBATCHSIZE" => self.batch_rows_min = parse_number::<usize>(value)?.max(1),
+            "INGESTRATE" => {
+                self.rows_per_second =
+                    Some(parse_limit(value)?).filter(|rate| *rate > 0 && *rate < u64::MAX)
+            }
+            "PAGESIZE" => {
+                self.page_size = parse_number::<i32>(value)?.max(1);
+                let seconds = (self.page_size / 500).max(10);
+                self.page_timeout = Duration::from_secs(u64::try_from(seconds).unwrap_or(10));
+            }
+            "PAGETIMEOUT" => {
+                self.page_timeout = Duration::from_secs(parse_number::<u64>(value)?.max(1))
+            }
+            "MAXATTEMPTS" => self.attempts_max = parse_number::<u32>(value)?.max(1),
+            "TTL" => self.ttl = if value == "-1" { None } else { Some(parse_number(value)?) },
+            "ERRFILE" => self.error_file = Some(value.to_owned()),
+            "MAXPARSEERRORS" => self.parse_errors_max = parse_limit(value)?,
+            "MAXINSERTERRORS" => self.insert_errors_max = parse_limit(value)?,
+            "REPORTFREQUENCY" => {
+                let seconds = parse_number::<f64>(value)?.clamp(0.05, 3_600.0);
+                self.report_interval = Duration::try_from_secs_f64(seconds)
+                    .map_err(|_| format!("'{value}' is not a number"))?;
+            }
+            "CONFIGFILE" => {
+                return Err("not supported; specify options in the WITH clause".to_owned());
+            }
+            _ => {
+                let suggestion = closest_match(name, OPTION_NAMES.into_iter());
+                let suggestion = suggestion
+                    .map_or(String::new(), |suggestion| format!("; did you mean {suggestion}?"));
+                return Err(format!("unknown option{suggestion}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_full_command() {
+        let text = "COPY ks.\"T\" (a, \"B\") TO '/x/y.csv' WITH HEADER = true AND delimiter='|' AND \
+                    MAXROWS = -1 AND NULL = 'nil' AND DATETIMEFORMAT = '%Y' AND PAGESIZE = 100";
+        let command = parse(text).unwrap();
+        assert_eq!((command.keyspace.as_deref(), command.table.as_str()), (Some("ks"), "T"));
+        assert_eq!(
+            (command.columns.as_slice(), command.is_export),
+            (&["a".to_owned(), "B".to_owned()][..], true)
+        );
+        assert_eq!(command.file.as_deref(), Some("/x/y.csv"));
+        assert!(command.options.header && command.options.dialect.delimiter == b'|');
+        assert_eq!((command.options.style.null.as_str(), command.options.page_size), ("nil", 100));
+        assert!(parse("COPY t FROM STDIN").unwrap().file.is_none());
+        assert!(parse("copy t from 'a.jsonl'").unwrap().options.is_json());
+    }
+
+    #[test]
+    fn invalid_options_report_hints() {
+        for (text, hint) in [
+            ("COPY t", "TO or FROM"),
+            ("COPY t TO x", "single quotes"),
+            ("COPY t TO 'x' WITH HEADR = true", "did you mean HEADER?"),
+            ("COPY t TO 'x' WITH HEADER = maybe", "neither true nor false"),
+            ("COPY t TO 'x' WITH ENCODING = 'latin1'", "only utf8"),
+            ("COPY t TO 'x' WITH CONFIGFILE = 'y'", "not supported"),
+            ("COPY t TO 'x' WITH QUOTE = ','", "must differ"),
+            ("COPY t TO 'x' WITH NULL = 'a,b' AND ESCAPE = '\"'", "needs an ESCAPE"),
+            ("COPY t TO 'x' HEADER = true", "expected WITH"),
+        ] {
+            let Err(ShellError::Usage(message)) = parse(text) else {
+                panic!("{text} was accepted")
+            };
+            assert!(message.contains(hint), "{message}");
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! `helenus shell`: a CQL shell for a remote node or a local data directory.
+//!
+//! It is a thin client over the `cql-lite` protocol codec. A data directory is opened in-process
+//! and accessed through the same protocol, without a TCP port.
+//!
+//! Exit codes: 0 success; 1 connection, timeout or file error; 2 usage error or invalid statement;
+//! 130 cancelled by Ctrl-C.
+#![expect(clippy::print_stderr, reason = "the command reports to its user")]
+
+mod batch;
+mod builtins;
+mod command;
+mod commands;
+mod complete;
+mod copy;
+mod describe;
+mod editor;
+mod error;
+mod execute;
+mod help;
+mod history;
+mod interactive;
+mod print;
+mod report;
+mod schema;
+mod script;
+mod session;
+mod sink;
+mod target;
+mod trace;
+mod wait;
+
+use std::io::{BufRead, IsTerminal};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use cql_lite::types::names::maybe_quote;
+use cql_lite::wire::{Consistency, ProtocolVersion};
+use helenus_cli::{ConnectionArgs, DEFAULT_PORT, Endpoint, Host};
+use helenus_client::ConnectOptions;
+use helenus_platform::runtime::TokioRuntime;
+
+use batch::Outcome;
+use error::ShellError;
+use session::{OutputFormat, Session, Settings};
+use target::Target;
+
+/// Worker threads for connections and, with `--embedded`, for the node.
+const THREADS: usize = 2;
+
+/// Options for `helenus shell`.
+#[derive(Debug, Args)]
+pub struct ShellOptions {
+    /// Node to connect to [default: 127.0.0.1:9042]
+    #[arg(value_name = "HOST[:PORT]")]
+    host: Option<Host>,
+    /// The node to connect to, spelled as in the admin commands
+    #[arg(long = "host", value_name = "HOST[:PORT]", conflicts_with = "host")]
+    host_option: Option<Host>,
+    /// Port as a separate argument, as in cqlsh
+    #[arg(value_name = "PORT")]
+    port: Option<u16>,
+    /// The value of CQLSH_HOST when run as cqlsh
+    #[arg(long, hide = true, default_value = "127.0.0.1")]
+    default_host: Host,
+    /// The value of CQLSH_PORT when run as cqlsh
+    #[arg(long, hide = true)]
+    default_port: Option<u16>,
+    /// Open a data directory in-process instead of connecting; created if missing
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["host", "host_option", "ConnectionArgs"])]
+    embedded: Option<PathBuf>,
+    /// Execute the statement and exit; may be repeated
+    #[arg(short, long, value_name = "STATEMENT")]
+    execute: Vec<String>,
+    /// Execute the statements in the file and exit
+    #[arg(short, long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Initial keyspace
+    #[arg(short, long, value_name = "KEYSPACE")]
+    keyspace: Option<String>,
+    /// Output format for result rows
+    #[arg(long, value_enum, default_value_t = OutputFormat::Table)]
+    output: OutputFormat,
+    /// Connection timeout in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 5.0)]
+    connect_timeout: f64,
+    /// Request timeout in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
+    request_timeout: f64,
+    /// Initial consistency level
+    #[arg(long, value_name = "LEVEL", default_value = "ONE", value_parser = parse_consistency)]
+    consistency_level: Consistency,
+    /// Initial serial consistency level
+    #[arg(long, value_name = "LEVEL", default_value = "SERIAL", value_parser = parse_consistency)]
+    serial_consistency_level: Consistency,
+    /// Native protocol version [default: the newest that both sides support]
+    #[arg(long, value_name = "N", value_parser = parse_protocol_version)]
+    protocol_version: Option<ProtocolVersion>,
+    /// Disable compression
+    #[arg(long)]
+    no_compression: bool,
+    /// Use colors even if the output is not a terminal
+    #[arg(short = 'C', long, conflicts_with = "no_color")]
+    color: bool,
+    /// Disable colors (same as setting NO_COLOR)
+    #[arg(long)]
+    no_color: bool,
+    /// CQL version, accepted for cqlsh compatibility; any 3.x selects 3.4.7
+    #[arg(long, value_name = "VERSION", value_parser = parse_cql_version)]
+    cqlversion: Option<String>,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+fn parse_consistency(name: &str) -> Result<Consistency, String> {
+    Consistency::from_name(&name.to_ascii_uppercase())
+        .ok_or_else(|| "unknown consistency level".to_owned())
+}
+
+fn parse_protocol_version(number: &str) -> Result<ProtocolVersion, String> {
+    let version = number.parse().ok().and_then(ProtocolVersion::from_number);
+    version.ok_or_else(|| "supported versions are 3, 4 and 5".to_owned())
+}
+
+fn parse_cql_version(version: &str) -> Result<String, String> {
+    let is_supported = version == "3" || version.starts_with("3.");
+    is_supported.then(|| version.to_owned()).ok_or_else(|| "only CQL 3 is supported".to_owned())
+}
+
+fn timeout_from_secs(seconds: f64) -> Duration {
+    // Zero disables the timeout.
+    let max_timeout = Duration::from_secs(365 * 86_400);
+    if seconds > 0.0 {
+        Duration::try_from_secs_f64(seconds).unwrap_or(max_timeout).min(max_timeout)
+    } else {
+        max_timeout
+    }
+}
+
+impl ShellOptions {
+    fn is_interactive(&self) -> bool {
+        let no_script = self.execute.is_empty() && self.file.is_none();
+        no_script && std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
+    }
+
+    fn settings(&self) -> Settings {
+        let color_disabled =
+            self.no_color || std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
+        let is_dumb_terminal = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+        let colors =
+            self.color || (std::io::stdout().is_terminal() && !color_disabled && !is_dumb_terminal);
+        Settings {
+            consistency: self.consistency_level,
+            serial_consistency: self.serial_consistency_level,
+            tracing: false,
+            page_size: 0,
+            paging: true,
+            expand: false,
+            timing: false,
+            format: self.output,
+            colors,
+            force_colors: self.color,
+            connect_timeout: timeout_from_secs(self.connect_timeout),
+            request_timeout: timeout_from_secs(self.request_timeout),
+            interactive: self.is_interactive(),
+            stop_on_error: false,
+        }
+    }
+
+    fn connect_options(&self) -> Result<ConnectOptions, ShellError> {
+        Ok(ConnectOptions {
+            version: self.protocol_version,
+            compression: !self.no_compression && self.embedded.is_none(),
+            startup: vec![
+                ("DRIVER_NAME", "helenus shell"),
+                ("DRIVER_VERSION", env!("CARGO_PKG_VERSION")),
+            ],
+            ..self.connection.credentials().map_err(ShellError::Usage)?
+        })
+    }
+}
+
+/// Runs the shell.
+pub fn run(options: &ShellOptions) -> ExitCode {
+    match start(options) {
+        Ok(outcome) => ExitCode::from(outcome.code),
+        Err(ShellError::OutputClosed) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("helenus: {error}");
+            ExitCode::from(error.exit_code())
+        }
+    }
+}
+
+/// Runs the script in `path` on a server that ignores credentials, and stops at the first error.
+///
+/// # Errors
+///
+/// Fails if a statement fails, after printing its file, line and error to standard error.
+pub fn run_unattended(endpoint: Endpoint, path: &Path) -> Result<(), String> {
+    #[derive(clap::Parser)]
+    struct Unattended {
+        #[command(flatten)]
+        options: ShellOptions,
+    }
+    let arguments = "shell --no-color --request-timeout 120 --connect-timeout 120 -u init -p init";
+    let Unattended { options } = clap::Parser::parse_from(arguments.split(' '));
+    let runtime =
+        TokioRuntime::new(1).map_err(|error| format!("cannot start a thread: {error}"))?;
+    let settings = Settings { stop_on_error: true, interactive: false, ..options.settings() };
+    let run = || {
+        let runtime = Arc::new(runtime);
+        let target = Target::remote(endpoint);
+        let mut session = Session::new(runtime, target, options.connect_options()?, settings)?;
+        let outcome = batch::run_file(&mut session, path);
+        session.disconnect();
+        session.sink.stop_capture().map(|()| outcome)
+    };
+    match run().map_err(|error| error.to_string())?.code {
+        0 => Ok(()),
+        _ => Err("see the error above".to_owned()),
+    }
+}
+
+fn start(options: &ShellOptions) -> Result<Outcome, ShellError> {
+    let runtime = TokioRuntime::new(THREADS);
+    let runtime = runtime.map_err(|e| ShellError::Other(format!("cannot start threads: {e}")))?;
+    let runtime = Arc::new(runtime);
+    let connect_options = options.connect_options()?;
+    let target = match &options.embedded {
+        Some(dir) => Target::embedded(&runtime, dir)?,
+        None => {
+            let host = options.host.as_ref().or(options.host_option.as_ref());
+            let host = host.unwrap_or(&options.default_host);
+            let default_port = options.default_port.filter(|_| host.port == DEFAULT_PORT);
+            let port = options.port.or(default_port).unwrap_or(host.port);
+            let endpoint = options.connection.endpoint(&Host { port, ..host.clone() });
+            Target::remote(endpoint.map_err(ShellError::connection)?)
+        }
+    };
+    let mut session = Session::new(runtime.clone(), target, connect_options, options.settings())?;
+    let outcome = run_session(&mut session, options);
+    session.disconnect();
+    let capture_result = session.sink.stop_capture();
+    session.target.close(&runtime)?;
+    capture_result.and(outcome)
+}
+
+fn run_session(session: &mut Session, options: &ShellOptions) -> Result<Outcome, ShellError> {
+    session.connect()?;
+    if let Some(keyspace) = &options.keyspace {
+        execute::execute(session, &format!("USE {}", maybe_quote(keyspace)))?;
+    }
+    if !options.execute.is_empty() || options.file.is_some() {
+        let mut code = 0;
+        for text in &options.execute {
+            let outcome = batch::run_text(session, text);
+            code = if code == 0 { outcome.code } else { code };
+            if outcome.should_exit {
+                return Ok(Outcome { code, should_exit: true });
+            }
+        }
+        if let Some(file) = &options.file {
+            let outcome = batch::run_file(session, file);
+            code = if code == 0 { outcome.code } else { code };
+        }
+        return Ok(Outcome { code, should_exit: true });
+    }
+    if session.settings.interactive {
+        interactive::run(session)?;
+        return Ok(Outcome::SUCCESS);
+    }
+    // Lock stdin per line, not for the whole script: `COPY FROM STDIN` reads its rows from it too.
+    let mut read_line = |line: &mut Vec<u8>| std::io::stdin().lock().read_until(b'\n', line);
+    Ok(batch::run_script(session, &mut read_line, "<stdin>"))
+}

@@ -1,0 +1,146 @@
+//! Tabular and expanded row layouts.
+
+use super::color::width;
+
+/// One page of formatted rows.
+#[derive(Debug, Default)]
+pub(crate) struct Page {
+    /// Column names, possibly colored.
+    pub(crate) names: Vec<String>,
+    /// Formatted cells, possibly colored.
+    pub(crate) rows: Vec<Vec<String>>,
+}
+
+fn pad(out: &mut String, spaces: usize) {
+    out.extend(std::iter::repeat_n(' ', spaces));
+}
+
+fn push_separator(out: &mut String, widths: &[usize]) {
+    out.push('-');
+    for (index, width) in widths.iter().enumerate() {
+        if index > 0 {
+            out.push_str("-+-");
+        }
+        out.extend(std::iter::repeat_n('-', *width));
+    }
+    out.push_str("-\n");
+}
+
+impl Page {
+    /// Renders the page as a table, with a header row if `header` is set.
+    pub(crate) fn table(&self, header: bool) -> String {
+        let mut widths: Vec<_> = self.names.iter().map(|name| width(name)).collect();
+        for row in &self.rows {
+            for (max_width, cell) in widths.iter_mut().zip(row) {
+                *max_width = (*max_width).max(width(cell));
+            }
+        }
+        let mut out = String::new();
+        if header {
+            out.push(' ');
+            for (index, (name, max_width)) in self.names.iter().zip(&widths).enumerate() {
+                if index > 0 {
+                    out.push_str(" | ");
+                }
+                out.push_str(name);
+                if index + 1 < self.names.len() {
+                    pad(&mut out, max_width.saturating_sub(width(name)));
+                }
+            }
+            out.push('\n');
+            push_separator(&mut out, &widths);
+        }
+        for row in &self.rows {
+            out.push(' ');
+            for (index, (cell, max_width)) in row.iter().zip(&widths).enumerate() {
+                if index > 0 {
+                    out.push_str(" | ");
+                }
+                pad(&mut out, max_width.saturating_sub(width(cell)));
+                out.push_str(cell);
+            }
+            out.push('\n');
+        }
+        out
+    }
+
+    /// Renders each row as name and value lines. `row_offset` is the number of rows on earlier
+    /// pages.
+    pub(crate) fn expanded(&self, row_offset: usize) -> String {
+        let name_width = self.names.iter().map(|name| width(name)).max().unwrap_or(0);
+        let cells = self.rows.iter().flatten();
+        let value_width = cells.map(|cell| width(cell)).max().unwrap_or(0);
+        let mut out = String::new();
+        for (index, row) in self.rows.iter().enumerate() {
+            out.push_str(&format!("@ Row {}\n", row_offset + index + 1));
+            push_separator(&mut out, &[name_width, value_width]);
+            for (name, cell) in self.names.iter().zip(row) {
+                out.push(' ');
+                out.push_str(name);
+                pad(&mut out, name_width.saturating_sub(width(name)));
+                out.push_str(" | ");
+                out.push_str(cell);
+                out.push('\n');
+            }
+            out.push('\n');
+        }
+        out
+    }
+}
+
+/// Lays out `names` in column-major order within `line_width` characters.
+pub(crate) fn columnize(names: &[String], line_width: usize) -> String {
+    let column_width = names.iter().map(|name| width(name)).max().unwrap_or(0) + 2;
+    let column_count = (line_width / column_width.max(1)).clamp(1, names.len().max(1));
+    let row_count = names.len().div_ceil(column_count);
+    let mut out = String::new();
+    for line in 0..row_count {
+        let mut text = String::new();
+        for name in names.iter().skip(line).step_by(row_count.max(1)) {
+            text.push_str(name);
+            pad(&mut text, column_width.saturating_sub(width(name)));
+        }
+        out.push_str(text.trim_end());
+        out.push('\n');
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page() -> Page {
+        let row = |cells: [&str; 3]| cells.map(str::to_owned).to_vec();
+        Page {
+            names: ["id", "name", "note"].map(str::to_owned).to_vec(),
+            rows: vec![row(["1", "日本", "null"]), row(["100", "b", "a longer text"])],
+        }
+    }
+
+    #[test]
+    fn table_layout_matches_cqlsh() {
+        let expected = " id  | name | note\n\
+                        -----+------+---------------\n\
+                        \x20  1 | 日本 |          null\n\
+                        \x20100 |    b | a longer text\n";
+        assert_eq!(page().table(true), expected);
+    }
+
+    #[test]
+    fn expanded_rows_are_numbered_across_pages() {
+        let text = page().expanded(10);
+        assert!(
+            text.starts_with("@ Row 11\n------+---------------\n id   | 1\n name | 日本\n"),
+            "{text}"
+        );
+        assert!(text.contains("@ Row 12\n"));
+    }
+
+    #[test]
+    fn columnize_fits_line_width() {
+        let names = ["a", "bb", "ccc"].map(str::to_owned);
+        assert_eq!(columnize(&names, 80), "a    bb   ccc\n");
+        assert_eq!(columnize(&names, 10), "a    ccc\nbb\n");
+    }
+}

@@ -1,0 +1,303 @@
+//! Shell session state and request execution.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cql_lite::types::Value;
+use cql_lite::types::names::maybe_quote;
+use cql_lite::wire::{
+    Consistency, ErrorKind, Query, QueryOptions, Request, Response, ResponseBody, ResultBody,
+};
+use helenus_cli::Endpoint;
+use helenus_client::{ClientError, ConnectOptions, Connection};
+use helenus_platform::clock::{Clock, RealClock};
+use helenus_platform::runtime::{Interrupts, TokioRuntime};
+
+use super::error::ShellError;
+use super::schema::{self, Schema};
+use super::sink::Sink;
+use super::target::Target;
+use super::wait::{interruptible, with_timeout};
+
+/// Default page sizes for a terminal and for piped output.
+const PAGE_SIZE_TERMINAL: i32 = 100;
+const PAGE_SIZE_PIPE: i32 = 1000;
+
+/// The output format for result rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum OutputFormat {
+    /// Aligned columns, as in cqlsh
+    Table,
+    /// One JSON object per row
+    Json,
+    /// Comma-separated values with a header
+    Csv,
+}
+
+/// User-adjustable settings.
+#[derive(Debug)]
+pub(super) struct Settings {
+    /// The consistency level for statements.
+    pub(super) consistency: Consistency,
+    /// The serial consistency level for conditional statements.
+    pub(super) serial_consistency: Consistency,
+    /// Whether every request is traced.
+    pub(super) tracing: bool,
+    /// Rows per page.
+    pub(super) page_size: i32,
+    /// Whether paging is enabled.
+    pub(super) paging: bool,
+    /// Whether rows are printed vertically (EXPAND).
+    pub(super) expand: bool,
+    /// Whether each statement's elapsed time is printed.
+    pub(super) timing: bool,
+    /// The output format.
+    pub(super) format: OutputFormat,
+    /// Whether to use colors.
+    pub(super) colors: bool,
+    /// Whether to use colors even if the output is not a terminal.
+    pub(super) force_colors: bool,
+    /// The timeout for connecting and the handshake.
+    pub(super) connect_timeout: Duration,
+    /// The timeout for each request.
+    pub(super) request_timeout: Duration,
+    /// Whether the shell is reading from an interactive prompt.
+    pub(super) interactive: bool,
+    /// Whether a script ends at its first failed statement.
+    pub(super) stop_on_error: bool,
+}
+
+/// Opens connections to the session's node.
+#[derive(Clone)]
+pub(super) struct Connector {
+    pub(super) runtime: Arc<TokioRuntime>,
+    endpoint: Endpoint,
+    options: ConnectOptions,
+    timeout: Duration,
+}
+
+impl Connector {
+    /// Connects and authenticates within the connect timeout.
+    pub(super) async fn connect(&self) -> Result<Connection, ShellError> {
+        let endpoint = &self.endpoint;
+        let open = Connection::open(endpoint.network.as_ref(), endpoint.address, &self.options);
+        match with_timeout(self.runtime.as_ref(), self.timeout, open).await {
+            Some(Ok(connection)) => Ok(connection),
+            Some(Err(ClientError::Server(error))) if error.kind != ErrorKind::Protocol => {
+                Err(ShellError::Server(error))
+            }
+            Some(Err(error @ ClientError::AuthenticationRequired)) => {
+                Err(ShellError::Usage(endpoint.explain(&error)))
+            }
+            Some(Err(error)) => Err(ShellError::connection(endpoint.explain(&error))),
+            None => Err(ShellError::connection(format!(
+                "connecting to {} timed out after {} s; use --connect-timeout to increase the limit",
+                endpoint.name,
+                self.timeout.as_secs_f32()
+            ))),
+        }
+    }
+}
+
+/// The state of a shell session.
+pub(super) struct Session {
+    pub(super) runtime: Arc<TokioRuntime>,
+    pub(super) target: Target,
+    pub(super) connect_options: ConnectOptions,
+    pub(super) settings: Settings,
+    pub(super) sink: Sink,
+    pub(super) clock: RealClock,
+    /// The current keyspace, set by USE.
+    pub(super) keyspace: Option<String>,
+    /// The cached schema; loaded lazily and invalidated on change.
+    schema: Option<Arc<Schema>>,
+    /// `None` after a connection failure or an abandoned request.
+    connection: Option<Connection>,
+    pub(super) interrupts: Interrupts,
+    /// The stack of files being executed by SOURCE, innermost last.
+    pub(super) sources: Vec<std::path::PathBuf>,
+}
+
+impl Session {
+    /// Creates a session for `target` without connecting.
+    pub(super) fn new(
+        runtime: Arc<TokioRuntime>,
+        target: Target,
+        connect_options: ConnectOptions,
+        settings: Settings,
+    ) -> Result<Self, ShellError> {
+        let interrupts = runtime.block_on(async { Interrupts::new() });
+        let interrupts = interrupts.map_err(|error| {
+            ShellError::Other(format!("failed to install the Ctrl-C handler: {error}"))
+        })?;
+        let sink = Sink::new();
+        let clock = RealClock::new();
+        let mut session = Session {
+            runtime,
+            target,
+            connect_options,
+            settings,
+            sink,
+            clock,
+            keyspace: None,
+            schema: None,
+            connection: None,
+            interrupts,
+            sources: Vec::new(),
+        };
+        if session.settings.page_size == 0 {
+            let is_terminal = session.sink.is_terminal() || session.settings.interactive;
+            session.settings.page_size =
+                if is_terminal { PAGE_SIZE_TERMINAL } else { PAGE_SIZE_PIPE };
+        }
+        Ok(session)
+    }
+
+    /// Returns a connector with the session's current credentials.
+    pub(super) fn connector(&self) -> Connector {
+        Connector {
+            runtime: self.runtime.clone(),
+            endpoint: self.target.endpoint.clone(),
+            options: self.connect_options.clone(),
+            timeout: self.settings.connect_timeout,
+        }
+    }
+
+    /// Returns the connection, reconnecting and restoring the current keyspace if necessary.
+    pub(super) fn connect(&mut self) -> Result<&mut Connection, ShellError> {
+        if self.connection.is_none() {
+            let connector = self.connector();
+            let connect = async {
+                let mut connection = connector.connect().await?;
+                if let Some(keyspace) = &self.keyspace {
+                    let text = format!("USE {}", maybe_quote(keyspace));
+                    connection.query(&text, QueryOptions::default()).await?;
+                }
+                Ok::<_, ShellError>(connection)
+            };
+            let timeout = connector.timeout * 2;
+            let connect_future =
+                interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, connect);
+            let timed_out = || ShellError::connection("connection attempt timed out".to_owned());
+            self.connection = Some(self.runtime.block_on(connect_future)?.ok_or_else(timed_out)??);
+        }
+        self.connection.as_mut().ok_or(ShellError::Interrupted)
+    }
+
+    /// Replaces the connection with one that is logged in as `role`. A failure changes nothing.
+    pub(super) fn login(&mut self, role: String, password: String) -> Result<(), ShellError> {
+        let probe = format!("LIST ROLES OF '{}' NORECURSIVE", role.replace('\'', "''"));
+        let previous = (self.connect_options.clone(), self.connection.take());
+        self.connect_options.username = Some(role);
+        self.connect_options.password = Some(password);
+        let result = self.verify_login(&probe);
+        match result {
+            Ok(()) => self.invalidate_schema(),
+            Err(_) => (self.connect_options, self.connection) = previous,
+        }
+        result
+    }
+
+    /// Connects and checks the login with `probe`, a statement that anonymous clients may not run.
+    /// A node in transitional mode admits a wrong password as anonymous.
+    fn verify_login(&mut self, probe: &str) -> Result<(), ShellError> {
+        let reason = if self.connect()?.has_logged_in() {
+            match self.query_all(probe) {
+                Err(ShellError::Server(error)) if error.kind == ErrorKind::Unauthorized => {
+                    "the role or password is incorrect"
+                }
+                result => return result.map(drop),
+            }
+        } else {
+            "authentication is disabled, or the client certificate determines the role"
+        };
+        Err(ShellError::Usage(format!("LOGIN failed: {reason}")))
+    }
+
+    /// Drops the connection. The next request reconnects.
+    pub(super) fn disconnect(&mut self) {
+        self.connection = None;
+    }
+
+    /// Sends a request and waits for the response. A timeout or Ctrl-C drops the connection, which
+    /// also cancels the request on the node.
+    pub(super) fn call(
+        &mut self,
+        request: &Request<'_>,
+        tracing: bool,
+    ) -> Result<ResponseBody, ShellError> {
+        self.connect()?;
+        let Some(connection) = self.connection.as_mut() else {
+            return Err(ShellError::Interrupted);
+        };
+        let timeout = self.settings.request_timeout;
+        let response_future = connection.call(request, tracing);
+        let interruptible_response =
+            interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, response_future);
+        let failure = match self.runtime.block_on(interruptible_response) {
+            Ok(Some(Ok(body))) => return Ok(body),
+            Ok(Some(Err(ClientError::Server(error)))) => return Err(ShellError::Server(error)),
+            Ok(Some(Err(error))) => error.into(),
+            Ok(None) => ShellError::connection(format!(
+                "request timed out after {} s; use --request-timeout to increase the limit",
+                timeout.as_secs_f32()
+            )),
+            Err(interrupted) => interrupted,
+        };
+        self.connection = None;
+        Err(failure)
+    }
+
+    /// Returns the query options for the current settings.
+    pub(super) fn options<'a>(&self, paging_state: Option<&'a [u8]>) -> QueryOptions<'a> {
+        QueryOptions {
+            consistency: self.settings.consistency,
+            serial_consistency: Some(self.settings.serial_consistency),
+            page_size: self.settings.paging.then_some(self.settings.page_size),
+            paging_state,
+            ..QueryOptions::default()
+        }
+    }
+
+    /// Runs an internal query and returns the rows of all pages.
+    pub(super) fn query_all(&mut self, text: &str) -> Result<Vec<Vec<Option<Value>>>, ShellError> {
+        let mut all_rows = Vec::new();
+        let mut paging_state: Option<Vec<u8>> = None;
+        loop {
+            let options = QueryOptions {
+                page_size: Some(PAGE_SIZE_PIPE),
+                paging_state: paging_state.as_deref(),
+                ..QueryOptions::default()
+            };
+            let body = self.call(&Request::Query(Query { text, options }), false)?;
+            let Response::Result(ResultBody::Rows(rows)) = body.response else {
+                return Err(ShellError::unexpected(&body.response));
+            };
+            all_rows.extend(schema::decode_rows(&rows));
+            paging_state = rows.metadata.paging_state;
+            if paging_state.is_none() {
+                return Ok(all_rows);
+            }
+        }
+    }
+
+    /// Returns the cached schema, which reflects at least this session's own changes.
+    pub(super) fn schema(&mut self) -> Result<Arc<Schema>, ShellError> {
+        if let Some(schema) = &self.schema {
+            return Ok(schema.clone());
+        }
+        let schema = Arc::new(Schema::load(self)?);
+        self.schema = Some(schema.clone());
+        Ok(schema)
+    }
+
+    /// Discards the cached schema.
+    pub(super) fn invalidate_schema(&mut self) {
+        self.schema = None;
+    }
+
+    /// Returns the monotonic time.
+    pub(super) fn now(&self) -> Duration {
+        self.clock.monotonic()
+    }
+}
