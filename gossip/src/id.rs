@@ -2,13 +2,16 @@
 
 use std::fmt;
 
+use minicbor::{Decode, Encode};
+
 macro_rules! uuid_newtype {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         ///
         /// Ids are ordered by their bytes and displayed as hyphenated UUIDs.
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(pub [u8; 16]);
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+        #[cbor(transparent)]
+        pub struct $name(#[cbor(with = "minicbor::bytes")] pub [u8; 16]);
 
         impl $name {
             /// The all-zero id, which encodes an absent id on disk and on the wire.

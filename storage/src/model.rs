@@ -5,6 +5,7 @@ mod column_set;
 pub mod counter;
 mod deletion;
 mod dropped_columns;
+mod encoding;
 mod ids;
 mod key;
 pub(crate) mod memory;

@@ -5,7 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use helenus_common::HostId;
+use helenus_common::encoding;
 use helenus_platform::codec::{CodecError, Put, Reader};
+use minicbor::{Decode, Encode};
 
 use super::raft;
 use super::ring::{self, MEMBERS_MAX, Ring, RingError};
@@ -19,30 +21,38 @@ pub const CDC_LEVEL: u32 = 2;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
 /// Sanity limit for decoding, far above any real token count.
-const TOKENS_MAX: u64 = 4096;
+const TOKENS_MAX: usize = 4096;
 /// Maximum length of a data center or rack name, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
 /// The lifecycle state of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
 #[repr(u8)]
 pub enum MemberState {
     /// Bootstrapping: streams its ranges and receives writes as a pending replica, but owns nothing
     /// yet.
+    #[n(1)]
     Joining = 1,
     /// Owns its ranges.
+    #[n(2)]
     Normal = 2,
     /// Decommissioning: still owns its ranges while they are streamed to other nodes.
+    #[n(3)]
     Leaving = 3,
     /// Permanently removed. The host id is never reused.
+    #[n(4)]
     Left = 4,
     /// Removed from the ring. Becomes `Left` once the replicas of its former ranges have observed
     /// the removal.
+    #[n(5)]
     LeftRing = 5,
     /// Has been assigned tokens but has not started joining. It receives no writes, and no request
     /// waits for it.
+    #[n(6)]
     Registered = 6,
     /// Dead and being removed: owns its ranges until other members have streamed them.
+    #[n(7)]
     Removing = 7,
 }
 
@@ -70,28 +80,38 @@ impl std::fmt::Display for MemberState {
 }
 
 /// A member of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Member {
     /// The node's permanent host id.
+    #[n(0)]
     pub host_id: HostId,
     /// The address for internode connections.
+    #[n(1)]
     pub internode_address: SocketAddr,
     /// The address for client connections.
+    #[n(2)]
     pub cql_address: SocketAddr,
     /// The member's data center.
+    #[cbor(n(3), decode_with = "encoding::bounded::<NAME_BYTES_MAX, _>")]
     pub data_center: String,
     /// The member's rack.
+    #[cbor(n(4), decode_with = "encoding::bounded::<NAME_BYTES_MAX, _>")]
     pub rack: String,
     /// The member's tokens in ascending order; empty once it has left.
+    #[cbor(n(5), decode_with = "encoding::bounded::<TOKENS_MAX, _>")]
     pub tokens: Vec<i64>,
     /// The member's lifecycle state.
+    #[n(6)]
     pub state: MemberState,
     /// The highest feature level that the member's build supports.
+    #[n(7)]
     pub feature_level: u32,
     /// Whether the member is a voter in the metadata Raft group.
+    #[n(8)]
     pub voter: bool,
     /// The dead member whose tokens this one takes over. The replaced member keeps its state until
     /// this one becomes `Normal`, and becomes `Left` in the same log entry. Never cleared.
+    #[n(9)]
     pub replaces: Option<HostId>,
 }
 
@@ -198,7 +218,7 @@ pub(super) fn read_address(reader: &mut Reader<'_>) -> Result<SocketAddr, CodecE
 pub(super) fn read_tokens(reader: &mut Reader<'_>) -> Result<Vec<i64>, CodecError> {
     let error = reader.error("number of tokens");
     let count = reader.varint()?;
-    if count > TOKENS_MAX {
+    if count > TOKENS_MAX as u64 {
         return Err(error);
     }
     (0..count).map(|_| reader.i64_le()).collect()

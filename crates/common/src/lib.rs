@@ -2,6 +2,7 @@
 
 pub mod config;
 pub mod context;
+pub mod encoding;
 pub mod error;
 #[cfg(feature = "fault-injection")]
 pub mod fault_injection;

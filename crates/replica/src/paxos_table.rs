@@ -10,6 +10,7 @@ use helenus_storage::model::{
     Cell, ColumnId, KeyspaceId, MutationBuilder, MutationRef, PartitionKeyRef, RowBuilder, TableId,
     position,
 };
+use minicbor::{Decode, Encode};
 
 use crate::local_tables::{KEYSPACE, PAXOS};
 
@@ -25,7 +26,8 @@ const COMPONENT: u8 = 0x40;
 ///
 /// Ballots need no proposer id: an acceptor promises each ballot at most once, so at most one
 /// proposer obtains a quorum of promises for it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(transparent)]
 pub struct Ballot(pub i64);
 
 impl Ballot {

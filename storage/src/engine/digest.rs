@@ -8,6 +8,7 @@
 //!   clipping adds on both sides of a bound cancel.
 
 use helenus_platform::codec::Put;
+use minicbor::{Decode, Encode};
 use twox_hash::XxHash3_128;
 
 use super::Engine;
@@ -25,11 +26,13 @@ const RANGE_BOUND: u8 = 3;
 const BOUND_SIZE_RATIO: u64 = 4;
 
 /// A summary of the data in a span.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Digest {
     /// Equal on replicas that hold the same data.
+    #[n(0)]
     pub hash: u64,
     /// The approximate uncompressed size. Zero only if the span is empty.
+    #[n(1)]
     pub bytes: u64,
 }
 

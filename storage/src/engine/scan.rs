@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use minicbor::{Decode, Encode};
+
 use super::registry::table_not_found;
 use super::{Engine, EngineInner, Table, TableView};
 use crate::error::{Error, Result};
@@ -27,11 +29,13 @@ pub(super) const STEP_UNITS: u64 = 1024;
 /// The times, in seconds since the Unix epoch, that determine the canonical form of scanned data.
 ///
 /// Replicas with equal data and equal options produce equal items, whatever their file layout.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ScanOptions {
     /// Cells that have expired by this time lose their values, as they do in compaction.
+    #[n(0)]
     pub now: i64,
     /// Tombstones with an earlier local deletion time are omitted, with the data that they shadow.
+    #[n(1)]
     pub gc_before: i64,
 }
 

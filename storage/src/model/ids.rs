@@ -4,20 +4,26 @@
 
 use std::fmt;
 
+use minicbor::{Decode, Encode};
+
 /// Identifies a keyspace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[cbor(transparent)]
 pub struct KeyspaceId(pub u32);
 
 /// Identifies a table. A table that is dropped and recreated gets a new id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[cbor(transparent)]
 pub struct TableId(pub u32);
 
 /// Identifies a column within a table. A column keeps its id when it is dropped and added again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[cbor(transparent)]
 pub struct ColumnId(pub u32);
 
 /// A partition's position on the ring.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[cbor(transparent)]
 pub struct Token(pub i64);
 
 /// A byte offset in the logical commit log, across all segments.
@@ -30,8 +36,9 @@ impl LogPosition {
 }
 
 /// The globally unique id of an SSTable.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SsTableId(pub [u8; 16]);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[cbor(transparent)]
+pub struct SsTableId(#[cbor(with = "minicbor::bytes")] pub [u8; 16]);
 
 impl fmt::Display for SsTableId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -4,17 +4,21 @@
 
 use std::cmp::Ordering;
 
+use minicbor::{Decode, Encode};
+
 use crate::model::{Slice, Token};
 
 /// Maximum partition key length, as in Cassandra.
 pub const MAX_KEY_BYTES: usize = 65_535;
 
 /// A partition key with its token.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct PartitionKey {
     /// The key's position on the ring.
+    #[n(0)]
     pub token: Token,
     /// The key as the client sent it.
+    #[cbor(n(1), decode_with = "super::encoding::bounded_slice::<MAX_KEY_BYTES>")]
     pub key: Slice,
 }
 
@@ -75,19 +79,26 @@ impl PartitionLabel {
 ///
 /// A range contains the partitions between its bounds. A start of `AtKey(k)` includes `k` and a
 /// start of `AfterKey(k)` excludes it, while an end of `AfterKey(k)` includes it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
 pub enum PartitionBound {
     /// Before every partition.
+    #[n(0)]
     Min,
     /// Before every partition of this token.
-    Before(Token),
+    #[n(1)]
+    Before(#[n(0)] Token),
     /// Immediately before this partition.
-    AtKey(PartitionKey),
+    #[n(2)]
+    AtKey(#[n(0)] PartitionKey),
     /// Immediately after this partition.
-    AfterKey(PartitionKey),
+    #[n(3)]
+    AfterKey(#[n(0)] PartitionKey),
     /// After every partition of this token.
-    After(Token),
+    #[n(4)]
+    After(#[n(0)] Token),
     /// After every partition.
+    #[n(5)]
     Max,
 }
 

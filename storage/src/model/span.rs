@@ -12,6 +12,7 @@
 use std::cmp::Ordering;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
+use minicbor::{Decode, Encode};
 
 use crate::error::{Error, Result};
 use crate::model::position::BOUND_BYTES_MAX;
@@ -28,12 +29,18 @@ const MAX: u8 = 5;
 const POSITION: u8 = 6;
 
 /// A point in a table's storage order.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
 pub enum SpanBound {
     /// Between tokens or between partitions.
-    Partition(PartitionBound),
+    #[n(0)]
+    Partition(#[n(0)] PartitionBound),
     /// Inside a partition, immediately before the row or marker at a clustering position.
-    Position(PartitionKey, Slice),
+    #[n(1)]
+    Position(
+        #[n(0)] PartitionKey,
+        #[cbor(n(1), decode_with = "super::encoding::bounded_slice::<BOUND_BYTES_MAX>")] Slice,
+    ),
 }
 
 impl From<PartitionBound> for SpanBound {
@@ -137,11 +144,13 @@ impl Ord for SpanBound {
 ///
 /// A partition's deletion and static row belong to every span that touches the partition. Range
 /// tombstones are clipped to the span.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct TableSpan {
     /// The lower bound.
+    #[n(0)]
     pub start: SpanBound,
     /// The upper bound.
+    #[n(1)]
     pub end: SpanBound,
 }
 

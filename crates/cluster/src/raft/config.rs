@@ -3,17 +3,21 @@
 use std::collections::BTreeSet;
 
 use helenus_common::HostId;
+use helenus_common::encoding;
 use helenus_platform::codec::{CodecError, Put, Reader};
+use minicbor::{Decode, Encode};
 
 /// Sanity limit for decoding, above the maximum ring size.
-const MEMBERS_MAX: u64 = 16_384;
+const MEMBERS_MAX: usize = 16_384;
 
 /// The membership of a Raft group.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Config {
     /// Members that count toward election and commit quorums.
+    #[cbor(n(0), decode_with = "encoding::bounded::<MEMBERS_MAX, _>")]
     pub voters: BTreeSet<HostId>,
     /// Non-voting members that only replicate the log.
+    #[cbor(n(1), decode_with = "encoding::bounded::<MEMBERS_MAX, _>")]
     pub learners: BTreeSet<HostId>,
 }
 
@@ -53,7 +57,7 @@ impl Config {
         let mut read_hosts = || -> Result<BTreeSet<HostId>, CodecError> {
             let error = reader.error("number of members");
             let count = reader.varint()?;
-            if count > MEMBERS_MAX {
+            if count > MEMBERS_MAX as u64 {
                 return Err(error);
             }
             (0..count).map(|_| reader.array().map(HostId)).collect()

@@ -3,34 +3,48 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use helenus_common::encoding;
+use minicbor::{Decode, Encode};
 
 use super::Config;
+use super::message::{ENTRY_BYTES_MAX, STATE_BYTES_MAX};
 
 /// A log entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Entry {
     /// The entry's position in the log; indexes are consecutive.
+    #[n(0)]
     pub index: u64,
     /// The term of the leader that created the entry.
+    #[n(1)]
     pub term: u64,
     /// Creation time in microseconds since the Unix epoch. Informational only.
+    #[n(2)]
     pub wall_micros: i64,
     /// The new configuration, if this entry changes it.
+    #[cbor(n(3), with = "encoding::optional_arc")]
     pub config: Option<Arc<Config>>,
     /// The command; empty for the no-op that starts a leader's term.
+    #[cbor(n(4), encode_with = "encoding::bytes::encode")]
+    #[cbor(decode_with = "encoding::bytes::bounded::<ENTRY_BYTES_MAX>")]
     pub payload: Bytes,
 }
 
 /// The state at a log index, replacing all entries up to it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Snapshot {
     /// The last included index.
+    #[n(0)]
     pub index: u64,
     /// The last included term.
+    #[n(1)]
     pub term: u64,
     /// The configuration at `index`.
+    #[cbor(n(2), with = "encoding::arc")]
     pub config: Arc<Config>,
     /// The encoded state.
+    #[cbor(n(3), encode_with = "encoding::bytes::encode")]
+    #[cbor(decode_with = "encoding::bytes::bounded::<STATE_BYTES_MAX>")]
     pub state: Bytes,
 }
 

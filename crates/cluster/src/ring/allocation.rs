@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use helenus_common::config::{ALLOCATION_FACTOR_MAX, Config, NUM_TOKENS_MAX};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::random::{Random, SeededRandom};
+use minicbor::{Decode, Decoder, Encode, decode};
 
 use super::{Member, Ring, TOKEN_SPACE};
 
@@ -37,11 +38,13 @@ const RACK_WEIGHT: f64 = 0.5;
 const WIDTH_WEIGHT: f64 = 0.008;
 
 /// The parameters of an allocation, which come from the joining node's configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TokenRequest {
     /// The number of tokens. Ownership is proportional to it.
+    #[cbor(n(0), decode_with = "decode_count::<NUM_TOKENS_MAX>")]
     pub num_tokens: usize,
     /// The replication factor in the node's data center for which ownership is balanced.
+    #[cbor(n(1), decode_with = "decode_count::<ALLOCATION_FACTOR_MAX>")]
     pub replication_factor: usize,
 }
 
@@ -75,6 +78,17 @@ impl TokenRequest {
             replication_factor: read("replication factor", ALLOCATION_FACTOR_MAX)?,
         })
     }
+}
+
+fn decode_count<const MAX: usize>(
+    decoder: &mut Decoder<'_>,
+    _: &mut impl Sized,
+) -> Result<usize, decode::Error> {
+    let count = decoder.decode()?;
+    if !(1..=MAX).contains(&count) {
+        return Err(decode::Error::message(format!("{count} is not between 1 and {MAX}")));
+    }
+    Ok(count)
 }
 
 /// Allocates tokens for `joining`, ignoring any that it already has. The result is sorted and
