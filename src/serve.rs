@@ -84,7 +84,7 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
             RealRandom::new()
                 .map_err(|e| format!("failed to initialize the random number generator: {e}"))?,
         ),
-        runtime: Arc::new(supervisor.clone()),
+        runtime: supervisor.supervised_runtime(),
     };
     let admin = Arc::<AdminSlot>::default();
     let lifecycle = start_and_serve(platform, config, &admin);

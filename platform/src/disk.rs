@@ -15,12 +15,14 @@ use std::sync::Arc;
 
 #[cfg(feature = "simulation")]
 pub mod faulty;
+mod inline_io;
 mod memory;
 mod real;
 mod tree;
 
 #[cfg(feature = "simulation")]
 pub use faulty::{FaultyDisk, PowerLossOptions};
+pub use inline_io::allow_inline_io;
 pub use memory::MemoryDisk;
 pub use real::RealDisk;
 

@@ -5,6 +5,7 @@
 //! The simulated runtime, the simulated network and the faulty disk require the `simulation`
 //! feature. The in-memory disk and network are always available.
 
+pub mod backoff;
 pub mod budget;
 pub mod channel;
 pub mod checksum;

@@ -23,7 +23,7 @@ pub use shutdown::{
 };
 #[cfg(feature = "simulation")]
 pub use simulated::{SimGroup, SimRuntime, Stalled};
-pub use supervisor::{Supervisor, TaskPanic};
+pub use supervisor::{Stopped, Supervisor, TaskPanic};
 
 /// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -121,8 +121,27 @@ impl Signal {
         Changed { signal: self, version, slot: WaiterSlot::default() }
     }
 
+    /// Waits until `condition` holds. It is checked at once and after every notification.
+    pub async fn wait_until(&self, mut condition: impl FnMut() -> bool) {
+        wait_for([self], || condition().then_some(())).await;
+    }
+
     fn lock(&self) -> MutexGuard<'_, Waiters> {
         self.waiters.lock()
+    }
+}
+
+/// Like [`Signal::wait_until`], for a condition that has several signals or yields a value.
+pub async fn wait_for<T, const N: usize>(
+    signals: [&Signal; N],
+    mut check: impl FnMut() -> Option<T>,
+) -> T {
+    loop {
+        let notified = any_notified(signals);
+        if let Some(value) = check() {
+            return value;
+        }
+        notified.await;
     }
 }
 
@@ -228,6 +247,23 @@ mod tests {
         signal.unregister(&mut stale);
         signal.notify_all();
         assert_eq!(newer_count.0.load(Ordering::SeqCst), 1);
+    }
+
+    #[test]
+    fn wait_until_sees_a_notification_during_its_check() {
+        let signal = Signal::new();
+        let mut checks = 0;
+        let mut wait = Box::pin(signal.wait_until(|| {
+            checks += 1;
+            if checks == 1 {
+                signal.notify_all();
+            }
+            checks == 3
+        }));
+        let mut context = Context::from_waker(Waker::noop());
+        assert!(wait.as_mut().poll(&mut context).is_pending());
+        signal.notify_all();
+        assert!(wait.as_mut().poll(&mut context).is_ready());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
 
-use crate::signal::{Signal, WaiterSlot};
+use crate::signal::{Changed, Signal, WaiterSlot};
 
 /// A flag that is triggered once, for example when a server stops or a connection closes.
 #[derive(Debug, Default)]
@@ -30,6 +30,11 @@ impl StopFlag {
             self.signal.register(slot, waker);
         }
         self.is_triggered()
+    }
+
+    /// Waits until the flag is set.
+    pub fn triggered(&self) -> Changed<'_> {
+        self.signal.changed_since(0)
     }
 
     /// Removes the registration in `slot`.

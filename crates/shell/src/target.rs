@@ -40,7 +40,7 @@ impl Target {
             random: Arc::new(random.map_err(|e| {
                 ShellError::Other(format!("failed to initialize the random number generator: {e}"))
             })?),
-            runtime: Arc::new(supervisor),
+            runtime: supervisor.supervised_runtime(),
         };
         let config = Config { data_dir: dir.to_path_buf(), ..Config::default() };
         let node = Node::open(platform, config);

@@ -94,7 +94,7 @@ fn open_blocking(
             RealRandom::new()
                 .map_err(|error| os_error("seed the random number generator", error))?,
         ),
-        runtime: Arc::new(supervisor.clone()),
+        runtime: supervisor.supervised_runtime(),
     };
     let node = Node::open(platform, config).map_err(storage_error)?;
     let handler = Arc::new(node.request_handler().clone());

@@ -22,7 +22,7 @@ mod control;
 mod inode;
 mod namespace;
 
-use control::{Faults, InjectedError};
+use control::{Faults, InjectedError, IoHook};
 pub use control::{IoOpKind, PowerLossOptions};
 use inode::Inode;
 use namespace::Namespace;
@@ -62,6 +62,7 @@ pub struct FaultyDisk {
     state: Shared<State>,
     /// The generation of the process that holds this handle; `None` for the harness.
     generation: Option<u64>,
+    blocking_hook: Option<IoHook>,
 }
 
 impl FaultyDisk {
@@ -75,7 +76,7 @@ impl FaultyDisk {
         let faults = Faults::default();
         let random = SeededRandom::new(seed);
         let state = State { namespace, locks: BTreeMap::new(), faults, random };
-        FaultyDisk { state: Arc::new(Mutex::new(state)), generation: None }
+        FaultyDisk { state: Arc::new(Mutex::new(state)), generation: None, blocking_hook: None }
     }
 
     /// Returns an independent copy of the contents, with its own seed and no faults.
@@ -101,7 +102,14 @@ impl FaultyDisk {
     #[must_use]
     pub fn for_process(&self) -> Self {
         let generation = locked(&self.state).faults.generation;
-        FaultyDisk { state: self.state.clone(), generation: Some(generation) }
+        FaultyDisk { generation: Some(generation), ..self.clone() }
+    }
+
+    /// Makes this handle and its files call `hook` before each operation that could block on a real
+    /// disk, except within [`allow_inline_io`](super::allow_inline_io).
+    #[must_use]
+    pub fn with_blocking_hook(self, hook: impl Fn(IoOpKind) + Send + Sync + 'static) -> Self {
+        FaultyDisk { blocking_hook: Some(Arc::new(hook)), ..self }
     }
 
     /// Simulates a power cycle. Invalidates open files, locks and process handles, and clears
@@ -138,6 +146,11 @@ impl FaultyDisk {
 
     /// Counts an I/O operation and determines whether a fault is due.
     fn begin_op(&self, op_kind: IoOpKind) -> io::Result<ActiveOp<'_>> {
+        if let Some(hook) = &self.blocking_hook
+            && !super::inline_io::IS_ALLOWED.get()
+        {
+            hook(op_kind);
+        }
         let delay_hook = locked(&self.state).faults.delay_hook.clone();
         if let Some(delay_hook) = delay_hook {
             delay_hook(op_kind);
@@ -364,7 +377,8 @@ impl File for FaultyFile {
     }
 
     fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>> {
-        let state = self.disk.begin_atomic_op(IoOpKind::Read)?;
+        let begin = || self.disk.begin_atomic_op(IoOpKind::Read);
+        let state = super::allow_inline_io("page cache read", begin)?;
         if state.random.next_bool(state.faults.cache_miss_probability) {
             return Ok(None);
         }

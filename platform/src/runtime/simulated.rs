@@ -80,6 +80,8 @@ struct State {
     last_id: u64,
     /// The group of the task being polled.
     current_group: u64,
+    /// The name of the task being polled, unless it is a worker.
+    current_executor_task: Option<&'static str>,
     trace_hash: u64,
     polls: u64,
 }
@@ -255,6 +257,12 @@ impl SimRuntime {
         state.groups.get(&state.current_group).map(|group| group.name.clone())
     }
 
+    /// Returns the name of the task being polled if it must not block, that is, if it is no worker.
+    #[must_use]
+    pub fn current_executor_task(&self) -> Option<&'static str> {
+        self.inner.lock().current_executor_task
+    }
+
     /// Returns the total number of polls.
     #[must_use]
     pub fn polls(&self) -> u64 {
@@ -284,6 +292,7 @@ impl SimRuntime {
             let name = entry.name;
             let group = entry.group;
             let future = entry.future.take();
+            state.current_executor_task = (!entry.is_worker).then_some(name);
             state.polls += 1;
             state.current_group = group;
             state.trace_hash = mix(state.trace_hash, task);
@@ -299,6 +308,7 @@ impl SimRuntime {
         let finished_future = {
             let mut state = inner.lock();
             state.current_group = ROOT;
+            state.current_executor_task = None;
             if is_finished {
                 state.tasks.remove(&task);
                 Some(future)

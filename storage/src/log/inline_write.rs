@@ -14,6 +14,7 @@
 
 use std::time::Duration;
 
+use helenus_platform::disk::allow_inline_io;
 use parking_lot::MutexGuard;
 
 use super::worker::Worker;
@@ -77,7 +78,7 @@ impl CommitLog {
                 return self.unlock_and_wake_worker(worker);
             }
             let was_synced = worker.has_synced_all();
-            let result = self.write(&mut worker);
+            let result = allow_inline_io("commit log append", || self.write(&mut worker));
             let ended_at = worker.idle_since.max(started_at);
             worker.record_write_latency(ended_at - started_at, ended_at);
             drop(worker);

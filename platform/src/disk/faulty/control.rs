@@ -47,7 +47,7 @@ impl PowerLossOptions {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct InjectedError(pub(super) io::ErrorKind);
 
-pub(super) type DelayHook = Arc<dyn Fn(IoOpKind) + Send + Sync>;
+pub(super) type IoHook = Arc<dyn Fn(IoOpKind) + Send + Sync>;
 
 #[derive(Debug, Clone, Copy)]
 struct ScheduledFault {
@@ -77,7 +77,7 @@ pub(super) struct Faults {
     /// Probability that a non-blocking read reports a cache miss.
     pub(super) cache_miss_probability: f64,
     pub(super) short_read_probability: f64,
-    pub(super) delay_hook: Option<DelayHook>,
+    pub(super) delay_hook: Option<IoHook>,
 }
 
 impl fmt::Debug for Faults {
