@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use helenus_cli::read_text;
 use helenus_cli::{DEFAULT_PORT, Endpoint};
-use helenus_common::config::Config;
+use helenus_node::config::Config;
 use helenus_node::{INIT_PROGRESS_FILE, Node};
 use helenus_platform::channel;
 use helenus_platform::disk::{Disk, RealDisk};

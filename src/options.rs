@@ -6,7 +6,8 @@ use clap::Args;
 use helenus_cli::read_text;
 use helenus_platform::memory_limit::memory_limit;
 
-use helenus_common::config::{Config, ConfigError};
+use helenus_common::config::{ConfigError, Section};
+use helenus_node::config::Config;
 
 /// The memory of a machine that does not report it.
 const ASSUMED_MEMORY_BYTES: u64 = 2 << 30;
@@ -40,13 +41,13 @@ impl ServeOptions {
         if let Some(file) = &self.config {
             let name = file.display().to_string();
             let text = read_text(file).map_err(|error| format!("{name}: {error}"))?;
-            config.set_file(&name, &text).map_err(to_message)?;
+            config.keys().set_file(&name, &text).map_err(to_message)?;
         }
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-        let warnings = config.set_environment(variables).map_err(to_message)?;
+        let warnings = config.keys().set_environment(variables).map_err(to_message)?;
         for option in &self.set {
-            config.set_option(option).map_err(to_message)?;
+            config.keys().set_option(option).map_err(to_message)?;
         }
         for (option, key, value) in [
             ("--listen", "listen.address", &self.listen),

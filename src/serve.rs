@@ -19,10 +19,10 @@ use helenus_platform::runtime::{
 };
 use parking_lot::Mutex;
 
-use helenus_common::config::Config;
 use helenus_console::HttpServer;
 use helenus_node::admin::AdminSocket;
 use helenus_node::admin::protocol::socket_path;
+use helenus_node::config::Config;
 use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
 
 use crate::init_scripts::InitScripts;
@@ -52,8 +52,8 @@ pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), String> {
     let config = &config.clone().sized_for(memory_bytes);
     tracing::info!(
         memory_mib = memory_bytes >> 20,
-        block_cache_mib = config.block_cache_bytes >> 20,
-        memtables_mib = config.memtable_total_bytes >> 20,
+        block_cache_mib = config.cache.file_cache_size.bytes >> 20,
+        memtables_mib = config.memtable.heap_space.bytes >> 20,
         "memory limits"
     );
     check_ports(config)?;
@@ -176,7 +176,7 @@ impl RunningNode {
         admin: Arc<AdminSlot>,
     ) -> Result<RunningNode, String> {
         let init_scripts = InitScripts::find(&config)?;
-        let collector = Collector::new(&config.otlp_endpoint)?;
+        let collector = Collector::new(&config.tracing.otlp_endpoint)?;
         let is_initializing = init_scripts.delay_readiness();
         let (node, http) = open_node(platform, config, &admin, is_initializing).await?;
         let serve = async {
@@ -202,7 +202,7 @@ impl RunningNode {
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
             address = %server.address(),
-            commit_log_sync = %format!("{:?}", node.config().durability).to_lowercase(),
+            commit_log_sync = %node.config().commit_log.sync,
             "serving"
         );
         Ok(RunningNode { node, server, exporter, _http: http })
@@ -288,17 +288,17 @@ impl Port {
     fn client(config: &Config) -> Port {
         Port {
             purpose: "CQL clients",
-            address: SocketAddr::new(config.listen_address, config.cql_port),
+            address: SocketAddr::new(config.listen.address, config.listen.native_transport_port),
             address_remedy: "--listen (listen.address)",
             port_remedy: "--cql-port PORT",
         }
     }
 
     fn internode(config: &Config) -> Port {
-        let ip = config.internode_address.unwrap_or(config.listen_address);
+        let ip = config.listen.internode_address.unwrap_or(config.listen.address);
         Port {
             purpose: "internode connections",
-            address: SocketAddr::new(ip, config.internode_port),
+            address: SocketAddr::new(ip, config.listen.storage_port),
             address_remedy: "listen.internode_address",
             port_remedy: "--set listen.storage_port=PORT (0 for a node without peers)",
         }
@@ -306,11 +306,11 @@ impl Port {
 
     fn http(config: &Config) -> Port {
         // Nodes that share a machine listen on different loopback addresses.
-        let loopback = Some(config.listen_address).filter(|ip| ip.is_loopback());
-        let ip = config.http_address.or(loopback).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let loopback = Some(config.listen.address).filter(|ip| ip.is_loopback());
+        let ip = config.http.address.or(loopback).unwrap_or(Ipv4Addr::LOCALHOST.into());
         Port {
             purpose: "HTTP",
-            address: SocketAddr::new(ip, config.http_port),
+            address: SocketAddr::new(ip, config.http.port),
             address_remedy: "http.address",
             port_remedy: "--set http.port=PORT (0 disables HTTP)",
         }
@@ -437,7 +437,7 @@ const NON_SOCKET_FILES: u64 = 1024;
 
 /// Raises the open file limit and warns if it is still too low for the configuration.
 fn check_open_files(config: &Config) {
-    let required = config.connections_max as u64 + NON_SOCKET_FILES;
+    let required = config.limits.connections_max as u64 + NON_SOCKET_FILES;
     if let Some(open_files_max) = raise_open_file_limit().filter(|max| *max < required) {
         tracing::warn!(
             open_files_max,

@@ -77,7 +77,8 @@ fn select(session: &Session, statement: &Prepared, number: u64) {
 
 fn run(criterion: &mut Criterion, mode: DurabilityMode) {
     let dir = std::env::temp_dir().join(format!("helenus-embedded-{}", std::process::id()));
-    let config = Config { durability: mode, ..Config::default() };
+    let mut config = Config::default();
+    config.commit_log.sync = mode;
     let session = block_on(Session::builder().config(config).open(&dir)).unwrap();
     let keyspace = "CREATE KEYSPACE bench WITH replication = {'class': 'SimpleStrategy', \
                     'replication_factor': 1}";

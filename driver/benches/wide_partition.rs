@@ -85,13 +85,11 @@ fn main() {
         None => 3_000,
     };
     let dir = std::env::temp_dir().join(format!("helenus-wide-{}", std::process::id()));
-    let config = Config {
-        durability: DurabilityMode::Periodic,
-        memtable_flush_bytes: 32 << 20,
-        memtable_total_bytes: 64 << 20,
-        block_cache_bytes: 16 << 20,
-        ..Config::default()
-    };
+    let mut config = Config::default();
+    config.commit_log.sync = DurabilityMode::Periodic;
+    config.memtable.flush_size.bytes = 32 << 20;
+    config.memtable.heap_space.bytes = 64 << 20;
+    config.cache.file_cache_size.bytes = 16 << 20;
     let session = Session::build(|builder| builder.config(config).open(&dir)).unwrap();
     let keyspace = "CREATE KEYSPACE w WITH replication = {'class': 'SimpleStrategy', \
                     'replication_factor': 1}";

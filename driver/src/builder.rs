@@ -25,7 +25,7 @@ pub struct SessionBuilder {
     pub(crate) options: Options,
     pub(crate) keyspace: Option<String>,
     #[cfg(feature = "embedded")]
-    config: helenus_common::config::Config,
+    config: helenus_node::config::Config,
     #[cfg(feature = "cluster")]
     pub(crate) user: Option<crate::cluster::Credentials>,
     #[cfg(feature = "tls")]
@@ -57,7 +57,7 @@ impl SessionBuilder {
     /// Sets the embedded node's configuration, such as memory limits and durability. Network
     /// settings are ignored.
     #[must_use]
-    pub fn config(mut self, config: helenus_common::config::Config) -> Self {
+    pub fn config(mut self, config: helenus_node::config::Config) -> Self {
         self.config = config;
         self
     }
@@ -69,7 +69,7 @@ impl SessionBuilder {
     /// Fails like [`Session::open`], or if the default keyspace does not exist.
     pub async fn open(self, dir: impl AsRef<std::path::Path>) -> Result<Session> {
         let data_dir = dir.as_ref().to_path_buf();
-        let config = helenus_common::config::Config { data_dir, ..self.config.clone() };
+        let config = helenus_node::config::Config { data_dir, ..self.config.clone() };
         let embedded = crate::embedded::open(config).await?;
         let session = Session::embedded(embedded, self.options);
         self.apply_keyspace(session).await

@@ -100,7 +100,7 @@ pub use statement::{Prepared, Statement};
 pub use stream::{Pages, RowStream};
 
 #[cfg(feature = "embedded")]
-pub use helenus_common::config::{Config, DurabilityMode};
+pub use helenus_node::config::{Config, DurabilityMode};
 pub use scylla_cql_core::deserialize::row::DeserializeRow;
 pub use scylla_cql_core::deserialize::value::DeserializeValue;
 pub use scylla_cql_core::frame::response::result::{

@@ -13,9 +13,9 @@ mod tasks;
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 
-use helenus_common::config::Config;
 use helenus_node::admin::protocol::{Command, Password, StartedTask, TableSelection};
 use helenus_node::admin::{NodeInfo, TableStatsReport};
+use helenus_node::config::Config;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

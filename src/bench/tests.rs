@@ -13,7 +13,7 @@ use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{BoxFuture, SimRuntime};
 
 use super::*;
-use helenus_common::config::Config;
+use helenus_node::config::Config;
 use helenus_node::{Node, Platform};
 
 #[derive(Parser)]

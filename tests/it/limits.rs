@@ -4,6 +4,8 @@ use cql_lite::wire::{BoundValue, ProtocolVersion, Response};
 use helenus_client::raw::{RawClient, ReceiveOutcome};
 use helenus_launcher::{Node, TempDir};
 
+use crate::admin::helenus_ok;
+
 const V4: ProtocolVersion = ProtocolVersion::V4;
 
 #[test]
@@ -82,5 +84,20 @@ fn writes_wait_for_flush_when_memtables_are_full() {
     for query in ["SELECT count(*) FROM k.t", "SELECT n FROM k.c"] {
         let rows = client.rows(query);
         assert_eq!(rows.iter().next().unwrap()[0], Some(&write_count.to_be_bytes()[..]), "{query}");
+    }
+}
+
+#[test]
+fn settings_show_the_changes_of_admin_commands() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &[]);
+    helenus_ok(dir.path(), &["setcompactionthroughput", "64"]);
+    helenus_ok(dir.path(), &["settraceprobability", "0.25"]);
+    assert!(helenus_ok(dir.path(), &["gettraceprobability"]).contains("0.25"));
+    let mut client = RawClient::open(node.address, V4, false);
+    for (name, value) in [("compaction.throughput", "64MiB/s"), ("tracing.probability", "0.25")] {
+        let text = format!("SELECT value FROM system_views.settings WHERE name = '{name}'");
+        let rows = client.rows(&text);
+        assert_eq!(rows.iter().next().unwrap()[0], Some(value.as_bytes()), "{name}");
     }
 }

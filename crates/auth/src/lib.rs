@@ -5,6 +5,7 @@
 
 pub mod audit;
 mod change;
+pub mod config;
 mod hash_pool;
 pub mod password;
 mod permission;

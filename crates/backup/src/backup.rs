@@ -348,7 +348,7 @@ pub(crate) struct UploadThrottle(Mutex<Duration>);
 
 impl UploadThrottle {
     async fn admit(&self, context: &BackupContext, bytes: u64, task: &Task) -> Result<()> {
-        let rate = context.config.backup_throughput;
+        let rate = context.config.throughput;
         if rate == 0 {
             return check_cancelled(task);
         }

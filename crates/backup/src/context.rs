@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::config::{BackupUrl, Config};
 use helenus_common::task::{Task, TaskRegistry};
 use helenus_internode::Internode;
 use helenus_platform::clock::Clock;
@@ -18,6 +17,7 @@ use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_storage::Engine;
 use helenus_storage::model::TableId;
 
+use crate::config::{BackupConfig, BackupUrl};
 use crate::error::{BackupError, Result};
 
 /// Time for a cancelled operation to clean up before it is dropped.
@@ -46,7 +46,8 @@ pub trait BackupHost: Send + Sync {
 /// The node's services that backup and restore use.
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct BackupContext {
-    pub config: Arc<Config>,
+    pub config: BackupConfig,
+    pub data_dir: PathBuf,
     pub disk: Arc<dyn Disk>,
     pub clock: Arc<dyn Clock>,
     pub random: Arc<dyn Random>,
@@ -87,7 +88,7 @@ impl BackupContext {
     /// next start removes it as an incomplete snapshot.
     pub(crate) fn temporary_dir(&self) -> Result<TemporaryDir> {
         let name = format!("snapshots/.backup-{:016x}", self.random.next_u64());
-        let dir = TemporaryDir { disk: self.disk.clone(), path: self.config.data_dir.join(name) };
+        let dir = TemporaryDir { disk: self.disk.clone(), path: self.data_dir.join(name) };
         self.create_dir(&dir.path)?;
         Ok(dir)
     }

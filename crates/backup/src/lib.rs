@@ -18,6 +18,7 @@
 //! | `store` | Object storage: a directory or S3 |
 
 mod backup;
+pub mod config;
 mod context;
 mod error;
 mod lease;

@@ -45,7 +45,7 @@ impl ScheduleMetrics {
 
 pub(crate) async fn run(runner: Arc<StepRunner>, metrics: ScheduleMetrics) {
     let context = &runner.context;
-    let interval = context.config.backup_interval;
+    let interval = context.config.interval;
     let mut latest = None;
     loop {
         context.runtime.sleep(interval.min(CHECK_INTERVAL)).await;
@@ -80,11 +80,10 @@ async fn back_up_if_due(
     let config = &runner.context.config;
     let cluster = cluster_tag(context.metadata.cluster_id());
     let age = refresh_latest(context, metrics, &cluster, latest).await?;
-    if age.is_some_and(|age| age < config.backup_interval) {
+    if age.is_some_and(|age| age < config.interval) {
         return Ok(());
     }
-    let task =
-        context.task_registry.start("backup", format!("scheduled, to {}", config.backup_url));
+    let task = context.task_registry.start("backup", format!("scheduled, to {}", config.url));
     let result = back_up_and_prune(runner, &cluster, &task).await;
     task.finish(result.as_ref().map(Clone::clone).map_err(ToString::to_string));
     result?;
@@ -98,7 +97,7 @@ async fn refresh_latest(
     cluster: &str,
     latest: &mut Option<(String, i64)>,
 ) -> Result<Option<Duration>> {
-    let store = store::open(context, &context.config.backup_url)?;
+    let store = store::open(context, &context.config.url)?;
     let names = repository::names(&*store).await?;
     let Some(name) = names.into_iter().rfind(|name| cluster_of(name) == cluster) else {
         return Ok(None);
@@ -125,15 +124,9 @@ async fn back_up_and_prune(
     task: &Task,
 ) -> Result<serde_json::Value> {
     let config = &runner.context.config;
-    let summary = backup::run(runner, &config.backup_url, task).await?;
+    let summary = backup::run(runner, &config.url, task).await?;
     task.set_activity("pruning");
-    repository::prune_cluster(
-        &runner.context,
-        &config.backup_url,
-        config.backup_keep,
-        Some(cluster),
-        task,
-    )
-    .await?;
+    repository::prune_cluster(&runner.context, &config.url, config.keep, Some(cluster), task)
+        .await?;
     Ok(serde_json::to_value(summary)?)
 }

@@ -37,7 +37,7 @@ impl BackupService {
 
     /// Starts taking scheduled backups, if they are configured.
     pub fn start(&self) {
-        if !self.runner.context.config.backup_url.is_empty() {
+        if !self.runner.context.config.url.is_empty() {
             let schedule = schedule::run(self.runner.clone(), self.metrics.clone());
             self.runner.context.host.spawn_worker(Box::pin(schedule));
         }

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_common::config::BackupUrl;
 use helenus_common::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_storage::model::{LogPosition, TableId};
 
 use crate::backup::catch_up;
+use crate::config::BackupUrl;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};

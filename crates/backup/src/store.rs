@@ -10,11 +10,11 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
-use helenus_common::config::BackupUrl;
 use helenus_platform::runtime::BoxFuture;
 
 pub(crate) use directory::DirectoryStore;
 
+use crate::config::BackupUrl;
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 

@@ -4,6 +4,7 @@
 pub mod change;
 pub mod checkpoint;
 pub mod cluster_init;
+pub mod config;
 pub mod consistency_level;
 pub mod error;
 pub mod fence;

@@ -11,7 +11,8 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use helenus_common::config::{Config, TlsMode};
+use helenus_common::config::TlsMode;
+use helenus_node::config::Config;
 
 use crate::ServerState;
 use crate::error::{ApiError, Result};
@@ -117,7 +118,7 @@ fn is_allowed_host(config: &Config, name: &str) -> bool {
     };
     name == "localhost"
         || name.parse::<IpAddr>().is_ok()
-        || config.http_allowed_hosts.iter().chain(&config.advertise_address).any(matches)
+        || config.http.allowed_hosts.iter().chain(&config.cluster.broadcast_address).any(matches)
 }
 
 /// Returns whether `Origin` names this server, or is absent: browsers send it with every POST.

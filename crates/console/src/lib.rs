@@ -83,7 +83,7 @@ impl HttpServer {
         // These two are exempt from the host check: scrapers and probes use any name.
         let metrics = get(metrics).with_state(state.node.metrics_registry());
         let mut router = Router::new().route("/metrics", metrics).route("/ready", get(ready));
-        if state.node.config().http_console {
+        if state.node.config().http.console {
             state.node.start_request_history();
             let api = api::router().route_layer(from_fn_with_state(state.clone(), guard::api));
             let console = assets::router().merge(api);

@@ -7,6 +7,7 @@
 
 mod batchlog;
 mod batchlog_replay;
+pub mod config;
 pub mod counters;
 mod error;
 pub mod hints;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
-use helenus_common::config::Guardrails;
+use helenus_query::config::GuardrailConfig;
 use helenus_query::ddl::{self, DdlContext};
 use helenus_schema::{Schema, Table};
 
@@ -45,7 +45,7 @@ impl<'a> Planner<'a> {
             now: 0,
             uuid: u128::from(epoch).to_be_bytes(),
             datacenters: self.datacenters,
-            limits: &Guardrails::default(),
+            limits: &GuardrailConfig::default(),
             meter: &helenus_platform::meter::Meter::unlimited(),
         };
         let plan = ddl::plan(&self.schema, &context, &statement).map_err(|error| error.message)?;

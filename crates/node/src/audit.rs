@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use helenus_auth::audit::{AuditLog, Series};
-use helenus_common::config::Config;
 use helenus_telemetry::{MetricKind, Registry};
 
 use crate::Platform;
+use crate::config::Config;
 use crate::open::{OpenError, io_error};
 
 /// Opens the audit log, if it is enabled.

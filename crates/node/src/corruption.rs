@@ -10,7 +10,6 @@ use helenus_cluster::identity::IdentityError;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::{Placement, ReplicaNode, ReplicationFactors};
 use helenus_common::HostId;
-use helenus_common::config::DiskFailurePolicy;
 use helenus_common::task::Task;
 use helenus_replica::ReplicaError;
 use helenus_replica::local_tables::{self, CorruptionPolicy};
@@ -23,6 +22,7 @@ use helenus_storage::{
 use helenus_topology::{RepairError, RepairService, StreamService};
 use serde_json::Value;
 
+use crate::config::DiskFailurePolicy;
 use crate::store::LocalStore;
 use crate::tasks::TaskTracker;
 

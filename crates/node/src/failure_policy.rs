@@ -7,8 +7,8 @@ use helenus_platform::signal::Signal;
 use helenus_storage::{Engine, ErrorKind};
 
 use crate::cluster::Membership;
+use crate::config::{CommitFailurePolicy, DiskFailurePolicy, FailurePolicies};
 use crate::tasks::TaskTracker;
-use helenus_common::config::{CommitFailurePolicy, Config, DiskFailurePolicy};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -57,7 +57,7 @@ enum FailureAction {
 /// Applies the failure policies when the storage engine reports a disk failure.
 pub(super) struct DiskFailureWatcher {
     pub(super) engine: Engine,
-    pub(super) config: Arc<Config>,
+    pub(super) policies: FailurePolicies,
     pub(super) failure_state: Arc<FailureState>,
     pub(super) membership: Arc<Membership>,
 }
@@ -65,8 +65,8 @@ pub(super) struct DiskFailureWatcher {
 impl DiskFailureWatcher {
     /// Starts watching, if either policy does more than fail the affected requests.
     pub(super) fn start(self, tasks: &TaskTracker) {
-        if self.config.disk_failure_policy != DiskFailurePolicy::Ignore
-            || self.config.commit_failure_policy != CommitFailurePolicy::StopCommit
+        if self.policies.disk != DiskFailurePolicy::Ignore
+            || self.policies.commit != CommitFailurePolicy::StopCommit
         {
             tasks.spawn("disk-watch", self.run(tasks.clone()));
         }
@@ -95,14 +95,13 @@ impl DiskFailureWatcher {
 
     /// Returns the most severe action required by the current failures, with its reason.
     fn required_action(&self) -> Option<(FailureAction, String)> {
-        let config = &self.config;
         let engine = &self.engine;
-        let commit_action = match config.commit_failure_policy {
+        let commit_action = match self.policies.commit {
             CommitFailurePolicy::StopCommit => None,
             CommitFailurePolicy::Stop => Some(FailureAction::Stop),
             CommitFailurePolicy::Die => Some(FailureAction::Die),
         };
-        let corruption_action = |kind| match config.disk_failure_policy {
+        let corruption_action = |kind| match self.policies.disk {
             DiskFailurePolicy::Ignore => None,
             DiskFailurePolicy::Stop => (kind == ErrorKind::Io).then_some(FailureAction::Stop),
             DiskFailurePolicy::StopParanoid => Some(FailureAction::Stop),

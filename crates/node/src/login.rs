@@ -17,8 +17,9 @@ use std::time::Duration;
 
 use cql_lite::wire::{ErrorBody, ErrorKind};
 use helenus_auth::audit::{AuditEvent, Category, Outcome};
+use helenus_auth::config::Authenticator as Mode;
 use helenus_auth::{Role, RoleId, password};
-use helenus_common::config::{Authenticator as Mode, Config, TlsMode};
+use helenus_common::config::TlsMode;
 use helenus_common::identity::Identity;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_query::Services;
@@ -27,6 +28,8 @@ use helenus_transport::Authenticator;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use sha2::{Digest, Sha256};
+
+use crate::config::Config;
 
 /// Minimum time from the start of a failed check to its response, and to the address's next check.
 /// It also hides the cost of the role's hash.

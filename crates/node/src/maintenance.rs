@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use helenus_common::config::{Config, DurabilityMode};
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::{TableId, Token};
 use helenus_storage::{Budget, Engine, ErrorKind, JobKind, JobStep};
 
 use crate::compaction_boost::CompactionPriorityBoost;
+use crate::config::{CompactionConfig, DurabilityMode};
 use crate::store::LocalStore;
 use crate::tasks::TaskTracker;
 
@@ -70,8 +70,12 @@ pub(crate) struct StorageMaintenance {
 }
 
 impl StorageMaintenance {
-    pub(crate) fn new(store: Arc<LocalStore>, config: &Config, tasks: TaskTracker) -> Arc<Self> {
-        let compactors = match config.compaction_threads {
+    pub(crate) fn new(
+        store: Arc<LocalStore>,
+        config: &CompactionConfig,
+        tasks: TaskTracker,
+    ) -> Arc<Self> {
+        let compactors = match config.concurrent_compactors {
             0 => {
                 let cores = tasks.runtime().parallelism();
                 cores.div_ceil(CORES_PER_COMPACTOR).clamp(1, COMPACTORS_MAX)
@@ -83,8 +87,7 @@ impl StorageMaintenance {
     }
 
     /// Spawns the workers. Called once.
-    pub(crate) fn start(self: &Arc<Self>, config: &Config) {
-        self.engine().set_compaction_rate(config.compaction_bytes_per_second);
+    pub(crate) fn start(self: &Arc<Self>, durability: DurabilityMode) {
         for _ in 0..self.compactors {
             let this = self.clone();
             let work = async move { this.run_boosted_compactions().await };
@@ -101,7 +104,7 @@ impl StorageMaintenance {
         }
         self.tasks.spawn_background("helenus-index", worker(JobKind::IndexBuild));
         self.tasks.spawn_background("helenus-verify", worker(JobKind::Verification));
-        if config.durability == DurabilityMode::Periodic {
+        if durability == DurabilityMode::Periodic {
             // A periodic sync can be slow, so a second log task allocates the next segment meanwhile
             // and writes the records that connections do not write themselves.
             self.tasks.spawn_worker("helenus-log-2", worker(JobKind::LogSync));

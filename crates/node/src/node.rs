@@ -18,7 +18,6 @@ use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::operation::OperationId;
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
-use helenus_common::config::{Config, Seed};
 use helenus_common::task::{Task, TaskRegistry};
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
@@ -42,6 +41,7 @@ use crate::cluster::{
     Addresses, ClockSkews, ClusterWatcher, InternalAddresses, Membership, MembershipCommandError,
     Messaging, ShutdownReason, fencing, follow_seed_names, open_member,
 };
+use crate::config::{Config, Seed};
 use crate::failure_policy::{DiskFailureWatcher, FailureState};
 use crate::handler::{RequestHandler, RequestState, StatementCache};
 use crate::login::{LoginService, superuser};
@@ -219,14 +219,13 @@ impl Node {
         let tasks = TaskTracker::new(platform.runtime.clone());
         let task_registry = store.task_registry.clone();
         let failure_state = Arc::<FailureState>::default();
-        let maintenance = StorageMaintenance::new(store.clone(), &config, tasks.clone());
+        let maintenance = StorageMaintenance::new(store.clone(), &config.compaction, tasks.clone());
         let membership =
             Arc::new(Membership::new(store.metadata.clone(), addresses, messaging, tasks.clone()));
         let gossip = membership.gossip().map(|gossip| gossip.reader());
 
         let tracer =
             Arc::new(Tracer::new(platform.clock.clone(), platform.random.clone(), &registry));
-        tracer.set_probability(config.trace_probability);
         let liveness = membership.gossip().map(|gossip| gossip.liveness());
         let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone())
             .with_outbox(store.outbox.clone());
@@ -287,8 +286,10 @@ impl Node {
         };
         let cdc = CdcService::new(cdc_context, recovery, &registry);
 
+        let settings =
+            crate::settings::connect(&config, &store.engine, &tracer, replication.as_deref());
         let requests = RequestState {
-            statements: Arc::new(StatementCache::new(config.prepared_statements_bytes)),
+            statements: Arc::new(StatementCache::new(config.cache.prepared_statements_cache_size)),
             running: Arc::default(),
             rejections: Arc::default(),
             write_queue,
@@ -299,6 +300,7 @@ impl Node {
         let clients = Clients::new();
         let latencies = Arc::<TableLatencies>::default();
         let virtual_tables = NodeVirtualTables {
+            settings: settings.clone(),
             config: config.clone(),
             identity: store.identity.clone(),
             addresses,
@@ -343,7 +345,7 @@ impl Node {
             partitions: requests.partitions.clone(),
             aggregate_metrics: helenus_query::AggregateMetrics::new(&registry),
             memory: crate::serve::limits(&platform, &config).memory_pool(),
-            page_bytes_max: config.page_bytes_max,
+            page_bytes_max: config.limits.page_bytes_max,
             virtual_tables: Arc::new(virtual_tables),
         };
         let status = ServingStatus {
@@ -362,7 +364,8 @@ impl Node {
         ));
         let server_metrics = Arc::new(ServerMetrics::new(&registry, latencies.clone()));
         let backup_context = BackupContext {
-            config: config.clone(),
+            config: config.backup.clone(),
+            data_dir: config.data_dir.clone(),
             disk: platform.disk.clone(),
             clock: platform.clock.clone(),
             random: platform.random.clone(),
@@ -375,6 +378,7 @@ impl Node {
             host: Box::new(NodeBackupHost { store: store.clone(), replica, tasks: tasks.clone() }),
         };
         let admin = Arc::new(AdminService {
+            settings,
             backups: BackupService::new(backup_context, &registry),
             config: config.clone(),
             store: store.clone(),
@@ -403,7 +407,7 @@ impl Node {
             requests.clone(),
             RemoteAdmin::new(&admin),
             tasks.clone(),
-            config.slow_query_threshold,
+            config.log.slow_query_log_timeout,
         );
         let server = ClientServer {
             login: LoginService::new(handler.services(), &platform.runtime, &config, &registry),
@@ -494,7 +498,7 @@ impl Node {
         let NodeServices { platform, config, store, membership, .. } = &*self.shared;
         let applier = Arc::new(EngineApplier {
             engine: store.engine.clone(),
-            auto_snapshots: config.auto_snapshot.then(|| store.snapshots.clone()),
+            auto_snapshots: config.snapshot.auto_snapshot.then(|| store.snapshots.clone()),
             identity: store.identity.clone(),
             events: self.events().clone(),
             latencies: self.shared.admin.latencies.clone(),
@@ -511,7 +515,7 @@ impl Node {
             local_member: local_member(config, &self.identity(), &membership.addresses),
             raft_timeouts: RaftTimeouts::default(),
         });
-        self.shared.maintenance.start(config);
+        self.shared.maintenance.start(config.commit_log.sync);
         self.shared.admin.backups.start();
         let tasks = self.shared.tasks.clone();
         let cdc = self.shared.cdc.clone();
@@ -520,7 +524,7 @@ impl Node {
         });
         let watcher = DiskFailureWatcher {
             engine: store.engine.clone(),
-            config: config.clone(),
+            policies: config.failure_policies.clone(),
             failure_state: self.shared.failure_state.clone(),
             membership: membership.clone(),
         };
@@ -819,7 +823,7 @@ impl Node {
         queue_usage(&self.shared.admin.requests.write_queue, workers, internode)
     }
 
-    /// Returns the node's configuration.
+    /// Returns the configuration with which the node started. Mutable keys may have changed since.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.shared.config

@@ -10,11 +10,11 @@ use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::pending_join;
 use helenus_common::HostId;
-use helenus_common::config::Config;
 use helenus_platform::disk::{Disk, DiskLock, LockError};
 
 use crate::Platform;
 use crate::cluster::{Addresses, fencing};
+use crate::config::Config;
 
 /// Entries that an interrupted initialization or join may leave in the directory.
 const INIT_LEFTOVERS: &[&str] = &[
@@ -270,7 +270,7 @@ pub(super) fn init_cluster(
         let created = platform.disk.create(&path).and_then(|file| file.sync_data());
         created.map_err(io_error("cannot create", &path))?;
     }
-    let generated = Identity::generate(platform.random.as_ref(), config.num_tokens);
+    let generated = Identity::generate(platform.random.as_ref(), config.cluster.tokens.num_tokens);
     let identity = Identity { host_id: host_id.unwrap_or(generated.host_id), ..generated };
     let metadata = Metadata::create(
         platform.disk.clone(),

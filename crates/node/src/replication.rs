@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use helenus_common::config::Config;
 use helenus_storage::Engine;
 
 use super::cluster::Messaging;
@@ -13,6 +12,7 @@ use super::failure_policy::FailureState;
 use super::store::LocalStore;
 use super::tasks::TaskTracker;
 use super::{OpenError, Platform};
+use crate::config::Config;
 use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
 use helenus_coordinator::paxos::PaxosVerbHandler;
 use helenus_coordinator::read::{ReadMetrics, ReadServices};
@@ -92,10 +92,10 @@ impl Replication {
         };
         let peers = Peers { internode: internode.clone(), liveness, reads, hints: hints.clone() };
         let coordinator = Arc::new(Coordinator::new(services, config.timeouts, Some(peers)));
-        let throughput = config.stream_throughput as u64;
-        let streams = StreamService::new(topology.clone(), throughput, registry);
+        let streams = StreamService::new(topology.clone(), &config.cluster.stream, registry);
         record_crash_losses(store, &hints);
         let repair_context = RepairContext {
+            data_dir: &config.data_dir,
             replica: replica.clone(),
             locator: locator.clone(),
             paxos: paxos.clone(),
@@ -109,8 +109,9 @@ impl Replication {
             registry,
             generation: store.identity.get().gossip_generation,
         };
-        let repair = RepairService::open(repair_context, config)
+        let repair = RepairService::open(repair_context, config.repair.clone())
             .map_err(|error| OpenError::Cluster(error.to_string()))?;
+        let movement_config = &config.cluster.range_movement;
         let movement_context = RangeMovementContext {
             services: topology,
             coordinator: coordinator.clone(),
@@ -121,13 +122,13 @@ impl Replication {
             repair: repair.clone(),
         };
         let range_movements =
-            RangeMovementDriver::new(movement_context, config.timeouts, config.bootstrap_timeout);
+            RangeMovementDriver::new(movement_context, config.timeouts, movement_config);
         let corruption_recovery = Arc::new(CorruptionRecovery {
             store: store.clone(),
             locator,
             repair: repair.clone(),
             streams: streams.clone(),
-            policy: config.disk_failure_policy,
+            policy: config.failure_policies.disk,
         });
         Ok(Replication {
             read_metrics,
@@ -204,7 +205,7 @@ fn open_hints(
     config: &Config,
 ) -> Result<(HintStore, DowntimeTracker), OpenError> {
     let options = HintOptions {
-        window: config.max_hint_window,
+        config: config.cluster.hints.clone(),
         ..HintOptions::new(config.data_dir.join("hints"))
     };
     let dir = options.dir.clone();

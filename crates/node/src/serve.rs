@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use cql_lite::wire::ErrorBody;
-use helenus_common::config::Config;
 use helenus_common::identity::Identity;
 use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::BoxFuture;
@@ -15,6 +14,7 @@ use helenus_transport::{
 };
 
 use crate::Platform;
+use crate::config::Config;
 use crate::handler::RequestHandler;
 use crate::login::{LoginService, warn_if_exposed};
 
@@ -114,16 +114,7 @@ pub(crate) fn limits(platform: &Platform, config: &Config) -> Limits {
     Limits {
         // One running and one queued batch per thread, so that none waits for the connection.
         offloaded_batches_max: if threads > 1 { 2 * threads } else { 0 },
-        connections_max: config.connections_max,
-        connections_per_address_max: config.connections_per_address_max,
-        frame_bytes_max: config.frame_bytes_max,
-        statement_bytes_max: config.statement_bytes_max,
-        bytes_in_flight_max: config.bytes_in_flight_max,
-        connection_bytes_in_flight_max: config.connection_bytes_in_flight_max,
-        node_deferred_max: config.requests_max,
-        deferred_max: config.connection_requests_max,
-        startup_timeout: config.startup_timeout,
-        stall_timeout: config.stall_timeout,
+        config: config.limits.clone(),
         // Drivers wait at least this long, even if the replica timeouts are shorter.
         read_timeout: config.timeouts.read.max(defaults.write_timeout),
         write_timeout: config.timeouts.write.max(defaults.write_timeout),

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
 use helenus_cluster::metadata::Metadata;
-use helenus_common::config::{Config, DurabilityMode};
 use helenus_common::task::TaskRegistry;
 use helenus_coordinator::{LocalCounterId, TimestampGenerator};
 use helenus_platform::clock::Clock;
@@ -24,6 +23,7 @@ use crate::Platform;
 use crate::applier::{
     cleanup_ranges, engine_tables, regained_table_ranges, renew_counter_id, set_repair_times,
 };
+use crate::config::{Config, DurabilityMode};
 use crate::open::{DirectoryState, LockedDirectory, OpenError};
 use crate::snapshots::Snapshots;
 
@@ -77,7 +77,8 @@ impl LocalStore {
         let has_unapplied_ring_change = metadata.ring_epoch() > identity.metadata_epoch;
         // Renew the counter id if local shards may have been lost (after a crash or skipped log
         // records), or are about to be removed with regained ranges.
-        if !identity.stopped_cleanly || config.skip_corrupt_log || has_unapplied_ring_change {
+        if !identity.stopped_cleanly || config.commit_log.skip_corrupt || has_unapplied_ring_change
+        {
             identity.counter_generation = identity.counter_generation.saturating_add(1);
         }
         identity.stopped_cleanly = false;
@@ -90,7 +91,7 @@ impl LocalStore {
         }
         let now = platform.clock.wall_micros();
         identity.next_generation(now);
-        if config.seeds.is_empty() && metadata.state().members.active().count() == 1 {
+        if config.cluster.seeds.is_empty() && metadata.state().members.active().count() == 1 {
             // No peer can have seen a later generation. A node with peers records the announced
             // generation after the shadow round instead.
             identity.announced_generation = identity.gossip_generation;
@@ -121,7 +122,7 @@ impl LocalStore {
         let workers = Workers::new(
             runtime,
             platform.clock.clone(),
-            config.fetch_threads,
+            config.disk.fetch_threads,
             POOL_QUEUE_CAPACITY,
         );
         let workers = Arc::new(workers);
@@ -141,7 +142,7 @@ impl LocalStore {
         });
         snapshots.remove_incomplete();
         let may_have_lost_writes = !engine.log_corruption().is_empty()
-            || !stopped_cleanly && config.durability == DurabilityMode::Periodic;
+            || !stopped_cleanly && config.commit_log.sync == DurabilityMode::Periodic;
         Ok(Arc::new(LocalStore {
             engine,
             metadata,
@@ -311,22 +312,22 @@ fn open_engine(
 fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> Options {
     Options {
         host_id: identity.host_id.0,
-        durability: match config.durability {
+        durability: match config.commit_log.sync {
             DurabilityMode::Group => Durability::GROUP,
             DurabilityMode::Periodic => Durability::Periodic {
-                sync_every: config.sync_period,
+                sync_every: config.commit_log.sync_period,
                 interval: PERIODIC_WRITE_INTERVAL_DEFAULT,
             },
             DurabilityMode::Batch => Durability::Batch,
         },
-        segment_bytes: config.segment_bytes,
-        log_bytes_max: config.log_bytes_max,
-        memtable_bytes_max: config.memtable_flush_bytes,
-        memtable_total_bytes_max: config.memtable_total_bytes,
-        block_cache_bytes: config.block_cache_bytes,
+        segment_bytes: config.commit_log.segment_size,
+        log_bytes_max: config.commit_log.total_space,
+        memtable_bytes_max: config.memtable.flush_size.bytes,
+        memtable_total_bytes_max: config.memtable.heap_space.bytes,
+        block_cache_bytes: config.cache.file_cache_size.bytes,
         // A merge holds several copies of a row, so the limit follows the node's memory.
-        merged_row_bytes_max: (config.block_cache_bytes / 2).clamp(64 << 20, 256 << 20),
-        skip_corrupt_log: config.skip_corrupt_log,
+        merged_row_bytes_max: (config.cache.file_cache_size.bytes / 2).clamp(64 << 20, 256 << 20),
+        skip_corrupt_log: config.commit_log.skip_corrupt,
         executor: platform.runtime.clone(),
         // The epoch in IDENTITY proves that the metadata log is complete, so a table missing from
         // the schema was dropped, perhaps just before a crash.

@@ -26,7 +26,7 @@ mod schema_limits;
 mod virtual_tables;
 
 use super::*;
-use helenus_common::config::Config;
+use crate::config::Config;
 use helenus_common::context::RequestContext;
 use helenus_query::{DeferredOutput, Execution, Request, execute, prepare};
 
@@ -58,13 +58,10 @@ impl Fixture {
     }
 
     fn open_with(&self, config: Config) -> Result<Node, OpenError> {
-        let config = Config {
-            data_dir: "/data".into(),
-            segment_bytes: 1 << 16,
-            // Auto snapshots wait for a flush, which cannot run while a test executes a statement.
-            auto_snapshot: false,
-            ..config
-        };
+        let mut config = Config { data_dir: "/data".into(), ..config };
+        config.commit_log.segment_size = 1 << 16;
+        // Auto snapshots wait for a flush, which cannot run while a test executes a statement.
+        config.snapshot.auto_snapshot = false;
         Node::open(self.platform(), config)
     }
 
@@ -334,7 +331,9 @@ fn corrupt_commit_log_is_rejected_unless_skipped() {
         assert!(message.contains("segment-0000000000000000.log"), "{message}");
         assert!(message.contains("--set commit_log.skip_corrupt=true"), "{message}");
     }
-    let node = fixture.open_with(Config { skip_corrupt_log: true, ..Config::default() }).unwrap();
+    let mut config = Config::default();
+    config.commit_log.skip_corrupt = true;
+    let node = fixture.open_with(config).unwrap();
     assert_eq!(node.engine().log_corruption().len(), 1);
     fixture.close(node);
     assert!(fixture.open().unwrap().engine().log_corruption().is_empty());
@@ -397,8 +396,8 @@ fn failed_start_releases_the_internode_port() {
     let fixture = Fixture::new();
     let network = Arc::new(helenus_platform::net::MemoryNetwork::new());
     let start = || {
-        let config =
-            Config { data_dir: "/data".into(), segment_bytes: 1 << 16, ..Config::default() };
+        let mut config = Config { data_dir: "/data".into(), ..Config::default() };
+        config.commit_log.segment_size = 1 << 16;
         wait_for(Node::start(fixture.platform(), network.clone(), config))
     };
     fixture.close(fixture.open().unwrap());

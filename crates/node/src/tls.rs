@@ -1,12 +1,12 @@
 //! TLS for the node's ports. A build without the `tls` feature rejects settings that enable it.
 
-use helenus_common::config::Config;
 use helenus_telemetry::Registry;
 #[cfg(feature = "tls")]
 pub(crate) use helenus_tls::NodeTls;
 #[cfg(not(feature = "tls"))]
 pub(crate) use unavailable::NodeTls;
 
+use crate::config::Config;
 use crate::{OpenError, Platform};
 
 /// Loads the certificates that `config` names. Blocks on disk I/O.

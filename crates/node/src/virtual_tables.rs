@@ -13,6 +13,7 @@ mod traces;
 
 use std::sync::Arc;
 
+use helenus_common::config::Settings;
 use helenus_internode::Internode;
 use helenus_platform::clock::Clock;
 use helenus_storage::Engine;
@@ -21,11 +22,11 @@ use helenus_storage::model::PartitionKey;
 use super::cluster::Addresses;
 use super::handler::{RunningRequests, StatementCache};
 use super::remote_traces;
+use crate::config::Config;
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::identity::{Identity, IdentityFile};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::config::Config;
 use helenus_common::error::Result;
 use helenus_common::task::{TaskRegistry, TaskStatus};
 use helenus_common::{CQL_VERSION, NATIVE_PROTOCOL_VERSION, PARTITIONER, RELEASE_VERSION};
@@ -41,6 +42,7 @@ use helenus_transport::Clients;
 /// The live state from which virtual tables are computed.
 pub(super) struct NodeVirtualTables {
     pub(super) config: Arc<Config>,
+    pub(super) settings: Arc<Settings>,
     pub(super) identity: Arc<IdentityFile>,
     /// The advertised addresses.
     pub(super) addresses: Addresses,
@@ -172,8 +174,9 @@ impl NodeVirtualTables {
             let unprefixed = name.strip_prefix("guardrails.").or(name.strip_prefix("timeouts."));
             unprefixed.unwrap_or(name)
         };
-        self.config
-            .settings()
+        self.settings
+            .values()
+            .into_iter()
             .map(|(name, value)| vec![text(display_name(name)), text(value)])
             .collect()
     }

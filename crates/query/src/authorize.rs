@@ -7,8 +7,8 @@
 mod statement;
 mod visibility;
 
+use helenus_auth::config::Authenticator;
 use helenus_auth::{Permission, PermissionSet, Privileges, Resource, Role, Roles};
-use helenus_common::config::Authenticator;
 use helenus_common::error::{Error, Result};
 use helenus_common::identity::Identity;
 use helenus_schema::system::is_system_keyspace;

@@ -11,15 +11,17 @@ use helenus_replica::{LocalReplica, Workers};
 
 use helenus_auth::HashPool;
 use helenus_auth::audit::AuditLog;
+use helenus_auth::config::AuthConfig;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::config::{AuthConfig, InternalClients, Timeouts};
+use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::{Coordinator, TimestampGenerator};
 use helenus_telemetry::PartitionSampler;
 
 use super::guardrails::Guardrails;
 use super::select::AggregateMetrics;
 use super::source::VirtualTableProvider;
+use crate::InternalClients;
 
 /// The node services that statement execution depends on.
 pub struct Services {

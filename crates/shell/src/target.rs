@@ -13,7 +13,7 @@ use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{Runtime, Supervisor, TokioRuntime};
 
 use super::error::ShellError;
-use helenus_common::config::Config;
+use helenus_node::config::Config;
 use helenus_node::{Node, Platform, ServerHandle};
 
 /// The node that the shell connects to.

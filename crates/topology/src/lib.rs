@@ -3,6 +3,7 @@
 
 mod cleanup;
 mod completion;
+pub mod config;
 mod context;
 mod coverage;
 mod driver;

@@ -40,9 +40,9 @@ use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
-use helenus_common::config::Timeouts;
 use helenus_common::task::Task;
 use helenus_coordinator::Coordinator;
+use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
 use helenus_internode::{HandlerOutcome, Request, Target, Verb, VerbRegistry};
@@ -53,6 +53,7 @@ use helenus_schema::Keyspace;
 use helenus_schema::Table;
 
 use crate::cleanup::Cleanup;
+use crate::config::RangeMovementConfig;
 use crate::context::{TopologyContext, TopologyServices};
 use crate::coverage::user_keyspaces;
 use crate::error::{Result, TopologyError};
@@ -143,13 +144,13 @@ impl Backoff {
 }
 
 impl RangeMovementDriver {
-    /// Creates the driver. `bootstrap_timeout` bounds the wait for a joining node that is down, and
-    /// for a replica that gives up a range and is down.
+    /// Creates the driver.
     pub fn new(
         context: RangeMovementContext,
         timeouts: Timeouts,
-        bootstrap_timeout: Duration,
+        config: &RangeMovementConfig,
     ) -> RangeMovementDriver {
+        let bootstrap_timeout = config.bootstrap_timeout;
         let RangeMovementContext { services, coordinator, hints, paxos, workers, streams, repair } =
             context;
         let context = Arc::new(TopologyContext::new(services));

@@ -50,8 +50,8 @@ pub(super) struct ConnectionPermit {
 impl Admission {
     pub(super) fn new(limits: &Limits, metrics: Arc<ServerMetrics>) -> Arc<Self> {
         Arc::new(Admission {
-            connections_max: limits.connections_max,
-            connections_per_address_max: limits.connections_per_address_max,
+            connections_max: limits.config.connections_max,
+            connections_per_address_max: limits.config.connections_per_address_max,
             metrics,
             open_connections: AtomicUsize::new(0),
             by_address: Mutex::default(),
@@ -114,12 +114,19 @@ impl Drop for ConnectionPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::LimitsConfig;
     use helenus_telemetry::Registry;
 
     #[test]
     fn enforces_per_address_limit() {
-        let limits =
-            Limits { connections_max: 4, connections_per_address_max: 2, ..Limits::default() };
+        let limits = Limits {
+            config: LimitsConfig {
+                connections_max: 4,
+                connections_per_address_max: 2,
+                ..LimitsConfig::default()
+            },
+            ..Limits::default()
+        };
         let metrics = Arc::new(ServerMetrics::new(&Registry::new(), Arc::default()));
         let admission = Admission::new(&limits, metrics.clone());
         let admit =

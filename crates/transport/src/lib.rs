@@ -6,6 +6,7 @@
 mod admission;
 mod authenticator;
 mod clients;
+pub mod config;
 mod connection;
 mod events;
 #[cfg(test)]

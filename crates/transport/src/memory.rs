@@ -20,7 +20,7 @@ use helenus_platform::memory::{MemoryPermit, MemoryPool};
 use helenus_platform::meter::ClientAccount;
 
 use super::limits::Limits;
-use helenus_common::config::CONNECTION_BYTES;
+use crate::config::CONNECTION_BYTES;
 
 /// Memory that each connection may use without a reservation.
 pub(super) const BASE_BYTES: usize = CONNECTION_BYTES;
@@ -52,8 +52,8 @@ pub fn overloaded_error() -> ErrorBody {
 impl Limits {
     /// Creates the pool shared by all connections: the memory left after their base allowances.
     pub fn memory_pool(&self) -> Arc<MemoryPool> {
-        let base_total = self.connections_max.saturating_mul(BASE_BYTES);
-        let limit = self.bytes_in_flight_max.saturating_sub(base_total);
+        let base_total = self.config.connections_max.saturating_mul(BASE_BYTES);
+        let limit = self.config.bytes_in_flight_max.bytes.saturating_sub(base_total);
         MemoryPool::with_reserve(limit, limit - limit / 8, base_total / 4)
     }
 }
@@ -251,11 +251,20 @@ impl Drop for ResponseReservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::LimitsConfig;
 
     /// Returns a pool of ten steps, without a reserve.
     fn memory() -> Arc<MemoryPool> {
         let bytes_in_flight_max = 10 * RESERVATION_STEP_BYTES;
-        Limits { connections_max: 0, bytes_in_flight_max, ..Limits::default() }.memory_pool()
+        Limits {
+            config: LimitsConfig {
+                connections_max: 0,
+                bytes_in_flight_max: bytes_in_flight_max.into(),
+                ..LimitsConfig::default()
+            },
+            ..Limits::default()
+        }
+        .memory_pool()
     }
 
     #[test]

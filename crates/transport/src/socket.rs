@@ -81,7 +81,7 @@ impl ConnectionTask {
         runtime: Arc<dyn Runtime>,
         server_stop: Arc<StopFlag>,
     ) -> Self {
-        let startup_timer = Some(runtime.sleep(connection.limits().startup_timeout));
+        let startup_timer = Some(runtime.sleep(connection.limits().config.startup_timeout));
         ConnectionTask {
             stream,
             connection,
@@ -269,7 +269,7 @@ impl ConnectionTask {
                 idle_for = idle_check.idle_for + IDLE_CHECK_INTERVAL;
             }
             self.idle_check = None;
-            if idle_for >= self.connection.limits().stall_timeout
+            if idle_for >= self.connection.limits().config.stall_timeout
                 && self.connection.is_starving_others()
             {
                 self.connection.metrics().stalled.increment();

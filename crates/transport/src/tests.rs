@@ -20,6 +20,7 @@ use helenus_platform::runtime::{Runtime, SimRuntime, TokioRuntime};
 
 use super::fake::{FakeHandler, VOID, error_message};
 use super::*;
+use crate::config::LimitsConfig;
 use helenus_telemetry::Registry;
 
 const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
@@ -173,7 +174,7 @@ fn silent_connection_times_out() {
         let mut buffer = BytesMut::new();
         let read = poll_fn(|context| silent_stream.poll_read(context, &mut buffer, 100)).await;
         assert_eq!(read.unwrap(), 0);
-        let timeout = Limits::default().startup_timeout;
+        let timeout = Limits::default().config.startup_timeout;
         assert!((timeout..timeout * 2).contains(&fixture.clock.monotonic()));
     });
 }
@@ -276,7 +277,10 @@ fn unread_responses_pause_reading() {
 
 #[test]
 fn connections_beyond_limit_are_rejected() {
-    let limits = Limits { connections_max: 2, ..Limits::default() };
+    let limits = Limits {
+        config: LimitsConfig { connections_max: 2, ..LimitsConfig::default() },
+        ..Limits::default()
+    };
     let ((), _) = simulate(1, limits, |fixture| async move {
         let server = fixture.start().await;
         let first = TestClient::connect(&fixture.network, &server, ProtocolVersion::V4).await;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use helenus_common::config::{Config, DurabilityMode};
+use helenus_node::config::{Config, DurabilityMode};
 use helenus_node::{Node, OpenError, Platform};
 use helenus_platform::channel::bounded;
 use helenus_platform::clock::RealClock;
@@ -58,21 +58,18 @@ pub(crate) async fn open(config: Config) -> Result<Embedded> {
 pub(crate) fn open_memory() -> Result<Embedded> {
     let runtime = Arc::new(shared_runtime()?.child());
     let node_runtime = Arc::new(TaskRuntime(runtime.clone()));
-    let config = Config {
-        data_dir: PathBuf::from("/memory"),
-        durability: DurabilityMode::Periodic,
-        sync_period: Duration::from_secs(3600),
-        segment_bytes: MEMORY_SEGMENT_BYTES,
-        log_bytes_max: 4 * MEMORY_SEGMENT_BYTES,
-        memtable_flush_bytes: 8 << 20,
-        memtable_total_bytes: 64 << 20,
-        block_cache_bytes: 1 << 20,
-        fetch_threads: 1,
-        // An in-memory snapshot could never be restored, and taking one would block a shared thread
-        // on a flush.
-        auto_snapshot: false,
-        ..Config::default()
-    };
+    let mut config = Config { data_dir: PathBuf::from("/memory"), ..Config::default() };
+    config.commit_log.sync = DurabilityMode::Periodic;
+    config.commit_log.sync_period = Duration::from_secs(3600);
+    config.commit_log.segment_size = MEMORY_SEGMENT_BYTES;
+    config.commit_log.total_space = 4 * MEMORY_SEGMENT_BYTES;
+    config.memtable.flush_size.bytes = 8 << 20;
+    config.memtable.heap_space.bytes = 64 << 20;
+    config.cache.file_cache_size.bytes = 1 << 20;
+    config.disk.fetch_threads = 1;
+    // An in-memory snapshot could never be restored, and taking one would block a shared thread
+    // on a flush.
+    config.snapshot.auto_snapshot = false;
     open_blocking(MemoryDisk::new(), config, node_runtime, runtime)
 }
 

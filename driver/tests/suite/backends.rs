@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use helenus_common::config::Config;
 use helenus_driver::Session;
+use helenus_node::config::Config;
 use helenus_node::{Node, Platform, ServerHandle};
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::MemoryDisk;
@@ -27,7 +27,8 @@ fn serve() -> TestServer {
         random: Arc::new(RealRandom::new().unwrap()),
         runtime: runtime.clone(),
     };
-    let config = Config { data_dir: "/served".into(), segment_bytes: 1 << 20, ..Config::default() };
+    let mut config = Config { data_dir: "/served".into(), ..Config::default() };
+    config.commit_log.segment_size = 1 << 20;
     let node = Node::open(platform, config).unwrap();
     let address = "127.0.0.1:0".parse().unwrap();
     let server = runtime.block_on(node.serve(&TokioNetwork, address)).unwrap();

@@ -11,7 +11,7 @@ use cql_lite::wire::{
     ErrorBody, Execute, FrameHeader, Opcode, Prepare, ProtocolVersion, Query, QueryOptions,
     Response, ResponseWriter, ResultBody, decode_response,
 };
-use helenus_common::config::{Config, DurabilityMode};
+use helenus_node::config::{Config, DurabilityMode};
 use helenus_node::{Node, OpenError, Platform, ServerHandle};
 use helenus_platform::budget::Budget;
 use helenus_platform::clock::ManualClock;
@@ -53,18 +53,15 @@ impl Fixture {
             random: self.random.clone(),
             runtime: Arc::new(self.runtime.clone()),
         };
-        let config = Config {
-            data_dir: PathBuf::from("/data"),
-            durability: DurabilityMode::Group,
-            segment_bytes: 64 << 10,
-            memtable_flush_bytes: 64 << 10,
-            memtable_total_bytes: 1 << 20,
-            block_cache_bytes: 1 << 20,
-            // The snapshot worker blocks until another worker has flushed, and here they share one
-            // thread.
-            auto_snapshot: false,
-            ..Config::default()
-        };
+        let mut config = Config { data_dir: PathBuf::from("/data"), ..Config::default() };
+        config.commit_log.sync = DurabilityMode::Group;
+        config.commit_log.segment_size = 64 << 10;
+        config.memtable.flush_size.bytes = 64 << 10;
+        config.memtable.heap_space.bytes = 1 << 20;
+        config.cache.file_cache_size.bytes = 1 << 20;
+        // The snapshot worker blocks until another worker has flushed, and here they share one
+        // thread.
+        config.snapshot.auto_snapshot = false;
         self.node = Some(Node::open(platform, config)?);
         Ok(())
     }

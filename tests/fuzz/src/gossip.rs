@@ -21,7 +21,8 @@ fn address(node: u8) -> SocketAddr {
 
 fn node(number: u8) -> Gossiper {
     let mut config = Config::new("c");
-    (config.nodes_max, config.message_bytes_max) = (NODES_MAX, MESSAGE_BYTES_MAX);
+    config.nodes_max = NODES_MAX;
+    config.message_bytes_max = MESSAGE_BYTES_MAX;
     let local = LocalNode {
         host: HostId::from_u128(u128::from(number)),
         generation: Generation(GENERATION),

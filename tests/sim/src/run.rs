@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::config::{Config, DurabilityMode};
 use helenus_driver::Session;
+use helenus_node::config::{Config, DurabilityMode};
 use helenus_node::{Node, Platform};
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{FaultyDisk, PowerLossOptions};
@@ -106,20 +106,18 @@ pub fn run(options: Options) -> Report {
 
 impl Simulation {
     fn config(&self) -> Config {
-        Config {
-            data_dir: PathBuf::from("/data"),
-            durability: self.options.durability,
-            sync_period: Duration::from_millis(50),
-            segment_bytes: 1 << 16,
-            memtable_flush_bytes: 8 << 10,
-            memtable_total_bytes: 1 << 20,
-            // Small, so that reads wait for the disk and overlap.
-            block_cache_bytes: 4 << 10,
-            // A snapshot blocks on a flush inside a statement, which would deadlock a single
-            // thread.
-            auto_snapshot: false,
-            ..Config::default()
-        }
+        let mut config = Config { data_dir: PathBuf::from("/data"), ..Config::default() };
+        config.commit_log.sync = self.options.durability;
+        config.commit_log.sync_period = Duration::from_millis(50);
+        config.commit_log.segment_size = 1 << 16;
+        config.memtable.flush_size.bytes = 8 << 10;
+        config.memtable.heap_space.bytes = 1 << 20;
+        // Small, so that reads wait for the disk and overlap.
+        config.cache.file_cache_size.bytes = 4 << 10;
+        // A snapshot blocks on a flush inside a statement, which would deadlock a single
+        // thread.
+        config.snapshot.auto_snapshot = false;
+        config
     }
 
     fn platform(&self) -> Platform {

@@ -4,10 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_common::config::AuditConfig;
 use helenus_platform::disk::{Disk, File};
 
 use super::Series;
+use crate::config::AuditConfig;
 
 /// Appends lines to the newest file of a series, and rotates it at its size limit.
 pub(super) struct RotatingFile {

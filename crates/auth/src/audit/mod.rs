@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use helenus_common::config::{AuditConfig, AuditDataAccess};
 use helenus_platform::channel::{self, Receiver};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
@@ -26,6 +25,8 @@ use parking_lot::Mutex;
 
 pub use event::{AuditEvent, Category, OPERATION_BYTES_MAX, Outcome, Series};
 use files::RotatingFile;
+
+use crate::config::{AuditConfig, AuditDataAccess};
 
 /// Unwritten bytes per series, beyond which records are dropped.
 const BUFFER_BYTES_MAX: usize = 4 << 20;

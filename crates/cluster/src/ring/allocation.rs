@@ -11,12 +11,12 @@
 
 use std::collections::BTreeMap;
 
-use helenus_common::config::{ALLOCATION_FACTOR_MAX, Config, NUM_TOKENS_MAX};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::random::{Random, SeededRandom};
 use minicbor::{Decode, Decoder, Encode, decode};
 
 use super::{Member, Ring, TOKEN_SPACE};
+use crate::config::{ALLOCATION_FACTOR_MAX, NUM_TOKENS_MAX, TokenConfig};
 
 /// Token placements per allocation. Those beyond the number of tokens refine earlier ones.
 const PLACEMENTS: usize = 64;
@@ -48,16 +48,16 @@ pub struct TokenRequest {
     pub replication_factor: usize,
 }
 
-impl From<&Config> for TokenRequest {
-    fn from(config: &Config) -> Self {
-        let replication_factor = config.allocate_tokens_for_local_replication_factor;
+impl From<&TokenConfig> for TokenRequest {
+    fn from(config: &TokenConfig) -> Self {
+        let replication_factor = config.replication_factor;
         TokenRequest { num_tokens: config.num_tokens, replication_factor }
     }
 }
 
 impl Default for TokenRequest {
     fn default() -> Self {
-        TokenRequest::from(&Config::default())
+        TokenRequest::from(&TokenConfig::default())
     }
 }
 

@@ -7,6 +7,26 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 
+/// One kibibyte, in bytes.
+pub const KIB: u64 = 1 << 10;
+/// One mebibyte, in bytes.
+pub const MIB: u64 = 1 << 20;
+/// One gibibyte, in bytes.
+pub const GIB: u64 = 1 << 30;
+/// One tebibyte, in bytes.
+pub const TIB: u64 = 1 << 40;
+
+/// One millisecond.
+pub const MILLISECOND: Duration = Duration::from_millis(1);
+/// One second.
+pub const SECOND: Duration = Duration::from_secs(1);
+/// One minute.
+pub const MINUTE: Duration = Duration::from_secs(60);
+/// One hour.
+pub const HOUR: Duration = Duration::from_secs(3600);
+/// One day.
+pub const DAY: Duration = Duration::from_secs(24 * 3600);
+
 const SIZE_UNITS: &[(&str, u64)] =
     &[("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
@@ -60,12 +80,12 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 }
 
 /// Formats a size in the largest unit that represents it exactly.
-pub(super) fn format_size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     format_in_largest_unit(bytes, SIZE_UNITS)
 }
 
 /// Formats a duration in the largest unit that represents it exactly.
-pub(super) fn format_duration(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     format_in_largest_unit(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX), TIME_UNITS)
 }
 

@@ -15,14 +15,15 @@ use super::format::{
     HEADER_BYTES, HINT_HEADER_BYTES, HINT_OVERHEAD_BYTES, Header, HintFileError, HintHeader,
     HintRecord, MUTATION_BYTES_MAX, put_hint, read_record,
 };
+use crate::config::HintConfig;
 
 /// Location and limits of a hint store.
 #[derive(Clone, Debug)]
 pub struct HintOptions {
     /// The `hints/` subdirectory of the data directory.
     pub dir: PathBuf,
-    /// Hint window: hints are rejected for a target that has been down for longer.
-    pub window: Duration,
+    /// The configured settings.
+    pub config: HintConfig,
     /// Maximum bytes of hints per target, flushed or not.
     pub target_bytes_max: u64,
     /// Maximum bytes of unflushed hints across all targets.
@@ -32,11 +33,11 @@ pub struct HintOptions {
 }
 
 impl HintOptions {
-    /// Returns Cassandra's three-hour hint window and size limits for moderate load.
+    /// Returns the default settings and size limits for moderate load.
     pub fn new(dir: PathBuf) -> HintOptions {
         HintOptions {
             dir,
-            window: Duration::from_secs(3 * 3600),
+            config: HintConfig::default(),
             target_bytes_max: 1 << 30,
             pending_bytes_max: 32 << 20,
             file_bytes_max: 8 << 20,
@@ -151,7 +152,7 @@ pub struct HintStore {
     disk: Arc<dyn Disk>,
     random: Arc<dyn Random>,
     options: HintOptions,
-    /// Initially `options.window`.
+    /// Initially `options.config.window`.
     window: Mutex<Duration>,
     // Lock order: `files`, then `pending`.
     files: Mutex<HintFiles>,
@@ -266,7 +267,7 @@ impl HintStore {
         }
         let files = Mutex::new(files);
         let pending = Mutex::new(pending);
-        let window = Mutex::new(options.window);
+        let window = Mutex::new(options.config.window);
         Ok(HintStore { disk, random, options, window, files, pending })
     }
 

@@ -105,12 +105,15 @@ fn enforces_window_size_limits_and_gc_grace() {
     let disk = FaultyDisk::new(2);
     let limits = HintOptions { target_bytes_max: 400, pending_bytes_max: 300, ..options() };
     let store = open_with(&disk, limits.clone());
-    let beyond_window = limits.window + Duration::from_secs(1);
+    let beyond_window = limits.config.window + Duration::from_secs(1);
     assert_eq!(
         store.accept(A, &new_hint(b"late", NOW), beyond_window),
         AcceptResult::WindowExpired
     );
-    assert_eq!(store.accept(A, &new_hint(&[0; 250], NOW), limits.window), AcceptResult::Accepted);
+    assert_eq!(
+        store.accept(A, &new_hint(&[0; 250], NOW), limits.config.window),
+        AcceptResult::Accepted
+    );
     assert_eq!(
         store.accept(B, &new_hint(&[0; 50], NOW), Duration::ZERO),
         AcceptResult::Full,

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use helenus_auth::audit::{AuditEvent, Category, Outcome};
-use helenus_common::config::BackupUrl;
+use helenus_backup::config::BackupUrl;
 use helenus_common::error::ErrorKind;
 use helenus_common::identity::Identity;
 use serde_json::Value;

@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::future::select;
+use helenus_backup::config::BackupUrl;
 use helenus_backup::{BackupError, BackupHost, RestoreOptions};
-use helenus_common::config::BackupUrl;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::outbox::QueueId;
 use helenus_replica::{LocalReplica, ReplicaError};
@@ -64,7 +64,7 @@ impl AdminService {
             BackupAction::Prune { .. } => "backup prune",
         };
         let backups = self.backups.clone();
-        let default_keep = self.config.backup_keep;
+        let default_keep = self.config.backup.keep;
         self.spawn_task(kind, url.clone(), |task| async move {
             Ok(match action {
                 BackupAction::Create => to_value(backups.backup(&url, &task).await?),

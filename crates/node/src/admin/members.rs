@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::{AdminError, Result};
 use crate::cluster::{ClockSkews, Membership};
+use crate::config::Config;
 use crate::gossip_states::{application_states, schema_version_at};
 use crate::store::LocalStore;
 use helenus_cluster::members::{Member, MemberState};
@@ -17,7 +18,6 @@ use helenus_cluster::metadata::ChangeOutcome;
 use helenus_cluster::ring::{ReplicaMap, Ring, Strategy, TokenRange};
 use helenus_cluster::state::ClusterState;
 use helenus_common::PARTITIONER;
-use helenus_common::config::Config;
 use helenus_schema::{Keyspace, KeyspaceKind};
 
 /// The status of one member (`nodetool status`).

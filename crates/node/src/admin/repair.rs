@@ -88,8 +88,8 @@ impl AdminService {
     pub(super) fn repair_status(&self) -> RepairStatus {
         let tables = self.replication.as_ref().map(|services| services.repair.table_repair_ages());
         RepairStatus {
-            enabled: self.config.repair_enabled,
-            interval_seconds: self.config.repair_interval.as_secs(),
+            enabled: self.config.repair.enabled,
+            interval_seconds: self.config.repair.interval.as_secs(),
             tables: tables.unwrap_or_default(),
         }
     }

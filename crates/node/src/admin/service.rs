@@ -7,7 +7,7 @@ use helenus_auth::audit::AuditLog;
 use helenus_backup::BackupService;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::operation::OperationId;
-use helenus_common::config::Config;
+use helenus_common::config::Settings;
 use helenus_common::task::{Task, TaskRegistry};
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
@@ -27,6 +27,7 @@ use super::{
     PoolStats, compactions, endpoints, handoff, histograms, indexes, members, stats, traffic,
 };
 use crate::cluster::{ClockSkews, Membership};
+use crate::config::Config;
 use crate::handler::RequestState;
 use crate::maintenance::{MaintenanceError, StorageMaintenance};
 use crate::readiness::Readiness;
@@ -98,6 +99,7 @@ pub(super) fn begin_table(task: &Task, table: &Table) -> Result<()> {
 /// Executes operator commands against the node's services.
 pub(crate) struct AdminService {
     pub(crate) config: Arc<Config>,
+    pub(crate) settings: Arc<Settings>,
     pub(crate) maintenance: Arc<StorageMaintenance>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) clock_skews: Arc<ClockSkews>,
@@ -181,7 +183,9 @@ impl AdminService {
                     let message = "Trace probability must be between 0 and 1";
                     return Err(AdminError::Invalid(message.to_owned()));
                 }
-                self.requests.tracer.set_probability(probability);
+                self.settings
+                    .set("tracing.probability", &probability.to_string())
+                    .map_err(AdminError::Invalid)?;
                 tracing::info!(probability, "trace probability changed");
                 Ok(Value::Null)
             }
@@ -192,7 +196,11 @@ impl AdminService {
             }
             Command::GetMaxHintWindow => to_json(self.require_hints()?.window().as_millis() as u64),
             Command::SetMaxHintWindow { millis } => {
-                self.require_hints()?.set_window(Duration::from_millis(millis));
+                self.require_hints()?;
+                let window = format!("{millis}ms");
+                self.settings
+                    .set("cluster.max_hint_window", &window)
+                    .map_err(AdminError::Invalid)?;
                 tracing::info!(millis, "hint window changed");
                 Ok(Value::Null)
             }
@@ -258,12 +266,17 @@ impl AdminService {
                 to_json(stopped)
             }
             Command::SetCompactionThroughput { bytes_per_second } => {
+                self.settings
+                    .set("compaction.throughput", &bytes_per_second.to_string())
+                    .map_err(AdminError::Invalid)?;
                 tracing::info!(bytes_per_second, "compaction throughput changed");
-                store.engine.set_compaction_rate(bytes_per_second);
                 Ok(Value::Null)
             }
             Command::SetStreamThroughput { bytes_per_second } => {
-                self.require_streams()?.set_throughput(bytes_per_second);
+                self.require_streams()?;
+                self.settings
+                    .set("cluster.stream_throughput", &bytes_per_second.to_string())
+                    .map_err(AdminError::Invalid)?;
                 tracing::info!(bytes_per_second, "stream throughput changed");
                 Ok(Value::Null)
             }

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::error::Result;
 use crate::cluster::Membership;
+use crate::config::Config;
 use crate::store::LocalStore;
 use helenus_cluster::members::MemberState;
 use helenus_common::RELEASE_VERSION;
-use helenus_common::config::Config;
 use helenus_schema::Table;
 
 /// Node information (`nodetool info`).
@@ -162,7 +162,6 @@ pub(super) fn info(
     let state = store.metadata.state();
     let raft_status = store.metadata.raft_status();
     let active_members = || state.members.active();
-    let sync_mode = config.settings().find(|(name, _)| *name == "commit_log.sync");
     NodeInfo {
         id: identity.host_id.to_string(),
         version: env!("CARGO_PKG_VERSION").to_string(),
@@ -182,9 +181,9 @@ pub(super) fn info(
         generation_no: identity.gossip_generation,
         uptime_seconds: uptime.as_secs(),
         memtable_bytes: engine.metrics().memtable_bytes_now.get(),
-        memtable_bytes_max: config.memtable_total_bytes as u64,
+        memtable_bytes_max: config.memtable.heap_space.bytes as u64,
         block_cache_bytes: engine.block_cache().used_bytes(),
-        block_cache_bytes_max: config.block_cache_bytes as u64,
+        block_cache_bytes_max: config.cache.file_cache_size.bytes as u64,
         members_up: active_members()
             .filter(|member| membership.liveness.is_up(&member.host_id))
             .count(),
@@ -195,7 +194,7 @@ pub(super) fn info(
         rack: config.rack.clone(),
         tokens: identity.tokens,
         data_dir: config.data_dir.display().to_string(),
-        commit_log_mode: sync_mode.map_or(String::new(), |(_, sync_mode)| sync_mode),
+        commit_log_mode: config.commit_log.sync.to_string(),
         pending_compactions: stats.map(|stats| stats.compactions_pending).sum(),
         failure: engine.failure().map(|error| error.to_string()),
         disk_full: engine.disk_full().map(|error| error.to_string()),

@@ -10,7 +10,7 @@ use helenus_platform::runtime::{Runtime, SimRuntime};
 
 use super::*;
 use crate::Platform;
-use helenus_common::config::Config;
+use crate::config::Config;
 
 #[test]
 fn invalid_and_excess_requests_are_rejected() {

@@ -1,6 +1,6 @@
 //! Removes from the result of an admin command what a remote client may not see.
 
-use helenus_common::config::Authenticator;
+use helenus_auth::config::Authenticator;
 use helenus_common::error::Error;
 use helenus_common::identity::Identity;
 use helenus_query::{Authorizer, Services, owns_trace};

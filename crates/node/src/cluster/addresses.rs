@@ -8,7 +8,7 @@ use helenus_platform::net::Network;
 use helenus_platform::runtime::Runtime;
 
 use crate::OpenError;
-use helenus_common::config::{Config, Seed};
+use crate::config::{Config, Seed};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -28,18 +28,26 @@ impl Addresses {
     /// Derives the addresses from `config` without DNS lookups. `advertised` overrides the listen
     /// addresses.
     pub(crate) fn from_config(config: &Config, advertised: Option<IpAddr>) -> Addresses {
-        let configured_ip = config.advertise_address.as_ref().and_then(|host| host.parse().ok());
+        let configured_ip =
+            config.cluster.broadcast_address.as_ref().and_then(|host| host.parse().ok());
         let effective_ip = |listen_ip: IpAddr| match advertised.or(configured_ip) {
             Some(ip) => ip,
             None if listen_ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
             None => listen_ip,
         };
-        let internode = config.internode_address.unwrap_or(config.listen_address);
+        let internode = config.listen.internode_address.unwrap_or(config.listen.address);
         // As in Cassandra, even a standalone node is identified by an internode address.
-        let port = if config.internode_port == 0 { INTERNODE_PORT } else { config.internode_port };
+        let port = if config.listen.storage_port == 0 {
+            INTERNODE_PORT
+        } else {
+            config.listen.storage_port
+        };
         Addresses {
             internode: SocketAddr::new(effective_ip(internode), port),
-            clients: SocketAddr::new(effective_ip(config.listen_address), config.cql_port),
+            clients: SocketAddr::new(
+                effective_ip(config.listen.address),
+                config.listen.native_transport_port,
+            ),
         }
     }
 
@@ -50,8 +58,8 @@ impl Addresses {
         network: &dyn Network,
         runtime: &Arc<dyn Runtime>,
     ) -> Result<Addresses, OpenError> {
-        let internode = config.internode_address.unwrap_or(config.listen_address);
-        let advertised = match &config.advertise_address {
+        let internode = config.listen.internode_address.unwrap_or(config.listen.address);
+        let advertised = match &config.cluster.broadcast_address {
             Some(host) => {
                 let resolved = resolve(network, runtime, host).await.map_err(|error| {
                     OpenError::Cluster(format!(
@@ -60,9 +68,9 @@ impl Addresses {
                 })?;
                 choose_address(&resolved, internode)
             }
-            None if internode.is_unspecified() || config.listen_address.is_unspecified() => {
+            None if internode.is_unspecified() || config.listen.address.is_unspecified() => {
                 let detected = network.local_ip();
-                if detected.is_none() && !config.seeds.is_empty() {
+                if detected.is_none() && !config.cluster.seeds.is_empty() {
                     return Err(OpenError::Cluster(
                         "cannot detect this node's address without a default route: set \
                          cluster.broadcast_address to the address that peers should use"
@@ -74,8 +82,8 @@ impl Addresses {
             None => None,
         };
         let mut addresses = Addresses::from_config(config, advertised);
-        let rpc_address = config.broadcast_rpc_address.as_deref();
-        match rpc_address.and_then(|text| Seed::parse(text, config.cql_port)) {
+        let rpc_address = config.cluster.broadcast_rpc_address.as_deref();
+        match rpc_address.and_then(|text| Seed::parse(text, config.listen.native_transport_port)) {
             Some(Seed::Address(address)) => addresses.clients = address,
             Some(Seed::Name(host, port)) => {
                 let resolved = resolve(network, runtime, &host).await.map_err(|error| {
@@ -83,7 +91,7 @@ impl Addresses {
                         "cannot resolve cluster.broadcast_rpc_address '{host}': {error}"
                     ))
                 })?;
-                let ip = choose_address(&resolved, config.listen_address);
+                let ip = choose_address(&resolved, config.listen.address);
                 addresses.clients = SocketAddr::new(ip.unwrap_or(addresses.clients.ip()), port);
             }
             None => {}
@@ -172,11 +180,9 @@ mod tests {
         assert_eq!(effective(&config, None), ["10.0.0.1:7000", "127.0.0.1:9042"]);
         config.set("cluster.broadcast_address", "192.0.2.7").unwrap();
         assert_eq!(effective(&config, None), ["192.0.2.7:7000", "192.0.2.7:9042"]);
-        let wildcard = Config {
-            listen_address: "0.0.0.0".parse().unwrap(),
-            internode_port: 7001,
-            ..Config::default()
-        };
+        let mut wildcard = Config::default();
+        wildcard.listen.address = "0.0.0.0".parse().unwrap();
+        wildcard.listen.storage_port = 7001;
         assert_eq!(effective(&wildcard, Some("10.9.9.9")), ["10.9.9.9:7001", "10.9.9.9:9042"]);
         assert_eq!(effective(&wildcard, None), ["127.0.0.1:7001", "127.0.0.1:9042"]);
     }

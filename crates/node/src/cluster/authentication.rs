@@ -2,11 +2,13 @@
 
 use std::path::Path;
 
-use helenus_common::config::{Authenticator, Config, InternodeTlsMode, Secret};
+use helenus_auth::config::Authenticator;
+use helenus_common::config::{InternodeTlsMode, Secret};
 use helenus_internode::PeerAuthentication;
 use helenus_platform::disk::Disk;
 
 use crate::OpenError;
+use crate::config::Config;
 use crate::login::superuser::read_password;
 
 /// A shorter secret can be guessed from one observed handshake.
@@ -14,7 +16,7 @@ const SECRET_BYTES_RECOMMENDED: usize = 16;
 
 /// Reads the cluster secrets. Blocks on disk I/O.
 pub(super) fn load(config: &Config, disk: &dyn Disk) -> Result<PeerAuthentication, OpenError> {
-    let settings = &config.cluster_secret;
+    let settings = &config.cluster.secret;
     let secret = read_secret(
         disk,
         settings.secret.as_ref(),
@@ -60,7 +62,7 @@ pub(super) fn is_isolated(config: &Config) -> bool {
     let connects_with_tls =
         matches!(config.tls.internode, InternodeTlsMode::Preferred | InternodeTlsMode::Required);
     config.auth.authenticator != Authenticator::None
-        && !config.cluster_secret.is_set()
+        && !config.cluster.secret.is_set()
         && !connects_with_tls
 }
 
@@ -78,7 +80,7 @@ pub(super) fn check_isolation(config: &Config, has_peers: bool) -> Result<(), Op
              set cluster.require_secret = false until every node has the secret"
         )));
     }
-    if config.internode_port != 0 {
+    if config.listen.storage_port != 0 {
         tracing::warn!(
             "authentication is enabled without cluster.secret or internode TLS, so this node \
              accepts no peers; to add nodes, {remedy}"

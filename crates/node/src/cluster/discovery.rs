@@ -9,6 +9,7 @@ use helenus_gossip::ShadowReport;
 
 use super::addresses::Seeds;
 use super::{Addresses, Messaging};
+use crate::config::Config;
 use crate::open::{
     DirectoryState, commit_identity, init_cluster, io_error, prepare_empty_directory,
 };
@@ -19,7 +20,6 @@ use helenus_cluster::identity::Identity;
 use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
 use helenus_cluster::metadata::{JoinRequest, JoinResponse, Metadata, join};
 use helenus_cluster::pending_join;
-use helenus_common::config::Config;
 
 const SHADOW_ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
@@ -91,7 +91,8 @@ impl Discovery<'_> {
         };
         // The member that this node would succeed, and since when it has been unreachable.
         let mut suspect: Option<(HostId, Duration)> = None;
-        let mut seed_timer = SeedTimer { timeout: config.seed_timeout, candidate_since: None };
+        let mut seed_timer =
+            SeedTimer { timeout: config.cluster.seed_timeout, candidate_since: None };
         loop {
             let seeds = self.resolve_seeds().await;
             let generation =
@@ -110,14 +111,14 @@ impl Discovery<'_> {
             }
             let mut action = next_action(addresses.internode, &seeds, &report);
             let is_empty = report.responses.iter().all(|response| response.cluster_id.is_none());
-            if is_empty && !config.seed_timeout.is_zero() {
+            if is_empty && !config.cluster.seed_timeout.is_zero() {
                 let is_seed_of = |peer: &SocketAddr| messaging.gossip.is_seed_of(peer);
                 let now = platform.clock.monotonic();
                 action = seed_timer.decide(addresses.internode, &seeds, &report, is_seed_of, now);
             }
             let (reason, delay) = match action {
                 InitDecision::Initialize
-                    if former_peer.is_some() || config.replace_address.is_some() =>
+                    if former_peer.is_some() || config.cluster.replace_address.is_some() =>
                 {
                     let reason = "this node is to replace a member, but no seed belongs to a \
                         cluster: list a live member in cluster.seeds";
@@ -133,7 +134,8 @@ impl Discovery<'_> {
                 InitDecision::Abort(reason) => return Err(OpenError::Cluster(reason)),
                 InitDecision::Join { seeds, .. } => {
                     let now = platform.clock.monotonic();
-                    let dead = suspect.filter(|(_, since)| now >= *since + config.replace_delay);
+                    let dead =
+                        suspect.filter(|(_, since)| now >= *since + config.cluster.replace_delay);
                     match self.join_via_seeds(&seeds, dead.map(|(host, _)| host)).await {
                         Ok(response) => {
                             return init_joined_directory(platform, config, host_id, response);
@@ -147,7 +149,7 @@ impl Discovery<'_> {
                             let reason = format!(
                                 "member {host} is unreachable; this node takes its place unless \
                                  it returns within {:?} (cluster.replace_delay)",
-                                config.replace_delay
+                                config.cluster.replace_delay
                             );
                             (reason, SUSPECT_POLL_INTERVAL)
                         }
@@ -214,8 +216,8 @@ impl Discovery<'_> {
         };
         let request = JoinRequest {
             member,
-            tokens: config.into(),
-            replace_address: config.replace_address.clone(),
+            tokens: (&config.cluster.tokens).into(),
+            replace_address: config.cluster.replace_address.clone(),
             confirmed_dead,
         };
         let transport = messaging.transport();
@@ -307,7 +309,7 @@ fn init_joined_directory(
         cluster_id,
         host_id: member.host_id,
         tokens: member.tokens,
-        ..Identity::generate(platform.random.as_ref(), config.num_tokens)
+        ..Identity::generate(platform.random.as_ref(), config.cluster.tokens.num_tokens)
     };
     tracing::info!(%cluster_id, epoch, "registered with the cluster");
     commit_identity(platform, config, identity, metadata.map_err(OpenError::Metadata)?)

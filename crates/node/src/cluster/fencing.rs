@@ -16,12 +16,12 @@ use helenus_cluster::fence::Fence;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::state::ClusterState;
 use helenus_common::ClusterId;
-use helenus_common::config::Config;
 use helenus_gossip::GossipView;
 use helenus_internode::{Internode, RejectReason, Rejection};
 use helenus_platform::disk::Disk;
 use helenus_schema::KeyspaceKind;
 
+use crate::config::Config;
 use crate::open::{io_error, read_metadata};
 use crate::{OpenError, Platform};
 

@@ -13,7 +13,6 @@ use helenus_cluster::metadata::{ChangeOutcome, Metadata};
 use helenus_cluster::operation::OperationId;
 use helenus_cluster::transport::{AlwaysUp, Liveness, MetadataTransport, NoTransport};
 use helenus_common::HostId;
-use helenus_common::config::Config;
 use helenus_common::error::Error;
 use helenus_gossip::state::{Status, encode_address, encode_u64};
 use helenus_gossip::{StateKey, Value};
@@ -23,6 +22,7 @@ use helenus_topology::{StreamingProgress, TopologyError};
 
 use super::{Addresses, Messaging};
 use crate::OpenError;
+use crate::config::Config;
 use crate::tasks::{TaskTracker, wait_any};
 
 /// Time to wait for the latest metadata before serving with the local copy.

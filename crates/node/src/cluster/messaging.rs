@@ -12,11 +12,11 @@ use helenus_platform::net::Network;
 use helenus_platform::runtime::Runtime;
 
 use super::{Addresses, authentication};
+use crate::config::Config;
 use crate::{OpenError, Platform};
 use helenus_cluster::gossip_service::{GossipOptions, GossipService};
 use helenus_cluster::internode_transport::InternodeTransport;
 use helenus_cluster::members::FEATURE_LEVEL;
-use helenus_common::config::Config;
 use helenus_internode::{
     ConnectionInfo, ConnectionState, Direction, Internode, InternodeMetrics, Limits, NodeIdentity,
     RejectReason, Rejection, VerbRegistry,
@@ -69,19 +69,19 @@ impl Messaging {
         let metrics = InternodeMetrics::new(registry);
         let limits = Limits {
             authentication: authentication::load(config, platform.disk.as_ref())?,
-            compression: config.internode_compression,
+            compression: config.cluster.internode_compression,
             // There are four connections per peer, so one stalled peer uses at most half of the
             // memory. Two stalled peers may exhaust it.
-            queue_bytes: config.send_queue_bytes / 8,
-            node_queue_bytes: config.send_queue_bytes,
+            queue_bytes: config.cluster.send_queue.bytes / 8,
+            node_queue_bytes: config.cluster.send_queue.bytes,
             ..Limits::default()
         };
         let internode = Internode::new(internode_platform, identity, limits, metrics);
         internode.admission().set_cluster_name(&config.cluster_name);
         let internode = Arc::new(internode);
         let verbs = Arc::new(VerbRegistry::default());
-        let listen_ip = config.internode_address.unwrap_or(config.listen_address);
-        let address = SocketAddr::new(listen_ip, config.internode_port);
+        let listen_ip = config.listen.internode_address.unwrap_or(config.listen.address);
+        let address = SocketAddr::new(listen_ip, config.listen.storage_port);
         internode
             .listen(address, verbs.clone())
             .await

@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::config::Config;
 use helenus_gossip::{ClusterId, Conflict, ShadowReport};
 use helenus_internode::Target;
 use helenus_platform::net::Network;
@@ -17,6 +16,7 @@ use super::addresses::Seeds;
 use super::discovery::Discovery;
 use super::membership::peer_addresses;
 use super::{Addresses, Messaging, authentication, discovery, fencing};
+use crate::config::Config;
 use crate::open::{
     LockedDirectory, init_cluster, lock_directory, prepare_empty_directory, read_metadata,
 };
@@ -65,8 +65,8 @@ pub(crate) async fn open_member(
     };
     let directory = match identity.filter(|_| former_peer.is_none()) {
         Some(identity) => read_metadata(platform, config, identity)?,
-        None if config.seeds.is_empty() && former_peer.is_none() => {
-            if config.replace_address.is_some() {
+        None if config.cluster.seeds.is_empty() && former_peer.is_none() => {
+            if config.cluster.replace_address.is_some() {
                 let message = "cluster.replace_address is set: list a live member in cluster.seeds";
                 return Err(OpenError::Cluster(message.to_owned()));
             }
@@ -153,9 +153,9 @@ async fn connect(
     listen: impl Future<Output = Result<Messaging, OpenError>>,
 ) -> Result<Option<ClusterConnection>, OpenError> {
     let has_peers = !peer_addresses(metadata).is_empty();
-    let is_standalone = config.seeds.is_empty() && !has_peers;
+    let is_standalone = config.cluster.seeds.is_empty() && !has_peers;
     check_location(config, metadata, !has_peers)?;
-    if config.internode_port == 0 {
+    if config.listen.storage_port == 0 {
         if !is_standalone {
             return Err(OpenError::Cluster(
                 "listen.storage_port is 0 but the node belongs to a multi-node cluster: \
@@ -241,7 +241,7 @@ async fn check_with_peers(
 /// Rejects a change of `cluster.num_tokens`, because tokens are allocated only once.
 fn check_num_tokens(config: &Config, identity: &Identity) -> Result<(), OpenError> {
     let current = identity.tokens.len();
-    let configured = config.num_tokens;
+    let configured = config.cluster.tokens.num_tokens;
     if current == configured {
         return Ok(());
     }

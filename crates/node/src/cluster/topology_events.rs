@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 
 use cql_lite::wire::{Event, StatusChangeKind, TopologyChangeKind};
 use helenus_common::HostId;
-use helenus_common::config::InternalClients;
 use helenus_gossip::GossipView;
+use helenus_query::InternalClients;
 use helenus_transport::AddressTranslator;
 
 use helenus_cluster::members::{Member, MemberState};

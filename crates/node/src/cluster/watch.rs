@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
-use helenus_common::config::Config;
 use helenus_gossip::StateKey;
 use helenus_gossip::state::encode_u64;
 use helenus_transport::EventHub;
@@ -16,6 +15,7 @@ use helenus_transport::EventHub;
 use super::addresses::Seeds;
 use super::topology_events::NotifiedState;
 use super::{Membership, Messaging, fencing};
+use crate::config::Config;
 use crate::store::LocalStore;
 use crate::tasks::TaskTracker;
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_auth::audit::{AuditEvent, Category, Outcome};
+use helenus_auth::config::{AuthConfig, Authenticator};
 use helenus_cluster::change::Change;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
-use helenus_common::config::{AuthConfig, Authenticator};
 use helenus_common::error::Error;
 use helenus_platform::disk::Disk;
 use helenus_query::Services;

@@ -4,7 +4,8 @@ use cql_lite::wire::Consistency;
 use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use helenus_common::config::{AuthConfig, Secret};
+use helenus_auth::config::AuthConfig;
+use helenus_common::config::Secret;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::MemoryDisk;
 use helenus_platform::random::SeededRandom;
@@ -34,8 +35,9 @@ impl Fixture {
             random: Arc::new(SeededRandom::new(1)),
             runtime: Arc::new(runtime.clone()),
         };
-        let config = Config { data_dir: "/data".into(), auth, ..Config::default() };
-        let node = Node::open(platform, Config { segment_bytes: 1 << 16, ..config })?;
+        let mut config = Config { data_dir: "/data".into(), auth, ..Config::default() };
+        config.commit_log.segment_size = 1 << 16;
+        let node = Node::open(platform, config)?;
         runtime.run_for(Duration::from_secs(1));
         let service = node.shared.server.login.clone().unwrap();
         Ok(Fixture { node, service, runtime, clock })

@@ -43,11 +43,11 @@ const DEFINITIONS: [Definition; 10] = [
         |admin| Some(f64::from(admin.store.engine.failure().is_some())),
     ),
     ("helenus_repair_interval_seconds", "`repair.interval`, if repair is enabled.", |admin| {
-        admin.config.repair_enabled.then_some(admin.config.repair_interval.as_secs_f64())
+        admin.config.repair.enabled.then_some(admin.config.repair.interval.as_secs_f64())
     }),
     ("helenus_backup_interval_seconds", "`backup.interval`, if `backup.url` is set.", |admin| {
         let config = &admin.config;
-        (!config.backup_url.is_empty()).then_some(config.backup_interval.as_secs_f64())
+        (!config.backup.url.is_empty()).then_some(config.backup.interval.as_secs_f64())
     }),
 ];
 

@@ -8,8 +8,8 @@ use helenus_platform::disk::{Disk, FaultyDisk, PowerLossOptions};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::SimRuntime;
 
+use crate::config::Config;
 use crate::{Node, Platform, SnapshotError};
-use helenus_common::config::Config;
 
 fn open(disk: &FaultyDisk, runtime: &SimRuntime, clock: &Arc<ManualClock>) -> Node {
     let platform = Platform {
@@ -18,7 +18,8 @@ fn open(disk: &FaultyDisk, runtime: &SimRuntime, clock: &Arc<ManualClock>) -> No
         random: Arc::new(SeededRandom::new(1)),
         runtime: Arc::new(runtime.clone()),
     };
-    let config = Config { data_dir: "/data".into(), segment_bytes: 1 << 16, ..Config::default() };
+    let mut config = Config { data_dir: "/data".into(), ..Config::default() };
+    config.commit_log.segment_size = 1 << 16;
     Node::open(platform, config).unwrap()
 }
 

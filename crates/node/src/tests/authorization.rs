@@ -3,9 +3,10 @@
 
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::DetachedResponse;
+use helenus_auth::config::{AuthConfig, Authenticator};
 use helenus_auth::{RoleChange, RoleOptions};
 use helenus_cluster::change::Change;
-use helenus_common::config::{AuthConfig, Authenticator, Secret};
+use helenus_common::config::Secret;
 use helenus_common::error::{ErrorKind, Result};
 use helenus_common::identity::Identity;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::populated_directory::read_all_files;
 use super::*;
-use helenus_common::config::{CommitFailurePolicy, DiskFailurePolicy};
+use crate::config::{CommitFailurePolicy, DiskFailurePolicy};
 
 /// The state of a node after a failure.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,7 +39,8 @@ fn commit_log_sync_failure_follows_policy() {
         (CommitFailurePolicy::Die, Outcome::Exiting),
     ] {
         let fixture = Fixture::new();
-        let config = Config { commit_failure_policy, ..Config::default() };
+        let mut config = Config::default();
+        config.failure_policies.commit = commit_failure_policy;
         let node = fixture.open_with(config).unwrap();
         create_test_tables(&node);
         assert_eq!(outcome(&fixture, &node), Outcome::Serving);
@@ -59,7 +60,9 @@ fn sstable_corruption_follows_policy() {
         (DiskFailurePolicy::Die, Outcome::Exiting),
     ] {
         let fixture = Fixture::new();
-        let config = Config { disk_failure_policy, block_cache_bytes: 0, ..Config::default() };
+        let mut config = Config::default();
+        config.failure_policies.disk = disk_failure_policy;
+        config.cache.file_cache_size.bytes = 0;
         let node = fixture.open_with(config).unwrap();
         create_test_tables(&node);
         node.engine().flush(None).unwrap();
@@ -76,7 +79,9 @@ fn sstable_corruption_follows_policy() {
 fn read_error_triggers_stop_policy() {
     let fixture = Fixture::new();
     let disk_failure_policy = DiskFailurePolicy::Stop;
-    let config = Config { disk_failure_policy, block_cache_bytes: 0, ..Config::default() };
+    let mut config = Config::default();
+    config.failure_policies.disk = disk_failure_policy;
+    config.cache.file_cache_size.bytes = 0;
     let node = fixture.open_with(config).unwrap();
     create_test_tables(&node);
     node.engine().flush(None).unwrap();

@@ -91,8 +91,8 @@ fn snapshot(fixture: &Fixture, node: &Node, tag: &str) {
 
 /// Restores [`SNAPSHOT`] into a new node. A failure must leave that node unchanged.
 pub(super) fn restore_snapshot(fixture: &Fixture) -> Result<Node, String> {
-    let config =
-        Config { data_dir: "/restored".into(), segment_bytes: 1 << 16, ..Config::default() };
+    let mut config = Config { data_dir: "/restored".into(), ..Config::default() };
+    config.commit_log.segment_size = 1 << 16;
     let node = Node::open(fixture.platform(), config).unwrap();
     let backups = node.shared.admin.backups.clone();
     let result = wait_for(async move {

@@ -22,10 +22,11 @@ use cql_lite::ast::{self, QualifiedName, Statement};
 use cql_lite::types::{CqlType, cost};
 use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
 
-use helenus_common::config::Guardrails as Limits;
 use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
 use helenus_schema::{Change, Keyspace, KeyspaceKind, Properties, Property, Schema, Table};
+
+use crate::config::GuardrailConfig;
 
 /// Cassandra's limit.
 const KEYSPACE_NAME_CHARS_MAX: usize = 48;
@@ -46,7 +47,7 @@ pub struct DdlContext<'a> {
     /// The node count of each data center.
     pub datacenters: &'a BTreeMap<String, usize>,
     /// Guardrails on schema size and permitted changes.
-    pub limits: &'a Limits,
+    pub limits: &'a GuardrailConfig,
     /// Bounds the planning.
     pub meter: &'a Meter,
 }

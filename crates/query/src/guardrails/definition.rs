@@ -2,11 +2,11 @@
 
 use cql_lite::types::CqlType;
 
-use helenus_common::config::Guardrails as Limits;
 use helenus_common::error::Result;
 use helenus_schema::{KeyspaceKind, Properties, Schema, Table, TableOptions, TableSource};
 
 use super::{Guardrail, Violation};
+use crate::config::GuardrailConfig;
 
 const KEYSPACES: Guardrail = Guardrail::new("keyspaces");
 const TABLES: Guardrail = Guardrail::new("tables");
@@ -32,13 +32,13 @@ const ZERO_TTL: Guardrail = Guardrail::with_reason(
 /// Checks one schema change and collects its warnings.
 #[derive(Debug)]
 pub(crate) struct DefinitionGuard<'a> {
-    limits: &'a Limits,
+    limits: &'a GuardrailConfig,
     warnings: Vec<String>,
 }
 
 impl<'a> DefinitionGuard<'a> {
     /// Creates a guard for one statement.
-    pub(crate) fn new(limits: &'a Limits) -> DefinitionGuard<'a> {
+    pub(crate) fn new(limits: &'a GuardrailConfig) -> DefinitionGuard<'a> {
         DefinitionGuard { limits, warnings: Vec::new() }
     }
 
@@ -223,12 +223,12 @@ impl<'a> DefinitionGuard<'a> {
 }
 
 /// Checks that `DROP TABLE` and `TRUNCATE` are allowed.
-pub(crate) fn check_drop_table(limits: &Limits) -> Result<()> {
+pub(crate) fn check_drop_table(limits: &GuardrailConfig) -> Result<()> {
     let feature = "DROP and TRUNCATE TABLE functionality";
     DROP_TABLE.ensure_enabled(limits.drop_truncate_table_enabled, feature)
 }
 
 /// Checks that `DROP KEYSPACE` is allowed.
-pub(crate) fn check_drop_keyspace(limits: &Limits) -> Result<()> {
+pub(crate) fn check_drop_keyspace(limits: &GuardrailConfig) -> Result<()> {
     DROP_KEYSPACE.ensure_enabled(limits.drop_keyspace_enabled, "DROP KEYSPACE functionality")
 }

@@ -12,14 +12,15 @@ pub(crate) mod read;
 pub(crate) mod statement;
 pub(crate) mod value;
 
-use helenus_common::config::{Guardrails as Limits, Threshold};
 use helenus_common::error::{Error, Result};
+
+use crate::config::{GuardrailConfig, Threshold};
 
 /// A node's guardrail configuration, with precomputed flags for skipping disabled checks.
 #[derive(Debug, Clone, Default)]
 pub struct Guardrails {
     /// The configured thresholds and feature switches.
-    pub limits: Limits,
+    pub limits: GuardrailConfig,
     /// Whether any `SELECT` guardrail is enabled.
     pub(crate) checks_reads: bool,
     /// Whether any modification guardrail is enabled.
@@ -31,7 +32,7 @@ pub struct Guardrails {
 impl Guardrails {
     /// Creates the guardrails for a configuration.
     #[must_use]
-    pub fn new(limits: Limits) -> Guardrails {
+    pub fn new(limits: GuardrailConfig) -> Guardrails {
         Guardrails {
             checks_reads: limits.checks_reads(),
             checks_writes: limits.checks_writes(),

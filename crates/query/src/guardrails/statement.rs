@@ -2,11 +2,11 @@
 
 use cql_lite::wire::{Consistency, QueryOptions, ResponseWriter};
 
+use crate::config::GuardrailConfig;
 use crate::modify::{ModifyPlan, WriteStatement, timestamp_value};
 use crate::select::SelectPlan;
 use crate::services::Services;
 use crate::term::Environment;
-use helenus_common::config::Guardrails as Limits;
 use helenus_common::error::Result;
 use helenus_platform::meter::Meter;
 use helenus_schema::{Table, TableSource};
@@ -42,7 +42,7 @@ fn consistency_names(levels: &[Consistency]) -> Vec<&'static str> {
 /// Checks a `SELECT`. Called only if a read guardrail is enabled.
 #[cold]
 pub(crate) fn check_select(
-    limits: &Limits,
+    limits: &GuardrailConfig,
     plan: &SelectPlan,
     consistency: Consistency,
     writer: &mut ResponseWriter<'_>,
@@ -71,7 +71,11 @@ pub(crate) fn check_select(
 
 /// Checks the requested page size.
 #[inline]
-pub(crate) fn check_page_size(limits: &Limits, table: &Table, rows: u64) -> Result<Option<String>> {
+pub(crate) fn check_page_size(
+    limits: &GuardrailConfig,
+    table: &Table,
+    rows: u64,
+) -> Result<Option<String>> {
     PAGE_SIZE.check_max(limits.page_size, rows, |violation| {
         let name = &table.name;
         match violation {
@@ -90,7 +94,7 @@ pub(crate) fn check_page_size(limits: &Limits, table: &Table, rows: u64) -> Resu
 /// Checks the number of partitions selected by `IN`.
 #[inline]
 pub(crate) fn check_partitions(
-    limits: &Limits,
+    limits: &GuardrailConfig,
     table: &Table,
     count: u64,
 ) -> Result<Option<String>> {
@@ -111,7 +115,11 @@ pub(crate) fn check_partitions(
 
 /// Checks the size of the cartesian product of `IN` restrictions on a partition or clustering key.
 #[inline]
-pub(crate) fn check_combinations(limits: &Limits, key: &str, count: u64) -> Result<Option<String>> {
+pub(crate) fn check_combinations(
+    limits: &GuardrailConfig,
+    key: &str,
+    count: u64,
+) -> Result<Option<String>> {
     CARTESIAN.check_max(limits.in_select_cartesian_product, count, |violation| match violation {
         Violation::Warning(threshold) => format!(
             "The cartesian product of the IN restrictions on {key} produces {count} values, this \
@@ -166,7 +174,7 @@ pub(crate) fn check_modifications(
     Ok(())
 }
 
-fn check_list_operations(limits: &Limits, plan: &ModifyPlan) -> Result<()> {
+fn check_list_operations(limits: &GuardrailConfig, plan: &ModifyPlan) -> Result<()> {
     if limits.read_before_write_list_operations_enabled {
         return Ok(());
     }
@@ -178,7 +186,7 @@ fn check_list_operations(limits: &Limits, plan: &ModifyPlan) -> Result<()> {
 
 /// Checks a client timestamp in microseconds. Returns at most one warning.
 fn check_timestamp(
-    limits: &Limits,
+    limits: &GuardrailConfig,
     table: &Table,
     timestamp: i64,
     now: i64,

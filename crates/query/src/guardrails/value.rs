@@ -6,11 +6,11 @@ use std::cell::RefCell;
 
 use cql_lite::types::{CqlType, serialization};
 
-use helenus_common::config::{Guardrails as Limits, Threshold};
 use helenus_common::error::Result;
 use helenus_schema::Column;
 
 use super::{Guardrail, Guardrails};
+use crate::config::{GuardrailConfig, Threshold};
 
 const COLUMN_VALUE_SIZE: Guardrail = Guardrail::new("column_value_size");
 const COLLECTION_SIZE: Guardrail = Guardrail::new("collection_size");
@@ -26,7 +26,7 @@ const WARNINGS_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct ValueGuard<'a> {
     /// `None` if no value guardrail is enabled.
-    limits: Option<&'a Limits>,
+    limits: Option<&'a GuardrailConfig>,
     warnings: RefCell<Vec<String>>,
 }
 
@@ -79,7 +79,12 @@ impl<'a> ValueGuard<'a> {
     }
 
     #[cold]
-    fn check_value_slow(&self, limits: &Limits, column: &Column, value: &[u8]) -> Result<()> {
+    fn check_value_slow(
+        &self,
+        limits: &GuardrailConfig,
+        column: &Column,
+        value: &[u8],
+    ) -> Result<()> {
         let ty = &column.ty;
         let Some(CollectionStats { items, bytes }) = collection_stats(ty, value, &|element| {
             if ty.is_multi_cell() { self.check_element(column, element) } else { Ok(()) }

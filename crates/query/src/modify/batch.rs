@@ -109,7 +109,7 @@ pub(super) fn check_size(
         ));
     }
     let threshold = limits.unlogged_batch_across_partitions;
-    if kind == BatchKind::Unlogged && threshold.is_exceeded_by(partitions as u64) {
+    if kind == BatchKind::Unlogged && partitions as u64 > threshold {
         let (plural, table_names) = format_table_names(tables);
         warn(format!(
             "Unlogged batch covering {partitions} partitions detected against table{plural} \

@@ -1,7 +1,7 @@
 //! The tables of `system_auth`, computed from the roles.
 
+use helenus_auth::config::Authenticator;
 use helenus_auth::{Permission, Roles};
-use helenus_common::config::Authenticator;
 use helenus_schema::system::values::{boolean, text, texts};
 
 use crate::source::VirtualRow;

@@ -17,6 +17,7 @@ use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection,
 
 use crate::authorize::RowVisibility;
 use crate::bindings::Bindings;
+use crate::config::GuardrailConfig;
 use crate::deferred::{DeferredOutput, Execution, RemainingWork};
 use crate::guardrails::read::{result_size_warning, result_too_large, tombstone_warning};
 use crate::guardrails::statement::{check_combinations, check_page_size, check_partitions};
@@ -29,7 +30,6 @@ use crate::row::PooledRow;
 use crate::services::Services;
 use crate::source::{RemoteRows, VirtualTableRead, charge_schema_rows};
 use crate::term::{Environment, Term, TermValue};
-use helenus_common::config::Guardrails as GuardrailConfig;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::Coordinator;

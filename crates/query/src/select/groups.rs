@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 
 use cql_lite::types::functions::aggregates::Accumulator;
-use helenus_common::config::Guardrails;
 use helenus_common::error::{Error, Result};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::runtime::block_in_place;
 use helenus_schema::Table;
 
 use super::aggregate::{Aggregates, Grouping};
+use crate::config::GuardrailConfig;
 
 /// Freeing groups of this size takes about a millisecond.
 const INLINE_DROP_BYTES_MAX: usize = 1 << 20;
@@ -203,7 +203,7 @@ impl Groups {
     }
 
     /// Applies the guardrails on the number and size of hash groups.
-    pub(super) fn check_limits(&self, table: &Table, limits: &Guardrails) -> Result<()> {
+    pub(super) fn check_limits(&self, table: &Table, limits: &GuardrailConfig) -> Result<()> {
         if self.index.is_some() && self.list.len() as u64 > limits.aggregate_groups {
             let excess = format!("{} groups", limits.aggregate_groups);
             return Err(too_many_groups(table, &excess, "aggregate_groups_fail_threshold"));
@@ -250,7 +250,7 @@ impl Groups {
 }
 
 /// Returns the error for groups that exceed their memory limit.
-pub(super) fn groups_too_large(table: &Table, limits: &Guardrails) -> Error {
+pub(super) fn groups_too_large(table: &Table, limits: &GuardrailConfig) -> Error {
     let excess = format!("{} bytes of groups", limits.aggregate_size);
     too_many_groups(table, &excess, "aggregate_size_fail_threshold")
 }

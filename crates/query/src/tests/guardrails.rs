@@ -9,7 +9,8 @@ use cql_lite::wire::{
 
 use super::harness::TestNode;
 use crate::Guardrails;
-use helenus_common::config::Config;
+use crate::config::GuardrailConfig;
+use helenus_common::config::Section;
 
 /// Returns a node with a keyspace and the given `[guardrails]` settings.
 fn node(settings: &[(&str, &str)]) -> TestNode {
@@ -19,13 +20,12 @@ fn node(settings: &[(&str, &str)]) -> TestNode {
 }
 
 fn set_guardrails(node: &mut TestNode, settings: &[(&str, &str)]) {
-    let mut config = Config::default();
+    let mut config = GuardrailConfig::default();
     for (key, value) in settings {
-        config.set(&format!("guardrails.{key}"), value).unwrap();
+        config.keys().set(&format!("guardrails.{key}"), value).unwrap();
     }
-    config.validate().unwrap();
-    std::sync::Arc::get_mut(&mut node.services).unwrap().guardrails =
-        Guardrails::new(config.guardrails);
+    config.keys().check_conflicts().unwrap();
+    std::sync::Arc::get_mut(&mut node.services).unwrap().guardrails = Guardrails::new(config);
 }
 
 /// Returns the warnings of a statement that must succeed.

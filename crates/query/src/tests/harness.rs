@@ -20,6 +20,7 @@ use helenus_storage::model::counter::CounterId;
 use helenus_storage::{Budget, Engine, Options};
 use parking_lot::Mutex;
 
+use crate::config::{GuardrailConfig, Threshold};
 use crate::source::{VirtualRow, VirtualTableProvider};
 use crate::{DeferredOutput, Execution, Guardrails, Prepared, Request, Services, execute, prepare};
 use helenus_cluster::locator::ReplicaLocator;
@@ -27,10 +28,9 @@ use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
 use helenus_cluster::metadata::{Applier, Metadata, MetadataContext};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::{AlwaysUp, NoTransport};
-use helenus_common::config::Timeouts;
-use helenus_common::config::{Guardrails as Limits, Threshold};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
+use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::read::RequestMonitor;
 use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, TimestampGenerator};
@@ -161,7 +161,7 @@ impl TestNode {
         )
         .unwrap();
         let coordinator_read_size = Threshold::new(u64::MAX, 4 << 20);
-        let limits = Limits { coordinator_read_size, ..Limits::default() };
+        let limits = GuardrailConfig { coordinator_read_size, ..GuardrailConfig::default() };
         metadata.start(MetadataContext {
             runtime: Arc::new(runtime.clone()),
             random: random.clone(),

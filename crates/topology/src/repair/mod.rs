@@ -27,6 +27,7 @@ mod session;
 mod state_file;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,7 +38,6 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::HostId;
-use helenus_common::config::Config;
 use helenus_common::task::{Task, TaskRegistry};
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
@@ -67,6 +67,7 @@ use self::scheduler::Scheduler;
 use self::session::RepairSession;
 use self::state_file::RepairStateFile;
 use crate::StreamService;
+use crate::config::RepairConfig;
 
 const SCAN_THREADS: usize = 2;
 const SCAN_QUEUE_CAPACITY: usize = 256;
@@ -148,15 +149,10 @@ pub struct RepairContext<'a> {
     pub runtime: Arc<dyn Runtime>,
     pub disk: Arc<dyn Disk>,
     pub registry: &'a Registry,
+    /// The directory of the `REPAIR` file.
+    pub data_dir: &'a Path,
     /// A number that differs in every run of this node.
     pub generation: u64,
-}
-
-struct RepairConfig {
-    is_scheduled: bool,
-    interval: Duration,
-    throughput: u64,
-    allows_stale_directory: bool,
 }
 
 struct RepairMetrics {
@@ -216,9 +212,9 @@ impl RepairService {
     /// # Errors
     ///
     /// Fails if the `REPAIR` file is unreadable.
-    pub fn open(context: RepairContext<'_>, config: &Config) -> Result<Arc<RepairService>> {
+    pub fn open(context: RepairContext<'_>, config: RepairConfig) -> Result<Arc<RepairService>> {
         let RepairContext { internode, hints, streams, tasks, runtime, .. } = context;
-        let state_file = RepairStateFile::open(context.disk, &config.data_dir)?;
+        let state_file = RepairStateFile::open(context.disk, context.data_dir)?;
         let pool = BlockingPool::new(
             runtime.as_ref(),
             context.clock.clone(),
@@ -236,12 +232,7 @@ impl RepairService {
             streams,
             tasks,
             runtime,
-            config: RepairConfig {
-                is_scheduled: config.repair_enabled,
-                interval: config.repair_interval,
-                throughput: config.repair_throughput as u64,
-                allows_stale_directory: config.repair_allow_stale_directory,
-            },
+            config,
             generation: context.generation,
             metrics: RepairMetrics::new(context.registry),
             pool,
@@ -262,7 +253,7 @@ impl RepairService {
     /// Reports missed writes and runs the scheduler, until stopped. Blocks on disk I/O.
     pub async fn run(self: Arc<Self>) {
         let scheduler = async {
-            if self.config.is_scheduled {
+            if self.config.enabled {
                 // Fails only on shutdown.
                 drop(Scheduler::new(&self).run().await);
             }
@@ -471,7 +462,7 @@ impl RepairService {
     fn verify_directory(&self) -> Result<()> {
         match self.check_sequence(0) {
             Err(RepairError::StaleDirectory { recorded, .. })
-                if self.config.allows_stale_directory =>
+                if self.config.allow_stale_directory =>
             {
                 tracing::warn!("serving from a stale data directory; deleted data may reappear");
                 let adopted = self.state_file.update(|state| {

@@ -29,6 +29,7 @@ use helenus_storage::TableSpan;
 use helenus_storage::model::TableId;
 use helenus_telemetry::Registry;
 
+use crate::config::StreamConfig;
 use crate::context::{TopologyContext, TopologyServices};
 use message::Purpose;
 pub use receiver::StreamError;
@@ -55,10 +56,10 @@ impl std::fmt::Debug for StreamService {
 }
 
 impl StreamService {
-    /// Creates the service. See [`StreamService::set_throughput`].
+    /// Creates the service.
     pub fn new(
         services: TopologyServices,
-        bytes_per_second: u64,
+        config: &StreamConfig,
         registry: &Registry,
     ) -> Arc<StreamService> {
         let runtime = services.runtime.clone();
@@ -73,7 +74,7 @@ impl StreamService {
         let context = Arc::new(TopologyContext::new(services));
         let sender = StreamSender::new(context.clone(), runtime.clone(), workers.clone(), registry);
         let receiver = StreamReceiver::new(context.clone(), runtime, workers.clone(), registry);
-        receiver.set_rate(bytes_per_second);
+        receiver.set_rate(config.throughput);
         Arc::new(StreamService { context, workers, sender: Arc::new(sender), receiver })
     }
 

@@ -131,8 +131,8 @@ impl Connection {
         let memory = &self.services.memory;
         self.is_ready()
             && !self.is_output_full()
-            && self.backlog.buffer_bytes < limits.connection_bytes_in_flight_max
-            && memory.reserved() < memory.limit().saturating_sub(limits.frame_bytes_max) / 2
+            && self.backlog.buffer_bytes < limits.config.connection_bytes_in_flight_max
+            && memory.reserved() < memory.limit().saturating_sub(limits.config.frame_bytes_max) / 2
             && self.reservation.try_grow(self.buffer_bytes() + CHUNK_BYTES)
     }
 

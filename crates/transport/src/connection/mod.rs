@@ -216,7 +216,7 @@ impl Connection {
             reservation: ConnectionReservation::new(&services.memory),
             response_memory: ResponseMemory::new(
                 services.memory.clone(),
-                services.limits.connection_bytes_in_flight_max,
+                services.limits.config.connection_bytes_in_flight_max,
             ),
             expected_response_bytes: services.limits.expected_response_bytes,
             reserved_read_bytes: 0,
@@ -349,9 +349,9 @@ impl Connection {
     fn body_bytes_max(&self) -> usize {
         let limits = &self.services.limits;
         match self.stage {
-            ConnectionStage::Ready => limits.frame_bytes_max,
-            _ if self.needs_login() => LOGIN_FRAME_BYTES_MAX.min(limits.frame_bytes_max),
-            _ => limits.first_frame_bytes_max.min(limits.frame_bytes_max),
+            ConnectionStage::Ready => limits.config.frame_bytes_max,
+            _ if self.needs_login() => LOGIN_FRAME_BYTES_MAX.min(limits.config.frame_bytes_max),
+            _ => limits.first_frame_bytes_max.min(limits.config.frame_bytes_max),
         }
     }
 
@@ -686,7 +686,7 @@ impl Connection {
 
     /// Enforces the statement length limit.
     fn check_statement(&self, request: &Request<'_>, body_bytes: usize) -> Result<(), ErrorBody> {
-        let max = self.services.limits.statement_bytes_max;
+        let max = self.services.limits.config.statement_bytes_max;
         if body_bytes <= max {
             return Ok(());
         }
@@ -874,9 +874,9 @@ impl Connection {
     fn is_at_concurrency_limit(&self) -> bool {
         let Services { limits, metrics, handler, .. } = &self.services;
         self.deferred_count > 0
-            && (self.deferred_count >= self.concurrency.get().min(limits.deferred_max)
+            && (self.deferred_count >= self.concurrency.get().min(limits.config.deferred_max)
                 || usize::try_from(metrics.deferred.get())
-                    .is_ok_and(|count| count >= limits.node_deferred_max)
+                    .is_ok_and(|count| count >= limits.config.node_deferred_max)
                 || handler.is_backlogged())
     }
 
@@ -893,7 +893,7 @@ impl Connection {
         let expected_bytes = deferred_count.saturating_mul(self.expected_response_bytes);
         if deferred_count > 0
             && response_bytes.saturating_add(expected_bytes)
-                >= limits.connection_bytes_in_flight_max
+                >= limits.config.connection_bytes_in_flight_max
         {
             return true;
         }

@@ -201,7 +201,7 @@ impl Connection {
             && buffered_requests + 1 >= batch_requests
             && limits.offloaded_batches_max > 0
             // Leave headroom, so that offloading alone does not overload the connection.
-            && self.deferred_count + batch_requests <= limits.deferred_max / 2
+            && self.deferred_count + batch_requests <= limits.config.deferred_max / 2
             && !self.services.memory.is_low()
     }
 

@@ -85,7 +85,7 @@ pub(super) struct ConcurrencyLimit {
 
 impl ConcurrencyLimit {
     pub(super) fn new(limits: &Limits, now: Duration) -> Self {
-        let limit = limits.deferred_max.max(CONCURRENCY_MIN);
+        let limit = limits.config.deferred_max.max(CONCURRENCY_MIN);
         ConcurrencyLimit { limit, window_start: now, latency_min: Duration::MAX, in_flight_max: 0 }
     }
 
@@ -114,7 +114,7 @@ impl ConcurrencyLimit {
         } else {
             self.limit.min(self.in_flight_max) / 2
         };
-        self.limit = limit.min(limits.deferred_max).max(CONCURRENCY_MIN);
+        self.limit = limit.min(limits.config.deferred_max).max(CONCURRENCY_MIN);
         (self.window_start, self.latency_min, self.in_flight_max) = (now, Duration::MAX, 0);
     }
 }

@@ -6,10 +6,13 @@ use crate::memory::BASE_BYTES;
 /// Returns limits with a 4 MiB pool shared by 100 connections.
 fn tight_limits() -> Limits {
     Limits {
-        connections_max: 100,
-        bytes_in_flight_max: 100 * BASE_BYTES + (4 << 20),
+        config: LimitsConfig {
+            connections_max: 100,
+            bytes_in_flight_max: (100 * BASE_BYTES + (4 << 20)).into(),
+            stall_timeout: Duration::from_secs(5),
+            ..LimitsConfig::default()
+        },
         output_bytes_max: 256 << 10,
-        stall_timeout: Duration::from_secs(5),
         ..Limits::default()
     }
 }

@@ -60,8 +60,14 @@ fn standing_backlog_is_shed_for_all_clients() {
 
 #[test]
 fn backlog_behind_a_stall_is_bounded_and_not_shed() {
-    let limits =
-        Limits { deferred_max: 1, connection_bytes_in_flight_max: 64 << 10, ..Limits::default() };
+    let limits = Limits {
+        config: LimitsConfig {
+            deferred_max: 1,
+            connection_bytes_in_flight_max: 64 << 10,
+            ..LimitsConfig::default()
+        },
+        ..Limits::default()
+    };
     simulate(2, limits, |fixture| async move {
         let server = fixture.start().await;
         let mut client = connect(&fixture, &server, false).await;
@@ -90,19 +96,26 @@ fn delay_caused_by_a_slow_reader_is_not_shed() {
 
 #[test]
 fn slow_deferred_requests_pause_the_connection_without_errors() {
-    simulate(4, Limits { deferred_max: 64, ..Limits::default() }, |fixture| async move {
-        let server = fixture.start().await;
-        let mut client = connect(&fixture, &server, true).await;
-        client.pipeline(&["later"; 64]).await;
-        fixture.runtime.sleep(Duration::from_millis(1_100)).await;
-        (0..64).for_each(|_| fixture.handler.complete_deferred(0));
-        assert!(client.receive_all(64).await.iter().all(|response| *response == VOID));
-        client.pipeline(&["later"; 64]).await;
-        for _ in 0..2 {
-            fixture.runtime.sleep(Duration::from_millis(10)).await;
-            assert_eq!(fixture.handler.deferred_count(), 32);
-            (0..32).for_each(|_| fixture.handler.complete_deferred(0));
-        }
-        assert!(client.receive_all(64).await.iter().all(|response| *response == VOID));
-    });
+    simulate(
+        4,
+        Limits {
+            config: LimitsConfig { deferred_max: 64, ..LimitsConfig::default() },
+            ..Limits::default()
+        },
+        |fixture| async move {
+            let server = fixture.start().await;
+            let mut client = connect(&fixture, &server, true).await;
+            client.pipeline(&["later"; 64]).await;
+            fixture.runtime.sleep(Duration::from_millis(1_100)).await;
+            (0..64).for_each(|_| fixture.handler.complete_deferred(0));
+            assert!(client.receive_all(64).await.iter().all(|response| *response == VOID));
+            client.pipeline(&["later"; 64]).await;
+            for _ in 0..2 {
+                fixture.runtime.sleep(Duration::from_millis(10)).await;
+                assert_eq!(fixture.handler.deferred_count(), 32);
+                (0..32).for_each(|_| fixture.handler.complete_deferred(0));
+            }
+            assert!(client.receive_all(64).await.iter().all(|response| *response == VOID));
+        },
+    );
 }

@@ -36,7 +36,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_cluster::state::ClusterState;
-use helenus_common::config::{Config, DurabilityMode};
+use helenus_node::config::{Config, DurabilityMode};
 use helenus_platform::net::Latency;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::Runtime;
@@ -89,7 +89,7 @@ pub struct Options {
     /// Initial replication factor, capped at `nodes`.
     pub replication_factor: usize,
     /// Inbound streaming throttle of each node.
-    pub stream_bytes_per_second: usize,
+    pub stream_bytes_per_second: u64,
     /// Commit log mode of each node. Only [`Workload::Transactions`] tolerates `Periodic`.
     pub durability: DurabilityMode,
     /// Maximum one-way latency of a healthy link between nodes.
@@ -161,7 +161,7 @@ impl Options {
             seed,
             nodes,
             replication_factor: faults::REPLICATION_FACTOR_MAX,
-            stream_bytes_per_second: Config::default().stream_throughput,
+            stream_bytes_per_second: Config::default().cluster.stream.throughput,
             durability: DurabilityMode::Group,
             latency_max: Latency::default().max,
             clients: 4,
@@ -291,29 +291,26 @@ impl Options {
     /// Configures small buffers, so that a short run flushes, compacts and reads from disk.
     fn configure_node(&self, number: usize, config: &mut Config) {
         let data_center = if self.multi_dc && number > 0 { REMOTE_DC } else { LOCAL_DC };
-        config.seeds.truncate(self.nodes);
-        *config = Config {
-            data_center: data_center.to_owned(),
-            rack: format!("rack{}", number % 3),
-            durability: self.durability,
-            segment_bytes: 1 << 17,
-            memtable_flush_bytes: 8 << 10,
-            memtable_total_bytes: 1 << 20,
-            block_cache_bytes: 4 << 10,
-            fetch_threads: 2,
-            stream_throughput: self.stream_bytes_per_second,
-            send_queue_bytes: SEND_QUEUE_BYTES,
-            repair_enabled: self.repair_scheduler,
-            ..config.clone()
-        };
+        config.cluster.seeds.truncate(self.nodes);
+        config.data_center = data_center.to_owned();
+        config.rack = format!("rack{}", number % 3);
+        config.commit_log.sync = self.durability;
+        config.commit_log.segment_size = 1 << 17;
+        config.memtable.flush_size.bytes = 8 << 10;
+        config.memtable.heap_space.bytes = 1 << 20;
+        config.cache.file_cache_size.bytes = 4 << 10;
+        config.disk.fetch_threads = 2;
+        config.cluster.stream.throughput = self.stream_bytes_per_second;
+        config.cluster.send_queue.bytes = SEND_QUEUE_BYTES;
+        config.repair.enabled = self.repair_scheduler;
         if self.workload == Workload::Deletions {
-            config.max_hint_window = GC_GRACE - Duration::from_secs(2);
-            config.replace_delay = Duration::from_secs(2);
+            config.cluster.hints.window = GC_GRACE - Duration::from_secs(2);
+            config.cluster.replace_delay = Duration::from_secs(2);
         }
         if matches!(self.workload, Workload::Indexes | Workload::Changes) && !self.repair_scheduler
         {
             // A replica that was down stays stale until it is read.
-            config.max_hint_window = Duration::ZERO;
+            config.cluster.hints.window = Duration::ZERO;
         }
     }
 

@@ -210,7 +210,8 @@ impl Simulation {
             let (rack, address) =
                 (self.cluster.machines[node].config.rack.clone(), self.cluster.ip(node));
             let config = &mut self.cluster.machines[spare].config;
-            (config.rack, config.replace_address) = (rack, Some(address.to_string()));
+            config.rack = rack;
+            config.cluster.replace_address = Some(address.to_string());
             self.inventory.members.insert(spare);
             (recovery.subject, recovery.empty_start) = (spare, Some((self.now(), spare)));
         }
@@ -286,10 +287,10 @@ impl Simulation {
     /// Starts a node on an empty disk, with the current members as seeds.
     fn start_empty(&mut self, node: usize) {
         let seeds = self.inventory.members.iter().map(|seed| self.cluster.ip(*seed).to_string());
-        self.cluster.machines[node].config.seeds = seeds.collect();
+        self.cluster.machines[node].config.cluster.seeds = seeds.collect();
         if self.host_id(node).is_ok() {
             // The node succeeds the member at its address, whose own predecessor may be gone.
-            self.cluster.machines[node].config.replace_address = None;
+            self.cluster.machines[node].config.cluster.replace_address = None;
         }
         self.cluster.log.append(&format!("--- node {node} starts with an empty disk"));
         self.cluster.start_empty(node);
@@ -320,7 +321,10 @@ impl Simulation {
             self.count(&format!("{} {}", operation.kind.name(), operation.phase), 1);
         }
         self.inventory.evicted.clear();
-        self.cluster.machines.iter_mut().for_each(|machine| machine.config.replace_address = None);
+        self.cluster
+            .machines
+            .iter_mut()
+            .for_each(|machine| machine.config.cluster.replace_address = None);
         self.cluster.log.append("--- recovered");
         self.check_quorum_durability()
     }

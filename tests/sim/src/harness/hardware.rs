@@ -19,7 +19,7 @@ impl SimCluster {
         let mut machine = Machine::new(number, Vec::new(), clock, runtime, network, &self.random);
         let address = machine.ip();
         machine.config.clone_from(&self.machines[template].config);
-        machine.config.listen_address = address;
+        machine.config.listen.address = address;
         self.machines.push(machine);
         number
     }
@@ -39,7 +39,7 @@ impl SimCluster {
     /// Crashes a node if it is running, and starts it in the background at another address.
     pub fn start_at(&mut self, node: usize, address: IpAddr) {
         self.crash(node);
-        self.machines[node].config.listen_address = address;
+        self.machines[node].config.listen.address = address;
         self.start(node);
     }
 

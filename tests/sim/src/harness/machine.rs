@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use helenus_common::config::Config;
+use helenus_node::config::Config;
 use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, FaultyDisk, PowerLossOptions};
@@ -122,18 +122,15 @@ impl Machine {
         network: &SimNetwork,
         random: &dyn Random,
     ) -> Self {
-        let config = Config {
-            data_dir: "/data".into(),
-            listen_address: ip(number),
-            cql_port: CQL_PORT,
-            internode_port: INTERNODE_PORT,
-            seeds,
-            segment_bytes: 1 << 16,
-            // A snapshot blocks on a flush inside a statement, which would deadlock a single
-            // thread.
-            auto_snapshot: false,
-            ..Config::default()
-        };
+        let mut config = Config { data_dir: "/data".into(), ..Config::default() };
+        config.listen.address = ip(number);
+        config.listen.native_transport_port = CQL_PORT;
+        config.listen.storage_port = INTERNODE_PORT;
+        config.cluster.seeds = seeds;
+        config.commit_log.segment_size = 1 << 16;
+        // A snapshot blocks on a flush inside a statement, which would deadlock a single
+        // thread.
+        config.snapshot.auto_snapshot = false;
         Machine {
             config,
             disk: FaultyDisk::new(random.next_u64()),
@@ -155,7 +152,7 @@ impl Machine {
     }
 
     pub(crate) fn ip(&self) -> IpAddr {
-        self.config.listen_address
+        self.config.listen.address
     }
 
     pub(crate) fn address(&self) -> SocketAddr {

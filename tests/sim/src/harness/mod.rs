@@ -33,11 +33,11 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorBody, QueryOptions, Rows};
 use helenus_cluster::members::MemberState;
-use helenus_common::config::Config;
 use helenus_common::task::TaskStatus;
 use helenus_node::Node;
 use helenus_node::admin::protocol::{Command, Request, Response, StartedTask, VERSION};
 use helenus_node::admin::{AdminSocket, read_line};
+use helenus_node::config::Config;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{FaultyDisk, PowerLossOptions};
 use helenus_platform::net::{Latency, Network, SimNetwork, write_all};
@@ -153,7 +153,7 @@ impl SimCluster {
     /// Replaces the seed list of a node and starts it in the background.
     pub fn start_with_seeds(&mut self, node: usize, seeds: &[usize]) {
         let seeds = seeds.iter().map(|seed| self.ip(*seed).to_string()).collect();
-        self.machines[node].config.seeds = seeds;
+        self.machines[node].config.cluster.seeds = seeds;
         self.start(node);
     }
 

@@ -115,7 +115,7 @@ fn acknowledged_writes_survive_power_loss() {
 
 /// Throttled streaming keeps replicas pending for seconds. With a replication factor of 1, no
 /// second response can supply the rows that they lack.
-fn check_pending_replicas(change: FaultKind, stream_bytes_per_second: usize) {
+fn check_pending_replicas(change: FaultKind, stream_bytes_per_second: u64) {
     let mut scenario = Scenario::new(2, 1).with_fault(200, 0, change);
     scenario.options.stream_bytes_per_second = stream_bytes_per_second;
     scenario.assert_passes();

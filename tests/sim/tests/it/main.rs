@@ -9,7 +9,7 @@ mod node;
 mod paxos;
 mod reads;
 
-use helenus_common::config::DurabilityMode;
+use helenus_node::config::DurabilityMode;
 use helenus_sim::{InjectedBug, Options, run};
 
 const MODES: [DurabilityMode; 3] =

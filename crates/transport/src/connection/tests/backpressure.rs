@@ -15,9 +15,12 @@ const KIB: usize = 1 << 10;
 /// Returns limits with a 1 MiB pool shared by ten connections.
 fn tight_limits() -> Limits {
     Limits {
-        connections_max: 10,
-        bytes_in_flight_max: 10 * BASE_BYTES + 1024 * KIB,
-        connection_bytes_in_flight_max: 512 * KIB,
+        config: LimitsConfig {
+            connections_max: 10,
+            bytes_in_flight_max: (10 * BASE_BYTES + 1024 * KIB).into(),
+            connection_bytes_in_flight_max: 512 * KIB,
+            ..LimitsConfig::default()
+        },
         expected_response_bytes: 1,
         ..Limits::default()
     }
@@ -185,7 +188,10 @@ fn throw_on_overload_rejects_large_request() {
 
 #[test]
 fn node_deferred_limit_allows_one_request_per_connection() {
-    let limits = Limits { node_deferred_max: 10, ..Limits::default() };
+    let limits = Limits {
+        config: LimitsConfig { node_deferred_max: 10, ..LimitsConfig::default() },
+        ..Limits::default()
+    };
     let mut harness = open(ProtocolVersion::V4, false, limits.clone());
     let metrics = harness.connection.services.metrics.clone();
     metrics.deferred.add(10);
@@ -251,7 +257,10 @@ fn worker_backlog_allows_one_request_per_connection() {
 
 #[test]
 fn deferred_responses_are_bounded_by_size_estimate() {
-    let limits = Limits { bytes_in_flight_max: 4096 * KIB, ..tight_limits() };
+    let limits = Limits {
+        config: LimitsConfig { bytes_in_flight_max: (4096 * KIB).into(), ..tight_limits().config },
+        ..tight_limits()
+    };
     let mut harness = open(ProtocolVersion::V4, false, limits);
     for stream in 0..10 {
         harness.query(stream, "later 100000");
@@ -290,7 +299,10 @@ fn deferred_responses_are_bounded_by_size_estimate() {
 
 #[test]
 fn statement_limit_excludes_bound_values() {
-    let limits = Limits { statement_bytes_max: 1000, ..Limits::default() };
+    let limits = Limits {
+        config: LimitsConfig { statement_bytes_max: 1000, ..LimitsConfig::default() },
+        ..Limits::default()
+    };
     let mut harness = open(ProtocolVersion::V4, false, limits);
     let long_statement = format!("void{}", " ".repeat(1000));
     assert!(

@@ -149,7 +149,10 @@ fn version_change_closes_connection() {
 #[test]
 fn oversized_body_is_skipped() {
     for (version, lz4) in all_protocols() {
-        let limits = Limits { frame_bytes_max: 200_000, ..Limits::default() };
+        let limits = Limits {
+            config: LimitsConfig { frame_bytes_max: 200_000, ..LimitsConfig::default() },
+            ..Limits::default()
+        };
         let mut harness = Harness::open_with(version, lz4, limits);
         // Random, so that compression does not shrink it below the limit.
         let random = SeededRandom::new(1);
@@ -229,7 +232,10 @@ fn random_input_does_not_panic_or_grow_buffers() {
     let random = SeededRandom::new(7);
     for round in 0..3000_u64 {
         let version = ProtocolVersion::ALL[random.below(3) as usize];
-        let limits = Limits { frame_bytes_max: 1 << 16, ..Limits::default() };
+        let limits = Limits {
+            config: LimitsConfig { frame_bytes_max: 1 << 16, ..LimitsConfig::default() },
+            ..Limits::default()
+        };
         let mut harness = Harness::open_with(version, round % 2 == 0, limits);
         let mut bytes = vec![0; random.below(300) as usize];
         random.fill(&mut bytes);

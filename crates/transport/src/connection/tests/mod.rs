@@ -14,6 +14,7 @@ use cql_lite::wire::{
 };
 
 use super::*;
+use crate::config::LimitsConfig;
 use crate::fake::{VOID, error_message};
 use harness::Harness;
 
@@ -229,7 +230,11 @@ fn unread_output_blocks_requests() {
 
 #[test]
 fn deferred_and_held_limits_block_requests() {
-    let limits = Limits { deferred_max: 2, held_bytes_max: 100, ..Limits::default() };
+    let limits = Limits {
+        config: LimitsConfig { deferred_max: 2, ..LimitsConfig::default() },
+        held_bytes_max: 100,
+        ..Limits::default()
+    };
     let mut harness = Harness::open_with(ProtocolVersion::V4, false, limits);
     for stream in 0..3 {
         harness.query(stream, "later");

@@ -295,7 +295,7 @@ fn restarted_member_publishes_new_address() {
     let mut cluster = start_cluster(9, 2, 2);
     let (host, new_ip) = (member(&cluster, 1).host_id, IpAddr::from([10, 1, 0, 7]));
     cluster.crash(1);
-    cluster.machines[1].config.listen_address = new_ip;
+    cluster.machines[1].config.listen.address = new_ip;
     cluster.start(1);
     cluster.run_until("the address is published", || {
         state(&cluster, 0).members.get(&host).unwrap().internode_address.ip() == new_ip

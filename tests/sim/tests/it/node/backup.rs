@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, One, Quorum};
-use helenus_common::config::Config;
 use helenus_node::admin::protocol::{BackupAction, Command, RestoreOptions};
+use helenus_node::config::Config;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
@@ -374,7 +374,7 @@ fn second_backup_reuses_the_files_that_the_first_flush_compacts() {
 
 /// Starts three nodes that need many seconds to upload each of their two SSTables.
 fn slow_cluster(seed: u64, shared: &Arc<dyn Disk>) -> SimCluster {
-    let cluster = start_with(seed, 3, shared, |_, config| config.backup_throughput = 50);
+    let cluster = start_with(seed, 3, shared, |_, config| config.backup.throughput = 50);
     populate(&cluster, 3);
     cluster.nodes().for_each(|node| flush(&cluster, node));
     insert(&cluster, 100..110);
@@ -489,8 +489,9 @@ fn schedule_keeps_the_newest_backups_and_survives_the_scheduler() {
     let shared = shared_disk();
     shared.create_dir_all(Path::new(URL)).unwrap();
     let cluster = start_with(14, 3, &shared, |_, config| {
-        (config.backup_url, config.backup_keep) = (URL.into(), 2);
-        config.backup_interval = Duration::from_secs(20);
+        config.backup.url = URL.into();
+        config.backup.keep = 2;
+        config.backup.interval = Duration::from_secs(20);
     });
     cluster.run_for(Duration::from_secs(25));
     assert_eq!(list(&cluster, 0).len(), 0, "a cluster without tables was backed up");

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::Consistency;
-use helenus_common::config::DurabilityMode;
 use helenus_common::fault_injection::InjectedFault;
 use helenus_node::admin::protocol::Command;
+use helenus_node::config::DurabilityMode;
 use helenus_sim::SimCluster;
 
 use super::replacement::{await_members, host};
@@ -26,7 +26,8 @@ fn start(cluster: SimCluster, factor: usize, table: &str) -> SimCluster {
 
 fn without_hints(nodes: usize) -> SimCluster {
     SimCluster::new(1, nodes).configure(|_, config| {
-        (config.max_hint_window, config.repair_enabled) = (Duration::ZERO, false);
+        config.cluster.hints.window = Duration::ZERO;
+        config.repair.enabled = false;
     })
 }
 
@@ -182,7 +183,8 @@ fn log_follows_the_schema_and_cannot_be_changed() {
 
 #[test]
 fn largest_accepted_write_is_published() {
-    let cluster = SimCluster::new(1, 1).configure(|_, config| config.segment_bytes = 1 << 17);
+    let cluster =
+        SimCluster::new(1, 1).configure(|_, config| config.commit_log.segment_size = 1 << 17);
     let cluster = start(cluster, 1, "CREATE TABLE k.t (a int PRIMARY KEY, v text) WITH cdc = true");
     let insert = |bytes| {
         let cql = format!("INSERT INTO k.t (a, v) VALUES (1, '{}')", "x".repeat(bytes));
@@ -195,9 +197,9 @@ fn largest_accepted_write_is_published() {
 
 fn start_for_large_writes(nodes: usize) -> SimCluster {
     let cluster = SimCluster::new(1, nodes).configure(|_, config| {
-        config.segment_bytes = 4 << 20;
-        config.memtable_flush_bytes = 16 << 20;
-        config.memtable_total_bytes = 128 << 20;
+        config.commit_log.segment_size = 4 << 20;
+        config.memtable.flush_size.bytes = 16 << 20;
+        config.memtable.heap_space.bytes = 128 << 20;
     });
     let table = "CREATE TABLE k.t (p text, c int, v int, PRIMARY KEY (p, c)) WITH cdc = true";
     start(cluster, nodes, table)
@@ -369,8 +371,8 @@ fn streaming_requires_a_resync_if_its_source_is_lost() {
 #[test]
 fn read_repair_is_published_if_its_source_loses_the_write() {
     let cluster = without_hints(3).configure(|_, config| {
-        (config.durability, config.sync_period) =
-            (DurabilityMode::Periodic, Duration::from_secs(600));
+        config.commit_log.sync = DurabilityMode::Periodic;
+        config.commit_log.sync_period = Duration::from_secs(600);
     });
     let cluster = start(cluster, 3, SIMPLE_TABLE);
     copy_unpublished_write_and_crash(&cluster, read_at_all);

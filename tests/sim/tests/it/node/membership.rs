@@ -113,7 +113,7 @@ fn cluster_recovers_when_all_addresses_change() {
     let hosts = [0, 1, 2].map(|index| cluster.node(index).identity().host_id);
     (0..3).for_each(|index| cluster.crash(index));
     for (machine, last) in cluster.machines.iter_mut().zip(1..) {
-        machine.config.listen_address = IpAddr::from([10, 0, 1, last]);
+        machine.config.listen.address = IpAddr::from([10, 0, 1, last]);
     }
     (0..3).for_each(|index| cluster.start_with_seeds(index, &[0, 1, 2]));
     cluster.await_serving(0..3);

@@ -20,7 +20,8 @@ fn setup(seed: u64, nodes: usize, replication_factor: usize) -> SimCluster {
     let cluster = SimCluster::new(seed, nodes);
     let cluster = cluster.configure(|_, config| {
         // Scheduled repair would hide data that an operation failed to stream.
-        (config.bootstrap_timeout, config.repair_enabled) = (30 * SECOND, false);
+        config.cluster.range_movement.bootstrap_timeout = 30 * SECOND;
+        config.repair.enabled = false;
     });
     let cluster = cluster.start_all();
     cluster.create_keyspace("k", replication_factor);
@@ -306,7 +307,7 @@ fn bootstrap_resumes_from_its_checkpoints() {
     let mut cluster = setup(316, 3, 3);
     insert(&cluster, 0..4 * ROWS, Consistency::All);
     let joiner = cluster.add_machine(0);
-    cluster.machines[joiner].config.stream_throughput = 8 << 10;
+    cluster.machines[joiner].config.cluster.stream.throughput = 8 << 10;
     cluster.start(joiner);
     let before = await_operation(&cluster, "bootstrap", |status| status.ranges_completed > 0);
     crash(&cluster, &[joiner]);
@@ -368,7 +369,7 @@ fn aborted_replication_change_restores_the_options_and_cleans_up() {
 /// Starts three nodes in `datacenter1` and two in `far`, which all replicate `k.t`.
 fn two_data_centers(seed: u64, replication: &str) -> SimCluster {
     let cluster = SimCluster::new(seed, 5).configure(|node, config| {
-        config.repair_enabled = false;
+        config.repair.enabled = false;
         if node >= 3 {
             config.data_center = "far".to_owned();
         }
@@ -425,7 +426,7 @@ fn tables_may_be_created_truncated_and_dropped_during_a_bootstrap() {
     cluster.ddl("CREATE TABLE k.dropped (a int PRIMARY KEY)");
     insert(&cluster, 0..4 * ROWS, Consistency::All);
     let joiner = cluster.add_machine(0);
-    cluster.machines[joiner].config.stream_throughput = 8 << 10;
+    cluster.machines[joiner].config.cluster.stream.throughput = 8 << 10;
     cluster.start(joiner);
     await_operation(&cluster, "bootstrap", |status| status.ranges_completed > 0);
     cluster.ddl("TRUNCATE k.t");
@@ -463,7 +464,7 @@ fn forced_bootstrap_falls_back_from_an_incomplete_giver() {
 
 /// Starts an empty node at the address of `node`, and waits until it has streamed some ranges.
 fn start_slow_replacement(cluster: &mut SimCluster, node: usize) -> u64 {
-    cluster.machines[node].config.stream_throughput = 4 << 10;
+    cluster.machines[node].config.cluster.stream.throughput = 4 << 10;
     let earlier = operations(cluster).len();
     cluster.start_empty(node);
     let is_streaming = |op: &OperationStatus| op.id > earlier as u64 && op.ranges_total > 0;
@@ -486,7 +487,7 @@ fn failed_replacement_keeps_quorum_available_and_can_be_replaced() {
     cluster.admin(1, Command::AbortOperation { id: second }).unwrap();
     assert!(cluster.await_failure(2).contains("empty"));
     insert(&cluster, 1030..1040, Consistency::Quorum);
-    cluster.machines[2].config.stream_throughput = 0;
+    cluster.machines[2].config.cluster.stream.throughput = 0;
     cluster.start_empty(2);
     cluster.await_serving([2]);
     await_idle(&cluster);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
-use helenus_common::config::{Config, DurabilityMode};
 use helenus_common::task::TaskState;
 use helenus_node::admin::protocol::{Command, RepairOptions};
 use helenus_node::admin::{NodeStatus, RepairSummary};
+use helenus_node::config::{Config, DurabilityMode};
 use helenus_platform::murmur3;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
@@ -33,7 +33,7 @@ fn start(seed: u64, nodes: usize, table: &str, configure: impl Fn(&mut Config)) 
 
 /// Starts three nodes without the scheduler.
 fn manual(seed: u64, table: &str) -> SimCluster {
-    start(seed, 3, table, |config| config.repair_enabled = false)
+    start(seed, 3, table, |config| config.repair.enabled = false)
 }
 
 fn run(cluster: &SimCluster, node: usize, cql: &str) {
@@ -137,7 +137,8 @@ fn sparse_differences_transfer_under_one_percent() {
 fn empty_replicas_receive_everything_from_either_side() {
     for (seed, coordinator) in [(2, 0), (3, 1)] {
         let cluster = start(seed, 3, "CREATE TABLE k.t (a int PRIMARY KEY, v blob)", |config| {
-            (config.repair_enabled, config.segment_bytes) = (false, 4 << 20);
+            config.repair.enabled = false;
+            config.commit_log.segment_size = 4 << 20;
         });
         write_locally(&cluster, 1, 0..220, &vec![1; 256 << 10]);
         write_locally(&cluster, 2, 1000..1010, &[2]);
@@ -268,7 +269,7 @@ fn preview_changes_nothing_and_status_shows_the_age() {
 
 #[test]
 fn primary_and_token_ranges_limit_the_repair() {
-    let cluster = start(9, 4, TABLE, |config| config.repair_enabled = false);
+    let cluster = start(9, 4, TABLE, |config| config.repair.enabled = false);
     let upper_half = RepairOptions { tokens: Some((0, i64::MAX)), ..RepairOptions::default() };
     for node in 0..4 {
         repair_with(&cluster, node, upper_half.clone()).unwrap();
@@ -356,14 +357,15 @@ fn history_reset_during_a_repair_prevents_recording() {
 }
 
 fn periodic_commit_log(config: &mut Config) {
-    (config.durability, config.sync_period) = (DurabilityMode::Periodic, Duration::from_secs(600));
+    config.commit_log.sync = DurabilityMode::Periodic;
+    config.commit_log.sync_period = Duration::from_secs(600);
 }
 
 #[test]
 fn repaired_data_survives_power_loss_in_periodic_mode() {
     let cluster = start(13, 3, TABLE, |config| {
         periodic_commit_log(config);
-        config.repair_enabled = false;
+        config.repair.enabled = false;
     });
     without(&cluster, 2, |node| insert(&cluster, node, 0..10));
     // These writes reach the replicas after they have prepared.
@@ -473,7 +475,7 @@ fn stale_directory_is_rejected_before_it_serves() {
     cluster.start(0);
     assert!(cluster.await_failure(2).contains("Replace the node"));
 
-    cluster.machines[2].config.repair_allow_stale_directory = true;
+    cluster.machines[2].config.repair.allow_stale_directory = true;
     cluster.start(1);
     cluster.start(2);
     cluster.await_all_up();

@@ -190,7 +190,7 @@ fn replacing_live_or_unknown_node_is_rejected() {
     cluster.partition_one_way(0, 2);
     cluster.partition_one_way(2, 0);
     for (name, reason) in [(cluster.ip(2), "is alive"), (SPARE_IP, "no member")] {
-        cluster.machines[new].config.replace_address = Some(name.to_string());
+        cluster.machines[new].config.cluster.replace_address = Some(name.to_string());
         cluster.start_with_seeds(new, &[0]);
         let message = cluster.await_failure(new);
         assert!(message.contains(reason), "{message}");
@@ -269,7 +269,7 @@ fn replaced_node_is_fenced_at_startup_and_keeps_its_files() {
 fn aborting_replacement_lifts_fence() {
     let mut cluster = populated_cluster(120, 3, 3);
     let new = cluster.add_machine(0);
-    cluster.machines[new].config.replace_address = Some(cluster.ip(2).to_string());
+    cluster.machines[new].config.cluster.replace_address = Some(cluster.ip(2).to_string());
     cluster.kill(2);
     cluster.start(new);
     let replacement = run_until_member_is(&cluster, new, MemberState::Registered);
@@ -285,7 +285,7 @@ fn aborting_replacement_lifts_fence() {
     cluster.start(2);
     await_members(&cluster, &[0, 1, 2]);
     // A new member replays the entries in which node 2 was fenced.
-    cluster.machines[new].config.replace_address = None;
+    cluster.machines[new].config.cluster.replace_address = None;
     cluster.start_empty(new);
     await_members(&cluster, &[0, 1, 2, new]);
 }
@@ -294,7 +294,7 @@ fn aborting_replacement_lifts_fence() {
 fn partitioned_node_stops_when_it_learns_of_its_replacement() {
     let mut cluster = populated_cluster(113, 3, 3);
     let new = cluster.add_machine(0);
-    cluster.machines[new].config.replace_address = Some(cluster.ip(2).to_string());
+    cluster.machines[new].config.cluster.replace_address = Some(cluster.ip(2).to_string());
     cluster.partition(&[2]);
     cluster.start(new);
     await_members(&cluster, &[0, 1, new]);
@@ -336,8 +336,8 @@ fn members_swap_addresses() {
     let (hosts, ips) = ([0, 1].map(|node| host(&cluster, node)), [cluster.ip(0), cluster.ip(1)]);
     cluster.crash(0);
     cluster.crash(1);
-    cluster.machines[0].config.listen_address = ips[1];
-    cluster.machines[1].config.listen_address = ips[0];
+    cluster.machines[0].config.listen.address = ips[1];
+    cluster.machines[1].config.listen.address = ips[0];
     cluster.start(0);
     cluster.start(1);
     await_members(&cluster, &[0, 1, 2]);
@@ -352,8 +352,8 @@ fn empty_node_at_former_address_does_not_replace_moved_member() {
         let mut cluster = populated_cluster(116, 3, 3);
         let (moved, new) = (host(&cluster, 2), cluster.add_machine(0));
         cluster.crash(2);
-        cluster.machines[new].config.listen_address = cluster.ip(2);
-        cluster.machines[2].config.listen_address = SPARE_IP;
+        cluster.machines[new].config.listen.address = cluster.ip(2);
+        cluster.machines[2].config.listen.address = SPARE_IP;
         cluster.start(new);
         cluster.run_for(downtime);
         cluster.start(2);
@@ -364,7 +364,7 @@ fn empty_node_at_former_address_does_not_replace_moved_member() {
 
 /// Starts three nodes whose only seed is node 0, and wipes that node while it is partitioned.
 fn cluster_with_wiped_only_seed(seed: u64) -> SimCluster {
-    let cluster = SimCluster::new(seed, 3).configure(|_, config| config.seeds.truncate(1));
+    let cluster = SimCluster::new(seed, 3).configure(|_, config| config.cluster.seeds.truncate(1));
     let cluster = cluster.start_all();
     populate(&cluster, 3);
     cluster.partition(&[0]);

@@ -9,8 +9,9 @@ use std::time::Duration;
 use cql_lite::types::CqlType;
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::{ColumnSpec, Query, QueryOptions, Request, Response, ResultBody};
+use helenus_auth::config::Authenticator;
 use helenus_client::{ClientError, ConnectOptions, Connection};
-use helenus_common::config::{Authenticator, Secret};
+use helenus_common::config::Secret;
 use helenus_node::admin::protocol::{BackupAction, Command, RestoreOptions};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_sim::SimCluster;
@@ -23,7 +24,7 @@ fn secured(seed: u64, nodes: usize, password: &str) -> SimCluster {
         config.auth.authenticator = Authenticator::Password;
         config.auth.superuser_password = Some(Secret::new(password));
         config.auth.bcrypt_cost = 4;
-        config.cluster_secret.secret = Some(Secret::new("a secret of the test cluster"));
+        config.cluster.secret.secret = Some(Secret::new("a secret of the test cluster"));
     })
 }
 

@@ -14,11 +14,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorBody, QueryOptions, Rows};
-use helenus_common::config::Config;
 use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::paxos::message::{Phase, Request};
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_internode::{IncomingMessage, Verb};
+use helenus_node::config::Config;
 use helenus_platform::net::Latency;
 use helenus_platform::runtime::Runtime;
 use helenus_sim::SimCluster;
@@ -88,8 +88,10 @@ impl Script {
         configure: impl Fn(usize, &mut Config),
     ) -> Script {
         let cluster = SimCluster::new(crate::seeds(1).start, nodes).configure(|node, config| {
-            (config.timeouts.write, config.timeouts.read) = (REQUEST_TIMEOUT, REQUEST_TIMEOUT);
-            (config.repair_enabled, config.replace_delay) = (false, Duration::from_secs(2));
+            config.timeouts.write = REQUEST_TIMEOUT;
+            config.timeouts.read = REQUEST_TIMEOUT;
+            config.repair.enabled = false;
+            config.cluster.replace_delay = Duration::from_secs(2);
             configure(node, config);
         });
         let cluster = cluster.start_all();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, QueryOptions};
 use futures_util::future::join_all;
-use helenus_common::config::Timeouts;
+use helenus_coordinator::config::Timeouts;
 use helenus_platform::clock::Clock;
 use helenus_sim::cluster::transaction::{Cell, Change, Condition, Outcome, Transaction};
 

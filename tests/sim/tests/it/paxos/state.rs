@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_common::config::DurabilityMode;
 use helenus_common::fault_injection::InjectedFault;
 use helenus_node::admin::protocol::{Command, RepairOptions};
+use helenus_node::config::DurabilityMode;
 use helenus_replica::paxos_table;
 use helenus_sim::cluster::transaction::{Cell, Outcome, Transaction};
 
@@ -34,7 +34,7 @@ impl Script {
 }
 
 fn periodic_commit_log() -> Script {
-    Script::start(3, 3, |config| config.durability = DurabilityMode::Periodic)
+    Script::start(3, 3, |config| config.commit_log.sync = DurabilityMode::Periodic)
 }
 
 /// If node 1 forgets its promise, a lower ballot succeeds, and the value that node 2 accepted with
@@ -61,7 +61,7 @@ fn promise_survives_power_loss() {
 /// The coordinator may be the only replica, which then needs no votes.
 #[test]
 fn sole_replica_acknowledges_only_durable_transactions() {
-    let script = Script::start(2, 1, |config| config.durability = DurabilityMode::Periodic);
+    let script = Script::start(2, 1, |config| config.commit_log.sync = DurabilityMode::Periodic);
     for key in 0..8 {
         assert_eq!(script.execute(0, key, &insert(1), Consistency::One), Ok(Outcome::Applied));
     }

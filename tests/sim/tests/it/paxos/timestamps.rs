@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorBody, ErrorKind, QueryOptions, Rows};
-use helenus_common::config::Timeouts;
+use helenus_coordinator::config::Timeouts;
 use helenus_platform::clock::Clock;
 use helenus_platform::net::Latency;
 

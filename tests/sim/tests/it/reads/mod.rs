@@ -113,10 +113,12 @@ impl ReadCluster {
         let random = SeededRandom::new(seed ^ 0x5eed);
         let cluster = SimCluster::new(seed, data_nodes + 1).configure(|node, config| {
             config.data_center = if node < data_nodes { "data" } else { "outside" }.to_owned();
-            config.block_cache_bytes = if random.next_bool(0.5) { 4 << 10 } else { 64 << 10 };
-            (config.timeouts.read, config.timeouts.range) = (READ_TIMEOUT, READ_TIMEOUT);
+            config.cache.file_cache_size.bytes =
+                if random.next_bool(0.5) { 4 << 10 } else { 64 << 10 };
+            config.timeouts.read = READ_TIMEOUT;
+            config.timeouts.range = READ_TIMEOUT;
             // The tests depend on replicas that stay stale until they are read.
-            config.repair_enabled = false;
+            config.repair.enabled = false;
         });
         let cluster = cluster.start_all();
         for (keyspace, data_center, factor) in

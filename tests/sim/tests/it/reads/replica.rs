@@ -59,7 +59,7 @@ fn send(
     payload: Bytes,
 ) -> impl Future<Output = Result<ReadResponse, RequestError>> + use<> {
     let (sender, replica) = (cluster.node(0), cluster.node(1));
-    let address = (cluster.ip(1), replica.config().internode_port).into();
+    let address = (cluster.ip(1), replica.config().listen.storage_port).into();
     let target = Target { address, host_id: Some(replica.identity().host_id) };
     async move {
         let internode = sender.internode().unwrap();

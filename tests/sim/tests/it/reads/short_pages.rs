@@ -35,7 +35,7 @@ fn start(replication_factor: usize, timeout: Option<Duration>) -> SimCluster {
     let cluster = SimCluster::new(39, 3)
         .configure(|_, config| {
             config.set("cluster.max_hint_window", "0s").unwrap();
-            config.segment_bytes = 4 << 20;
+            config.commit_log.segment_size = 4 << 20;
             if let Some(timeout) = timeout {
                 config.timeouts.read = timeout;
                 config.timeouts.range = timeout;

@@ -1,4 +1,34 @@
-//! The location of a backup repository.
+//! The `[backup]` configuration section, and the location of a repository.
+
+use std::time::Duration;
+
+use helenus_common::config::format::{Custom, Number, Rate, Time};
+use helenus_common::config::key;
+use helenus_common::config::units::{DAY, MIB, SECOND, TIB};
+use helenus_common::config_section;
+
+config_section! {
+    /// Backup settings.
+    pub struct BackupConfig {
+        /// Repository for scheduled backups; empty disables them. Use the same value on every node.
+        /// A directory must be shared by all nodes. S3 credentials, region and endpoint come from
+        /// the AWS_* environment variables.
+        url: String = String::new() => key("backup.url", URL),
+        /// Time between the starts of scheduled backups.
+        interval: Duration = DAY => key("backup.interval", Time(SECOND, 365 * DAY)),
+        /// Number of this cluster's backups, manual ones included, that remain at backup.url after
+        /// a scheduled backup. Also the default for `helenus backup prune`.
+        keep: usize = 7 => key("backup.keep", Number(1, 100_000)),
+        /// Limit on the rate at which this node uploads backups; 0 means unlimited.
+        throughput: u64 = 64 * MIB => key("backup.throughput", Rate(0, TIB)),
+    }
+}
+
+const URL: Custom<String> = Custom {
+    valid_values: "an absolute path, s3://BUCKET/PREFIX, or empty",
+    parse: |text| (text.is_empty() || BackupUrl::parse(text).is_ok()).then(|| text.to_owned()),
+    show: String::clone,
+};
 
 /// A parsed backup URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

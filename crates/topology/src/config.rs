@@ -1,0 +1,46 @@
+//! The configuration keys of range movements, streaming and repair.
+
+use std::time::Duration;
+
+use helenus_common::config::format::{Rate, Switch, Time};
+use helenus_common::config::key;
+use helenus_common::config::units::{DAY, MIB, MINUTE, SECOND, TIB};
+use helenus_common::config_section;
+
+config_section! {
+    /// Settings of topology operations.
+    pub struct RangeMovementConfig {
+        /// How long a joining or replacement node may be down before its join is aborted, and how
+        /// long streaming waits for a replica that is down before it uses the other replicas.
+        bootstrap_timeout: Duration = 10 * MINUTE
+            => key("cluster.bootstrap_timeout", Time(SECOND, 7 * DAY)),
+    }
+}
+
+config_section! {
+    /// Streaming settings.
+    pub struct StreamConfig {
+        /// Maximum inbound streaming rate for topology changes and repair; 0 is unlimited. Lower
+        /// values leave more capacity for client requests.
+        throughput: u64 = 64 * MIB => key("cluster.stream_throughput", Rate(0, TIB)).mutable(),
+    }
+}
+
+config_section! {
+    /// Anti-entropy repair settings.
+    pub struct RepairConfig {
+        /// Repairs the ranges for which this node is the primary replica, periodically and after a
+        /// replica has missed writes. If false, run `helenus repair` yourself: tombstones are
+        /// purged only after a repair.
+        enabled: bool = true => key("repair.enabled", Switch),
+        /// Maximum time between scheduled repairs of a range. A table with a short gc_grace_seconds
+        /// is repaired more often: three times per grace period.
+        interval: Duration = DAY => key("repair.interval", Time(5 * SECOND, 365 * DAY)),
+        /// Maximum rate at which this node's scheduled repairs compare and transfer data. Does not
+        /// limit `helenus repair`.
+        throughput: u64 = 16 * MIB => key("repair.throughput", Rate(MIB, TIB)),
+        /// Starts a node whose data directory predates its last recorded repair, such as one
+        /// restored from a disk image. Deleted data may reappear. Prefer replacing the node.
+        allow_stale_directory: bool = false => key("repair.allow_stale_directory", Switch),
+    }
+}
