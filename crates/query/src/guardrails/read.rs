@@ -41,18 +41,19 @@ fn size_message(table: &Table, severity: &str, threshold: u64, token: Option<Tok
     )
 }
 
-/// Returns the error for a result that exceeds the size failure threshold.
+/// Returns the error for a result that exceeds `bytes_max`, which is the size failure threshold or
+/// the size of the largest response that clients accept.
 #[cold]
 pub(crate) fn result_too_large(
     services: &Services,
     consistency: Consistency,
     table: &Table,
+    bytes_max: u64,
     token: Option<Token>,
 ) -> Error {
-    let threshold = services.guardrails.limits.coordinator_read_size.fail();
     Error::new(
         services.coordinator.local_read_failure(consistency, failure_reason::READ_SIZE, true),
-        size_message(table, "failure", threshold, token),
+        size_message(table, "failure", bytes_max, token),
     )
 }
 

@@ -349,8 +349,8 @@ impl SelectExecution {
         if let Some(error) = self.progress.failure.take() {
             return Err(error);
         }
-        if self.progress.is_too_large {
-            return Err(self.result_too_large_error(services));
+        if let Some(bytes_max) = self.progress.exceeded_bytes_max {
+            return Err(self.result_too_large_error(services, bytes_max));
         }
         if let Poll::Ready(ReadStatus::TombstoneLimit) = status {
             return Err(coordinator.too_many_tombstones(self.consistency));
@@ -404,8 +404,8 @@ impl SelectExecution {
         self.read_stats().token
     }
 
-    fn result_too_large_error(&self, services: &Services) -> Error {
-        result_too_large(services, self.consistency, &self.plan.table, self.token())
+    fn result_too_large_error(&self, services: &Services, bytes_max: u64) -> Error {
+        result_too_large(services, self.consistency, &self.plan.table, bytes_max, self.token())
     }
 
     fn finish(
@@ -437,8 +437,8 @@ impl SelectExecution {
             random: &*services.random,
         };
         let rows = sink.finish(fraction)?;
-        if self.progress.is_too_large {
-            return Err(self.result_too_large_error(services));
+        if let Some(bytes_max) = self.progress.exceeded_bytes_max {
+            return Err(self.result_too_large_error(services, bytes_max));
         }
         let guardrails = &services.guardrails.limits;
         let tombstones = self.read_stats().max_page_tombstones;
@@ -954,7 +954,7 @@ fn new_progress(
         last_emitted: None,
         last_partition_rows: 0,
         is_page_full: false,
-        is_too_large: false,
+        exceeded_bytes_max: None,
         failure: None,
     })
 }

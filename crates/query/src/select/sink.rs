@@ -82,9 +82,16 @@ pub(super) struct SelectProgress {
     pub(super) is_page_full: bool,
     /// Rows read, including those that were not emitted.
     pub(super) rows_read: u64,
-    /// Whether the response exceeds its size limit.
-    pub(super) is_too_large: bool,
+    /// The size limit that the response exceeds, in bytes.
+    pub(super) exceeded_bytes_max: Option<u64>,
     pub(super) failure: Option<helenus_common::error::Error>,
+}
+
+impl SelectProgress {
+    /// Records that the response exceeds the size failure threshold, unless it has already failed.
+    fn exceed_threshold(&mut self) {
+        self.exceeded_bytes_max.get_or_insert(self.limits.response_bytes);
+    }
 }
 
 /// Writes the rows of a read to the response.
@@ -197,7 +204,7 @@ impl RowSink<'_, '_> {
             return Ok(Flow::Stop);
         }
         if self.progress.limits.are_exceeded(self.writer) {
-            self.progress.is_too_large = true;
+            self.progress.exceed_threshold();
             return Ok(Flow::Stop);
         }
         self.record_emitted(position);
@@ -222,7 +229,7 @@ impl RowSink<'_, '_> {
             return Some(Flow::Stop);
         }
         if self.writer.body_bytes() as u64 > progress.limits.response_bytes {
-            progress.is_too_large = true;
+            progress.exceed_threshold();
             return Some(Flow::Stop);
         }
         None
@@ -285,7 +292,7 @@ impl RowSink<'_, '_> {
                 )?;
             }
             self.emit_group(Some(first.row), &mut group.accumulators, fraction)?;
-            if self.progress.is_too_large {
+            if self.progress.exceeded_bytes_max.is_some() {
                 return Ok(false);
             }
             if self.progress.limits.page_rows != u64::MAX {
@@ -316,8 +323,10 @@ impl RowSink<'_, '_> {
         for cells in sorter.finish(self.plan) {
             self.write_cells(&cells)?;
             rows += 1;
-            self.progress.is_too_large |= self.progress.limits.are_exceeded(self.writer);
-            if self.progress.is_too_large {
+            if self.progress.limits.are_exceeded(self.writer) {
+                self.progress.exceed_threshold();
+            }
+            if self.progress.exceeded_bytes_max.is_some() {
                 break;
             }
         }
@@ -341,7 +350,9 @@ impl RowSink<'_, '_> {
         let outputs = evaluate_outputs(self.plan, &evaluator)?;
         let keys = sort_keys(self.plan, &self.progress.current, row, &outputs.cells);
         self.write_or_buffer(keys, outputs)?;
-        self.progress.is_too_large |= self.progress.limits.are_exceeded(self.writer);
+        if self.progress.limits.are_exceeded(self.writer) {
+            self.progress.exceed_threshold();
+        }
         self.progress.rows_emitted += 1;
         Ok(())
     }
@@ -373,7 +384,7 @@ impl RowSink<'_, '_> {
                 if end >= self.charged_bytes
                     && !charge_response(self.meter, &mut self.charged_bytes, end)?
                 {
-                    self.progress.is_too_large = true;
+                    self.progress.exceeded_bytes_max = Some(RESPONSE_BYTES_MAX as u64);
                     return Ok(false);
                 }
                 self.writer.cell(value);
@@ -397,7 +408,7 @@ impl RowSink<'_, '_> {
         };
         let outputs = evaluate_outputs(self.plan, &self.evaluator(row, &[]))?;
         self.write_or_buffer(keys, outputs)?;
-        Ok(!self.progress.is_too_large)
+        Ok(self.progress.exceeded_bytes_max.is_none())
     }
 
     /// Writes a row, or buffers it if the result is sorted.
@@ -410,8 +421,8 @@ impl RowSink<'_, '_> {
         Ok(())
     }
 
-    /// Writes a result row, as JSON for `SELECT JSON`. Sets `is_too_large` instead if the row cannot
-    /// fit in any response.
+    /// Writes a result row, as JSON for `SELECT JSON`. Sets `exceeded_bytes_max` instead if the row
+    /// cannot fit in any response.
     fn write_cells(&mut self, cells: &[Option<Vec<u8>>]) -> Result<()> {
         let Some(names) = &self.plan.json_keys else { return self.write_row(cells) };
         let mark = self.meter.allocated();
@@ -428,7 +439,7 @@ impl RowSink<'_, '_> {
         let end = self.writer.body_bytes() + row_bytes;
         if end >= self.charged_bytes && !charge_response(self.meter, &mut self.charged_bytes, end)?
         {
-            self.progress.is_too_large = true;
+            self.progress.exceeded_bytes_max = Some(RESPONSE_BYTES_MAX as u64);
             return Ok(());
         }
         for cell in cells {

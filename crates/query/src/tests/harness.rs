@@ -287,8 +287,17 @@ impl TestNode {
         prepared: &Arc<Prepared>,
         options: &QueryOptions<'_>,
     ) -> Result<StartedStatement> {
+        let context = RequestContext::new(self.services.clock.wall_micros());
+        self.start_with_context(prepared, options, context)
+    }
+
+    pub(super) fn start_with_context(
+        &self,
+        prepared: &Arc<Prepared>,
+        options: &QueryOptions<'_>,
+        context: RequestContext,
+    ) -> Result<StartedStatement> {
         let services = &self.services;
-        let context = RequestContext::new(services.clock.wall_micros());
         let (schema, keyspace) = (services.metadata.schema(), self.keyspace.lock().clone());
         let request = Request {
             services,

@@ -1,6 +1,9 @@
 //! Result paging.
 
 use cql_lite::wire::QueryOptions;
+use helenus_common::context::RequestContext;
+use helenus_platform::memory::MemoryPool;
+use helenus_platform::meter::ClientAccount;
 
 use super::harness::TestNode;
 
@@ -150,4 +153,18 @@ fn oversized_unpaged_result_is_rejected() {
         );
     }
     assert_eq!(row_count("SELECT count(v) FROM t").unwrap(), 1);
+}
+
+#[test]
+fn row_beyond_the_protocol_limit_reports_that_limit() {
+    let node = node_with_long_rows(1);
+    // 270 MB in one row, which no setting of the threshold would allow.
+    let query = format!("SELECT {} FROM t WHERE k = 0", ["v"; 2700].join(", "));
+    let prepared = node.prepare(&query).unwrap();
+    let mut context = RequestContext::new(node.services.clock.wall_micros());
+    // With less memory, the statement would reach its memory limit first.
+    context.account = Some(ClientAccount::new(MemoryPool::new(2 << 30)));
+    let started = node.start_with_context(&prepared, &QueryOptions::default(), context);
+    let error = started.and_then(|started| node.finish(started)).map(drop).unwrap_err().to_string();
+    assert!(error.contains("size failure threshold of 268,435,456 bytes"), "{error}");
 }
