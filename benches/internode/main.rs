@@ -15,9 +15,9 @@ use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use helenus_common::{ClusterId, HostId};
 use helenus_internode::{
-    Failure, HandlerOutcome, IncomingMessage, Internode, InternodeMetrics, Limits, MessageHandler,
-    NodeIdentity, Peer, Platform, Position, Request, RequestError, ResponseCallback,
-    ResponseWriter, Target, Verb,
+    Ack, BASE_LEVEL, Callback, Encoded, Failure, HandlerOutcome, IncomingMessage, Internode,
+    InternodeMetrics, Limits, MessageHandler, NodeIdentity, Peer, Platform, Position, RequestError,
+    ResponseCallback, ResponseWriter, Rpc, Target, Verb,
 };
 use helenus_platform::clock::RealClock;
 use helenus_platform::codec::Put;
@@ -73,20 +73,25 @@ struct LoadGenerator {
     weak_self: std::sync::Weak<LoadGenerator>,
 }
 
+/// Stands in for a mutation. The receiver does not decode it.
+enum Write {}
+
+impl Rpc for Write {
+    const VERB: Verb = Verb::Mutation;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Ack;
+}
+
 impl LoadGenerator {
     fn send_next_request(&self) {
         let decrement = |remaining: u64| remaining.checked_sub(1);
         if self.remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).is_err() {
             return;
         }
-        let request = Request {
-            verb: Verb::Mutation,
-            payload: self.payload.clone(),
-            deadline: self.internode.deadline(Duration::from_secs(10)),
-            trace: None,
-        };
-        let handler = self.weak_self.upgrade().unwrap();
-        self.internode.request_with_callback(&self.target, request, handler, 0).unwrap();
+        let request = Encoded::<Write>::from_bytes(self.payload.clone());
+        let deadline = self.internode.deadline(Duration::from_secs(10));
+        let callback = Callback::new(self.weak_self.upgrade().unwrap(), 0);
+        self.internode.call_with(&self.target, request, deadline, None, callback).unwrap();
     }
 }
 

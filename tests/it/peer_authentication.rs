@@ -169,7 +169,8 @@ fn node_believes_no_seed_that_lacks_the_secret() {
             address: impostor.local_addr().unwrap(),
             feature_level: 1,
         };
-        let welcome = Handshake::Welcome(Welcome { version: 1, identity, instance: 1, lz4: false });
+        let version = helenus_internode::SUPPORTED_VERSIONS.highest;
+        let welcome = Handshake::Welcome(Welcome { version, identity, instance: 1, lz4: false });
         let fence = Rejection { reason: Some(RejectReason::Left), text: "left".into(), epoch: 0 };
         let respond = move |mut wire: Wire| {
             wire.receive()?;

@@ -24,7 +24,7 @@ use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{FileEntry, Manifest, NodeEntry};
-use crate::message::Step;
+use crate::message::{Step, StepOutput};
 use crate::repository::{self, ListedBackup, SSTABLES};
 use crate::steps::{self, StepRunner};
 use crate::store::{self, Store};
@@ -50,20 +50,6 @@ pub struct BackupSummary {
     pub uploaded_bytes: u64,
     /// The nodes that did not take part, each with the reason.
     pub skipped_nodes: Vec<String>,
-}
-
-/// A node's result of [`Step::Upload`].
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Upload {
-    Complete {
-        node: NodeEntry,
-        uploaded_bytes: u64,
-    },
-    /// The node's schema or ring is newer than the coordinator's.
-    Outdated {
-        epoch: u64,
-    },
 }
 
 fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
@@ -130,13 +116,14 @@ async fn coordinate_with_lease(
         skipped_nodes.extend(uploads.failures);
         manifest.nodes.clear();
         let mut newer_epoch = None;
-        for (_, value) in uploads.succeeded {
-            match serde_json::from_value(value)? {
-                Upload::Complete { node, uploaded_bytes: bytes } => {
+        for (_, output) in uploads.succeeded {
+            match output {
+                StepOutput::Uploaded { node, uploaded_bytes: bytes } => {
                     manifest.nodes.push(node);
                     uploaded_bytes = bytes.saturating_add(uploaded_bytes);
                 }
-                Upload::Outdated { epoch } => newer_epoch = newer_epoch.max(Some(epoch)),
+                StepOutput::Outdated { epoch } => newer_epoch = newer_epoch.max(Some(epoch)),
+                _ => return Err(steps::unexpected_output()),
             }
         }
         if let Some(epoch) = newer_epoch {
@@ -252,11 +239,11 @@ pub(crate) async fn upload(
     url: &str,
     epoch: u64,
     task: &Task,
-) -> Result<Upload> {
+) -> Result<StepOutput> {
     let store = store::open(context, url)?;
     let dir = context.temporary_dir()?;
     let Some((mut node, files)) = snapshot(context, epoch, &dir.path, task).await? else {
-        return Ok(Upload::Outdated { epoch: context.metadata.epoch() });
+        return Ok(StepOutput::Outdated { epoch: context.metadata.epoch() });
     };
     task.set_total(files.iter().map(|file| file.bytes).sum(), "bytes");
     let prefix = format!("{SSTABLES}/{}", node.host_id);
@@ -273,7 +260,7 @@ pub(crate) async fn upload(
     for table in &mut node.tables {
         table.files = entries.remove(&table.id).unwrap_or_default();
     }
-    Ok(Upload::Complete { node, uploaded_bytes: task.status().bytes })
+    Ok(StepOutput::Uploaded { node, uploaded_bytes: task.status().bytes })
 }
 
 /// Links the SSTables into `dir`. Returns `None` if the tables or the ring changed after `epoch`.

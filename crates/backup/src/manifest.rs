@@ -25,6 +25,7 @@ use helenus_platform::disk::Disk;
 use helenus_schema::{Change, Keyspace, KeyspaceDefinition, Schema, Table};
 use helenus_storage::Engine;
 use helenus_storage::model::TableId;
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -74,43 +75,56 @@ pub(crate) struct RequiredReplicas {
 }
 
 /// One node's share of the data.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct NodeEntry {
     /// The node's host id.
+    #[n(0)]
     pub host_id: String,
+    #[n(1)]
     data_center: String,
     /// The inclusive token ranges that the node replicated, by keyspace. Its other data is stale.
+    #[n(2)]
     pub(crate) ranges: BTreeMap<String, Vec<(i64, i64)>>,
     /// The node's tables.
+    #[n(3)]
     pub tables: Vec<TableEntry>,
 }
 
 /// One node's SSTables of a table.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct TableEntry {
     /// The keyspace name.
+    #[n(0)]
     pub keyspace: String,
     /// The table name.
+    #[n(1)]
     pub table: String,
     /// The table id stored in the SSTables.
+    #[n(2)]
     pub id: u32,
     /// Inclusive token ranges that lost data to corruption or await a rebuild. They do not count as
     /// covered.
+    #[n(3)]
     incomplete: Vec<(i64, i64)>,
     /// The SSTables.
+    #[n(4)]
     pub files: Vec<FileEntry>,
 }
 
 /// One SSTable.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct FileEntry {
     /// The path relative to the repository or the snapshot directory.
+    #[n(0)]
     pub path: String,
     /// The file size.
+    #[n(1)]
     pub bytes: u64,
     /// The CRC-32 of the whole file. Snapshots rely on the SSTable's own checksums instead.
+    #[n(2)]
     pub crc32: Option<u32>,
     /// The lowest and highest token in the file, if known.
+    #[n(3)]
     pub tokens: Option<(i64, i64)>,
 }
 

@@ -1,16 +1,103 @@
 //! The steps that the coordinator of a backup or restore sends to nodes (docs/format/backup.md).
 
-use serde::{Deserialize, Serialize};
+use helenus_common::encoding;
+use helenus_internode::{BASE_LEVEL, Rpc, Verb};
+use minicbor::{Decode, Encode};
 
+use crate::manifest::NodeEntry;
 use crate::restore_plan::TableMapping;
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+/// Starts, polls or ends the step with this id.
+#[derive(Encode, Decode)]
+pub(crate) struct StepRequest {
+    #[n(0)]
+    pub(crate) id: u64,
+    /// `None` cancels the step if it is still running, and forgets it.
+    #[cbor(n(1), decode_with = "encoding::strict")]
+    pub(crate) step: Option<Step>,
+}
+
+impl Rpc for StepRequest {
+    const VERB: Verb = Verb::Backup;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = StepStatus;
+}
+
+#[derive(Default, Encode, Decode)]
+pub(crate) struct StepStatus {
+    #[n(0)]
+    pub(crate) progress: StepProgress,
+    /// The output or the error message, once the step has finished.
+    #[cbor(n(1), decode_with = "encoding::strict")]
+    pub(crate) outcome: Option<Result<StepOutput, String>>,
+}
+
+/// The fields of a step's [`TaskStatus`](helenus_common::task::TaskStatus) that the coordinator
+/// reports.
+#[derive(Default, Encode, Decode)]
+pub(crate) struct StepProgress {
+    #[n(0)]
+    pub(crate) completed: u64,
+    #[n(1)]
+    pub(crate) total: Option<u64>,
+    #[n(2)]
+    pub(crate) bytes: u64,
+    #[n(3)]
+    pub(crate) waiting: Option<String>,
+}
+
+/// A node's result of a [`Step`].
+#[derive(Clone, Encode, Decode)]
+#[cbor(flat)]
+pub(crate) enum StepOutput {
+    #[n(0)]
+    Flushed,
+    #[n(1)]
+    Uploaded {
+        #[n(0)]
+        node: NodeEntry,
+        #[n(1)]
+        uploaded_bytes: u64,
+    },
+    /// Nothing was uploaded, because the node's schema or ring is newer than the coordinator's.
+    #[n(2)]
+    Outdated {
+        #[n(0)]
+        epoch: u64,
+    },
+    #[n(3)]
+    Verified {
+        #[n(0)]
+        corrupt: Vec<CorruptCopy>,
+    },
+    #[n(4)]
+    Loaded {
+        #[n(0)]
+        bytes: u64,
+    },
+}
+
+#[derive(Clone, Debug, Encode, Decode)]
+#[cbor(flat)]
 pub(crate) enum Step {
-    Flush { url: String, lease: String },
-    Upload { url: String, epoch: u64 },
-    Verify(VerifyStep),
-    Load(LoadStep),
+    #[n(0)]
+    Flush {
+        #[n(0)]
+        url: String,
+        #[n(1)]
+        lease: String,
+    },
+    #[n(1)]
+    Upload {
+        #[n(0)]
+        url: String,
+        #[n(1)]
+        epoch: u64,
+    },
+    #[n(2)]
+    Verify(#[n(0)] VerifyStep),
+    #[n(3)]
+    Load(#[n(0)] LoadStep),
 }
 
 impl Step {
@@ -30,44 +117,60 @@ impl Step {
 }
 
 /// Identifies a source to other nodes.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub(crate) struct SourceId {
+    #[n(0)]
     pub(crate) urls: Vec<String>,
     /// The backup's name, or `None` for snapshots.
+    #[n(1)]
     pub(crate) name: Option<String>,
     /// The manifest's checksum, which detects different contents at the same path.
+    #[n(2)]
     pub(crate) fingerprint: u32,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub(crate) struct VerifyStep {
+    #[n(0)]
     pub(crate) source: SourceId,
     /// The ids of the source's tables whose files are verified.
+    #[n(1)]
     pub(crate) tables: Vec<u32>,
     /// This node's index, and the number of nodes that divide a backup's files among them.
+    #[n(2)]
     pub(crate) share: (usize, usize),
     /// The ids of this cluster's tables that must hold no data, as of the metadata at `epoch`.
+    #[n(3)]
     pub(crate) empty_tables: Vec<u32>,
+    #[n(4)]
     pub(crate) epoch: u64,
     /// Whether missing and corrupt files are returned instead of failing the step.
+    #[n(5)]
     pub(crate) tolerates_corruption: bool,
 }
 
 /// One node's copy of a table, of which a file is missing or corrupt.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub(crate) struct CorruptCopy {
+    #[n(0)]
     pub(crate) host_id: String,
     /// The table's id in the source.
+    #[n(1)]
     pub(crate) table: u32,
+    #[n(2)]
     pub(crate) error: String,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub(crate) struct LoadStep {
+    #[n(0)]
     pub(crate) source: SourceId,
+    #[n(1)]
     pub(crate) tables: Vec<TableMapping>,
     /// Whole copies are skipped, since a lost file may hold tombstones for rows in the others.
+    #[n(2)]
     pub(crate) skipped: Vec<CorruptCopy>,
     /// The metadata epoch at which the mappings and the nodes were chosen.
+    #[n(3)]
     pub(crate) epoch: u64,
 }

@@ -21,7 +21,7 @@ use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
 use crate::manifest::FileEntry;
-use crate::message::{CorruptCopy, LoadStep, Step, VerifyStep};
+use crate::message::{CorruptCopy, LoadStep, Step, StepOutput, VerifyStep};
 use crate::ranges::{self, Ranges, WHOLE_RING};
 use crate::restore_plan::{RestoreOptions, RestorePlan, TableMapping};
 use crate::restore_roles::BackedUpRoles;
@@ -233,10 +233,13 @@ impl Restore<'_> {
         let step =
             |index| Step::Verify(VerifyStep { share: (index, members.len()), ..step.clone() });
         let results = steps::run(self.runner, &members, step, self.lease.as_mut(), self.task);
-        let values = results.await?.require_all()?;
+        let outputs = results.await?.require_all()?;
         let mut corrupt = BTreeMap::new();
-        for value in values {
-            for copy in serde_json::from_value::<Vec<CorruptCopy>>(value)? {
+        for output in outputs {
+            let StepOutput::Verified { corrupt: copies } = output else {
+                return Err(steps::unexpected_output());
+            };
+            for copy in copies {
                 corrupt.insert((copy.host_id.clone(), copy.table), copy);
             }
         }
@@ -273,9 +276,16 @@ impl Restore<'_> {
             if !is_unchanged(&state, &current, &plan.targets) {
                 return Err(changed_concurrently());
             }
-            let sizes = results.require_all()?;
+            let outputs = results.require_all()?;
             reset?;
-            return Ok(sizes.iter().filter_map(|size| size.as_u64()).fold(0, u64::saturating_add));
+            let mut loaded_bytes = 0_u64;
+            for output in outputs {
+                let StepOutput::Loaded { bytes } = output else {
+                    return Err(steps::unexpected_output());
+                };
+                loaded_bytes = loaded_bytes.saturating_add(bytes);
+            }
+            return Ok(loaded_bytes);
         }
         Err(BackupError::ClusterChanged)
     }

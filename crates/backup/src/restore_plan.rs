@@ -13,6 +13,7 @@ use helenus_schema::{
     Table,
 };
 use helenus_storage::model::{KeyspaceId, TableId};
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, Result};
@@ -43,10 +44,13 @@ pub struct RestoreOptions {
 }
 
 /// The ids of a table and of its non-key columns, in the source and in the cluster.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub(crate) struct TableMapping {
+    #[n(0)]
     pub(crate) source: u32,
+    #[n(1)]
     pub(crate) target: u32,
+    #[n(2)]
     pub(crate) columns: Vec<(u32, u32)>,
 }
 

@@ -6,12 +6,11 @@ use helenus_common::task::Task;
 use helenus_internode::VerbRegistry;
 use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::Registry;
-use serde_json::Value;
 
 use crate::backup::{self, BackupSummary, UploadThrottle};
 use crate::context::BackupContext;
 use crate::error::Result;
-use crate::message::Step;
+use crate::message::{Step, StepOutput};
 use crate::repository::{self, ListedBackup, PruneSummary};
 use crate::restore::{self, RestoreSummary};
 use crate::restore_plan::RestoreOptions;
@@ -119,20 +118,22 @@ impl StepExecutor for LocalExecutor {
         context: &'a BackupContext,
         step: Step,
         task: &'a Task,
-    ) -> BoxFuture<'a, Result<Value>> {
+    ) -> BoxFuture<'a, Result<StepOutput>> {
         Box::pin(async move {
             Ok(match step {
                 Step::Flush { url, lease } => {
-                    backup::flush(context, &url, &lease, task).await?.into()
+                    backup::flush(context, &url, &lease, task).await?;
+                    StepOutput::Flushed
                 }
                 Step::Upload { url, epoch } => {
-                    let upload = backup::upload(context, &self.throttle, &url, epoch, task).await?;
-                    serde_json::to_value(upload)?
+                    backup::upload(context, &self.throttle, &url, epoch, task).await?
                 }
                 Step::Verify(step) => {
-                    serde_json::to_value(source::verify(context, &step, task).await?)?
+                    StepOutput::Verified { corrupt: source::verify(context, &step, task).await? }
                 }
-                Step::Load(step) => restore::load(context, &step, task).await?.into(),
+                Step::Load(step) => {
+                    StepOutput::Loaded { bytes: restore::load(context, &step, task).await? }
+                }
             })
         })
     }

@@ -6,26 +6,24 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{Either, join_all, select};
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
-use helenus_common::task::{Task, TaskId, TaskStatus};
-use helenus_internode::{Failure, HandlerOutcome, Request, Response, Target, Verb, VerbRegistry};
+use helenus_common::task::{Task, TaskId};
+use helenus_internode::{Failure, Target, VerbRegistry};
 use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
-use crate::message::Step;
+use crate::message::{Step, StepOutput, StepProgress, StepRequest, StepStatus};
 
-const VERSION: u32 = 1;
 /// A node delays its response by this long unless the step finishes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,14 +34,6 @@ const ABANDONED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Each step occupies a thread.
 const STEPS_MAX: usize = 16;
 
-#[derive(Clone, Serialize, Deserialize)]
-struct StepRequest {
-    version: u32,
-    id: u64,
-    /// `None` cancels the step if it is still running, and forgets it.
-    step: Option<Step>,
-}
-
 /// Performs this node's part of a step.
 pub(crate) trait StepExecutor: Send + Sync {
     fn execute<'a>(
@@ -51,7 +41,7 @@ pub(crate) trait StepExecutor: Send + Sync {
         context: &'a BackupContext,
         step: Step,
         task: &'a Task,
-    ) -> BoxFuture<'a, Result<Value>>;
+    ) -> BoxFuture<'a, Result<StepOutput>>;
 }
 
 /// Runs steps on this node and requests them from others.
@@ -72,46 +62,50 @@ struct RunningStep {
     task: TaskId,
     polled_at: Duration,
     /// Kept out of the task registry, which would retain long file lists.
-    result: Option<Value>,
+    result: Option<StepOutput>,
 }
 
 pub(crate) fn register_verbs(runner: &Arc<StepRunner>, verbs: &VerbRegistry) {
     // Weak because the runner owns internode messaging, which owns this handler.
     let runner = Arc::downgrade(runner);
-    verbs.register(Verb::Backup, move |_, message, _| {
-        let runner = Weak::upgrade(&runner);
-        HandlerOutcome::Pending(Box::pin(async move {
-            let respond = async {
-                let runner = runner.ok_or(BackupError::Cancelled)?;
-                let status = handle(&runner, serde_json::from_slice(&message.payload)?).await?;
-                Ok::<_, BackupError>(serde_json::to_vec(&status)?.into())
-            };
-            let failure = |error: BackupError| Failure::new(FAILURE_CODE, error.to_string());
-            Response { result: respond.await.map_err(failure), hold_until: None }
-        }))
+    verbs.serve(move |request: StepRequest, _, responder| {
+        let failure = |error: BackupError| Failure::new(FAILURE_CODE, error.to_string());
+        let runner = runner.upgrade().ok_or_else(|| failure(BackupError::Cancelled))?;
+        responder.defer(async move { handle(&runner, request).await.map_err(failure) })
     });
 }
 
-const FAILURE_CODE: u16 = Failure::FIRST_VERB_CODE + 1;
+const FAILURE_CODE: u16 = Failure::FIRST_VERB_CODE + 2;
 
 /// Starts, polls or ends a step. Does not block.
-async fn handle(runner: &Arc<StepRunner>, request: StepRequest) -> Result<TaskStatus> {
+async fn handle(runner: &Arc<StepRunner>, request: StepRequest) -> Result<StepStatus> {
     let context = &runner.context;
-    let StepRequest { version, id, step } = request;
-    if version != VERSION {
-        return Err(BackupError::Rejected(format!("unsupported message version {version}")));
-    }
+    let StepRequest { id, step } = request;
     let Some(step) = step else {
         let step = runner.steps.lock().remove(&id);
-        return Ok(step
-            .and_then(|step| context.task_registry.cancel(step.task))
-            .unwrap_or_default());
+        if let Some(step) = step {
+            context.task_registry.cancel(step.task);
+        }
+        return Ok(StepStatus::default());
     };
     let task = start(runner, id, step)?;
     context.runtime.timeout(POLL_INTERVAL, context.task_registry.finished(task)).await;
-    let mut status = context.task_registry.get(task).ok_or(BackupError::Cancelled)?;
-    status.result = runner.steps.lock().get(&id).and_then(|step| step.result.clone());
-    Ok(status)
+    let status = context.task_registry.get(task).ok_or(BackupError::Cancelled)?;
+    let progress = StepProgress {
+        completed: status.completed,
+        total: status.total,
+        bytes: status.bytes,
+        waiting: status.waiting.clone(),
+    };
+    let outcome = match status.into_outcome() {
+        None => None,
+        Some(Err(error)) => Some(Err(error)),
+        Some(Ok(_)) => {
+            let output = runner.steps.lock().get(&id).and_then(|step| step.result.clone());
+            Some(Ok(output.ok_or(BackupError::Cancelled)?))
+        }
+    };
+    Ok(StepStatus { progress, outcome })
 }
 
 /// Returns the task of a step, starting it if it is new.
@@ -153,12 +147,15 @@ async fn run_locally(runner: Arc<StepRunner>, id: u64, step: Step, task: Task) {
         Either::Left((result, _)) => result,
         Either::Right(((), work)) => work.await,
     };
-    let outcome = result.map_err(|error| error.to_string()).map(|value| {
-        if let Some(step) = runner.steps.lock().get_mut(&id) {
-            step.result = Some(value);
+    let outcome = match result {
+        Ok(output) => {
+            if let Some(step) = runner.steps.lock().get_mut(&id) {
+                step.result = Some(output);
+            }
+            Ok(Value::Null)
         }
-        Value::Null
-    });
+        Err(error) => Err(error.to_string()),
+    };
     task.finish(outcome);
 }
 
@@ -171,18 +168,22 @@ pub(crate) fn participants(state: &ClusterState) -> Vec<Arc<Member>> {
 /// The outcome of a step.
 #[derive(Default)]
 pub(crate) struct StepResults {
-    pub(crate) succeeded: Vec<(Arc<Member>, Value)>,
+    pub(crate) succeeded: Vec<(Arc<Member>, StepOutput)>,
     /// The address and error of each failed node.
     pub(crate) failures: Vec<String>,
 }
 
 impl StepResults {
-    pub(crate) fn require_all(self) -> Result<Vec<Value>> {
+    pub(crate) fn require_all(self) -> Result<Vec<StepOutput>> {
         if !self.failures.is_empty() {
             return Err(BackupError::NodesFailed(self.failures.join("\n")));
         }
         Ok(self.succeeded.into_iter().map(|(_, value)| value).collect())
     }
+}
+
+pub(crate) fn unexpected_output() -> BackupError {
+    BackupError::NodesFailed("a node returned the output of another step".to_owned())
 }
 
 /// The coordinator's side of one step.
@@ -192,7 +193,7 @@ struct StepDriver<'a> {
     id: u64,
     is_aborted: AtomicBool,
     /// The latest status of each node, by address.
-    statuses: Mutex<BTreeMap<String, TaskStatus>>,
+    statuses: Mutex<BTreeMap<String, StepProgress>>,
 }
 
 /// Runs `step_for(index)` on each member and waits for all of them, renewing `lease` meanwhile.
@@ -252,7 +253,7 @@ impl StepDriver<'_> {
         &self,
         member: &Member,
         step: Step,
-    ) -> Option<std::result::Result<Value, String>> {
+    ) -> Option<std::result::Result<StepOutput, String>> {
         let context = &self.runner.context;
         let mut responded_at = context.clock.monotonic();
         let outcome = loop {
@@ -265,10 +266,8 @@ impl StepDriver<'_> {
             match self.request(member, Some(step.clone())).await {
                 Ok(status) => {
                     responded_at = context.clock.monotonic();
-                    self.report(member, |latest| {
-                        *latest = TaskStatus { result: None, ..status.clone() }
-                    });
-                    if let Some(outcome) = status.into_outcome() {
+                    self.report(member, |latest| *latest = status.progress);
+                    if let Some(outcome) = status.outcome {
                         break Some(outcome);
                     }
                 }
@@ -298,29 +297,26 @@ impl StepDriver<'_> {
         &self,
         member: &Member,
         step: Option<Step>,
-    ) -> std::result::Result<TaskStatus, String> {
+    ) -> std::result::Result<StepStatus, String> {
         let context = &self.runner.context;
-        let request = StepRequest { version: VERSION, id: self.id, step };
+        let request = StepRequest { id: self.id, step };
         if member.host_id == context.metadata.host_id() {
             return handle(self.runner, request).await.map_err(|error| error.to_string());
         }
         let internode = context.internode.as_ref().ok_or("internode messaging is disabled")?;
-        let payload = serde_json::to_vec(&request).map_err(|error| error.to_string())?.into();
         let deadline = internode.deadline(REQUEST_TIMEOUT);
-        let request = Request { verb: Verb::Backup, payload, deadline, trace: None };
         let target = Target { address: member.internode_address, host_id: Some(member.host_id) };
-        let response = internode.request(&target, request).await.map_err(|e| e.to_string())?;
-        serde_json::from_slice(&response).map_err(|error| format!("malformed response: {error}"))
+        internode.call(&target, request, deadline, None).await.map_err(|error| error.to_string())
     }
 
     /// Updates a member's status and publishes the sum of all as the task's progress.
-    fn report(&self, member: &Member, update: impl FnOnce(&mut TaskStatus)) {
+    fn report(&self, member: &Member, update: impl FnOnce(&mut StepProgress)) {
         let mut statuses = self.statuses.lock();
         let status = statuses.entry(address(member)).or_default();
         let bytes_before = status.bytes;
         update(status);
         self.task.add_bytes(status.bytes.saturating_sub(bytes_before));
-        let sum = |field: fn(&TaskStatus) -> u64| {
+        let sum = |field: fn(&StepProgress) -> u64| {
             statuses.values().map(field).fold(0, u64::saturating_add)
         };
         let total = sum(|status| status.total.unwrap_or(0));

@@ -15,5 +15,5 @@ mod publisher;
 mod service;
 mod stream;
 
-pub use message::Recovery;
+pub use message::{Drain, Drained, Published, Recovery};
 pub use service::{CdcContext, CdcService};

@@ -1,35 +1,55 @@
-//! Payloads of [`Verb::Cdc`](helenus_internode::Verb) (docs/format/cdc.md).
+//! The messages between the CDC services of replicas (docs/format/cdc.md).
 
-use bytes::Bytes;
-use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_cluster::members::CDC_LEVEL;
+use helenus_common::encoding::EncodeResult;
+use helenus_internode::{OneWay, Rpc, Verb};
 use helenus_storage::model::TableId;
+use minicbor::encode::Write;
+use minicbor::{Decode, Decoder, Encode, Encoder, decode};
 
 use crate::encoder::ChangeId;
 
-const VERSION: u8 = 1;
-const PUBLISHED: u8 = 1;
-const DRAIN: u8 = 2;
+/// The sender has published these changes, so the receiver need not.
+#[derive(Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Published {
+    /// Whether the sender has more changes waiting than fit in a batch.
+    #[n(0)]
+    pub(crate) is_backlogged: bool,
+    #[cbor(n(1), encode_with = "encode_ids", decode_with = "decode_ids")]
+    pub(crate) ids: Vec<ChangeId>,
+}
 
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Message {
-    /// One-way: the sender has published these changes, so the receiver need not.
-    Published {
-        /// Whether the sender has more changes waiting than fit in a batch.
-        is_backlogged: bool,
-        ids: Vec<ChangeId>,
-    },
-    /// Requests a [`Drained`] response.
-    Drain(TableId),
+impl Rpc for Published {
+    const VERB: Verb = Verb::Cdc;
+    const FEATURE_LEVEL: u32 = CDC_LEVEL;
+    type Response = OneWay;
+}
+
+/// Waits until the receiver has published its changes to a table.
+#[derive(Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Drain {
+    #[n(0)]
+    pub(crate) table: TableId,
+}
+
+impl Rpc for Drain {
+    const VERB: Verb = Verb::CdcDrain;
+    const FEATURE_LEVEL: u32 = CDC_LEVEL;
+    type Response = Drained;
 }
 
 /// The data loss that a shutdown may have caused, in order of severity.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode)]
+#[cbor(index_only)]
 pub enum Recovery {
     /// No writes were lost.
+    #[n(0)]
     Clean = 0,
     /// Unacknowledged writes may have been lost.
+    #[n(1)]
     Crashed = 1,
     /// Acknowledged writes may have been lost, as with a periodically synced or corrupt commit log.
+    #[n(2)]
     LostWrites = 2,
 }
 
@@ -45,73 +65,69 @@ impl Recovery {
 
 /// Confirms that all changes to the table that the node's outbox held when the request arrived are
 /// in the log.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Drained {
+#[derive(Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Drained {
     /// The most severe of all shutdowns, so that a clean restart does not hide an earlier crash.
+    #[cbor(n(0), decode_with = "decode_recovery")]
     pub(crate) recovery: Recovery,
+    #[n(1)]
     pub(crate) uptime_micros: u64,
 }
 
-impl Drained {
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut out = vec![self.recovery as u8];
-        out.put_varint(self.uptime_micros);
-        out.into()
-    }
-
-    pub(crate) fn decode(payload: &[u8]) -> Result<Drained, CodecError> {
-        let mut reader = Reader::new(payload);
-        let recovery = Recovery::from_code(reader.u8()?.into());
-        Ok(Drained { recovery, uptime_micros: reader.varint()? })
-    }
+/// Reads a code of a newer version as the most severe one.
+fn decode_recovery(
+    decoder: &mut Decoder<'_>,
+    _: &mut impl Sized,
+) -> Result<Recovery, decode::Error> {
+    decoder.u64().map(Recovery::from_code)
 }
 
-impl Message {
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        match self {
-            Message::Published { is_backlogged, ids } => {
-                out.put_bytes(&[PUBLISHED, u8::from(*is_backlogged)]);
-                for id in ids.iter() {
-                    out.put_bytes(&id.to_be_bytes());
-                }
-            }
-            Message::Drain(table) => {
-                out.put_u8(DRAIN);
-                out.put_u32_be(table.0);
-            }
-        }
-        out.into()
-    }
+fn encode_ids<W: Write>(
+    ids: &[ChangeId],
+    encoder: &mut Encoder<W>,
+    _: &mut impl Sized,
+) -> EncodeResult<W> {
+    let ids: Vec<[u8; 16]> = ids.iter().map(|id| id.to_be_bytes()).collect();
+    encoder.bytes(ids.as_flattened())?.ok()
+}
 
-    pub(crate) fn decode(payload: &[u8]) -> Result<Message, CodecError> {
-        let mut reader = Reader::new(payload);
-        let unknown = reader.error("CDC message of a known version and kind");
-        match (reader.u8()?, reader.u8()?) {
-            (VERSION, PUBLISHED) => {
-                let is_backlogged = reader.u8()? != 0;
-                let (ids, []) = reader.rest().as_chunks() else { return Err(unknown) };
-                let ids = ids.iter().copied().map(ChangeId::from_be_bytes).collect();
-                Ok(Message::Published { is_backlogged, ids })
-            }
-            (VERSION, DRAIN) => Ok(Message::Drain(TableId(reader.u32_be()?))),
-            _ => Err(unknown),
-        }
-    }
+fn decode_ids(
+    decoder: &mut Decoder<'_>,
+    _: &mut impl Sized,
+) -> Result<Vec<ChangeId>, decode::Error> {
+    let (ids, []) = decoder.bytes()?.as_chunks() else {
+        return Err(decode::Error::message("incomplete change id"));
+    };
+    Ok(ids.iter().copied().map(ChangeId::from_be_bytes).collect())
 }
 
 #[cfg(test)]
 mod tests {
+    use helenus_common::encoding::{decode, encode};
+
     use super::*;
 
     #[test]
     fn messages_round_trip_and_truncated_ones_are_rejected() {
-        let published = Message::Published { is_backlogged: true, ids: vec![1, u128::MAX] };
-        for message in [published, Message::Drain(TableId(1024))] {
-            let payload = message.encode();
-            assert_eq!(Message::decode(&payload).unwrap(), message);
-            assert!(Message::decode(&payload[..payload.len() - 1]).is_err());
+        let published = Published { is_backlogged: true, ids: vec![1, u128::MAX] };
+        let payload = encode(&published);
+        assert_eq!(decode(&payload), Ok(published));
+        assert!(decode::<Published>(&payload[..payload.len() - 1]).is_err());
+        let one_byte_id = [0x82, 0xf5, 0x41, 0];
+        assert!(decode::<Published>(&one_byte_id).is_err());
+
+        let drain = Drain { table: TableId(1024) };
+        let payload = encode(&drain);
+        assert_eq!(decode(&payload), Ok(drain));
+        assert!(decode::<Drain>(&payload[..payload.len() - 1]).is_err());
+    }
+
+    #[test]
+    fn unknown_recovery_is_the_most_severe() {
+        let drained = |recovery| Drained { recovery, uptime_micros: 5 };
+        for recovery in [Recovery::Clean, Recovery::Crashed, Recovery::LostWrites] {
+            assert_eq!(decode(&encode(&drained(recovery))), Ok(drained(recovery)));
         }
-        assert!(Message::decode(&[2, DRAIN, 0, 0, 0, 0]).is_err());
+        assert_eq!(decode(&encode(&(9, 5))), Ok(drained(Recovery::LostWrites)));
     }
 }

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
 use helenus_common::HostId;
-use helenus_internode::{Request, Target, Verb};
+use helenus_internode::Target;
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence};
 use helenus_storage::Flow;
 
 use crate::error::{CdcError, Result};
-use crate::message::{Drained, Message, Recovery};
+use crate::message::{Drain, Drained, Recovery};
 use crate::service::{CdcService, RETRY_DELAY};
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,13 +42,11 @@ pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostI
             _ if !has_log => outbox.trim(queue, pending.end),
             Some((member, internode)) if is_up => {
                 let target = Target { address: member.internode_address, host_id: Some(source) };
-                let payload = Message::Drain(queue.table).encode();
                 let deadline = internode.deadline(DRAIN_TIMEOUT);
-                let request = Request { verb: Verb::Cdc, payload, deadline, trace: None };
+                let response =
+                    internode.call(&target, Drain { table: queue.table }, deadline, None);
                 let failed = |reason| CdcError::Drain { peer: target.address, reason };
-                let response = internode.request(&target, request).await;
-                let payload = response.map_err(|error| failed(error.to_string()))?;
-                match Drained::decode(&payload).map_err(|error| failed(error.to_string()))? {
+                match response.await.map_err(|error| failed(error.to_string()))? {
                     Drained { recovery: Recovery::Clean, .. } => outbox.trim(queue, pending.end),
                     Drained { recovery, uptime_micros } => {
                         let now = service.clock.wall_micros();

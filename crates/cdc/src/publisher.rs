@@ -18,7 +18,6 @@ use helenus_common::context::RequestContext;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::WriteOptions;
-use helenus_internode::Verb;
 use helenus_platform::signal::any_notified;
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence, Watermark};
 use helenus_storage::Flow;
@@ -26,7 +25,7 @@ use helenus_storage::model::{LogPosition, MutationRef, TableId};
 
 use crate::encoder::{ChangeId, Encoder, LogSchema, Operation};
 use crate::error::Result;
-use crate::message::Message;
+use crate::message::Published;
 use crate::service::{CdcService, RETRY_DELAY};
 use crate::stream::{Append, Stream};
 
@@ -262,9 +261,9 @@ impl Publisher<'_> {
         for (node, ids) in std::mem::take(&mut batch.published) {
             match (placement.node(node), service.internode.as_ref()) {
                 (Some(node), Some(internode)) if !node.is_self => {
-                    let report = Message::Published { is_backlogged: batch.end < range_end, ids };
+                    let report = Published { is_backlogged: batch.end < range_end, ids };
                     // A lost report only causes duplicates.
-                    drop(internode.send(&node.target, Verb::Cdc, report.encode()));
+                    drop(internode.send(&node.target, report));
                 }
                 _ => service.published.lock().extend(&ids),
             }

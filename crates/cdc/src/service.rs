@@ -11,9 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_coordinator::Coordinator;
-use helenus_internode::{
-    Failure, HandlerOutcome, IncomingMessage, Internode, Response, Verb, VerbRegistry,
-};
+use helenus_internode::{Failure, Internode, VerbRegistry};
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
@@ -25,7 +23,7 @@ use helenus_telemetry::{Counter, LogRateLimiter, MetricKind, Registry};
 use parking_lot::Mutex;
 
 use crate::error::{CdcError, Result};
-use crate::message::{Drained, Message, Recovery};
+use crate::message::{Drain, Drained, Published, Recovery};
 use crate::published::PublishedIds;
 use crate::{provisional, publisher};
 
@@ -119,46 +117,33 @@ impl CdcService {
         })
     }
 
-    /// Registers the handler of [`Verb::Cdc`].
+    /// Registers the handlers of [`Published`] and [`Drain`].
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         let service = Arc::downgrade(self);
-        verbs.register(Verb::Cdc, move |_, message, reply| {
-            let service = service.upgrade().ok_or(ReplicaError::Leaving);
-            service.and_then(|service| service.receive(&message)).unwrap_or_else(|error| {
-                reply.fail(&error.into());
-                HandlerOutcome::RESPONDED
+        verbs.serve(move |report: Published, _, responder| {
+            let service = service.upgrade().ok_or(ReplicaError::Leaving)?;
+            let mut published = service.published.lock();
+            published.extend(&report.ids);
+            if report.is_backlogged {
+                published.peer_backlogged_at = Some(service.clock.monotonic());
+            }
+            responder.no_response()
+        });
+        let service = Arc::downgrade(self);
+        verbs.serve(move |Drain { table }, caller, responder| {
+            let service = service.upgrade().ok_or(ReplicaError::Leaving)?;
+            // Without a log on this node, nothing was captured, and an unknown id must not add a
+            // queue.
+            let queue = service.table_name(table).map(|_| QueueId::changes(table));
+            let timeout = caller.deadline.saturating_sub(service.clock.monotonic());
+            responder.defer(async move {
+                match service.runtime.timeout(timeout, service.drain(queue)).await {
+                    Some(Ok(drained)) => Ok(drained),
+                    Some(Err(error)) => Err(Failure::new(failure::ENGINE, error.to_string())),
+                    None => Err(ReplicaError::DeadlineExceeded.into()),
+                }
             })
         });
-    }
-
-    fn receive(
-        self: Arc<Self>,
-        message: &IncomingMessage,
-    ) -> std::result::Result<HandlerOutcome, ReplicaError> {
-        let now = self.clock.monotonic();
-        let malformed = |error| ReplicaError::malformed("CDC message", error);
-        let table = match Message::decode(&message.payload).map_err(malformed)? {
-            Message::Drain(table) => table,
-            Message::Published { is_backlogged, ids } => {
-                let mut published = self.published.lock();
-                published.extend(&ids);
-                if is_backlogged {
-                    published.peer_backlogged_at = Some(now);
-                }
-                return Ok(HandlerOutcome::NoResponse);
-            }
-        };
-        // Without a log on this node, nothing was captured, and an unknown id must not add a queue.
-        let queue = self.table_name(table).map(|_| QueueId::changes(table));
-        let timeout = message.deadline.saturating_sub(now);
-        Ok(HandlerOutcome::Pending(Box::pin(async move {
-            let result = match self.runtime.timeout(timeout, self.drain(queue)).await {
-                Some(Ok(drained)) => Ok(drained.encode()),
-                Some(Err(error)) => Err(Failure::new(failure::ENGINE, error.to_string())),
-                None => Err(ReplicaError::DeadlineExceeded.into()),
-            };
-            Response { result, hold_until: None }
-        })))
     }
 
     /// Processes the outbox. Never completes; drop the future to stop. Entries that remain are

@@ -33,7 +33,9 @@ use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
 use super::transport::Liveness;
-use helenus_internode::{HandlerOutcome, Internode, Target, Verb, VerbRegistry};
+use helenus_internode::{
+    BASE_LEVEL, Encoded, Internode, OneWay, Payload, Rpc, Target, Verb, VerbRegistry,
+};
 
 const INBOX_CAPACITY: usize = 512;
 /// Fatal error reported when peers have removed this node.
@@ -48,6 +50,15 @@ const QUARANTINE_DURATION: Duration = Duration::from_secs(3 * 24 * 3600);
 const NAME_MISMATCH_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum wait for shutdown messages to leave the outbound queues.
 const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A message in the encoding of the gossip crate, whose state machine decodes it.
+enum GossipMessage {}
+
+impl Rpc for GossipMessage {
+    const VERB: Verb = Verb::Gossip;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = OneWay;
+}
 
 /// Dependencies and settings of the gossip service.
 pub struct GossipOptions {
@@ -232,14 +243,15 @@ impl GossipService {
     pub fn register_verbs(&self, verbs: &VerbRegistry) {
         let inbox = self.inbox.clone();
         let shared = self.shared.clone();
-        verbs.register(Verb::Gossip, move |from, message, _| {
+        verbs.serve(move |message: Encoded<GossipMessage>, caller, responder| {
             // Dropping is safe: a later round carries the same information.
-            let input = Input::Message(from.address, from.host_id, message.payload);
+            let input =
+                Input::Message(caller.peer.address, caller.peer.host_id, message.into_payload());
             if inbox.try_send(input).is_err() {
                 shared.dropped_messages.fetch_add(1, Ordering::Relaxed);
             }
             // Gossip replies with separate one-way messages.
-            HandlerOutcome::RESPONDED
+            responder.no_response()
         });
     }
 
@@ -624,7 +636,7 @@ impl GossipTask {
             message.encode(&mut bytes);
             let target = Target { address, host_id: self.host_at(address) };
             // On failure, the next round sends the same information.
-            drop(self.options.internode.send(&target, Verb::Gossip, bytes.into()));
+            drop(self.options.internode.send(&target, Encoded::<GossipMessage>::from_bytes(bytes)));
         }
         self.senders.clear();
     }

@@ -8,15 +8,28 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use helenus_platform::runtime::BoxFuture;
+use minicbor::{Decode, Encode};
 
 use super::metadata::Metadata;
-use super::transport::{MemberAddress, MetadataTransport, TransportError, is_join};
+use super::transport::{MemberAddress, MetadataTransport, Request, Response, TransportError};
 use helenus_internode::{
-    Failure, HandlerOutcome, Internode, Request, Response, Target, Verb, VerbRegistry,
+    BASE_LEVEL, Caller, Encoded, Failure, Internode, Payload, Responder, Rpc, Served, Target, Verb,
+    VerbRegistry,
 };
 
 /// Longer than any caller's own timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A join request, under the verb that a node outside the cluster may send.
+#[derive(Encode, Decode)]
+#[cbor(transparent)]
+struct Join(Request);
+
+impl Rpc for Join {
+    const VERB: Verb = Verb::Join;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Response;
+}
 
 /// A [`MetadataTransport`] that uses the node's internode connections.
 #[derive(Debug)]
@@ -26,13 +39,16 @@ impl MetadataTransport for InternodeTransport {
     fn call(
         &self,
         to: MemberAddress,
-        request: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        request: Request,
+    ) -> BoxFuture<'static, Result<Response, TransportError>> {
         let MemberAddress { host_id, address } = to;
-        let verb = if is_join(&request) { Verb::Join } else { Verb::Metadata };
+        let target = Target { address, host_id };
         let deadline = self.0.deadline(REQUEST_TIMEOUT);
-        let request = Request { verb, payload: request, deadline, trace: None };
-        let response = self.0.request(&Target { address, host_id }, request);
+        let response = if request.is_join() {
+            self.0.call(&target, Join(request), deadline, None)
+        } else {
+            self.0.call(&target, request, deadline, None)
+        };
         Box::pin(async move { response.await.map_err(|error| TransportError(error.to_string())) })
     }
 
@@ -56,18 +72,34 @@ impl MetadataTransport for InternodeTransport {
 
 /// Registers `metadata` as the handler for [`Verb::Join`] and [`Verb::Metadata`].
 pub fn register_metadata_verbs(verbs: &VerbRegistry, metadata: &Arc<Metadata>) {
-    for verb in [Verb::Join, Verb::Metadata] {
-        let metadata = metadata.clone();
-        verbs.register(verb, move |from, message, reply| {
-            if is_join(&message.payload) != (verb == Verb::Join) {
-                let text = "the payload does not match the verb";
-                reply.fail(&Failure::new(Failure::NOT_A_MEMBER, text));
-                return HandlerOutcome::RESPONDED;
+    let handler = metadata.clone();
+    verbs.serve(move |request: Encoded<Join>, caller, responder| {
+        serve(handler.clone(), request.into_payload(), caller, responder)
+    });
+    let handler = metadata.clone();
+    verbs.serve(move |request: Encoded<Request>, caller, responder| {
+        serve(handler.clone(), request.into_payload(), caller, responder)
+    });
+}
+
+fn serve(
+    metadata: Arc<Metadata>,
+    payload: Bytes,
+    caller: &Caller<'_>,
+    responder: Responder<'_, '_, Response>,
+) -> Served {
+    let peer = caller.peer.host_id;
+    let verb = caller.verb;
+    responder.defer(async move {
+        match Request::from_payload(payload) {
+            Ok(request) if request.is_join() == (verb == Verb::Join) => {
+                Ok(metadata.handle(Some(peer), request).await)
             }
-            let response = metadata.handle(Some(from.host_id), message.payload);
-            HandlerOutcome::Pending(Box::pin(async move {
-                Response { result: Ok(response.await), hold_until: None }
-            }))
-        });
-    }
+            Ok(_) => {
+                Err(Failure::new(Failure::NOT_A_MEMBER, "the payload does not match the verb"))
+            }
+            // Unlike a failure, a rejection tells the sender that the request had no effect.
+            Err(error) => Ok(Response::Rejected(format!("malformed metadata request: {error}"))),
+        }
+    })
 }

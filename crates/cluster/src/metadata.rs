@@ -35,7 +35,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use async_lock::Semaphore;
-use bytes::Bytes;
 use helenus_common::{ClusterId, HostId};
 use helenus_platform::channel;
 use helenus_platform::clock::Clock;
@@ -473,15 +472,9 @@ impl Metadata {
 
     /// Handles a request from another member. `peer` is the sender's host id as established by the
     /// transport, if known.
-    pub fn handle(&self, peer: Option<HostId>, request: Bytes) -> BoxFuture<'static, Bytes> {
+    pub fn handle(&self, peer: Option<HostId>, request: Request) -> BoxFuture<'static, Response> {
         let inner = self.inner.clone();
-        Box::pin(async move {
-            let reply = match Request::decode(&request) {
-                Ok(request) => handle_request(&inner, peer, request).await,
-                Err(error) => Response::Rejected(format!("malformed metadata request: {error}")),
-            };
-            reply.encode()
-        })
+        Box::pin(async move { handle_request(&inner, peer, request).await })
     }
 }
 
@@ -501,8 +494,7 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
     if peer.is_some_and(|peer| peer != request.from) {
         return reject("the sender's host id does not match its connection");
     }
-    let is_join = matches!(request.body, RequestBody::Join(_));
-    if request.cluster_id != inner.cluster_id && !is_join {
+    if request.cluster_id != inner.cluster_id && !request.is_join() {
         return reject("the sender belongs to another cluster");
     }
     let from = request.from;

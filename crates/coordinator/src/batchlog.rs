@@ -10,16 +10,16 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_cluster::members::MemberState;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
 use helenus_common::context::RequestContext;
 use helenus_common::error::Error;
-use helenus_internode::{Failure, Internode, Request, RequestError, Verb};
+use helenus_internode::{Encoded, Failure, Internode, RequestError};
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
+use helenus_replica::batchlog::{BatchRemove, BatchStore};
 use helenus_replica::{LocalReplica, ReplicaError, WriteWaitQueue, batchlog};
 
 use crate::error::CoordinatorError;
@@ -58,7 +58,7 @@ impl Batchlog<'_> {
     ) -> Result<LoggedBatch, Error> {
         let id = self.random.uuid_v4();
         let entry = batchlog::encode(self.clock.wall_micros(), write_epoch, records);
-        let payload = Bytes::from([id.as_slice(), &entry].concat());
+        let payload = BatchStore::encode(&id, &entry);
         let mut candidates = self.ranked_peers(state);
         candidates.retain(|node| node.is_local_dc);
         if !candidates.is_empty() {
@@ -84,15 +84,13 @@ impl Batchlog<'_> {
         &self,
         context: &RequestContext,
         candidates: Vec<ReplicaNode>,
-        payload: Bytes,
+        payload: Encoded<BatchStore>,
     ) -> Result<Vec<ReplicaNode>, Error> {
         let deadline = context.deadline.min(self.internode.deadline(self.timeout));
-        let request =
-            Request { verb: Verb::BatchStore, payload, deadline, trace: context.trace.clone() };
         let send = |node: &ReplicaNode| {
             let address = node.target.address.ip();
             context.trace_event(|| format!("Sending BATCH_STORE message to {address}"));
-            self.internode.request(&node.target, request.clone())
+            self.internode.call(&node.target, payload.clone(), deadline, context.trace.as_ref())
         };
         let mut candidates = candidates.into_iter();
         let requests: Vec<_> =
@@ -139,12 +137,12 @@ impl Batchlog<'_> {
 
     /// Removes a completed batch without waiting. A lost removal only causes an idempotent replay.
     pub(crate) fn remove(&self, batch: LoggedBatch) {
-        let id = Bytes::copy_from_slice(&batch.id);
+        let id = BatchRemove::encode(&batch.id);
         for node in &batch.replicas {
             if node.is_self {
                 drop(batchlog::remove(self.replica, &id, self.clock.wall_micros()))
             } else {
-                drop(self.internode.send(&node.target, Verb::BatchRemove, id.clone()))
+                drop(self.internode.send(&node.target, id.clone()))
             }
         }
     }
@@ -168,7 +166,7 @@ impl Batchlog<'_> {
                 if let Err(error) = batchlog::decode(&entry) {
                     tracing::error!(%error, "dropping malformed batchlog entry during transfer");
                 } else {
-                    self.transfer_entry([id.as_slice(), &entry].concat().into()).await?;
+                    self.transfer_entry(BatchStore::encode(&id, &entry)).await?;
                     count += 1;
                 }
                 batchlog::remove(self.replica, &id, self.clock.wall_micros())?;
@@ -177,13 +175,13 @@ impl Batchlog<'_> {
     }
 
     /// Stores a batch on the first peer that accepts it.
-    async fn transfer_entry(&self, payload: Bytes) -> Result<(), CoordinatorError> {
+    async fn transfer_entry(&self, payload: Encoded<BatchStore>) -> Result<(), CoordinatorError> {
         let mut error = CoordinatorError::NoBatchlogPeer;
         for node in self.ranked_peers(&self.replica.metadata().state()) {
             let payload = payload.clone();
             let deadline = self.internode.deadline(self.timeout);
-            let request = Request { verb: Verb::BatchStore, payload, deadline, trace: None };
-            let Err(source) = self.internode.request(&node.target, request).await else {
+            let Err(source) = self.internode.call(&node.target, payload, deadline, None).await
+            else {
                 return Ok(());
             };
             error = CoordinatorError::BatchTransfer { peer: node.target.address, source };

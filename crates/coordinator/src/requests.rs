@@ -3,9 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
-use bytes::Bytes;
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
@@ -22,8 +20,7 @@ use crate::config::Timeouts;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::transport::Liveness;
-use helenus_common::context::RequestContext;
-use helenus_internode::{Internode, Request, Verb};
+use helenus_internode::Internode;
 use helenus_replica::{LocalReplica, Workers, WriteWaitQueue};
 
 /// Services that a node needs to work with peers.
@@ -150,18 +147,5 @@ impl Coordinator {
     /// Fails on a standalone node.
     pub(super) fn require_peers(&self) -> Result<&Peers, CoordinatorError> {
         self.peers().ok_or(CoordinatorError::Standalone)
-    }
-
-    /// Builds an internode request that expires after `timeout`, or with the client request if that
-    /// is sooner.
-    pub(super) fn peer_request(
-        &self,
-        context: &RequestContext,
-        verb: Verb,
-        payload: Bytes,
-        timeout: Duration,
-    ) -> Request {
-        let deadline = context.deadline.min(self.clock.monotonic() + timeout);
-        Request { verb, payload, deadline, trace: context.trace.clone() }
     }
 }

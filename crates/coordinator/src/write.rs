@@ -33,7 +33,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
-use helenus_internode::{Request, ResponseCallback, Verb};
+use helenus_internode::{Callback, ResponseCallback};
 use helenus_replica::mutation_message::{self, MutationMessage};
 
 use cross_dc::CrossDcSender;
@@ -252,7 +252,7 @@ impl InFlightWrite {
         metadata.wait_for_epoch(self.placement_epoch + 1, CATCH_UP_TIMEOUT).await;
         let (payloads, is_truncated, counts) = {
             let mutations = &self.handler.lock().mutations;
-            let payloads: Vec<Bytes> =
+            let payloads: Vec<_> =
                 mutations.iter().map(|mutation| mutation.payload.clone()).collect();
             let is_truncated = mutations.iter().any(|mutation| mutation.is_truncated);
             (payloads, is_truncated, self.handler.response_counts(mutations))
@@ -684,6 +684,7 @@ impl Coordinator {
         let context = &handler.context;
         let deadline =
             context.deadline.min(internode.deadline(self.write_timeout(options.write_type)));
+        let trace = context.trace.as_ref();
         // Copy and unlock: responses may arrive before the last request is sent.
         let copy = |mutation: &MutationState| {
             (mutation.placement.clone(), mutation.waiting.clone(), mutation.payload.clone())
@@ -697,10 +698,8 @@ impl Coordinator {
             now: self.clock.monotonic(),
             deadline,
         };
-        for (index, (placement, mut node_indexes, payload)) in requests.into_iter().enumerate() {
-            let request =
-                Request { verb: Verb::Mutation, payload, deadline, trace: context.trace.clone() };
-            if let Some(trace) = &context.trace {
+        for (index, (placement, mut node_indexes, request)) in requests.into_iter().enumerate() {
+            if let Some(trace) = trace {
                 for node in placement.resolve_nodes(&node_indexes) {
                     trace
                         .event(format!("Sending MUTATION message to {}", node.target.address.ip()));
@@ -719,12 +718,9 @@ impl Coordinator {
                 let Some(node) = placement.node(node_index) else { continue };
                 let request = request.clone();
                 let Some(tag) = encode_tag(index, node_index) else { continue };
-                let response_handler: Arc<dyn ResponseCallback> = handler.clone();
-                let result = if options.deferred {
-                    internode.request_deferred(&node.target, request, response_handler, tag)
-                } else {
-                    internode.request_with_callback(&node.target, request, response_handler, tag)
-                };
+                let mut callback = Callback::new(handler.clone(), tag);
+                callback.defer_flush = options.deferred;
+                let result = internode.call_with(&node.target, request, deadline, trace, callback);
                 if let Err(error) = result {
                     handler.respond(tag, Err(error));
                 }

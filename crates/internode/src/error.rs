@@ -3,6 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
+use helenus_common::encoding::DecodeError;
+
+use super::verb::Verb;
+
 /// The reason a request did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestError {
@@ -26,6 +30,17 @@ pub enum RequestError {
     },
     /// The peer responded with a failure.
     Failed(Failure),
+    /// The peer executed the request, but its response cannot be decoded.
+    MalformedResponse(DecodeError),
+    /// Some member may not support the request yet. Nothing was sent.
+    Unsupported {
+        /// The request's verb.
+        verb: Verb,
+        /// The feature level that introduced the request.
+        required_level: u32,
+        /// The cluster's feature level.
+        cluster_level: u32,
+    },
     /// This node is shutting down.
     Stopped,
 }
@@ -40,6 +55,12 @@ impl fmt::Display for RequestError {
                 write!(f, "message of {bytes} bytes exceeds the limit of {max} bytes")
             }
             RequestError::Failed(failure) => write!(f, "request failed on peer: {}", failure.text),
+            RequestError::MalformedResponse(error) => write!(f, "malformed response: {error}"),
+            RequestError::Unsupported { verb, required_level, cluster_level } => write!(
+                f,
+                "{verb:?} requires feature level {required_level}, but the cluster is at \
+                 {cluster_level}: upgrade every node"
+            ),
             RequestError::Stopped => f.write_str("this node is shutting down"),
         }
     }
@@ -71,6 +92,8 @@ impl Failure {
     pub const FIRST_VERB_CODE: u16 = 100;
     /// The service that handles the verb has not started yet. Reserved for every verb.
     pub const STARTING: u16 = Self::FIRST_VERB_CODE;
+    /// The request cannot be decoded. Reserved for every verb.
+    pub const MALFORMED: u16 = Self::FIRST_VERB_CODE + 1;
 
     /// Creates a failure, truncating `text` to [`Failure::TEXT_BYTES_MAX`].
     pub fn new(code: u16, text: impl Into<String>) -> Self {

@@ -49,7 +49,7 @@ const CONTENT_BYTES_MAX: usize = 2048;
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// The range of internode protocol versions that this release supports.
-pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { lowest: 1, highest: 1 };
+pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { lowest: 2, highest: 2 };
 
 /// An inclusive range of protocol versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -579,17 +579,21 @@ mod tests {
         assert_eq!(versions(1, 3).highest_common(versions(2, 5)), Some(3));
         assert_eq!(versions(4, 4).highest_common(versions(2, 5)), Some(4));
         assert_eq!(versions(1, 3).highest_common(versions(4, 5)), None);
-        let newer = Hello { versions: versions(2, 4), ..hello(2, None) };
+        let newer = Hello { versions: versions(3, 4), ..hello(2, None) };
         let rejection = validate_hello(&identity(1, None), 7, true, &newer).unwrap_err();
         assert_eq!(rejection.reason, Some(RejectReason::VersionMismatch));
-        assert!(rejection.text.contains("2 to 4") && rejection.text.contains("upgrade this node"));
+        assert!(rejection.text.contains("3 to 4") && rejection.text.contains("upgrade this node"));
+        let older = Hello { versions: versions(1, 1), ..hello(2, None) };
+        let rejection = validate_hello(&identity(1, None), 7, true, &older).unwrap_err();
+        assert_eq!(rejection.reason, Some(RejectReason::VersionMismatch));
+        assert!(rejection.text.contains("1 to 1") && rejection.text.contains("upgrade the peer"));
     }
 
     #[test]
     fn initiator_validates_welcome() {
         let sent_hello = Hello { expected_host_id: Some(HostId([2; 16])), ..hello(1, Some(9)) };
         let welcome_from = |id, cluster| Welcome {
-            version: 1,
+            version: 2,
             identity: identity(id, cluster),
             instance: 6,
             lz4: true,
@@ -602,7 +606,7 @@ mod tests {
         assert_eq!(reason(&welcome_from(3, Some(9))), Err(RejectReason::HostIdMismatch));
         assert_eq!(reason(&welcome_from(1, Some(9))), Err(RejectReason::DuplicateHostId));
         assert_eq!(
-            reason(&Welcome { version: 2, ..welcome_from(2, None) }),
+            reason(&Welcome { version: 3, ..welcome_from(2, None) }),
             Err(RejectReason::VersionMismatch)
         );
     }

@@ -34,6 +34,7 @@ use super::handler::{HandlerOutcome, IncomingMessage, MessageHandler, Response, 
 use super::message::{Message, MessageHeader, MessageReader, RESPONSE_HEADER_BYTES, put_failure};
 use super::registry::{InboundState, Registration};
 use super::request::Request;
+use super::rpc::{Payload, Pong};
 use super::shared::Shared;
 use super::verb::Verb;
 use helenus_telemetry::Counter;
@@ -246,9 +247,8 @@ impl InboundConnection {
         }
         let verb = match self.validate(header) {
             Ok(Verb::Ping) => {
-                let mut wall_time = Vec::with_capacity(8);
-                wall_time.put_i64_be(self.shared.clock.wall_micros());
-                return self.write_response(header.id, Ok(&wall_time), None, None);
+                let pong = Pong { wall_micros: self.shared.clock.wall_micros() }.into_payload();
+                return self.write_response(header.id, Ok(&pong), None, None);
             }
             Ok(verb) => verb,
             Err(failure) => {

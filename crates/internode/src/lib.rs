@@ -11,6 +11,7 @@
 //!              requests                                                   held responses
 //! ```
 //!
+//! - **Types.** A request is a type that implements [`Rpc`]. Connections see only verbs and bytes.
 //! - **Batching.** Queued messages are sent as one frame in one write, as are the responses of one
 //!   turn. `frame.rs` and `message.rs` define the layout; docs/format/internode.md adds an example.
 //! - **Deadlines.** Every message has a deadline, encoded as the remaining time. Expired messages
@@ -51,6 +52,8 @@ mod outbound;
 mod pending;
 mod registry;
 mod request;
+mod responder;
+mod rpc;
 mod service;
 mod shared;
 mod status;
@@ -79,7 +82,9 @@ pub use handshake::{Handshake, Hello, NodeIdentity, SUPPORTED_VERSIONS, VersionR
 pub use limits::Limits;
 pub use message::FORWARD_TARGETS_MAX;
 pub use metrics::{InternodeMetrics, VerbStats};
-pub use request::{ForwardingInfo, Request, ResponseCallback, ResponseFuture};
+pub use request::{Call, Callback, ForwardingInfo, ResponseCallback};
+pub use responder::{Caller, Responder, Served};
+pub use rpc::{Ack, BASE_LEVEL, Encoded, OneWay, Payload, Ping, Pong, Rpc};
 pub use service::Internode;
 pub use status::{ConnectionInfo, ConnectionState, Direction};
 pub use verb::{Channel, Verb};

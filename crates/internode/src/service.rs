@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
+use std::marker::PhantomData;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::signal::WaiterSlot;
+use helenus_telemetry::Span;
 
 use super::admission::Admission;
 use super::error::{Rejection, RequestError};
@@ -22,7 +23,8 @@ use super::listener;
 use super::message::FORWARD_TARGETS_MAX;
 use super::metrics::{InternodeMetrics, VerbStats};
 use super::outbound::ReplyTo;
-use super::request::{ForwardingInfo, Request, ResponseCallback, ResponseFuture};
+use super::request::{Call, Callback, Request, ResponseFuture};
+use super::rpc::{BASE_LEVEL, Payload, Ping, Rpc};
 use super::shared::Shared;
 use super::status::{self, ConnectionInfo};
 use super::verb::Verb;
@@ -30,7 +32,8 @@ use super::{Platform, Target};
 
 /// The internode messaging service. Dropping it closes all connections without waiting.
 pub struct Internode {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
+    cluster_level: OnceLock<Box<dyn Fn() -> u32 + Send + Sync>>,
 }
 
 impl std::fmt::Debug for Internode {
@@ -53,7 +56,7 @@ impl Internode {
         let shared = Arc::new(Shared::new(platform, identity, limits, metrics));
         let sweeper = shared.clone();
         shared.spawn("internode sweep", Box::pin(async move { sweep(&sweeper).await }));
-        Internode { shared }
+        Internode { shared, cluster_level: OnceLock::new() }
     }
 
     /// Accepts connections on `address` and dispatches their messages to `handler`. Returns the
@@ -70,7 +73,58 @@ impl Internode {
         Ok(address)
     }
 
-    /// Sends a one-way message.
+    /// Sends a request and returns a future for its response. The request is queued immediately,
+    /// not on the first poll.
+    ///
+    /// `deadline` is on this node's monotonic clock. A child span of `trace` covers the wait.
+    pub fn call<R>(
+        &self,
+        target: &Target,
+        request: R,
+        deadline: Duration,
+        trace: Option<&Span>,
+    ) -> Call<R::Response>
+    where
+        R: Rpc<Response: Payload> + Payload,
+    {
+        let response = match self.encode(request, deadline, trace) {
+            Ok(request) => self.shared.request(target, request),
+            Err(error) => ResponseFuture(Err(Some(error))),
+        };
+        Call(response, PhantomData)
+    }
+
+    /// Like [`Internode::call`], but passes the response to `callback`, exactly once. It needs no
+    /// allocation or task per request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request cannot be queued, in which case no callback is called.
+    #[inline]
+    pub fn call_with<R>(
+        &self,
+        target: &Target,
+        request: R,
+        deadline: Duration,
+        trace: Option<&Span>,
+        callback: Callback,
+    ) -> Result<(), RequestError>
+    where
+        R: Rpc<Response: Payload> + Payload,
+    {
+        let Callback { handler, tag, defer_flush, forwarding } = callback;
+        if let Some(forwarding) = &forwarding {
+            debug_assert!(
+                (1..=FORWARD_TARGETS_MAX).contains(&forwarding.nodes.len()),
+                "{forwarding:?}"
+            );
+        }
+        let request = self.encode(request, deadline, trace)?;
+        let reply_to = ReplyTo { callback: Some(handler), tag, forwarding };
+        self.shared.enqueue(target, request, Some(reply_to), defer_flush)
+    }
+
+    /// Sends a one-way message, or a request whose response is not needed.
     ///
     /// The message is silently dropped if the connection breaks or it is not sent within
     /// [`Limits::one_way_timeout`]. Messages to one target on one channel arrive in order.
@@ -78,72 +132,47 @@ impl Internode {
     /// # Errors
     ///
     /// Fails if the message cannot be queued.
-    pub fn send(&self, target: &Target, verb: Verb, payload: Bytes) -> Result<(), RequestError> {
-        let deadline = self.shared.now() + self.shared.limits.one_way_timeout;
-        let request = Request { verb, payload, deadline, trace: None };
+    pub fn send<R: Rpc + Payload>(&self, target: &Target, message: R) -> Result<(), RequestError> {
+        let deadline = self.deadline(self.shared.limits.one_way_timeout);
+        let request = self.encode(message, deadline, None)?;
         self.shared.enqueue(target, request, None, false)
     }
 
-    /// Sends a request and passes its response to `callback` with `tag`, exactly once.
-    ///
-    /// One callback can serve many requests. No allocation or task is needed per request.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the request cannot be queued, in which case `callback` is not called.
-    pub fn request_with_callback(
+    #[inline]
+    fn encode<R: Rpc + Payload>(
         &self,
-        target: &Target,
-        request: Request,
-        callback: Arc<dyn ResponseCallback>,
-        tag: u32,
-    ) -> Result<(), RequestError> {
-        let reply_to = ReplyTo { callback: Some(callback), tag, forwarding: None };
-        self.shared.enqueue(target, request, Some(reply_to), false)
+        request: R,
+        deadline: Duration,
+        trace: Option<&Span>,
+    ) -> Result<Request, RequestError> {
+        // The condition is constant, so reads and writes pay nothing for the check.
+        if R::FEATURE_LEVEL > BASE_LEVEL {
+            self.check_feature_level(R::VERB, R::FEATURE_LEVEL)?;
+        }
+        Ok(Request {
+            verb: R::VERB,
+            payload: request.into_payload(),
+            deadline,
+            trace: trace.cloned(),
+        })
     }
 
-    /// Like [`Internode::request_with_callback`], but the request may stay queued until
-    /// [`Internode::flush`].
-    ///
-    /// The caller must flush afterwards. Requests flushed together share one write.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the request cannot be queued.
-    pub fn request_deferred(
-        &self,
-        target: &Target,
-        request: Request,
-        callback: Arc<dyn ResponseCallback>,
-        tag: u32,
-    ) -> Result<(), RequestError> {
-        let reply_to = ReplyTo { callback: Some(callback), tag, forwarding: None };
-        self.shared.enqueue(target, request, Some(reply_to), true)
+    fn check_feature_level(&self, verb: Verb, required_level: u32) -> Result<(), RequestError> {
+        let cluster_level = self.cluster_level.get().map_or(BASE_LEVEL, |level| level());
+        if cluster_level < required_level {
+            return Err(RequestError::Unsupported { verb, required_level, cluster_level });
+        }
+        Ok(())
     }
 
-    /// Like [`Internode::request_deferred`], but `target` also forwards the request to up to
-    /// [`FORWARD_TARGETS_MAX`] other nodes.
+    /// Sets the function that returns the cluster's feature level. Until then, only requests of
+    /// [`BASE_LEVEL`] can be sent.
     ///
-    /// A response with code [`Failure::FORWARDING_FAILED`](super::Failure) means only that `target`
-    /// could not reach that node.
+    /// # Panics
     ///
-    /// # Errors
-    ///
-    /// Fails if the request cannot be queued, in which case no callback is called.
-    pub fn request_forwarded(
-        &self,
-        target: &Target,
-        request: Request,
-        callback: Arc<dyn ResponseCallback>,
-        tag: u32,
-        forwarding: ForwardingInfo,
-    ) -> Result<(), RequestError> {
-        debug_assert!(
-            (1..=FORWARD_TARGETS_MAX).contains(&forwarding.nodes.len()),
-            "{forwarding:?}"
-        );
-        let reply_to = ReplyTo { callback: Some(callback), tag, forwarding: Some(forwarding) };
-        self.shared.enqueue(target, request, Some(reply_to), true)
+    /// Panics if it is already set.
+    pub fn set_feature_level_source(&self, level: impl Fn() -> u32 + Send + Sync + 'static) {
+        assert!(self.cluster_level.set(Box::new(level)).is_ok(), "the source is already set");
     }
 
     /// Starts sending deferred requests. Very cheap if there are none.
@@ -156,12 +185,6 @@ impl Internode {
                 connection.flush();
             }
         }
-    }
-
-    /// Sends a request and returns a future for its response. The request is queued immediately,
-    /// not on the first poll.
-    pub fn request(&self, target: &Target, request: Request) -> ResponseFuture {
-        self.shared.request(target, request)
     }
 
     /// Returns the deadline `timeout` from now.
@@ -203,8 +226,7 @@ impl Internode {
     /// Sends a ping, and returns a future for whether `target` responds within `timeout`.
     pub fn ping(&self, target: &Target, timeout: Duration) -> impl Future<Output = bool> + use<> {
         let deadline = self.deadline(timeout);
-        let ping = Request { verb: Verb::Ping, payload: Bytes::new(), deadline, trace: None };
-        let response = self.request(target, ping);
+        let response = self.call(target, Ping, deadline, None);
         async move { response.await.is_ok() }
     }
 

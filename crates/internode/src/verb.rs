@@ -43,154 +43,103 @@ impl Channel {
     }
 }
 
-/// The type of an internode message.
-///
-/// The verb's handler defines its payload format. Codes are part of the wire format and are never
-/// reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[repr(u8)]
-pub enum Verb {
-    /// A liveness probe, handled by the messaging layer. The response is the peer's wall clock in
-    /// microseconds since the Unix epoch, as a big-endian i64.
-    Ping = 1,
+/// Defines [`Verb`] from rows of variant, wire code, name and channel.
+macro_rules! verbs {
+    ($($(#[$doc:meta])* $verb:ident = $code:literal, $name:literal, $channel:ident;)*) => {
+        /// Identifies the [`Rpc`](crate::Rpc) type of a message.
+        ///
+        /// Codes are part of the wire format and are never reused.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        #[repr(u8)]
+        pub enum Verb {
+            $($(#[$doc])* $verb = $code,)*
+        }
+
+        impl Verb {
+            /// All verbs.
+            pub const ALL: [Verb; [$($code),*].len()] = [$(Verb::$verb),*];
+
+            /// Returns the verb with this wire code, if known.
+            #[must_use]
+            pub fn from_code(code: u8) -> Option<Self> {
+                match code {
+                    $($code => Some(Verb::$verb),)*
+                    _ => None,
+                }
+            }
+
+            /// Returns the name used in metrics and admin commands.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Verb::$verb => $name,)*
+                }
+            }
+
+            /// Returns the default channel. Large payloads use [`Channel::Large`] instead, except
+            /// on the bulk channel.
+            #[must_use]
+            pub fn channel(self) -> Channel {
+                match self {
+                    $(Verb::$verb => Channel::$channel,)*
+                }
+            }
+        }
+    };
+}
+
+verbs! {
+    /// A liveness probe, handled by the messaging layer.
+    Ping = 1, "ping", Urgent;
     /// A `helenus_gossip` message.
-    Gossip = 2,
+    Gossip = 2, "gossip", Urgent;
     /// A non-member's request to join the cluster.
-    Join = 3,
+    Join = 3, "join", Urgent;
     /// Raft traffic of the metadata log: votes, entries and snapshots.
-    Metadata = 4,
+    Metadata = 4, "metadata", Urgent;
     /// A mutation for a replica.
-    Mutation = 10,
+    Mutation = 10, "mutation", Normal;
     /// A read from a replica.
-    Read = 11,
-    /// A TRUNCATE on a replica.
-    Truncate = 12,
+    Read = 11, "read", Normal;
+    /// Reserved. A TRUNCATE reaches the replicas through the metadata log.
+    Truncate = 12, "truncate", Normal;
     /// Stores a logged batch in the batchlog.
-    BatchStore = 13,
+    BatchStore = 13, "batch_store", Normal;
     /// Removes a completed batch from the batchlog.
-    BatchRemove = 14,
+    BatchRemove = 14, "batch_remove", Normal;
     /// A counter update, sent to the counter leader.
-    CounterMutation = 15,
+    CounterMutation = 15, "counter_mutation", Normal;
     /// Transfers a hint from a decommissioning node.
-    HintStore = 16,
+    HintStore = 16, "hint_store", Bulk;
     /// Reads a query trace from its coordinator.
-    TraceRead = 18,
+    TraceRead = 18, "trace_read", Normal;
     /// A hint replayed to its target replica.
-    HintedMutation = 20,
+    HintedMutation = 20, "hint", Bulk;
     /// Anti-entropy repair.
-    Repair = 21,
+    Repair = 21, "repair", Bulk;
     /// Opens a stream session or requests its next chunk of an SSTable.
-    StreamRange = 22,
-    /// Starts, polls or ends one step of a backup or restore.
-    Backup = 26,
+    StreamRange = 22, "stream_range", Bulk;
     /// Exchanges repair sequence numbers, which detect a stale data directory.
-    RepairSequence = 24,
+    RepairSequence = 24, "repair_sequence", Urgent;
+    /// Starts, polls or ends one step of a backup or restore.
+    Backup = 26, "backup", Normal;
     /// Queries the progress of a node's inbound streaming.
-    StreamStatus = 29,
+    StreamStatus = 29, "stream_status", Normal;
     /// A Paxos probe, prepare or proposal. Commits are mutations.
-    Paxos = 30,
+    Paxos = 30, "paxos", Normal;
     /// A step of a Paxos repair.
-    PaxosRepair = 31,
+    PaxosRepair = 31, "paxos_repair", Normal;
     /// A read-only admin command, on behalf of a cluster-wide one.
-    Admin = 32,
+    Admin = 32, "admin", Normal;
     /// Computes a partial aggregate over token ranges that the receiver replicates.
-    Aggregate = 33,
-    /// Reports published change events, or requests unpublished ones.
-    Cdc = 34,
+    Aggregate = 33, "aggregate", Normal;
+    /// Reports published change events.
+    Cdc = 34, "cdc", Normal;
+    /// Waits until a node has published the changes that it has captured.
+    CdcDrain = 35, "cdc_drain", Normal;
 }
 
 impl Verb {
-    /// All verbs.
-    pub const ALL: [Verb; 23] = [
-        Verb::Ping,
-        Verb::Gossip,
-        Verb::Join,
-        Verb::Metadata,
-        Verb::Mutation,
-        Verb::Read,
-        Verb::Truncate,
-        Verb::BatchStore,
-        Verb::BatchRemove,
-        Verb::CounterMutation,
-        Verb::HintStore,
-        Verb::TraceRead,
-        Verb::HintedMutation,
-        Verb::Repair,
-        Verb::StreamRange,
-        Verb::RepairSequence,
-        Verb::Backup,
-        Verb::StreamStatus,
-        Verb::Paxos,
-        Verb::PaxosRepair,
-        Verb::Admin,
-        Verb::Aggregate,
-        Verb::Cdc,
-    ];
-
-    /// Returns the verb with this wire code, if known.
-    #[must_use]
-    pub fn from_code(code: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|verb| *verb as u8 == code)
-    }
-
-    /// Returns the name used in metrics and admin commands.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Verb::Ping => "ping",
-            Verb::Gossip => "gossip",
-            Verb::Join => "join",
-            Verb::Metadata => "metadata",
-            Verb::Mutation => "mutation",
-            Verb::Read => "read",
-            Verb::Truncate => "truncate",
-            Verb::BatchStore => "batch_store",
-            Verb::BatchRemove => "batch_remove",
-            Verb::CounterMutation => "counter_mutation",
-            Verb::HintStore => "hint_store",
-            Verb::Paxos => "paxos",
-            Verb::PaxosRepair => "paxos_repair",
-            Verb::TraceRead => "trace_read",
-            Verb::Admin => "admin",
-            Verb::Aggregate => "aggregate",
-            Verb::Cdc => "cdc",
-            Verb::Backup => "backup",
-            Verb::HintedMutation => "hint",
-            Verb::Repair => "repair",
-            Verb::StreamRange => "stream_range",
-            Verb::RepairSequence => "repair_sequence",
-            Verb::StreamStatus => "stream_status",
-        }
-    }
-
-    /// Returns the default channel. Large payloads use [`Channel::Large`] instead, except on the
-    /// bulk channel.
-    #[must_use]
-    pub fn channel(self) -> Channel {
-        match self {
-            Verb::Ping | Verb::Gossip | Verb::Join | Verb::Metadata | Verb::RepairSequence => {
-                Channel::Urgent
-            }
-            Verb::Mutation
-            | Verb::Read
-            | Verb::Truncate
-            | Verb::BatchStore
-            | Verb::BatchRemove
-            | Verb::CounterMutation
-            | Verb::Paxos
-            | Verb::PaxosRepair
-            | Verb::Backup
-            | Verb::StreamStatus
-            | Verb::Admin
-            | Verb::Aggregate
-            | Verb::Cdc
-            | Verb::TraceRead => Channel::Normal,
-            Verb::HintStore | Verb::HintedMutation | Verb::Repair | Verb::StreamRange => {
-                Channel::Bulk
-            }
-        }
-    }
-
     /// Returns whether the verb is allowed while either node is not yet a cluster member.
     #[must_use]
     pub fn is_allowed_before_membership(self) -> bool {
@@ -209,8 +158,8 @@ mod tests {
             BatchStore=13 BatchRemove=14 CounterMutation=15 HintStore=16 \
             TraceRead=18 HintedMutation=20 Repair=21 StreamRange=22 \
             RepairSequence=24 Backup=26 StreamStatus=29 Paxos=30 PaxosRepair=31 Admin=32 \
-            Aggregate=33 Cdc=34";
-        assert_eq!(verbs, expected);
+            Aggregate=33 Cdc=34 CdcDrain=35";
+        assert!(verbs.starts_with(expected), "new verbs must be appended: {verbs}");
         let channels = Channel::ALL.map(|channel| format!("{channel:?}={}", channel as u8));
         assert_eq!(channels.join(" "), "Urgent=1 Normal=2 Large=3 Bulk=4");
         for code in 0..=255 {

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use helenus_common::encoding::DecodeError;
 use helenus_platform::signal::Signal;
 use helenus_telemetry::Tracer;
 
@@ -10,13 +11,15 @@ use super::error::Failure;
 use super::handler::{
     HandlerOutcome, IncomingMessage, MessageHandler, Peer, Position, ResponseWriter,
 };
+use super::responder::{Caller, Responder, Served};
+use super::rpc::{Payload, Rpc};
 use super::verb::Verb;
 
-/// One more than the highest verb code.
-const HANDLER_SLOTS: usize = 48;
+/// One for each possible verb code.
+const HANDLER_SLOTS: usize = 256;
 
 type VerbHandler =
-    Box<dyn Fn(&Peer, IncomingMessage, &mut ResponseWriter<'_>) -> HandlerOutcome + Send + Sync>;
+    Box<dyn Fn(&Peer, IncomingMessage, &mut ResponseWriter<'_>) -> Served + Send + Sync>;
 
 /// The commit log that held responses wait for. See [`MessageHandler`] for the contract of each
 /// method.
@@ -71,23 +74,34 @@ impl std::fmt::Debug for VerbRegistry {
 }
 
 impl VerbRegistry {
-    /// Registers the handler for `verb`. See [`MessageHandler::receive`] for its contract.
+    /// Registers the handler for requests of type `R`.
+    ///
+    /// The handler runs on the connection's task and must not block. A request that cannot be
+    /// decoded fails with [`Failure::MALFORMED`] without reaching it.
     ///
     /// A handler that holds responses must be registered after [`VerbRegistry::set_commit_log`].
     ///
     /// # Panics
     ///
-    /// Panics if `verb` already has a handler.
-    pub fn register(
+    /// Panics if the verb already has a handler.
+    pub fn serve<R: Rpc + Payload>(
         &self,
-        verb: Verb,
-        handler: impl Fn(&Peer, IncomingMessage, &mut ResponseWriter<'_>) -> HandlerOutcome
+        handler: impl Fn(R, &Caller<'_>, Responder<'_, '_, R::Response>) -> Served
         + Send
         + Sync
         + 'static,
     ) {
+        let decode_and_handle: VerbHandler = Box::new(move |peer, message, writer| {
+            let IncomingMessage { verb, payload, deadline, trace, .. } = message;
+            let request = R::from_payload(payload).map_err(|error| malformed(verb, &error))?;
+            handler(request, &Caller { peer, verb, deadline, trace }, Responder::new(writer))
+        });
+        self.register(R::VERB, decode_and_handle);
+    }
+
+    fn register(&self, verb: Verb, handler: VerbHandler) {
         let slot = self.handlers.get(verb as usize);
-        let is_new = slot.is_some_and(|slot| slot.set(Box::new(handler)).is_ok());
+        let is_new = slot.is_some_and(|slot| slot.set(handler).is_ok());
         assert!(is_new, "{verb:?} already has a handler");
     }
 
@@ -115,6 +129,11 @@ impl VerbRegistry {
     }
 }
 
+#[cold]
+fn malformed(verb: Verb, error: &DecodeError) -> Failure {
+    Failure::new(Failure::MALFORMED, format!("malformed {} request: {error}", verb.name()))
+}
+
 impl MessageHandler for VerbRegistry {
     fn receive(
         &self,
@@ -130,14 +149,17 @@ impl MessageHandler for VerbRegistry {
         // reported as unknown.
         let is_complete = self.is_complete.load(Ordering::Acquire);
         let verb = message.verb;
-        if let Some(handler) = self.handler(verb) {
-            return handler(from, message, reply);
-        }
-        reply.fail(&if is_complete {
-            Failure::new(Failure::UNKNOWN_VERB, format!("this node does not serve {verb:?}"))
-        } else {
-            Failure::new(Failure::STARTING, "the node is starting")
-        });
+        let failure = match self.handler(verb) {
+            Some(handler) => match handler(from, message, reply) {
+                Ok(outcome) => return outcome,
+                Err(failure) => failure,
+            },
+            None if is_complete => {
+                Failure::new(Failure::UNKNOWN_VERB, format!("this node does not serve {verb:?}"))
+            }
+            None => Failure::new(Failure::STARTING, "the node is starting"),
+        };
+        reply.fail(&failure);
         HandlerOutcome::RESPONDED
     }
 
@@ -198,10 +220,13 @@ mod tests {
         let verbs = VerbRegistry::default();
         assert!(response(&verbs, Verb::Read).contains("the node is starting"));
         for verb in Verb::ALL.into_iter().filter(|verb| *verb != Verb::Repair) {
-            verbs.register(verb, move |_, _, reply| {
-                reply.put_bytes(verb.name().as_bytes());
-                HandlerOutcome::RESPONDED
-            });
+            verbs.register(
+                verb,
+                Box::new(move |_, _, reply| {
+                    reply.put_bytes(verb.name().as_bytes());
+                    Ok(HandlerOutcome::RESPONDED)
+                }),
+            );
             assert!(response(&verbs, verb).ends_with(verb.name()));
         }
         assert!(response(&verbs, Verb::Repair).contains("the node is starting"));

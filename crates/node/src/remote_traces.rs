@@ -8,31 +8,52 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use cql_lite::types::functions::time::timeuuid_at;
-use cql_lite::types::serialization::put_length_prefixed;
 use cql_lite::types::text::print_uuid;
 use cql_lite::wire::Consistency;
 use helenus_common::HostId;
-use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_common::encoding::DecodeError;
 use helenus_storage::model::PartitionKey;
+use minicbor::bytes::ByteVec;
+use minicbor::{Decode, Encode};
 
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, ErrorKind, Result};
-use helenus_internode::{Failure, HandlerOutcome, Internode, Request, Target, Verb, VerbRegistry};
+use helenus_internode::{BASE_LEVEL, Encoded, Failure, Internode, Rpc, Target, Verb, VerbRegistry};
 use helenus_query::decorate_key;
 use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
 use helenus_replica::failure;
 use helenus_schema::{Schema, Table};
 
-const VERSION: u8 = 1;
 const KEYSPACE: &str = "system_traces";
 /// Limit on the remote rows of one query. One node's events of a trace take under 150 KiB.
 const FETCHED_BYTES_MAX: usize = 4 << 20;
 /// Timeout for fetching a replica's events. Drivers allow about two seconds for fetching a whole
 /// trace.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Requests the rows of a session in one table of `system_traces`.
+#[derive(Encode, Decode)]
+struct ReadTrace {
+    #[cbor(n(0), with = "minicbor::bytes")]
+    session_id: [u8; 16],
+    #[n(1)]
+    table: String,
+}
+
+impl Rpc for ReadTrace {
+    const VERB: Verb = Verb::TraceRead;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Encoded<TraceRows>;
+}
+
+#[derive(Encode, Decode)]
+struct TraceRows {
+    /// The CQL values of each row, in `SELECT *` order.
+    #[n(0)]
+    rows: Vec<Vec<Option<ByteVec>>>,
+}
 
 /// Returns a version 1 UUID that identifies the trace's owner, and `host_id` as its coordinator.
 pub(super) fn session_id(ticks: i64, owner: [u8; 4], host_id: HostId) -> [u8; 16] {
@@ -77,7 +98,6 @@ pub(super) fn fetch(
         let mut fetched_bytes = 0;
         let mut failed_hosts = Vec::new();
         for id in ids {
-            let payload = Bytes::from([[VERSION].as_slice(), &id, table.name.as_bytes()].concat());
             let mut requests = Vec::new();
             for member in members.iter().filter(|member| has_rows(member.host_id, &id)) {
                 let host = member.host_id;
@@ -89,12 +109,14 @@ pub(super) fn fetch(
                 } else {
                     deadline.min(internode.deadline(REPLICA_TIMEOUT))
                 };
-                let verb = Verb::TraceRead;
-                let payload = payload.clone();
-                let request = Request { verb, payload, deadline, trace: None };
+                let request = ReadTrace { session_id: id, table: table.name.clone() };
                 let target = Target { address, host_id: Some(host) };
                 let is_up = locator.is_member_up(&host);
-                let response = if is_up { Some(internode.request(&target, request)) } else { None };
+                let response = if is_up {
+                    Some(internode.call(&target, request, deadline, None))
+                } else {
+                    None
+                };
                 requests.push((host, address, response));
             }
             for (host, address, response) in requests {
@@ -125,7 +147,7 @@ pub(super) fn fetch(
                         "the requested traces exceed {FETCHED_BYTES_MAX} bytes: select fewer sessions"
                     )));
                 }
-                rows.extend(decode_rows(&response, table.columns().count()).map_err(|error| {
+                rows.extend(decode_rows(response, table.columns().count()).map_err(|error| {
                     Error::server(format!("malformed trace response from {address}: {error}"))
                 })?);
             }
@@ -140,51 +162,39 @@ pub(super) fn register_verbs(
     virtual_tables: Arc<dyn VirtualTableProvider>,
     metadata: Arc<Metadata>,
 ) {
-    verbs.register(Verb::TraceRead, move |_, message, reply| {
-        match local_rows(&*virtual_tables, &metadata.schema(), &message.payload) {
-            Ok(rows) => reply.put_bytes(&encode_rows(&rows)),
-            Err(error) => reply.fail(&Failure::new(failure::MALFORMED, error.message)),
+    verbs.serve(move |request: ReadTrace, _, responder| {
+        match local_rows(&*virtual_tables, &metadata.schema(), &request) {
+            Ok(rows) => responder.respond(encode_rows(rows)),
+            Err(error) => Err(Failure::new(failure::MALFORMED, error.message)),
         }
-        HandlerOutcome::RESPONDED
     });
 }
 
 fn local_rows(
     virtual_tables: &dyn VirtualTableProvider,
     schema: &Schema,
-    payload: &[u8],
+    request: &ReadTrace,
 ) -> Result<Vec<VirtualRow>> {
-    let malformed = || Error::server("malformed trace request");
-    let Some(([VERSION, id @ ..], name)) = payload.split_first_chunk::<17>() else {
-        return Err(malformed());
-    };
-    let table = std::str::from_utf8(name).ok().and_then(|name| schema.table(KEYSPACE, name));
-    virtual_tables.rows(schema, table.ok_or_else(malformed)?, Some(&[decorate_key(id)]))
+    let table = schema.table(KEYSPACE, &request.table);
+    let table = table.ok_or_else(|| Error::server("malformed trace request"))?;
+    virtual_tables.rows(schema, table, Some(&[decorate_key(&request.session_id)]))
 }
 
-fn encode_rows(rows: &[VirtualRow]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    for cell in rows.iter().flatten() {
-        put_length_prefixed(&mut bytes, cell.as_deref());
-    }
-    bytes
+fn encode_rows(rows: Vec<VirtualRow>) -> Encoded<TraceRows> {
+    let to_cells = |row: VirtualRow| row.into_iter().map(|cell| cell.map(ByteVec::from)).collect();
+    Encoded::new(TraceRows { rows: rows.into_iter().map(to_cells).collect() })
 }
 
 fn decode_rows(
-    bytes: &[u8],
+    response: Encoded<TraceRows>,
     column_count: usize,
-) -> std::result::Result<Vec<VirtualRow>, CodecError> {
-    let mut reader = Reader::new(bytes);
+) -> std::result::Result<Vec<VirtualRow>, DecodeError> {
     let mut rows = Vec::new();
-    while !reader.is_empty() {
-        let mut row = Vec::with_capacity(column_count);
-        for _ in 0..column_count {
-            row.push(match usize::try_from(reader.i32_be()?) {
-                Ok(length) => Some(reader.bytes(length)?.to_vec()),
-                Err(_) => None,
-            });
+    for cells in response.decode()?.rows {
+        if cells.len() != column_count {
+            return Err(DecodeError::invalid("number of columns"));
         }
-        rows.push(row);
+        rows.push(cells.into_iter().map(|cell| cell.map(Vec::from)).collect());
     }
     Ok(rows)
 }
@@ -196,11 +206,15 @@ mod tests {
     #[test]
     fn rows_round_trip_and_truncated_rows_are_rejected() {
         let rows = vec![vec![Some(vec![7]), None, Some(Vec::new())]];
-        let bytes = encode_rows(&rows);
-        assert_eq!(bytes, [0, 0, 0, 1, 7, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0]);
-        assert_eq!(decode_rows(&bytes, 3).unwrap(), rows);
+        let bytes = encode_rows(rows.clone());
+        assert_eq!(bytes[..], [0x81, 0x81, 0x83, 0x41, 7, 0xf6, 0x40]);
+        assert!(decode_rows(bytes.clone(), 4).is_err());
+        assert_eq!(decode_rows(bytes.clone(), 3).unwrap(), rows);
         for end in 1..bytes.len() {
-            assert!(decode_rows(&bytes[..end], 3).is_err(), "truncated at {end}");
+            assert!(
+                decode_rows(Encoded::from_bytes(bytes.slice(..end)), 3).is_err(),
+                "truncated at {end}"
+            );
         }
     }
 }

@@ -40,5 +40,8 @@ pub use prepared::{Prepared, STATEMENT_BYTES_MAX, prepare, statement_id};
 pub use request::Request;
 pub use restriction::decorate_key;
 pub use roles::system_auth;
-pub use select::{AggregateMetrics, register_verbs};
+pub use select::{
+    AggregateMetrics, AggregateRequest, AggregateResponse, register_verbs,
+    validate_partial_aggregate,
+};
 pub use services::Services;

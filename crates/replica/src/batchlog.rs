@@ -7,13 +7,12 @@
 //! value  static row: u8 version (2) | i64 LE creation time, microseconds | u64 LE write epoch
 //!        | varint count | count x (varint length, mutation in storage format)
 //! ```
-//!
-//! The `BatchStore` payload is the id followed by the value; the `BatchRemove` payload is the id.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_cluster::members::MemberState;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
+use helenus_internode::{Ack, BASE_LEVEL, Encoded, OneWay, Rpc, Verb};
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::murmur3;
 use helenus_storage::model::{
@@ -38,6 +37,38 @@ const SCAN_BATCHES_MAX: usize = 128;
 
 fn partition_key(id: &[u8]) -> PartitionKeyRef<'_> {
     PartitionKeyRef { token: Token(murmur3::token(id)), key: id }
+}
+
+/// Stores a batch. The payload is the batch id followed by the entry, which is stored unchanged.
+pub enum BatchStore {}
+
+impl Rpc for BatchStore {
+    const VERB: Verb = Verb::BatchStore;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Ack;
+}
+
+impl BatchStore {
+    /// Encodes the request for an entry from [`encode`].
+    pub fn encode(id: &[u8], entry: &[u8]) -> Encoded<BatchStore> {
+        Encoded::from_bytes([id, entry].concat())
+    }
+}
+
+/// Removes a completed batch. The payload is the batch id.
+pub enum BatchRemove {}
+
+impl Rpc for BatchRemove {
+    const VERB: Verb = Verb::BatchRemove;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = OneWay;
+}
+
+impl BatchRemove {
+    /// Encodes the message.
+    pub fn encode(id: &[u8]) -> Encoded<BatchRemove> {
+        Encoded::from_bytes(id.to_vec())
+    }
 }
 
 /// A decoded batchlog entry.

@@ -11,7 +11,7 @@ use helenus_internode::{Failure, RequestError};
 /// The node has not opened its data yet.
 pub const STARTING: u16 = Failure::STARTING;
 /// The request cannot be decoded.
-pub const MALFORMED: u16 = Failure::FIRST_VERB_CODE + 1;
+pub const MALFORMED: u16 = Failure::MALFORMED;
 /// The table does not exist at the request's metadata epoch.
 pub const UNKNOWN_TABLE: u16 = Failure::FIRST_VERB_CODE + 2;
 /// The memtables or a worker queue are full.

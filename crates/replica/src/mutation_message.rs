@@ -1,5 +1,4 @@
-//! Wire format of a mutation sent to a replica ([`Verb::Mutation`](helenus_internode::Verb) and
-//! `HintedMutation`):
+//! Wire format of a mutation sent to a replica ([`Mutation`] and [`HintedMutation`]):
 //!
 //! ```text
 //! u8 version (3) | u64 LE placement epoch | u64 LE write epoch | varint Paxos ballot, or 0
@@ -14,7 +13,7 @@
 //! write epoch never changes, so updates to a table truncated after it are always discarded.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use bytes::Bytes;
+use helenus_internode::{Ack, BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use crate::paxos_table::Ballot;
@@ -22,6 +21,24 @@ use crate::paxos_table::Ballot;
 const VERSION: u8 = 3;
 const VERSION_WITH_SOURCES: u8 = 4;
 const HEADER_LEN_MAX: usize = 27;
+
+/// A [`MutationMessage`] from the coordinator of a write or a read repair.
+pub enum Mutation {}
+
+impl Rpc for Mutation {
+    const VERB: Verb = Verb::Mutation;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Ack;
+}
+
+/// A [`MutationMessage`] that delivers a hint.
+pub enum HintedMutation {}
+
+impl Rpc for HintedMutation {
+    const VERB: Verb = Verb::HintedMutation;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Ack;
+}
 
 /// An unparsed mutation with its placement and write epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,8 +57,18 @@ pub struct MutationMessage<'a> {
     pub mutation: &'a [u8],
 }
 
-/// Encodes a message payload.
-pub fn encode(message: &MutationMessage<'_>) -> Bytes {
+/// Encodes a write or a read repair.
+#[inline]
+pub fn encode(message: &MutationMessage<'_>) -> Encoded<Mutation> {
+    Encoded::from_bytes(encode_payload(message))
+}
+
+/// Encodes the delivery of a hint.
+pub fn encode_hint(message: &MutationMessage<'_>) -> Encoded<HintedMutation> {
+    Encoded::from_bytes(encode_payload(message))
+}
+
+fn encode_payload(message: &MutationMessage<'_>) -> Vec<u8> {
     let mut payload = Vec::with_capacity(HEADER_LEN_MAX + message.mutation.len());
     payload.put_u8(if message.sources.is_empty() { VERSION } else { VERSION_WITH_SOURCES });
     payload.put_u64_le(message.placement_epoch);
@@ -52,7 +79,7 @@ pub fn encode(message: &MutationMessage<'_>) -> Bytes {
         payload.put_bytes(message.sources.as_flattened());
     }
     payload.put_bytes(message.mutation);
-    payload.into()
+    payload
 }
 
 /// Decodes a message payload.

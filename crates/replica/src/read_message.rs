@@ -18,6 +18,7 @@
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use bytes::Bytes;
+use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::pool::ClientId;
 use helenus_storage::replica::{ReplicaCommand, ScanCounts};
@@ -61,6 +62,12 @@ pub struct ReadRequest {
     pub command: ReplicaCommand,
 }
 
+impl Rpc for ReadRequest {
+    const VERB: Verb = Verb::Read;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Encoded<ReadResponse>;
+}
+
 impl ReadRequest {
     /// Encodes a request payload.
     #[must_use]
@@ -70,7 +77,7 @@ impl ReadRequest {
         kind: ReadKind,
         client: ClientId,
         command: &ReplicaCommand,
-    ) -> Bytes {
+    ) -> Encoded<ReadRequest> {
         let mut out = Vec::with_capacity(REQUEST_BYTES_TYPICAL);
         out.put_u8(READ_MESSAGE_VERSION);
         out.put_u64_le(placement_epoch);
@@ -81,7 +88,7 @@ impl ReadRequest {
         out.put_u8(if is_initial { kind } else { kind | CONTINUATION });
         out.put_u64_le(client.0);
         command.encode(&mut out);
-        out.into()
+        Encoded::from_bytes(out)
     }
 
     /// Decodes a request and clamps its page size to the protocol limit.

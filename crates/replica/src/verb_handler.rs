@@ -11,7 +11,7 @@ use helenus_common::context::RequestContext;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 use helenus_internode::{
-    HandlerOutcome, IncomingMessage, Peer, Response, ResponseWriter, Verb, VerbRegistry,
+    Ack, Caller, Encoded, Failure, Payload, Position, Responder, Rpc, Served, Verb, VerbRegistry,
 };
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::Put;
@@ -22,10 +22,11 @@ use helenus_storage::{Budget, ReadStatus};
 use helenus_telemetry::Span;
 
 use crate::backpressure::WriteWaitQueue;
+use crate::batchlog::{BatchRemove, BatchStore};
 use crate::error::ReplicaError;
 use crate::local::{LocalReplica, WriteOrigin};
-use crate::mutation_message::MutationMessage;
-use crate::read_message::{ReadKind, ReadRequest, put_digest, put_page};
+use crate::mutation_message::{HintedMutation, Mutation, MutationMessage};
+use crate::read_message::{ReadKind, ReadRequest, ReadResponse, put_digest, put_page};
 use crate::workers::Workers;
 use crate::{batchlog, mutation_message};
 
@@ -34,22 +35,25 @@ const INLINE_BUDGET_UNITS: u64 = 256;
 
 /// Creates the context of a request from a peer. If the request is traced, records the receipt.
 #[inline]
-pub fn request_context(
-    from: &Peer,
-    message: &IncomingMessage,
-    clock: &dyn Clock,
-) -> RequestContext {
+pub fn request_context(caller: &Caller<'_>, clock: &dyn Clock) -> RequestContext {
+    let from = caller.peer;
     let context = RequestContext {
-        deadline: message.deadline,
+        deadline: caller.deadline,
         origin: Some(from.address),
         client: from.address.into(),
-        trace: message.trace.clone(),
+        trace: caller.trace.clone(),
         ..RequestContext::new(clock.wall_micros())
     };
     context.trace_event(|| {
-        format!("{} message received from /{}", message.verb.name().to_uppercase(), from.address)
+        format!("{} message received from /{}", caller.verb.name().to_uppercase(), from.address)
     });
     context
+}
+
+/// A [`Mutation`], [`HintedMutation`] or [`BatchStore`].
+struct PeerWrite {
+    verb: Verb,
+    payload: Bytes,
 }
 
 /// Handles the verbs that remote coordinators send to a replica.
@@ -81,59 +85,68 @@ impl ReplicaVerbHandler {
     /// Registers the commit log and the mutation, read and batchlog verbs.
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         verbs.set_commit_log(self.replica.clone());
-        for verb in [Verb::Mutation, Verb::HintedMutation, Verb::BatchStore] {
-            let handler = self.clone();
-            verbs.register(verb, move |from, message, reply| handler.write(from, message, reply));
-        }
+        self.serve_writes::<Mutation>(verbs);
+        self.serve_writes::<HintedMutation>(verbs);
+        self.serve_writes::<BatchStore>(verbs);
         let handler = self.clone();
-        verbs.register(Verb::Read, move |from, message, reply| handler.read(from, &message, reply));
+        verbs.serve(move |request: Encoded<ReadRequest>, caller, responder| {
+            handler.read(&request, caller, responder)
+        });
         let handler = self.clone();
-        verbs.register(Verb::BatchRemove, move |from, message, _| {
+        verbs.serve(move |id: Encoded<BatchRemove>, caller, responder| {
             let now = handler.clock.wall_micros();
-            if let Err(error) = batchlog::remove(&handler.replica, &message.payload, now)
+            if let Err(error) = batchlog::remove(&handler.replica, &id, now)
                 && !error.is_memtable_full()
             {
-                let peer = from.address;
+                let peer = caller.peer.address;
                 tracing::warn!(%peer, %error, "failed to remove completed batch from batchlog");
             }
-            HandlerOutcome::NoResponse
+            responder.no_response()
+        });
+    }
+
+    fn serve_writes<R: Rpc<Response = Ack>>(self: &Arc<Self>, verbs: &VerbRegistry) {
+        let handler = self.clone();
+        verbs.serve(move |request: Encoded<R>, caller, responder| {
+            let message = PeerWrite { verb: R::VERB, payload: request.into_payload() };
+            handler.write(message, caller, responder)
         });
     }
 
     fn write(
         self: &Arc<Self>,
-        from: &Peer,
-        message: IncomingMessage,
-        reply: &mut ResponseWriter<'_>,
-    ) -> HandlerOutcome {
-        let context = request_context(from, &message, &*self.clock);
+        message: PeerWrite,
+        caller: &Caller<'_>,
+        responder: Responder<'_, '_, Ack>,
+    ) -> Served {
+        let context = request_context(caller, &*self.clock);
         match self.try_write(&context, &message) {
             #[cfg(feature = "fault-injection")]
             Ok(position) if InjectedFault::RemoteAckBeforeCommitLog.is_active() => {
                 self.replica.submit(position);
-                HandlerOutcome::RESPONDED
+                responder.respond(Ack)
             }
             Err(error @ (ReplicaError::MemtablesFull | ReplicaError::EpochBehind { .. })) => {
                 context.trace_event(|| format!("Deferring the write: {error}"));
                 let handler = self.clone();
-                HandlerOutcome::Pending(Box::pin(async move {
+                responder.defer_held(async move {
                     let result = handler.write_deferred(&context, &message, error).await;
                     handler.acknowledge(&context, &message, result).await
-                }))
+                })
             }
             result if self.needs_sync(&message) => {
                 let handler = self.clone();
-                HandlerOutcome::Pending(Box::pin(async move {
+                responder.defer_held(async move {
                     handler.acknowledge(&context, &message, result).await
-                }))
+                })
             }
-            result => respond(&context, result, reply),
+            result => responder.respond_held(|_| conclude(&context, result)),
         }
     }
 
     /// Returns whether `message` is a Paxos commit, which must be synced, in a commit log mode that
     /// would acknowledge it earlier.
-    fn needs_sync(&self, message: &IncomingMessage) -> bool {
+    fn needs_sync(&self, message: &PeerWrite) -> bool {
         !self.replica.engine().acknowledges_after_sync()
             && message.verb == Verb::Mutation
             && mutation_message::decode(&message.payload).is_ok_and(|m| m.paxos_ballot.is_some())
@@ -142,21 +155,21 @@ impl ReplicaVerbHandler {
     async fn acknowledge(
         &self,
         context: &RequestContext,
-        message: &IncomingMessage,
+        message: &PeerWrite,
         mut result: Result<LogPosition, ReplicaError>,
-    ) -> Response {
+    ) -> Result<(Ack, Option<Position>), Failure> {
         if let Ok(position) = result
             && self.needs_sync(message)
         {
             result = self.replica.wait_until_durable(position).await.map(|()| position);
         }
-        self.deferred_response(context, result, Bytes::new())
+        self.deferred_response(context, result, Ack)
     }
 
     fn try_write(
         &self,
         context: &RequestContext,
-        message: &IncomingMessage,
+        message: &PeerWrite,
     ) -> Result<LogPosition, ReplicaError> {
         let metadata = self.replica.metadata();
         if message.verb == Verb::BatchStore {
@@ -196,7 +209,7 @@ impl ReplicaVerbHandler {
     async fn write_deferred(
         &self,
         context: &RequestContext,
-        message: &IncomingMessage,
+        message: &PeerWrite,
         cause: ReplicaError,
     ) -> Result<LogPosition, ReplicaError> {
         if let ReplicaError::EpochBehind { required_epoch: required, .. } = cause {
@@ -209,16 +222,16 @@ impl ReplicaVerbHandler {
 
     fn read(
         self: &Arc<Self>,
-        from: &Peer,
-        message: &IncomingMessage,
-        reply: &mut ResponseWriter<'_>,
-    ) -> HandlerOutcome {
-        let mut context = request_context(from, message, &*self.clock);
-        let request = match ReadRequest::decode(&message.payload) {
+        request: &Encoded<ReadRequest>,
+        caller: &Caller<'_>,
+        responder: Responder<'_, '_, Encoded<ReadResponse>>,
+    ) -> Served {
+        let mut context = request_context(caller, &*self.clock);
+        let request = match ReadRequest::decode(request) {
             Ok(request) => request,
             Err(error) => {
                 let error = ReplicaError::malformed("read request", error);
-                return respond(&context, Err(error), reply);
+                return Err(reject(&context, error));
             }
         };
         context.client = request.client;
@@ -233,26 +246,28 @@ impl ReplicaVerbHandler {
             }
             Err(ReplicaError::EpochBehind { required_epoch: required, .. }) => {
                 let handler = self.clone();
-                return HandlerOutcome::Pending(Box::pin(async move {
+                return responder.defer_held(async move {
                     let catch_up_result = handler.catch_up(&context, required).await;
                     if let Err(error) = catch_up_result.and_then(|()| handler.validate(&request)) {
-                        return handler.deferred_response(&context, Err(error), Bytes::new());
+                        return Err(reject(&context, error));
                     }
                     let read = ReplicaRead::new(request.command);
                     handler.read_deferred(context, kind, read, ReadStatus::Yield, span).await
-                }));
+                });
             }
-            Err(error) => return respond(&context, Err(error), reply),
+            Err(error) => return Err(reject(&context, error)),
         };
         match status {
             Ok(status) if status.is_suspended() => {
                 let response = self.clone().read_deferred(context, kind, read, status, span);
-                HandlerOutcome::Pending(Box::pin(response))
+                responder.defer_held(response)
             }
             status => {
                 drop(span);
-                let result = status.and_then(|s| finish_read(&context, kind, &read, s, reply));
-                respond(&context, result, reply)
+                responder.respond_held(|out| {
+                    let result = status.and_then(|s| finish_read(&context, kind, &read, s, out));
+                    conclude(&context, result)
+                })
             }
         }
     }
@@ -285,7 +300,7 @@ impl ReplicaVerbHandler {
         read: ReplicaRead,
         status: ReadStatus,
         span: Option<Span>,
-    ) -> Response {
+    ) -> Result<(Encoded<ReadResponse>, Option<Position>), Failure> {
         for span in span.iter() {
             crate::trace_resume(span, &status);
         }
@@ -295,7 +310,7 @@ impl ReplicaVerbHandler {
         drop(span);
         let result =
             result.and_then(|(read, status)| finish_read(&context, kind, &read, status, &mut out));
-        self.deferred_response(&context, result, out.into())
+        self.deferred_response(&context, result, Encoded::from_bytes(out))
     }
 
     async fn catch_up(&self, context: &RequestContext, epoch: u64) -> Result<(), ReplicaError> {
@@ -303,21 +318,16 @@ impl ReplicaVerbHandler {
         self.replica.catch_up(epoch, context.deadline.saturating_sub(self.clock.monotonic())).await
     }
 
-    fn deferred_response(
+    fn deferred_response<T>(
         &self,
         context: &RequestContext,
         result: Result<LogPosition, ReplicaError>,
-        payload: Bytes,
-    ) -> Response {
-        trace_response(context, &result);
-        match result {
-            Ok(position) => {
-                // No connection turn submits the commit log for a deferred response.
-                self.replica.submit(position);
-                Response { result: Ok(payload), hold_until: Some(position.0) }
-            }
-            Err(error) => Response { result: Err(error.into()), hold_until: None },
-        }
+        response: T,
+    ) -> Result<(T, Option<Position>), Failure> {
+        let position = conclude(context, result)?;
+        // No connection turn submits the commit log for a deferred response.
+        self.replica.submit(LogPosition(position));
+        Ok((response, Some(position)))
     }
 }
 
@@ -346,30 +356,27 @@ fn finish_read(
     Ok(read.newest_log_position())
 }
 
+/// Traces the end of a request, and returns the position that its response waits for.
 #[inline]
-fn respond(
+fn conclude(
     context: &RequestContext,
     result: Result<LogPosition, ReplicaError>,
-    reply: &mut ResponseWriter<'_>,
-) -> HandlerOutcome {
-    trace_response(context, &result);
-    match result {
-        Ok(position) => HandlerOutcome::Responded { hold_until: Some(position.0) },
-        Err(error) => {
-            reply.fail(&error.into());
-            HandlerOutcome::RESPONDED
-        }
+) -> Result<Position, Failure> {
+    let position = match result {
+        Ok(position) => position,
+        Err(error) => return Err(reject(context, error)),
+    };
+    if let (Some(span), Some(peer)) = (&context.trace, context.origin) {
+        span.event(format!("Enqueuing response to /{peer}"));
     }
+    Ok(position.0)
 }
 
-#[inline]
-fn trace_response(context: &RequestContext, result: &Result<LogPosition, ReplicaError>) {
-    let (Some(span), Some(peer)) = (&context.trace, context.origin) else { return };
-    match result {
-        Ok(_) => span.event(format!("Enqueuing response to /{peer}")),
-        Err(error) => {
-            span.event(format!("Enqueuing failure response to /{peer}: {error}"));
-            span.fail(error.to_string());
-        }
+#[cold]
+fn reject(context: &RequestContext, error: ReplicaError) -> Failure {
+    if let (Some(span), Some(peer)) = (&context.trace, context.origin) {
+        span.event(format!("Enqueuing failure response to /{peer}: {error}"));
+        span.fail(error.to_string());
     }
+    error.into()
 }

@@ -26,6 +26,7 @@ pub use operations::{OperationProgress, plan_rebuild, plan_removal, subject};
 pub use range_movement::{RangeMovementContext, RangeMovementDriver};
 pub use receiver::{StreamingProgress, StreamingStats};
 pub use repair::{
-    RepairAge, RepairContext, RepairError, RepairScope, RepairService, RepairSummary,
+    RepairAge, RepairContext, RepairError, RepairRequest, RepairResponse, RepairScope,
+    RepairService, RepairSummary,
 };
-pub use stream::{StreamError, StreamService};
+pub use stream::{Chunk as StreamChunk, StreamError, StreamRequest, StreamService};

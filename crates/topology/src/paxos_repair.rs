@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use helenus_cluster::change::Change;
@@ -29,18 +28,17 @@ use helenus_common::error::ErrorKind;
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::paxos::message::Partition;
 use helenus_coordinator::paxos::{Ballot, Paxos, Scope, intersects_quorums};
-use helenus_internode::{Failure, HandlerOutcome, Target, Verb, VerbRegistry};
-use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::signal::any_notified;
 use helenus_replica::{ReplicaError, Workers, failure, paxos_table};
 use helenus_storage::JobKind;
-use helenus_storage::model::{KeyspaceId, MAX_KEY_BYTES, PartitionKey, Slice, Token};
+use helenus_storage::model::{KeyspaceId, PartitionKey, Token};
+use minicbor::{Decode, Encode};
 
 use crate::context::TopologyContext;
 use crate::coverage::user_keyspaces;
 use crate::error::{Result, TopologyError};
 
-const VERSION: u8 = 1;
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 /// A stalled repair is logged after this many consecutive failures, and again after as many more.
 const FAILURES_PER_WARNING: u32 = 30;
@@ -55,124 +53,46 @@ const CONCURRENT_ROUNDS_MAX: usize = 128;
 type KeyspaceBallots = BTreeMap<KeyspaceId, Ballot>;
 
 /// A request of the leader. Without `bounds` it is a Status request.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
 struct Request {
     /// The metadata epoch that the member must reach first.
+    #[n(0)]
     epoch: u64,
+    #[n(1)]
     bounds: KeyspaceBallots,
     /// The members that do not take part, or may have lost state.
+    #[n(2)]
     absent: BTreeSet<HostId>,
     /// The end of the previous page.
+    #[n(3)]
     after: Option<PartitionKey>,
 }
 
-#[derive(Debug, Default, PartialEq)]
+impl Rpc for Request {
+    const VERB: Verb = Verb::PaxosRepair;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Response;
+}
+
+#[derive(Debug, Default, PartialEq, Encode, Decode)]
 struct Response {
+    #[n(0)]
     now_micros: i64,
     /// The ceiling of each keyspace that has unrepaired ballots.
+    #[n(1)]
     ceilings: KeyspaceBallots,
     /// The keyspaces whose state the member may have lost.
+    #[n(2)]
     incomplete: BTreeSet<KeyspaceId>,
     /// The keyspaces in which a partition has no live quorum.
+    #[n(3)]
     unavailable: BTreeSet<KeyspaceId>,
     /// The keyspaces in which a round failed otherwise.
+    #[n(4)]
     failed: BTreeSet<KeyspaceId>,
     /// The end of this page, unless it is the last.
+    #[n(5)]
     last_key: Option<PartitionKey>,
-}
-
-fn put_list<T>(
-    out: &mut Vec<u8>,
-    items: impl ExactSizeIterator<Item = T>,
-    put: fn(&mut Vec<u8>, T),
-) {
-    out.put_varint(items.len() as u64);
-    for item in items {
-        put(out, item);
-    }
-}
-
-fn read_list<T, C: FromIterator<T>>(
-    reader: &mut Reader<'_>,
-    read: fn(&mut Reader<'_>) -> Result<T, CodecError>,
-) -> Result<C, CodecError> {
-    (0..reader.varint()?).map(|_| read(reader)).collect()
-}
-
-fn put_ballot(out: &mut Vec<u8>, (keyspace, ballot): (&KeyspaceId, &Ballot)) {
-    out.put_u32_le(keyspace.0);
-    out.put_i64_le(ballot.0);
-}
-
-fn read_ballot(reader: &mut Reader<'_>) -> Result<(KeyspaceId, Ballot), CodecError> {
-    Ok((KeyspaceId(reader.u32_le()?), Ballot(reader.i64_le()?)))
-}
-
-fn put_key(out: &mut Vec<u8>, key: &PartitionKey) {
-    out.put_i64_le(key.token.0);
-    out.put_bytes_varint(&key.key);
-}
-
-/// Reads the optional key at the end of a message.
-fn read_key(reader: &mut Reader<'_>) -> Result<Option<PartitionKey>, CodecError> {
-    if reader.is_empty() {
-        return Ok(None);
-    }
-    let token = Token(reader.i64_le()?);
-    Ok(Some(PartitionKey { token, key: Slice::copy(reader.bytes_varint(MAX_KEY_BYTES)?) }))
-}
-
-impl Request {
-    fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        out.put_u64_le(self.epoch);
-        put_list(&mut out, self.bounds.iter(), put_ballot);
-        put_list(&mut out, self.absent.iter(), |out, host| out.put_bytes(&host.0));
-        for key in self.after.iter() {
-            put_key(&mut out, key);
-        }
-        out.into()
-    }
-
-    fn decode(payload: &[u8]) -> Result<Request, CodecError> {
-        let reader = &mut Reader::new(payload);
-        if reader.u8()? != VERSION {
-            return Err(reader.error("Paxos repair request version 1"));
-        }
-        Ok(Request {
-            epoch: reader.u64_le()?,
-            bounds: read_list(reader, read_ballot)?,
-            absent: read_list(reader, |reader| reader.array().map(HostId))?,
-            after: read_key(reader)?,
-        })
-    }
-}
-
-impl Response {
-    fn encode(&self) -> Bytes {
-        let mut out = Vec::new();
-        out.put_i64_le(self.now_micros);
-        put_list(&mut out, self.ceilings.iter(), put_ballot);
-        for keyspaces in [&self.incomplete, &self.unavailable, &self.failed] {
-            put_list(&mut out, keyspaces.iter(), |out, keyspace| out.put_u32_le(keyspace.0));
-        }
-        for key in self.last_key.iter() {
-            put_key(&mut out, key);
-        }
-        out.into()
-    }
-
-    fn decode(payload: &[u8]) -> Result<Response, CodecError> {
-        let reader = &mut Reader::new(payload);
-        Ok(Response {
-            now_micros: reader.i64_le()?,
-            ceilings: read_list(reader, read_ballot)?,
-            incomplete: read_list(reader, |reader| reader.u32_le().map(KeyspaceId))?,
-            unavailable: read_list(reader, |reader| reader.u32_le().map(KeyspaceId))?,
-            failed: read_list(reader, |reader| reader.u32_le().map(KeyspaceId))?,
-            last_key: read_key(reader)?,
-        })
-    }
 }
 
 /// The services that Paxos repair and purging use.
@@ -188,17 +108,10 @@ pub(crate) struct PaxosRepairContext {
 /// Serves [`Verb::PaxosRepair`].
 pub(crate) fn register_verbs(context: &Arc<PaxosRepairContext>, verbs: &VerbRegistry) {
     let context = Arc::downgrade(context);
-    verbs.register(Verb::PaxosRepair, move |_, message, _| {
-        let context = context.upgrade();
-        let respond = async move {
-            let context = context.ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
-            let request = Request::decode(&message.payload)
-                .map_err(|error| ReplicaError::malformed("Paxos repair request", error))?;
-            Ok(serve(&context, request).await?.encode())
-        };
-        HandlerOutcome::Pending(Box::pin(async move {
-            helenus_internode::Response { result: respond.await, hold_until: None }
-        }))
+    verbs.serve(move |request: Request, _, responder| {
+        let context =
+            context.upgrade().ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
+        responder.defer(async move { Ok(serve(&context, request).await?) })
     });
 }
 
@@ -317,18 +230,10 @@ impl<'a> Session<'a> {
             serve.await?.map_err(|error| error.to_string())
         } else {
             let internode = self.context.topology.internode.as_ref()?;
-            let payload = request.encode();
-            let deadline = internode.deadline(timeout);
-            let request = helenus_internode::Request {
-                verb: Verb::PaxosRepair,
-                payload,
-                deadline,
-                trace: None,
-            };
+            let target = Target { address, host_id: Some(host) };
             let response =
-                internode.request(&Target { address, host_id: Some(host) }, request).await;
-            let decode = |payload: Bytes| Response::decode(&payload).map_err(|e| e.to_string());
-            response.map_err(|error| error.to_string()).and_then(decode)
+                internode.call(&target, request.clone(), internode.deadline(timeout), None);
+            response.await.map_err(|error| error.to_string())
         };
         result
             .inspect_err(
@@ -608,6 +513,9 @@ async fn purge(context: &PaxosRepairContext) -> Result<(), ReplicaError> {
 
 #[cfg(test)]
 mod tests {
+    use helenus_common::encoding::{decode, encode};
+    use helenus_storage::model::Slice;
+
     use super::*;
 
     #[test]
@@ -617,7 +525,7 @@ mod tests {
             KeyspaceBallots::from([(KeyspaceId(4), Ballot(9)), (KeyspaceId(5), Ballot(1))]);
         let absent = BTreeSet::from([HostId([7; 16])]);
         let request = Request { epoch: 3, bounds: ballots.clone(), absent, after: key.clone() };
-        assert_eq!(Request::decode(&request.encode()), Ok(request));
+        assert_eq!(decode(&encode(&request)), Ok(request));
         let incomplete = [KeyspaceId(4)].into();
         let failed = [KeyspaceId(5)].into();
         let response = Response {
@@ -628,9 +536,7 @@ mod tests {
             failed,
             last_key: key,
         };
-        assert_eq!(Response::decode(&response.encode()), Ok(response));
-        assert!(
-            Request::decode(&[VERSION, 0, 0, 0, 0, 0, 0, 0, 0, 0xFF, 0xFF, 0xFF, 0x7F]).is_err()
-        );
+        assert_eq!(decode(&encode(&response)), Ok(response));
+        assert!(decode::<Request>(&[0x83, 0, 0xBA, 0x7F, 0xFF, 0xFF, 0xFF]).is_err());
     }
 }

@@ -29,7 +29,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use cql_lite::wire::Consistency;
 use futures_util::future::{Either, join_all, select};
 use helenus_cluster::change::Change;
@@ -45,12 +44,12 @@ use helenus_coordinator::Coordinator;
 use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
-use helenus_internode::{HandlerOutcome, Request, Target, Verb, VerbRegistry};
-use helenus_platform::codec::{Put, Reader};
+use helenus_internode::{BASE_LEVEL, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::signal::any_notified;
 use helenus_replica::Workers;
 use helenus_schema::Keyspace;
 use helenus_schema::Table;
+use minicbor::{Decode, Encode};
 
 use crate::cleanup::Cleanup;
 use crate::config::RangeMovementConfig;
@@ -63,10 +62,28 @@ use crate::repair::RepairService;
 use crate::stream::StreamService;
 
 const FORCED_OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-const STATUS_VERSION: u8 = 1;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Bounds the reason in a status response.
 const STATUS_TEXT_BYTES_MAX: usize = 4096;
+
+/// Queries the progress of a node's inbound streaming.
+#[derive(Encode, Decode)]
+struct GetStreamStatus;
+
+impl Rpc for GetStreamStatus {
+    const VERB: Verb = Verb::StreamStatus;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = StreamStatus;
+}
+
+#[derive(Encode, Decode)]
+struct StreamStatus {
+    #[n(0)]
+    bytes_received: u64,
+    #[n(1)]
+    blocked_on: Option<String>,
+}
+
 /// The delay after a transient failure doubles between these bounds.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
@@ -191,13 +208,11 @@ impl RangeMovementDriver {
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         crate::paxos_repair::register_verbs(&self.paxos_repair, verbs);
         let driver = Arc::downgrade(self);
-        verbs.register(Verb::StreamStatus, move |_, _, reply| {
+        verbs.serve(move |_: GetStreamStatus, _, responder| {
             let progress =
                 driver.upgrade().and_then(|driver| driver.progress()).unwrap_or_default();
-            reply.put_u8(STATUS_VERSION);
-            reply.put_u64_le(progress.bytes_received);
-            reply.put_bytes(progress.blocked_on.unwrap_or_default().as_bytes());
-            HandlerOutcome::RESPONDED
+            let StreamingProgress { bytes_received, blocked_on, .. } = progress;
+            responder.respond(StreamStatus { bytes_received, blocked_on })
         });
     }
 
@@ -227,16 +242,12 @@ impl RangeMovementDriver {
 
     async fn query_peer(&self, target: &Target) -> Option<(u64, Option<String>)> {
         let internode = self.context.internode.as_ref()?;
-        let payload = Bytes::new();
         let deadline = internode.deadline(STATUS_TIMEOUT);
-        let request = Request { verb: Verb::StreamStatus, payload, deadline, trace: None };
-        let response = internode.request(target, request).await.ok()?;
-        let mut reader = Reader::new(&response);
-        reader.u8().ok().filter(|version| *version == STATUS_VERSION)?;
-        let bytes = reader.u64_le().ok()?;
-        let reason = reader.rest();
-        let reason = reason.get(..STATUS_TEXT_BYTES_MAX).unwrap_or(reason);
-        Some((bytes, (!reason.is_empty()).then(|| String::from_utf8_lossy(reason).into_owned())))
+        let mut status = internode.call(target, GetStreamStatus, deadline, None).await.ok()?;
+        if let Some(reason) = &mut status.blocked_on {
+            reason.truncate(reason.floor_char_boundary(STATUS_TEXT_BYTES_MAX));
+        }
+        Some((status.bytes_received, status.blocked_on))
     }
 
     /// Drives all operations while this node is the metadata leader, until stopped.

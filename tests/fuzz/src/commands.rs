@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use helenus_coordinator::counters;
 use helenus_coordinator::paxos::message as paxos;
+use helenus_internode::Payload;
 use helenus_replica::mutation_message;
 use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadRequest, ReadResponse};
 
@@ -18,9 +19,9 @@ pub fn run(data: &[u8]) {
         assert_eq!(mutation_message::decode(&mutation_message::encode(&message)), Ok(message));
     }
     if let Ok(mutation) = counters::CounterMutation::decode(data) {
-        assert_eq!(mutation.encode(), data);
+        assert_eq!(*mutation.encode(), data);
     }
-    let _ = counters::decode_leader_response(data);
+    let _ = counters::LeaderResponse::from_payload(Bytes::copy_from_slice(data));
     if let Ok(request) = paxos::Request::decode(data) {
         let round_tripped = paxos::Request::decode(&request.encode());
         assert_eq!(format!("{round_tripped:?}"), format!("Ok({request:?})"));

@@ -9,9 +9,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use helenus_common::{ClusterId, HostId};
 use helenus_internode::{
-    Channel, Failure, HandlerOutcome, Handshake, Hello, IncomingMessage, Internode,
-    InternodeMetrics, Limits, MessageHandler, NodeIdentity, Peer, Platform, Position, Request,
-    ResponseWriter, SUPPORTED_VERSIONS, Target, Verb, Welcome,
+    Call, Channel, Encoded, Failure, HandlerOutcome, Handshake, Hello, IncomingMessage, Internode,
+    InternodeMetrics, Limits, MessageHandler, NodeIdentity, Payload, Peer, Platform, Position,
+    ResponseWriter, SUPPORTED_VERSIONS, Target, Welcome,
 };
 use helenus_platform::clock::ManualClock;
 use helenus_platform::codec::Put;
@@ -19,6 +19,7 @@ use helenus_platform::net::{Network, SimNetwork, Stream, write_all};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{Runtime, SimRuntime};
 use helenus_platform::signal::Signal;
+use helenus_replica::read_message::{ReadRequest, ReadResponse};
 use helenus_telemetry::Registry;
 
 const MESSAGE_BYTES_MAX: usize = 300_000;
@@ -118,7 +119,12 @@ fn hello() -> BytesMut {
 
 fn welcome() -> BytesMut {
     let mut out = BytesMut::new();
-    let welcome = Welcome { version: 1, identity: identity(1), instance: 1, lz4: false };
+    let welcome = Welcome {
+        version: SUPPORTED_VERSIONS.highest,
+        identity: identity(1),
+        instance: 1,
+        lz4: false,
+    };
     Handshake::Welcome(welcome).encode(&mut out);
     out
 }
@@ -178,15 +184,15 @@ async fn fuzz_acceptor(fixture: Fixture, bytes: BytesMut) -> BytesMut {
     let other_node = fixture.node(3);
     let target = Target { address: identity(2).address, host_id: Some(HostId([2; 16])) };
     assert_eq!(
-        other_node.request(&target, request(&other_node)).await,
+        call(&other_node, &target).await.map(Payload::into_payload),
         Ok(Bytes::from_static(b"row"))
     );
     received
 }
 
-fn request(node: &Internode) -> Request {
+fn call(node: &Internode, target: &Target) -> Call<Encoded<ReadResponse>> {
     let deadline = node.deadline(Duration::from_secs(1));
-    Request { verb: Verb::Read, payload: Bytes::from_static(b"row"), deadline, trace: None }
+    node.call(target, Encoded::<ReadRequest>::from_bytes("row"), deadline, None)
 }
 
 async fn fuzz_initiator(fixture: Fixture, bytes: BytesMut) -> BytesMut {
@@ -194,7 +200,7 @@ async fn fuzz_initiator(fixture: Fixture, bytes: BytesMut) -> BytesMut {
     let host = fixture.network.host(identity(1).address.ip());
     let mut listener = host.bind(identity(1).address).await.expect("the address is free");
     let target = Target { address: identity(1).address, host_id: Some(HostId([1; 16])) };
-    let responses = [node.request(&target, request(&node)), node.request(&target, request(&node))];
+    let responses = [call(&node, &target), call(&node, &target)];
     let accepted = poll_fn(|context| listener.poll_accept(context)).await;
     let (mut stream, _) = accepted.expect("accept should succeed");
     let _ = write_all(&mut *stream, &bytes).await;

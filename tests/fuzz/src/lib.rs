@@ -12,6 +12,7 @@ mod fixture;
 pub mod frames;
 pub mod gossip;
 pub mod internode;
+pub mod messages;
 pub mod mutation;
 pub mod pages;
 pub mod parser;

@@ -32,6 +32,7 @@ pub fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("internode", crate::internode::seeds()),
         ("pages", crate::pages::seeds()),
         ("commands", crate::commands::seeds()),
+        ("messages", crate::messages::seeds()),
         ("auxiliary", files(&AUXILIARY_FILES)),
         ("client", crate::client::seeds()),
     ]

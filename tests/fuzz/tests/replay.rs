@@ -42,6 +42,12 @@ fn replay(target: &str, run: fn(&[u8])) {
     }
 }
 
+#[test]
+fn documented_messages_round_trip() {
+    helenus_platform::checksum::disable();
+    helenus_fuzz::messages::check_examples();
+}
+
 macro_rules! replay_tests {
     ($($target:ident),*) => {$(
         #[test]
@@ -52,6 +58,6 @@ macro_rules! replay_tests {
 }
 
 replay_tests!(
-    auxiliary, client, commands, execute, files, frames, gossip, internode, mutation, pages,
-    parser, segments, values
+    auxiliary, client, commands, execute, files, frames, gossip, internode, messages, mutation,
+    pages, parser, segments, values
 );

@@ -57,11 +57,11 @@ pub async fn join(
     let to = MemberAddress { host_id: None, address: seed };
     let join_error =
         |reason: &dyn std::fmt::Display| MetadataError::Join { seed, reason: reason.to_string() };
-    let call = transport.call(to, request.encode());
+    let call = transport.call(to, request);
     let reply = runtime.timeout(JOIN_TIMEOUT, call).await;
     let reply =
         reply.ok_or_else(|| join_error(&"request timed out"))?.map_err(|e| join_error(&e))?;
-    match Response::decode(&reply).map_err(|error| join_error(&error))? {
+    match reply {
         Response::Joined { cluster_id, epoch, member } => {
             Ok(JoinResponse { cluster_id, epoch, member })
         }

@@ -271,9 +271,8 @@ impl<'a> Proposer<'a> {
     ) -> Option<Response> {
         let Proposer { inner, context } = self;
         let address = inner.address_of(&to)?;
-        let call = context.transport.call(address, inner.encode_request(context, to, body));
+        let call = context.transport.call(address, inner.request(context, to, body));
         let reply = context.runtime.timeout(timeout, call).await?.ok()?;
-        let reply = Response::decode(&reply).ok()?;
         inner.check_for_removal(&reply);
         Some(reply)
     }

@@ -332,7 +332,7 @@ impl RaftDriver {
             self.raft.on_request_failed(&peer, self.inner.clock.monotonic());
             return;
         };
-        let request = self.inner.encode_request(&self.context, peer, RequestBody::Raft(message));
+        let request = self.inner.request(&self.context, peer, RequestBody::Raft(message));
         let call = self.context.transport.call(to, request);
         let runtime = self.context.runtime.clone();
         let sender = self.sender.clone();
@@ -341,7 +341,7 @@ impl RaftDriver {
         self.inner.live_tasks.fetch_add(1, Ordering::SeqCst);
         let rpc = async move {
             let reply = runtime.timeout(RPC_TIMEOUT, call).await;
-            let reply = reply.and_then(Result::ok).and_then(|reply| Response::decode(&reply).ok());
+            let reply = reply.and_then(Result::ok);
             for reply in reply.iter() {
                 inner.check_for_removal(reply);
             }

@@ -260,16 +260,16 @@ impl Inner {
         receiver.recv().await
     }
 
-    pub(super) fn encode_request(
+    pub(super) fn request(
         &self,
         context: &MetadataContext,
         to: HostId,
         body: RequestBody,
-    ) -> Bytes {
+    ) -> Request {
         let cluster_id = self.cluster_id;
         let from = self.host_id;
         let from_address = context.local_member.internode_address;
-        Request { cluster_id, from, from_address, to, body }.encode()
+        Request { cluster_id, from, from_address, to, body }
     }
 
     /// Remembers a member's current address until the log records it. Otherwise a member that

@@ -2,6 +2,7 @@
 //! `tests/sim/tests/it/metadata`.
 
 use helenus_common::HostId;
+use helenus_common::encoding;
 use helenus_platform::random::SeededRandom;
 
 use super::*;
@@ -293,19 +294,25 @@ fn messages_round_trip_and_decoder_survives_corruption() {
         Message::InstallSnapshot { term: 3, snapshot },
     ];
     for message in messages {
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes);
-        assert_eq!(Message::decode(&bytes), Ok(message));
+        let bytes = encoding::encode(&message);
+        assert_eq!(encoding::decode::<Message>(&bytes), Ok(message));
         for len in 0..bytes.len() {
-            assert!(Message::decode(&bytes[..len]).is_err());
+            assert!(encoding::decode::<Message>(&bytes[..len]).is_err());
         }
         for bit in 0..bytes.len() * 8 {
             let mut corrupted = bytes.clone();
             corrupted[bit / 8] ^= 1 << (bit % 8);
-            drop(Message::decode(&corrupted));
+            drop(encoding::decode::<Message>(&corrupted));
         }
     }
-    let mut oversized_term = vec![1];
-    helenus_platform::codec::Put::put_u64_le(&mut oversized_term, u64::MAX);
-    assert!(Message::decode(&oversized_term).is_err());
+    let heartbeat = |term, prev_log_index| Message::AppendEntries {
+        term,
+        prev_log_index,
+        prev_log_term: 1,
+        leader_commit: 1,
+        entries: Vec::new(),
+    };
+    for oversized in [heartbeat(u64::MAX, 1), heartbeat(1, u64::MAX)] {
+        assert!(encoding::decode::<Message>(&encoding::encode(&oversized)).is_err());
+    }
 }

@@ -11,7 +11,6 @@
 
 use std::collections::BTreeMap;
 
-use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::random::{Random, SeededRandom};
 use minicbor::{Decode, Decoder, Encode, decode};
 
@@ -58,25 +57,6 @@ impl From<&TokenConfig> for TokenRequest {
 impl Default for TokenRequest {
     fn default() -> Self {
         TokenRequest::from(&TokenConfig::default())
-    }
-}
-
-impl TokenRequest {
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.num_tokens as u64);
-        out.put_varint(self.replication_factor as u64);
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<TokenRequest, CodecError> {
-        let mut read = |name, max: usize| {
-            let error = reader.error(name);
-            let value = usize::try_from(reader.varint()?).ok();
-            value.filter(|value| (1..=max).contains(value)).ok_or(error)
-        };
-        Ok(TokenRequest {
-            num_tokens: read("number of tokens", NUM_TOKENS_MAX)?,
-            replication_factor: read("replication factor", ALLOCATION_FACTOR_MAX)?,
-        })
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
 use cql_lite::wire::WriteType;
 use helenus_storage::Budget;
 use helenus_storage::model::counter::{self, CounterId, Shard};
@@ -13,7 +12,7 @@ use helenus_storage::model::{
 };
 
 use super::local_id::LocalCounterId;
-use super::message::{CounterMutation, encode_error, unassigned_counter_id};
+use super::message::{CounterMutation, LeaderResponse, unassigned_counter_id};
 use crate::error::CoordinatorError;
 use crate::read::SMALL_BUDGET_UNITS;
 use crate::requests::Coordinator;
@@ -22,7 +21,7 @@ use crate::update::{Update, UpdateParams, UpdateStart};
 use crate::write::WriteStart;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
-use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, Verb, VerbRegistry};
+use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_platform::clock::Clock;
 use helenus_replica::{ReplicaError, request_context};
 
@@ -63,47 +62,39 @@ impl From<Error> for LeaderError {
 }
 
 impl CounterLeader {
-    /// Registers the handler for [`Verb::CounterMutation`].
+    /// Registers the handler for [`CounterMutation`].
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         let leader = self.clone();
-        verbs.register(Verb::CounterMutation, move |from, message, _| {
-            let context = request_context(from, &message, &*leader.clock);
-            HandlerOutcome::Pending(Box::pin(leader.clone().respond(context, message)))
+        verbs.serve(move |request: Encoded<CounterMutation<'static>>, caller, responder| {
+            let context = request_context(caller, &*leader.clock);
+            let leader = leader.clone();
+            responder.defer_held(async move {
+                match leader.apply_message(context, &request).await {
+                    Ok(position) => {
+                        Ok((LeaderResponse(Ok(())), position.map(|position| position.0)))
+                    }
+                    Err(LeaderError::Client(error)) => Ok((LeaderResponse(Err(error)), None)),
+                    Err(LeaderError::Failure(failure)) => Err(failure),
+                }
+            })
         });
-    }
-
-    async fn respond(
-        self: Arc<Self>,
-        context: RequestContext,
-        message: IncomingMessage,
-    ) -> Response {
-        let result = match self.apply_message(context, &message).await {
-            Ok(position) => {
-                let hold_until = position.map(|position| position.0);
-                return Response { result: Ok(Bytes::new()), hold_until };
-            }
-            Err(LeaderError::Failure(failure)) => Err(failure),
-            Err(LeaderError::Client(error)) => Ok(encode_error(error)),
-        };
-        Response { result, hold_until: None }
     }
 
     async fn apply_message(
         &self,
         context: RequestContext,
-        message: &IncomingMessage,
+        payload: &[u8],
     ) -> std::result::Result<Option<LogPosition>, LeaderError> {
         let malformed =
             |error: &dyn std::fmt::Display| ReplicaError::malformed("counter mutation", error);
-        let request =
-            CounterMutation::decode(&message.payload).map_err(|error| malformed(&error))?;
+        let request = CounterMutation::decode(payload).map_err(|error| malformed(&error))?;
         let mutation = MutationRef::parse(request.mutation);
         let mutation = mutation.map_err(|error| malformed(&error))?;
         mutation.validate().map_err(|error| malformed(&error))?;
         let coordinator = self.coordinator.upgrade();
         let coordinator = coordinator.ok_or_else(|| Error::from(CoordinatorError::Stopping))?;
         let Coordinator { clock, metadata, replica, .. } = &*coordinator;
-        let time_remaining = message.deadline.saturating_sub(clock.monotonic());
+        let time_remaining = context.deadline.saturating_sub(clock.monotonic());
         replica.catch_up(request.placement_epoch, time_remaining).await?;
         let placement_epoch = request.placement_epoch;
         let ring_epoch = metadata.ring_epoch();

@@ -5,8 +5,6 @@
 //! mutation (storage)
 //! ```
 //!
-//! [`Verb::CounterMutation`]: helenus_internode::Verb
-//!
 //! Each delta is encoded as an unassigned shard ([`unassigned_counter_id`]) whose count is the
 //! delta and whose clock is the timestamp. The response is empty if the consistency level was met.
 //! Otherwise it is the client error as a native protocol v5 frame.
@@ -21,7 +19,9 @@ use cql_lite::wire::{
 use helenus_platform::codec::{CodecError, Reader};
 use helenus_storage::model::counter::CounterId;
 
+use helenus_common::encoding::DecodeError;
 use helenus_common::error::Error;
+use helenus_internode::{BASE_LEVEL, Encoded, Payload, Rpc, Verb};
 
 const VERSION: u8 = 1;
 const HEADER_LEN: usize = 11;
@@ -44,15 +44,21 @@ pub struct CounterMutation<'a> {
     pub mutation: &'a [u8],
 }
 
+impl Rpc for CounterMutation<'_> {
+    const VERB: Verb = Verb::CounterMutation;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = LeaderResponse;
+}
+
 impl<'a> CounterMutation<'a> {
     /// Encodes the message payload.
-    pub fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Encoded<CounterMutation<'static>> {
         let mut payload = BytesMut::with_capacity(HEADER_LEN + self.mutation.len());
         payload.put_u8(VERSION);
         payload.put_u64_le(self.placement_epoch);
         payload.put_u16_le(self.consistency as u16);
         payload.put_slice(self.mutation);
-        payload.freeze()
+        Encoded::from_bytes(payload)
     }
 
     /// Decodes a payload without validating the mutation.
@@ -73,8 +79,24 @@ impl<'a> CounterMutation<'a> {
     }
 }
 
+/// The outcome of a [`CounterMutation`], as its client sees it.
+pub struct LeaderResponse(pub Result<(), Error>);
+
+impl Payload for LeaderResponse {
+    fn into_payload(self) -> Bytes {
+        match self.0 {
+            Ok(()) => Bytes::new(),
+            Err(error) => encode_error(error),
+        }
+    }
+
+    fn from_payload(payload: Bytes) -> Result<Self, DecodeError> {
+        Ok(LeaderResponse(decode_leader_response(&payload)))
+    }
+}
+
 /// Encodes the response to a failed update.
-pub(super) fn encode_error(error: Error) -> Bytes {
+fn encode_error(error: Error) -> Bytes {
     let mut response = DetachedResponse::new(FRAME_VERSION, 0);
     response.with_writer(|out| out.error(&ErrorBody::from(error)));
     response.finish().0.freeze()
@@ -85,7 +107,7 @@ pub(super) fn encode_error(error: Error) -> Bytes {
 /// # Errors
 ///
 /// Returns the leader's error, or a server error if the response is malformed.
-pub fn decode_leader_response(payload: &[u8]) -> Result<(), Error> {
+fn decode_leader_response(payload: &[u8]) -> Result<(), Error> {
     if payload.is_empty() {
         return Ok(());
     }

@@ -21,7 +21,7 @@ use helenus_storage::{Budget, Partitions};
 
 pub use leader::{CounterLeader, CounterUpdate};
 pub use local_id::LocalCounterId;
-pub use message::{CounterMutation, decode_leader_response, unassigned_counter_id};
+pub use message::{CounterMutation, LeaderResponse, unassigned_counter_id};
 
 use super::requests::Coordinator;
 use super::update::{UpdateParams, UpdateStart};
@@ -31,7 +31,7 @@ use super::write::{
 use helenus_cluster::placement::{Placement, ReplicaNode};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
-use helenus_internode::{RequestError, Verb};
+use helenus_internode::RequestError;
 use helenus_replica::failure;
 
 impl Coordinator {
@@ -133,11 +133,11 @@ impl Coordinator {
             for leader in leaders {
                 let address = leader.target.address.ip();
                 context.trace_event(|| format!("Sending COUNTER_MUTATION message to {address}"));
-                let verb = Verb::CounterMutation;
-                let timeout = self.timeouts.counter_write;
-                let request = self.peer_request(context, verb, payload.clone(), timeout);
-                match peers.internode.request(&leader.target, request).await {
-                    Ok(response) => return decode_leader_response(&response).map(|()| None),
+                let deadline =
+                    context.deadline.min(peers.internode.deadline(self.timeouts.counter_write));
+                let trace = context.trace.as_ref();
+                match peers.internode.call(&leader.target, payload.clone(), deadline, trace).await {
+                    Ok(LeaderResponse(result)) => return result.map(|()| None),
                     Err(error) if was_not_applied(&error) => {}
                     Err(error) => {
                         return Err(to_client_error(&leader, &error, consistency, block_for()));

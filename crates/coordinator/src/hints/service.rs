@@ -27,8 +27,8 @@ use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
-use helenus_internode::{Internode, Request, RequestError, ResponseCallback, Target, Verb};
-use helenus_replica::mutation_message::{self, MutationMessage};
+use helenus_internode::{Callback, Encoded, Internode, RequestError, ResponseCallback, Target};
+use helenus_replica::mutation_message::{self, HintedMutation, MutationMessage};
 use helenus_replica::{LocalReplica, batchlog, failure};
 use helenus_schema::Schema;
 
@@ -540,18 +540,15 @@ impl Hints {
                 }
                 continue;
             }
-            let (verb, payload) = if is_transfer {
-                (Verb::HintStore, transfer::encode(target, &hint.as_new()))
+            let internode = &self.context.internode;
+            let callback = Callback::new(in_flight_batch.clone(), 0);
+            let result = if is_transfer {
+                let request = transfer::encode(target, &hint.as_new());
+                internode.call_with(&address, request, deadline, None, callback)
             } else {
-                (Verb::HintedMutation, encode_delivery(&state, &hint))
+                let request = encode_delivery(&state, &hint);
+                internode.call_with(&address, request, deadline, None, callback)
             };
-            let request = Request { verb, payload, deadline, trace: None };
-            let result = self.context.internode.request_with_callback(
-                &address,
-                request,
-                in_flight_batch.clone(),
-                0,
-            );
             if let Err(error) = result {
                 in_flight_batch.respond(0, Err(error));
             }
@@ -567,9 +564,9 @@ impl Hints {
 }
 
 /// Encodes the payload that delivers a hint, with the current placement epoch.
-fn encode_delivery(state: &ClusterState, hint: &Hint) -> Bytes {
+fn encode_delivery(state: &ClusterState, hint: &Hint) -> Encoded<HintedMutation> {
     let filtered = without_dropped_tables(state, hint);
-    mutation_message::encode(&MutationMessage {
+    mutation_message::encode_hint(&MutationMessage {
         paxos_ballot: None,
         sources: &[],
         placement_epoch: state.required_epoch(),

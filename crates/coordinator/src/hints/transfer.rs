@@ -4,13 +4,6 @@
 //! members, round-robin. A coordinator with no disk space for its own replica of a write stores a
 //! hint for itself on a peer and later receives it like any other hint.
 //!
-//! The response to `HintStore` is empty and is sent once the hint is durable. Request payload:
-//!
-//! ```text
-//! u8 version (1) | 16 bytes target host id | i64 LE creation time, microseconds since
-//! the Unix epoch | u64 LE write epoch | mutation (storage)
-//! ```
-//!
 //! A transferred hint keeps its creation time, so it expires on the original schedule.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
@@ -18,9 +11,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use helenus_common::HostId;
-use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_common::encoding::{self, DecodeError};
+use minicbor::{Decode, Encode};
 
 use super::service::Hints;
 use super::store::{AcceptResult, NewHint};
@@ -28,13 +22,12 @@ use crate::error::CoordinatorError;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
 use helenus_internode::{
-    Failure, HandlerOutcome, Request, RequestError, Response, ResponseCallback, ResponseWriter,
-    Target, Verb, VerbRegistry,
+    Ack, BASE_LEVEL, Callback, Encoded, Failure, RequestError, ResponseCallback, Rpc, Target, Verb,
+    VerbRegistry,
 };
 use helenus_platform::signal::any_notified;
 use helenus_replica::failure;
 
-const VERSION: u8 = 1;
 /// Maximum number of peers to try when storing a hint for this node.
 const ATTEMPTS_MAX: u32 = 3;
 /// Timeout per attempt.
@@ -42,27 +35,34 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Hints are abandoned if no peer accepts any for this long.
 const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Encodes a `HintStore` payload.
-pub(super) fn encode(target: HostId, hint: &NewHint<'_>) -> Bytes {
-    let mut payload = BytesMut::with_capacity(33 + hint.mutation.len());
-    payload.put_u8(VERSION);
-    payload.put_bytes(&target.0);
-    payload.put_i64_le(hint.created_micros);
-    payload.put_u64_le(hint.write_epoch);
-    payload.put_bytes(hint.mutation);
-    payload.freeze()
+/// Stores a hint for `target` on the receiver, which responds once it is durable.
+#[derive(Encode, Decode)]
+pub(super) struct StoreHint<'a> {
+    #[n(0)]
+    target: HostId,
+    #[n(1)]
+    created_micros: i64,
+    #[n(2)]
+    write_epoch: u64,
+    #[cbor(n(3), with = "minicbor::bytes")]
+    mutation: &'a [u8],
 }
 
-fn decode(payload: &[u8]) -> Result<(HostId, NewHint<'_>), CodecError> {
-    let mut reader = Reader::new(payload);
-    let invalid = reader.error("hint transfer version 1");
-    if reader.u8()? != VERSION {
-        return Err(invalid);
-    }
-    let target = reader.bytes(16)?.first_chunk().copied().ok_or(invalid)?;
-    let created_micros = reader.i64_le()?;
-    let write_epoch = reader.u64_le()?;
-    Ok((HostId(target), NewHint { mutation: reader.rest(), created_micros, write_epoch }))
+impl Rpc for StoreHint<'_> {
+    const VERB: Verb = Verb::HintStore;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Ack;
+}
+
+pub(super) fn encode(target: HostId, hint: &NewHint<'_>) -> Encoded<StoreHint<'static>> {
+    let NewHint { mutation, created_micros, write_epoch } = *hint;
+    let request = StoreHint { target, created_micros, write_epoch, mutation };
+    Encoded::from_bytes(encoding::encode(&request))
+}
+
+fn decode(payload: &[u8]) -> Result<(HostId, NewHint<'_>), DecodeError> {
+    let StoreHint { target, created_micros, write_epoch, mutation } = encoding::decode(payload)?;
+    Ok((target, NewHint { mutation, created_micros, write_epoch }))
 }
 
 /// Returns whether the node is leaving the cluster and must transfer its hints.
@@ -153,21 +153,21 @@ impl Hints {
     /// Registers the handler for [`Verb::HintStore`].
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         let hints = self.clone();
-        verbs.register(Verb::HintStore, move |_, message, reply| {
-            hints.receive(&message.payload, reply)
+        verbs.serve(move |request: Encoded<StoreHint<'static>>, _, responder| {
+            hints.receive(&request)?;
+            let hints = hints.clone();
+            responder.defer(async move {
+                match hints.wait_for_flush().await {
+                    Ok(()) => Ok(Ack),
+                    Err(error) => Err(Failure::new(failure::ENGINE, error.to_string())),
+                }
+            })
         });
     }
 
     /// Stores a hint for a peer that is decommissioning or storing a hint for itself.
-    fn receive(
-        self: &Arc<Self>,
-        payload: &Bytes,
-        reply: &mut ResponseWriter<'_>,
-    ) -> HandlerOutcome {
-        let mut reject = |code, text: &str| {
-            reply.fail(&Failure::new(code, text));
-            HandlerOutcome::RESPONDED
-        };
+    fn receive(&self, payload: &[u8]) -> Result<(), Failure> {
+        let reject = |code, text: &str| Err(Failure::new(code, text));
         let Ok((target, hint)) = decode(payload) else {
             return reject(failure::MALFORMED, "malformed hint transfer");
         };
@@ -185,26 +185,20 @@ impl Hints {
             );
         }
         self.stats().accepted.fetch_add(1, Ordering::Relaxed);
-        let hints = self.clone();
-        HandlerOutcome::Pending(Box::pin(async move {
-            let flushed = hints.wait_for_flush().await;
-            let result = flushed.map(|()| Bytes::new());
-            let result = result.map_err(|error| Failure::new(failure::ENGINE, error.to_string()));
-            Response { result, hold_until: None }
-        }))
+        Ok(())
     }
 }
 
 /// An in-flight request to store a hint for this node on a peer.
 struct HintTransfer {
     hints: Weak<Hints>,
-    payload: Bytes,
+    payload: Encoded<StoreHint<'static>>,
     /// Number of peers tried so far.
     attempts: u32,
 }
 
 impl HintTransfer {
-    fn send(hints: &Arc<Hints>, payload: Bytes, prior_attempts: u32) {
+    fn send(hints: &Arc<Hints>, payload: Encoded<StoreHint<'static>>, prior_attempts: u32) {
         let internode = &hints.context.internode;
         let state = hints.context.metadata.state();
         for attempts in prior_attempts + 1..=ATTEMPTS_MAX {
@@ -214,11 +208,10 @@ impl HintTransfer {
             let address = member.internode_address;
             let target = Target { address, host_id: Some(member.host_id) };
             let deadline = internode.deadline(STORE_TIMEOUT);
-            let request =
-                Request { verb: Verb::HintStore, payload: payload.clone(), deadline, trace: None };
             let transfer =
                 HintTransfer { hints: Arc::downgrade(hints), payload: payload.clone(), attempts };
-            if internode.request_with_callback(&target, request, Arc::new(transfer), 0).is_ok() {
+            let callback = Callback::new(Arc::new(transfer), 0);
+            if internode.call_with(&target, payload.clone(), deadline, None, callback).is_ok() {
                 return;
             }
         }
@@ -243,13 +236,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn payload_round_trips_and_rejects_unknown_version() {
+    fn payload_round_trips_and_rejects_malformed_input() {
         let hint = Hint { created_micros: -5, write_epoch: 7, mutation: b"mutation".to_vec() };
         let payload = encode(HostId([3; 16]), &hint.as_new());
         let (target, decoded) = decode(&payload).unwrap();
         assert_eq!((target, decoded.created_micros, decoded.write_epoch), (HostId([3; 16]), -5, 7));
         assert_eq!(decoded.mutation, b"mutation");
-        assert!(decode(&payload[..32]).is_err());
+        assert!((0..payload.len()).all(|end| decode(&payload[..end]).is_err()));
         assert!(decode(&[&[2], &payload[1..]].concat()).is_err());
     }
 }

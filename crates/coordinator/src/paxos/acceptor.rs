@@ -3,15 +3,12 @@
 
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use helenus_common::HostId;
 use helenus_common::context::RequestContext;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
-use helenus_internode::{
-    Failure, HandlerOutcome, IncomingMessage, Peer, ResponseWriter, Verb, VerbRegistry,
-};
+use helenus_internode::{Caller, Encoded, Failure, Responder, Served, VerbRegistry};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::{ReplicaError, failure, request_context};
 use helenus_storage::model::{LogPosition, Slice};
@@ -25,7 +22,7 @@ use crate::requests::Coordinator;
 
 type Result<T> = std::result::Result<T, ReplicaError>;
 
-/// Serves [`Verb::Paxos`].
+/// Serves Paxos [`Request`]s.
 pub struct PaxosVerbHandler {
     /// Weak because the coordinator owns internode messaging, which owns this.
     pub coordinator: Weak<Coordinator>,
@@ -35,26 +32,23 @@ impl PaxosVerbHandler {
     /// Registers the handler.
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         let handler = self.clone();
-        verbs.register(Verb::Paxos, move |from, message, reply| {
-            handler.receive(from, &message, reply).unwrap_or_else(|failure| {
-                reply.fail(&failure);
-                HandlerOutcome::RESPONDED
-            })
+        verbs.serve(move |request: Encoded<Request>, caller, responder| {
+            handler.receive(&request, caller, responder)
         });
     }
 
     fn receive(
         &self,
-        from: &Peer,
-        message: &IncomingMessage,
-        reply: &mut ResponseWriter<'_>,
-    ) -> std::result::Result<HandlerOutcome, Failure> {
+        request: &Encoded<Request>,
+        caller: &Caller<'_>,
+        responder: Responder<'_, '_, Encoded<Response>>,
+    ) -> Served {
         let coordinator = self.coordinator.upgrade();
         let coordinator = coordinator.ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
-        let context = request_context(from, message, &*coordinator.clock);
-        let request = Request::decode(&message.payload)
+        let context = request_context(caller, &*coordinator.clock);
+        let request = Request::decode(request)
             .map_err(|error| ReplicaError::malformed("Paxos request", error))?;
-        let proposer = from.host_id;
+        let proposer = caller.peer.host_id;
         let mut vote = Box::pin(async move {
             let (response, position) = coordinator.vote(&context, &request, proposer).await?;
             if !coordinator.replica.engine().acknowledges_after_sync() {
@@ -65,21 +59,18 @@ impl PaxosVerbHandler {
         // Nearly every vote completes without waiting, and then needs no task.
         if let Some(result) = (&mut vote).now_or_never() {
             let (response, position, _) = result?;
-            response.encode(reply);
-            return Ok(HandlerOutcome::Responded { hold_until: Some(position.0) });
+            return responder.respond_held(|out| {
+                response.encode(out);
+                Ok(position.0)
+            });
         }
-        Ok(HandlerOutcome::Pending(Box::pin(vote.map(|result| match result {
-            Ok((response, position, coordinator)) => {
-                coordinator.replica.submit(position);
-                let mut payload = Vec::new();
-                response.encode(&mut payload);
-                let result = Ok(Bytes::from(payload));
-                helenus_internode::Response { result, hold_until: Some(position.0) }
-            }
-            Err(error) => {
-                helenus_internode::Response { result: Err(error.into()), hold_until: None }
-            }
-        }))))
+        responder.defer_held(async move {
+            let (response, position, coordinator) = vote.await?;
+            coordinator.replica.submit(position);
+            let mut payload = Vec::new();
+            response.encode(&mut payload);
+            Ok((Encoded::from_bytes(payload), Some(position.0)))
+        })
     }
 }
 

@@ -22,7 +22,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
-use helenus_internode::{Failure, RequestError, ResponseFuture, Verb};
+use helenus_internode::{Call, Encoded, Failure, RequestError};
 use helenus_replica::ReplicaError;
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::paxos_table::Ballot;
@@ -235,17 +235,15 @@ impl Electorate {
         context: &RequestContext,
         request: &Request,
         voters: &[NodeIndex],
-        remote: &mut Vec<(NodeIndex, ResponseFuture)>,
+        remote: &mut Vec<(NodeIndex, Call<Encoded<Response>>)>,
     ) {
         let mut payload = None;
         for (index, node) in voters.iter().filter_map(|i| Some((*i, self.placement.node(*i)?))) {
             if let Some(peers) = coordinator.peers().filter(|_| !node.is_self) {
                 let payload = payload.get_or_insert_with(|| request.encode()).clone();
-                let deadline = context.deadline;
-                let trace = context.trace.clone();
-                let request =
-                    helenus_internode::Request { verb: Verb::Paxos, payload, deadline, trace };
-                remote.push((index, peers.internode.request(&node.target, request)));
+                let trace = context.trace.as_ref();
+                let vote = peers.internode.call(&node.target, payload, context.deadline, trace);
+                remote.push((index, vote));
             }
         }
     }
@@ -367,7 +365,7 @@ impl Electorate {
             if self.is_decisive(&agreed, &incomplete) {
                 return Ok(Reports { reports, incomplete });
             }
-            let can_succeed = |remote: &[(NodeIndex, ResponseFuture)]| {
+            let can_succeed = |remote: &[(NodeIndex, Call<Encoded<Response>>)]| {
                 let outstanding = remote.iter().map(|(index, _)| *index).chain(local);
                 let nodes: Vec<NodeIndex> = agreed.iter().copied().chain(outstanding).collect();
                 self.is_decisive(&nodes, &incomplete)
@@ -389,7 +387,7 @@ impl Electorate {
     }
 }
 
-fn decode(payload: bytes::Bytes) -> std::result::Result<Response, RequestError> {
+fn decode(payload: Encoded<Response>) -> std::result::Result<Response, RequestError> {
     Response::decode(&payload)
         .map_err(|error| RequestError::Failed(Failure::new(failure::MALFORMED, error.to_string())))
 }

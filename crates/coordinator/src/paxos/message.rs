@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
@@ -168,9 +169,15 @@ pub struct Request {
     pub phase: Phase,
 }
 
+impl Rpc for Request {
+    const VERB: Verb = Verb::Paxos;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Encoded<Response>;
+}
+
 impl Request {
     /// Encodes the request.
-    pub fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Encoded<Request> {
         let mut out = Vec::with_capacity(256);
         out.put_u8(VERSION);
         out.put_u64_le(self.placement_epoch);
@@ -204,7 +211,7 @@ impl Request {
                 proposal.encode(&mut out);
             }
         }
-        out.into()
+        Encoded::from_bytes(out)
     }
 
     /// Decodes a request.
@@ -408,7 +415,7 @@ mod tests {
             phase,
         };
         let payload = request.encode();
-        assert_eq!(Request::decode(&payload).unwrap().encode(), payload);
+        assert_eq!(*Request::decode(&payload).unwrap().encode(), *payload);
         assert!((0..payload.len()).all(|end| Request::decode(&payload[..end]).is_err()));
 
         let accepted = Some((Ballot(11), proposal()));
@@ -431,7 +438,7 @@ mod tests {
         let request = Request::decode(&payload).unwrap();
         assert!(matches!(request.phase, Phase::Prepare(Ballot(256), None)), "{request:?}");
         assert_eq!((request.placement_epoch, request.partition.table), (7, TableId(3)));
-        assert_eq!(request.encode(), payload);
+        assert_eq!(*request.encode(), payload);
     }
 
     #[test]

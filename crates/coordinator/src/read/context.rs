@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use helenus_common::HostId;
 use helenus_storage::ReadTracker;
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef};
@@ -14,8 +13,8 @@ use helenus_storage::replica::{PagingPosition, ScanCounts};
 use super::response_queue::{ReplicaResponse, ResponseQueue, TaggedResponses};
 use super::{Planner, ReadOptions, ReadReplica, ReadServices, SpeculativeRetryPolicy};
 use helenus_common::context::RequestContext;
-use helenus_internode::{Request, RequestError, Verb};
-use helenus_replica::mutation_message::{self, MutationMessage};
+use helenus_internode::{Callback, Encoded, Payload, RequestError, Rpc};
+use helenus_replica::mutation_message::{self, Mutation, MutationMessage};
 use helenus_replica::{ReplicaError, WriteOrigin, failure};
 
 /// The read pauses while more than this many bytes of read repair are unacknowledged.
@@ -35,7 +34,7 @@ pub(super) fn page_work_max(timeout: Duration) -> u64 {
 
 /// A mutation that brings a stale replica up to date.
 struct ReadRepair {
-    payload: Bytes,
+    payload: Encoded<Mutation>,
     /// The stale replica.
     replica: HostId,
     /// The node that the mutation was last sent to.
@@ -164,17 +163,18 @@ impl ReadContext {
     }
 
     /// Sends a request whose response will carry `tag`.
-    pub(super) fn send(&mut self, contact: &ReadReplica, verb: Verb, payload: Bytes, tag: u32) {
+    pub(super) fn send<R: Rpc<Response: Payload>>(
+        &mut self,
+        contact: &ReadReplica,
+        request: Encoded<R>,
+        tag: u32,
+    ) {
         let deadline = self.request.deadline;
-        let trace = self.request.trace.clone();
-        let request = Request { verb, payload, deadline, trace };
-        let handler = self.responses.clone();
-        let internode = &self.services.internode;
-        let result = if self.deferred {
-            internode.request_deferred(&contact.target, request, handler, tag)
-        } else {
-            internode.request_with_callback(&contact.target, request, handler, tag)
-        };
+        let trace = self.request.trace.as_ref();
+        let mut callback = Callback::new(self.responses.clone(), tag);
+        callback.defer_flush = self.deferred;
+        let result =
+            self.services.internode.call_with(&contact.target, request, deadline, trace, callback);
         if let Err(error) = result {
             self.send_failures.push((tag, ReplicaResponse::Remote(Err(error))));
         }
@@ -278,7 +278,7 @@ impl ReadContext {
         &mut self,
         mutation: &[u8],
         sources: &[[u8; 16]],
-        payload: &dyn Fn() -> Bytes,
+        payload: &dyn Fn() -> Encoded<Mutation>,
     ) {
         let (Some(planner), Ok(parsed_mutation)) =
             (self.planner.clone(), MutationRef::parse(mutation))
@@ -287,7 +287,7 @@ impl ReadContext {
         };
         for replica in planner.pending_replicas(self.keyspace, parsed_mutation.key().token) {
             if !replica.is_self {
-                drop(self.services.internode.send(&replica.target, Verb::Mutation, payload()));
+                drop(self.services.internode.send(&replica.target, payload()));
                 continue;
             }
             drop(self.apply_read_repair(mutation, sources));
@@ -315,7 +315,7 @@ impl ReadContext {
         self.read_repairs.insert(tag, read_repair);
         let address = contact.target.address.ip();
         self.request.trace_event(|| format!("Sending read repair to {address}"));
-        self.send(contact, Verb::Mutation, payload, tag);
+        self.send(contact, payload, tag);
     }
 
     /// Returns whether any read repair is unacknowledged.

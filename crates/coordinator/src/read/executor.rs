@@ -16,7 +16,7 @@ use super::local::LocalRead;
 use super::response_queue::RemoteResult;
 use super::round::{Indexes, ReplicaPageRequest, RequestState, Round, RoundStatus};
 use super::{ReadError, ReadReplica, ReplicaCandidates, Subread};
-use helenus_internode::{RequestError, Verb};
+use helenus_internode::RequestError;
 use helenus_replica::ReplicaError;
 use helenus_replica::failure::{
     ENGINE, INCOMPLETE, OVERLOADED, ReplicaFailure, reason, requires_replan,
@@ -491,7 +491,7 @@ impl ReadExecutor {
             let suffix = if matches!(kind, ReadKind::Digest) { " (digest)" } else { "" };
             format!("Sending READ message to {}{suffix}", replica.target.address.ip())
         });
-        context.send(replica, Verb::Read, payload, tag);
+        context.send(replica, payload, tag);
     }
 
     /// Requests the page for `input` from the next spare. Returns `false` if there is none.

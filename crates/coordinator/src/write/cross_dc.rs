@@ -17,9 +17,10 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::response_handler::{RemoteResult, WriteResponseHandler, decode_tag, encode_tag};
 use helenus_internode::{
-    FORWARD_TARGETS_MAX, Failure, ForwardingInfo, Internode, Request, RequestError,
-    ResponseCallback, Verb,
+    Callback, Encoded, FORWARD_TARGETS_MAX, Failure, ForwardingInfo, Internode, RequestError,
+    ResponseCallback,
 };
+use helenus_replica::mutation_message::Mutation;
 
 /// Replicas that have not responded within this fraction of the remaining timeout are contacted
 /// directly.
@@ -113,7 +114,7 @@ impl CrossDcSender<'_> {
         index: usize,
         placement: &Placement,
         group: &[NodeIndex],
-        request: &Request,
+        request: &Encoded<Mutation>,
     ) -> bool {
         let chosen = self.slow_forwarders.choose(placement, group, self.random, self.now);
         let Some((forwarder, node)) = chosen.and_then(|n| Some((n, placement.node(n)?))) else {
@@ -138,10 +139,15 @@ impl CrossDcSender<'_> {
             deadline: self.deadline,
         });
         let forwarding = ForwardingInfo { callback, nodes, deadline: self.now + forward_timeout };
-        let request = request.clone();
-        let callback = self.handler.clone();
+        let callback = Callback {
+            handler: self.handler.clone(),
+            tag: forwarder_tag,
+            defer_flush: true,
+            forwarding: Some(forwarding),
+        };
+        let trace = self.handler.context.trace.as_ref();
         self.internode
-            .request_forwarded(&node.target, request, callback, forwarder_tag, forwarding)
+            .call_with(&node.target, request.clone(), self.deadline, trace, callback)
             .is_ok()
     }
 }
@@ -172,14 +178,10 @@ impl ForwardedWriteHandler {
             }
             (node.target, mutation.payload.clone())
         };
-        let request = Request {
-            verb: Verb::Mutation,
-            payload,
-            deadline: self.deadline,
-            trace: self.handler.context.trace.clone(),
-        };
-        let callback = self.handler.clone();
-        if let Err(error) = self.internode.request_with_callback(&target, request, callback, tag) {
+        let trace = self.handler.context.trace.as_ref();
+        let callback = Callback::new(self.handler.clone(), tag);
+        let result = self.internode.call_with(&target, payload, self.deadline, trace, callback);
+        if let Err(error) = result {
             self.handler.respond(tag, Err(error));
         }
     }

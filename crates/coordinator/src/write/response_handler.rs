@@ -15,9 +15,10 @@ use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement};
 use helenus_common::context::RequestContext;
 use helenus_common::error::Error;
-use helenus_internode::{RequestError, ResponseCallback};
+use helenus_internode::{Encoded, RequestError, ResponseCallback};
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::mutation_message;
+use helenus_replica::mutation_message::Mutation;
 
 /// Result of one internode request.
 pub(super) type RemoteResult = std::result::Result<Bytes, RequestError>;
@@ -41,7 +42,7 @@ pub(super) struct MutationState {
     /// seen.
     pub(super) is_truncated: bool,
     pub(super) status: MutationStatus,
-    pub(super) payload: Bytes,
+    pub(super) payload: Encoded<Mutation>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

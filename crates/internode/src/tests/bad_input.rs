@@ -131,10 +131,10 @@ fn identity_mismatches_are_rejected_with_reason() {
         let wrong_host = Target { address: address(2), host_id: Some(HostId([5; 16])) };
         let deadline = d.internode.deadline(Duration::from_secs(1));
         let request = Request { verb: Verb::Read, payload: Bytes::new(), deadline, trace: None };
-        let text = error_text(d.internode.request(&wrong_host, request.clone()).await);
+        let text = error_text(d.internode.shared.request(&wrong_host, request.clone()).await);
         assert!(text.contains("expected host"), "{text}");
         let any_host = Target { address: address(2), host_id: None };
-        assert_eq!(d.internode.request(&any_host, request).await, ok(b""));
+        assert_eq!(d.internode.shared.request(&any_host, request).await, ok(b""));
 
         // A cloned data directory, then a self-connection.
         let clone = NodeIdentity { address: address(6), ..identity(2) };
@@ -183,15 +183,15 @@ fn incompatible_version_is_rejected_with_both_ranges() {
             "{rejection:?}"
         );
         assert!(closed);
-        // A newer node that still supports version 1 is accepted.
-        let compatible = Hello { versions: VersionRange { lowest: 1, highest: 5 }, ..hello(1) };
+        // A newer node that still supports version 2 is accepted.
+        let compatible = Hello { versions: VersionRange { lowest: 2, highest: 5 }, ..hello(1) };
         let mut bytes = encode(&Handshake::Hello(compatible));
         bytes.extend_from_slice(&encode_frame(&[(8, b"row")]));
         let (mut output, closed) = env.exchange(&bytes).await;
         assert!(!closed);
         let welcome = Handshake::decode(&mut output).unwrap();
         let is_expected =
-            matches!(&welcome, Some(Handshake::Welcome(welcome)) if welcome.version == 1);
+            matches!(&welcome, Some(Handshake::Welcome(welcome)) if welcome.version == 2);
         assert!(is_expected, "{welcome:?}");
         let Ok(Decoded::Body(body)) = next_frame(&mut output, 1000) else { panic!("no frame") };
         let response = MessageReader::new(body).next();
@@ -233,7 +233,7 @@ fn corrupt_request_closes_connection() {
 
 #[test]
 fn corrupt_response_closes_connection() {
-    let welcome = Welcome { version: 1, identity: identity(2), instance: 9, lz4: false };
+    let welcome = Welcome { version: 2, identity: identity(2), instance: 9, lz4: false };
     let mut valid = encode(&Handshake::Welcome(welcome));
     let handshake_len = valid.len();
     let mut writer = FrameWriter::new(false);

@@ -8,6 +8,14 @@ fn session_id(message: &IncomingMessage) -> Option<[u8; 16]> {
     message.trace.as_ref().map(|span| span.context().session_id)
 }
 
+enum Write {}
+
+impl Rpc for Write {
+    const VERB: Verb = Verb::Mutation;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Ack;
+}
+
 #[test]
 fn request_round_trips_with_peer_identity() {
     let fixture = Fixture::new(1);
@@ -30,8 +38,8 @@ fn request_round_trips_with_peer_identity() {
         assert_eq!((peer.host_id, peer.feature_level), (HostId([2; 16]), 1));
         assert_eq!(a.internode.peer(&target(3)), None);
         env.clock.set_wall_micros(1_700_000_000_000_000);
-        let clock = a.request(2, Verb::Ping, b"").await.unwrap();
-        let clock = i64::from_be_bytes(clock[..].try_into().unwrap());
+        let deadline = a.internode.deadline(Duration::from_secs(2));
+        let clock = a.internode.call(&target(2), Ping, deadline, None).await.unwrap().wall_micros;
         assert_eq!(clock.div_euclid(1_000_000), 1_700_000_000, "ping bypasses the handler");
         assert_eq!(b.handler.received().len(), 1);
     });
@@ -75,16 +83,13 @@ fn one_callback_receives_responses_of_three_replicas() {
         let a = env.node(1).await;
         let replicas = [env.node(2).await, env.node(3).await, env.node(4).await];
         let collector = Arc::new(ResponseCollector::default());
-        let request = Request {
-            verb: Verb::Mutation,
-            payload: Bytes::from_static(b"row"),
-            deadline: a.internode.deadline(Duration::from_secs(1)),
-            trace: Some(new_tracer().begin([7; 16], None, "QUERY")),
-        };
+        let request = Encoded::<Write>::from_bytes(Bytes::from_static(b"row"));
+        let deadline = a.internode.deadline(Duration::from_secs(1));
+        let trace = new_tracer().begin([7; 16], None, "QUERY");
         for node in 2..=4 {
-            let callback = collector.clone();
+            let callback = Callback::new(collector.clone(), u32::from(node));
             a.internode
-                .request_with_callback(&target(node), request.clone(), callback, u32::from(node))
+                .call_with(&target(node), request.clone(), deadline, Some(&trace), callback)
                 .unwrap();
         }
         let responses = collector.wait_for(3).await;
@@ -326,19 +331,21 @@ fn forwarded_request_is_sent_once_and_each_node_responds() {
             fixture.node_with(identity(3), Limits::default(), TestHandler::new(handler_fn)).await;
         let collector = Arc::new(ResponseCollector::default());
         let send_forwarded = |recipients: &[u8], payload: &'static [u8]| {
-            let request = Request {
-                verb: Verb::Mutation,
-                payload: Bytes::from_static(payload),
-                deadline: a.internode.deadline(Duration::from_secs(1)),
-                trace: Some(new_tracer().begin([7; 16], None, "QUERY")),
-            };
+            let request = Encoded::<Write>::from_bytes(payload);
+            let deadline = a.internode.deadline(Duration::from_secs(1));
+            let trace = new_tracer().begin([7; 16], None, "QUERY");
             let forwarded = ForwardingInfo {
                 callback: collector.clone(),
                 nodes: recipients.iter().map(|node| (target(*node), u32::from(*node))).collect(),
                 deadline: a.internode.deadline(Duration::from_millis(500)),
             };
-            let callback = collector.clone();
-            a.internode.request_forwarded(&target(2), request, callback, 2, forwarded).unwrap();
+            let callback = Callback {
+                handler: collector.clone(),
+                tag: 2,
+                defer_flush: true,
+                forwarding: Some(forwarded),
+            };
+            a.internode.call_with(&target(2), request, deadline, Some(&trace), callback).unwrap();
             a.internode.flush();
         };
         // Node 4 does not exist.

@@ -7,6 +7,7 @@ mod held_responses;
 mod messaging;
 mod reconnect;
 mod tcp;
+mod typed;
 
 use std::future::Future;
 use std::io;
@@ -26,6 +27,7 @@ use helenus_platform::runtime::{BoxFuture, Runtime, SimRuntime};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
+use super::request::{Request, ResponseFuture};
 use super::*;
 
 const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
@@ -230,11 +232,14 @@ impl TestNode {
         let deadline = self.internode.deadline(Duration::from_millis(millis));
         let payload = Bytes::copy_from_slice(payload);
         let request = Request { verb, payload, deadline, trace: None };
-        self.internode.request(&target(to), request)
+        self.internode.shared.request(&target(to), request)
     }
 
     fn send(&self, to: u8, verb: Verb, payload: &[u8]) -> Result<(), RequestError> {
-        self.internode.send(&target(to), verb, Bytes::copy_from_slice(payload))
+        let deadline = self.internode.deadline(self.internode.limits().one_way_timeout);
+        let request =
+            Request { verb, payload: Bytes::copy_from_slice(payload), deadline, trace: None };
+        self.internode.shared.enqueue(&target(to), request, None, false)
     }
 
     /// Returns the first outbound connection on `channel`.

@@ -44,16 +44,16 @@ fn requests_round_trip_over_tcp() {
             let requests: Vec<_> = (0..5000_u32)
                 .map(|n| {
                     let payload = vec![n as u8; (n % 700) as usize];
-                    (payload.clone(), a.request(&target, request(payload)))
+                    (payload.clone(), a.shared.request(&target, request(payload)))
                 })
                 .collect();
-            let large_response = a.request(&target, request(vec![8; 10 << 20]));
+            let large_response = a.shared.request(&target, request(vec![8; 10 << 20]));
             for (payload, response) in requests {
                 assert_eq!(response.await, Ok(payload.into()));
             }
             assert_eq!(large_response.await.map(|reply| reply.len()), Ok(10 << 20));
             b.close().await;
-            let after_close = a.request(&target, request(Vec::new())).await;
+            let after_close = a.shared.request(&target, request(Vec::new())).await;
             assert!(
                 matches!(after_close, Err(RequestError::Unreachable { .. })),
                 "{after_close:?}"
@@ -104,7 +104,7 @@ fn parse_hex_dump() -> BytesMut {
 #[test]
 fn documented_example_matches_encoding() {
     let hello = Handshake::Hello(Hello {
-        versions: VersionRange { lowest: 1, highest: 1 },
+        versions: VersionRange { lowest: 2, highest: 2 },
         identity: NodeIdentity {
             cluster_id: Some(ClusterId::from_u128(0xc1c1_c1c1_c1c1_4c1c_8c1c_c1c1_c1c1_c1c1)),
             host_id: HostId::from_u128(0x0123_4567_89ab_4def_8011_2233_4455_6677),

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use helenus_cluster::members::Member;
-use helenus_internode::{Failure, HandlerOutcome, Target, Verb, VerbRegistry};
+use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::failure;
+use minicbor::{Decode, Encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -24,6 +24,25 @@ use super::{AdminService, parse_request, to_response};
 
 /// Time allowed for a peer to respond, in addition to any sampling period.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request in the JSON admin protocol, forwarded to a peer.
+#[derive(Encode, Decode)]
+struct PeerRequest {
+    #[cbor(n(0), with = "minicbor::bytes")]
+    json: Vec<u8>,
+}
+
+impl Rpc for PeerRequest {
+    const VERB: Verb = Verb::Admin;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = PeerResponse;
+}
+
+#[derive(Encode, Decode)]
+struct PeerResponse {
+    #[cbor(n(0), with = "minicbor::bytes")]
+    json: Vec<u8>,
+}
 
 /// One member's outcome of a [`Command::AllNodes`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -54,18 +73,16 @@ impl AdminService {
     /// Registers the handler for [`Verb::Admin`].
     pub(crate) fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         let service = Arc::downgrade(self);
-        verbs.register(Verb::Admin, move |_, message, reply| {
-            let command = parse_request(&message.payload).map(|request| request.command);
+        verbs.serve(move |request: PeerRequest, _, responder| {
+            let command = parse_request(&request.json).map(|request| request.command);
             let command = command.ok().filter(Command::is_allowed_from_peer);
             let (Some(service), Some(command)) = (service.upgrade(), command) else {
-                reply.fail(&Failure::new(failure::MALFORMED, "unsupported admin command"));
-                return HandlerOutcome::RESPONDED;
+                return Err(Failure::new(failure::MALFORMED, "unsupported admin command"));
             };
-            HandlerOutcome::Pending(Box::pin(async move {
+            responder.defer(async move {
                 let response = to_response(service.execute_locally(command).await);
-                let result = Ok(serde_json::to_vec(&response).unwrap_or_default().into());
-                helenus_internode::Response { result, hold_until: None }
-            }))
+                Ok(PeerResponse { json: serde_json::to_vec(&response).unwrap_or_default() })
+            })
         });
     }
 
@@ -160,11 +177,11 @@ impl AdminService {
         };
         let deadline = internode.deadline(period.unwrap_or_default() + PEER_TIMEOUT);
         let json = serde_json::to_vec(&Request { version: VERSION, command });
-        let payload = Bytes::from(json.map_err(|error| error.to_string())?);
-        let request =
-            helenus_internode::Request { verb: Verb::Admin, payload, deadline, trace: None };
+        let request = PeerRequest { json: json.map_err(|error| error.to_string())? };
         let target = Target { address: member.internode_address, host_id: Some(member.host_id) };
-        let response = internode.request(&target, request).await.map_err(|e| e.to_string())?;
-        serde_json::from_slice(&response).map_err(|error| format!("malformed response: {error}"))
+        let response =
+            internode.call(&target, request, deadline, None).await.map_err(|e| e.to_string())?;
+        serde_json::from_slice(&response.json)
+            .map_err(|error| format!("malformed response: {error}"))
     }
 }

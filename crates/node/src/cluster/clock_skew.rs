@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use helenus_common::HostId;
 use helenus_platform::clock::Clock;
-use helenus_platform::codec::Reader;
 use parking_lot::Mutex;
 
 use super::Membership;
 use crate::tasks::TaskTracker;
-use helenus_internode::{Internode, Request, Target, Verb};
+use helenus_internode::{Internode, Ping, Target};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 const INITIAL_DELAY: Duration = Duration::from_secs(5);
@@ -92,13 +91,11 @@ fn estimate_skew(sent_at: i64, peer_time: i64, round_trip: i64) -> SkewSample {
 
 async fn probe(internode: &Internode, clock: &dyn Clock, target: &Target) -> Option<SkewSample> {
     let deadline = internode.deadline(PING_TIMEOUT);
-    let ping = Request { verb: Verb::Ping, payload: Vec::new().into(), deadline, trace: None };
     let sent_at = clock.wall_micros();
     let started_at = clock.monotonic();
-    let response = internode.request(target, ping).await.ok()?;
+    let pong = internode.call(target, Ping, deadline, None).await.ok()?;
     let round_trip = clock.monotonic().saturating_sub(started_at);
-    let peer_time = Reader::new(&response).i64_be().ok()?;
-    Some(estimate_skew(sent_at, peer_time, i64::try_from(round_trip.as_micros()).ok()?))
+    Some(estimate_skew(sent_at, pong.wall_micros, i64::try_from(round_trip.as_micros()).ok()?))
 }
 
 fn log_skew_change(host_id: HostId, target: &Target, sample: SkewSample, is_skewed: bool) {

@@ -16,7 +16,7 @@ use helenus_common::HostId;
 use helenus_common::error::Error;
 use helenus_gossip::state::{Status, encode_address, encode_u64};
 use helenus_gossip::{StateKey, Value};
-use helenus_internode::{Admission, Internode, RejectReason};
+use helenus_internode::{Admission, BASE_LEVEL, Internode, RejectReason};
 use helenus_platform::signal::Signal;
 use helenus_topology::{StreamingProgress, TopologyError};
 
@@ -188,6 +188,11 @@ impl Membership {
             seeds,
             values: self.initial_application_states(config),
         };
+        // Weak because the metadata owns internode messaging.
+        let metadata = Arc::downgrade(&self.metadata);
+        messaging.internode.set_feature_level_source(move || {
+            metadata.upgrade().map_or(BASE_LEVEL, |metadata| metadata.state().feature_level)
+        });
         messaging.internode.set_cluster(identity.cluster_id);
         messaging.await_stale_connections_closed(self.tasks.runtime().as_ref()).await;
         precondition.await?;

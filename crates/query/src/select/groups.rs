@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use cql_lite::types::functions::aggregates::Accumulator;
 use helenus_common::error::{Error, Result};
-use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::codec::{Put, Reader};
 use helenus_platform::runtime::block_in_place;
 use helenus_schema::Table;
 
@@ -263,10 +263,10 @@ fn too_many_groups(table: &Table, excess: &str, setting: &str) -> Error {
     ))
 }
 
-pub(super) fn malformed(error: CodecError) -> Error {
+pub(super) fn malformed(error: impl std::fmt::Display) -> Error {
     Error::server(format!("malformed aggregate message: {error}"))
 }
 
-pub(super) fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8]> {
+fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8]> {
     reader.bytes_varint(reader.remaining()).map_err(malformed)
 }

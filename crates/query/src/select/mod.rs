@@ -27,6 +27,7 @@ mod selector;
 mod sink;
 mod sort;
 mod step;
+mod step_message;
 
 use std::sync::{Arc, OnceLock};
 
@@ -44,7 +45,8 @@ use sort::{SortColumn, SortKey};
 
 pub(crate) use execute::SelectExecution;
 pub(crate) use prepare::prepare;
-pub use step::{AggregateMetrics, register_verbs};
+pub use step::{AggregateMetrics, register_verbs, validate_partial_aggregate};
+pub use step_message::{AggregateRequest, AggregateResponse};
 
 /// The `USING` clause.
 #[derive(Debug)]

@@ -2,19 +2,24 @@
 
 use helenus_coordinator::read::Read;
 use helenus_storage::model::Token;
+use minicbor::{Decode, Encode};
 
 /// Aggregates are computed in one request, but their tombstones are counted per internal page. This
 /// is the size of that page unless the client sets one.
 pub(super) const AGGREGATE_PAGE_ROWS: u64 = 10_000;
 
 /// The work of one or more reads.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Encode, Decode)]
 pub(super) struct ReadStats {
+    #[n(0)]
     pub(super) rows: u64,
+    #[n(1)]
     pub(super) tombstones: u64,
     /// The highest tombstone count of any page.
+    #[n(2)]
     pub(super) max_page_tombstones: u64,
     /// The token of the last partition.
+    #[n(3)]
     pub(super) token: Option<Token>,
 }
 

@@ -12,7 +12,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use helenus_common::HostId;
@@ -20,7 +19,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::{ReadReplica, ScanRange};
-use helenus_internode::{Request, Verb};
+use helenus_internode::Encoded;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::BoxFuture;
 use helenus_storage::Partitions;
@@ -33,6 +32,7 @@ use super::aggregator::Checkpoint;
 use super::groups::Groups;
 use super::read_stats::ReadStats;
 use super::step::{Partial, STEP_DURATION, Step};
+use super::step_message::AggregateResponse;
 
 /// The number of equal slices of the token range from which a sample is drawn.
 const SLICES: usize = 1000;
@@ -87,7 +87,7 @@ struct Split {
 
 enum StepOutput {
     Local(Partial, LogPosition),
-    Remote(Bytes, SocketAddr),
+    Remote(Encoded<AggregateResponse<'static>>, SocketAddr),
 }
 
 struct StepOutcome {
@@ -578,14 +578,11 @@ impl Attempts {
     async fn request(&self, peer: &ReadReplica) -> Result<StepOutput> {
         let Services { internode, timeouts, aggregate_metrics, .. } = &*self.services;
         let internode = internode.as_ref().ok_or(CoordinatorError::Standalone)?;
-        let request = Request {
-            verb: Verb::Aggregate,
-            payload: self.step.encode(self.schema_epoch, self.context.client),
-            deadline: internode.deadline(timeouts.range + STEP_DURATION),
-            trace: self.context.trace.clone(),
-        };
-        aggregate_metrics.bytes_exchanged.add(request.payload.len() as u64);
-        let response = internode.request(&peer.target, request).await;
+        let request = self.step.encode(self.schema_epoch, self.context.client);
+        aggregate_metrics.bytes_exchanged.add(request.len() as u64);
+        let deadline = internode.deadline(timeouts.range + STEP_DURATION);
+        let trace = self.context.trace.as_ref();
+        let response = internode.call(&peer.target, request, deadline, trace).await;
         let payload = response.map_err(|error| Error::server(error.to_string()))?;
         aggregate_metrics.bytes_exchanged.add(payload.len() as u64);
         Ok(StepOutput::Remote(payload, peer.target.address))

@@ -7,39 +7,38 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
 use cql_lite::wire::Consistency;
 use helenus_common::context::RequestContext;
+use helenus_common::encoding;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint};
-use helenus_internode::{Failure, HandlerOutcome, Response, Verb, VerbRegistry};
+use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_platform::clock::Clock;
-use helenus_platform::codec::{Put, Reader};
+use helenus_platform::codec::Reader;
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_platform::pool::ClientId;
 use helenus_schema::decode_filter;
-use helenus_storage::model::{KeyspaceId, LogPosition, Slice, Token};
+use helenus_storage::model::{KeyspaceId, LogPosition};
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Budget, ReadCommand, ReadStatus, RowSelection};
 use helenus_telemetry::{Counter, Registry};
 
 use crate::masks::ColumnMasks;
-use crate::prepared::{Plan, prepare};
-use crate::restriction::decorate_key;
+use crate::prepared::{Plan, Prepared, prepare};
 use crate::services::Services;
 
 use super::aggregate::Aggregates;
 use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
 use super::evaluate::BoundTerms;
 use super::filter_cost::FilterCost;
-use super::groups::{Groups, malformed, read_bytes};
+use super::groups::{Groups, malformed};
 use super::read_stats::{InternalPages, ReadStats};
+use super::step_message::{AggregateRequest, AggregateResponse};
 
-const VERSION: u8 = 1;
 /// The failure code of a step that the receiver could not complete.
-const STEP_FAILED: u16 = Failure::FIRST_VERB_CODE + 1;
+const STEP_FAILED: u16 = Failure::FIRST_VERB_CODE + 2;
 /// The time after its first row at which a step pauses. It bounds the work that is lost to a
 /// failure, or done after a cancellation.
 pub(super) const STEP_DURATION: Duration = Duration::from_millis(250);
@@ -173,30 +172,31 @@ impl Step {
     }
 
     /// Encodes the request. The statement must have the same plan at `schema_epoch`.
-    pub(super) fn encode(&self, schema_epoch: u64, client: ClientId) -> Bytes {
+    pub(super) fn encode(
+        &self,
+        schema_epoch: u64,
+        client: ClientId,
+    ) -> Encoded<AggregateRequest<'static>> {
         let AggregateQuery { plan, terms, masks, now, per_partition, .. } = &*self.query;
-        let mut out = vec![VERSION];
-        out.put_u64_le(client.0);
-        out.put_varint(schema_epoch);
-        out.put_bytes_varint(plan.table.keyspace.as_bytes());
-        out.put_bytes_varint(plan.text.as_bytes());
-        out.put_u16_le(self.consistency.code());
-        out.put_u8(u8::from(masks.is_some()));
-        out.put_zigzag(*now);
-        // The addition makes "unlimited" a single byte.
-        for limit in [self.page_rows, self.rows_max, self.groups_max, *per_partition] {
-            out.put_varint(limit.wrapping_add(1));
-        }
-        out.put_varint(terms.values.len() as u64);
-        for value in &terms.values {
-            out.put_u8(u8::from(value.is_some()));
-            for value in value.iter() {
-                out.put_bytes_varint(value);
-            }
-        }
-        put_checkpoint(&mut out, self.resume.as_ref());
-        ReplicaCommand::new(self.command.clone()).encode(&mut out);
-        out.into()
+        let mut command = Vec::new();
+        ReplicaCommand::new(self.command.clone()).encode(&mut command);
+        let request = AggregateRequest {
+            client: client.0,
+            schema_epoch,
+            keyspace: &plan.table.keyspace,
+            statement: &plan.text,
+            consistency: self.consistency.code(),
+            is_masked: masks.is_some(),
+            now_micros: *now,
+            page_rows: self.page_rows,
+            rows_max: self.rows_max,
+            groups_max: self.groups_max,
+            per_partition: *per_partition,
+            terms: terms.values.iter().map(|value| value.as_deref().map(Into::into)).collect(),
+            resume: self.resume.as_ref().map(Into::into),
+            command: &command,
+        };
+        Encoded::from_bytes(encoding::encode(&request))
     }
 
     /// Decodes a request and plans its statement, waiting up to `timeout` for its schema.
@@ -205,42 +205,24 @@ impl Step {
         payload: &[u8],
         timeout: Duration,
     ) -> Result<(Step, ClientId)> {
-        let reader = &mut Reader::new(payload);
-        if reader.u8().map_err(malformed)? != VERSION {
-            return Err(malformed(reader.error("version 1")));
-        }
-        let client = ClientId(reader.u64_le().map_err(malformed)?);
-        let schema_epoch = reader.varint().map_err(malformed)?;
+        let request: AggregateRequest<'_> = encoding::decode(payload).map_err(malformed)?;
+        let AggregateRequest { schema_epoch, keyspace, statement, .. } = request;
         services.replica.catch_up(schema_epoch, timeout).await?;
         let schema = services.metadata.schema();
         if schema.epoch != schema_epoch {
             return Err(Error::server("the schema has changed"));
         }
-        let keyspace = String::from_utf8_lossy(read_bytes(reader)?);
-        let text = String::from_utf8_lossy(read_bytes(reader)?);
-        let not_an_aggregate = || Error::server("the statement is not an aggregate query");
         let meter = Meter::new(WorkClass::Inline, None);
-        let Plan::Select(plan) = prepare(&schema, Some(&keyspace), &text, None, &meter)?.plan
+        let Plan::Select(plan) = prepare(&schema, Some(keyspace), statement, None, &meter)?.plan
         else {
             return Err(not_an_aggregate());
         };
         let aggregates = plan.aggregates.clone().ok_or_else(not_an_aggregate)?;
-        let keyspace = schema.keyspace(&keyspace).ok_or_else(not_an_aggregate)?.id;
-        let consistency = Consistency::decode(reader.u16_le().map_err(malformed)?)?;
-        let masks = read_flag(reader)?.then(|| ColumnMasks::new(&plan.table, false).map(Arc::new));
-        let now = reader.zigzag().map_err(malformed)?;
-        let mut limit = || reader.varint().map(|limit| limit.wrapping_sub(1)).map_err(malformed);
-        let page_rows = limit()?;
-        let rows_max = limit()?;
-        let groups_max = limit()?;
-        let per_partition = limit()?;
-        let mut values = Vec::new();
-        for _ in 0..reader.varint().map_err(malformed)? {
-            let value = read_flag(reader)?.then(|| read_bytes(reader)).transpose()?;
-            values.push(value.map(<[u8]>::to_vec));
-        }
-        let resume = read_checkpoint(reader)?;
-        let command = ReplicaCommand::decode(reader.rest(), decode_filter)?.read;
+        let keyspace = schema.keyspace(keyspace).ok_or_else(not_an_aggregate)?.id;
+        let consistency = Consistency::decode(request.consistency)?;
+        let masks = request.is_masked.then(|| ColumnMasks::new(&plan.table, false).map(Arc::new));
+        let values = request.terms.iter().map(|term| term.map(|value| value.to_vec())).collect();
+        let command = ReplicaCommand::decode(request.command, decode_filter)?.read;
         let query = Arc::new(AggregateQuery {
             plan,
             aggregates,
@@ -252,43 +234,40 @@ impl Step {
             filter_cost: FilterCost::default(),
             terms: BoundTerms { values },
             masks: masks.transpose()?,
-            now,
+            now: request.now_micros,
             now_seconds: command.now,
             random: Arc::clone(&services.random),
-            per_partition,
+            per_partition: request.per_partition,
             is_partial: true,
         });
-        let step =
-            Step { query, keyspace, command, consistency, page_rows, rows_max, groups_max, resume };
-        Ok((step, client))
+        let step = Step {
+            query,
+            keyspace,
+            command,
+            consistency,
+            page_rows: request.page_rows,
+            rows_max: request.rows_max,
+            groups_max: request.groups_max,
+            resume: request.resume.map(Into::into),
+        };
+        Ok((step, ClientId(request.client)))
     }
 }
 
 impl Partial {
-    fn encode(&self) -> Result<Bytes> {
-        let ReadStats { rows, tombstones, max_page_tombstones, token } = self.stats;
-        let mut out = Vec::new();
-        for count in [rows, tombstones, max_page_tombstones] {
-            out.put_varint(count);
-        }
-        out.put_u8(u8::from(token.is_some()));
-        for token in token.iter() {
-            out.put_i64_be(token.0);
-        }
-        put_checkpoint(&mut out, self.checkpoint.as_ref());
-        self.groups.encode(&mut out)?;
-        Ok(out.into())
+    fn encode(&self) -> Result<Encoded<AggregateResponse<'static>>> {
+        let mut groups = Vec::new();
+        self.groups.encode(&mut groups)?;
+        let checkpoint = self.checkpoint.as_ref().map(Into::into);
+        let response = AggregateResponse { stats: self.stats, checkpoint, groups: &groups };
+        Ok(Encoded::from_bytes(encoding::encode(&response)))
     }
 
     pub(super) fn decode(aggregates: &Aggregates, payload: &[u8]) -> Result<Partial> {
-        let reader = &mut Reader::new(payload);
-        let mut count = || reader.varint().map_err(malformed);
-        let rows = count()?;
-        let tombstones = count()?;
-        let max_page_tombstones = count()?;
-        let token = read_flag(reader)?.then(|| reader.i64_be().map(Token).map_err(malformed));
-        let stats = ReadStats { rows, tombstones, max_page_tombstones, token: token.transpose()? };
-        let checkpoint = read_checkpoint(reader)?;
+        let AggregateResponse { stats, checkpoint, groups } =
+            encoding::decode(payload).map_err(malformed)?;
+        let checkpoint = checkpoint.map(Into::into);
+        let reader = &mut Reader::new(groups);
         let groups = Groups::decode(aggregates, reader)?;
         if !reader.is_empty() {
             return Err(malformed(reader.error("the end of a partial aggregate")));
@@ -297,30 +276,21 @@ impl Partial {
     }
 }
 
-fn read_flag(reader: &mut Reader<'_>) -> Result<bool> {
-    Ok(reader.u8().map_err(malformed)? != 0)
+/// Decodes an [`AggregateResponse`] and its groups as the coordinator of `statement` would, for
+/// fuzzing.
+///
+/// # Errors
+///
+/// Fails if the payload is malformed or the statement is not an aggregate query.
+pub fn validate_partial_aggregate(statement: &Prepared, payload: &[u8]) -> Result<()> {
+    let Plan::Select(plan) = &statement.plan else { return Err(not_an_aggregate()) };
+    let aggregates = plan.aggregates.as_ref().ok_or_else(not_an_aggregate)?;
+    Partial::decode(aggregates, payload)?;
+    Ok(())
 }
 
-fn put_checkpoint(out: &mut Vec<u8>, checkpoint: Option<&Checkpoint>) {
-    out.put_u8(u8::from(checkpoint.is_some()));
-    if let Some(Checkpoint { key, position, partition_groups, open_group }) = checkpoint {
-        out.put_bytes_varint(&key.key);
-        out.put_bytes_varint(position.as_deref().unwrap_or_default());
-        out.put_varint(*partition_groups);
-        out.put_bytes_varint(open_group);
-    }
-}
-
-fn read_checkpoint(reader: &mut Reader<'_>) -> Result<Option<Checkpoint>> {
-    if !read_flag(reader)? {
-        return Ok(None);
-    }
-    Ok(Some(Checkpoint {
-        key: decorate_key(read_bytes(reader)?),
-        position: Some(read_bytes(reader)?).filter(|bytes| !bytes.is_empty()).map(Slice::copy),
-        partition_groups: reader.varint().map_err(malformed)?,
-        open_group: read_bytes(reader)?.to_vec(),
-    }))
+fn not_an_aggregate() -> Error {
+    Error::server("the statement is not an aggregate query")
 }
 
 /// A running step, which moves between worker threads.
@@ -378,27 +348,24 @@ impl ReadTask<()> for Box<StepTask> {
     }
 }
 
-/// Registers the handler for [`Verb::Aggregate`].
+/// Registers the handler for [`AggregateRequest`].
 ///
 /// As for reads, the coordinator has authorized the statement, and the handler trusts it.
 pub fn register_verbs(services: &Arc<Services>, verbs: &VerbRegistry) {
+    let clock = Arc::clone(&services.clock);
     // The services own internode messaging, which owns the handler.
-    let (services, clock) = (Arc::downgrade(services), Arc::clone(&services.clock));
-    verbs.register(Verb::Aggregate, move |from, message, _| {
-        let mut context = helenus_replica::request_context(from, &message, &*clock);
+    let services = Arc::downgrade(services);
+    verbs.serve(move |request: Encoded<AggregateRequest<'static>>, caller, responder| {
+        let mut context = helenus_replica::request_context(caller, &*clock);
         // A step that exceeds its allowance fails, and its coordinator runs it instead.
         context.class = WorkClass::Inline;
         let services = Weak::clone(&services);
-        HandlerOutcome::Pending(Box::pin(async move {
-            match respond(services, &context, &message.payload).await {
-                Ok((payload, position)) => {
-                    Response { result: Ok(payload), hold_until: Some(position.0) }
-                }
-                Err(Error { message, .. }) => {
-                    Response { result: Err(Failure::new(STEP_FAILED, message)), hold_until: None }
-                }
+        responder.defer_held(async move {
+            match respond(services, &context, &request).await {
+                Ok((response, position)) => Ok((response, Some(position.0))),
+                Err(Error { message, .. }) => Err(Failure::new(STEP_FAILED, message)),
             }
-        }))
+        })
     });
 }
 
@@ -406,7 +373,7 @@ async fn respond(
     services: Weak<Services>,
     context: &RequestContext,
     payload: &[u8],
-) -> Result<(Bytes, LogPosition)> {
+) -> Result<(Encoded<AggregateResponse<'static>>, LogPosition)> {
     let services = services.upgrade().ok_or_else(|| Error::server("the node is stopping"))?;
     let Services { runtime, workers, .. } = &*services;
     let timeout = context.deadline.saturating_sub(services.clock.monotonic());

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use helenus_cluster::error::MetadataError;
+use helenus_common::encoding::DecodeError;
 use helenus_internode::RequestError;
-use helenus_platform::codec::CodecError;
 use helenus_platform::pool::PoolError;
 use helenus_replica::ReplicaError;
 
@@ -47,7 +47,7 @@ pub enum RepairError {
     #[error("fetching data from {0} timed out: check the free disk space and stream throughput")]
     FetchTimeout(String),
     #[error("malformed repair message from {peer}: {source}")]
-    Malformed { peer: String, source: CodecError },
+    Malformed { peer: String, source: DecodeError },
     #[error("unexpected repair response from {0}")]
     UnexpectedResponse(String),
     #[error("cannot {operation} {}: {source}", path.display())]

@@ -1,274 +1,213 @@
 //! Repair requests and responses. The layout is specified in `docs/format/repair.md`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
-use bytes::Bytes;
-use helenus_internode::Verb;
-use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_storage::model::{TableId, Token};
+use helenus_common::encoding::{self, EncodeResult};
+use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
+use helenus_storage::model::TableId;
 use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan};
+use minicbor::encode::Write;
+use minicbor::{Decode, Decoder, Encode, Encoder, decode};
 
 use super::job::Tokens;
 
-const VERSION: u8 = 1;
 /// Sanity limit for decoding lists, far above what a coordinator sends.
-const ITEMS_MAX: u64 = 1 << 14;
+const ITEMS_MAX: usize = 1 << 14;
+/// Decoding caps sizes in bytes, which keeps their sums from overflowing.
+const SIZE_MAX: u64 = u32::MAX as u64;
 
-const SEQUENCE: u8 = 0;
-const PREPARE: u8 = 1;
-const DIGEST: u8 = 2;
-const FETCH: u8 = 3;
-const FINISH: u8 = 4;
+/// Exchanges headers only.
+#[derive(Encode, Decode)]
+pub(super) struct ExchangeSequences {
+    #[n(0)]
+    pub(super) header: Header,
+}
+
+impl Rpc for ExchangeSequences {
+    const VERB: Verb = Verb::RepairSequence;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Encoded<Header>;
+}
+
+/// A request from the replica that coordinates a repair.
+#[derive(Debug, PartialEq, Eq, Encode, Decode)]
+pub struct RepairRequest {
+    #[n(0)]
+    pub(super) header: Header,
+    #[n(1)]
+    pub(super) body: Request,
+}
+
+impl Rpc for RepairRequest {
+    const VERB: Verb = Verb::Repair;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Encoded<RepairResponse>;
+}
+
+/// The response to a [`RepairRequest`].
+#[derive(Debug, PartialEq, Eq, Encode, Decode)]
+pub struct RepairResponse {
+    #[n(0)]
+    pub(super) header: Header,
+    #[n(1)]
+    pub(super) body: Response,
+}
 
 /// The fields that precede every request and response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Header {
     /// The sender's [`required_epoch`](helenus_cluster::state::ClusterState::required_epoch).
+    #[n(0)]
     pub(super) epoch: u64,
     /// The *receiver's* repair sequence number according to the sender's metadata.
+    #[n(1)]
     pub(super) recorded_sequence: u64,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
 pub(super) enum Request {
-    /// Exchanges headers only.
-    Sequence,
     /// Returns the ranges that cannot be repaired and, if `will_record`, marks the repair's start.
-    Prepare { table: TableId, will_record: bool },
+    #[n(0)]
+    Prepare {
+        #[n(0)]
+        table: TableId,
+        #[n(1)]
+        will_record: bool,
+    },
     /// Returns the digests of a prefix of the spans.
-    Digest { table: TableId, options: ScanOptions, spans: Vec<TableSpan> },
+    #[n(1)]
+    Digest {
+        #[n(0)]
+        table: TableId,
+        #[n(1)]
+        options: ScanOptions,
+        #[cbor(n(2), encode_with = "encode_spans", decode_with = "decode_spans")]
+        spans: Vec<TableSpan>,
+    },
     /// Makes the receiver fetch the spans from the sender.
-    Fetch { table: TableId, will_record: bool, spans: Vec<TableSpan> },
+    #[n(2)]
+    Fetch {
+        #[n(0)]
+        table: TableId,
+        #[n(1)]
+        will_record: bool,
+        #[cbor(n(2), encode_with = "encode_spans", decode_with = "decode_spans")]
+        spans: Vec<TableSpan>,
+    },
     /// Makes everything that the receiver has scanned durable.
+    #[n(3)]
     Finish,
 }
 
 /// A replica's state at the start of a repair.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Prepared {
     /// Changes when the replica restarts, which may lose writes that its digests covered.
+    #[n(0)]
     pub(super) generation: u64,
     /// Seconds since the Unix epoch.
+    #[n(1)]
     pub(super) started_at: i64,
+    #[n(2)]
     pub(super) has_pending_cleanup: bool,
+    #[cbor(n(3), decode_with = "encoding::bounded::<ITEMS_MAX, _>")]
     pub(super) incomplete_ranges: Vec<Tokens>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
 pub(super) enum Response {
-    Sequence,
-    Prepared(Prepared),
+    #[n(0)]
+    Prepared(#[n(0)] Prepared),
     /// With `partial_end`, the last digest covers its span only up to that bound.
+    #[n(1)]
     Digests {
+        #[cbor(n(0), decode_with = "decode_digests")]
         digests: Vec<Digest>,
+        #[cbor(n(1), decode_with = "encoding::strict")]
         partial_end: Option<SpanBound>,
     },
+    #[n(2)]
     Fetched {
+        #[cbor(n(0), decode_with = "decode_size")]
         bytes: u64,
     },
+    #[n(3)]
     Finished {
+        #[n(0)]
         generation: u64,
+        #[n(1)]
         sequence: u64,
     },
 }
 
-impl Request {
-    pub(super) fn verb(&self) -> Verb {
-        if *self == Request::Sequence { Verb::RepairSequence } else { Verb::Repair }
-    }
-
-    pub(super) fn encode(&self, header: Header) -> Bytes {
-        let mut out = put_header(header);
-        match self {
-            Request::Sequence => out.put_u8(SEQUENCE),
-            Request::Prepare { table, will_record } => {
-                out.put_u8(PREPARE);
-                out.put_u32_le(table.0);
-                out.put_u8(u8::from(*will_record));
-            }
-            Request::Digest { table, options, spans } => {
-                out.put_u8(DIGEST);
-                out.put_u32_le(table.0);
-                out.put_i64_le(options.now);
-                out.put_i64_le(options.gc_before);
-                put_spans(spans, &mut out);
-            }
-            Request::Fetch { table, will_record, spans } => {
-                out.put_u8(FETCH);
-                out.put_u32_le(table.0);
-                out.put_u8(u8::from(*will_record));
-                put_spans(spans, &mut out);
-            }
-            Request::Finish => out.put_u8(FINISH),
-        }
-        out.into()
-    }
-
-    pub(super) fn decode(bytes: &[u8]) -> Result<(Header, Request), CodecError> {
-        decode(bytes, |reader| {
-            Ok(match reader.u8()? {
-                SEQUENCE => Request::Sequence,
-                PREPARE => Request::Prepare {
-                    table: TableId(reader.u32_le()?),
-                    will_record: reader.u8()? != 0,
-                },
-                DIGEST => Request::Digest {
-                    table: TableId(reader.u32_le()?),
-                    options: ScanOptions { now: reader.i64_le()?, gc_before: reader.i64_le()? },
-                    spans: read_spans(reader)?,
-                },
-                FETCH => Request::Fetch {
-                    table: TableId(reader.u32_le()?),
-                    will_record: reader.u8()? != 0,
-                    spans: read_spans(reader)?,
-                },
-                FINISH => Request::Finish,
-                _ => return Err(reader.error("repair request kind")),
-            })
-        })
-    }
+fn decode_size(decoder: &mut Decoder<'_>, _: &mut impl Sized) -> Result<u64, decode::Error> {
+    Ok(decoder.u64()?.min(SIZE_MAX))
 }
 
-impl Response {
-    pub(super) fn encode(&self, header: Header) -> Bytes {
-        let mut out = put_header(header);
-        match self {
-            Response::Sequence => out.put_u8(SEQUENCE),
-            Response::Prepared(prepared) => {
-                out.put_u8(PREPARE);
-                out.put_varint(prepared.generation);
-                out.put_i64_le(prepared.started_at);
-                out.put_u8(u8::from(prepared.has_pending_cleanup));
-                out.put_varint(prepared.incomplete_ranges.len() as u64);
-                for (first, last) in &prepared.incomplete_ranges {
-                    out.put_i64_le(first.0);
-                    out.put_i64_le(last.0);
-                }
-            }
-            Response::Digests { digests, partial_end } => {
-                out.put_u8(DIGEST);
-                out.put_varint(digests.len() as u64);
-                for digest in digests {
-                    out.put_u64_le(digest.hash);
-                    out.put_varint(digest.bytes);
-                }
-                out.put_u8(u8::from(partial_end.is_some()));
-                for bound in partial_end.iter() {
-                    bound.encode(&mut out);
-                }
-            }
-            Response::Fetched { bytes } => {
-                out.put_u8(FETCH);
-                out.put_varint(*bytes);
-            }
-            Response::Finished { generation, sequence } => {
-                out.put_u8(FINISH);
-                out.put_varint(*generation);
-                out.put_varint(*sequence);
-            }
-        }
-        out.into()
+fn decode_digests(
+    decoder: &mut Decoder<'_>,
+    context: &mut impl Sized,
+) -> Result<Vec<Digest>, decode::Error> {
+    let mut digests: Vec<Digest> = encoding::bounded::<ITEMS_MAX, _>(decoder, context)?;
+    for digest in &mut digests {
+        digest.bytes = digest.bytes.min(SIZE_MAX);
     }
-
-    pub(super) fn decode(bytes: &[u8]) -> Result<(Header, Response), CodecError> {
-        decode(bytes, |reader| {
-            Ok(match reader.u8()? {
-                SEQUENCE => Response::Sequence,
-                PREPARE => Response::Prepared(Prepared {
-                    generation: reader.varint()?,
-                    started_at: reader.i64_le()?,
-                    has_pending_cleanup: reader.u8()? != 0,
-                    incomplete_ranges: read_list(reader, |reader| {
-                        Ok((Token(reader.i64_le()?), Token(reader.i64_le()?)))
-                    })?,
-                }),
-                DIGEST => Response::Digests {
-                    digests: read_list(reader, |reader| {
-                        Ok(Digest { hash: reader.u64_le()?, bytes: read_size(reader)? })
-                    })?,
-                    partial_end: match reader.u8()? {
-                        0 => None,
-                        _ => Some(SpanBound::decode(reader)?),
-                    },
-                },
-                FETCH => Response::Fetched { bytes: read_size(reader)? },
-                FINISH => {
-                    Response::Finished { generation: reader.varint()?, sequence: reader.varint()? }
-                }
-                _ => return Err(reader.error("repair response kind")),
-            })
-        })
-    }
-}
-
-fn put_header(header: Header) -> Vec<u8> {
-    let mut out = vec![VERSION];
-    out.put_varint(header.epoch);
-    out.put_varint(header.recorded_sequence);
-    out
-}
-
-fn decode<T>(
-    bytes: &[u8],
-    read_body: impl FnOnce(&mut Reader<'_>) -> Result<T, CodecError>,
-) -> Result<(Header, T), CodecError> {
-    let mut reader = Reader::new(bytes);
-    if reader.u8()? != VERSION {
-        return Err(reader.error("repair message version"));
-    }
-    let header = Header { epoch: reader.varint()?, recorded_sequence: reader.varint()? };
-    let body = read_body(&mut reader)?;
-    if reader.is_empty() { Ok((header, body)) } else { Err(reader.error("end of message")) }
-}
-
-/// Reads a size in bytes. The limit keeps sums of sizes from overflowing.
-fn read_size(reader: &mut Reader<'_>) -> Result<u64, CodecError> {
-    Ok(reader.varint()?.min(u64::from(u32::MAX)))
-}
-
-fn read_list<T>(
-    reader: &mut Reader<'_>,
-    mut read_item: impl FnMut(&mut Reader<'_>) -> Result<T, CodecError>,
-) -> Result<Vec<T>, CodecError> {
-    let count = reader.varint()?;
-    if count > ITEMS_MAX {
-        return Err(reader.error("list length"));
-    }
-    (0..count).map(|_| read_item(reader)).collect()
+    Ok(digests)
 }
 
 /// Omits each start that equals the previous end, which halves the size of a tree level.
-fn put_spans(spans: &[TableSpan], out: &mut Vec<u8>) {
-    out.put_varint(spans.len() as u64);
+fn encode_spans<W: Write>(
+    spans: &[TableSpan],
+    encoder: &mut Encoder<W>,
+    _: &mut impl Sized,
+) -> EncodeResult<W> {
+    encoder.array(spans.len() as u64)?;
     let mut previous_end = None;
     for span in spans {
-        let has_start = previous_end != Some(&span.start);
-        out.put_u8(u8::from(has_start));
-        if has_start {
-            span.start.encode(out);
-        }
-        span.end.encode(out);
+        let start = if previous_end == Some(&span.start) { None } else { Some(&span.start) };
+        encoder.encode((start, &span.end))?;
         previous_end = Some(&span.end);
     }
+    Ok(())
 }
 
-fn read_spans(reader: &mut Reader<'_>) -> Result<Vec<TableSpan>, CodecError> {
-    let mut previous_end = None;
-    read_list(reader, |reader| {
-        let start = match reader.u8()? {
-            0 => previous_end.take().ok_or(reader.error("start of the first span"))?,
-            _ => SpanBound::decode(reader)?,
-        };
-        let end = SpanBound::decode(reader)?;
-        previous_end = Some(end.clone());
-        Ok(TableSpan { start, end })
-    })
+fn decode_spans(
+    decoder: &mut Decoder<'_>,
+    _: &mut impl Sized,
+) -> Result<Vec<TableSpan>, decode::Error> {
+    encoding::check_length(decoder, ITEMS_MAX)?;
+    let mut spans: Vec<TableSpan> = Vec::new();
+    for bounds in decoder.array_iter::<(Option<SpanBound>, SpanBound)>()? {
+        let (start, end) = bounds?;
+        let start = start.or_else(|| spans.last().map(|previous| previous.end.clone()));
+        let start = start.ok_or_else(|| decode::Error::message("the first span has no start"))?;
+        spans.push(TableSpan { start, end });
+    }
+    Ok(spans)
 }
 
 #[cfg(test)]
 mod tests {
+    use helenus_storage::model::Token;
+
     use super::*;
 
     const HEADER: Header = Header { epoch: 300, recorded_sequence: 7 };
+
+    #[test]
+    fn sizes_and_lists_are_bounded() {
+        let decode =
+            |response: Response| encoding::decode::<Response>(&encoding::encode(&response));
+        let digests = |bytes, count| Response::Digests {
+            digests: vec![Digest { hash: 1, bytes }; count],
+            partial_end: None,
+        };
+        assert_eq!(decode(digests(u64::MAX, 1)), Ok(digests(SIZE_MAX, 1)));
+        assert!(decode(digests(1, ITEMS_MAX + 1)).is_err());
+        let fetched = |bytes| Response::Fetched { bytes };
+        assert_eq!(decode(fetched(u64::MAX)), Ok(fetched(SIZE_MAX)));
+    }
 
     #[test]
     fn requests_round_trip_and_reject_truncation() {
@@ -279,15 +218,18 @@ mod tests {
         let spans = vec![first, adjacent, TableSpan::tokens(Token(8), Token(9))];
         let options = ScanOptions { now: 10, gc_before: i64::MIN };
         for request in [
-            Request::Sequence,
             Request::Prepare { table, will_record: true },
             Request::Digest { table, options, spans: spans.clone() },
             Request::Fetch { table, will_record: false, spans },
             Request::Finish,
         ] {
-            let bytes = request.encode(HEADER);
-            assert_eq!(Request::decode(&bytes), Ok((HEADER, request)));
-            assert!((0..bytes.len()).all(|length| Request::decode(&bytes[..length]).is_err()));
+            let request = RepairRequest { header: HEADER, body: request };
+            let bytes = encoding::encode(&request);
+            assert_eq!(encoding::decode::<RepairRequest>(&bytes), Ok(request));
+            assert!(
+                (0..bytes.len())
+                    .all(|length| encoding::decode::<RepairRequest>(&bytes[..length]).is_err())
+            );
         }
     }
 
@@ -296,7 +238,6 @@ mod tests {
         let incomplete_ranges = vec![(Token(-1), Token(1))];
         let digests = vec![Digest { hash: u64::MAX, bytes: 900 }, Digest::default()];
         for response in [
-            Response::Sequence,
             Response::Prepared(Prepared {
                 generation: 3,
                 started_at: 4,
@@ -307,9 +248,13 @@ mod tests {
             Response::Fetched { bytes: 1 << 20 },
             Response::Finished { generation: 3, sequence: 8 },
         ] {
-            let bytes = response.encode(HEADER);
-            assert_eq!(Response::decode(&bytes), Ok((HEADER, response)));
-            assert!((0..bytes.len()).all(|length| Response::decode(&bytes[..length]).is_err()));
+            let response = RepairResponse { header: HEADER, body: response };
+            let bytes = encoding::encode(&response);
+            assert_eq!(encoding::decode::<RepairResponse>(&bytes), Ok(response));
+            assert!(
+                (0..bytes.len())
+                    .all(|length| encoding::decode::<RepairResponse>(&bytes[..length]).is_err())
+            );
         }
     }
 }

@@ -41,7 +41,7 @@ use helenus_common::HostId;
 use helenus_common::task::{Task, TaskRegistry};
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
-use helenus_internode::{Internode, Target};
+use helenus_internode::{Encoded, Internode, Payload, Rpc, Target};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::pool::BlockingPool;
@@ -62,7 +62,8 @@ use self::job::{
     RepairJob, ReplicatedRange, Tokens, intersection, replicated_ranges, stored_tables, table_name,
     user_keyspaces,
 };
-use self::message::{Header, Request, Response};
+use self::message::{ExchangeSequences, Header, Request, Response};
+pub use self::message::{RepairRequest, RepairResponse};
 use self::scheduler::Scheduler;
 use self::session::RepairSession;
 use self::state_file::RepairStateFile;
@@ -441,7 +442,7 @@ impl RepairService {
         if state.members.get(&local_host).is_some_and(|member| has_data(member.state)) {
             let peers = state.members.active().filter(|member| member.host_id != local_host);
             // An unreachable peer makes the same exchange when it starts.
-            join_all(peers.map(|peer| self.request(&peer.host_id, Request::Sequence))).await;
+            join_all(peers.map(|peer| self.exchange_sequences_with(&peer.host_id))).await;
         }
         self.verify_directory()
     }
@@ -512,27 +513,49 @@ impl RepairService {
         Err(RepairError::ReplicaDown(self.describe(host)))
     }
 
-    async fn request(&self, host: &HostId, request: Request) -> Result<(Response, u64)> {
+    async fn request(&self, host: &HostId, body: Request) -> Result<(Response, u64)> {
+        let timeout = match body {
+            Request::Fetch { .. } => FETCH_TIMEOUT,
+            _ => REQUEST_TIMEOUT,
+        };
+        let request = RepairRequest { header: self.header_for(host), body };
+        let (response, message_bytes) = self.call_peer(host, request, timeout).await?;
+        self.check_sequence(response.header.recorded_sequence)?;
+        Ok((response.body, message_bytes))
+    }
+
+    async fn exchange_sequences_with(&self, host: &HostId) -> Result<()> {
+        let request = ExchangeSequences { header: self.header_for(host) };
+        let (header, _) = self.call_peer(host, request, SEQUENCE_TIMEOUT).await?;
+        self.check_sequence(header.recorded_sequence)
+    }
+
+    /// Returns a peer's response and the size of both messages.
+    async fn call_peer<R, T>(
+        &self,
+        host: &HostId,
+        request: R,
+        timeout: Duration,
+    ) -> Result<(T, u64)>
+    where
+        R: Rpc<Response = Encoded<T>> + Payload,
+        T: Payload,
+    {
         let address =
             self.metadata().state().members.get(host).map(|member| member.internode_address);
         let address = address.ok_or_else(|| RepairError::ReplicaDown(self.describe(host)))?;
-        let deadline = self.internode.deadline(match request {
-            Request::Sequence => SEQUENCE_TIMEOUT,
-            Request::Fetch { .. } => FETCH_TIMEOUT,
-            _ => REQUEST_TIMEOUT,
-        });
-        let verb = request.verb();
-        let payload = request.encode(self.header_for(host));
-        let request_bytes = payload.len();
-        let request = helenus_internode::Request { verb, payload, deadline, trace: None };
-        let response = self.internode.request(&Target { address, host_id: Some(*host) }, request);
-        let payload = response
+        let target = Target { address, host_id: Some(*host) };
+        let request = Encoded::new(request);
+        let request_bytes = request.len();
+        let response =
+            self.internode.call(&target, request, self.internode.deadline(timeout), None);
+        let response = response
             .await
             .map_err(|source| RepairError::Request { peer: self.describe(host), source })?;
-        let (header, response) = Response::decode(&payload)
+        let message_bytes = (request_bytes + response.len()) as u64;
+        let response = response
+            .decode()
             .map_err(|source| RepairError::Malformed { peer: self.describe(host), source })?;
-        self.check_sequence(header.recorded_sequence)?;
-        let message_bytes = (request_bytes + payload.len()) as u64;
         self.metrics.digest_bytes.add(message_bytes);
         Ok((response, message_bytes))
     }

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use helenus_cluster::checkpoint::merge_tokens;
 use helenus_cluster::placement::PlacedRange;
 use helenus_common::HostId;
 use helenus_common::task::Task;
-use helenus_internode::{Failure, HandlerOutcome, Verb, VerbRegistry};
+use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_platform::cpu::yield_cpu;
 use helenus_replica::failure;
 use helenus_storage::model::TableId;
@@ -17,7 +16,9 @@ use helenus_storage::{Budget, Digest, ScanOptions, TableSpan};
 use super::RepairService;
 use super::error::{RepairError, Result};
 use super::job::intersection;
-use super::message::{Prepared, Request, Response};
+use super::message::{
+    ExchangeSequences, Prepared, RepairRequest, RepairResponse, Request, Response,
+};
 
 /// Work units between CPU yields: about 0.1 ms.
 const SLICE_UNITS: u64 = 500;
@@ -58,34 +59,41 @@ pub(super) struct ScannedNodes {
 impl RepairService {
     /// Registers the handlers of the repair verbs.
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
-        for verb in [Verb::Repair, Verb::RepairSequence] {
-            let service = self.clone();
-            verbs.register(verb, move |from, message, _| {
-                let service = service.clone();
-                let sender = from.host_id;
-                HandlerOutcome::Pending(Box::pin(async move {
-                    let timeout = message.deadline.saturating_sub(service.clock().monotonic());
-                    let response = service.respond(sender, &message.payload);
-                    let result = match service.runtime.timeout(timeout, response).await {
-                        Some(result) => result.map_err(|error| to_failure(&error)),
-                        None => Err(Failure::new(failure::OVERLOADED, "the request timed out")),
-                    };
-                    helenus_internode::Response { result, hold_until: None }
-                }))
-            });
-        }
+        let service = self.clone();
+        verbs.serve(move |ExchangeSequences { header }, caller, responder| {
+            let service = service.clone();
+            let sender = caller.peer.host_id;
+            responder.defer(async move {
+                service
+                    .check_sequence(header.recorded_sequence)
+                    .map_err(|error| to_failure(&error))?;
+                Ok(Encoded::new(service.header_for(&sender)))
+            })
+        });
+        let service = self.clone();
+        verbs.serve(move |request: RepairRequest, caller, responder| {
+            let service = service.clone();
+            let sender = caller.peer.host_id;
+            let timeout = caller.deadline.saturating_sub(service.clock().monotonic());
+            responder.defer(async move {
+                match service.runtime.timeout(timeout, service.respond(sender, request)).await {
+                    Some(Ok(response)) => Ok(Encoded::new(response)),
+                    Some(Err(error)) => Err(to_failure(&error)),
+                    None => Err(Failure::new(failure::OVERLOADED, "the request timed out")),
+                }
+            })
+        });
     }
 
-    async fn respond(self: &Arc<Self>, sender: HostId, payload: &[u8]) -> Result<Bytes> {
-        let (header, request) = Request::decode(payload)
-            .map_err(|source| RepairError::Malformed { peer: self.describe(&sender), source })?;
-        self.check_sequence(header.recorded_sequence)?;
-        if request == Request::Sequence {
-            return Ok(Response::Sequence.encode(self.header_for(&sender)));
-        }
-        self.replica.catch_up(header.epoch, EPOCH_TIMEOUT).await?;
-        let response = self.serve(sender, request).await?;
-        Ok(response.encode(self.header_for(&sender)))
+    async fn respond(
+        self: &Arc<Self>,
+        sender: HostId,
+        request: RepairRequest,
+    ) -> Result<RepairResponse> {
+        self.check_sequence(request.header.recorded_sequence)?;
+        self.replica.catch_up(request.header.epoch, EPOCH_TIMEOUT).await?;
+        let body = self.serve(sender, request.body).await?;
+        Ok(RepairResponse { header: self.header_for(&sender), body })
     }
 
     /// Executes a request from the coordinator `sender`, which may be this node.
@@ -95,7 +103,6 @@ impl RepairService {
         request: Request,
     ) -> Result<Response> {
         match request {
-            Request::Sequence => Ok(Response::Sequence),
             Request::Prepare { table, will_record } => {
                 self.run_blocking(move |service| service.prepare(table, will_record)).await
             }
@@ -235,7 +242,6 @@ impl RepairService {
 
 fn to_failure(error: &RepairError) -> Failure {
     let code = match error {
-        RepairError::Malformed { .. } => failure::MALFORMED,
         RepairError::RingChanged => failure::STALE_RING,
         RepairError::IncompleteData(INCOMPLETE_RANGE) => failure::INCOMPLETE,
         RepairError::Stopping => failure::STOPPING,

@@ -1,18 +1,11 @@
 //! Payloads of the stream verb; see `docs/format/stream.md`. Decoders treat input as untrusted.
 
-use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_common::encoding;
+use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_storage::model::{SsTableId, TableId};
 use helenus_storage::{SpanBound, TableSpan};
-
-const VERSION: u8 = 1;
-
-const OPEN: u8 = 1;
-const NEXT: u8 = 2;
-const CLOSE: u8 = 3;
-
-const MORE: u8 = 0;
-const COMPLETE: u8 = 1;
-const SPLIT: u8 = 2;
+use minicbor::bytes::ByteSlice;
+use minicbor::{Decode, Decoder, Encode, decode};
 
 /// Maximum file bytes in one response.
 pub(super) const CHUNK_BYTES_MAX: usize = 256 << 10;
@@ -21,171 +14,113 @@ pub(super) const WINDOW: usize = 8;
 /// Encoded size after which a request includes no further span.
 pub(super) const SPANS_BYTES_TARGET: usize = 64 << 10;
 /// A span takes at least two bytes.
-const SPANS_MAX: u64 = SPANS_BYTES_TARGET as u64 / 2;
+const SPANS_MAX: usize = SPANS_BYTES_TARGET / 2;
 
 /// Determines which replicas may serve a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
 pub(super) enum Purpose {
     /// The receiver relies on getting all of the spans' data.
-    RangeMovement = 0,
-    Repair = 1,
+    #[n(0)]
+    RangeMovement,
+    #[n(1)]
+    Repair,
     /// A repair among all replicas, which does not postpone purging on the receiver.
-    RecordedRepair = 2,
+    #[n(2)]
+    RecordedRepair,
 }
 
 /// A request of the session that transfers the SSTable `file`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct StreamRequest {
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct StreamRequest {
+    #[n(0)]
     pub(super) file: SsTableId,
+    #[n(1)]
     pub(super) kind: RequestKind,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+impl Rpc for StreamRequest {
+    const VERB: Verb = Verb::StreamRange;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Encoded<Chunk<'static>>;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
 pub(super) enum RequestKind {
     /// Starts the session and requests chunk 0.
-    Open(SessionOptions),
+    #[n(0)]
+    Open(#[n(0)] SessionOptions),
     /// Requests the chunk with this sequence number.
-    Next(u64),
+    #[n(1)]
+    Next(#[n(0)] u64),
     /// Abandons the session. Has no response.
+    #[n(2)]
     Close,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct SessionOptions {
     /// The metadata epoch that the sender must reach first.
+    #[n(0)]
     pub(super) epoch: u64,
+    #[n(1)]
     pub(super) table: TableId,
+    #[n(2)]
     pub(super) purpose: Purpose,
+    #[cbor(n(3), decode_with = "decode_chunk_bytes")]
     pub(super) chunk_bytes: usize,
+    #[n(4)]
     pub(super) file_bytes: u64,
+    #[cbor(n(5), decode_with = "encoding::bounded::<SPANS_MAX, _>")]
     pub(super) spans: Vec<TableSpan>,
 }
 
 /// The next bytes of a session's file.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Chunk<'a> {
-    pub(super) data: &'a [u8],
+#[derive(Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Chunk<'a> {
+    #[cbor(n(0), decode_with = "encoding::bounded::<CHUNK_BYTES_MAX, _>")]
+    pub(super) data: &'a ByteSlice,
+    #[n(1)]
     pub(super) status: FileStatus,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
 pub(super) enum FileStatus {
+    #[n(0)]
     More,
     /// The file is finished and covers all spans.
+    #[n(1)]
     Complete,
     /// The file is finished and covers the spans up to this bound.
-    Split(SpanBound),
+    #[n(2)]
+    Split(#[n(0)] SpanBound),
 }
 
-impl StreamRequest {
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![VERSION];
-        out.put_bytes(&self.file.0);
-        match &self.kind {
-            RequestKind::Open(options) => {
-                out.put_u8(OPEN);
-                out.put_varint(options.epoch);
-                out.put_varint(options.table.0.into());
-                out.put_u8(options.purpose as u8);
-                out.put_varint(options.chunk_bytes as u64);
-                out.put_varint(options.file_bytes);
-                out.put_varint(options.spans.len() as u64);
-                for span in options.spans.iter() {
-                    span.encode(&mut out);
-                }
-            }
-            RequestKind::Next(sequence) => {
-                out.put_u8(NEXT);
-                out.put_varint(*sequence);
-            }
-            RequestKind::Close => out.put_u8(CLOSE),
-        }
-        out
-    }
-
-    pub(super) fn decode(bytes: &[u8]) -> Result<StreamRequest, CodecError> {
-        let reader = &mut versioned(bytes)?;
-        let file = SsTableId(reader.array()?);
-        let kind = match reader.u8()? {
-            OPEN => RequestKind::Open(SessionOptions::decode(reader)?),
-            NEXT => RequestKind::Next(reader.varint()?),
-            CLOSE => RequestKind::Close,
-            _ => return Err(reader.error("unknown stream request kind")),
-        };
-        finish(reader, StreamRequest { file, kind })
-    }
+fn decode_chunk_bytes(
+    decoder: &mut Decoder<'_>,
+    _: &mut impl Sized,
+) -> Result<usize, decode::Error> {
+    Ok(decoder.u64()?.clamp(1, CHUNK_BYTES_MAX as u64) as usize)
 }
 
-impl SessionOptions {
-    fn decode(reader: &mut Reader<'_>) -> Result<SessionOptions, CodecError> {
-        let epoch = reader.varint()?;
-        let table =
-            u32::try_from(reader.varint()?).map_err(|_| reader.error("invalid table id"))?;
-        let purpose = match reader.u8()? {
-            0 => Purpose::RangeMovement,
-            1 => Purpose::Repair,
-            2 => Purpose::RecordedRepair,
-            _ => return Err(reader.error("unknown stream purpose")),
-        };
-        let chunk_bytes = reader.varint()?.clamp(1, CHUNK_BYTES_MAX as u64) as usize;
-        let file_bytes = reader.varint()?;
-        let count = reader.varint()?;
-        if count > SPANS_MAX {
-            return Err(reader.error("too many spans"));
-        }
-        let spans = (0..count).map(|_| TableSpan::decode(reader)).collect::<Result<_, _>>()?;
-        Ok(SessionOptions { epoch, table: TableId(table), purpose, chunk_bytes, file_bytes, spans })
-    }
-}
+/// Encodes a [`Chunk`] in two steps, so that its data is copied once, before its status is known.
+pub(super) struct ChunkBuilder(Vec<u8>);
 
-impl<'a> Chunk<'a> {
-    /// Starts a response. [`FileStatus::encode`] completes it.
-    pub(super) fn encode_data(data: &[u8]) -> Vec<u8> {
+impl ChunkBuilder {
+    pub(super) fn new(data: &[u8]) -> ChunkBuilder {
+        let chunk = Chunk { data: data.into(), status: FileStatus::More };
         let mut out = Vec::with_capacity(data.len() + 64);
-        out.put_u8(VERSION);
-        out.put_bytes_varint(data);
-        out
+        encoding::encode_into(&chunk, &mut out);
+        // The status is the last field.
+        out.truncate(out.len() - encoding::encode(&chunk.status).len());
+        ChunkBuilder(out)
     }
 
-    pub(super) fn decode(bytes: &'a [u8]) -> Result<Chunk<'a>, CodecError> {
-        let reader = &mut versioned(bytes)?;
-        let data = reader.bytes_varint(CHUNK_BYTES_MAX)?;
-        let status = match reader.u8()? {
-            MORE => FileStatus::More,
-            COMPLETE => FileStatus::Complete,
-            SPLIT => FileStatus::Split(SpanBound::decode(reader)?),
-            _ => return Err(reader.error("unknown stream status")),
-        };
-        finish(reader, Chunk { data, status })
-    }
-}
-
-impl FileStatus {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            FileStatus::More => out.put_u8(MORE),
-            FileStatus::Complete => out.put_u8(COMPLETE),
-            FileStatus::Split(bound) => {
-                out.put_u8(SPLIT);
-                bound.encode(out);
-            }
-        }
-    }
-}
-
-fn versioned(bytes: &[u8]) -> Result<Reader<'_>, CodecError> {
-    let mut reader = Reader::new(bytes);
-    match reader.u8()? {
-        VERSION => Ok(reader),
-        _ => Err(reader.error("unsupported stream message version")),
-    }
-}
-
-fn finish<T>(reader: &Reader<'_>, message: T) -> Result<T, CodecError> {
-    if reader.is_empty() {
-        Ok(message)
-    } else {
-        Err(reader.error("trailing bytes in stream message"))
+    pub(super) fn finish(mut self, status: &FileStatus) -> Encoded<Chunk<'static>> {
+        encoding::encode_into(status, &mut self.0);
+        Encoded::from_bytes(self.0)
     }
 }
 
@@ -196,6 +131,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn sizes_are_bounded() {
+        let decode = |chunk_bytes, span_count| {
+            let options = SessionOptions {
+                epoch: 5,
+                table: TableId(7),
+                purpose: Purpose::Repair,
+                chunk_bytes,
+                file_bytes: 900,
+                spans: vec![TableSpan::ALL; span_count],
+            };
+            encoding::decode::<SessionOptions>(&encoding::encode(&options))
+        };
+        assert_eq!(decode(0, 1).unwrap().chunk_bytes, 1);
+        assert_eq!(decode(usize::MAX, 1).unwrap().chunk_bytes, CHUNK_BYTES_MAX);
+        assert!(decode(1, SPANS_MAX + 1).is_err());
+        let oversized = ChunkBuilder::new(&vec![0; CHUNK_BYTES_MAX + 1]).finish(&FileStatus::More);
+        assert!(encoding::decode::<Chunk<'_>>(&oversized).is_err());
+    }
+
+    #[test]
     fn messages_round_trip_and_reject_other_lengths() {
         let spans = vec![TableSpan::tokens(Token(-1), Token(9))];
         let table = TableId(7);
@@ -204,18 +159,25 @@ mod tests {
             SessionOptions { epoch: 5, table, purpose, chunk_bytes: 100, file_bytes: 900, spans };
         for kind in [RequestKind::Open(options), RequestKind::Next(300), RequestKind::Close] {
             let request = StreamRequest { file: SsTableId([3; 16]), kind };
-            let bytes = request.encode();
-            assert_eq!(StreamRequest::decode(&bytes), Ok(request));
-            assert!((0..bytes.len()).all(|end| StreamRequest::decode(&bytes[..end]).is_err()));
-            assert!(StreamRequest::decode(&[&bytes[..], &[0]].concat()).is_err());
+            let bytes = encoding::encode(&request);
+            assert_eq!(encoding::decode::<StreamRequest>(&bytes), Ok(request));
+            assert!(
+                (0..bytes.len())
+                    .all(|end| encoding::decode::<StreamRequest>(&bytes[..end]).is_err())
+            );
+            assert!(encoding::decode::<StreamRequest>(&[&bytes[..], &[0]].concat()).is_err());
         }
         for status in
             [FileStatus::More, FileStatus::Complete, FileStatus::Split(TableSpan::ALL.end)]
         {
-            let mut bytes = Chunk::encode_data(b"data");
-            status.encode(&mut bytes);
-            assert_eq!(Chunk::decode(&bytes), Ok(Chunk { data: b"data", status }));
-            assert!((0..bytes.len()).all(|end| Chunk::decode(&bytes[..end]).is_err()));
+            let bytes = ChunkBuilder::new(b"data").finish(&status);
+            assert_eq!(
+                encoding::decode::<Chunk<'_>>(&bytes),
+                Ok(Chunk { data: b"data".as_slice().into(), status })
+            );
+            assert!(
+                (0..bytes.len()).all(|end| encoding::decode::<Chunk<'_>>(&bytes[..end]).is_err())
+            );
         }
     }
 }

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use helenus_common::HostId;
 use helenus_common::task::Task;
-use helenus_internode::{Verb, VerbRegistry};
+use helenus_internode::VerbRegistry;
 use helenus_platform::pool::BlockingPool;
 use helenus_storage::TableSpan;
 use helenus_storage::model::TableId;
@@ -32,6 +32,7 @@ use helenus_telemetry::Registry;
 use crate::config::StreamConfig;
 use crate::context::{TopologyContext, TopologyServices};
 use message::Purpose;
+pub use message::{Chunk, StreamRequest};
 pub use receiver::StreamError;
 use receiver::StreamReceiver;
 use sender::StreamSender;
@@ -78,11 +79,11 @@ impl StreamService {
         Arc::new(StreamService { context, workers, sender: Arc::new(sender), receiver })
     }
 
-    /// Starts serving [`Verb::StreamRange`].
+    /// Starts serving [`StreamRequest`]s.
     pub fn register_verbs(&self, verbs: &VerbRegistry) {
         let sender = self.sender.clone();
-        verbs.register(Verb::StreamRange, move |from, message, reply| {
-            sender.receive(from.host_id, &message, reply)
+        verbs.serve(move |request: StreamRequest, caller, responder| {
+            sender.receive(request, caller, responder)
         });
     }
 

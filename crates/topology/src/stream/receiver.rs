@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join};
 use helenus_common::HostId;
+use helenus_common::encoding;
 use helenus_common::task::Task;
-use helenus_internode::{Internode, Request, RequestError, ResponseFuture, Target, Verb};
+use helenus_internode::{Call, Encoded, Internode, RequestError, Target};
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified};
@@ -177,11 +178,9 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    fn request(&self, kind: RequestKind) -> ResponseFuture {
-        let payload = StreamRequest { file: self.file, kind }.encode().into();
+    fn request(&self, kind: RequestKind) -> Call<Encoded<Chunk<'static>>> {
         let deadline = self.internode.deadline(REQUEST_TIMEOUT);
-        let request = Request { verb: Verb::StreamRange, payload, deadline, trace: None };
-        self.internode.request(&self.target, request)
+        self.internode.call(&self.target, StreamRequest { file: self.file, kind }, deadline, None)
     }
 }
 
@@ -190,7 +189,7 @@ impl Drop for Session<'_> {
         if !self.is_finished {
             let close = StreamRequest { file: self.file, kind: RequestKind::Close };
             // If this message is lost, the session expires.
-            let _ = self.internode.send(&self.target, Verb::StreamRange, close.encode().into());
+            let _ = self.internode.send(&self.target, close);
         }
     }
 }
@@ -323,12 +322,12 @@ impl Fetch<'_> {
     fn next_spans(&self, bound: &SpanBound) -> Vec<TableSpan> {
         let remaining = &self.spans[self.spans.partition_point(|span| span.end <= *bound)..];
         let mut encoded = Vec::new();
-        let fitting = remaining.iter().take_while(|span| {
-            let fits = encoded.len() < SPANS_BYTES_TARGET;
-            span.encode(&mut encoded);
-            fits
-        });
-        TableSpan::after(&remaining[..fitting.count()], bound)
+        let mut count = 0;
+        while count < remaining.len() && encoded.len() < SPANS_BYTES_TARGET {
+            encoding::encode_into(&remaining[count], &mut encoded);
+            count += 1;
+        }
+        TableSpan::after(&remaining[..count], bound)
     }
 
     /// Receives one file with the start of `spans`.
@@ -373,7 +372,8 @@ impl Fetch<'_> {
         {
             let response =
                 response.await.map_err(|source| StreamError::Request { peer, source })?;
-            let chunk = Chunk::decode(&response).map_err(|error| invalid(error.to_string()))?;
+            let chunk: Chunk<'_> =
+                encoding::decode(&response).map_err(|error| invalid(error.to_string()))?;
             if requested == 0 {
                 self.task.set_waiting(None);
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_common::HostId;
-use helenus_internode::{Failure, HandlerOutcome, IncomingMessage, Response, ResponseWriter};
+use helenus_internode::{Caller, Encoded, Failure, Responder, Served};
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified};
@@ -16,7 +16,7 @@ use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
 
 use super::message::{
-    Chunk, FileStatus, Purpose, RequestKind, SessionOptions, StreamRequest, WINDOW,
+    Chunk, ChunkBuilder, FileStatus, Purpose, RequestKind, SessionOptions, StreamRequest, WINDOW,
 };
 use crate::context::TopologyContext;
 
@@ -32,6 +32,7 @@ pub(super) const UNKNOWN_SESSION: u16 = Failure::FIRST_VERB_CODE + 21;
 
 /// The receiver, and the id that it chose for the file.
 type SessionId = (HostId, SsTableId);
+type EncodedChunk = Encoded<Chunk<'static>>;
 
 pub(super) struct StreamSender {
     context: Arc<TopologyContext>,
@@ -120,57 +121,50 @@ impl StreamSender {
 
     pub(super) fn receive(
         self: &Arc<Self>,
-        peer: HostId,
-        message: &IncomingMessage,
-        reply: &mut ResponseWriter<'_>,
-    ) -> HandlerOutcome {
-        let request = match StreamRequest::decode(&message.payload) {
-            Ok(request) => request,
-            Err(error) => {
-                reply.fail(&ReplicaError::malformed("stream request", error).into());
-                return HandlerOutcome::RESPONDED;
-            }
-        };
-        let id = (peer, request.file);
-        let timeout = message.deadline.saturating_sub(self.now());
+        request: StreamRequest,
+        caller: &Caller<'_>,
+        responder: Responder<'_, '_, EncodedChunk>,
+    ) -> Served {
+        let id = (caller.peer.host_id, request.file);
+        let timeout = caller.deadline.saturating_sub(self.now());
         let sender = self.clone();
         match request.kind {
             RequestKind::Open(options) => {
                 // Reserve at once, so that a `Close` that follows finds the session.
                 let turn = self.reserve(id);
-                self.defer(timeout, async move {
+                self.defer(responder, timeout, async move {
                     let turn = turn?;
                     let session = sender.open(id.1, options, timeout / 2).await?;
                     sender.next_chunk(turn, session).await
                 })
             }
-            RequestKind::Next(sequence) => self.defer(timeout, async move {
+            RequestKind::Next(sequence) => self.defer(responder, timeout, async move {
                 let (turn, session) = sender.wait_for_turn(id, sequence).await?;
                 sender.next_chunk(turn, session).await
             }),
             RequestKind::Close => {
                 self.sessions.lock().remove(&id);
                 self.sessions_changed.notify_all();
-                HandlerOutcome::NoResponse
+                responder.no_response()
             }
         }
     }
 
     fn defer(
         &self,
+        responder: Responder<'_, '_, EncodedChunk>,
         timeout: Duration,
-        chunk: impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static,
-    ) -> HandlerOutcome {
+        chunk: impl Future<Output = Result<EncodedChunk, Failure>> + Send + 'static,
+    ) -> Served {
         let context = self.context.clone();
         let runtime = self.runtime.clone();
-        HandlerOutcome::Pending(Box::pin(async move {
-            let result = match context.unless_stopped(runtime.timeout(timeout, chunk)).await {
-                Ok(Some(result)) => result.map(Into::into),
+        responder.defer(async move {
+            match context.unless_stopped(runtime.timeout(timeout, chunk)).await {
+                Ok(Some(result)) => result,
                 Ok(None) => Err(Failure::new(UNKNOWN_SESSION, "the stream session timed out")),
                 Err(error) => Err(Failure::new(failure::STOPPING, error.to_string())),
-            };
-            Response { result, hold_until: None }
-        }))
+            }
+        })
     }
 
     fn reserve(self: &Arc<Self>, id: SessionId) -> Result<Turn, Failure> {
@@ -274,11 +268,15 @@ impl StreamSender {
         }
     }
 
-    async fn next_chunk(&self, turn: Turn, mut session: Box<Session>) -> Result<Vec<u8>, Failure> {
-        let (session, mut response, bytes) = self
+    async fn next_chunk(
+        &self,
+        turn: Turn,
+        mut session: Box<Session>,
+    ) -> Result<EncodedChunk, Failure> {
+        let (session, response, bytes) = self
             .run(move || {
                 let data = session.export.next_chunk(session.options.chunk_bytes)?;
-                let response = Chunk::encode_data(data);
+                let response = ChunkBuilder::new(data);
                 let bytes = data.len() as u64;
                 Ok((session, response, bytes))
             })
@@ -286,8 +284,7 @@ impl StreamSender {
         self.record_sent(turn.id.0, bytes);
         if !session.export.is_finished() {
             turn.pass(session);
-            FileStatus::More.encode(&mut response);
-            return Ok(response);
+            return Ok(response.finish(&FileStatus::More));
         }
         // After a ring change or a quarantine, the scan may have missed removed data.
         let ring_epoch = self.context.metadata().ring_epoch();
@@ -303,8 +300,7 @@ impl StreamSender {
         let replica = &self.context.replica;
         replica.wait_until_logged(session.export.newest_log_position()).await?;
         let resume_from = session.export.resume_from().cloned();
-        resume_from.map_or(FileStatus::Complete, FileStatus::Split).encode(&mut response);
-        Ok(response)
+        Ok(response.finish(&resume_from.map_or(FileStatus::Complete, FileStatus::Split)))
     }
 
     async fn run<T: Send + 'static>(

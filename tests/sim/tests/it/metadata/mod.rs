@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use cql_lite::wire::Consistency;
 use helenus_cluster::change::Change;
 use helenus_cluster::members::Member;
@@ -14,7 +13,9 @@ use helenus_cluster::metadata::{ChangeOutcome, JoinRequest, join};
 use helenus_cluster::raft::Role;
 use helenus_cluster::ring::TokenRequest;
 use helenus_cluster::state::ClusterState;
-use helenus_cluster::transport::{MemberAddress, MetadataTransport, TransportError};
+use helenus_cluster::transport::{
+    MemberAddress, MetadataTransport, Request, Response, TransportError,
+};
 use helenus_common::HostId;
 use helenus_common::error::Error;
 use helenus_common::fault_injection::VOTER_DEMOTION_TIMEOUT;
@@ -113,8 +114,8 @@ impl MetadataTransport for DirectTransport {
     fn call(
         &self,
         _: MemberAddress,
-        request: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        request: Request,
+    ) -> BoxFuture<'static, Result<Response, TransportError>> {
         let response = self.0.metadata().handle(None, request);
         Box::pin(async move { Ok(response.await) })
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cql_lite::wire::Consistency;
-use helenus_internode::{Request, RequestError, Target, Verb};
+use helenus_internode::{Encoded, RequestError, Target};
 use helenus_platform::pool::ClientId;
 use helenus_replica::failure;
 use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest, ReadResponse};
@@ -56,7 +56,7 @@ fn local_page(cluster: &SimCluster, command: &ReplicaCommand) -> Vec<u8> {
 
 fn send(
     cluster: &SimCluster,
-    payload: Bytes,
+    request: Encoded<ReadRequest>,
 ) -> impl Future<Output = Result<ReadResponse, RequestError>> + use<> {
     let (sender, replica) = (cluster.node(0), cluster.node(1));
     let address = (cluster.ip(1), replica.config().listen.storage_port).into();
@@ -64,8 +64,8 @@ fn send(
     async move {
         let internode = sender.internode().unwrap();
         let deadline = internode.deadline(TIMEOUT);
-        let request = Request { verb: Verb::Read, payload, deadline, trace: None };
-        Ok(match ReadResponse::decode(&internode.request(&target, request).await?).unwrap() {
+        let response = internode.call(&target, request, deadline, None).await?;
+        Ok(match ReadResponse::decode(&response).unwrap() {
             ReadResponse::Page(page, _) => page_response(page),
             digest => digest,
         })
@@ -143,7 +143,7 @@ fn failures_carry_specific_codes() {
     let unknown = remote_read(&cluster, ReadKind::Page, &command);
     assert_eq!(failure_code(unknown), failure::UNKNOWN_TABLE);
     for payload in [&b""[..], b"\x01\0\0\0\0\0\0\0\0\x01nonsense"] {
-        let response = cluster.block_on(send(&cluster, Bytes::from_static(payload)));
+        let response = cluster.block_on(send(&cluster, Encoded::from_bytes(payload)));
         assert_eq!(failure_code(response), failure::MALFORMED);
     }
 }
