@@ -100,7 +100,10 @@ impl Ticket {
     fn granted(&self) -> impl Future<Output = ()> + '_ {
         poll_fn(|context| {
             let mut shard = self.shard.lock();
-            let Some(queue) = shard.queues.get_mut(&self.key) else { return Poll::Ready(()) };
+            let Some(queue) = shard.queues.get_mut(&self.key) else {
+                debug_assert!(false, "a queue outlives its tickets");
+                return Poll::Ready(());
+            };
             match queue.partition_point(|(number, _)| *number < self.number) {
                 0 => Poll::Ready(()),
                 index => {
@@ -115,7 +118,10 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         let mut shard = self.shard.lock();
-        let Some(queue) = shard.queues.get_mut(&self.key) else { return };
+        let Some(queue) = shard.queues.get_mut(&self.key) else {
+            debug_assert!(false, "a queue outlives its tickets");
+            return;
+        };
         queue.remove(queue.partition_point(|(number, _)| *number < self.number));
         let Some((_, waker)) = queue.first_mut() else {
             shard.queues.remove(&self.key);

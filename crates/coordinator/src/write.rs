@@ -715,7 +715,10 @@ impl Coordinator {
                 }
             }
             for node_index in node_indexes {
-                let Some(node) = placement.node(node_index) else { continue };
+                let Some(node) = placement.node(node_index) else {
+                    debug_assert!(false, "a replica is in its placement");
+                    continue;
+                };
                 let request = request.clone();
                 let Some(tag) = encode_tag(index, node_index) else { continue };
                 let mut callback = Callback::new(handler.clone(), tag);

@@ -510,8 +510,9 @@ impl OutboundConnection {
         let (waker, has_deadlines) = {
             let mut state = self.lock();
             state.pending.take_expired(now, expired);
-            while state.queue.front().is_some_and(|message| message.deadline <= now) {
-                let Some(message) = state.queue.pop_front() else { break };
+            while state.queue.front().is_some_and(|message| message.deadline <= now)
+                && let Some(message) = state.queue.pop_front()
+            {
                 state.queued_bytes -= message.accounted_bytes().min(state.queued_bytes);
                 self.shared.queued_bytes.fetch_sub(message.accounted_bytes(), Ordering::Relaxed);
                 self.shared.metrics.record_drop(message.verb);

@@ -132,7 +132,10 @@ impl HintDispatch {
         let mut batches = Vec::with_capacity(due_targets.len());
         for id in due_targets {
             self.last_served = Some(id);
-            let Some(target) = self.targets.get_mut(&id) else { continue };
+            let Some(target) = self.targets.get_mut(&id) else {
+                debug_assert!(false, "a due target is known");
+                continue;
+            };
             target.is_in_flight = true;
             // Shrink the batch: the target may accept a smaller one, and a failed probe should be
             // cheap.

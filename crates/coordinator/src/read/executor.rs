@@ -418,7 +418,10 @@ impl ReadExecutor {
             } else {
                 ReadKind::Page
             };
-            let Some(contact) = self.inputs.get(input).copied() else { continue };
+            let Some(contact) = self.inputs.get(input).copied() else {
+                debug_assert!(false, "every merge input has a contact");
+                continue;
+            };
             if self.input_contact(input).is_some_and(|contact| contact.is_self) {
                 // Issue the local read last, so that remote replicas work concurrently.
                 local_request = Some((contact, input));
@@ -447,11 +450,13 @@ impl ReadExecutor {
         let earlier_tombstones = if self.has_listed_partitions() { 0 } else { self.tombstones };
         let (Some(round), Some(replica)) = (&mut self.round, self.contacts.replicas.get(contact))
         else {
+            debug_assert!(false, "a request belongs to a round and a contact");
             return;
         };
         let Some(page_request) =
             round.needed_pages.iter().find(|page_request| page_request.replica == input)
         else {
+            debug_assert!(false, "the round needs the requested page");
             return;
         };
         let mut command = page_request.borrow_command(&self.base_command);
@@ -543,7 +548,10 @@ impl ReadExecutor {
         let Some(request) = round.requests.iter_mut().find(|request| request.tag == tag) else {
             return;
         };
-        let Some(contact) = self.contacts.replicas.get(request.contact) else { return };
+        let Some(contact) = self.contacts.replicas.get(request.contact) else {
+            debug_assert!(false, "a request was sent to a contact");
+            return;
+        };
         let now = context.now();
         let latency = now.saturating_sub(request.sent_at);
         let latencies = &context.services.latencies;

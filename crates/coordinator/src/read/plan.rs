@@ -91,7 +91,10 @@ impl Coordinator {
         let groups = self.group_ranges(&placement, &block_for, consistency, false, (start, end))?;
         let to_range = |group: ReplicaGroup| {
             let affinity = affinity_key(&group.partitions);
-            let Partitions::Range { start, end } = group.partitions else { return None };
+            let Partitions::Range { start, end } = group.partitions else {
+                debug_assert!(false, "a scan is grouped by token range");
+                return None;
+            };
             let mut ranked: Vec<_> = (group.nodes.iter())
                 .filter_map(|index| {
                     let node = placement.node(*index)?;

@@ -167,8 +167,14 @@ impl ForwardedWriteHandler {
         let (index, node_index) = decode_tag(tag);
         let (target, payload) = {
             let state = self.handler.lock();
-            let Some(mutation) = state.mutations.get(index) else { return };
-            let Some(node) = mutation.placement.node(node_index) else { return };
+            let Some(mutation) = state.mutations.get(index) else {
+                debug_assert!(false, "a tag names a mutation of this write");
+                return;
+            };
+            let Some(node) = mutation.placement.node(node_index) else {
+                debug_assert!(false, "a replica is in its placement");
+                return;
+            };
             if is_slow
                 && mutation.waiting.contains(&self.forwarder)
                 && let Some(forwarder) = mutation.placement.node(self.forwarder)

@@ -169,8 +169,14 @@ impl WriteResponseHandler {
     }
 
     pub(super) fn store_hint(&self, mutation: &mut MutationState, node_index: NodeIndex) {
-        let Some(node) = mutation.placement.node(node_index) else { return };
-        let Ok(message) = mutation_message::decode(&mutation.payload) else { return };
+        let Some(node) = mutation.placement.node(node_index) else {
+            debug_assert!(false, "a replica is in its placement");
+            return;
+        };
+        let Ok(message) = mutation_message::decode(&mutation.payload) else {
+            debug_assert!(false, "this node encoded the payload");
+            return;
+        };
         self.reads.latencies.mark_stale(&node.host_id, self.reads.clock.monotonic());
         let hint = NewHint {
             mutation: message.mutation,
@@ -219,7 +225,10 @@ impl ResponseCallback for WriteResponseHandler {
     fn respond(&self, tag: u32, response: RemoteResult) {
         let (index, node_index) = decode_tag(tag);
         let mut state = self.lock();
-        let Some(mutation) = state.mutations.get_mut(index) else { return };
+        let Some(mutation) = state.mutations.get_mut(index) else {
+            debug_assert!(false, "a tag names a mutation of this write");
+            return;
+        };
         self.record_response(mutation, node_index, response);
         let is_decided = self.outcome(&state.mutations).is_some();
         let waker = state.waker.take_if(|_| is_decided);
