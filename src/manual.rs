@@ -5,78 +5,77 @@ use std::io::Write;
 use clap::Command;
 use clap_complete::Shell;
 
+use crate::admin;
+use Entry::{Named, Topic};
+
+/// One command, or all commands of an admin topic.
+enum Entry {
+    Named(&'static str),
+    Topic(admin::Topic),
+}
+
 /// The headings of `helenus --help` and the commands under each.
-const COMMAND_GROUPS: &[(&str, &[&str])] = &[
-    ("Server", &["serve", "demo", "config", "ready", "tasks", "drain", "version"]),
-    ("Client tools", &["shell", "bench", "migrate", "cdc", "completions", "man", "help"]),
+const COMMAND_GROUPS: &[(&str, &[Entry])] = &[
+    (
+        "Server",
+        &[
+            Named("serve"),
+            Named("demo"),
+            Named("config"),
+            Topic(admin::server::TOPIC),
+            Named("version"),
+        ],
+    ),
+    (
+        "Client tools",
+        &[
+            Named("shell"),
+            Named("bench"),
+            Named("migrate"),
+            Named("cdc"),
+            Named("completions"),
+            Named("man"),
+            Named("help"),
+        ],
+    ),
     (
         "Cluster",
         &[
-            "status",
-            "ring",
-            "describecluster",
-            "getendpoints",
-            "gossipinfo",
-            "repair",
-            "decommission",
-            "removenode",
-            "rebuild",
-            "cleanup",
-            "operations",
-            "getstreamthroughput",
-            "setstreamthroughput",
-            "recovermetadata",
+            Topic(admin::cluster::TOPIC),
+            Topic(admin::repair::TOPIC),
+            Topic(admin::operations::TOPIC),
         ],
     ),
-    (
-        "Storage and compaction",
-        &[
-            "flush",
-            "compact",
-            "compactionstats",
-            "stop",
-            "setcompactionthroughput",
-            "verify",
-            "scrub",
-            "quarantine",
-            "rebuild_index",
-        ],
-    ),
-    ("Security", &["cert", "reloadssl", "resetpassword"]),
-    ("Backups", &["backup", "restore"]),
-    ("Snapshots", &["snapshot", "listsnapshots", "clearsnapshot"]),
-    (
-        "Hints",
-        &[
-            "statushandoff",
-            "enablehandoff",
-            "disablehandoff",
-            "getmaxhintwindow",
-            "setmaxhintwindow",
-            "listpendinghints",
-            "truncatehints",
-        ],
-    ),
+    ("Storage and compaction", &[Topic(admin::storage::TOPIC)]),
+    ("Security", &[Named("cert"), Topic(admin::security::TOPIC)]),
+    ("Backups", &[Topic(admin::backup::TOPIC)]),
+    ("Snapshots", &[Topic(admin::snapshots::TOPIC)]),
+    ("Hints", &[Topic(admin::hints::TOPIC)]),
     (
         "Diagnostics",
         &[
-            "info",
-            "statusbinary",
-            "statusgossip",
-            "tablestats",
-            "tablehistograms",
-            "proxyhistograms",
-            "statementstats",
-            "toppartitions",
-            "trace",
-            "gettraceprobability",
-            "settraceprobability",
-            "tpstats",
-            "netstats",
-            "inspect",
+            Topic(admin::info::TOPIC),
+            Topic(admin::tables::TOPIC),
+            Topic(admin::statements::TOPIC),
+            Topic(admin::traffic::TOPIC),
+            Named("inspect"),
         ],
     ),
 ];
+
+fn command_names<'a>(program: &'a Command, entries: &[Entry]) -> Vec<&'a str> {
+    let mut names = Vec::new();
+    for entry in entries {
+        match entry {
+            Named(name) => names.push(*name),
+            Topic(topic) => {
+                let all = program.get_subcommands().map(Command::get_name);
+                names.extend(all.filter(|name| (topic.has_command)(name)));
+            }
+        }
+    }
+    names
+}
 
 /// Groups the subcommands of `program` under help headings. clap supports headings only for flags.
 pub(super) fn group_commands(program: Command) -> Command {
@@ -85,9 +84,9 @@ pub(super) fn group_commands(program: Command) -> Command {
     let width =
         program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for (heading, names) in COMMAND_GROUPS {
+    for (heading, entries) in COMMAND_GROUPS {
         template += &format!("\n{header}{heading}:{header:#}\n");
-        for name in *names {
+        for name in command_names(&program, entries) {
             // clap adds the `help` command later.
             let about = program.find_subcommand(name).and_then(Command::get_about);
             let about = about.map_or("Print help for a command".to_owned(), ToString::to_string);
@@ -153,7 +152,7 @@ mod tests {
         program.build();
         let mut commands: Vec<_> = program.get_subcommands().map(Command::get_name).collect();
         let mut grouped: Vec<_> =
-            COMMAND_GROUPS.iter().flat_map(|group| group.1).copied().collect();
+            COMMAND_GROUPS.iter().flat_map(|group| command_names(&program, group.1)).collect();
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, commands);

@@ -19,9 +19,9 @@ use helenus_platform::runtime::{
 };
 use parking_lot::Mutex;
 
+use helenus_admin::AdminSocket;
+use helenus_admin::protocol::socket_path;
 use helenus_console::HttpServer;
-use helenus_node::admin::AdminSocket;
-use helenus_node::admin::protocol::socket_path;
 use helenus_node::config::Config;
 use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
 
@@ -249,6 +249,7 @@ async fn open_node(
     };
     let admin = admin.clone();
     let on_open = move |node: &Node| {
+        helenus_admin::serve_remote(node);
         let result = admin.open(node, is_initializing);
         drop(sender.try_send(result.map(|()| node.clone())));
     };

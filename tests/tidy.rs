@@ -102,6 +102,7 @@ const LAYERS: &[&[&str]] = &[
     &["crates/coordinator"],
     &["crates/topology", "crates/query", "crates/backup", "crates/cdc"],
     &["crates/node"],
+    &["crates/admin"],
     &["driver", "crates/console"],
     &["crates/shell", "crates/migrate", "crates/bridge"],
     &["tests/sim"],

@@ -1,22 +1,46 @@
 //! `helenus backup` and `helenus restore`.
 
+use std::io;
 use std::num::NonZeroUsize;
 
 use clap::{Args, Subcommand};
-use helenus_backup::RestoreOptions;
-use helenus_node::admin::protocol::{BackupAction, Command};
+use helenus_admin::{Backup, BackupAction, BackupOutput, Restore, RestoreOptions};
+use helenus_backup::{BackupSummary, ListedBackup, PruneSummary, RestoreSummary};
 
-use super::command::NodeArgs;
-use super::render;
+use super::Topic;
+use super::args::NodeArgs;
+use super::layout::{Out, format_size, header_row, write_columns};
 
-pub(super) const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, or a directory that every node \
+pub(crate) const TOPIC: Topic =
+    Topic { has_command: BackupCommand::has_subcommand, nodetool_commands: &[] };
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupCommand {
+    /// Back up the whole cluster to a directory or S3, or list, verify and prune backups
+    #[command(after_help = BACKUP_HELP)]
+    Backup(Box<BackupArgs>),
+    /// Load a backup or snapshots into the running cluster
+    #[command(after_help = RESTORE_HELP)]
+    Restore(Box<RestoreArgs>),
+}
+
+impl BackupCommand {
+    pub(super) fn run(self) -> Result<(), String> {
+        match self {
+            Self::Backup(args) => backup(*args),
+            Self::Restore(args) => restore(*args),
+        }
+    }
+}
+
+const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, or a directory that every node \
     can write at the same path. Each node uploads the SSTables that the repository lacks, using \
     its own AWS_* environment variables. The backup contains every write that was acknowledged at \
     QUORUM or LOCAL_QUORUM before it began; it fails if too many nodes are down to guarantee that.\
     \n\nExamples:\n  helenus backup s3://backups/production\n  helenus backup list /mnt/backups\n  \
     helenus backup verify /mnt/backups\n  helenus backup prune /mnt/backups --keep 7";
 
-pub(super) const RESTORE_HELP: &str = "Every needed file is verified before anything changes. \
+const RESTORE_HELP: &str = "Every needed file is verified before anything changes. \
     Missing keyspaces, types and tables are created, and every node must be up. Instead of a \
     backup URL, pass the snapshot directories of enough nodes to cover the ring.\n\nExamples:\n  \
     helenus restore s3://backups/production\n  helenus restore /mnt/backups --only shop.orders \
@@ -115,32 +139,31 @@ fn absolute(node: &NodeArgs, url: String) -> Result<String, String> {
     Ok(path.display().to_string())
 }
 
-pub(super) fn backup(args: BackupArgs) -> Result<(), String> {
-    let command = |node: &NodeArgs, url, action| {
-        absolute(node, url).map(|url| Command::Backup { url, action })
-    };
-    match args.command {
+fn backup(args: BackupArgs) -> Result<(), String> {
+    let (repository, action) = match args.command {
         None => {
-            let url = absolute(&args.node, args.url.unwrap_or_default())?;
-            let command = Command::Backup { url: url.clone(), action: BackupAction::Create };
-            args.node.execute_and_print(command, |out, summary| render::backup(out, summary, &url))
+            let url = args.url.unwrap_or_default();
+            (RepositoryArgs { node: args.node, url }, BackupAction::Create)
         }
-        Some(RepositoryCommand::List(RepositoryArgs { node, url })) => {
-            node.execute_and_print(command(&node, url, BackupAction::List)?, render::backup_list)
-        }
+        Some(RepositoryCommand::List(repository)) => (repository, BackupAction::List),
         Some(RepositoryCommand::Verify { repository, backup }) => {
-            let command =
-                command(&repository.node, repository.url, BackupAction::Verify { name: backup })?;
-            repository.node.execute_and_print(command, render::backup_verify)
+            (repository, BackupAction::Verify { name: backup })
         }
         Some(RepositoryCommand::Prune { repository, keep }) => {
-            let command = command(&repository.node, repository.url, BackupAction::Prune { keep })?;
-            repository.node.execute_and_print(command, render::backup_prune)
+            (repository, BackupAction::Prune { keep })
         }
-    }
+    };
+    let node = repository.node;
+    let url = absolute(&node, repository.url)?;
+    node.execute_and_print(Backup { url: url.clone(), action }, |out, output| match output {
+        BackupOutput::Created(summary) => write_backup(out, summary, &url),
+        BackupOutput::Listed(backups) => write_backup_list(out, backups),
+        BackupOutput::Verified(backup) => write_backup_verify(out, backup),
+        BackupOutput::Pruned(summary) => write_backup_prune(out, summary),
+    })
 }
 
-pub(super) fn restore(args: RestoreArgs) -> Result<(), String> {
+fn restore(args: RestoreArgs) -> Result<(), String> {
     let urls = args.urls.into_iter().map(|url| absolute(&args.node, url));
     let options = RestoreOptions {
         urls: urls.collect::<Result<_, _>>()?,
@@ -152,5 +175,65 @@ pub(super) fn restore(args: RestoreArgs) -> Result<(), String> {
         partial: args.partial,
         roles: args.roles,
     };
-    args.node.execute_and_print(Command::Restore(options), render::restore)
+    args.node.execute_and_print(Restore(options), write_restore)
+}
+
+fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+fn contents(backup: &ListedBackup) -> String {
+    let ListedBackup { tables, nodes, files, bytes, .. } = backup;
+    let tables = counted(*tables, "table");
+    let nodes = counted(*nodes, "node");
+    format!("{tables} from {nodes}, {} in {}", format_size(*bytes), counted(*files, "SSTable"))
+}
+
+fn write_backup(out: Out<'_>, summary: BackupSummary, url: &str) -> io::Result<()> {
+    writeln!(out, "Created backup {}: {}", summary.backup.name, contents(&summary.backup))?;
+    writeln!(out, "Uploaded {} to {url}", format_size(summary.uploaded_bytes))?;
+    summary.skipped_nodes.iter().try_for_each(|node| writeln!(out, "Warning: skipped {node}"))
+}
+
+fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()> {
+    if backups.is_empty() {
+        return writeln!(out, "There are no backups");
+    }
+    let mut rows =
+        vec![header_row(["Name", "Creation time", "Nodes", "Tables", "SSTables", "Size"])];
+    for backup in backups.iter().filter(|backup| backup.error.is_none()) {
+        let mut row = vec![backup.name.clone(), backup.created_at.clone()];
+        row.extend([backup.nodes, backup.tables, backup.files].map(|count| count.to_string()));
+        row.push(format_size(backup.bytes));
+        rows.push(row);
+    }
+    write_columns(out, &rows)?;
+    let mut errors = backups.iter().filter_map(|backup| backup.error.as_ref());
+    errors.try_for_each(|error| writeln!(out, "Warning: {error}"))
+}
+
+fn write_backup_verify(out: Out<'_>, backup: ListedBackup) -> io::Result<()> {
+    writeln!(out, "Backup {} is intact: {}", backup.name, contents(&backup))
+}
+
+fn write_backup_prune(out: Out<'_>, summary: PruneSummary) -> io::Result<()> {
+    summary.deleted_backups.iter().try_for_each(|name| writeln!(out, "Deleted backup {name}"))?;
+    if summary.files_deferred {
+        return writeln!(out, "Kept all SSTables, because a backup is running; prune again later");
+    }
+    let files = counted(summary.deleted_files, "SSTable");
+    let size = format_size(summary.deleted_bytes);
+    writeln!(out, "Deleted {size} in {files}")
+}
+
+fn write_restore(out: Out<'_>, summary: RestoreSummary) -> io::Result<()> {
+    let RestoreSummary { name, created_at, tables, roles, bytes, warnings } = summary;
+    let count = counted(tables.len(), "table");
+    let size = format_size(bytes);
+    writeln!(out, "Restored {name} of {created_at}: {count}, {size}")?;
+    tables.iter().try_for_each(|table| writeln!(out, "  {table}"))?;
+    if roles > 0 {
+        writeln!(out, "Restored {}", counted(roles, "role"))?;
+    }
+    warnings.iter().try_for_each(|warning| writeln!(out, "Warning: {warning}"))
 }

@@ -6,17 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cql_lite::wire::{BoundValue, ErrorKind, QueryOptions, ResultBody, ValuesBuilder};
+use helenus_admin::protocol::{
+    REMOTE_STATEMENT, RESPONSE_BYTES_MAX, Request, Response, read_line, socket_path,
+};
 use helenus_cli::Endpoint;
 use helenus_client::{ClientError, ConnectOptions, Connection};
-use helenus_node::admin::protocol::{
-    Command, REMOTE_STATEMENT, RESPONSE_BYTES_MAX, Request, Response, VERSION, socket_path,
-};
-use helenus_node::admin::read_line;
 use helenus_platform::net::{connect_unix, write_all};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
-
-use super::malformed_response;
 
 /// Time allowed for connecting and logging in.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -69,10 +67,9 @@ impl AdminClient {
         Ok(AdminClient { transport, runtime })
     }
 
-    /// Sends `command` and returns its result. Must be polled on [`AdminClient::runtime`].
-    pub(super) async fn send(&self, command: Command) -> Result<Value, String> {
-        let request = Request { version: VERSION, command };
-        let request = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
+    /// Sends `request` and returns its result. Must be polled on [`AdminClient::runtime`].
+    pub(super) async fn send(&self, request: Request) -> Result<Value, String> {
+        let request = request.encode();
         let response = match &self.transport {
             Transport::Socket { data_dir } => exchange_locally(data_dir, request).await?,
             Transport::Remote { name, connection: slot } => {
@@ -160,4 +157,12 @@ fn connect_error(data_dir: &Path, socket: &Path, error: &io::Error) -> String {
         ),
         _ => format!("cannot reach the node on {dir} through {}: {error}", socket.display()),
     }
+}
+
+pub(super) fn decode<T: DeserializeOwned>(result: Value) -> Result<T, String> {
+    serde_json::from_value(result).map_err(|error| malformed_response(&error))
+}
+
+fn malformed_response(error: &serde_json::Error) -> String {
+    format!("malformed response from the node: {error}")
 }

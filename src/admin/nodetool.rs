@@ -2,67 +2,7 @@
 
 use std::ffi::OsString;
 
-/// The commands shared with nodetool, each with the flags that Helenus cannot honor.
-const COMMANDS: &[(&str, &[&str])] = &[
-    ("cleanup", &[]),
-    ("clearsnapshot", &["--older-than", "--older-than-timestamp"]),
-    ("compact", &["-s", "--split-output", "--partition"]),
-    ("compactionstats", &["-V", "--vtable"]),
-    ("decommission", &[]),
-    ("describecluster", &[]),
-    ("disablehandoff", &[]),
-    ("drain", &[]),
-    ("enablehandoff", &[]),
-    ("flush", &[]),
-    ("getendpoints", &[]),
-    ("getmaxhintwindow", &[]),
-    ("getstreamthroughput", &["-d", "--precise-mbit"]),
-    ("gettraceprobability", &[]),
-    ("gossipinfo", &["-r", "--resolve-ip"]),
-    ("info", &["-O", "--out-of-range-ops"]),
-    ("listpendinghints", &[]),
-    ("listsnapshots", &[]),
-    ("netstats", &[]),
-    ("proxyhistograms", &[]),
-    ("rebuild", &["-ts", "--tokens", "-s", "--sources", "--exclude-local-dc"]),
-    ("rebuild_index", &[]),
-    ("reloadssl", &[]),
-    ("removenode", &[]),
-    ("repair", &["-pl", "--pull", "-tr", "--trace", "-vd", "--validate", "--paxos-only"]),
-    ("ring", &["-r", "--resolve-ip"]),
-    ("scrub", &["-n", "--no-validate", "-ns", "--no-snapshot", "-r", "--reinsert-overflowed-ttl"]),
-    ("setcompactionthroughput", &[]),
-    ("setmaxhintwindow", &[]),
-    ("setstreamthroughput", &[]),
-    ("settraceprobability", &[]),
-    ("snapshot", &["-sf", "--skip-flush", "--ttl"]),
-    ("status", &["-r", "--resolve-ip"]),
-    ("statusbinary", &[]),
-    ("statusgossip", &[]),
-    ("statushandoff", &[]),
-    ("stop", &["-id", "--compaction-id"]),
-    ("tablehistograms", &[]),
-    ("tablestats", &["-l", "--sstable-location-check"]),
-    ("toppartitions", &["-a", "-s", "-i", "--interval", "-l", "--list", "-t", "--stop"]),
-    ("tpstats", &[]),
-    ("truncatehints", &[]),
-    (
-        "verify",
-        &[
-            "-c",
-            "--check-version",
-            "-d",
-            "--dfp",
-            "-q",
-            "--quick",
-            "-r",
-            "--rsc",
-            "-t",
-            "--check-tokens",
-        ],
-    ),
-    ("version", &[]),
-];
+use super::TOPICS;
 
 /// nodetool's connection flags, which take a value and may precede the command.
 const CONNECTION_FLAGS: &[&str] = &["-h", "--host", "-u", "--username", "-pw", "--password"];
@@ -93,6 +33,14 @@ const LONG_FORMS: &[(&str, &str)] = &[
     ("-st", "--start-token"),
 ];
 
+/// The name of a command that nodetool also has, and the flags that Helenus cannot honor.
+pub(super) type SharedCommand = (&'static str, &'static [&'static str]);
+
+fn shared_commands() -> impl Iterator<Item = SharedCommand> {
+    const VERSION: SharedCommand = ("version", &[]);
+    TOPICS.iter().flat_map(|topic| topic.nodetool_commands).copied().chain([VERSION])
+}
+
 pub(super) fn unsupported(feature: &str) -> String {
     format!("{feature} is not supported by Helenus")
 }
@@ -121,7 +69,7 @@ pub(crate) fn translate_arguments(mut arguments: Vec<OsString>) -> Result<Vec<Os
         }
     };
     reject_jmx_flag(&command)?;
-    let Some((_, unsupported_flags)) = COMMANDS.iter().find(|(name, _)| *name == command) else {
+    let Some((_, unsupported_flags)) = shared_commands().find(|(name, _)| *name == command) else {
         return Ok(arguments);
     };
     arguments[1..=command_index].rotate_right(1);
@@ -149,6 +97,19 @@ pub(crate) fn translate_arguments(mut arguments: Vec<OsString>) -> Result<Vec<Os
         }
     }
     Ok(arguments)
+}
+
+/// Returns a value parser that accepts only `supported`, ignoring case.
+pub(super) fn only_value(
+    supported: &'static str,
+) -> impl Fn(&str) -> Result<String, String> + Clone {
+    move |value| {
+        if value.eq_ignore_ascii_case(supported) {
+            Ok(supported.to_owned())
+        } else {
+            Err(format!("{}; use {supported}", unsupported(value)))
+        }
+    }
 }
 
 #[cfg(test)]
@@ -219,6 +180,6 @@ mod tests {
     fn listed_commands_exist() {
         Cli::command().debug_assert();
         let cli = Cli::command();
-        assert!(COMMANDS.iter().all(|(name, _)| cli.find_subcommand(name).is_some()));
+        assert!(shared_commands().all(|(name, _)| cli.find_subcommand(name).is_some()));
     }
 }

@@ -1,55 +1,25 @@
-//! `helenus tasks`, and the progress display of every command that runs as a task.
+//! The progress display of every command that runs as a task.
 
 use std::future::poll_fn;
 use std::io::{self, IsTerminal};
 use std::pin::pin;
 use std::task::Poll;
 
-use clap::Subcommand;
+use helenus_admin::WaitTask;
 use helenus_common::task::{TaskId, TaskState, TaskStatus};
-use helenus_node::admin::protocol::Command;
 use helenus_platform::runtime::Interrupts;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
-use super::client::AdminClient;
-use super::command::NodeArgs;
-use super::{decode, render};
+use super::args::NodeArgs;
+use super::client::{AdminClient, decode};
+use super::layout::format_size;
 
 const BAR_REFRESH_MILLIS: u64 = 200;
 /// Without a terminal, the interval at which a new reason for waiting is reported.
 const LINE_REFRESH_MILLIS: u64 = 1000;
 /// Without a terminal, the interval between progress lines.
 const LINE_INTERVAL_MILLIS: u64 = 10_000;
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum TaskAction {
-    /// Follow a task until it finishes and print its result; exit with 1 unless it completes
-    Wait {
-        /// Task id, as shown by `helenus tasks`
-        id: u64,
-    },
-    /// Request cancellation of a task
-    Cancel {
-        /// Task id, as shown by `helenus tasks`
-        id: u64,
-    },
-}
-
-pub(super) fn run(node: &NodeArgs, action: Option<TaskAction>) -> Result<(), String> {
-    match action {
-        None => node.execute_and_print(Command::ListTasks, render::tasks),
-        Some(TaskAction::Wait { id }) => {
-            node.print(follow(node, TaskId(id))?, |out, result| match result {
-                Value::Null => Ok(()),
-                result => render::json(out, &result),
-            })
-        }
-        Some(TaskAction::Cancel { id }) => {
-            node.execute_and_print(Command::CancelTask { id: TaskId(id) }, render::cancelled_task)
-        }
-    }
-}
 
 /// Shows the progress of a task on standard error until it finishes, and returns its outcome.
 pub(super) fn follow(node: &NodeArgs, id: TaskId) -> Result<Value, String> {
@@ -84,8 +54,8 @@ pub(super) fn instructions(node: &NodeArgs, id: TaskId) -> String {
 async fn await_outcome(client: &AdminClient, id: TaskId) -> Result<Value, String> {
     let mut display = ProgressDisplay::new();
     loop {
-        let command = Command::WaitTask { id, timeout_millis: display.refresh_millis() };
-        let status: TaskStatus = decode(client.send(command).await?)?;
+        let command = WaitTask { id, timeout_millis: display.refresh_millis() };
+        let status: TaskStatus = decode(client.send(command.into()).await?)?;
         let state = status.state;
         if !state.is_finished() {
             display.update(&status);
@@ -124,7 +94,7 @@ impl ProgressDisplay {
     }
 
     fn update(&mut self, status: &TaskStatus) {
-        let line = render::task_progress(status);
+        let line = task_progress(status);
         match self {
             ProgressDisplay::Bar(bar) => {
                 let template = match status.total {
@@ -148,5 +118,60 @@ impl ProgressDisplay {
                 }
             }
         }
+    }
+}
+
+/// Describes a running task in one line.
+fn task_progress(task: &TaskStatus) -> String {
+    let mut parts = vec![format!("{} for {}", task.state, elapsed(task))];
+    parts.extend(details(task));
+    format!("{} (task {}): {}", task.kind, task.id, parts.join(", "))
+}
+
+pub(super) fn elapsed(task: &TaskStatus) -> String {
+    match task.elapsed_millis / 1000 {
+        seconds @ ..60 => format!("{seconds}s"),
+        seconds @ ..3600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
+        seconds => format!("{}h{:02}m", seconds / 3600, seconds / 60 % 60),
+    }
+}
+
+pub(super) fn details(task: &TaskStatus) -> Vec<String> {
+    let counts_bytes = task.unit == "bytes";
+    let amount = task.total.map(|total| {
+        if counts_bytes {
+            format!("{} of {}", format_size(task.completed), format_size(total))
+        } else {
+            format!("{} of {total} {}", task.completed, task.unit)
+        }
+    });
+    let bytes = (task.bytes > 0 && !counts_bytes).then(|| format_size(task.bytes));
+    let waiting = task.waiting.as_ref().map(|reason| {
+        if reason.starts_with("waiting") { reason.clone() } else { format!("waiting: {reason}") }
+    });
+    let error = task.error.as_ref().and_then(|error| error.lines().next()).map(str::to_owned);
+    [amount, bytes, task.activity.clone(), waiting, error].into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use helenus_common::task::Task;
+
+    use super::*;
+
+    #[test]
+    fn progress_line_names_what_the_task_waits_for() {
+        let task = Task::detached();
+        task.set_total(8, "ranges");
+        task.advance(3);
+        task.add_bytes(2048);
+        task.set_activity("shop.orders");
+        task.set_waiting(Some("10.0.0.2 is down".into()));
+        let status = TaskStatus { kind: "repair".into(), elapsed_millis: 65_000, ..task.status() };
+        assert_eq!(
+            task_progress(&status),
+            "repair (task 0): running for 1m05s, 3 of 8 ranges, 2.00 KiB, shop.orders, waiting: \
+             10.0.0.2 is down"
+        );
     }
 }

@@ -328,7 +328,7 @@ fn request_history_counts_statements_but_not_the_consoles_polling() {
     browser.cql("CREATE TABLE k.t (k int PRIMARY KEY)").json();
     let history = || {
         let samples = browser.post("admin", json!({"command": "requesthistory", "count": 300}));
-        serde_json::from_value::<Vec<helenus_node::admin::RequestSample>>(samples.json()).unwrap()
+        serde_json::from_value::<Vec<helenus_admin::RequestSample>>(samples.json()).unwrap()
     };
     for (statement, count) in
         [("INSERT INTO k.t (k) VALUES (1)", 3), ("SELECT * FROM k.t WHERE k = 1", 2), ("?", 1)]

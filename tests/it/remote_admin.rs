@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use cql_lite::wire::{BoundValue, QueryOptions, ValuesBuilder};
+use helenus_admin::protocol::{REMOTE_STATEMENT, REQUEST_BYTES_MAX};
 use helenus_client::{ConnectOptions, Connection};
 use helenus_driver::{ErrorKind, Session};
 use helenus_launcher::{Node, TempDir};
-use helenus_node::admin::protocol::{REMOTE_STATEMENT, REQUEST_BYTES_MAX};
 use helenus_platform::net::TokioNetwork;
 use helenus_platform::runtime::TokioRuntime;
 use serde_json::Value;

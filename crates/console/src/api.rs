@@ -24,8 +24,8 @@ use cql_lite::types::text::{cast_text, hex, parse_hex, print_uuid, to_literal};
 use cql_lite::wire::{
     BoundValue, Consistency, Query, QueryOptions, Response, ResultBody, Rows, ValuesBuilder,
 };
+use helenus_admin::protocol::{self, REMOTE_STATEMENT};
 use helenus_auth::config::Authenticator;
-use helenus_node::admin::protocol::{self, REMOTE_STATEMENT};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 

@@ -38,7 +38,8 @@ type TokenRanges = Vec<(Token, Token)>;
 
 /// The reason that a recovery step did not complete.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RecoveryError {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum RecoveryError {
     #[error("the operation was cancelled")]
     Cancelled,
     #[error("the file holds Paxos state, which a node recovers by itself if it is corrupt")]
@@ -130,7 +131,7 @@ impl LocalStore {
     }
 
     /// Verifies and copies a file for [`LocalStore::commit_quarantine`]. Blocks on disk I/O.
-    pub(crate) fn prepare_quarantine(
+    pub fn prepare_quarantine(
         &self,
         file: &str,
         mode: SalvageMode,
@@ -147,7 +148,7 @@ impl LocalStore {
 
     /// Removes a corrupt file from its table. Lost ranges that have other replicas are marked
     /// incomplete, and other losses are accepted. Blocks on disk I/O.
-    pub(crate) fn commit_quarantine(&self, quarantine: Quarantine) -> Result<QuarantineReport> {
+    pub fn commit_quarantine(&self, quarantine: Quarantine) -> Result<QuarantineReport> {
         let state = self.metadata.state();
         let id = quarantine.table();
         match local_tables::corruption_policy(id) {
@@ -184,7 +185,7 @@ impl LocalStore {
 
     /// Serves the incomplete ranges of a table that no longer have another replica, and returns
     /// them. Blocks on disk I/O.
-    pub(crate) fn accept_data_loss(&self, table: TableId) -> Result<TokenRanges> {
+    pub fn accept_data_loss(&self, table: TableId) -> Result<TokenRanges> {
         let Some((_, placement)) = self.table_placement(table) else { return Ok(Vec::new()) };
         let quarantined_count = self.engine.quarantined_count(table);
         let ranges = self.split(&placement, &self.engine.incomplete_ranges(table)).into_iter();

@@ -9,26 +9,24 @@ use helenus_cluster::state::ClusterState;
 
 /// A formatted gossip application state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ApplicationState {
+pub struct ApplicationState {
     /// Cassandra's name, where one exists.
-    pub(super) name: String,
+    pub name: String,
     /// The version assigned by the publishing node.
-    pub(super) version: u64,
-    pub(super) value: String,
+    pub version: u64,
+    /// The formatted value.
+    pub value: String,
 }
 
 /// Returns the schema version at the given metadata epoch, or `None` if the epoch is outside the
 /// range that the local schema covers.
-pub(super) fn schema_version_at(state: &ClusterState, epoch: u64) -> Option<String> {
+pub fn schema_version_at(state: &ClusterState, epoch: u64) -> Option<String> {
     let epochs = state.schema.epoch..=state.epoch;
     epochs.contains(&epoch).then(|| print_uuid(&state.schema.schema_version))
 }
 
 /// Returns all application states of `node`, in version order.
-pub(super) fn application_states(
-    node: &EndpointView,
-    state: &ClusterState,
-) -> Vec<ApplicationState> {
+pub fn application_states(node: &EndpointView, state: &ClusterState) -> Vec<ApplicationState> {
     let mut states = Vec::new();
     let is_stopping = node.values.iter().any(|entry| entry.key == StateKey::SHUTDOWN);
     for entry in &node.values {

@@ -11,7 +11,7 @@ mod statements;
 mod traced;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_lock::Semaphore;
@@ -44,8 +44,7 @@ use helenus_transport::{
     overloaded_error,
 };
 
-use crate::admin::RemoteAdmin;
-use crate::admin::protocol::REMOTE_STATEMENT;
+use crate::managed::{AdminHandler, REMOTE_STATEMENT};
 use crate::serving::ServingStatus;
 use crate::tasks::TaskTracker;
 use audited::{AUDITED_CHANGES_MAX, StatementAudit, UncancellableChange};
@@ -80,7 +79,8 @@ struct Shared {
     workers: Arc<Workers>,
     status: ServingStatus,
     state: RequestState,
-    admin: RemoteAdmin,
+    /// Unset in an embedded database.
+    admin: OnceLock<Box<dyn AdminHandler>>,
     tasks: TaskTracker,
     audited_changes: Arc<Semaphore>,
     /// Zero disables the slow query log.
@@ -91,14 +91,17 @@ struct Shared {
 
 /// The state that requests update, and that virtual tables and metrics report.
 #[derive(Clone)]
-pub(crate) struct RequestState {
+pub struct RequestState {
     pub(crate) statements: Arc<StatementCache>,
     pub(crate) running: Arc<RunningRequests>,
     pub(crate) rejections: Arc<RejectionCounts>,
     pub(crate) write_queue: WriteWaitQueue,
-    pub(crate) tracer: Arc<Tracer>,
-    pub(crate) statement_stats: Arc<StatementStatsTable>,
-    pub(crate) partitions: Arc<PartitionSampler>,
+    /// The traces of requests.
+    pub tracer: Arc<Tracer>,
+    /// The totals of each statement.
+    pub statement_stats: Arc<StatementStatsTable>,
+    /// The sample of accessed partitions.
+    pub partitions: Arc<PartitionSampler>,
 }
 
 impl std::fmt::Debug for RequestHandler {
@@ -114,9 +117,10 @@ impl Handler for RequestHandler {
         query: &Query<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
-        if query.text == REMOTE_STATEMENT {
-            let started =
-                self.shared.admin.start(self.services(), context, &query.options.values, out);
+        if query.text == REMOTE_STATEMENT
+            && let Some(admin) = self.shared.admin.get()
+        {
+            let started = admin.start(self.services(), context, &query.options.values, out);
             return started.unwrap_or_else(|error| self.reject(out, error));
         }
         self.start_trace(context, ClientRequest::Query(query), out);
@@ -309,7 +313,6 @@ impl RequestHandler {
         workers: Arc<Workers>,
         status: ServingStatus,
         state: RequestState,
-        admin: RemoteAdmin,
         tasks: TaskTracker,
         slow_query_threshold: Duration,
     ) -> RequestHandler {
@@ -318,7 +321,7 @@ impl RequestHandler {
             workers,
             status,
             state,
-            admin,
+            admin: OnceLock::new(),
             tasks,
             audited_changes: Arc::new(Semaphore::new(AUDITED_CHANGES_MAX)),
             slow_query_threshold,
@@ -326,6 +329,12 @@ impl RequestHandler {
             failure_log_limiter: LogRateLimiter::default(),
         };
         RequestHandler { shared: Arc::new(shared) }
+    }
+
+    /// Makes `admin` serve the admin requests of clients. Call it once.
+    pub fn set_admin_handler(&self, admin: Box<dyn AdminHandler>) {
+        let is_first = self.shared.admin.set(admin).is_ok();
+        debug_assert!(is_first, "the node already has an admin handler");
     }
 
     fn start_statement(

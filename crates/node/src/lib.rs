@@ -6,7 +6,7 @@
 //! metadata/   the metadata log                      cluster/metadata_log.rs
 //! REPAIR      the repair sequence number            topology/repair/state_file.rs
 //! snapshots/  snapshots by tag                      node/snapshots/
-//! admin.sock  the admin command socket              node/admin/
+//! admin.sock  the admin command socket              admin/socket.rs
 //! audit/      the audit log, if it is enabled       auth/audit/
 //! engine/     the storage engine's own directory    storage/
 //! ```
@@ -22,12 +22,12 @@
 //! | [`RequestHandler`] | CQL requests |
 //! | `Readiness` | The readiness check |
 //! | `BackupService` | Cluster backup and restore |
-//! | `AdminService` | Operator commands |
+//! | [`managed::ManagedServices`] | What admin commands and metrics use of the above |
 //! | `ClientServer`, `MetricsService` | The native protocol listener and the metrics |
 
-pub mod admin;
 mod applier;
 mod audit;
+mod backup_host;
 mod cluster;
 mod compaction_boost;
 pub mod config;
@@ -37,6 +37,7 @@ mod gossip_states;
 mod handler;
 mod login;
 mod maintenance;
+pub mod managed;
 mod metrics;
 mod node;
 mod open;
@@ -44,6 +45,8 @@ mod queues;
 mod readiness;
 mod remote_traces;
 mod replication;
+pub mod reports;
+mod request_history;
 mod schema_events;
 mod serve;
 mod serving;

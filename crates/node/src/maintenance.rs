@@ -58,10 +58,10 @@ pub enum MaintenanceError {
 type Result<T> = std::result::Result<T, MaintenanceError>;
 
 /// Runs the storage engine's background jobs, and lets callers request jobs and wait for them.
-pub(crate) struct StorageMaintenance {
+pub struct StorageMaintenance {
     tasks: TaskTracker,
     /// Number of compaction threads.
-    pub(crate) compactors: usize,
+    pub compactors: usize,
     pub(crate) boost: CompactionPriorityBoost,
     /// Notified when a worker other than the commit log's finishes a job or finds none to run.
     progress: Signal,
@@ -122,7 +122,7 @@ impl StorageMaintenance {
     }
 
     /// Flushes all previous writes to `table`, or to all tables if `None`.
-    pub(crate) async fn flush(&self, table: Option<TableId>) -> Result<()> {
+    pub async fn flush(&self, table: Option<TableId>) -> Result<()> {
         let engine = self.engine();
         let failures_before = engine.metrics().flush_failures.get();
         let Some(position) = ignore_dropped_table(engine.flush(table))? else { return Ok(()) };
@@ -139,7 +139,7 @@ impl StorageMaintenance {
     }
 
     /// Runs a major compaction of `table`, optionally limited to a token range, and waits for it.
-    pub(crate) async fn compact(&self, table: TableId, tokens: Option<(i64, i64)>) -> Result<()> {
+    pub async fn compact(&self, table: TableId, tokens: Option<(i64, i64)>) -> Result<()> {
         let engine = self.engine();
         self.await_compactions(|| {
             ignore_dropped_table(match tokens {
@@ -152,7 +152,7 @@ impl StorageMaintenance {
     }
 
     /// Compacts the given SSTables and waits for completion.
-    pub(crate) async fn compact_files(&self, files: &[String]) -> Result<()> {
+    pub async fn compact_files(&self, files: &[String]) -> Result<()> {
         self.await_compactions(|| Ok(self.engine().compact_files(files)?)).await
     }
 
@@ -180,18 +180,14 @@ impl StorageMaintenance {
     }
 
     /// Verifies the SSTables of `table` in full. The engine records the corrupt ones.
-    pub(crate) async fn verify(&self, table: TableId) -> Result<()> {
+    pub async fn verify(&self, table: TableId) -> Result<()> {
         ignore_dropped_table(self.engine().verify(table))?;
         self.wait_until(JobKind::Verification, || Ok(!self.engine().is_verifying(table))).await
     }
 
     /// Discards the index files of `table` and waits until `is_built`, which is polled at least
     /// once a second. Blocks on disk I/O.
-    pub(crate) async fn rebuild_indexes(
-        &self,
-        table: TableId,
-        is_built: impl Fn() -> bool,
-    ) -> Result<()> {
+    pub async fn rebuild_indexes(&self, table: TableId, is_built: impl Fn() -> bool) -> Result<()> {
         let engine = self.engine();
         let failures_before = engine.metrics().index_build_failures.get();
         ignore_dropped_table(engine.rebuild_indexes(table))?;
@@ -222,7 +218,7 @@ impl StorageMaintenance {
     }
 
     /// Fails if background jobs can no longer complete.
-    pub(crate) fn check_running(&self) -> Result<()> {
+    pub fn check_running(&self) -> Result<()> {
         if self.tasks.is_stopping() {
             return Err(MaintenanceError::Stopping);
         }

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use crate::admin::{AdminService, RepairAge};
 use crate::handler::RequestState;
+use crate::managed::ManagedServices;
+use crate::reports::pool_rows;
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::metadata::MetadataStats;
@@ -17,7 +18,7 @@ use helenus_common::HostId;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
 use helenus_internode::{Channel, ConnectionInfo, Direction};
 use helenus_telemetry::{Labels, MetricKind, Registry};
-use helenus_topology::StreamingStats;
+use helenus_topology::{RepairAge, StreamingStats};
 use parking_lot::Mutex;
 
 /// A metric's name, help text and accessor.
@@ -48,14 +49,14 @@ impl MetricsService {
 
 /// The sources of the node-level metrics: the state that admin commands report, and request counts.
 pub(crate) struct NodeMetrics {
-    pub(crate) admin: Arc<AdminService>,
+    pub(crate) managed: Arc<ManagedServices>,
     pub(crate) requests: RequestState,
 }
 
 impl NodeMetrics {
     fn register(&self, registry: &Registry) {
-        resources::register(registry, &self.admin);
-        tables::register(registry, &self.admin);
+        resources::register(registry, &self.managed);
+        tables::register(registry, &self.managed);
         self.register_engine(registry);
         self.register_tasks(registry);
         self.register_members(registry);
@@ -78,27 +79,27 @@ impl NodeMetrics {
             MetricKind::Counter,
             move || requests.rejections.samples(),
         );
-        let admin = self.admin.clone();
+        let managed = self.managed.clone();
         registry.callback(
             "helenus_ready",
             "1 if the node serves clients as a member of its cluster.",
             MetricKind::Gauge,
-            move || unlabeled(f64::from(admin.readiness.check().is_ok())),
+            move || unlabeled(f64::from(managed.readiness.check().is_ok())),
         );
-        let admin = self.admin.clone();
+        let managed = self.managed.clone();
         registry.callback(
             "helenus_writes_waiting_bytes",
             "Bytes of client writes waiting for memtable space.",
             MetricKind::Gauge,
-            move || unlabeled(admin.requests.write_queue.bytes() as f64),
+            move || unlabeled(managed.requests.write_queue.bytes() as f64),
         );
-        let admin = self.admin.clone();
+        let managed = self.managed.clone();
         registry.callback(
             "helenus_pending_tasks",
             "Pending tasks by pool, as in `helenus tpstats`.",
             MetricKind::Gauge,
             move || {
-                let pools = admin.pool_stats().pools.into_iter();
+                let pools = pool_rows(&managed).into_iter();
                 pools.map(|row| (vec![("pool", row.pool)], row.pending as f64)).collect()
             },
         );
@@ -111,7 +112,7 @@ impl NodeMetrics {
             ("helenus_tasks", "Unfinished tasks, as in `helenus tasks`.", running, false),
             ("helenus_tasks_finished_total", "Finished tasks, by outcome.", finished, true),
         ] {
-            let tasks = self.admin.task_registry.clone();
+            let tasks = self.managed.task_registry.clone();
             registry.callback(name, help, kind, move || {
                 let counts = tasks.counts().into_iter();
                 counts
@@ -126,9 +127,9 @@ impl NodeMetrics {
 
     fn register_engine(&self, registry: &Registry) {
         for (index, (name, help, _)) in
-            self.admin.store.engine.metrics().all().into_iter().enumerate()
+            self.managed.store.engine.metrics().all().into_iter().enumerate()
         {
-            let engine = self.admin.store.engine.clone();
+            let engine = self.managed.store.engine.clone();
             let kind = if name.ends_with("_now") { MetricKind::Gauge } else { MetricKind::Counter };
             registry.callback(metric_name(name, kind), help, kind, move || {
                 let value = engine.metrics().all().get(index).map_or(0, |(_, _, value)| *value);
@@ -139,7 +140,7 @@ impl NodeMetrics {
 
     #[expect(clippy::too_many_lines, reason = "a flat list of metric registrations")]
     fn register_members(&self, registry: &Registry) {
-        let admin = self.admin.clone();
+        let managed = self.managed.clone();
         registry.callback(
             "helenus_members",
             "Cluster members by state and liveness, as seen by this node.",
@@ -147,8 +148,8 @@ impl NodeMetrics {
             move || {
                 // Always present, so that a query for down members has a result.
                 let mut counts = BTreeMap::from([(("normal".to_owned(), false), 0_u64)]);
-                for member in admin.store.metadata.state().members.active() {
-                    let up = admin.membership.liveness.is_up(&member.host_id);
+                for member in managed.store.metadata.state().members.active() {
+                    let up = managed.membership.liveness.is_up(&member.host_id);
                     *counts.entry((member.state.to_string(), up)).or_default() += 1;
                 }
                 let labels =
@@ -156,13 +157,13 @@ impl NodeMetrics {
                 counts.into_iter().map(|(key, count)| (labels(key), count as f64)).collect()
             },
         );
-        let admin = self.admin.clone();
+        let managed = self.managed.clone();
         registry.callback(
             "helenus_gossip_phi",
             "Failure detector phi value per peer. A peer is convicted at 4.",
             MetricKind::Gauge,
             move || {
-                let Some(gossip) = admin.membership.gossip() else { return Vec::new() };
+                let Some(gossip) = managed.membership.gossip() else { return Vec::new() };
                 let gossip = gossip.reader();
                 let view = gossip.view();
                 let phi = |heartbeat: &helenus_gossip::HeartbeatStatus| {
@@ -193,21 +194,21 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in counters {
-            let admin = self.admin.clone();
+            let managed = self.managed.clone();
             registry.callback(name, help, MetricKind::Counter, move || {
-                admin
+                managed
                     .membership
                     .gossip()
                     .map_or_else(Vec::new, |gossip| unlabeled(read(&gossip.reader()) as f64))
             });
         }
-        let admin = self.admin.clone();
+        let managed = self.managed.clone();
         registry.callback(
             "helenus_clock_skew_seconds",
             "Offset of a peer's clock from the local clock; positive if the peer is ahead.",
             MetricKind::Gauge,
             move || {
-                let skews = admin.clock_skews.all();
+                let skews = managed.clock_skews.all();
                 let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
                 skews.iter().map(|(id, micros)| (labels(id), *micros as f64 / 1e6)).collect()
             },
@@ -234,9 +235,9 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in definitions {
-            let admin = self.admin.clone();
+            let managed = self.managed.clone();
             registry.callback(name, help, MetricKind::Gauge, move || {
-                unlabeled(read(&admin.store.metadata) as f64)
+                unlabeled(read(&managed.store.metadata) as f64)
             });
         }
         type Definition = (MetricKind, &'static str, &'static str, fn(&MetadataStats) -> u64);
@@ -262,9 +263,9 @@ impl NodeMetrics {
             ),
         ];
         for (kind, name, help, read) in definitions {
-            let admin = self.admin.clone();
+            let managed = self.managed.clone();
             registry.callback(name, help, kind, move || {
-                unlabeled(read(&admin.store.metadata.stats()) as f64)
+                unlabeled(read(&managed.store.metadata.stats()) as f64)
             });
         }
     }
@@ -272,9 +273,9 @@ impl NodeMetrics {
     fn register_connections(&self, registry: &Registry) {
         let register_per_channel =
             |direction, (name, help, read): MetricDef<ConnectionInfo, usize>| {
-                let admin = self.admin.clone();
+                let managed = self.managed.clone();
                 registry.callback(name, help, MetricKind::Gauge, move || {
-                    let connections = admin
+                    let connections = managed
                         .membership
                         .internode()
                         .map_or_else(Vec::new, |internode| internode.connections());
@@ -317,13 +318,13 @@ impl NodeMetrics {
                 |connection| connection.pending,
             ),
         );
-        let admin = self.admin.clone();
+        let managed = self.managed.clone();
         registry.callback(
             "helenus_internode_reconnects_total",
             "Outbound connections that were re-established.",
             MetricKind::Counter,
             move || {
-                let connections = admin
+                let connections = managed
                     .membership
                     .internode()
                     .map_or_else(Vec::new, |internode| internode.connections());
@@ -358,10 +359,10 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in gauges {
-            let admin = self.admin.clone();
+            let managed = self.managed.clone();
             registry.callback(name, help, MetricKind::Gauge, move || {
-                let host = admin.store.metadata.host_id();
-                let age = admin.repair_ages(Some(host)).remove(&host).unwrap_or_default();
+                let host = managed.store.metadata.host_id();
+                let age = managed.repair_ages(Some(host)).remove(&host).unwrap_or_default();
                 unlabeled(read(&age) as f64)
             });
         }
@@ -396,9 +397,9 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in counters {
-            let admin = self.admin.clone();
+            let managed = self.managed.clone();
             registry.callback(name, help, MetricKind::Counter, move || {
-                admin.hints().map_or_else(Vec::new, |hints| {
+                managed.hints().map_or_else(Vec::new, |hints| {
                     unlabeled(read(hints.stats()).load(Relaxed) as f64)
                 })
             });
@@ -413,9 +414,9 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in gauges {
-            let admin = self.admin.clone();
+            let managed = self.managed.clone();
             registry.callback(name, help, MetricKind::Gauge, move || {
-                let backlogs = admin.hints().map(|hints| hints.backlog()).unwrap_or_default();
+                let backlogs = managed.hints().map(|hints| hints.backlog()).unwrap_or_default();
                 let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
                 backlogs.iter().map(|(id, backlog)| (labels(id), read(backlog) as f64)).collect()
             });
@@ -442,29 +443,29 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in counters {
-            let admin = self.admin.clone();
+            let managed = self.managed.clone();
             registry.callback(name, help, MetricKind::Counter, move || {
-                let counts = admin
+                let counts = managed
                     .replication
                     .as_ref()
                     .map(|replication| replication.range_movements.stats());
                 counts.map_or_else(Vec::new, |counts| unlabeled(read(counts).load(Relaxed) as f64))
             });
         }
-        let admin = self.admin.clone();
+        let managed = self.managed.clone();
         registry.callback(
             "helenus_topology_operations_active",
             "Topology operations in progress in the cluster.",
             MetricKind::Gauge,
-            move || unlabeled(admin.store.metadata.state().operations.active().count() as f64),
+            move || unlabeled(managed.store.metadata.state().operations.active().count() as f64),
         );
-        let admin = self.admin.clone();
+        let managed = self.managed.clone();
         registry.callback(
             "helenus_stream_sessions_ranges_remaining",
             "Token ranges that remain to be streamed to this node.",
             MetricKind::Gauge,
             move || {
-                let progress = admin.stream_progress().unwrap_or_default();
+                let progress = managed.stream_progress().unwrap_or_default();
                 unlabeled(progress.ranges_total.saturating_sub(progress.ranges_completed) as f64)
             },
         );

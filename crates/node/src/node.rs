@@ -15,10 +15,9 @@ use helenus_cdc::{CdcContext, CdcService, Recovery};
 use helenus_cluster::identity::Identity;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::{Metadata, MetadataContext};
-use helenus_cluster::operation::OperationId;
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
-use helenus_common::task::{Task, TaskRegistry};
+use helenus_common::task::TaskRegistry;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::read::ReadMetrics;
@@ -28,24 +27,23 @@ use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::BoxFuture;
 use helenus_query::{Guardrails, Services};
 use helenus_replica::{LocalReplica, WriteWaitQueue};
-use helenus_schema::TableSource;
 use helenus_storage::Engine;
 use helenus_telemetry::{PartitionSampler, Registry, TableLatencies, Tracer};
 use helenus_transport::{Clients, EventHub, ServerMetrics};
 
 use crate::Platform;
-use crate::admin::protocol::{RepairOptions, StartedTask};
-use crate::admin::{AdminService, NodeBackupHost, RemoteAdmin, RepairSummary};
 use crate::applier::EngineApplier;
+use crate::backup_host::NodeBackupHost;
 use crate::cluster::{
-    Addresses, ClockSkews, ClusterWatcher, InternalAddresses, Membership, MembershipCommandError,
-    Messaging, ShutdownReason, fencing, follow_seed_names, open_member,
+    Addresses, ClockSkews, ClusterWatcher, InternalAddresses, Membership, Messaging,
+    ShutdownReason, fencing, follow_seed_names, open_member,
 };
 use crate::config::{Config, Seed};
 use crate::failure_policy::{DiskFailureWatcher, FailureState};
 use crate::handler::{RequestHandler, RequestState, StatementCache};
 use crate::login::{LoginService, superuser};
 use crate::maintenance::{MaintenanceError, StorageMaintenance};
+use crate::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
 use crate::metrics::{MetricsService, NodeMetrics};
 use crate::open::{OpenError, explain_write_denied, local_member, open_standalone};
 use crate::queues::{QueueUsage, queue_usage};
@@ -78,7 +76,7 @@ pub(crate) struct NodeServices {
     cdc: Arc<CdcService>,
     readiness: Arc<Readiness>,
     pub(crate) server: ClientServer,
-    pub(crate) admin: Arc<AdminService>,
+    pub(crate) managed: Arc<ManagedServices>,
     metrics: MetricsService,
     /// Declared last, because dropping it unlocks the data directory.
     pub(crate) store: Arc<LocalStore>,
@@ -377,7 +375,7 @@ impl Node {
             task_registry: store.task_registry.clone(),
             host: Box::new(NodeBackupHost { store: store.clone(), replica, tasks: tasks.clone() }),
         };
-        let admin = Arc::new(AdminService {
+        let managed = Arc::new(ManagedServices {
             settings,
             backups: BackupService::new(backup_context, &registry),
             config: config.clone(),
@@ -396,7 +394,7 @@ impl Node {
             audit: services.audit.clone(),
             random: platform.random.clone(),
             tls: Arc::new(tls),
-            timed_samplings: async_lock::Semaphore::new(crate::admin::TIMED_SAMPLINGS_MAX),
+            timed_samplings: async_lock::Semaphore::new(TIMED_SAMPLINGS_MAX),
             requests: requests.clone(),
             latencies: latencies.clone(),
         });
@@ -405,7 +403,6 @@ impl Node {
             store.workers.clone(),
             status,
             requests.clone(),
-            RemoteAdmin::new(&admin),
             tasks.clone(),
             config.log.slow_query_log_timeout,
         );
@@ -420,7 +417,7 @@ impl Node {
             metrics: server_metrics,
             registry: registry.clone(),
         };
-        let metric_sources = NodeMetrics { admin: admin.clone(), requests };
+        let metric_sources = NodeMetrics { managed: managed.clone(), requests };
         let metrics = MetricsService::new(registry, metric_sources);
         let services = NodeServices {
             platform,
@@ -434,7 +431,7 @@ impl Node {
             cdc,
             readiness,
             server,
-            admin,
+            managed,
             metrics,
             store,
         };
@@ -443,7 +440,7 @@ impl Node {
 
     /// Announces the node to `seeds`, if it has internode messaging, and starts all services.
     async fn start_services(&self, seeds: Vec<SocketAddr>) -> Result<(), OpenError> {
-        let NodeServices { tasks, membership, store, admin, .. } = &*self.shared;
+        let NodeServices { tasks, membership, store, managed, .. } = &*self.shared;
         let Some((messaging, replication)) =
             membership.messaging().zip(self.shared.replication.as_ref())
         else {
@@ -470,7 +467,7 @@ impl Node {
             let task = follow_seed_names(config, membership, store.clone(), tasks.clone());
             tasks.spawn("seed names", task);
         }
-        let skews = admin.clock_skews.clone();
+        let skews = managed.clock_skews.clone();
         tasks.spawn(
             "clock skew",
             skews.monitor(membership.clone(), store.clock.clone(), tasks.clone()),
@@ -479,8 +476,7 @@ impl Node {
         replication.start(tasks, &messaging.verbs);
         helenus_query::register_verbs(self.services(), &messaging.verbs);
         self.shared.cdc.register_verbs(&messaging.verbs);
-        admin.register_verbs(&messaging.verbs);
-        admin.backups.register_verbs(&messaging.verbs);
+        managed.backups.register_verbs(&messaging.verbs);
         let failure_state = self.shared.failure_state.clone();
         tasks.spawn_worker("helenus-stale", replication.clone().stop_if_stale(failure_state));
         let virtual_tables = self.services().virtual_tables.clone();
@@ -501,7 +497,7 @@ impl Node {
             auto_snapshots: config.snapshot.auto_snapshot.then(|| store.snapshots.clone()),
             identity: store.identity.clone(),
             events: self.events().clone(),
-            latencies: self.shared.admin.latencies.clone(),
+            latencies: self.shared.managed.latencies.clone(),
             counter_id: store.counter_id.clone(),
             clock: platform.clock.clone(),
             disk_full: AtomicBool::new(false),
@@ -516,7 +512,7 @@ impl Node {
             raft_timeouts: RaftTimeouts::default(),
         });
         self.shared.maintenance.start(config.commit_log.sync);
-        self.shared.admin.backups.start();
+        self.shared.managed.backups.start();
         let tasks = self.shared.tasks.clone();
         let cdc = self.shared.cdc.clone();
         self.shared.tasks.spawn("change data capture", async move {
@@ -545,7 +541,7 @@ impl Node {
     ) -> io::Result<ServerHandle> {
         let shared = &self.shared;
         superuser::await_roles(self.services(), &shared.tasks).await;
-        let network = shared.admin.tls.client_network(network);
+        let network = shared.managed.tls.client_network(network);
         let server =
             shared.server.start(&shared.platform, &shared.config, &*network, address).await?;
         shared.readiness.set_listening();
@@ -584,7 +580,7 @@ impl Node {
     /// Returns the tracer, from which an exporter takes the node's spans.
     #[must_use]
     pub fn tracer(&self) -> &Arc<Tracer> {
-        &self.shared.admin.requests.tracer
+        &self.shared.managed.requests.tracer
     }
 
     /// Returns the internode address that the node advertises.
@@ -634,7 +630,7 @@ impl Node {
     ///
     /// Fails if a flush fails or the node is closed meanwhile.
     pub async fn drain(&self) -> Result<(), MaintenanceError> {
-        self.shared.admin.drain().await
+        self.shared.managed.drain().await
     }
 
     /// Stops background tasks, syncs the commit log, records a clean shutdown and unlocks the data
@@ -689,96 +685,10 @@ impl Node {
         self.shared.store.unlock();
     }
 
-    /// Streams this node's ranges to their new replicas and leaves the cluster.
-    ///
-    /// Completes once the node has left, after which it shuts down.
-    ///
-    /// # Errors
-    ///
-    /// Fails if there is no other normal node or, unless `force` is set, if fewer nodes would
-    /// remain than a keyspace's replication factor.
-    pub async fn decommission(&self, force: bool) -> Result<(), MembershipCommandError> {
-        let admin = &self.shared.admin;
-        admin.follow(admin.start_decommission(force).await?, &Task::detached()).await
-    }
-
-    /// Removes the dead member with the address or host id `name`. Completes once other members have
-    /// taken over its ranges.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the member is unknown or up, or if the removal is aborted. Unless `force` is set,
-    /// fails if it could lose acknowledged writes.
-    pub async fn remove_node(&self, name: &str, force: bool) -> Result<(), MembershipCommandError> {
-        let admin = &self.shared.admin;
-        admin.follow(admin.start_removal(name, force).await?, &Task::detached()).await
-    }
-
-    /// Fetches what this node lacks of its own ranges, optionally only from one data center or for
-    /// one keyspace.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the data center has no replicas to fetch from, or if the rebuild is aborted.
-    pub async fn rebuild(
-        &self,
-        source_data_center: Option<&str>,
-        keyspace: Option<&str>,
-    ) -> Result<(), MembershipCommandError> {
-        let admin = &self.shared.admin;
-        admin
-            .follow(admin.start_rebuild(source_data_center, keyspace).await?, &Task::detached())
-            .await
-    }
-
-    /// Aborts a topology operation.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the operation is unknown or has changed ownership.
-    pub async fn abort_operation(&self, id: OperationId) -> Result<(), MembershipCommandError> {
-        self.shared.admin.abort_operation(id).await
-    }
-
-    /// Makes a topology operation retry at once, without waiting for it to finish. `force` accepts
-    /// the loss of writes that only unreachable replicas hold.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the operation is unknown or has finished.
-    pub async fn resume_operation(
-        &self,
-        id: OperationId,
-        force: bool,
-    ) -> Result<(), MembershipCommandError> {
-        self.shared.admin.resume_operation(id, force).await
-    }
-
-    /// Removes the data of all tables that this node no longer replicates, and returns the number of
-    /// bytes freed. Polling blocks on disk I/O.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the node is stopping or an affected SSTable is corrupt.
-    pub async fn cleanup(&self) -> Result<u64, MembershipCommandError> {
-        let schema = self.metadata().schema();
-        let tables = schema.tables().values().filter(|table| table.source == TableSource::Stored);
-        let tables: Vec<_> = tables.cloned().collect();
-        Ok(self.shared.admin.cleanup(&tables, &Task::detached()).await?.bytes_freed)
-    }
-
-    /// Repairs this node's ranges as `helenus repair` does, and waits for the result.
-    ///
-    /// # Errors
-    ///
-    /// Returns the message of the failed task.
-    pub async fn repair(&self, options: RepairOptions) -> Result<RepairSummary, String> {
-        let started = self.shared.admin.start_repair(options).map_err(|error| error.to_string())?;
-        let id = StartedTask::from_result(&started).map(|started| started.task).unwrap_or_default();
-        self.task_registry().finished(id).await;
-        let outcome = self.task_registry().get(id).and_then(|task| task.into_outcome());
-        let summary = outcome.ok_or("the repair's result is no longer available")??;
-        serde_json::from_value(summary).map_err(|error| error.to_string())
+    /// Returns the services that admin commands operate on.
+    #[must_use]
+    pub fn managed(&self) -> &Arc<ManagedServices> {
+        &self.shared.managed
     }
 
     /// Returns a status message if the node serves clients as a normal cluster member.
@@ -798,9 +708,9 @@ impl Node {
 
     /// Starts recording the samples that the `requesthistory` admin command returns. Call it once.
     pub fn start_request_history(&self) {
-        let NodeServices { admin, platform, tasks, .. } = &*self.shared;
-        let history = admin.request_history.clone();
-        let metrics = admin.server_metrics.clone();
+        let NodeServices { managed, platform, tasks, .. } = &*self.shared;
+        let history = managed.request_history.clone();
+        let metrics = managed.server_metrics.clone();
         tasks.spawn(
             "request history",
             history.record(metrics, platform.clock.clone(), tasks.clone()),
@@ -812,7 +722,7 @@ impl Node {
         &self,
         network: &'a dyn Network,
     ) -> impl std::ops::Deref<Target = dyn Network + 'a> + use<'a> {
-        self.shared.admin.tls.http_network(network)
+        self.shared.managed.tls.http_network(network)
     }
 
     /// Returns the usage of the memory, worker and internode queues.
@@ -820,7 +730,7 @@ impl Node {
     pub fn queues(&self) -> Vec<QueueUsage> {
         let workers = &self.shared.store.workers;
         let internode = self.shared.membership.internode();
-        queue_usage(&self.shared.admin.requests.write_queue, workers, internode)
+        queue_usage(&self.shared.managed.requests.write_queue, workers, internode)
     }
 
     /// Returns the configuration with which the node started. Mutable keys may have changed since.
@@ -910,7 +820,7 @@ impl Node {
     /// Returns the node's Paxos state.
     #[must_use]
     pub fn paxos(&self) -> &Paxos {
-        &self.shared.admin.paxos
+        &self.shared.managed.paxos
     }
 
     /// Returns the metrics of replicated reads, or `None` on a standalone node.

@@ -37,7 +37,7 @@ pub enum NotReady {
 }
 
 /// Tracks the progress of startup and reports whether the node is ready.
-pub(crate) struct Readiness {
+pub struct Readiness {
     engine: Engine,
     membership: Arc<Membership>,
     failure_state: Arc<FailureState>,
@@ -70,7 +70,7 @@ impl Readiness {
 
     /// Returns whether the node is still joining or catching up. Only read-only admin commands are
     /// allowed meanwhile.
-    pub(crate) fn is_starting(&self) -> bool {
+    pub fn is_starting(&self) -> bool {
         self.is_starting.load(Ordering::SeqCst)
     }
 
@@ -79,7 +79,7 @@ impl Readiness {
     }
 
     /// Returns whether the native protocol server has started.
-    pub(crate) fn is_listening(&self) -> bool {
+    pub fn is_listening(&self) -> bool {
         self.is_listening.load(Ordering::SeqCst)
     }
 
@@ -88,7 +88,7 @@ impl Readiness {
     }
 
     /// Returns a status message if the node serves clients as a normal cluster member.
-    pub(crate) fn check(&self) -> Result<String, NotReady> {
+    pub fn check(&self) -> Result<String, NotReady> {
         if self.tasks.is_stopping() {
             return Err(NotReady::Stopping);
         }

@@ -28,13 +28,18 @@ use helenus_topology::{
 };
 
 /// The services of a node that replicates data with peers.
-pub(crate) struct Replication {
+pub struct Replication {
     pub(crate) coordinator: Arc<Coordinator>,
-    pub(crate) hints: Arc<Hints>,
-    pub(crate) range_movements: Arc<RangeMovementDriver>,
-    pub(crate) streams: Arc<StreamService>,
-    pub(crate) repair: Arc<RepairService>,
-    pub(crate) read_metrics: Arc<ReadMetrics>,
+    /// Hinted handoff.
+    pub hints: Arc<Hints>,
+    /// This node's part in topology operations.
+    pub range_movements: Arc<RangeMovementDriver>,
+    /// The stream transport.
+    pub streams: Arc<StreamService>,
+    /// Anti-entropy repair.
+    pub repair: Arc<RepairService>,
+    /// The metrics of replicated reads.
+    pub read_metrics: Arc<ReadMetrics>,
     engine: Engine,
     replica: Arc<ReplicaVerbHandler>,
     counter_leader: Arc<CounterLeader>,

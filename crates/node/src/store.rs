@@ -37,27 +37,33 @@ const CEILING_RENEW_MARGIN_MICROS: i64 = 500_000;
 const CEILING_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// An open, locked data directory, with the thread pools that read it.
-pub(crate) struct LocalStore {
-    pub(crate) engine: Engine,
-    pub(crate) metadata: Arc<Metadata>,
-    pub(crate) identity: Arc<IdentityFile>,
+pub struct LocalStore {
+    /// The storage engine.
+    pub engine: Engine,
+    /// The cluster metadata service.
+    pub metadata: Arc<Metadata>,
+    /// The node's persistent identity.
+    pub identity: Arc<IdentityFile>,
     /// The id of this node's counter shards. Its generation is stored in the identity.
     pub(crate) counter_id: Arc<LocalCounterId>,
     /// Generates write timestamps above the previous run's ceiling, which is stored in the identity.
     pub(crate) timestamps: Arc<TimestampGenerator>,
     previous_ceiling: i64,
-    pub(crate) snapshots: Arc<Snapshots>,
+    /// The snapshots in the directory.
+    pub snapshots: Arc<Snapshots>,
     pub(crate) outbox: Arc<Outbox>,
-    pub(crate) workers: Arc<Workers>,
+    /// The thread pools.
+    pub workers: Arc<Workers>,
     /// The long-running operations of every service.
     pub(crate) task_registry: Arc<TaskRegistry>,
-    pub(crate) clock: Arc<dyn Clock>,
+    /// The wall and monotonic clocks.
+    pub clock: Arc<dyn Clock>,
     /// Whether acknowledged writes may have been lost before this run.
     pub(crate) may_have_lost_writes: AtomicBool,
     /// Whether the previous run may have ended with unflushed hints.
     pub(crate) may_have_lost_hints: bool,
     /// Monotonic time at which opening started.
-    pub(crate) opened_at: Duration,
+    pub opened_at: Duration,
     /// Released by `unlock`. Declared last so that it is otherwise dropped after all other fields.
     lock: Mutex<Option<Box<dyn DiskLock>>>,
 }
@@ -163,7 +169,7 @@ impl LocalStore {
     }
 
     /// Returns the total size of SSTables and index files in bytes.
-    pub(crate) fn load_bytes(&self) -> u64 {
+    pub fn load_bytes(&self) -> u64 {
         let engine = &self.engine;
         let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
         stats.map(|stats| stats.disk_bytes()).sum()

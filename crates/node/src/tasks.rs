@@ -14,7 +14,7 @@ use helenus_platform::signal::Signal;
 ///
 /// A task must exit promptly once [`TaskTracker::is_stopping`] returns `true`.
 #[derive(Clone)]
-pub(crate) struct TaskTracker {
+pub struct TaskTracker {
     runtime: Arc<dyn Runtime>,
     state: Arc<TrackerState>,
 }
@@ -42,7 +42,8 @@ impl TaskTracker {
         TaskTracker { runtime, state: Arc::default() }
     }
 
-    pub(crate) fn runtime(&self) -> &Arc<dyn Runtime> {
+    /// Returns the runtime that the tasks run on.
+    pub fn runtime(&self) -> &Arc<dyn Runtime> {
         &self.runtime
     }
 
@@ -56,7 +57,7 @@ impl TaskTracker {
     }
 
     /// Spawns a task on a thread of its own, which may block on disk I/O.
-    pub(crate) fn spawn_worker(
+    pub fn spawn_worker(
         &self,
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
@@ -87,12 +88,13 @@ impl TaskTracker {
         self.state.stopped.notify_all();
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
+    /// Returns whether shutdown has started.
+    pub fn is_stopping(&self) -> bool {
         self.state.stopped.version() > 0
     }
 
     /// Waits until shutdown starts.
-    pub(crate) async fn stopped(&self) {
+    pub async fn stopped(&self) {
         self.state.stopped.changed_since(0).await;
     }
 
@@ -114,7 +116,7 @@ impl TaskTracker {
 
     /// Waits until a signal advances past its epoch or shutdown starts. Returns `false` if
     /// `timeout` elapses first.
-    pub(crate) async fn wait<const N: usize>(
+    pub async fn wait<const N: usize>(
         &self,
         timeout: Duration,
         signals: [(&Signal, u64); N],

@@ -17,11 +17,11 @@ const INTERNODE_PORT: u16 = 7000;
 
 /// A node's advertised addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Addresses {
+pub struct Addresses {
     /// The address for peers.
-    pub(crate) internode: SocketAddr,
+    pub internode: SocketAddr,
     /// The address for clients.
-    pub(crate) clients: SocketAddr,
+    pub clients: SocketAddr,
 }
 
 impl Addresses {

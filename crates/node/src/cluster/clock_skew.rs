@@ -24,11 +24,11 @@ const WARN_THRESHOLD_MICROS: i64 = 500_000;
 
 /// Offsets of peer clocks from the local clock in microseconds, by host id.
 #[derive(Debug, Default)]
-pub(crate) struct ClockSkews(Mutex<BTreeMap<HostId, i64>>);
+pub struct ClockSkews(Mutex<BTreeMap<HostId, i64>>);
 
 impl ClockSkews {
     /// Returns the latest measurement for each peer that responded.
-    pub(crate) fn all(&self) -> BTreeMap<HostId, i64> {
+    pub fn all(&self) -> BTreeMap<HostId, i64> {
         self.0.lock().clone()
     }
 

@@ -10,7 +10,6 @@ use helenus_cluster::identity::IdentityFile;
 use helenus_cluster::internode_transport::register_metadata_verbs;
 use helenus_cluster::members::{FEATURE_LEVEL, MemberState, VOTERS_MAX};
 use helenus_cluster::metadata::{ChangeOutcome, Metadata};
-use helenus_cluster::operation::OperationId;
 use helenus_cluster::transport::{AlwaysUp, Liveness, MetadataTransport, NoTransport};
 use helenus_common::HostId;
 use helenus_common::error::Error;
@@ -18,7 +17,7 @@ use helenus_gossip::state::{Status, encode_address, encode_u64};
 use helenus_gossip::{StateKey, Value};
 use helenus_internode::{Admission, BASE_LEVEL, Internode, RejectReason};
 use helenus_platform::signal::Signal;
-use helenus_topology::{StreamingProgress, TopologyError};
+use helenus_topology::StreamingProgress;
 
 use super::{Addresses, Messaging};
 use crate::OpenError;
@@ -55,29 +54,6 @@ pub enum ShutdownReason {
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum MembershipCommandError {
-    #[error("a standalone node has no peers to stream data to or from")]
-    Standalone,
-    #[error("operation {0} was aborted")]
-    Aborted(OperationId),
-    #[error(
-        "stopped following operation {0}, which continues; `helenus operations abort {0}` ends it"
-    )]
-    Detached(OperationId),
-    #[error("operation {0} has finished and is no longer listed")]
-    Expired(OperationId),
-    #[error("no removal is in progress; use `helenus removenode --force ID`")]
-    NoRemoval,
-    #[error("cleanup was cancelled; the current table continues in the background")]
-    CleanupCancelled,
-    #[error("cleanup failed: {0}")]
-    Cleanup(#[from] TopologyError),
-    #[error("cannot remove the local node: use `helenus decommission`")]
-    LocalNode,
-    #[error(
-        "{0} is up: run `helenus decommission` on that node instead. A node that has just stopped \
-         is marked down within a few seconds; retry then"
-    )]
-    NodeIsUp(String),
     #[error("no member has the address or host id {0}; `helenus status` lists them")]
     UnknownMember(String),
     #[error("several members have the address {0}: add the port or use the host id")]
@@ -88,12 +64,13 @@ pub enum MembershipCommandError {
 }
 
 /// Manages this node's membership in its cluster, and its connection to the other members.
-pub(crate) struct Membership {
-    pub(crate) metadata: Arc<Metadata>,
+pub struct Membership {
+    /// The cluster metadata service.
+    pub metadata: Arc<Metadata>,
     /// The advertised addresses.
-    pub(crate) addresses: Addresses,
+    pub addresses: Addresses,
     /// Without gossip, every node is considered up.
-    pub(crate) liveness: Arc<dyn Liveness>,
+    pub liveness: Arc<dyn Liveness>,
     /// `None` on a standalone node.
     messaging: Option<Messaging>,
     tasks: TaskTracker,
@@ -117,11 +94,13 @@ impl Membership {
         self.messaging.as_ref()
     }
 
-    pub(crate) fn gossip(&self) -> Option<&GossipService> {
+    /// Returns the gossip service, or `None` on a standalone node.
+    pub fn gossip(&self) -> Option<&GossipService> {
         Some(&self.messaging()?.gossip)
     }
 
-    pub(crate) fn internode(&self) -> Option<&Internode> {
+    /// Returns the internode service, or `None` on a standalone node.
+    pub fn internode(&self) -> Option<&Internode> {
         Some(&self.messaging()?.internode)
     }
 
@@ -135,7 +114,7 @@ impl Membership {
 
     /// Returns this node's member state according to its local metadata, or `None` if it is not in
     /// the local metadata yet.
-    pub(crate) fn local_state(&self) -> Option<MemberState> {
+    pub fn local_state(&self) -> Option<MemberState> {
         if self.metadata.has_left() {
             return Some(MemberState::Left);
         }
@@ -155,7 +134,7 @@ impl Membership {
     }
 
     /// Resolves an address or host id to a member's host id.
-    pub(crate) fn resolve_member(&self, name: &str) -> Result<HostId, MembershipCommandError> {
+    pub fn resolve_member(&self, name: &str) -> Result<HostId, MembershipCommandError> {
         let state = self.metadata.state();
         let mut matches = state.members.active().filter(|member| member.is_named(name));
         match (matches.next(), matches.next()) {
@@ -369,7 +348,7 @@ impl Membership {
     }
 
     /// Restores the Raft group after the loss of its majority; see [`Metadata::recover`].
-    pub(crate) async fn recover_metadata(
+    pub async fn recover_metadata(
         &self,
         lost: &[String],
     ) -> Result<ChangeOutcome, MembershipCommandError> {

@@ -24,10 +24,9 @@ mod start;
 mod topology_events;
 mod watch;
 
-pub(crate) use addresses::Addresses;
-pub(super) use clock_skew::ClockSkews;
-pub(crate) use membership::Membership;
-pub use membership::{MembershipCommandError, ShutdownReason};
+pub use addresses::Addresses;
+pub use clock_skew::ClockSkews;
+pub use membership::{Membership, MembershipCommandError, ShutdownReason};
 pub(super) use messaging::Messaging;
 pub(crate) use start::open_member;
 pub(crate) use topology_events::{InternalAddresses, visible_members};

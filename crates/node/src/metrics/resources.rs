@@ -6,13 +6,13 @@ use helenus_platform::memory_limit::memory_limit;
 use helenus_telemetry::{MetricKind, Registry};
 
 use super::unlabeled;
-use crate::admin::AdminService;
+use crate::managed::ManagedServices;
 
 /// The unit of CPU times in `/proc`, which is part of the Linux ABI.
 const USER_HZ: f64 = 100.0;
 
 /// A metric's name, help text and accessor. It has no sample if the accessor returns `None`.
-type Definition = (&'static str, &'static str, fn(&AdminService) -> Option<f64>);
+type Definition = (&'static str, &'static str, fn(&ManagedServices) -> Option<f64>);
 
 const DEFINITIONS: [Definition; 10] = [
     ("process_cpu_seconds_total", "User and system CPU time. Linux only.", |_| {
@@ -30,35 +30,40 @@ const DEFINITIONS: [Definition; 10] = [
         "The machine's memory, or the cgroup limit if it is lower. Linux only.",
         |_| memory_limit().map(|bytes| bytes as f64),
     ),
-    ("helenus_disk_free_bytes", "Free space on the file system of the data directory.", |admin| {
-        let disk = &admin.store.snapshots.disk;
-        disk.free_bytes(&admin.config.data_dir).ok().map(|bytes| bytes as f64)
-    }),
-    ("helenus_disk_full", "1 while the node rejects writes because its disk is full.", |admin| {
-        Some(f64::from(admin.store.engine.disk_full().is_some()))
+    (
+        "helenus_disk_free_bytes",
+        "Free space on the file system of the data directory.",
+        |managed| {
+            let disk = &managed.store.snapshots.disk;
+            disk.free_bytes(&managed.config.data_dir).ok().map(|bytes| bytes as f64)
+        },
+    ),
+    ("helenus_disk_full", "1 while the node rejects writes because its disk is full.", |managed| {
+        Some(f64::from(managed.store.engine.disk_full().is_some()))
     }),
     (
         "helenus_storage_failed",
         "1 if a disk error has stopped the storage engine or its commit log.",
-        |admin| Some(f64::from(admin.store.engine.failure().is_some())),
+        |managed| Some(f64::from(managed.store.engine.failure().is_some())),
     ),
-    ("helenus_repair_interval_seconds", "`repair.interval`, if repair is enabled.", |admin| {
-        admin.config.repair.enabled.then_some(admin.config.repair.interval.as_secs_f64())
+    ("helenus_repair_interval_seconds", "`repair.interval`, if repair is enabled.", |managed| {
+        managed.config.repair.enabled.then_some(managed.config.repair.interval.as_secs_f64())
     }),
-    ("helenus_backup_interval_seconds", "`backup.interval`, if `backup.url` is set.", |admin| {
-        let config = &admin.config;
+    ("helenus_backup_interval_seconds", "`backup.interval`, if `backup.url` is set.", |managed| {
+        let config = &managed.config;
         (!config.backup.url.is_empty()).then_some(config.backup.interval.as_secs_f64())
     }),
 ];
 
-pub(super) fn register(registry: &Registry, admin: &Arc<AdminService>) {
+pub(super) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {
     for (name, help, read) in DEFINITIONS {
         let kind = if name.ends_with("_total") { MetricKind::Counter } else { MetricKind::Gauge };
-        let admin = admin.clone();
-        registry.callback(name, help, kind, move || read(&admin).map_or_else(Vec::new, unlabeled));
+        let managed = managed.clone();
+        registry
+            .callback(name, help, kind, move || read(&managed).map_or_else(Vec::new, unlabeled));
     }
-    let config = &admin.config;
-    let store = &admin.store;
+    let config = &managed.config;
+    let store = &managed.store;
     let uptime = store.clock.monotonic().saturating_sub(store.opened_at);
     registry
         .gauge("process_start_time_seconds", "Unix time at which the node started.", Vec::new())

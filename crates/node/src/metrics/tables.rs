@@ -8,7 +8,7 @@ use helenus_telemetry::{Labels, MetricKind, OperationType, Registry};
 use parking_lot::Mutex;
 
 use super::MetricDef;
-use crate::admin::AdminService;
+use crate::managed::ManagedServices;
 
 /// Statistics visit every SSTable, so the metric families of one scrape share them.
 const STATS_LIFETIME: Duration = Duration::from_millis(100);
@@ -40,8 +40,8 @@ struct CachedStats {
 }
 
 impl CachedStats {
-    fn get(&mut self, admin: &AdminService) -> &[(Labels, TableStats)] {
-        let store = &admin.store;
+    fn get(&mut self, managed: &ManagedServices) -> &[(Labels, TableStats)] {
+        let store = &managed.store;
         if store.clock.monotonic() >= self.expires_at {
             let schema = store.metadata.schema();
             let tables = schema.tables().values().filter_map(|table| {
@@ -58,31 +58,31 @@ fn labels(keyspace: &str, table: &str) -> Labels {
     vec![("keyspace", keyspace.to_owned()), ("table", table.to_owned())]
 }
 
-pub(super) fn register(registry: &Registry, admin: &Arc<AdminService>) {
+pub(super) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {
     let cache = Arc::new(Mutex::new(CachedStats::default()));
     for (name, help, read) in DEFINITIONS {
         let kind = if name.ends_with("_total") { MetricKind::Counter } else { MetricKind::Gauge };
-        let admin = admin.clone();
+        let managed = managed.clone();
         let cache = cache.clone();
         registry.callback(name, help, kind, move || {
             let mut cache = cache.lock();
-            let tables = cache.get(&admin).iter();
+            let tables = cache.get(&managed).iter();
             tables.map(|(labels, stats)| (labels.clone(), read(stats) as f64)).collect()
         });
     }
-    let admin = admin.clone();
+    let managed = managed.clone();
     registry.callback(
         "helenus_table_p99_latency_seconds",
         "99th percentile of the requests that this node coordinated in the last few minutes.",
         MetricKind::Gauge,
-        move || p99_latencies(&admin),
+        move || p99_latencies(&managed),
     );
 }
 
 /// A histogram per table would have over 150 series.
-fn p99_latencies(admin: &AdminService) -> Vec<(Labels, f64)> {
-    let schema = admin.store.metadata.schema();
-    let now = admin.store.clock.monotonic();
+fn p99_latencies(managed: &ManagedServices) -> Vec<(Labels, f64)> {
+    let schema = managed.store.metadata.schema();
+    let now = managed.store.clock.monotonic();
     let mut samples = Vec::new();
     for table in schema.tables().values() {
         for (kind, work) in [
@@ -90,7 +90,7 @@ fn p99_latencies(admin: &AdminService) -> Vec<(Labels, f64)> {
             (OperationType::Range, "range"),
             (OperationType::Write, "write"),
         ] {
-            let (_, recent) = admin.latencies.stats(table.id, kind, now);
+            let (_, recent) = managed.latencies.stats(table.id, kind, now);
             if recent.weights.count() > 0 {
                 let mut labels = labels(&table.keyspace, &table.name);
                 labels.push(("work", work.to_owned()));

@@ -66,7 +66,7 @@ const SCHEMA_FILE_NAME: &str = "schema.cql";
 const TAG_CHARS_MAX: usize = 255;
 
 /// The snapshots of one data directory.
-pub(crate) struct Snapshots {
+pub struct Snapshots {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) engine: Engine,
@@ -77,7 +77,7 @@ pub(crate) struct Snapshots {
 }
 
 /// A snapshot that is waiting for its flushes.
-pub(crate) struct PendingSnapshot {
+pub struct PendingSnapshot {
     snapshot: helenus_storage::Snapshot,
     manifest: Manifest,
     node: NodeEntry,
@@ -128,7 +128,7 @@ impl Snapshots {
 
     /// Starts a snapshot of `tables`, which must be in the schema of `state`, by switching their
     /// memtables. Blocks on disk I/O.
-    pub(crate) fn begin(
+    pub fn begin(
         &self,
         state: &ClusterState,
         tag: &str,
@@ -189,10 +189,7 @@ impl Snapshots {
     }
 
     /// Waits for the flushes that a snapshot needs.
-    pub(crate) async fn await_flushes(
-        &self,
-        pending: &PendingSnapshot,
-    ) -> Result<Vec<SnapshotFile>> {
+    pub async fn await_flushes(&self, pending: &PendingSnapshot) -> Result<Vec<SnapshotFile>> {
         let signal = self.engine.work_signal(JobKind::Flush);
         loop {
             let epoch = signal.version();
@@ -204,11 +201,7 @@ impl Snapshots {
     }
 
     /// Commits a snapshot whose files are all linked, or removes it on failure. Blocks on disk I/O.
-    pub(crate) fn finish(
-        &self,
-        pending: PendingSnapshot,
-        files: Result<Vec<SnapshotFile>>,
-    ) -> Result<()> {
+    pub fn finish(&self, pending: PendingSnapshot, files: Result<Vec<SnapshotFile>>) -> Result<()> {
         let dir = pending.dir.clone();
         let result = files.and_then(|files| self.write_manifest(pending, files));
         if result.is_err() {
@@ -315,7 +308,7 @@ impl Snapshots {
     }
 
     /// Lists every table of every snapshot. Blocks on disk I/O.
-    pub(crate) fn list(&self) -> Result<Vec<ListedSnapshot>> {
+    pub fn list(&self) -> Result<Vec<ListedSnapshot>> {
         let mut entries = Vec::new();
         for (dir, is_complete) in self.snapshot_dirs()? {
             if !is_complete {
@@ -345,7 +338,7 @@ impl Snapshots {
 
     /// Deletes the snapshot `tag`, or all snapshots, and returns the deleted tags. Blocks on disk
     /// I/O.
-    pub(crate) fn clear(&self, tag: Option<&str>) -> Result<Vec<String>> {
+    pub fn clear(&self, tag: Option<&str>) -> Result<Vec<String>> {
         let disk = self.disk.as_ref();
         let mut cleared_tags = Vec::new();
         for (dir, is_complete) in self.snapshot_dirs()? {

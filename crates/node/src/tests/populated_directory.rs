@@ -94,7 +94,7 @@ pub(super) fn restore_snapshot(fixture: &Fixture) -> Result<Node, String> {
     let mut config = Config { data_dir: "/restored".into(), ..Config::default() };
     config.commit_log.segment_size = 1 << 16;
     let node = Node::open(fixture.platform(), config).unwrap();
-    let backups = node.shared.admin.backups.clone();
+    let backups = node.shared.managed.backups.clone();
     let result = wait_for(async move {
         let options = RestoreOptions { urls: vec![SNAPSHOT.into()], ..RestoreOptions::default() };
         backups.restore(&options, &Task::detached()).await.map_err(|error| error.to_string())

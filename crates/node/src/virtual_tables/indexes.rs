@@ -5,7 +5,7 @@ use helenus_schema::{Index, IndexClass, Schema, Table};
 use helenus_storage::IndexStatus;
 
 use super::{NodeVirtualTables, saturating_i64};
-use crate::admin::index_status;
+use crate::reports::index_status;
 
 impl NodeVirtualTables {
     /// Builds at most one row per index. `row` returns the cells after the keyspace and index name.

@@ -10,8 +10,8 @@ use helenus_platform::pool::PoolStats;
 use helenus_storage::TableStats;
 
 use super::{NodeVirtualTables, saturating_i64};
-use crate::admin::{ActiveCompaction, StatementSummary, sstable_tasks, statement_summaries};
 use crate::handler::RunningRequest;
+use crate::reports::{ActiveCompaction, StatementSummary, sstable_tasks, statement_summaries};
 use helenus_schema::system::values::{Cell, bigint, double, int, text, uuid};
 use helenus_schema::{Schema, Table, TableSource};
 use helenus_telemetry::OperationType;

@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use helenus_admin::protocol::Request;
+use helenus_admin::{AbortOperation, Decommission, Rebuild, RemoveNode, Repair, TruncateHints};
 use helenus_cluster::members::MemberState;
 use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::raft::Role as RaftRole;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 use helenus_node::Node;
-use helenus_node::admin::protocol::{Command, RepairOptions};
 use helenus_platform::random::Random;
 use helenus_storage::model::TableId;
 use serde_json::Value;
@@ -65,7 +66,7 @@ struct Recovery {
     /// Whether the subject stays away if it leaves the cluster, instead of joining again.
     retires: bool,
     /// The command that starts the operation, until that is no longer necessary.
-    command: Option<Command>,
+    command: Option<Request>,
     /// The operation to abort.
     abort: Option<OperationId>,
     /// The outcomes of the last attempts at `command` and at the abort.
@@ -120,13 +121,12 @@ impl Simulation {
             }
             K::Decommission => {
                 self.inventory.evicted.insert(node);
-                recovery.command = Some(Command::Decommission { force: false });
+                recovery.command = Some(Decommission { force: false }.into());
             }
             K::Rebuild => {
-                recovery.command =
-                    Some(Command::Rebuild { source_data_center: None, keyspace: None })
+                recovery.command = Some(Rebuild { source_data_center: None, keyspace: None }.into())
             }
-            K::Repair => recovery.command = Some(Command::Repair(RepairOptions::default())),
+            K::Repair => recovery.command = Some(Repair::default().into()),
             K::ReplicationFactor(temporary) => {
                 // Unreachable replicas may take writes below QUORUM with them.
                 self.begin_loss(&members)?;
@@ -180,7 +180,7 @@ impl Simulation {
             self.run_for(CHECK_INTERVAL)?;
         }
         for (peer, _) in self.serving_nodes() {
-            self.send_command(peer, Command::TruncateHints { target: None });
+            self.send_command(peer, TruncateHints { target: None }.into());
         }
         self.run_for(RETRY_INTERVAL)?;
         self.cluster.machines[node].power_on();
@@ -204,7 +204,7 @@ impl Simulation {
         self.inventory.evicted.insert(node);
         self.run_for(downtime)?;
         if recovery.kind == IncidentKind::RemoveNode {
-            let command = Command::RemoveNode { target: host.to_string(), force: false };
+            let command = RemoveNode { target: host.to_string(), force: false }.into();
             (recovery.removed, recovery.command) = (Some(host), Some(command));
         } else {
             let (rack, address) =
@@ -344,7 +344,7 @@ impl Simulation {
         if is_done {
             recovery.command = None;
         }
-        let abort = recovery.abort.map(|id| Command::AbortOperation { id: id.0 });
+        let abort = recovery.abort.map(|id| AbortOperation { id: id.0 }.into());
         let commands = [recovery.command.clone(), abort];
         for (index, (command, outcome)) in
             commands.into_iter().zip(&mut recovery.outcomes).enumerate()
@@ -550,7 +550,7 @@ impl Simulation {
     }
 
     /// Runs an admin command in the background, unless the node is down.
-    pub(super) fn send_command(&self, node: usize, command: Command) -> Option<CommandOutcome> {
+    pub(super) fn send_command(&self, node: usize, command: Request) -> Option<CommandOutcome> {
         self.cluster.machines[node].node()?;
         let (log, text) =
             (self.cluster.log.clone(), format!("operator -> node {node}: {command:?}"));

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use helenus_admin::Repair;
 use helenus_node::Node;
-use helenus_node::admin::protocol::{Command, RepairOptions};
 use helenus_platform::random::Random;
 use helenus_storage::model::{Deletion, PartitionHeader, Token};
 use helenus_storage::{Budget, ScanOptions, SpanSink, TableSpan};
@@ -97,7 +97,7 @@ impl Simulation {
         loop {
             self.run_for(COMPACTION_INTERVAL)?;
             for node in self.members().into_iter().filter(|_| !self.options.repair_scheduler) {
-                let outcome = self.send_command(node, Command::Repair(RepairOptions::default()));
+                let outcome = self.send_command(node, Repair::default().into());
                 self.wait_until(deadline, "repaired", || !is_in_flight(outcome.as_ref()))?;
             }
             self.check_quorum_durability()?;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use helenus_admin::{Decommission, serve_remote};
 use helenus_node::config::Config;
 use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
 use helenus_platform::clock::{Clock, ManualClock};
@@ -287,7 +288,7 @@ impl Machine {
         let task = async move {
             loop {
                 if let Some(node) = serving_node(&status) {
-                    match node.decommission(false).await {
+                    match helenus_admin::execute(&node, Decommission { force: false }).await {
                         Ok(()) => return,
                         Err(error) => tracing::info!(%error, "decommission failed, retrying"),
                     }
@@ -492,8 +493,8 @@ async fn start_node(
     address: SocketAddr,
 ) -> Result<(Node, ServerHandle), String> {
     let network: Arc<dyn Network> = Arc::new(network);
-    let node = Node::start(platform, network.clone(), config).await;
-    let node = node.map_err(|error| format!("failed to start: {error}"))?;
+    let node = Node::start_with_callbacks(platform, network.clone(), config, |_| {}, serve_remote);
+    let node = node.await.map_err(|error| format!("failed to start: {error}"))?;
     let server = node.serve(network.as_ref(), address).await;
     Ok((node, server.map_err(|error| format!("failed to serve clients: {error}"))?))
 }

@@ -32,11 +32,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorBody, QueryOptions, Rows};
+use helenus_admin::protocol::{Request, Response, StartedTask, read_line};
+use helenus_admin::{AdminSocket, Command, WaitTask};
 use helenus_cluster::members::MemberState;
 use helenus_common::task::TaskStatus;
 use helenus_node::Node;
-use helenus_node::admin::protocol::{Command, Request, Response, StartedTask, VERSION};
-use helenus_node::admin::{AdminSocket, read_line};
 use helenus_node::config::Config;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{FaultyDisk, PowerLossOptions};
@@ -445,8 +445,8 @@ impl SimCluster {
     ///
     /// Returns the node's error message.
     #[track_caller]
-    pub fn admin(&self, node: usize, command: Command) -> Result<Value, String> {
-        self.block_on(self.admin_request(node, command))
+    pub fn admin(&self, node: usize, command: impl Command) -> Result<Value, String> {
+        self.block_on(self.admin_request(node, command.into()))
     }
 
     /// Like [`Self::admin`], but returns a future that can run in the background.
@@ -454,7 +454,7 @@ impl SimCluster {
     pub fn admin_request(
         &self,
         node: usize,
-        command: Command,
+        command: Request,
     ) -> impl Future<Output = Result<Value, String>> + Send + use<> {
         self.send_admin_command(node, command, true)
     }
@@ -465,15 +465,15 @@ impl SimCluster {
     ///
     /// Returns the node's error message.
     #[track_caller]
-    pub fn admin_detached(&self, node: usize, command: Command) -> Result<Value, String> {
-        self.block_on(self.send_admin_command(node, command, false))
+    pub fn admin_detached(&self, node: usize, command: impl Command) -> Result<Value, String> {
+        self.block_on(self.send_admin_command(node, command.into(), false))
     }
 
     #[track_caller]
     fn send_admin_command(
         &self,
         node: usize,
-        command: Command,
+        mut command: Request,
         follows_task: bool,
     ) -> impl Future<Output = Result<Value, String>> + Send + use<> {
         let (host, address) = (self.network.host(self.ip(node)), SocketAddr::new(self.ip(node), 0));
@@ -483,10 +483,10 @@ impl SimCluster {
             let listener = host.bind(address).await?;
             let address = listener.local_addr()?;
             let _socket = AdminSocket::start(&node, |_| Ok(listener))?;
-            let (mut command, mut task) = (command, None);
+            let mut task = None;
             loop {
                 let mut stream = host.connect(address).await?;
-                let mut request = serde_json::to_vec(&Request { version: VERSION, command })?;
+                let mut request = command.encode();
                 request.push(b'\n');
                 write_all(&mut *stream, &request).await?;
                 let line = read_line(&mut *stream, ADMIN_RESPONSE_BYTES_MAX).await?;
@@ -507,7 +507,7 @@ impl SimCluster {
                         }
                     }
                 };
-                command = Command::WaitTask { id, timeout_millis: 10_000 };
+                command = WaitTask { id, timeout_millis: 10_000 }.into();
             }
         };
         async move { exchange.await.map_err(|error| error.to_string())? }

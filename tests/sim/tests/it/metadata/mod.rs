@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
+use helenus_admin::Decommission;
 use helenus_cluster::change::Change;
 use helenus_cluster::members::Member;
 use helenus_cluster::metadata::{ChangeOutcome, JoinRequest, join};
@@ -20,7 +21,6 @@ use helenus_common::HostId;
 use helenus_common::error::Error;
 use helenus_common::fault_injection::VOTER_DEMOTION_TIMEOUT;
 use helenus_node::Node;
-use helenus_node::admin::protocol::Command;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::BoxFuture;
 use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions};
@@ -210,7 +210,7 @@ fn voters_are_capped_at_five_and_replaced_on_leave() {
     assert_eq!(voters(&cluster).len(), 5);
     let leaving = voters(&cluster).into_iter().find(|node| *node != 0).unwrap();
     let departed = member(&cluster, leaving);
-    cluster.admin(leaving, Command::Decommission { force: false }).unwrap();
+    cluster.admin(leaving, Decommission { force: false }).unwrap();
     cluster.run_until("the voter is replaced", || {
         voters(&cluster).len() == 5 && !voters(&cluster).contains(&leaving)
     });
@@ -258,7 +258,7 @@ fn learner_replaces_dead_voter() {
 fn leader_can_leave() {
     let cluster = start_cluster(6, 3, 3);
     assert_eq!(cluster.node(0).metadata().raft_status().role, Role::Leader);
-    cluster.admin(0, Command::Decommission { force: false }).unwrap();
+    cluster.admin(0, Decommission { force: false }).unwrap();
     cluster.crash(0);
     propose_keyspace(&cluster, 2, "after").unwrap();
     assert_eq!(voters(&cluster), [1, 2]);

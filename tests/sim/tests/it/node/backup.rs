@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, One, Quorum};
-use helenus_node::admin::protocol::{BackupAction, Command, RestoreOptions};
+use helenus_admin::{Backup, BackupAction, DisableHandoff, Restore, RestoreOptions, Snapshot};
 use helenus_node::config::Config;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::Latency;
@@ -54,8 +54,8 @@ fn count(cluster: &SimCluster, table: &str) -> usize {
     cluster.count_rows(0, &format!("SELECT * FROM {table}"), All)
 }
 
-fn command(action: BackupAction) -> Command {
-    Command::Backup { url: URL.into(), action }
+fn command(action: BackupAction) -> Backup {
+    Backup { url: URL.into(), action }
 }
 
 fn backup(cluster: &SimCluster) -> Result<Value, String> {
@@ -75,7 +75,7 @@ fn renamed(only: &str, rename: &str) -> RestoreOptions {
 }
 
 fn restore(cluster: &SimCluster, options: RestoreOptions) -> Result<Value, String> {
-    cluster.admin(0, Command::Restore(options))
+    cluster.admin(0, Restore(options))
 }
 
 #[track_caller]
@@ -109,7 +109,7 @@ fn every_replica_receives_the_union_of_the_backed_up_replicas() {
     populate(&source, 3);
     source.nodes().for_each(|node| flush(&source, node));
     // Node 3 keeps the deleted rows and misses the new ones.
-    source.admin(0, Command::DisableHandoff).unwrap();
+    source.admin(0, DisableHandoff).unwrap();
     take_down(&source, 3);
     (0..20).for_each(|key| run(&source, &format!("DELETE FROM k.t WHERE a = {key}")));
     insert(&source, 100..150);
@@ -146,7 +146,7 @@ fn restore_signals_cdc_consumers_and_starts_a_new_log() {
     backup(&cluster).unwrap();
     restore(&cluster, RestoreOptions { force: true, ..options() }).unwrap();
     assert_eq!(events()[1..], ["operation=17"]);
-    cluster.admin(0, Command::Snapshot { tag: Some("s".into()), names: Vec::new() }).unwrap();
+    cluster.admin(0, Snapshot { tag: Some("s".into()), names: Vec::new() }).unwrap();
     for url in [URL, "/data/snapshots/s"] {
         cluster.ddl("DROP KEYSPACE k");
         restore(&cluster, RestoreOptions { urls: vec![url.into()], ..options() }).unwrap();
@@ -385,7 +385,7 @@ fn slow_cluster(seed: u64, shared: &Arc<dyn Disk>) -> SimCluster {
 fn running_backup_survives_prune_truncation_and_a_crashed_node() {
     let shared = shared_disk();
     let cluster = slow_cluster(11, &shared);
-    let result = cluster.spawn(cluster.admin_request(0, command(BackupAction::Create)));
+    let result = cluster.spawn(cluster.admin_request(0, command(BackupAction::Create).into()));
     cluster.run_until("uploads", || files(&*shared, "/shared/backups/sstables").len() >= 6);
     let pruned = cluster.admin(1, command(BackupAction::Prune { keep: None })).unwrap();
     assert_eq!(pruned["files_deferred"], true);
@@ -426,7 +426,7 @@ fn interrupted_restore_fails_and_can_be_repeated() {
     let cluster = start(13, 3, &shared_disk());
     populate(&cluster, 3);
     backup(&cluster).unwrap();
-    let result = cluster.spawn(cluster.admin_request(0, Command::Restore(renamed("k", "copy"))));
+    let result = cluster.spawn(cluster.admin_request(0, Restore(renamed("k", "copy")).into()));
     cluster.disk(2).set_full(true);
     cluster.run_until("the restore", || result.get().is_some());
     assert_fails(result.get().unwrap().clone(), "repeat the command with --force");
@@ -454,7 +454,7 @@ fn backup_restarts_if_a_table_is_truncated_between_the_snapshots() {
     populate(&cluster, 3);
     slow_down_steps(&cluster);
     // Node 0, the metadata leader, applies the truncation before node 2's request reaches it.
-    let result = cluster.spawn(cluster.admin_request(2, command(BackupAction::Create)));
+    let result = cluster.spawn(cluster.admin_request(2, command(BackupAction::Create).into()));
     cluster.run_until("the first snapshot", || step_count(&cluster, 2, "uploading SSTables") > 0);
     cluster.execute(1, "TRUNCATE k.t", All).unwrap();
     cluster.run_until("the backup", || result.get().is_some());
@@ -470,7 +470,7 @@ fn restore_is_repeated_if_the_ring_changes() {
     populate(&cluster, 1);
     backup(&cluster).unwrap();
     slow_down_steps(&cluster);
-    let result = cluster.spawn(cluster.admin_request(0, Command::Restore(renamed("k", "copy"))));
+    let result = cluster.spawn(cluster.admin_request(0, Restore(renamed("k", "copy")).into()));
     cluster.run_until("the load", || step_count(&cluster, 0, "loading SSTables") > 0);
     let replication = "{'class': 'SimpleStrategy', 'replication_factor': 3}";
     let alter = format!("ALTER KEYSPACE copy WITH replication = {replication}");

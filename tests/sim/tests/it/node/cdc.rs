@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::Consistency;
+use helenus_admin::{RemoveNode, Repair};
 use helenus_common::fault_injection::InjectedFault;
-use helenus_node::admin::protocol::Command;
 use helenus_node::config::DurabilityMode;
 use helenus_sim::SimCluster;
 
@@ -304,7 +304,7 @@ fn replication_repair_and_streaming_add_no_events() {
     for a in 0..20 {
         cluster.execute(1, &format!("SELECT * FROM k.t WHERE a = {a}"), Consistency::All).unwrap();
     }
-    cluster.admin(2, Command::Repair(Default::default())).unwrap();
+    cluster.admin(2, Repair::default()).unwrap();
     decommission(&cluster, 3, false).unwrap();
     await_members(&cluster, &[0, 1, 2]);
     assert_eq!(cluster.count_rows(2, "SELECT a FROM k.t", Consistency::NodeLocal), 40);
@@ -337,7 +337,7 @@ fn lose_the_only_capture(copy: fn(&SimCluster)) -> Vec<String> {
     copy_unpublished_write_and_crash(&cluster, copy);
     assert_eq!(sorted_events(&cluster, 1), [""; 0], "node 0 may still return");
     cluster.run_for(Duration::from_secs(30));
-    cluster.admin(1, Command::RemoveNode { target: lost.to_string(), force: true }).unwrap();
+    cluster.admin(1, RemoveNode { target: lost.to_string(), force: true }).unwrap();
     assert_eq!(cluster.count_rows(1, "SELECT a FROM k.t", Consistency::NodeLocal), 1);
     let mut events = sorted_events(&cluster, 1);
     events.dedup();
@@ -363,8 +363,7 @@ fn read_repair_of_a_serial_read_is_provisional() {
 
 #[test]
 fn streaming_requires_a_resync_if_its_source_is_lost() {
-    let repair =
-        |cluster: &SimCluster| drop(cluster.admin(1, Command::Repair(Default::default())).unwrap());
+    let repair = |cluster: &SimCluster| drop(cluster.admin(1, Repair::default()).unwrap());
     assert_eq!(lose_the_only_capture(repair), ["operation=17"]);
 }
 

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_node::admin::ScrubReport;
-use helenus_node::admin::protocol::{Command, TableSelection};
+use helenus_admin::{Quarantine, Scrub, ScrubReport, TableSelection};
 use helenus_sim::SimCluster;
 
 use super::{flush, sstable};
@@ -51,7 +50,7 @@ fn await_recovery(cluster: &SimCluster, node: usize) {
 }
 
 fn scrub(cluster: &SimCluster, node: usize) -> ScrubReport {
-    let report = cluster.admin(node, Command::Scrub(TableSelection::default())).unwrap();
+    let report = cluster.admin(node, Scrub(TableSelection::default())).unwrap();
     serde_json::from_value(report).unwrap()
 }
 
@@ -85,7 +84,7 @@ fn incomplete_range_is_never_served_and_waits_for_a_quorum_of_sources() {
     cluster.stop(2);
     cluster.run_for(Duration::from_secs(5));
     let file = corrupt(&cluster, 0);
-    cluster.admin(0, Command::Quarantine { files: vec![file] }).unwrap();
+    cluster.admin(0, Quarantine { files: vec![file] }).unwrap();
     cluster.restart(0);
     cluster.await_serving([0]);
     cluster.run_for(Duration::from_secs(20));
@@ -109,7 +108,7 @@ fn replicas_that_lose_the_same_range_both_recover() {
     cluster.stop(2);
     for node in 0..2 {
         let file = corrupt(&cluster, node);
-        cluster.admin(node, Command::Quarantine { files: vec![file] }).unwrap();
+        cluster.admin(node, Quarantine { files: vec![file] }).unwrap();
     }
     let error = cluster.execute(0, SCAN, Consistency::One).unwrap_err();
     assert!(error.message.contains("lost data to a corrupt SSTable"), "{error:?}");
@@ -126,7 +125,7 @@ fn scans_avoid_an_incomplete_replica_in_a_larger_ring() {
     // Streaming pauses on a nearly full disk, so the node stays incomplete.
     cluster.disk(0).set_free_bytes(0);
     let file = corrupt(&cluster, 0);
-    cluster.admin(0, Command::Quarantine { files: vec![file] }).unwrap();
+    cluster.admin(0, Quarantine { files: vec![file] }).unwrap();
     for node in cluster.nodes() {
         for consistency in [Consistency::One, Consistency::Quorum] {
             assert_eq!(cluster.count_rows(node, SCAN, consistency), ROWS);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_node::admin::protocol::Command;
+use helenus_admin::Quarantine;
 use helenus_sim::SimCluster;
 
 use super::{flush, sstable};
@@ -70,7 +70,7 @@ fn increments_survive_quarantined_sstable() {
     let (path, bytes) = sstable(&cluster, 1, "c");
     cluster.disk(1).flip_bit(&path, bytes * 4).unwrap();
     let file = path.file_name().unwrap().to_string_lossy().into_owned();
-    cluster.admin(1, Command::Quarantine { files: vec![file] }).unwrap();
+    cluster.admin(1, Quarantine { files: vec![file] }).unwrap();
     // The other replica leads while this one is incomplete.
     increment(&cluster, 1, 1);
     let engine = cluster.node(1).engine().clone();

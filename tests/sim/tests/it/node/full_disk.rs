@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_node::admin::protocol::Command;
+use helenus_admin::Ready;
 use helenus_sim::SimCluster;
 
 const QUORUM: Consistency = Consistency::Quorum;
@@ -44,7 +44,7 @@ fn full_disk_is_invisible_to_clients_and_node_catches_up() {
     write_large(&cluster, 0..30);
     cluster.disk(FULL_DISK_NODE).set_full(true);
     write_large(&cluster, 30..300);
-    let message = cluster.admin(FULL_DISK_NODE, Command::Ready).unwrap_err();
+    let message = cluster.admin(FULL_DISK_NODE, Ready).unwrap_err();
     assert!(message.contains("the disk is full"), "{message}");
     let local_rows = execute_fast(&cluster, FULL_DISK_NODE, "SELECT a FROM k.t", Consistency::One);
     assert!(local_rows < 250, "{local_rows} rows: the disk was not full");

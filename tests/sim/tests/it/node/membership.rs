@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, Event, StatusChangeKind, TopologyChangeKind};
+use helenus_admin::{Ready, RemoveNode};
 use helenus_cluster::members::MemberState;
-use helenus_node::admin::protocol::Command;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
 
@@ -142,7 +142,7 @@ fn dead_joining_node_can_be_removed() {
         matching.map(|member| member.host_id)
     };
     let remove = |cluster: &SimCluster, node: usize| {
-        cluster.admin(0, Command::RemoveNode { target: cluster.ip(node).to_string(), force: false })
+        cluster.admin(0, RemoveNode { target: cluster.ip(node).to_string(), force: false })
     };
     while in_state(MemberState::Joining).is_none() {
         cluster.run_for(Duration::from_millis(1));
@@ -254,7 +254,7 @@ fn clone_of_live_node_is_rejected_and_original_is_unaffected() {
     assert!(message.contains("a data directory was copied"), "{message}");
     let original = cluster.node(1).identity().host_id;
     assert!(cluster.node(0).liveness().is_up(&original));
-    cluster.admin(1, Command::Ready).unwrap();
+    cluster.admin(1, Ready).unwrap();
     // The original can still restart at its own address.
     cluster.crash(1);
     cluster.start_with_seeds(1, &[0, 1]);

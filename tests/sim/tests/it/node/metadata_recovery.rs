@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_node::admin::MetadataRecovery;
-use helenus_node::admin::protocol::Command;
+use helenus_admin::{MetadataRecovery, RecoverMetadata, RemoveNode};
 use helenus_sim::SimCluster;
 
 use super::replacement::{assert_has_all_rows, await_members, host, populated_cluster};
 
 fn recover(cluster: &SimCluster, node: usize, lost: &[usize]) -> Result<MetadataRecovery, String> {
     let lost = lost.iter().map(|node| cluster.ip(*node).to_string()).collect();
-    let result = cluster.admin(node, Command::RecoverMetadata { lost })?;
+    let result = cluster.admin(node, RecoverMetadata { lost })?;
     Ok(serde_json::from_value(result).unwrap())
 }
 
@@ -60,7 +59,7 @@ fn recovery_keeps_longest_log_and_fences_lost_voters() {
         cluster.execute(lagging, "CREATE TABLE k.u (a int PRIMARY KEY)", Consistency::One).unwrap();
         for node in 0..3 {
             let target = cluster.ip(node).to_string();
-            cluster.admin(current, Command::RemoveNode { target, force: true }).unwrap();
+            cluster.admin(current, RemoveNode { target, force: true }).unwrap();
         }
         await_members(&cluster, &[3, 4]);
     }

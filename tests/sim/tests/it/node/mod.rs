@@ -23,9 +23,8 @@ mod tombstones;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use helenus_admin::{Compact, Decommission, Flush, NetStats, NetStatsReport, TableSelection};
 use helenus_node::Node;
-use helenus_node::admin::NetStats;
-use helenus_node::admin::protocol::{Command, TableSelection};
 use helenus_platform::murmur3;
 use helenus_sim::SimCluster;
 use helenus_storage::model::position::ROW;
@@ -66,8 +65,8 @@ pub(crate) fn insert_mutation(node: &Node, row: i32) -> Vec<u8> {
     mutation.finish().unwrap()
 }
 
-pub(crate) fn net_stats(cluster: &SimCluster, node: usize) -> NetStats {
-    serde_json::from_value(cluster.admin(node, Command::NetStats).unwrap()).unwrap()
+pub(crate) fn net_stats(cluster: &SimCluster, node: usize) -> NetStatsReport {
+    serde_json::from_value(cluster.admin(node, NetStats).unwrap()).unwrap()
 }
 
 /// Returns the number of requests that node 0 has sent on the normal channel.
@@ -77,16 +76,15 @@ pub(crate) fn messages_sent(cluster: &SimCluster) -> u64 {
 }
 
 pub(crate) fn flush(cluster: &SimCluster, node: usize) {
-    cluster.admin(node, Command::Flush(TableSelection::default())).unwrap();
+    cluster.admin(node, Flush(TableSelection::default())).unwrap();
 }
 
 pub(crate) fn compact(cluster: &SimCluster, node: usize) {
-    let scope = TableSelection::default();
-    cluster.admin(node, Command::Compact { scope, tokens: None }).unwrap();
+    cluster.admin(node, Compact::default()).unwrap();
 }
 
 fn decommission(cluster: &SimCluster, node: usize, force: bool) -> Result<(), String> {
-    cluster.admin(node, Command::Decommission { force }).map(drop)
+    cluster.admin(node, Decommission { force }).map(drop)
 }
 
 /// Returns the path and size of one of a node's SSTables of a table in keyspace `k`.

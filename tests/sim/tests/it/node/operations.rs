@@ -4,10 +4,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
+use helenus_admin::{
+    AbortOperation, Cleanup, CleanupReport, Decommission, DisableHandoff, OperationStatus,
+    Operations, Quarantine, Rebuild, RemoveNode, ResumeOperation, TableSelection,
+};
 use helenus_cluster::operation::OperationPhase;
 use helenus_common::fault_injection::InjectedFault;
-use helenus_node::admin::protocol::{Command, TableSelection};
-use helenus_node::admin::{CleanupReport, OperationStatus};
 use helenus_sim::SimCluster;
 
 use super::flush;
@@ -59,7 +61,7 @@ fn assert_complete(cluster: &SimCluster, nodes: &[usize], expected: u32) {
 }
 
 fn operations(cluster: &SimCluster) -> Vec<OperationStatus> {
-    serde_json::from_value(cluster.admin(0, Command::Operations).unwrap()).unwrap()
+    serde_json::from_value(cluster.admin(0, Operations).unwrap()).unwrap()
 }
 
 /// Waits until the latest operation of `kind` satisfies `condition`, and returns it.
@@ -115,8 +117,8 @@ fn crash(cluster: &SimCluster, nodes: &[usize]) {
     cluster.run_for(15 * SECOND);
 }
 
-fn removal(cluster: &SimCluster, node: usize, force: bool) -> Command {
-    Command::RemoveNode { target: cluster.ip(node).to_string(), force }
+fn removal(cluster: &SimCluster, node: usize, force: bool) -> RemoveNode {
+    RemoveNode { target: cluster.ip(node).to_string(), force }
 }
 
 fn alter(cluster: &SimCluster, replication: &str) {
@@ -129,7 +131,7 @@ fn member_count(cluster: &SimCluster) -> usize {
 
 /// Inserts `rows` at QUORUM while `node` is down, and loses its hints.
 fn insert_without(cluster: &SimCluster, node: usize, rows: Range<u32>) {
-    cluster.admin(0, Command::DisableHandoff).unwrap();
+    cluster.admin(0, DisableHandoff).unwrap();
     crash(cluster, &[node]);
     insert(cluster, rows, Consistency::Quorum);
     cluster.start(node);
@@ -213,16 +215,16 @@ fn decommission_names_the_dead_node_and_completes_once_it_is_removed() {
     let cluster = setup(305, 5, 3);
     insert(&cluster, 0..ROWS, Consistency::Quorum);
     crash(&cluster, &[4]);
-    cluster.admin_detached(3, Command::Decommission { force: false }).unwrap();
+    cluster.admin_detached(3, Decommission { force: false }).unwrap();
     let id = await_waiting(&cluster, "decommission", &format!("{}:7000 is down", cluster.ip(4))).id;
-    cluster.admin(2, Command::AbortOperation { id }).unwrap();
+    cluster.admin(2, AbortOperation { id }).unwrap();
     assert_eq!(cluster.normal_member_count(0), 5);
-    cluster.admin_detached(3, Command::Decommission { force: false }).unwrap();
+    cluster.admin_detached(3, Decommission { force: false }).unwrap();
     cluster.admin(0, removal(&cluster, 4, false)).unwrap();
     await_idle(&cluster);
     assert_eq!(member_count(&cluster), 3);
     assert_complete(&cluster, &[0, 1, 2], ROWS);
-    let error = cluster.admin(0, Command::AbortOperation { id: id + 1 }).unwrap_err();
+    let error = cluster.admin(0, AbortOperation { id: id + 1 }).unwrap_err();
     assert!(error.contains("already completed"), "{error}");
 }
 
@@ -232,11 +234,11 @@ fn node_that_dies_while_leaving_can_be_removed() {
         let cluster = setup(306, 4, 3);
         insert(&cluster, 0..ROWS, Consistency::Quorum);
         let _request =
-            cluster.spawn(cluster.admin_request(3, Command::Decommission { force: false }));
+            cluster.spawn(cluster.admin_request(3, Decommission { force: false }.into()));
         let id = await_phase(&cluster, phase);
         crash(&cluster, &[3]);
         if phase == OperationPhase::Transition {
-            let error = cluster.admin(0, Command::AbortOperation { id }).unwrap_err();
+            let error = cluster.admin(0, AbortOperation { id }).unwrap_err();
             assert!(error.contains("ownership has changed"), "{error}");
         }
         cluster.admin(0, removal(&cluster, 3, false)).unwrap();
@@ -253,7 +255,7 @@ fn aborted_removal_lets_the_node_return() {
     crash(&cluster, &[3, 4]);
     cluster.admin_detached(0, removal(&cluster, 3, false)).unwrap();
     let id = await_waiting(&cluster, "removenode", "is down").id;
-    cluster.admin(0, Command::AbortOperation { id }).unwrap();
+    cluster.admin(0, AbortOperation { id }).unwrap();
     cluster.run_for(SECOND);
     [3, 4].into_iter().for_each(|node| cluster.start(node));
     cluster.await_serving([3, 4]);
@@ -337,7 +339,7 @@ fn previous_replicas_clean_up_even_after_missing_the_change() {
     await_waiting(&cluster, "bootstrap", "gives up a range and is down");
     cluster.await_serving([joiner]);
     await_idle(&cluster);
-    let report = cluster.admin(0, Command::Cleanup(TableSelection::default())).unwrap();
+    let report = cluster.admin(0, Cleanup(TableSelection::default())).unwrap();
     let report: CleanupReport = serde_json::from_value(report).unwrap();
     assert!(report.bytes_freed > 0 && report.bytes_freed == before - sstable_bytes(&cluster, 0));
     cluster.start(2);
@@ -359,7 +361,7 @@ fn aborted_replication_change_restores_the_options_and_cleans_up() {
     alter(&cluster, "'class': 'SimpleStrategy', 'replication_factor': 4");
     let id = await_waiting(&cluster, "replication change", "is down").id;
     cluster.run_until("node 0 streams", || sstable_bytes(&cluster, 0) > before);
-    cluster.admin(1, Command::AbortOperation { id }).unwrap();
+    cluster.admin(1, AbortOperation { id }).unwrap();
     assert_eq!(cluster.node(0).metadata().schema().keyspace("k").unwrap().options, options);
     await_operation(&cluster, "replication change", |status| status.phase == "aborted");
     cluster.run_until("cleanup", || sstable_bytes(&cluster, 0) <= before);
@@ -391,7 +393,7 @@ fn lost_data_center_can_be_removed() {
     let status = await_waiting(&cluster, "replication change", "--force");
     assert!(status.waiting.unwrap().contains(&format!("resume {} --force", status.id)));
     insert(&cluster, ROWS..ROWS + 10, Consistency::LocalQuorum);
-    cluster.admin(0, Command::ResumeOperation { id: status.id, force: true }).unwrap();
+    cluster.admin(0, ResumeOperation { id: status.id, force: true }).unwrap();
     for node in [3, 4] {
         cluster.admin(0, removal(&cluster, node, false)).unwrap();
     }
@@ -404,7 +406,7 @@ fn rebuild_fetches_missing_rows_from_the_source_data_center() {
     let cluster = two_data_centers(320, "'datacenter1': 3, 'far': 2");
     insert_without(&cluster, 4, 0..ROWS);
     assert_eq!(rows(&cluster, 4, Consistency::LocalOne), 0);
-    let rebuild = |name: &str| Command::Rebuild {
+    let rebuild = |name: &str| Rebuild {
         source_data_center: Some(name.to_owned()),
         keyspace: Some("k".to_owned()),
     };
@@ -412,7 +414,7 @@ fn rebuild_fetches_missing_rows_from_the_source_data_center() {
     crash(&cluster, &[3]);
     cluster.admin_detached(4, rebuild("far")).unwrap();
     let id = await_waiting(&cluster, "rebuild", "too few replicas").id;
-    cluster.admin(0, Command::AbortOperation { id }).unwrap();
+    cluster.admin(0, AbortOperation { id }).unwrap();
     // The rebuild continues after a restart.
     cluster.admin_detached(4, rebuild("datacenter1")).unwrap();
     cluster.restart(4);
@@ -453,11 +455,11 @@ fn forced_bootstrap_falls_back_from_an_incomplete_giver() {
     let (path, bytes) = super::sstable(&cluster, 0, "t");
     cluster.disk(0).flip_bit(&path, bytes).unwrap();
     let files = vec![path.file_name().unwrap().to_string_lossy().into_owned()];
-    cluster.admin(0, Command::Quarantine { files }).unwrap();
+    cluster.admin(0, Quarantine { files }).unwrap();
     let joiner = cluster.add_machine(0);
     cluster.start(joiner);
     let id = await_waiting(&cluster, "bootstrap", "too few replicas").id;
-    cluster.admin(1, Command::ResumeOperation { id, force: true }).unwrap();
+    cluster.admin(1, ResumeOperation { id, force: true }).unwrap();
     cluster.await_serving([joiner]);
     assert_complete(&cluster, &[joiner], 4 * ROWS);
 }
@@ -484,7 +486,7 @@ fn failed_replacement_keeps_quorum_available_and_can_be_replaced() {
     insert(&cluster, 1020..1030, Consistency::One);
     let second = start_slow_replacement(&mut cluster, 2);
     assert!(operations(&cluster).iter().any(|op| op.id == first && op.phase == "aborted"));
-    cluster.admin(1, Command::AbortOperation { id: second }).unwrap();
+    cluster.admin(1, AbortOperation { id: second }).unwrap();
     assert!(cluster.await_failure(2).contains("empty"));
     insert(&cluster, 1030..1040, Consistency::Quorum);
     cluster.machines[2].config.cluster.stream.throughput = 0;
@@ -535,7 +537,7 @@ fn replacement_that_loses_its_quorum_waits_until_forced() {
     let id = start_slow_replacement(&mut cluster, 4);
     crash(&cluster, &[3]);
     await_waiting(&cluster, "replace", &format!("resume {id} --force"));
-    cluster.admin(0, Command::ResumeOperation { id, force: true }).unwrap();
+    cluster.admin(0, ResumeOperation { id, force: true }).unwrap();
     cluster.await_serving([4]);
     assert_complete(&cluster, &[4], 4 * ROWS);
 }

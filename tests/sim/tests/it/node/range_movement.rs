@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind};
 use futures_util::future::join_all;
-use helenus_node::admin::protocol::Command;
+use helenus_admin::Decommission;
 use helenus_sim::SimCluster;
 
 use super::{compact, decommission, flush, two_dc_cluster};
@@ -104,7 +104,7 @@ fn regained_range_renews_counter_id() {
 #[test]
 fn concurrent_decommissions_preserve_replication_factor() {
     let cluster = two_dc_cluster(46, 4, [3, 0]);
-    let request = |node| cluster.admin_request(node, Command::Decommission { force: false });
+    let request = |node| cluster.admin_request(node, Decommission { force: false }.into());
     let results = cluster.block_on(join_all([1, 2].map(request)));
     let failures: Vec<String> = results.into_iter().filter_map(Result::err).collect();
     assert!(failures.len() == 1 && failures[0].contains("nodes would remain"), "{failures:?}");

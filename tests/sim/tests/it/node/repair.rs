@@ -4,11 +4,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
+use helenus_admin::{DisableHandoff, NodeStatus, RemoveNode, Repair, RepairSummary, Status};
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_common::task::TaskState;
-use helenus_node::admin::protocol::{Command, RepairOptions};
-use helenus_node::admin::{NodeStatus, RepairSummary};
 use helenus_node::config::{Config, DurabilityMode};
 use helenus_platform::murmur3;
 use helenus_platform::net::Latency;
@@ -49,7 +48,7 @@ fn insert(cluster: &SimCluster, node: usize, partitions: Range<u32>) {
 /// Runs `write` on the next node while `absent` is down, without storing hints.
 fn without(cluster: &SimCluster, absent: usize, write: impl FnOnce(usize)) {
     let coordinator = (absent + 1) % 3;
-    cluster.admin(coordinator, Command::DisableHandoff).unwrap();
+    cluster.admin(coordinator, DisableHandoff).unwrap();
     cluster.stop(absent);
     write(coordinator);
     cluster.run_for(Duration::from_secs(2));
@@ -60,14 +59,14 @@ fn without(cluster: &SimCluster, absent: usize, write: impl FnOnce(usize)) {
 fn repair_with(
     cluster: &SimCluster,
     node: usize,
-    options: RepairOptions,
+    options: Repair,
 ) -> Result<RepairSummary, String> {
     let node = cluster.node(node);
-    cluster.block_on(async move { node.repair(options).await })
+    cluster.block_on(async move { helenus_admin::execute(&node, options).await })
 }
 
 fn repair(cluster: &SimCluster, node: usize) -> RepairSummary {
-    repair_with(cluster, node, RepairOptions::default()).unwrap()
+    repair_with(cluster, node, Repair::default()).unwrap()
 }
 
 fn local_counts(cluster: &SimCluster, cql: &str) -> [usize; 3] {
@@ -253,12 +252,12 @@ fn late_tombstone_below_the_purge_horizon_reaches_every_replica() {
 fn preview_changes_nothing_and_status_shows_the_age() {
     let cluster = manual(8, TABLE);
     without(&cluster, 2, |node| insert(&cluster, node, 0..10));
-    let preview = RepairOptions { preview: true, ..RepairOptions::default() };
+    let preview = Repair { preview: true, ..Repair::default() };
     let summary = repair_with(&cluster, 0, preview).unwrap();
     assert!(summary.bytes_differing > 0 && summary.bytes_transferred == 0, "{summary:?}");
     assert_eq!((row_counts(&cluster), repaired_at(&cluster)), ([10, 10, 0], None));
     let age = || {
-        let status = cluster.admin(0, Command::Status { keyspace: None }).unwrap();
+        let status = cluster.admin(0, Status { keyspace: None }).unwrap();
         serde_json::from_value::<Vec<NodeStatus>>(status).unwrap()[0].unrepaired.clone().unwrap()
     };
     assert!(age().ranges_never_repaired > 0);
@@ -270,14 +269,14 @@ fn preview_changes_nothing_and_status_shows_the_age() {
 #[test]
 fn primary_and_token_ranges_limit_the_repair() {
     let cluster = start(9, 4, TABLE, |config| config.repair.enabled = false);
-    let upper_half = RepairOptions { tokens: Some((0, i64::MAX)), ..RepairOptions::default() };
+    let upper_half = Repair { tokens: Some((0, i64::MAX)), ..Repair::default() };
     for node in 0..4 {
         repair_with(&cluster, node, upper_half.clone()).unwrap();
     }
     let state = cluster.node(0).metadata().state();
     let table = state.schema.table("k", "t").unwrap().id;
     assert!(state.repairs.repaired_at(table, Token(1), Token(i64::MAX)).is_some());
-    let primary = RepairOptions { primary_only: true, ..RepairOptions::default() };
+    let primary = Repair { primary_only: true, ..Repair::default() };
     for node in 0..4 {
         assert_eq!(repaired_at(&cluster), None);
         let epoch = cluster.node(node).metadata().epoch();
@@ -292,13 +291,13 @@ fn repair_without_a_replica_synchronizes_the_others_but_records_nothing() {
     let cluster = manual(10, TABLE);
     without(&cluster, 1, |node| insert(&cluster, node, 0..10));
     let hosts = vec![cluster.ip(0).to_string(), cluster.ip(2).to_string()];
-    let summary = repair_with(&cluster, 0, RepairOptions { hosts, ..RepairOptions::default() });
+    let summary = repair_with(&cluster, 0, Repair { hosts, ..Repair::default() });
     assert_eq!((summary.unwrap().ranges_recorded, row_counts(&cluster)), (0, [10, 0, 10]));
     cluster.stop(2);
     cluster.run_for(Duration::from_secs(2));
-    let error = repair_with(&cluster, 0, RepairOptions::default()).unwrap_err();
+    let error = repair_with(&cluster, 0, Repair::default()).unwrap_err();
     assert!(error.contains(&format!("{}:7000 is down", cluster.ip(2))), "{error}");
-    let summary = repair_with(&cluster, 0, RepairOptions { force: true, ..Default::default() });
+    let summary = repair_with(&cluster, 0, Repair { force: true, ..Default::default() });
     assert!(summary.unwrap().warnings[0].contains("did not take part"));
     assert_eq!(cluster.count_rows(1, "SELECT c FROM k.t", Consistency::One), 10);
     assert_eq!(repaired_at(&cluster), None);
@@ -316,7 +315,8 @@ fn interrupt_repair(
         Latency { min: delay, max: delay, spike_probability: 0.0, spike_max: delay },
     );
     let node = cluster.node(0);
-    let result = cluster.spawn(async move { node.repair(RepairOptions::default()).await });
+    let result =
+        cluster.spawn(async move { helenus_admin::execute(&node, Repair::default()).await });
     cluster.run_for(Duration::from_secs(2));
     assert!(result.get().is_none());
     interrupt();
@@ -421,8 +421,7 @@ fn scheduler_repairs_after_the_holder_of_hints_is_removed() {
     cluster.await_serving([2]);
     cluster.run_for(Duration::from_secs(30));
     assert_eq!(repaired_at(&cluster), None);
-    let (node, dead) = (cluster.node(0), cluster.ip(4).to_string());
-    cluster.block_on(async move { node.remove_node(&dead, false).await.unwrap() });
+    cluster.admin(0, RemoveNode { target: cluster.ip(4).to_string(), force: false }).unwrap();
     cluster.run_until("all ranges are repaired", || repaired_at(&cluster).is_some());
     assert_in_sync(&cluster, 2);
 }

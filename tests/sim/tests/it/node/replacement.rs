@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, Event, StatusChangeKind, TopologyChangeKind};
+use helenus_admin::{Decommission, RemoveNode};
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::operation_plan::abort_member_operation;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
-use helenus_node::admin::protocol::Command;
 use helenus_platform::disk::Disk;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
@@ -157,7 +157,7 @@ fn only_replica_is_not_replaced_until_it_is_removed() {
     cluster.start_empty(2);
     cluster.await_log(2, &format!("helenus removenode --force {old}"));
     cluster.run_for(LONG_WAIT);
-    cluster.admin(0, Command::RemoveNode { target: old.to_string(), force: true }).unwrap();
+    cluster.admin(0, RemoveNode { target: old.to_string(), force: true }).unwrap();
     await_members(&cluster, &[0, 1, 2]);
     assert_eq!(replaced_by(&cluster, 2), None);
 }
@@ -227,7 +227,7 @@ fn wiped_joining_node_joins_again() {
 #[test]
 fn wiped_leaving_node_leaves_no_stuck_operation() {
     let cluster = populated_cluster(111, 4, 3);
-    cluster.spawn(cluster.admin_request(3, Command::Decommission { force: false }));
+    cluster.spawn(cluster.admin_request(3, Decommission { force: false }.into()));
     run_until_member_is(&cluster, 3, MemberState::Leaving);
     cluster.start_empty(3);
     await_members(&cluster, &[0, 1, 2, 3]);

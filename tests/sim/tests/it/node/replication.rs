@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use cql_lite::types::serialization::{list_elements, map_entries};
 use cql_lite::wire::{Consistency, ErrorKind, QueryOptions};
+use helenus_admin::{Decommission, GetMaxHintWindow, ListPendingHints, SetMaxHintWindow};
 use helenus_cluster::raft::Role;
 use helenus_common::HostId;
 use helenus_coordinator::hints::NewHint;
-use helenus_node::admin::protocol::Command;
 use helenus_platform::clock::Clock;
 use helenus_platform::net::Latency;
 use helenus_platform::runtime::Runtime;
@@ -41,7 +41,7 @@ fn store_hint(cluster: &SimCluster, target: HostId, row: i32) -> bool {
 }
 
 fn has_hints(cluster: &SimCluster, node: usize) -> bool {
-    !cluster.admin(node, Command::ListPendingHints).unwrap().as_array().unwrap().is_empty()
+    !cluster.admin(node, ListPendingHints).unwrap().as_array().unwrap().is_empty()
 }
 
 #[test]
@@ -131,11 +131,11 @@ fn hint_window_survives_restart() {
 fn hint_window_can_be_changed() {
     let cluster = two_dc_cluster(33, 3, [2, 1]);
     let remote_host = cluster.node(3).identity().host_id;
-    assert_eq!(cluster.admin(0, Command::GetMaxHintWindow).unwrap(), 3 * 3600 * 1000);
+    assert_eq!(cluster.admin(0, GetMaxHintWindow).unwrap(), 3 * 3600 * 1000);
     cluster.crash(3);
     cluster.run_for(Duration::from_secs(60));
     for (millis, is_stored) in [(10_000, false), (120_000, true), (0, false)] {
-        cluster.admin(0, Command::SetMaxHintWindow { millis }).unwrap();
+        cluster.admin(0, SetMaxHintWindow { millis }).unwrap();
         assert_eq!(store_hint(&cluster, remote_host, 1), is_stored, "{millis} ms");
     }
 }
@@ -145,7 +145,7 @@ fn hint_window_can_be_changed() {
 fn decommission_rejects_new_writes_and_drains_in_flight_ones() {
     let cluster = two_dc_cluster(30, 3, [2, 1]);
     let node = cluster.node(0);
-    let request = cluster.admin_request(0, Command::Decommission { force: false });
+    let request = cluster.admin_request(0, Decommission { force: false }.into());
     cluster.spawn(async move { request.await.unwrap() });
     let rejection = |cluster: &SimCluster| {
         let result = cluster.execute(0, "INSERT INTO k.t (a) VALUES (1)", Consistency::One);

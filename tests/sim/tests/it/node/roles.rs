@@ -9,10 +9,10 @@ use std::time::Duration;
 use cql_lite::types::CqlType;
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::{ColumnSpec, Query, QueryOptions, Request, Response, ResultBody};
+use helenus_admin::{Backup, BackupAction, Restore, RestoreOptions};
 use helenus_auth::config::Authenticator;
 use helenus_client::{ClientError, ConnectOptions, Connection};
 use helenus_common::config::Secret;
-use helenus_node::admin::protocol::{BackupAction, Command, RestoreOptions};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_sim::SimCluster;
 
@@ -226,13 +226,13 @@ fn restore_adds_roles_and_keeps_existing_passwords() {
         "GRANT SELECT ON k.t TO readers",
         "ADD IDENTITY 'urn:app' TO ROLE 'app'",
     ]);
-    source.admin(0, Command::Backup { url: url.into(), action: BackupAction::Create }).unwrap();
+    source.admin(0, Backup { url: url.into(), action: BackupAction::Create }).unwrap();
     drop(source);
 
     let target = start_sharing(secured(5, 1, "new"));
     let restore = |roles| {
         let options = RestoreOptions { urls: vec![url.into()], force: true, ..Default::default() };
-        target.admin(0, Command::Restore(RestoreOptions { roles, ..options }))
+        target.admin(0, Restore(RestoreOptions { roles, ..options }))
     };
     assert_eq!(restore(false).unwrap()["roles"], 0);
     assert!(target.node(0).metadata().roles().get("app").is_none());
@@ -257,7 +257,7 @@ fn restore_adds_roles_and_keeps_existing_passwords() {
     app.assert_reports("DROP TABLE k.t", "error 2100");
 
     // A backup of this cluster restores revoked memberships and keeps newer grants.
-    target.admin(0, Command::Backup { url: url.into(), action: BackupAction::Create }).unwrap();
+    target.admin(0, Backup { url: url.into(), action: BackupAction::Create }).unwrap();
     root.run_all(&["REVOKE readers FROM app", "GRANT app TO readers"]);
     let error = restore(true).unwrap_err();
     assert!(error.contains("granting readers to app forms a cycle"), "{error}");

@@ -4,8 +4,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
+use helenus_admin::{GetStreamThroughput, SetStreamThroughput};
 use helenus_common::task::Task;
-use helenus_node::admin::protocol::Command;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_sim::SimCluster;
@@ -41,8 +41,8 @@ fn setup(seed: u64, bytes_per_second: u64) -> SimCluster {
 }
 
 fn set_throughput(cluster: &SimCluster, bytes_per_second: u64) {
-    cluster.admin(0, Command::SetStreamThroughput { bytes_per_second }).unwrap();
-    let limit = cluster.admin(0, Command::GetStreamThroughput).unwrap();
+    cluster.admin(0, SetStreamThroughput { bytes_per_second }).unwrap();
+    let limit = cluster.admin(0, GetStreamThroughput).unwrap();
     assert_eq!(limit["bytes_per_second"], bytes_per_second);
 }
 

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use helenus_node::admin::NodeStatus;
-use helenus_node::admin::protocol::Command;
+use helenus_admin::{NodeStatus, Status};
 use helenus_sim::SimCluster;
 
 #[test]
@@ -13,7 +12,7 @@ fn status_shows_replicated_ownership_proportional_to_num_tokens() {
         .configure(|node, config| config.cluster.tokens.num_tokens = counts[node])
         .start_all();
     cluster.create_keyspace("k", 3);
-    let status = cluster.admin(0, Command::Status { keyspace: Some("k".into()) }).unwrap();
+    let status = cluster.admin(0, Status { keyspace: Some("k".into()) }).unwrap();
     let nodes: Vec<NodeStatus> = serde_json::from_value(status).unwrap();
     assert_eq!(nodes.iter().map(|node| node.tokens).collect::<Vec<_>>(), counts);
     for node in &nodes {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
+use helenus_admin::Repair;
 use helenus_common::fault_injection::InjectedFault;
-use helenus_node::admin::protocol::{Command, RepairOptions};
 use helenus_sim::SimCluster;
 
 use super::{compact, flush};
@@ -63,7 +63,7 @@ fn missed_deletes_survive_the_grace_period_and_are_purged_after_repair() {
     for _ in 0..2 {
         // The second repair covers the tombstones that read repair delivered during the first.
         cluster.run_for(Duration::from_secs(2));
-        cluster.admin(0, Command::Repair(RepairOptions::default())).unwrap();
+        cluster.admin(0, Repair::default()).unwrap();
     }
     cluster.run_for(Duration::from_secs(2));
     assert_eq!([0, 1, 2].map(|node| tombstones_after_compaction(&cluster, node)), [0; 3]);

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, QueryOptions};
+use helenus_admin::{Decommission, RemoveNode};
 use helenus_common::fault_injection::InjectedFault;
-use helenus_node::admin::protocol::Command;
 use helenus_sim::cluster::transaction::{Outcome, Transaction};
 
 use super::Message::{Commit, Prepare, Propose, Transfer};
@@ -45,13 +45,13 @@ fn check_movement(nodes: usize, move_ranges: impl Fn(&mut Script)) {
     });
 }
 
-fn destroy_for_removal(script: &Script, node: usize) -> Command {
+fn destroy_for_removal(script: &Script, node: usize) -> RemoveNode {
     let host = script.cluster.node(node).identity().host_id;
     script.cluster.destroy(node);
     script
         .cluster
         .run_until("the node is down", || !script.cluster.node(2).liveness().is_up(&host));
-    Command::RemoveNode { target: host.to_string(), force: false }
+    RemoveNode { target: host.to_string(), force: false }
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn chosen_values_survive_replacement() {
 #[test]
 fn chosen_values_survive_decommission() {
     check_movement(4, |script| {
-        script.cluster.admin(3, Command::Decommission { force: false }).unwrap();
+        script.cluster.admin(3, Decommission { force: false }).unwrap();
     });
 }
 

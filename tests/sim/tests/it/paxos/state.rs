@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
+use helenus_admin::Repair;
 use helenus_common::fault_injection::InjectedFault;
-use helenus_node::admin::protocol::{Command, RepairOptions};
 use helenus_node::config::DurabilityMode;
 use helenus_replica::paxos_table;
 use helenus_sim::cluster::transaction::{Cell, Outcome, Transaction};
@@ -207,7 +207,7 @@ fn unfinished_proposal_does_not_resurrect_deleted_row() {
     cluster.ddl("ALTER TABLE sim.registers WITH gc_grace_seconds = 0");
     let tombstones_after_repair_and_compaction = || {
         script.sleep(Duration::from_secs(2));
-        cluster.admin(1, Command::Repair(RepairOptions::default())).unwrap();
+        cluster.admin(1, Repair::default()).unwrap();
         script.sleep(Duration::from_secs(2));
         [0, 1, 2].map(|node| {
             flush(cluster, node);

@@ -20,9 +20,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorBody, QueryOptions};
+use helenus_admin::DisableHandoff;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_internode::{IncomingMessage, Verb};
-use helenus_node::admin::protocol::Command;
 use helenus_platform::clock::Clock;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_replica::read_message::{ReadKind, ReadRequest};
@@ -133,7 +133,7 @@ impl ReadCluster {
         for node in cluster.nodes() {
             cluster.disk(node).set_cache_miss_probability(0.3);
             // Hints would undo the divergence.
-            cluster.admin(node, Command::DisableHandoff).unwrap();
+            cluster.admin(node, DisableHandoff).unwrap();
             // Open the connections, so that later messages arrive promptly.
             cluster.execute(node, "SELECT p FROM k.t", Consistency::All).unwrap();
         }

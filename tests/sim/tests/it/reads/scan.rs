@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, QueryOptions};
-use helenus_node::admin::RingToken;
-use helenus_node::admin::protocol::Command;
+use helenus_admin::{Ring, RingToken};
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
 
@@ -25,7 +24,7 @@ fn populated_cluster(seed: u64, keys: u32, rows: u32) -> SimCluster {
 /// Returns the number of requests that node 0 needs to scan up to `token`: one for each run of
 /// adjacent ranges on a peer.
 fn requests_needed(cluster: &SimCluster, token: i64) -> u64 {
-    let ring = cluster.admin(0, Command::Ring { keyspace: Some("k".to_owned()) }).unwrap();
+    let ring = cluster.admin(0, Ring { keyspace: Some("k".to_owned()) }).unwrap();
     let ring: Vec<RingToken> = serde_json::from_value(ring).unwrap();
     let mut ends: Vec<(i64, &str)> =
         ring.iter().map(|end| (end.token.to_string().parse().unwrap(), &*end.address)).collect();

@@ -1,0 +1,256 @@
+//! The [`Command`] trait, and the dispatch of requests to its implementations.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use helenus_auth::audit::Category;
+use helenus_common::error::Error;
+use helenus_common::task::{TaskId, TaskStatus};
+use helenus_node::Node;
+use helenus_node::managed::{LocalStore, ManagedServices};
+use helenus_platform::runtime::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::access::{Access, RemoteClient};
+use crate::commands::all_commands;
+use crate::commands::all_nodes::Gather;
+use crate::error::{AdminError, Result};
+use crate::protocol::{Request, StartedTask};
+
+/// An admin command. Its fields are its arguments.
+///
+/// A node accepts the commands that are listed in the `COMMANDS` of their module.
+pub trait Command: Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// The name in requests and audit records.
+    const NAME: &str;
+    /// The access that a remote client needs.
+    const ACCESS: Access;
+    /// Removes from the output what a remote client other than a superuser may not see. A command
+    /// that reveals keys or statements needs one, and must not run as a task.
+    const FILTER: Option<Filter<Self>> = None;
+    /// How a read-only command runs on other members. Any other command never does.
+    const SCOPE: Scope<Self> = Scope::Node;
+    /// Whether the command may run while the node joins its cluster, which lasts as long as the
+    /// node's own topology operation.
+    const IS_ALLOWED_WHILE_STARTING: bool = matches!(Self::ACCESS, Access::Read);
+    /// Whether clients repeat the command indefinitely, so that only denials are audited.
+    const IS_POLLED: bool = false;
+
+    /// The result of the command, or of the task that it starts.
+    type Output: Serialize + DeserializeOwned;
+
+    /// Runs the command, which has been authorized. Must not block.
+    fn run(
+        &self,
+        node: &Arc<ManagedServices>,
+    ) -> impl Future<Output = Result<Reply<Self::Output>>> + Send;
+
+    /// Checks that a remote client may run the command with these arguments.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error that the client receives.
+    fn authorize(&self, _node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error> {
+        client.require(Self::ACCESS)
+    }
+
+    /// Returns the category of the command's audit record.
+    fn audit_category(&self) -> Category {
+        Category::Admin
+    }
+}
+
+/// See [`Command::FILTER`]. An error withholds the whole output.
+pub type Filter<C> = fn(&C, &RemoteClient<'_>, &mut <C as Command>::Output) -> Result<()>;
+
+/// The immediate result of a command.
+#[derive(Debug)]
+pub enum Reply<T> {
+    /// The command has completed with this output.
+    Done(T),
+    /// The command continues as a task, whose result is the output.
+    Started(TaskId),
+}
+
+/// A future of an output in its wire format.
+pub(crate) type EncodedOutput<'a> = BoxFuture<'a, Result<Value>>;
+
+/// How a read-only command runs on other members.
+pub enum Scope<C> {
+    /// It reports on one node, and [`crate::AllNodes`] can run it on each.
+    Node,
+    /// It merges a part from every member, which this function computes.
+    Cluster(for<'a> fn(&'a C, &'a ManagedServices) -> EncodedOutput<'a>),
+    /// It runs only on the node that the client is connected to.
+    Direct,
+}
+
+impl<C> Scope<C> {
+    pub(crate) const fn cluster() -> Self
+    where
+        C: Gather,
+    {
+        Scope::Cluster(|command, node| {
+            Box::pin(async move { Ok(serde_json::to_value(command.part(node).await?)?) })
+        })
+    }
+}
+
+/// The constants of a [`Command`].
+pub(crate) struct Properties {
+    pub(crate) access: Access,
+    pub(crate) is_filtered: bool,
+    pub(crate) is_polled: bool,
+    pub(crate) is_allowed_from_peer: bool,
+    pub(crate) reports_on_one_node: bool,
+    is_allowed_while_starting: bool,
+}
+
+/// A [`Command`] of any type, with its output in the wire format.
+pub(crate) trait AnyCommand: Any + Send + Sync {
+    fn properties(&self) -> Properties;
+    fn to_request(&self) -> Request;
+    fn category(&self) -> Category;
+    fn check_access(&self, node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error>;
+    fn start<'a>(&'a self, node: &'a Arc<ManagedServices>) -> EncodedOutput<'a>;
+    /// Returns this node's part of the output, unfiltered.
+    fn start_part<'a>(&'a self, node: &'a Arc<ManagedServices>) -> EncodedOutput<'a>;
+    fn filter(&self, client: &RemoteClient<'_>, output: Value) -> Result<Value>;
+}
+
+impl<C: Command> AnyCommand for C {
+    fn properties(&self) -> Properties {
+        let is_read_only = C::ACCESS == Access::Read;
+        Properties {
+            access: C::ACCESS,
+            is_filtered: C::FILTER.is_some(),
+            is_polled: C::IS_POLLED,
+            is_allowed_from_peer: is_read_only && !matches!(C::SCOPE, Scope::Direct),
+            reports_on_one_node: is_read_only && matches!(C::SCOPE, Scope::Node),
+            is_allowed_while_starting: C::IS_ALLOWED_WHILE_STARTING,
+        }
+    }
+
+    fn to_request(&self) -> Request {
+        Request::new(self)
+    }
+
+    fn category(&self) -> Category {
+        self.audit_category()
+    }
+
+    fn check_access(&self, node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error> {
+        self.authorize(node, client)
+    }
+
+    fn start<'a>(&'a self, node: &'a Arc<ManagedServices>) -> EncodedOutput<'a> {
+        Box::pin(async move { encode_reply(self.run(node).await) })
+    }
+
+    fn start_part<'a>(&'a self, node: &'a Arc<ManagedServices>) -> EncodedOutput<'a> {
+        match C::SCOPE {
+            Scope::Cluster(part) => part(self, node),
+            Scope::Node | Scope::Direct => self.start(node),
+        }
+    }
+
+    fn filter(&self, client: &RemoteClient<'_>, output: Value) -> Result<Value> {
+        // The constant condition avoids compiling a decoder for the outputs that have no filter.
+        if const { C::FILTER.is_some() }
+            && let Some(filter) = C::FILTER
+        {
+            let mut output = serde_json::from_value(output)?;
+            filter(self, client, &mut output)?;
+            return Ok(serde_json::to_value(output)?);
+        }
+        Ok(output)
+    }
+}
+
+fn encode_reply<T: Serialize>(reply: Result<Reply<T>>) -> Result<Value> {
+    match reply? {
+        Reply::Done(output) => Ok(serde_json::to_value(output)?),
+        Reply::Started(task) => Ok(serde_json::to_value(StartedTask { task })?),
+    }
+}
+
+/// An entry in a module's list of commands.
+pub(crate) struct Registration {
+    pub(crate) name: &'static str,
+    decode: fn(Value) -> serde_json::Result<Box<dyn AnyCommand>>,
+}
+
+pub(crate) const fn register<C: Command>() -> Registration {
+    Registration {
+        name: C::NAME,
+        decode: |arguments| {
+            // A command without arguments is a unit struct, which serde reads only from null.
+            let arguments = if size_of::<C>() == 0 { Value::Null } else { arguments };
+            Ok(Box::new(serde_json::from_value::<C>(arguments)?))
+        },
+    }
+}
+
+/// Returns the command that `request` names.
+pub(crate) fn decode_command(request: &Request) -> serde_json::Result<Box<dyn AnyCommand>> {
+    let Some(name) = request.name() else {
+        return Err(serde::de::Error::missing_field("command"));
+    };
+    let Some(registration) = all_commands().find(|command| command.name == name) else {
+        return Err(serde::de::Error::custom(format!("unknown command `{name}`")));
+    };
+    (registration.decode)(Value::Object(request.arguments()))
+}
+
+/// Runs an authorized command, unless the node is not ready for it.
+pub(crate) async fn run_command(
+    node: &Arc<ManagedServices>,
+    command: &dyn AnyCommand,
+) -> Result<Value> {
+    if node.readiness.is_starting() && !command.properties().is_allowed_while_starting {
+        return Err(AdminError::Starting);
+    }
+    command.start(node).await
+}
+
+/// Runs `command` in this process, without authorization or an audit record, and waits for any task
+/// that it starts.
+///
+/// # Errors
+///
+/// Returns the message of the failed command or task.
+pub async fn execute<C: Command>(node: &Node, command: C) -> Result<C::Output, String> {
+    let output = execute_request(node.managed(), command.into()).await;
+    let output = output.map_err(|error| error.to_string())?;
+    serde_json::from_value(output).map_err(|error| error.to_string())
+}
+
+/// Not generic, so that handlers are compiled only in this crate.
+fn execute_request(node: &Arc<ManagedServices>, request: Request) -> EncodedOutput<'_> {
+    Box::pin(async move {
+        let command = decode_command(&request)?;
+        let output = run_command(node, &*command).await?;
+        let Some(StartedTask { task }) = StartedTask::from_result(&output) else {
+            return Ok(output);
+        };
+        node.task_registry.finished(task).await;
+        let outcome = node.task_registry.get(task).and_then(TaskStatus::into_outcome);
+        outcome.ok_or(AdminError::UnknownTask(task))?.map_err(AdminError::TaskFailed)
+    })
+}
+
+/// Runs blocking work on the disk pool.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    node: &ManagedServices,
+    work: impl FnOnce(&LocalStore) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let store = node.store.clone();
+    node.store.workers.disk().run(move || work(&store)).await?
+}
+
+/// Changes a mutable configuration key until the next restart. `value` has the syntax of `--set`.
+pub(crate) fn change_setting(node: &ManagedServices, key: &str, value: &str) -> Result<()> {
+    node.settings.set(key, value).map_err(AdminError::Invalid)
+}

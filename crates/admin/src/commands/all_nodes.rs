@@ -1,0 +1,223 @@
+//! Runs a read-only admin command on every member.
+//!
+//! The node that receives the command authorizes it, audits it and filters its result. Peers trust
+//! that node, as replicas trust a coordinator.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use helenus_cluster::members::Member;
+use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
+use helenus_node::managed::ManagedServices;
+use helenus_replica::failure;
+use minicbor::{Decode, Encode};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::access::Access;
+use crate::command::{
+    AnyCommand, Command, Filter, Registration, Reply, Scope, decode_command, register,
+};
+use crate::error::{AdminError, Result};
+use crate::protocol::{Request, Response, parse_request, to_response};
+
+pub(super) static COMMANDS: &[Registration] = &[register::<AllNodes>()];
+
+/// Time allowed for a peer to respond, in addition to any sampling period.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+const UNSUPPORTED: &str = "allnodes accepts only read-only commands that report on one node";
+
+/// A request in the JSON admin protocol, forwarded to a peer.
+#[derive(Encode, Decode)]
+struct PeerRequest {
+    #[cbor(n(0), with = "minicbor::bytes")]
+    json: Vec<u8>,
+}
+
+impl Rpc for PeerRequest {
+    const VERB: Verb = Verb::Admin;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = PeerResponse;
+}
+
+#[derive(Encode, Decode)]
+struct PeerResponse {
+    #[cbor(n(0), with = "minicbor::bytes")]
+    json: Vec<u8>,
+}
+
+/// One member's outcome of an [`AllNodes`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct NodeResult {
+    /// The member's internode IP address.
+    pub address: String,
+    /// The member's internode port.
+    pub port: u16,
+    /// The member's host id.
+    pub host_id: String,
+    /// The result, on success.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub result: Option<Value>,
+    /// The error message, on failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// Registers the handler for [`Verb::Admin`].
+pub(crate) fn register_verbs(node: &Arc<ManagedServices>, verbs: &VerbRegistry) {
+    let node = Arc::downgrade(node);
+    verbs.serve(move |request: PeerRequest, _, responder| {
+        let command = parse_request(&request.json);
+        let command = command.ok().filter(|command| command.properties().is_allowed_from_peer);
+        let (Some(node), Some(command)) = (node.upgrade(), command) else {
+            return Err(Failure::new(failure::MALFORMED, "unsupported admin command"));
+        };
+        responder.defer(async move {
+            let response = to_response(command.start_part(&node).await);
+            Ok(PeerResponse { json: serde_json::to_vec(&response).unwrap_or_default() })
+        })
+    });
+}
+
+/// A command whose output is merged from a part of every member. Its scope is [`Scope::cluster`].
+pub(crate) trait Gather: Command {
+    type Part: Serialize + DeserializeOwned + Send;
+
+    /// Returns this node's part.
+    fn part(&self, node: &ManagedServices) -> impl Future<Output = Result<Self::Part>> + Send;
+
+    /// Returns the time for which [`Gather::part`] collects samples.
+    fn sampling_period(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+/// Returns the parts of the output of `command`, and the addresses of the members that failed.
+/// Unless `is_cluster_wide` is set, there is only this node's part.
+pub(crate) async fn gather<C: Gather>(
+    node: &Arc<ManagedServices>,
+    command: &C,
+    is_cluster_wide: bool,
+) -> Result<(Vec<C::Part>, Vec<String>)> {
+    // With another scope, each member would gather in turn.
+    const { assert!(matches!(C::SCOPE, Scope::Cluster(_))) };
+    if !is_cluster_wide {
+        return Ok((vec![command.part(node).await?], Vec::new()));
+    }
+    let mut parts = Vec::new();
+    let mut unreachable = Vec::new();
+    for member in execute_on_members(node, command, command.sampling_period()).await {
+        match member.result.map(serde_json::from_value) {
+            Some(Ok(part)) => parts.push(part),
+            _ => unreachable.push(node_name(node, &member.address, member.port)),
+        }
+    }
+    Ok((parts, unreachable))
+}
+
+/// Returns a member's IP address, with its internode port if another member shares the address.
+pub(crate) fn node_name(node: &ManagedServices, ip: &str, port: u16) -> String {
+    let state = node.store.metadata.state();
+    let addresses = state.members.active().map(|member| member.internode_address);
+    let namesakes: Vec<_> = addresses.filter(|other| other.ip().to_string() == ip).collect();
+    let address = namesakes.iter().find(|other| other.port() == port && namesakes.len() > 1);
+    address.map_or_else(|| ip.to_owned(), ToString::to_string)
+}
+
+async fn execute_on_members(
+    node: &Arc<ManagedServices>,
+    command: &dyn AnyCommand,
+    period: Duration,
+) -> Vec<NodeResult> {
+    let state = node.store.metadata.state();
+    let mut members: Vec<&Member> = state.members.active().map(|member| &**member).collect();
+    members.sort_by_key(|member| member.internode_address);
+    let execute = |member| execute_on(node, member, command, period);
+    join_all(members.into_iter().map(execute)).await
+}
+
+async fn execute_on(
+    node: &Arc<ManagedServices>,
+    member: &Member,
+    command: &dyn AnyCommand,
+    period: Duration,
+) -> NodeResult {
+    let (result, error) = if member.host_id == node.store.metadata.host_id() {
+        let response = to_response(command.start_part(node).await);
+        (response.result, response.error)
+    } else {
+        match send_to_peer(node, member, command, period).await {
+            Ok(response) => (response.result, response.error),
+            Err(error) => (None, Some(error)),
+        }
+    };
+    NodeResult {
+        address: member.internode_address.ip().to_string(),
+        port: member.internode_address.port(),
+        host_id: member.host_id.to_string(),
+        result: error.is_none().then(|| result.unwrap_or_default()),
+        error,
+    }
+}
+
+async fn send_to_peer(
+    node: &ManagedServices,
+    member: &Member,
+    command: &dyn AnyCommand,
+    period: Duration,
+) -> Result<Response, String> {
+    let is_up = node.membership.liveness.is_up(&member.host_id);
+    let internode = node.membership.internode().filter(|_| is_up).ok_or("the node is down")?;
+    let deadline = internode.deadline(period + PEER_TIMEOUT);
+    let request = PeerRequest { json: command.to_request().encode() };
+    let target = Target { address: member.internode_address, host_id: Some(member.host_id) };
+    let response =
+        internode.call(&target, request, deadline, None).await.map_err(|e| e.to_string())?;
+    serde_json::from_slice(&response.json).map_err(|error| format!("malformed response: {error}"))
+}
+
+/// Runs a read-only command on every member, and returns a [`NodeResult`] for each. A
+/// member has two seconds to respond.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AllNodes {
+    /// A command that reports on one node.
+    #[serde(deserialize_with = "deserialize_valid")]
+    pub inner: Request,
+}
+
+impl Command for AllNodes {
+    const NAME: &str = "allnodes";
+    const ACCESS: Access = Access::Read;
+    const FILTER: Option<Filter<Self>> = Some(|command, client, members| {
+        let inner = decode_command(&command.inner)?;
+        for output in members.iter_mut().filter_map(|member| member.result.as_mut()) {
+            *output = inner.filter(client, output.take())?;
+        }
+        Ok(())
+    });
+    const SCOPE: Scope<Self> = Scope::Direct;
+    type Output = Vec<NodeResult>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let inner = decode_command(&self.inner)?;
+        // The parts of a merged output cannot be filtered for the caller.
+        if !inner.properties().reports_on_one_node {
+            return Err(AdminError::Invalid(UNSUPPORTED.to_owned()));
+        }
+        Ok(Reply::Done(execute_on_members(node, &*inner, Duration::ZERO).await))
+    }
+}
+
+/// Rejects a malformed inner request with the outer one, and keeps unknown fields out of the
+/// audit log.
+fn deserialize_valid<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Request, D::Error> {
+    let request = Request::deserialize(input)?;
+    // Each level of nesting would hold another copy of the request.
+    if request.name() == Some(AllNodes::NAME) {
+        return Err(serde::de::Error::custom(UNSUPPORTED));
+    }
+    let command = decode_command(&request).map_err(serde::de::Error::custom)?;
+    Ok(command.to_request())
+}

@@ -1,0 +1,147 @@
+//! Replica lookup for a partition key (`getendpoints`).
+
+use std::sync::Arc;
+
+use cql_lite::types::partition_key::compose;
+use cql_lite::types::text::parse;
+use helenus_cluster::locator::ReplicaLocator;
+use helenus_cluster::state::ClusterState;
+use helenus_node::managed::ManagedServices;
+use helenus_platform::murmur3;
+use helenus_schema::Table;
+use serde::{Deserialize, Serialize};
+
+use crate::access::Access;
+use crate::command::{Command, Registration, Reply, register};
+use crate::error::{AdminError, Result};
+use crate::selection::resolve_table;
+
+pub(super) static COMMANDS: &[Registration] = &[register::<GetEndpoints>()];
+
+/// A natural or pending replica of a partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// The internode IP address.
+    pub address: String,
+    /// The internode port.
+    pub port: u16,
+    /// The host id.
+    pub host_id: String,
+    /// Whether this is a pending replica, which does not serve reads yet.
+    pub pending: bool,
+}
+
+/// Splits a composite key at colons, as nodetool does. `\:` is a literal colon.
+fn split_key_components(text: &str) -> Vec<String> {
+    let mut components = vec![String::new()];
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next() {
+        let current = components.last_mut();
+        match c {
+            '\\' if chars.peek() == Some(&':') => {
+                if let Some(component) = current {
+                    component.push(':');
+                }
+                chars.next();
+            }
+            ':' => components.push(String::new()),
+            c => current.into_iter().for_each(|component| component.push(c)),
+        }
+    }
+    components
+}
+
+/// Parses `text` into a serialized partition key.
+fn parse_partition_key(table: &Table, text: &str) -> Result<Vec<u8>> {
+    let columns = &table.partition_key;
+    // A single-column key is not split, since timestamps and addresses contain colons.
+    let components =
+        if columns.len() == 1 { vec![text.to_owned()] } else { split_key_components(text) };
+    if components.len() != columns.len() {
+        let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
+        return Err(AdminError::InvalidPartitionKey(format!(
+            "the partition key of {}.{} has {} components ({}), but {} were given: \
+             separate them with colons and write a literal colon as \\:",
+            table.keyspace,
+            table.name,
+            columns.len(),
+            names.join(":"),
+            components.len()
+        )));
+    }
+    let values = columns.iter().zip(&components).map(|(column, component)| {
+        parse(&column.ty, component).map_err(|error| {
+            AdminError::InvalidPartitionKey(format!(
+                "invalid key component {}: {error}",
+                column.name
+            ))
+        })
+    });
+    let values = values.collect::<Result<Vec<_>>>()?;
+    let value_slices: Vec<&[u8]> = values.iter().map(Vec::as_slice).collect();
+    compose(&value_slices).map_err(|error| AdminError::InvalidPartitionKey(error.to_string()))
+}
+
+/// Returns the natural replicas of a partition, followed by its pending replicas.
+fn endpoints(
+    locator: &ReplicaLocator,
+    state: &Arc<ClusterState>,
+    table: &Table,
+    key: &str,
+) -> Result<Vec<Endpoint>> {
+    let token = murmur3::token(&parse_partition_key(table, key)?);
+    let keyspace = state.schema.keyspace(&table.keyspace);
+    let id = keyspace.ok_or_else(|| AdminError::UnknownKeyspace(table.keyspace.clone()))?.id;
+    let placement = locator.placement(state, id)?;
+    let replicas = placement.replicas(token);
+    let natural = replicas.natural.iter().map(|index| (index, false));
+    let is_pending = |index: &u16| !replicas.natural.contains(index);
+    let pending_indexes: Vec<_> = replicas.streaming_targets().filter(is_pending).collect();
+    let pending = pending_indexes.iter().map(|index| (index, true));
+    let endpoint = |(index, pending): (&u16, bool)| {
+        let node = placement.node(*index)?;
+        Some(Endpoint {
+            address: node.target.address.ip().to_string(),
+            port: node.target.address.port(),
+            host_id: node.host_id.to_string(),
+            pending,
+        })
+    };
+    Ok(natural.chain(pending).filter_map(endpoint).collect())
+}
+
+/// Returns an [`Endpoint`] for each replica of a partition.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetEndpoints {
+    /// The keyspace.
+    pub keyspace: String,
+    /// The table.
+    pub table: String,
+    /// The partition key, with components separated by colons.
+    pub key: String,
+}
+
+impl Command for GetEndpoints {
+    const NAME: &str = "getendpoints";
+    const ACCESS: Access = Access::Read;
+    type Output = Vec<Endpoint>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let state = node.store.metadata.state();
+        let table = resolve_table(&state.schema, &self.keyspace, &self.table)?;
+        Ok(Reply::Done(endpoints(&node.locator, &state, &table, &self.key)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn splits_key_at_unescaped_colons() {
+        assert_eq!(split_key_components("a:b"), ["a", "b"]);
+        assert_eq!(split_key_components(r"10\:30:x"), ["10:30", "x"]);
+        assert_eq!(split_key_components(r"a\b:"), [r"a\b", ""]);
+        assert_eq!(split_key_components(""), [""]);
+    }
+}

@@ -1,0 +1,549 @@
+//! Commands that describe the members and the ring, and `recovermetadata`.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use helenus_cluster::members::{Member, MemberState};
+use helenus_cluster::metadata::ChangeOutcome;
+use helenus_cluster::ring::{ReplicaMap, Strategy, TokenRange};
+use helenus_cluster::state::ClusterState;
+use helenus_common::{HostId, PARTITIONER};
+use helenus_gossip::EndpointView;
+use helenus_node::config::Config;
+use helenus_node::managed::{ClockSkews, LocalStore, ManagedServices, Membership};
+use helenus_node::reports::{application_states, schema_version_at};
+use helenus_schema::{Keyspace, KeyspaceKind};
+use helenus_topology::RepairAge;
+use serde::{Deserialize, Serialize};
+
+use crate::access::Access;
+use crate::command::{Command, Registration, Reply, register};
+use crate::error::{AdminError, Result};
+
+pub(super) static COMMANDS: &[Registration] = &[
+    register::<Status>(),
+    register::<Ring>(),
+    register::<DescribeCluster>(),
+    register::<GossipInfo>(),
+    register::<RecoverMetadata>(),
+];
+
+/// The status of one member (`nodetool status`).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// The data center.
+    pub datacenter: String,
+    /// Liveness (`U`p or `D`own) followed by state (`N`ormal, `J`oining, `L`eaving or, for the
+    /// local node only, `D`rained), such as `UN`.
+    pub status: String,
+    /// The internode IP address.
+    pub address: String,
+    /// The internode port.
+    pub port: u16,
+    /// The native protocol address and port.
+    pub native_address: String,
+    /// Total SSTable size in bytes. For a peer, the last gossiped value.
+    pub load: Option<u64>,
+    /// Number of tokens.
+    pub tokens: usize,
+    /// Ownership in percent: the share of a keyspace replicated on this node if `effective`,
+    /// otherwise its share of the ring. `None` if no keyspace was given and the keyspaces differ in
+    /// replication.
+    pub owns: Option<f64>,
+    /// Whether `owns` takes replication into account.
+    pub effective: bool,
+    /// The host id.
+    pub host_id: String,
+    /// The rack.
+    pub rack: String,
+    /// Number of SSTables known to be corrupt. [`crate::NodeInfo`] lists them.
+    #[serde(default)]
+    pub corrupt_sstables: usize,
+    /// Whether the disk is full and writes are rejected. Only reported for the local node.
+    #[serde(default)]
+    pub disk_full: bool,
+    /// Whether the node is a voter in the metadata Raft group. Schema changes require a majority of
+    /// voters to be up.
+    #[serde(default)]
+    pub votes: bool,
+    /// How long the node's ranges have gone without repair. `None` if none of them has another
+    /// replica.
+    #[serde(default)]
+    pub unrepaired: Option<RepairAge>,
+}
+
+/// One token of the ring (`nodetool ring`).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RingToken {
+    /// The owner's data center.
+    pub datacenter: String,
+    /// The owner's internode IP address.
+    pub address: String,
+    /// The owner's internode port.
+    pub port: u16,
+    /// The owner's rack.
+    pub rack: String,
+    /// `Up` or `Down`.
+    pub status: String,
+    /// `Normal`, `Leaving` or, for the local node only, `Drained`.
+    pub state: String,
+    /// The owner's total SSTable size in bytes.
+    pub load: Option<u64>,
+    /// The owner's share of the data in percent; see [`NodeStatus::owns`].
+    pub owns: Option<f64>,
+    /// The token, which is the end of a range that the node owns.
+    pub token: i64,
+}
+
+/// A description of the cluster (`nodetool describecluster`).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "fields are named as in nodetool")]
+pub struct ClusterDescription {
+    pub name: String,
+    pub id: String,
+    pub partitioner: String,
+    /// Addresses by schema version. Down nodes are listed under `UNREACHABLE`, and nodes with a
+    /// schema unknown to this node under `metadata epoch N`.
+    pub schema_versions: BTreeMap<String, Vec<String>>,
+    /// Addresses by Helenus version.
+    pub database_versions: BTreeMap<String, Vec<String>>,
+    pub members: Vec<DescribedMember>,
+    /// The metadata epoch that this node has applied.
+    pub metadata_epoch: u64,
+    /// The current term of the metadata Raft group.
+    pub term: u64,
+    /// The host id of the metadata leader, if known.
+    pub leader: Option<String>,
+    /// The cluster's feature level, which selects the disk and wire formats that nodes write.
+    pub feature_level: u32,
+    /// Replication options by user keyspace.
+    pub keyspaces: BTreeMap<String, BTreeMap<String, String>>,
+}
+
+/// A member in a [`ClusterDescription`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DescribedMember {
+    /// The internode address.
+    pub address: String,
+    /// The host id.
+    pub host_id: String,
+    /// The data center.
+    pub datacenter: String,
+    /// Whether this node considers the member up.
+    pub up: bool,
+    /// `joining`, `normal` or `leaving`.
+    pub state: String,
+    /// The role in the metadata Raft group: `leader`, `voter` or `learner`.
+    pub role: String,
+    /// The last metadata epoch that the member reported.
+    pub metadata_epoch: Option<u64>,
+    /// Offset of the member's clock from the local clock in milliseconds, measured within the last
+    /// two minutes. `None` for the local node and for members that did not respond.
+    pub clock_skew_ms: Option<i64>,
+    /// The highest feature level that the member supports.
+    pub feature_level: u32,
+}
+
+/// The gossip endpoint state of a node (`nodetool gossipinfo`).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct GossipInfoReport {
+    /// The internode address, or empty if the node has not published one.
+    pub address: String,
+    /// The host id.
+    pub host_id: String,
+    /// Whether this node considers the endpoint up.
+    pub up: bool,
+    /// The gossip generation.
+    pub generation: u64,
+    /// The latest heartbeat version.
+    pub heartbeat: u64,
+    /// The failure detector's phi value. `None` for the local node and for nodes that have left.
+    pub phi: Option<f64>,
+    /// Milliseconds since the last heartbeat.
+    pub silent_ms: u64,
+    /// The application states.
+    pub states: Vec<GossipState>,
+}
+
+/// One gossip application state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GossipState {
+    /// The name, matching Cassandra's where one exists.
+    pub name: String,
+    /// The version assigned by the publishing node.
+    pub version: u64,
+    /// The formatted value.
+    pub value: String,
+}
+
+/// Token ownership per member.
+struct Ownership {
+    /// Percentages by host id, or `None` if keyspaces differ in replication.
+    shares: Option<BTreeMap<HostId, f64>>,
+    is_effective: bool,
+}
+
+/// Converts ring shares to percentages keyed by host id.
+fn ownership_percentages(
+    ring: &helenus_cluster::ring::Ring,
+    shares: &[f64],
+) -> BTreeMap<HostId, f64> {
+    let members = ring.members().iter().zip(shares);
+    members.map(|(member, share)| (member.host_id, share * 100.0)).collect()
+}
+
+fn members_by_address(state: &ClusterState) -> Vec<&Arc<Member>> {
+    let mut members: Vec<_> = state.members.active().collect();
+    members.sort_by_key(|member| member.internode_address);
+    members
+}
+
+fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
+    state.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)
+}
+
+impl Ownership {
+    /// Computes ownership for `keyspace` or, like nodetool, for the replication strategy common to
+    /// all keyspaces.
+    fn for_keyspace(state: &ClusterState, keyspace: Option<&str>) -> Result<Ownership> {
+        let ring = &state.ring;
+        let strategy = match keyspace {
+            Some(name) => {
+                let definition = state
+                    .schema
+                    .keyspace(name)
+                    .ok_or_else(|| AdminError::UnknownKeyspace(name.to_owned()))?;
+                Some(Strategy::parse(&definition.options.replication)?)
+            }
+            None => {
+                let mut strategies = Vec::new();
+                for keyspace in user_keyspaces(state) {
+                    strategies.push(Strategy::parse(&keyspace.options.replication)?);
+                }
+                match strategies.split_first() {
+                    None => None,
+                    Some((first, rest)) if rest.iter().all(|candidate| candidate == first) => {
+                        Some(first.clone())
+                    }
+                    Some(_) => return Ok(Ownership { shares: None, is_effective: false }),
+                }
+            }
+        };
+        let shares = match &strategy {
+            None => ring.primary_ownership(),
+            Some(strategy) => ReplicaMap::new(ring.clone(), strategy, None).effective_ownership(),
+        };
+        let shares = Some(ownership_percentages(ring, &shares));
+        Ok(Ownership { shares, is_effective: strategy.is_some() })
+    }
+
+    /// A member without tokens on the ring owns 0%.
+    fn share(&self, host_id: &HostId) -> Option<f64> {
+        Some(self.shares.as_ref()?.get(host_id).copied().unwrap_or(0.0))
+    }
+}
+
+/// Returns a [`NodeStatus`] for each member.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Status {
+    /// The keyspace for effective ownership. If `None`, all keyspaces, provided they are
+    /// replicated identically.
+    pub keyspace: Option<String>,
+}
+
+impl Command for Status {
+    const NAME: &str = "status";
+    const ACCESS: Access = Access::Read;
+    type Output = Vec<NodeStatus>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let mut members = status(&node.store, &node.membership, self.keyspace.as_deref())?;
+        let ages = node.repair_ages(None).into_iter();
+        let mut ages: BTreeMap<_, _> = ages.map(|(host, age)| (host.to_string(), age)).collect();
+        for member in &mut members {
+            member.unrepaired = ages.remove(&member.host_id);
+        }
+        Ok(Reply::Done(members))
+    }
+}
+
+/// Returns the status of every member that has not left, sorted by address.
+fn status(
+    store: &LocalStore,
+    membership: &Membership,
+    keyspace: Option<&str>,
+) -> Result<Vec<NodeStatus>> {
+    let local_id = membership.metadata.host_id();
+    let state = membership.metadata.state();
+    let ownership = Ownership::for_keyspace(&state, keyspace)?;
+    let view = membership.gossip().map(|gossip| gossip.view());
+    let status = |member: &Arc<Member>| {
+        let is_local = member.host_id == local_id;
+        let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
+        let is_up = membership.liveness.is_up(&member.host_id);
+        let drained = is_local && store.engine.is_drained();
+        let state_code = match member.state {
+            _ if drained => 'D',
+            MemberState::Registered | MemberState::Joining => 'J',
+            MemberState::Normal => 'N',
+            MemberState::Leaving
+            | MemberState::Removing
+            | MemberState::LeftRing
+            | MemberState::Left => 'L',
+        };
+        NodeStatus {
+            datacenter: member.data_center.clone(),
+            status: format!("{}{state_code}", if is_up { 'U' } else { 'D' }),
+            address: member.internode_address.ip().to_string(),
+            port: member.internode_address.port(),
+            native_address: member.cql_address.to_string(),
+            load: if is_local {
+                Some(store.load_bytes())
+            } else {
+                endpoint_state.and_then(|node| node.load)
+            },
+            tokens: member.tokens.len(),
+            owns: ownership.share(&member.host_id),
+            effective: ownership.is_effective,
+            host_id: member.host_id.to_string(),
+            rack: member.rack.clone(),
+            corrupt_sstables: if is_local { store.engine.corrupt_sstables().len() } else { 0 },
+            disk_full: is_local && store.engine.disk_full().is_some(),
+            votes: member.voter,
+            unrepaired: None,
+        }
+    };
+    Ok(members_by_address(&state).into_iter().map(status).collect())
+}
+
+/// Returns a [`RingToken`] for each token in the ring.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Ring {
+    /// See [`Status`].
+    pub keyspace: Option<String>,
+}
+
+impl Command for Ring {
+    const NAME: &str = "ring";
+    const ACCESS: Access = Access::Read;
+    type Output = Vec<RingToken>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        Ok(Reply::Done(ring_tokens(&node.store, &node.membership, self.keyspace.as_deref())?))
+    }
+}
+
+/// Returns all tokens in ring order, with their owners' share of the ring or of `keyspace`.
+fn ring_tokens(
+    store: &LocalStore,
+    membership: &Membership,
+    keyspace: Option<&str>,
+) -> Result<Vec<RingToken>> {
+    let ring = membership.metadata.state().ring.clone();
+    let nodes = status(store, membership, keyspace)?;
+    let token = |range: TokenRange| {
+        let host_id = ring.member(range.owner)?.host_id.to_string();
+        let node = nodes.iter().find(|node| node.host_id == host_id)?;
+        Some(RingToken {
+            datacenter: node.datacenter.clone(),
+            address: node.address.clone(),
+            port: node.port,
+            rack: node.rack.clone(),
+            status: if node.status.starts_with('U') { "Up" } else { "Down" }.to_string(),
+            state: match node.status.chars().last() {
+                Some('D') => "Drained",
+                Some('J') => "Joining",
+                Some('L') => "Leaving",
+                _ => "Normal",
+            }
+            .to_string(),
+            load: node.load,
+            owns: node.owns,
+            token: range.end,
+        })
+    };
+    Ok(ring.ranges().filter_map(token).collect())
+}
+
+/// Returns a [`ClusterDescription`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DescribeCluster;
+
+impl Command for DescribeCluster {
+    const NAME: &str = "describecluster";
+    const ACCESS: Access = Access::Read;
+    type Output = ClusterDescription;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        Ok(Reply::Done(describe_cluster(&node.config, &node.membership, &node.clock_skews)))
+    }
+}
+
+fn describe_cluster(
+    config: &Config,
+    membership: &Membership,
+    clock_skews: &ClockSkews,
+) -> ClusterDescription {
+    let state = membership.metadata.state();
+    let raft_status = membership.metadata.raft_status();
+    let local_id = membership.metadata.host_id();
+    let view = membership.gossip().map(|gossip| gossip.view());
+    let mut schema_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut database_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut members = Vec::new();
+    let skews = clock_skews.all();
+    for member in members_by_address(&state) {
+        let is_local = member.host_id == local_id;
+        let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
+        let up = membership.liveness.is_up(&member.host_id);
+        let epoch = if is_local {
+            Some(state.epoch)
+        } else {
+            endpoint_state.and_then(|node| node.metadata_epoch)
+        };
+        let schema_version = match epoch {
+            Some(epoch) if up => schema_version_at(&state, epoch)
+                .unwrap_or_else(|| format!("metadata epoch {epoch}")),
+            _ => "UNREACHABLE".to_owned(),
+        };
+        let address = member.internode_address.to_string();
+        schema_versions.entry(schema_version).or_default().push(address.clone());
+        let release = if is_local {
+            Some(env!("CARGO_PKG_VERSION").to_owned())
+        } else {
+            endpoint_state.and_then(|node| release_version(node, &state))
+        };
+        let release = release.unwrap_or_else(|| "unknown".to_owned());
+        database_versions.entry(release).or_default().push(address.clone());
+        members.push(DescribedMember {
+            address,
+            host_id: member.host_id.to_string(),
+            datacenter: member.data_center.clone(),
+            up,
+            state: member.state.to_string(),
+            role: match member.voter {
+                _ if raft_status.leader == Some(member.host_id) => "leader",
+                true => "voter",
+                false => "learner",
+            }
+            .to_owned(),
+            metadata_epoch: epoch,
+            clock_skew_ms: skews.get(&member.host_id).map(|micros| micros / 1000),
+            feature_level: member.feature_level,
+        });
+    }
+    let replication =
+        |keyspace: &Arc<Keyspace>| (keyspace.name.clone(), keyspace.options.replication.clone());
+    ClusterDescription {
+        name: config.cluster_name.clone(),
+        id: membership.metadata.cluster_id().to_string(),
+        partitioner: PARTITIONER.to_owned(),
+        schema_versions,
+        database_versions,
+        members,
+        metadata_epoch: state.epoch,
+        term: raft_status.term,
+        leader: raft_status.leader.map(|host_id| host_id.to_string()),
+        feature_level: state.feature_level,
+        keyspaces: user_keyspaces(&state).map(replication).collect(),
+    }
+}
+
+/// Returns [`GossipInfoReport`] for each known endpoint.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GossipInfo;
+
+impl Command for GossipInfo {
+    const NAME: &str = "gossipinfo";
+    const ACCESS: Access = Access::Read;
+    type Output = Vec<GossipInfoReport>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        Ok(Reply::Done(gossip_info(&node.membership)))
+    }
+}
+
+/// Returns all gossip endpoint states, including those of nodes that have left.
+fn gossip_info(membership: &Membership) -> Vec<GossipInfoReport> {
+    let Some(reader) = membership.gossip().map(|gossip| gossip.reader()) else { return Vec::new() };
+    let state = membership.metadata.state();
+    let heartbeats = reader.heartbeats();
+    let info = |node: &EndpointView| {
+        let heartbeat = heartbeats.iter().find(|heartbeat| heartbeat.host == node.host);
+        let states = application_states(node, &state).into_iter();
+        let silence = heartbeat.map_or(0, |heartbeat| heartbeat.silence.as_millis());
+        GossipInfoReport {
+            address: node.address.map(|address| address.to_string()).unwrap_or_default(),
+            host_id: node.host.to_string(),
+            up: node.up,
+            generation: node.generation.0,
+            heartbeat: heartbeat.map_or(0, |heartbeat| heartbeat.heartbeat),
+            phi: heartbeat.and_then(|heartbeat| heartbeat.phi),
+            silent_ms: u64::try_from(silence).unwrap_or(u64::MAX),
+            states: states
+                .map(|entry| GossipState {
+                    name: entry.name,
+                    version: entry.version,
+                    value: entry.value,
+                })
+                .collect(),
+        }
+    };
+    let view = reader.view();
+    let mut nodes: Vec<&EndpointView> = view.nodes().collect();
+    nodes.sort_by_key(|node| node.address);
+    nodes.into_iter().map(info).collect()
+}
+
+fn release_version(node: &EndpointView, state: &ClusterState) -> Option<String> {
+    let states = application_states(node, state);
+    states.into_iter().find(|entry| entry.name == "RELEASE_VERSION").map(|entry| entry.value)
+}
+
+/// Restores the Raft group after the loss of its majority. Returns a
+/// [`MetadataRecovery`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RecoverMetadata {
+    /// The addresses or host ids of all members that are permanently lost.
+    pub lost: Vec<String>,
+}
+
+impl Command for RecoverMetadata {
+    const NAME: &str = "recovermetadata";
+    const ACCESS: Access = Access::Superuser;
+    type Output = MetadataRecovery;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let outcome = node.membership.recover_metadata(&self.lost).await?;
+        Ok(Reply::Done(MetadataRecovery::new(&outcome)))
+    }
+}
+
+/// The result of `recovermetadata`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetadataRecovery {
+    /// The metadata epoch after the recovery.
+    pub epoch: u64,
+    /// The fenced members, which remain to be replaced or removed.
+    pub fenced: Vec<SocketAddr>,
+    /// The survivors that have not confirmed the recovery yet.
+    pub lagging: Vec<SocketAddr>,
+}
+
+impl MetadataRecovery {
+    fn new(outcome: &ChangeOutcome) -> MetadataRecovery {
+        let mut fenced = Vec::new();
+        let mut lagging = Vec::new();
+        for member in outcome.state.members.active() {
+            let host = &member.host_id;
+            if outcome.state.is_fenced(host) {
+                fenced.push(member.internode_address);
+            } else if outcome.lagging.contains(host) || outcome.down.contains(host) {
+                lagging.push(member.internode_address);
+            }
+        }
+        fenced.sort_unstable();
+        MetadataRecovery { epoch: outcome.state.epoch, fenced, lagging }
+    }
+}

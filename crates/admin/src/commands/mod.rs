@@ -1,0 +1,68 @@
+//! The commands, by topic. Each module lists its own in `COMMANDS`.
+
+pub(crate) mod all_nodes;
+pub(crate) mod backups;
+pub(crate) mod compactions;
+pub(crate) mod endpoints;
+pub(crate) mod handoff;
+pub(crate) mod histograms;
+pub(crate) mod indexes;
+pub(crate) mod lifecycle;
+pub(crate) mod members;
+pub(crate) mod operations;
+pub(crate) mod partitions;
+pub(crate) mod repair;
+pub(crate) mod scrub;
+pub(crate) mod security;
+pub(crate) mod snapshots;
+pub(crate) mod statements;
+pub(crate) mod stats;
+pub(crate) mod tasks;
+pub(crate) mod traffic;
+
+pub use all_nodes::*;
+pub use backups::*;
+pub use compactions::*;
+pub use endpoints::*;
+pub use handoff::*;
+pub use histograms::*;
+pub use indexes::*;
+pub use lifecycle::*;
+pub use members::*;
+pub use operations::*;
+pub use partitions::*;
+pub use repair::*;
+pub use scrub::*;
+pub use security::*;
+pub use snapshots::*;
+pub use statements::*;
+pub use stats::*;
+pub use tasks::*;
+pub use traffic::*;
+
+use crate::command::Registration;
+
+pub(crate) fn all_commands() -> impl Iterator<Item = &'static Registration> {
+    let topics = [
+        all_nodes::COMMANDS,
+        backups::COMMANDS,
+        compactions::COMMANDS,
+        endpoints::COMMANDS,
+        handoff::COMMANDS,
+        histograms::COMMANDS,
+        indexes::COMMANDS,
+        lifecycle::COMMANDS,
+        members::COMMANDS,
+        operations::COMMANDS,
+        partitions::COMMANDS,
+        repair::COMMANDS,
+        scrub::COMMANDS,
+        security::COMMANDS,
+        snapshots::COMMANDS,
+        statements::COMMANDS,
+        stats::COMMANDS,
+        tasks::COMMANDS,
+        traffic::COMMANDS,
+    ];
+    topics.into_iter().flatten()
+}

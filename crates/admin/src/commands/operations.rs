@@ -1,0 +1,452 @@
+//! Admin commands that start, follow, list, resume and abort topology operations.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use helenus_cluster::change::Change;
+use helenus_cluster::error::MetadataError;
+use helenus_cluster::members::{Member, MemberState};
+use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
+use helenus_cluster::operation_plan;
+use helenus_cluster::ring::Strategy;
+use helenus_cluster::state::ClusterState;
+use helenus_common::HostId;
+use helenus_common::error::Error;
+use helenus_common::task::Task;
+use helenus_node::managed::ManagedServices;
+use helenus_schema::{KeyspaceKind, Table};
+use helenus_topology::{OperationProgress, plan_rebuild, plan_removal, subject};
+use serde::{Deserialize, Serialize};
+
+use crate::access::Access;
+use crate::command::{Command, Registration, Reply, register};
+use crate::commands::tasks::spawn_task;
+use crate::error::{OperationError, Result};
+use crate::selection::{TableSelection, resolve_selection};
+
+pub(super) static COMMANDS: &[Registration] = &[
+    register::<Operations>(),
+    register::<Decommission>(),
+    register::<RemoveNode>(),
+    register::<ForceRemovals>(),
+    register::<Rebuild>(),
+    register::<AbortOperation>(),
+    register::<ResumeOperation>(),
+    register::<Cleanup>(),
+];
+
+/// Interval at which a command that follows an operation polls its receivers.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A topology operation and its progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationStatus {
+    /// The operation's id, which is the same on every node.
+    pub id: u64,
+    /// `bootstrap`, `decommission`, `removenode`, `replace`, `rebuild` or `replication change`.
+    pub kind: String,
+    /// The node or keyspace that it applies to.
+    pub subject: String,
+    /// `registered`, `streaming`, `transition`, `completed` or `aborted`.
+    pub phase: String,
+    /// Whether an operator has accepted the loss of writes that only unreachable replicas hold.
+    pub forced: bool,
+    /// Token ranges to stream, counted once per keyspace and receiver. Zero in other phases.
+    pub ranges_total: u64,
+    /// Those that have been streamed.
+    pub ranges_completed: u64,
+    /// Bytes received by the nodes that are still streaming.
+    pub bytes: u64,
+    /// What the operation is waiting for.
+    pub waiting: Option<String>,
+}
+
+/// The outcome of a cleanup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CleanupReport {
+    /// The decrease in SSTable size.
+    pub bytes_freed: u64,
+}
+
+async fn status(
+    node: &ManagedServices,
+    state: &Arc<ClusterState>,
+    operation: &TopologyOperation,
+) -> OperationStatus {
+    let progress = OperationProgress::new(state, operation, &node.locator);
+    let (bytes, blocked_on) = match &node.replication {
+        Some(replication) => replication.range_movements.query_receivers(&progress.receivers).await,
+        None => (0, None),
+    };
+    OperationStatus {
+        id: operation.id.0,
+        kind: operation.kind.name().to_owned(),
+        subject: subject(state, operation),
+        phase: operation.phase.to_string(),
+        forced: operation.is_forced,
+        ranges_total: progress.ranges_total,
+        ranges_completed: progress.ranges_completed,
+        bytes,
+        waiting: progress.waiting.or(blocked_on),
+    }
+}
+
+/// Starts a task that follows an operation, if there is one to follow.
+fn spawn_follower(node: &Arc<ManagedServices>, id: Option<OperationId>) -> Result<Reply<()>> {
+    let state = node.store.metadata.state();
+    let Some(operation) = id.and_then(|id| state.operations.get(id)) else {
+        return Ok(Reply::Done(()));
+    };
+    let id = operation.id;
+    let description = format!("operation {id}: {}", subject(&state, operation));
+    spawn_task(node, operation.kind.name(), description, |node, task| async move {
+        Ok(follow(&node, id, &task).await?)
+    })
+}
+
+/// Waits until an operation has finished, and reports its progress to `task`.
+async fn follow(
+    node: &ManagedServices,
+    id: OperationId,
+    task: &Task,
+) -> Result<(), OperationError> {
+    let metadata = &node.store.metadata;
+    let mut bytes_reported = 0;
+    loop {
+        let version = metadata.signal().version();
+        let state = metadata.state();
+        let operation = state.operations.get(id).ok_or(OperationError::Expired(id))?;
+        // A node does not receive the entry that removes it.
+        let has_left = metadata.has_left()
+            && operation.kind == OperationKind::Decommission { host: metadata.host_id() };
+        match operation.phase {
+            OperationPhase::Aborted => return Err(OperationError::Aborted(id)),
+            phase if phase == OperationPhase::Completed || has_left => return Ok(()),
+            _ if task.is_cancelled() || node.tracker.is_stopping() => {
+                return Err(OperationError::Detached(id));
+            }
+            _ => {}
+        }
+        let status = status(node, &state, operation).await;
+        if status.ranges_total > 0 {
+            task.set_total(status.ranges_total, "ranges");
+            task.set_completed(status.ranges_completed);
+        }
+        task.add_bytes(status.bytes.saturating_sub(bytes_reported));
+        bytes_reported = status.bytes;
+        task.set_activity(format!("operation {id}, {}", status.phase));
+        task.set_waiting(status.waiting);
+        node.tracker.wait(PROGRESS_INTERVAL, [(metadata.signal(), version)]).await;
+    }
+}
+
+fn latest_operation(node: &ManagedServices, kind: &OperationKind) -> Option<OperationId> {
+    let state = node.store.metadata.state();
+    state.operations.all().rev().find(|operation| operation.kind == *kind).map(|op| op.id)
+}
+
+fn require_cluster(node: &ManagedServices) -> Result<(), OperationError> {
+    node.replication.as_ref().map(drop).ok_or(OperationError::Standalone)
+}
+
+/// Returns the topology operations in progress and the most recent finished ones, oldest first.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Operations;
+
+impl Command for Operations {
+    const NAME: &str = "operations";
+    const ACCESS: Access = Access::Read;
+    type Output = Vec<OperationStatus>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let state = node.store.metadata.state();
+        let statuses = state.operations.all().map(|operation| status(node, &state, operation));
+        Ok(Reply::Done(join_all(statuses).await))
+    }
+}
+
+/// Decommissions this node, as a task.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Decommission {
+    /// Proceeds even if fewer nodes remain than a keyspace's replication factor.
+    pub force: bool,
+}
+
+impl Command for Decommission {
+    const NAME: &str = "decommission";
+    const ACCESS: Access = Access::Execute;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        spawn_follower(node, start_decommission(node, self.force).await?)
+    }
+}
+
+/// Starts the decommission of this node, unless it is in progress.
+async fn start_decommission(
+    node: &ManagedServices,
+    force: bool,
+) -> Result<Option<OperationId>, OperationError> {
+    require_cluster(node)?;
+    let metadata = &node.store.metadata;
+    let host = node.store.metadata.host_id();
+    let precondition = move |state: &ClusterState| {
+        let mut peers = state.members.active().filter(|member| member.host_id != host);
+        if !peers.any(|peer| peer.state == MemberState::Normal) {
+            return Err(Error::invalid(
+                "cannot decommission the last normal node of a cluster: stop it instead",
+            ));
+        }
+        if force { Ok(()) } else { check_remaining_replicas(state, &host) }
+    };
+    if node.membership.local_state() != Some(MemberState::LeftRing) {
+        metadata.set_member_state_if(host, MemberState::Leaving, precondition).await?;
+    }
+    Ok(latest_operation(node, &OperationKind::Decommission { host }))
+}
+
+/// Removes a dead node, as a task.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RemoveNode {
+    /// The node's address or host id.
+    pub target: String,
+    /// Proceeds even if acknowledged writes may be lost.
+    #[serde(default)]
+    pub force: bool,
+}
+
+impl Command for RemoveNode {
+    const NAME: &str = "removenode";
+    const ACCESS: Access = Access::Execute;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        spawn_follower(node, start_removal(node, &self.target, self.force).await?)
+    }
+}
+
+/// Starts the removal of a dead member. One that owns no ranges is removed at once, without an
+/// operation.
+async fn start_removal(
+    node: &ManagedServices,
+    name: &str,
+    force: bool,
+) -> Result<Option<OperationId>, OperationError> {
+    let metadata = &node.store.metadata;
+    let host = node.membership.resolve_member(name)?;
+    let is_up = |host: &HostId| node.locator.is_member_up(host);
+    if host == metadata.host_id() {
+        return Err(OperationError::LocalNode);
+    }
+    if is_up(&host) {
+        return Err(OperationError::NodeIsUp(name.to_owned()));
+    }
+    let earlier = metadata.state();
+    metadata.change(|state| plan_removal(state, host, force, &is_up)).await?;
+    tracing::warn!(node = name, force, "operator requested the removal of a dead node");
+    let was_finished =
+        |id: &OperationId| earlier.operations.get(*id).is_some_and(|op| op.phase.is_finished());
+    Ok(latest_operation(node, &OperationKind::RemoveNode { host }).filter(|id| !was_finished(id)))
+}
+
+/// Forces all removals in progress, as a task.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ForceRemovals;
+
+impl Command for ForceRemovals {
+    const NAME: &str = "forceremovals";
+    const ACCESS: Access = Access::Execute;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        spawn_task(node, "removenode", "force".to_owned(), |node, task| async move {
+            Ok(force_removals(&node, &task).await?)
+        })
+    }
+}
+
+/// Forces every removal in progress and waits until they have finished.
+async fn force_removals(node: &ManagedServices, task: &Task) -> Result<(), OperationError> {
+    let state = node.store.metadata.state();
+    let is_removal = |op: &&TopologyOperation| matches!(op.kind, OperationKind::RemoveNode { .. });
+    let ids: Vec<_> = state.operations.active().filter(is_removal).map(|op| op.id).collect();
+    if ids.is_empty() {
+        return Err(OperationError::NoRemoval);
+    }
+    let force = |state: &ClusterState| {
+        // Skip those that have finished meanwhile.
+        let changes = ids.iter().filter_map(|id| operation_plan::resume(state, *id, true).ok());
+        Ok::<_, Error>(changes.flatten().collect())
+    };
+    node.store.metadata.change(force).await?;
+    for id in ids {
+        follow(node, id, task).await?;
+    }
+    Ok(())
+}
+
+/// Fetches what this node lacks of its ranges, as a task.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Rebuild {
+    /// The data center to fetch from, or `None` for all.
+    pub source_data_center: Option<String>,
+    /// The keyspace, or `None` for all.
+    pub keyspace: Option<String>,
+}
+
+impl Command for Rebuild {
+    const NAME: &str = "rebuild";
+    const ACCESS: Access = Access::Execute;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let source = self.source_data_center.as_deref();
+        spawn_follower(node, start_rebuild(node, source, self.keyspace.as_deref()).await?)
+    }
+}
+
+/// Starts a rebuild of this node, unless an identical one is in progress.
+async fn start_rebuild(
+    node: &ManagedServices,
+    source_data_center: Option<&str>,
+    keyspace: Option<&str>,
+) -> Result<Option<OperationId>, OperationError> {
+    require_cluster(node)?;
+    let metadata = &node.store.metadata;
+    let mut id = None;
+    let plan = |state: &ClusterState| {
+        let rebuild = plan_rebuild(state, metadata.host_id(), source_data_center, keyspace)?;
+        let running = state.operations.active().find(|op| op.kind == rebuild.kind);
+        id = Some(running.unwrap_or(&rebuild).id);
+        Ok::<_, Error>(Vec::from_iter(running.is_none().then_some(Change::PutOperation(rebuild))))
+    };
+    metadata.change(plan).await?;
+    Ok(id)
+}
+
+/// Aborts a topology operation.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AbortOperation {
+    /// The operation.
+    pub id: u64,
+}
+
+impl Command for AbortOperation {
+    const NAME: &str = "abortoperation";
+    const ACCESS: Access = Access::Execute;
+    const IS_ALLOWED_WHILE_STARTING: bool = true;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        abort_operation(node, OperationId(self.id)).await?;
+        Ok(Reply::Done(()))
+    }
+}
+
+async fn abort_operation(node: &ManagedServices, id: OperationId) -> Result<(), OperationError> {
+    let plan = |state: &ClusterState| operation_plan::abort(state, id).map_err(MetadataError::from);
+    node.store.metadata.change(plan).await.map_err(Error::from)?;
+    tracing::warn!(%id, "operator aborted a topology operation");
+    Ok(())
+}
+
+/// Retries a topology operation at once and follows it, as a task.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ResumeOperation {
+    /// The operation.
+    pub id: u64,
+    /// Proceeds even if acknowledged writes may be lost.
+    pub force: bool,
+}
+
+impl Command for ResumeOperation {
+    const NAME: &str = "resumeoperation";
+    const ACCESS: Access = Access::Execute;
+    const IS_ALLOWED_WHILE_STARTING: bool = true;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let id = OperationId(self.id);
+        resume_operation(node, id, self.force).await?;
+        spawn_follower(node, Some(id))
+    }
+}
+
+async fn resume_operation(
+    node: &ManagedServices,
+    id: OperationId,
+    force: bool,
+) -> Result<(), OperationError> {
+    let plan = |state: &ClusterState| {
+        operation_plan::resume(state, id, force).map_err(MetadataError::from)
+    };
+    node.store.metadata.change(plan).await.map_err(Error::from)?;
+    tracing::info!(%id, force, "operator resumed a topology operation");
+    Ok(())
+}
+
+/// Removes the data that this node no longer replicates, as a task. Returns a
+/// [`CleanupReport`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Cleanup(pub TableSelection);
+
+impl Command for Cleanup {
+    const NAME: &str = "cleanup";
+    const ACCESS: Access = Access::Execute;
+    type Output = CleanupReport;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let tables = resolve_selection(&node.store.metadata.schema(), &self.0)?;
+        spawn_task(node, "cleanup", self.0.to_string(), |node, task| async move {
+            Ok(cleanup(&node, &tables, &task).await?)
+        })
+    }
+}
+
+/// Removes the data of `tables` that this node no longer replicates. Blocks on disk I/O.
+async fn cleanup(
+    node: &ManagedServices,
+    tables: &[Arc<Table>],
+    task: &Task,
+) -> Result<CleanupReport, OperationError> {
+    // A standalone node replicates everything.
+    let Some(replication) = &node.replication else {
+        return Ok(CleanupReport { bytes_freed: 0 });
+    };
+    let cleanup = task.unless_cancelled(replication.range_movements.cleanup(tables, task));
+    Ok(CleanupReport { bytes_freed: cleanup.await.ok_or(OperationError::CleanupCancelled)?? })
+}
+
+/// Checks that every keyspace can still satisfy its replication factor without `host`.
+fn check_remaining_replicas(state: &ClusterState, host: &HostId) -> Result<(), Error> {
+    let is_remaining =
+        |member: &&Arc<Member>| member.host_id != *host && member.state == MemberState::Normal;
+    let remaining: Vec<_> = state.members.active().filter(is_remaining).collect();
+    for keyspace in state.schema.keyspaces().values() {
+        if keyspace.kind != KeyspaceKind::User {
+            continue;
+        }
+        let Ok(strategy) = Strategy::parse(&keyspace.options.replication) else { continue };
+        let shortfall = match &strategy {
+            Strategy::Simple { factor } if *factor > remaining.len() => {
+                Some((*factor, remaining.len()))
+            }
+            Strategy::NetworkTopology { factors } => factors.iter().find_map(|(name, factor)| {
+                let is_host_dc =
+                    state.members.get(host).is_some_and(|member| member.data_center == *name);
+                let count = remaining.iter().filter(|member| member.data_center == *name).count();
+                (is_host_dc && *factor > count).then_some((*factor, count))
+            }),
+            _ => None,
+        };
+        if let Some((factor, remaining)) = shortfall {
+            return Err(Error::invalid(format!(
+                "keyspace {} has replication factor {factor}, but only {remaining} nodes would \
+                 remain: lower the replication factor, add a node or use --force",
+                keyspace.name
+            )));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,189 @@
+//! The `verify`, `scrub` and `quarantine` commands.
+
+use std::sync::Arc;
+
+use helenus_common::task::Task;
+use helenus_node::managed::{LocalStore, ManagedServices, RecoveryError};
+use helenus_schema::Table;
+use helenus_storage::SalvageMode;
+use helenus_storage::model::Token;
+use serde::{Deserialize, Serialize};
+
+use crate::access::Access;
+use crate::command::{Command, Registration, Reply, register, run_blocking};
+use crate::commands::tasks::{begin_table, spawn_task};
+use crate::error::{AdminError, Result};
+use crate::selection::{TableSelection, resolve_selection};
+
+pub(super) static COMMANDS: &[Registration] =
+    &[register::<Verify>(), register::<Scrub>(), register::<Quarantine>()];
+
+/// The result of `scrub`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ScrubReport {
+    /// The number of SSTables that were verified.
+    pub sstables_verified: usize,
+    /// The corrupt SSTables that were rewritten.
+    pub rewritten: Vec<ScrubbedSsTable>,
+    /// For each `keyspace.table`, the ranges that were waiting for a repair but have no other
+    /// replica, and are now served as they are.
+    pub accepted_ranges: Vec<(String, Vec<(i64, i64)>)>,
+}
+
+/// A corrupt SSTable that was replaced by its readable part. Token ranges are inclusive.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ScrubbedSsTable {
+    /// The table, as `keyspace.table`.
+    pub table: String,
+    /// The new path of the original file.
+    pub original: String,
+    /// Rows that were kept.
+    pub rows_salvaged: u64,
+    /// Rows that were unreadable, if known.
+    pub rows_lost: Option<u64>,
+    /// The ranges in which data was unreadable.
+    pub lost_ranges: Vec<(i64, i64)>,
+    /// The part of `lost_ranges` that is being repaired from other replicas.
+    pub repairing_ranges: Vec<(i64, i64)>,
+}
+
+pub(crate) fn token_pairs(ranges: &[(Token, Token)]) -> Vec<(i64, i64)> {
+    ranges.iter().map(|(first, last)| (first.0, last.0)).collect()
+}
+
+/// Verifies the SSTables of each table in full, as a task. Returns their number, or an error
+/// that lists the corrupt ones.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Verify(pub TableSelection);
+
+impl Command for Verify {
+    const NAME: &str = "verify";
+    const ACCESS: Access = Access::Execute;
+    type Output = usize;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let tables = resolve_selection(&node.store.metadata.schema(), &self.0)?;
+        spawn_task(node, "verify", self.0.to_string(), |node, task| async move {
+            verify_tables(&node, &tables, &task).await
+        })
+    }
+}
+
+/// Verifies the tables' SSTables in full and returns their number.
+async fn verify_tables(
+    node: &ManagedServices,
+    tables: &[Arc<Table>],
+    task: &Task,
+) -> Result<usize> {
+    let engine = &node.store.engine;
+    let mut sstable_count = 0;
+    let mut details = Vec::new();
+    task.set_total(tables.len() as u64, "tables");
+    for table in tables {
+        begin_table(task, table)?;
+        sstable_count += engine.table_files(table.id).len();
+        let quarantined_before = engine.quarantined_count(table.id);
+        node.maintenance.verify(table.id).await?;
+        let corrupt = engine.corrupt_sstables().into_iter().filter(|file| file.table == table.id);
+        details.extend(corrupt.map(|file| format!("  {}: {}", file.path.display(), file.cause)));
+        let name = format!("{}.{}", table.keyspace, table.name);
+        let quarantined = quarantined_before..engine.quarantined_count(table.id);
+        details.extend(quarantined.map(|_| format!("  an SSTable of {name}, now quarantined")));
+        task.advance(1);
+    }
+    if details.is_empty() {
+        return Ok(sstable_count);
+    }
+    Err(AdminError::CorruptSsTables { verified: sstable_count, details })
+}
+
+/// Rewrites the corrupt SSTables of each table without their unreadable blocks, as a task.
+/// Returns a [`ScrubReport`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Scrub(pub TableSelection);
+
+impl Command for Scrub {
+    const NAME: &str = "scrub";
+    const ACCESS: Access = Access::Execute;
+    type Output = ScrubReport;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let tables = resolve_selection(&node.store.metadata.schema(), &self.0)?;
+        spawn_task(node, "scrub", self.0.to_string(), |node, task| async move {
+            scrub(&node, &tables, &task).await
+        })
+    }
+}
+
+/// Verifies the tables and rewrites their corrupt SSTables. Blocks on disk I/O.
+async fn scrub(node: &ManagedServices, tables: &[Arc<Table>], task: &Task) -> Result<ScrubReport> {
+    let store = &node.store;
+    let mut report = ScrubReport::default();
+    task.set_total(tables.len() as u64, "tables");
+    for table in tables {
+        begin_table(task, table)?;
+        let name = format!("{}.{}", table.keyspace, table.name);
+        let files = || store.engine.table_files(table.id);
+        report.sstables_verified += files().len();
+        let verification = task.unless_cancelled(node.maintenance.verify(table.id)).await;
+        verification.ok_or(RecoveryError::Cancelled)??;
+        let corrupt_files = store.engine.corrupt_sstables().into_iter();
+        for file in corrupt_files.filter(|file| file.table == table.id) {
+            let path = file.path.display().to_string();
+            let prepared = store.prepare_quarantine(&path, SalvageMode::SkipUnreadable, task);
+            let outcome = match prepared {
+                Ok(quarantine) if quarantine.is_intact() => continue,
+                prepared => prepared.and_then(|quarantine| store.commit_quarantine(quarantine)),
+            };
+            let outcome = match outcome {
+                // Automatic recovery or a truncation has removed the file.
+                Err(_) if !files().iter().any(|(name, _)| file.path.ends_with(name)) => {
+                    continue;
+                }
+                outcome => outcome?,
+            };
+            report.rewritten.push(ScrubbedSsTable {
+                table: name.clone(),
+                original: outcome.path.display().to_string(),
+                rows_salvaged: outcome.rows_salvaged,
+                rows_lost: outcome.rows_lost,
+                lost_ranges: token_pairs(&outcome.lost),
+                repairing_ranges: token_pairs(&outcome.incomplete),
+            });
+        }
+        let accepted = token_pairs(&store.accept_data_loss(table.id)?);
+        if !accepted.is_empty() {
+            tracing::warn!(table = name, ranges = accepted.len(), "data loss accepted");
+            report.accepted_ranges.push((name, accepted));
+        }
+        task.advance(1);
+    }
+    Ok(report)
+}
+
+/// Quarantines corrupt SSTables and returns their new paths.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Quarantine {
+    /// SSTable paths or file names.
+    pub files: Vec<String>,
+}
+
+impl Command for Quarantine {
+    const NAME: &str = "quarantine";
+    const ACCESS: Access = Access::Superuser;
+    type Output = Vec<String>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let files = self.files.clone();
+        Ok(Reply::Done(run_blocking(node, move |store| quarantine(store, &files)).await?))
+    }
+}
+
+/// Quarantines the given SSTables and returns their new paths. Blocks on disk I/O.
+fn quarantine(store: &LocalStore, files: &[String]) -> Result<Vec<String>> {
+    let quarantine = |file: &String| {
+        let quarantine = store.prepare_quarantine(file, SalvageMode::Discard, &Task::detached())?;
+        Ok(store.commit_quarantine(quarantine)?.path.display().to_string())
+    };
+    files.iter().map(quarantine).collect()
+}

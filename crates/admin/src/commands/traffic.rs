@@ -1,0 +1,465 @@
+//! Internode, thread pool and coordinator latency statistics: `netstats`, `tpstats` and
+//! `proxyhistograms`, and the streaming rate limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_cluster::locator::ReplicaLocator;
+use helenus_cluster::state::ClusterState;
+use helenus_coordinator::paxos::PaxosMetrics;
+use helenus_internode::{Channel, ConnectionInfo, ConnectionState, Direction, VerbStats};
+use helenus_node::managed::{ManagedServices, Membership, Replication};
+use helenus_node::reports::{PoolRow, RequestSample, pool_rows};
+use helenus_schema::KeyspaceKind;
+use helenus_telemetry::{OperationType, TableLatencies};
+use helenus_transport::ServerMetrics;
+use serde::{Deserialize, Serialize};
+
+use crate::access::Access;
+use crate::command::{Command, Registration, Reply, change_setting, register};
+use crate::commands::histograms::percentiles;
+use crate::error::{AdminError, Result};
+
+pub(super) static COMMANDS: &[Registration] = &[
+    register::<NetStats>(),
+    register::<TpStats>(),
+    register::<ProxyHistograms>(),
+    register::<RequestHistory>(),
+    register::<GetStreamThroughput>(),
+    register::<SetStreamThroughput>(),
+];
+
+/// Streaming, read repair and internode statistics (`nodetool netstats`).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct NetStatsReport {
+    /// `JOINING`, `NORMAL`, `LEAVING`, or `DECOMMISSIONED`.
+    pub mode: String,
+    /// Range movements in progress anywhere in the cluster.
+    pub moves: Vec<RangeMovement>,
+    /// Progress of this node's inbound streaming.
+    pub receiving: Option<InboundStreamStats>,
+    /// Data streamed from this node to peers.
+    pub sending: Vec<OutboundStreamStats>,
+    /// Result pages with a digest mismatch that required a blocking read repair.
+    pub read_repair_blocking: u64,
+    /// Read repair mutations sent to stale replicas.
+    pub read_repair_mutations: u64,
+    /// Per-channel totals across all peers.
+    pub channels: Vec<ChannelStats>,
+    /// All inbound and outbound connections.
+    pub connections: Vec<ConnectionStats>,
+}
+
+/// The ranges of one keyspace that are moving to one member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangeMovement {
+    /// The keyspace.
+    pub keyspace: String,
+    /// The address of the pending replica.
+    pub to: String,
+    /// The addresses of the current replicas.
+    pub from: Vec<String>,
+    /// Number of ranges.
+    pub ranges: usize,
+    /// Whether the pending replica has reported streaming as complete.
+    pub received: bool,
+}
+
+/// Progress of inbound streaming.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InboundStreamStats {
+    /// Total number of per-table ranges to stream.
+    pub ranges_total: u64,
+    /// Number of ranges completed.
+    pub ranges_done: u64,
+    /// Bytes received so far.
+    pub bytes: u64,
+    /// The table being streamed, as `keyspace.table`.
+    pub table: Option<String>,
+    /// The reason streaming is blocked, if it is.
+    pub blocked_on: Option<String>,
+}
+
+/// Data streamed from this node to one peer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutboundStreamStats {
+    /// The peer's address.
+    pub to: String,
+    /// Bytes streamed since the last ring change.
+    pub bytes: u64,
+}
+
+/// The inbound streaming rate limit (`nodetool getstreamthroughput`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamThroughput {
+    /// The limit; 0 is unlimited.
+    pub bytes_per_second: u64,
+}
+
+/// Outbound message totals for one channel.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChannelStats {
+    /// The channel name.
+    pub channel: String,
+    /// Queued messages plus requests awaiting a response.
+    pub pending: u64,
+    /// Messages sent.
+    pub completed: u64,
+    /// Messages dropped.
+    pub dropped: u64,
+}
+
+/// Statistics for one internode connection, whether or not it is established.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConnectionStats {
+    /// The peer's address.
+    pub address: String,
+    /// The peer's host id, if known.
+    pub host_id: Option<String>,
+    /// `out` if this node sends requests on it, `in` if the peer does.
+    pub direction: String,
+    /// `urgent`, `normal`, `large` or `bulk`.
+    pub channel: String,
+    /// `up`, `paused`, `connecting`, `idle` or `down`.
+    pub state: String,
+    /// The reason the connection is down, if it is.
+    pub reason: Option<String>,
+    /// Messages queued for sending.
+    pub queued: usize,
+    /// Size of the queued messages.
+    pub queued_bytes: usize,
+    /// Requests awaiting a response.
+    pub pending: usize,
+    /// Messages sent.
+    pub sent: u64,
+    /// Bytes sent on the wire.
+    pub sent_bytes: u64,
+    /// Messages received.
+    pub received: u64,
+    /// Bytes received on the wire.
+    pub received_bytes: u64,
+    /// Messages dropped before they were sent.
+    pub dropped: u64,
+    /// Requests that timed out.
+    pub timeouts: u64,
+    /// Number of times the connection was established.
+    pub opened: u64,
+}
+
+/// Thread pool and dropped message statistics (`nodetool tpstats`).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PoolStats {
+    /// Task counts per pool.
+    pub pools: Vec<PoolRow>,
+    /// Dropped internode messages by verb.
+    pub dropped: BTreeMap<String, u64>,
+    /// Outbound queue wait time by verb, in microseconds.
+    pub queue_wait: BTreeMap<String, Percentiles>,
+}
+
+/// Coordinator latencies in microseconds (`nodetool proxyhistograms`).
+///
+/// Percentiles cover the last few minutes. Counts are totals since startup.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ProxyHistogramsReport {
+    /// Partition reads.
+    pub read: Percentiles,
+    /// Range reads.
+    pub range: Percentiles,
+    /// Writes.
+    pub write: Percentiles,
+    /// The Paxos rounds of serial reads, since startup.
+    pub cas_read: Percentiles,
+    /// Conditional writes that used Paxos, since startup.
+    pub cas_write: Percentiles,
+}
+
+/// A distribution summary. Each value is a bucket bound, at most 50% above the true value.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "field names are self-explanatory")]
+pub struct Percentiles {
+    pub count: u64,
+    pub p50: f64,
+    pub p75: f64,
+    pub p95: f64,
+    pub p98: f64,
+    pub p99: f64,
+    pub min: f64,
+    pub max: f64,
+}
+
+fn connection_stats(info: ConnectionInfo) -> ConnectionStats {
+    let (state, reason) = match info.state {
+        ConnectionState::Up => ("up", None),
+        ConnectionState::Paused => ("paused", None),
+        ConnectionState::Connecting => ("connecting", None),
+        ConnectionState::Idle => ("idle", None),
+        ConnectionState::Down(reason) => ("down", Some(reason.to_string())),
+    };
+    let direction = match info.direction {
+        Direction::Outbound => "out",
+        Direction::Inbound => "in",
+    };
+    ConnectionStats {
+        address: info.address.to_string(),
+        host_id: info.host_id.map(|host_id| host_id.to_string()),
+        direction: direction.to_owned(),
+        channel: info.channel.name().to_owned(),
+        state: state.to_owned(),
+        reason,
+        queued: info.queued,
+        queued_bytes: info.queued_bytes,
+        pending: info.pending,
+        sent: info.sent,
+        sent_bytes: info.sent_bytes,
+        received: info.received,
+        received_bytes: info.received_bytes,
+        dropped: info.dropped,
+        timeouts: info.timeouts,
+        opened: info.opened,
+    }
+}
+
+fn channel_stats(connections: &[ConnectionStats]) -> Vec<ChannelStats> {
+    let stats = |channel: Channel| {
+        let name = channel.name();
+        let mut totals =
+            ChannelStats { channel: name.to_owned(), pending: 0, completed: 0, dropped: 0 };
+        let outbound = connections
+            .iter()
+            .filter(|connection| connection.direction == "out" && connection.channel == name);
+        for connection in outbound {
+            totals.pending += (connection.queued + connection.pending) as u64;
+            totals.completed += connection.sent;
+            totals.dropped += connection.dropped;
+        }
+        totals
+    };
+    Channel::ALL.map(stats).into()
+}
+
+fn net_stats(
+    membership: &Membership,
+    locator: &ReplicaLocator,
+    replication: Option<&Replication>,
+) -> Result<NetStatsReport> {
+    let connection_infos =
+        membership.internode().map_or_else(Vec::new, |internode| internode.connections());
+    let mut connections: Vec<ConnectionStats> =
+        connection_infos.into_iter().map(connection_stats).collect();
+    connections.sort_by(|a, b| {
+        (&a.address, &b.direction, &a.channel).cmp(&(&b.address, &a.direction, &b.channel))
+    });
+    let read_metrics = replication.map(|replication| &replication.read_metrics);
+    let state = membership.metadata.state();
+    let progress = replication.and_then(|replication| replication.range_movements.progress());
+    let mode = membership.local_state().map(|state| state.to_string().to_uppercase());
+    Ok(NetStatsReport {
+        mode: match mode.as_deref() {
+            None => "JOINING".to_owned(),
+            Some("LEFT") => "DECOMMISSIONED".to_owned(),
+            Some(state) => state.to_owned(),
+        },
+        moves: range_movements(locator, &state)?,
+        receiving: progress.map(|progress| InboundStreamStats {
+            ranges_total: progress.ranges_total,
+            ranges_done: progress.ranges_completed,
+            bytes: progress.bytes_received,
+            table: progress.table,
+            blocked_on: progress.blocked_on,
+        }),
+        sending: replication
+            .map_or_else(Vec::new, |replication| outbound_stream_stats(replication, &state)),
+        read_repair_blocking: read_metrics
+            .map_or(0, |read_metrics| read_metrics.digest_mismatches.get()),
+        read_repair_mutations: read_metrics
+            .map_or(0, |read_metrics| read_metrics.read_repairs.get()),
+        channels: channel_stats(&connections),
+        connections,
+    })
+}
+
+fn outbound_stream_stats(
+    replication: &Replication,
+    state: &ClusterState,
+) -> Vec<OutboundStreamStats> {
+    let streams =
+        replication.streams.bytes_sent_by_peer().into_iter().filter_map(|(host, bytes)| {
+            let to = state.members.get(&host)?.internode_address.to_string();
+            Some(OutboundStreamStats { to, bytes })
+        });
+    streams.collect()
+}
+
+/// Returns all range movements in progress in the cluster.
+fn range_movements(
+    locator: &ReplicaLocator,
+    state: &Arc<ClusterState>,
+) -> Result<Vec<RangeMovement>> {
+    let mut movements = Vec::new();
+    for keyspace in state.schema.keyspaces().values() {
+        if keyspace.kind != KeyspaceKind::User {
+            continue;
+        }
+        let placement = locator.placement(state, keyspace.id)?;
+        let mut targets: BTreeMap<u16, (usize, BTreeSet<u16>)> = BTreeMap::new();
+        for range in placement.ranges() {
+            for pending in range.replicas.streaming_targets() {
+                let (range_count, sources) = targets.entry(pending).or_default();
+                *range_count += 1;
+                sources
+                    .extend(range.replicas.natural.iter().filter(|replica| **replica != pending));
+            }
+        }
+        let address = |index| Some(placement.node(index)?.target.address.to_string());
+        for (index, (range_count, sources)) in targets {
+            let Some(node) = placement.node(index) else { continue };
+            let streamed_epoch = state.streamed_epochs.get(&node.host_id);
+            movements.push(RangeMovement {
+                keyspace: keyspace.name.clone(),
+                to: node.target.address.to_string(),
+                from: sources.into_iter().filter_map(address).collect(),
+                ranges: range_count,
+                received: streamed_epoch.is_some_and(|epoch| *epoch >= state.ring_epoch),
+            });
+        }
+    }
+    Ok(movements)
+}
+
+/// Returns streaming and internode statistics as [`NetStatsReport`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NetStats;
+
+impl Command for NetStats {
+    const NAME: &str = "netstats";
+    const ACCESS: Access = Access::Read;
+    type Output = NetStatsReport;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        Ok(Reply::Done(net_stats(&node.membership, &node.locator, node.replication.as_deref())?))
+    }
+}
+
+/// Returns thread pool statistics as [`PoolStats`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TpStats;
+
+impl Command for TpStats {
+    const NAME: &str = "tpstats";
+    const ACCESS: Access = Access::Read;
+    type Output = PoolStats;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let verbs =
+            node.membership.internode().map_or_else(Vec::new, |internode| internode.verb_stats());
+        let name = |stats: &VerbStats| stats.verb.name().to_owned();
+        Ok(Reply::Done(PoolStats {
+            pools: pool_rows(node),
+            dropped: verbs.iter().map(|verb| (name(verb), verb.dropped)).collect(),
+            queue_wait: verbs
+                .iter()
+                .map(|verb| (name(verb), percentiles(&verb.queue_time, 1e3)))
+                .collect(),
+        }))
+    }
+}
+
+/// Returns coordinator latencies as [`ProxyHistogramsReport`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ProxyHistograms;
+
+impl Command for ProxyHistograms {
+    const NAME: &str = "proxyhistograms";
+    const ACCESS: Access = Access::Read;
+    type Output = ProxyHistogramsReport;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let now = node.store.clock.monotonic();
+        Ok(Reply::Done(proxy_histograms(
+            &node.server_metrics,
+            &node.latencies,
+            &node.paxos.metrics,
+            now,
+        )))
+    }
+}
+
+fn proxy_histograms(
+    server: &ServerMetrics,
+    latencies: &TableLatencies,
+    paxos: &PaxosMetrics,
+    now: Duration,
+) -> ProxyHistogramsReport {
+    let summarize = |operation| {
+        let count = server.completed(operation);
+        // A decaying histogram only preserves the distribution, so report the lifetime count.
+        let recent = latencies.aggregate(operation, now);
+        Percentiles { count, ..percentiles(&recent, 1e3) }
+    };
+    ProxyHistogramsReport {
+        read: summarize(OperationType::Read),
+        range: summarize(OperationType::Range),
+        write: summarize(OperationType::Write),
+        cas_read: percentiles(&paxos.read_latency.snapshot(), 1e3),
+        cas_write: percentiles(&paxos.write_latency.snapshot(), 1e3),
+    }
+}
+
+/// Returns this node's latest [`RequestSample`]s, oldest first. It keeps ten minutes of
+/// them if it serves the console, and otherwise none.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RequestHistory {
+    /// The maximum number of samples.
+    pub count: usize,
+}
+
+impl Command for RequestHistory {
+    const NAME: &str = "requesthistory";
+    const ACCESS: Access = Access::Read;
+    type Output = Vec<RequestSample>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        Ok(Reply::Done(node.request_history.latest(self.count)))
+    }
+}
+
+/// Returns the inbound streaming rate limit.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetStreamThroughput;
+
+impl Command for GetStreamThroughput {
+    const NAME: &str = "getstreamthroughput";
+    const ACCESS: Access = Access::Read;
+    type Output = StreamThroughput;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let bytes_per_second = require_streams(node)?.throughput();
+        Ok(Reply::Done(StreamThroughput { bytes_per_second }))
+    }
+}
+
+/// Sets the inbound streaming rate limit until the next restart.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SetStreamThroughput {
+    /// The limit; 0 is unlimited.
+    pub bytes_per_second: u64,
+}
+
+impl Command for SetStreamThroughput {
+    const NAME: &str = "setstreamthroughput";
+    const ACCESS: Access = Access::Execute;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        require_streams(node)?;
+        change_setting(node, "cluster.stream_throughput", &self.bytes_per_second.to_string())?;
+        tracing::info!(bytes_per_second = self.bytes_per_second, "stream throughput changed");
+        Ok(Reply::Done(()))
+    }
+}
+
+fn require_streams(node: &ManagedServices) -> Result<&helenus_topology::StreamService> {
+    Ok(&node.replication.as_ref().ok_or(AdminError::StreamingUnavailable)?.streams)
+}

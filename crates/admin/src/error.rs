@@ -1,0 +1,130 @@
+//! Admin command errors.
+
+use helenus_cluster::identity::IdentityError;
+use helenus_cluster::operation::OperationId;
+use helenus_cluster::ring::StrategyError;
+use helenus_common::task::TaskId;
+use helenus_node::managed::RecoveryError;
+use helenus_node::{MaintenanceError, MembershipCommandError, NotReady, SnapshotError};
+use helenus_platform::pool::PoolError;
+use helenus_topology::TopologyError;
+
+pub(crate) type Result<T, E = AdminError> = std::result::Result<T, E>;
+
+/// The reason an admin command failed. The operator receives its message.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum AdminError {
+    #[error(
+        "the node is still starting: run `helenus netstats` for streaming progress and \
+         `helenus ready` to check readiness"
+    )]
+    Starting,
+    #[error("the node is shutting down")]
+    Stopping,
+    #[error("stopped before all tables were processed")]
+    TablesSkipped,
+    #[error("task {0} does not exist; `helenus tasks` lists the recent tasks of this node")]
+    UnknownTask(TaskId),
+    #[error("{0} tasks are already running; wait for one or cancel it with `helenus tasks`")]
+    TooManyTasks(usize),
+    #[error("Keyspace [{0}] does not exist.")]
+    UnknownKeyspace(String),
+    #[error("Unknown keyspace/cf pair ({keyspace}.{table})")]
+    UnknownTable { keyspace: String, table: String },
+    #[error("table {table} has no index named {index}")]
+    UnknownIndex { table: String, index: String },
+    #[error("table {0} has no indexes")]
+    NoIndexes(String),
+    #[error("the index build continues in the background; see `helenus compactionstats`")]
+    IndexBuildDetached,
+    #[error("{0}")]
+    Tls(Box<dyn std::error::Error + Send + Sync>),
+    #[error("{0}")]
+    InvalidPartitionKey(String),
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{0}")]
+    TaskFailed(String),
+    #[error(transparent)]
+    Operation(#[from] OperationError),
+    #[error("hinted handoff is unavailable: internode messaging is disabled on this node")]
+    HandoffUnavailable,
+    #[error("streaming is unavailable: internode messaging is disabled on this node")]
+    StreamingUnavailable,
+    #[error(
+        "{} of {verified} SSTables are corrupt; those with other replicas are recovered \
+         automatically; restore the rest from a backup or run `helenus scrub`:\n{}",
+        details.len(),
+        details.join("\n")
+    )]
+    CorruptSsTables { verified: usize, details: Vec<String> },
+    #[error("no member is in data center {0}; `helenus status` lists the data centers")]
+    UnknownDataCenter(String),
+    #[error(
+        "the selected hosts or data centers must include this node, which coordinates the repair"
+    )]
+    RepairExcludesLocalNode,
+    #[error(transparent)]
+    Repair(#[from] helenus_topology::RepairError),
+    #[error(transparent)]
+    Recovery(#[from] RecoveryError),
+    #[error("cannot remove hints: {0}")]
+    Hints(#[from] helenus_coordinator::hints::HintError),
+    #[error(transparent)]
+    NotReady(#[from] NotReady),
+    #[error(transparent)]
+    Maintenance(#[from] MaintenanceError),
+    #[error(transparent)]
+    Membership(#[from] MembershipCommandError),
+    #[error(transparent)]
+    Backup(#[from] helenus_backup::BackupError),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    #[error(transparent)]
+    Engine(#[from] helenus_storage::Error),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Cluster(#[from] helenus_common::error::Error),
+    #[error(transparent)]
+    Strategy(#[from] StrategyError),
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+/// The reason a command on a topology operation failed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum OperationError {
+    #[error("a standalone node has no peers to stream data to or from")]
+    Standalone,
+    #[error("operation {0} was aborted")]
+    Aborted(OperationId),
+    #[error(
+        "stopped following operation {0}, which continues; `helenus operations abort {0}` ends it"
+    )]
+    Detached(OperationId),
+    #[error("operation {0} has finished and is no longer listed")]
+    Expired(OperationId),
+    #[error("no removal is in progress; use `helenus removenode --force ID`")]
+    NoRemoval,
+    #[error("cleanup was cancelled; the current table continues in the background")]
+    CleanupCancelled,
+    #[error("cleanup failed: {0}")]
+    Cleanup(#[from] TopologyError),
+    #[error("cannot remove the local node: use `helenus decommission`")]
+    LocalNode,
+    #[error(
+        "{0} is up: run `helenus decommission` on that node instead. A node that has just stopped \
+         is marked down within a few seconds; retry then"
+    )]
+    NodeIsUp(String),
+    #[error(transparent)]
+    Membership(#[from] MembershipCommandError),
+    /// The metadata log rejected the change or could not commit it.
+    #[error(transparent)]
+    Metadata(#[from] helenus_common::error::Error),
+}

@@ -1,0 +1,162 @@
+//! Remote administration: admin requests that arrive as native protocol queries.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+use cql_lite::types::CqlType;
+use cql_lite::wire::{ColumnSpec, EncodedColumns, ErrorBody, ResponseWriter, Values};
+use helenus_auth::audit::Outcome;
+use helenus_common::error::{Error, ErrorKind, Result};
+use helenus_common::identity::Identity;
+use helenus_node::Node;
+use helenus_node::managed::{AdminHandler, ManagedServices};
+use helenus_platform::channel::bounded;
+use helenus_query::Services;
+use helenus_transport::{ConnectionContext, DeferredResponse, HandlerOutcome, overloaded_error};
+use serde_json::Value;
+
+use crate::access::RemoteClient;
+use crate::audit::{Caller, record, run_audited};
+use crate::command::AnyCommand;
+use crate::commands::all_nodes::register_verbs;
+use crate::error::AdminError;
+use crate::protocol::{REQUEST_BYTES_MAX, parse_request, to_response};
+use crate::socket::COMMANDS_MAX;
+
+/// Serves the admin requests of a node's client connections.
+struct RemoteAdmin {
+    /// Weak, so that a lingering connection does not keep the data directory locked.
+    node: Weak<ManagedServices>,
+    /// Counted apart from the admin socket's commands, which remote clients must not starve.
+    in_flight: Arc<AtomicUsize>,
+}
+
+/// Counts toward `COMMANDS_MAX` until dropped.
+struct Slot(Arc<AtomicUsize>);
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// Makes `node` accept admin commands on its native protocol port and from its peers. Call it once,
+/// as soon as the node is open.
+pub fn serve_remote(node: &Node) {
+    let admin = RemoteAdmin { node: Arc::downgrade(node.managed()), in_flight: Arc::default() };
+    node.request_handler().set_admin_handler(Box::new(admin));
+    if let Some(verbs) = node.managed().verbs() {
+        register_verbs(node.managed(), verbs);
+    }
+}
+
+impl AdminHandler for RemoteAdmin {
+    fn start(
+        &self,
+        services: &Arc<Services>,
+        connection: &ConnectionContext<'_>,
+        values: &Values<'_>,
+        out: &mut ResponseWriter<'_>,
+    ) -> Result<HandlerOutcome> {
+        let stopping = || Error::overloaded(AdminError::Stopping.to_string());
+        let node = self.node.upgrade().ok_or_else(stopping)?;
+        let command = parse_command(values)?;
+        let client = connection.client;
+        let caller = Caller { identity: client.identity.clone(), address: Some(client.address) };
+
+        if let Err(error) = authorize(&node, services, &caller.identity, &*command) {
+            let outcome = if *error.kind == ErrorKind::Unauthorized {
+                Outcome::Denied
+            } else {
+                Outcome::Failed
+            };
+            record(&node, &caller, &*command, outcome, Some(error.to_string()));
+            return Err(error);
+        }
+
+        let running = self.in_flight.fetch_add(1, Ordering::SeqCst);
+        let slot = Slot(self.in_flight.clone());
+        if running >= COMMANDS_MAX {
+            let message = format!("too many concurrent admin commands (limit {COMMANDS_MAX})");
+            return Err(Error::overloaded(message));
+        }
+        // A disconnect drops the response's future, but must not abandon a command halfway.
+        let (sender, mut receiver) = bounded(1);
+        let runtime = node.tracker.runtime().clone();
+        let services = services.clone();
+        let execution = async move {
+            let outcome = run_audited(&node, &caller, &*command).await;
+            let outcome = outcome
+                .and_then(|result| visible_result(&services, &caller.identity, &*command, result));
+            drop(slot);
+            drop(sender.try_send(serde_json::to_vec(&to_response(outcome)).unwrap_or_default()));
+        };
+        runtime.spawn_isolated("admin-command", Box::pin(execution));
+
+        let mut response = out.detach();
+        let mut reservation = connection.memory.map(|memory| memory.reserve());
+        Ok(HandlerOutcome::Pending(Box::pin(async move {
+            let json = receiver.recv().await;
+            response.with_writer(|out| match json {
+                Some(json) if reservation.as_mut().is_none_or(|held| held.try_grow(json.len())) => {
+                    write_response(out, &json);
+                }
+                Some(_) => out.error(&overloaded_error()),
+                None => out.error(&ErrorBody::server("the command failed; check the node's log")),
+            });
+            DeferredResponse { reservation, ..DeferredResponse::new(response, None) }
+        })))
+    }
+}
+
+fn parse_command(values: &Values<'_>) -> Result<Box<dyn AnyCommand>> {
+    let request = values.iter().next().and_then(|(_, value)| value.bytes());
+    match request.filter(|request| values.len() == 1 && request.len() <= REQUEST_BYTES_MAX) {
+        Some(request) => parse_request(request).map_err(Error::invalid),
+        None => Err(Error::invalid(format!(
+            "an admin request must be one value of at most {REQUEST_BYTES_MAX} bytes"
+        ))),
+    }
+}
+
+fn write_response(out: &mut ResponseWriter<'_>, json: &[u8]) {
+    let column = ColumnSpec {
+        keyspace: "system".to_owned(),
+        table: "admin".to_owned(),
+        name: "response".to_owned(),
+        ty: CqlType::Text,
+    };
+    out.begin_rows(&EncodedColumns::new(&[column], out.version()), false, None);
+    out.cell(Some(json));
+    out.end_row();
+    out.finish_rows(None);
+}
+
+fn authorize(
+    node: &ManagedServices,
+    services: &Services,
+    identity: &Identity,
+    command: &dyn AnyCommand,
+) -> Result<()> {
+    let state = services.metadata.state();
+    command.check_access(node, &RemoteClient::new(services, &state, identity)?)
+}
+
+/// Returns the part of `result` that `identity` may see.
+fn visible_result(
+    services: &Services,
+    identity: &Identity,
+    command: &dyn AnyCommand,
+    result: Value,
+) -> crate::error::Result<Value> {
+    // Checked first, because the command may have changed the caller's own role.
+    if !command.properties().is_filtered {
+        return Ok(result);
+    }
+    let state = services.metadata.state();
+    let client = RemoteClient::new(services, &state, identity)?;
+    if client.is_superuser() {
+        return Ok(result);
+    }
+    command.filter(&client, result)
+}

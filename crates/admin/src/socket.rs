@@ -1,0 +1,187 @@
+//! The admin socket, which serves commands to the user that runs the node.
+
+use std::any::Any;
+use std::future::poll_fn;
+use std::io;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use helenus_node::managed::ManagedServices;
+use helenus_node::{Node, Platform};
+use helenus_platform::net::{Listener, Stream, accept_until, write_all};
+use helenus_platform::stop::StopFlag;
+
+use crate::audit::{Caller, run_audited};
+use crate::command::{AnyCommand, run_command};
+use crate::commands::tasks::WaitTask;
+use crate::error::Result;
+use crate::protocol::{
+    REQUEST_BYTES_MAX, Response, error_response, parse_request, read_line, socket_path, to_response,
+};
+
+/// Time allowed for a client to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent commands.
+pub(crate) const COMMANDS_MAX: usize = 16;
+
+/// A node's admin socket. Dropping it stops the listener and removes the socket file.
+pub struct AdminSocket {
+    shared: Arc<AdminState>,
+    path: PathBuf,
+}
+
+type Bind<'a> = Box<dyn FnOnce(&std::path::Path) -> io::Result<Box<dyn Listener>> + 'a>;
+
+struct AdminState {
+    /// The error is the response to every command while the node has no services.
+    services: Result<Arc<ManagedServices>, String>,
+    platform: Platform,
+    in_flight: AtomicUsize,
+    stop: StopFlag,
+}
+
+impl std::fmt::Debug for AdminSocket {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("AdminSocket").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+impl AdminSocket {
+    /// Starts serving admin commands for `node` on the listener created by `bind`.
+    ///
+    /// Removes any stale socket file first, which is safe because this process holds the directory
+    /// lock.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stale file cannot be removed or `bind` fails.
+    pub fn start(
+        node: &Node,
+        bind: impl FnOnce(&std::path::Path) -> io::Result<Box<dyn Listener>>,
+    ) -> io::Result<AdminSocket> {
+        let services = Ok(node.managed().clone());
+        Self::listen(node.platform(), &node.config().data_dir, services, Box::new(bind))
+    }
+
+    /// Like [`AdminSocket::start`], for a node that cannot run commands yet.
+    /// Every command fails with `reason`.
+    ///
+    /// # Errors
+    ///
+    /// See [`AdminSocket::start`].
+    pub fn start_waiting(
+        platform: &Platform,
+        data_dir: &std::path::Path,
+        reason: &str,
+        bind: impl FnOnce(&std::path::Path) -> io::Result<Box<dyn Listener>>,
+    ) -> io::Result<AdminSocket> {
+        let message = format!("not ready: {reason}");
+        Self::listen(platform, data_dir, Err(message), Box::new(bind))
+    }
+
+    fn listen(
+        platform: &Platform,
+        data_dir: &std::path::Path,
+        services: Result<Arc<ManagedServices>, String>,
+        bind: Bind<'_>,
+    ) -> io::Result<AdminSocket> {
+        let path = socket_path(data_dir);
+        if platform.disk.exists(&path)? {
+            platform.disk.remove(&path)?;
+        }
+        let listener = bind(&path)?;
+        let shared = Arc::new(AdminState {
+            services,
+            platform: platform.clone(),
+            in_flight: AtomicUsize::new(0),
+            stop: StopFlag::default(),
+        });
+        platform.runtime.spawn("admin", Box::pin(accept_loop(listener, shared.clone())));
+        Ok(AdminSocket { shared, path })
+    }
+}
+
+impl Drop for AdminSocket {
+    fn drop(&mut self) {
+        self.shared.stop.trigger();
+        // Errors are ignored: the next start removes a stale socket file.
+        drop(self.shared.platform.disk.remove(&self.path));
+    }
+}
+
+async fn accept_loop(listener: Box<dyn Listener>, shared: Arc<AdminState>) {
+    let runtime = shared.platform.runtime.clone();
+    let on_accept = |stream, _| {
+        let command = InFlightCommand::begin(&shared);
+        runtime.spawn_isolated("admin-command", Box::pin(command.serve(stream)));
+    };
+    accept_until(listener, "the admin socket", &shared.stop, &*runtime, on_accept).await;
+}
+
+/// A command that counts toward `COMMANDS_MAX` until dropped.
+struct InFlightCommand {
+    shared: Arc<AdminState>,
+    is_over_limit: bool,
+}
+
+impl InFlightCommand {
+    fn begin(shared: &Arc<AdminState>) -> Self {
+        let is_over_limit = shared.in_flight.fetch_add(1, Ordering::SeqCst) >= COMMANDS_MAX;
+        InFlightCommand { shared: shared.clone(), is_over_limit }
+    }
+
+    async fn serve(self, mut stream: Box<dyn Stream>) {
+        let response = match self.read_request(&mut *stream).await {
+            Ok(command) => self.respond(&*command).await,
+            Err(message) => error_response(message),
+        };
+        let mut line = serde_json::to_vec(&response).unwrap_or_default();
+        line.push(b'\n');
+        // Write errors are ignored: the client may have disconnected.
+        if write_all(&mut *stream, &line).await.is_ok() {
+            drop(poll_fn(|context| stream.poll_shutdown(context)).await);
+        }
+    }
+
+    async fn read_request(&self, stream: &mut dyn Stream) -> Result<Box<dyn AnyCommand>, String> {
+        if self.is_over_limit {
+            return Err(format!("too many concurrent admin commands (limit {COMMANDS_MAX})"));
+        }
+        let mut timeout = self.shared.platform.runtime.sleep(REQUEST_TIMEOUT);
+        let mut read_future = pin!(read_line(stream, REQUEST_BYTES_MAX));
+        let line = poll_fn(|context| match timeout.as_mut().poll(context) {
+            Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
+            Poll::Pending => read_future.as_mut().poll(context),
+        });
+        let line = line.await.map_err(|error| format!("reading the request: {error}"))?;
+        parse_request(&line)
+    }
+
+    async fn respond(&self, command: &dyn AnyCommand) -> Response {
+        let services = match &self.shared.services {
+            Ok(services) => services,
+            Err(message) => return error_response(message.clone()),
+        };
+        let mut outcome = run_audited(services, &Caller::LOCAL, command).await;
+        // The client cannot poll again once the socket has closed, as it does when a decommission
+        // ends. Shutdown finishes every task, so wait for that.
+        let wait = (command as &dyn Any).downcast_ref::<WaitTask>();
+        if let Some(wait) = wait
+            && self.shared.stop.is_triggered()
+        {
+            services.task_registry.finished(wait.id).await;
+            outcome = run_command(services, command).await;
+        }
+        to_response(outcome)
+    }
+}
+
+impl Drop for InFlightCommand {
+    fn drop(&mut self) {
+        self.shared.in_flight.fetch_sub(1, Ordering::SeqCst);
+    }
+}

@@ -1,0 +1,111 @@
+//! Admin socket protocol tests. The commands are tested against a real node in `tests/it/admin.rs`.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_common::task::TaskId;
+use helenus_node::config::Config;
+use helenus_node::{Node, Platform};
+use helenus_platform::clock::ManualClock;
+use helenus_platform::disk::MemoryDisk;
+use helenus_platform::net::{MemoryNetwork, Network, write_all};
+use helenus_platform::random::SeededRandom;
+use helenus_platform::runtime::{Runtime, SimRuntime};
+
+use crate::command::decode_command;
+use crate::commands::all_commands;
+use crate::commands::all_nodes::AllNodes;
+use crate::commands::lifecycle::Drain;
+use crate::commands::statements::StatementStats;
+use crate::commands::stats::Info;
+use crate::commands::tasks::WaitTask;
+use crate::protocol::{REQUEST_BYTES_MAX, Request, Response, parse_request, read_line};
+use crate::socket::{AdminSocket, COMMANDS_MAX};
+
+#[test]
+fn invalid_and_excess_requests_are_rejected() {
+    let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
+    let runtime = SimRuntime::new(1, clock.clone());
+    let platform = Platform {
+        disk: Arc::new(MemoryDisk::new()),
+        clock,
+        random: Arc::new(SeededRandom::new(1)),
+        runtime: Arc::new(runtime.clone()),
+    };
+    let node = Node::open(platform, Config { data_dir: "/d".into(), ..Config::default() }).unwrap();
+    let task_runtime = runtime.clone();
+    let test = async move {
+        let network = MemoryNetwork::new();
+        let listener = network.bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let socket = AdminSocket::start(&node, |path| {
+            assert_eq!(path, Path::new("/d/admin.sock"));
+            Ok(listener)
+        })
+        .unwrap();
+        let send = async |line: &[u8]| {
+            let mut stream = network.connect(address).await.unwrap();
+            // The node may close the connection before an oversized request is fully written.
+            drop(write_all(&mut *stream, line).await);
+            let line = read_line(&mut *stream, 1 << 20).await.unwrap();
+            serde_json::from_slice::<Response>(&line).unwrap()
+        };
+        let status = send(b"{\"version\":1,\"command\":\"status\"}\n").await;
+        assert_eq!(status.result.unwrap()[0]["status"], "UN");
+        for (line, expected) in [
+            (&b"hello\n"[..], "malformed request"),
+            (b"{\"version\":2,\"command\":\"new\"}\n", "protocol version 1"),
+            (b"{\"version\":1,\"command\":\"explode\"}\n", "unknown command"),
+            (b"{\"version\":1,\"command\":\"flush\",\"keyspace\":\"x\",\"tables\":[]}\n", "[x]"),
+            (b"{}\n", "not none"),
+            (&[b'x'; REQUEST_BYTES_MAX + 1], "exceeds 65536 bytes"),
+            // An incomplete request times out.
+            (b"{\"version\":1", "timed out"),
+        ] {
+            let error = send(line).await.error.unwrap();
+            assert!(error.contains(expected), "{error}");
+        }
+        // A command beyond the concurrency limit is rejected.
+        let mut open_connections = Vec::new();
+        for _ in 0..COMMANDS_MAX {
+            open_connections.push(network.connect(address).await.unwrap());
+        }
+        task_runtime.sleep(Duration::from_millis(1)).await;
+        let error = send(b"{\"version\":1,\"command\":\"status\"}\n").await.error.unwrap();
+        assert!(error.contains("too many concurrent admin commands"), "{error}");
+        drop(socket);
+    };
+    runtime.block_on(1_000_000, test).unwrap();
+}
+
+#[test]
+fn command_names_are_unique() {
+    let mut names = BTreeSet::new();
+    for command in all_commands() {
+        assert!(names.insert(command.name), "{} is registered twice", command.name);
+    }
+}
+
+#[test]
+fn peers_run_only_read_only_commands() {
+    for (request, from_peer, in_all_nodes) in [
+        (Request::from(Info), true, true),
+        (StatementStats { cluster: true }.into(), true, false),
+        (WaitTask { id: TaskId(1), timeout_millis: 0 }.into(), false, false),
+        (AllNodes { inner: Info.into() }.into(), false, false),
+        (Drain.into(), false, false),
+    ] {
+        let properties = decode_command(&request).unwrap().properties();
+        assert_eq!(properties.is_allowed_from_peer, from_peer, "{request:?}");
+        assert_eq!(properties.reports_on_one_node, in_all_nodes, "{request:?}");
+    }
+}
+
+#[test]
+fn all_nodes_does_not_nest() {
+    let inner = Request::from(AllNodes { inner: Info.into() });
+    assert!(parse_request(&inner.encode()).is_ok());
+    assert!(parse_request(&Request::from(AllNodes { inner }).encode()).is_err());
+}

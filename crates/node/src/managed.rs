@@ -1,0 +1,142 @@
+//! The services of a node that admin commands control and metrics observe.
+//!
+//! The commands are in `helenus-admin`, which depends on this crate, so that an embedded database
+//! does not compile them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cql_lite::wire::{ResponseWriter, Values};
+use helenus_auth::audit::AuditLog;
+use helenus_backup::BackupService;
+use helenus_cluster::locator::ReplicaLocator;
+use helenus_common::HostId;
+use helenus_common::config::Settings;
+use helenus_common::error::Error;
+use helenus_common::task::TaskRegistry;
+use helenus_coordinator::hints::Hints;
+use helenus_coordinator::paxos::Paxos;
+use helenus_internode::VerbRegistry;
+use helenus_platform::random::Random;
+use helenus_query::Services;
+use helenus_storage::model::LogPosition;
+use helenus_telemetry::TableLatencies;
+use helenus_topology::{RepairAge, StreamingProgress};
+use helenus_transport::{ConnectionContext, HandlerOutcome, ServerMetrics};
+
+use crate::MaintenanceError;
+use crate::config::Config;
+use crate::tls::NodeTls;
+
+pub use crate::cluster::{Addresses, ClockSkews, Membership};
+pub use crate::corruption::RecoveryError;
+pub use crate::handler::RequestState;
+pub use crate::maintenance::StorageMaintenance;
+pub use crate::readiness::Readiness;
+pub use crate::replication::Replication;
+pub use crate::request_history::RequestSamples;
+pub use crate::snapshots::{PendingSnapshot, Snapshots};
+pub use crate::store::LocalStore;
+pub use crate::tasks::TaskTracker;
+
+/// The text of a native protocol `QUERY` that carries an admin request.
+pub const REMOTE_STATEMENT: &str = "HELENUS ADMIN ?";
+/// Maximum number of concurrent timed partition samplings. Each occupies one of the slots that all
+/// remote admin commands share.
+pub const TIMED_SAMPLINGS_MAX: usize = 4;
+
+/// Serves the queries for [`REMOTE_STATEMENT`].
+pub trait AdminHandler: Send + Sync {
+    /// Authorizes and starts the request in `values`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is malformed or denied, or too many commands are running.
+    fn start(
+        &self,
+        services: &Arc<Services>,
+        connection: &ConnectionContext<'_>,
+        values: &Values<'_>,
+        out: &mut ResponseWriter<'_>,
+    ) -> Result<HandlerOutcome, Error>;
+}
+
+/// The services of a node. A reference keeps its data directory locked until the node is closed.
+#[expect(missing_docs, reason = "the undocumented fields are described by their types")]
+pub struct ManagedServices {
+    /// The configuration with which the node started.
+    pub config: Arc<Config>,
+    /// The current values of the configuration keys.
+    pub settings: Arc<Settings>,
+    pub maintenance: Arc<StorageMaintenance>,
+    pub membership: Arc<Membership>,
+    pub clock_skews: Arc<ClockSkews>,
+    pub locator: Arc<ReplicaLocator>,
+    pub paxos: Arc<Paxos>,
+    /// `None` on a standalone node.
+    pub replication: Option<Arc<Replication>>,
+    pub backups: Arc<BackupService>,
+    pub readiness: Arc<Readiness>,
+    pub server_metrics: Arc<ServerMetrics>,
+    pub request_history: Arc<RequestSamples>,
+    /// Per-table client request latencies.
+    pub latencies: Arc<TableLatencies>,
+    pub requests: RequestState,
+    /// Has [`TIMED_SAMPLINGS_MAX`] permits.
+    pub timed_samplings: async_lock::Semaphore,
+    pub task_registry: Arc<TaskRegistry>,
+    pub tracker: TaskTracker,
+    pub audit: Option<Arc<AuditLog>>,
+    pub random: Arc<dyn Random>,
+    pub(crate) tls: Arc<NodeTls>,
+    pub store: Arc<LocalStore>,
+}
+
+impl ManagedServices {
+    /// Returns the hint service, or `None` on a standalone node.
+    pub fn hints(&self) -> Option<&Arc<Hints>> {
+        Some(&self.replication.as_ref()?.hints)
+    }
+
+    /// Returns the repair age of every member, or only that of `member`.
+    pub fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
+        let replication = self.replication.as_ref();
+        replication.map(|replication| replication.repair.repair_ages(member)).unwrap_or_default()
+    }
+
+    /// Rejects all further requests and flushes every memtable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a flush fails or the node is closed meanwhile.
+    pub async fn drain(&self) -> Result<(), MaintenanceError> {
+        let engine = &self.store.engine;
+        engine.drain();
+        self.membership.withdraw_client_address();
+        // In-flight writes may still reach a memtable, so repeat until all are empty.
+        while !engine.is_flushed(None, LogPosition(u64::MAX)) {
+            self.maintenance.flush(None).await?;
+        }
+        tracing::info!("drained; all memtables flushed");
+        Ok(())
+    }
+
+    /// Returns the progress of inbound streaming, if any is in progress.
+    pub(crate) fn stream_progress(&self) -> Option<StreamingProgress> {
+        self.replication.as_ref()?.range_movements.progress()
+    }
+
+    /// Returns the handlers of internode requests, or `None` on a standalone node.
+    pub fn verbs(&self) -> Option<&VerbRegistry> {
+        Some(&self.membership.messaging()?.verbs)
+    }
+
+    /// Reloads the TLS certificate, key and CA files. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails, and keeps the previous certificates, if a file is invalid.
+    pub fn reload_tls(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        Ok(self.tls.reload()?)
+    }
+}

@@ -1,0 +1,97 @@
+//! Task counts of the thread pools, named as in Cassandra.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use serde::{Deserialize, Serialize};
+
+use crate::managed::ManagedServices;
+use crate::replication::Replication;
+
+/// Task counts for one pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolRow {
+    /// The pool name.
+    pub pool: String,
+    /// Running tasks.
+    pub active: u64,
+    /// Queued tasks.
+    pub pending: u64,
+    /// Completed tasks.
+    pub completed: u64,
+    /// Clients currently blocked by backpressure.
+    pub blocked: u64,
+    /// Tasks rejected because of overload.
+    pub all_time_blocked: u64,
+}
+
+/// Returns the task counts of every pool that the node runs.
+pub fn pool_rows(node: &ManagedServices) -> Vec<PoolRow> {
+    let store = &node.store;
+    let engine = &store.engine;
+    let metrics = engine.metrics();
+    let tables = engine.tables();
+    let stats = || tables.iter().filter_map(|table| engine.table_stats(*table));
+    let active_compactions =
+        tables.iter().filter(|table| engine.is_compacting(**table)).count() as u64;
+    let row = |pool: &str, active, pending, completed| PoolRow {
+        pool: pool.to_owned(),
+        active,
+        pending,
+        completed,
+        blocked: 0,
+        all_time_blocked: 0,
+    };
+    let mut pools = Vec::new();
+    if node.readiness.is_listening() {
+        let server_stats = node.server_metrics.stats();
+        pools.push(PoolRow {
+            blocked: server_stats.paused,
+            all_time_blocked: server_stats.overloaded,
+            ..row("Native-Transport-Requests", server_stats.deferred, 0, server_stats.completed)
+        });
+    }
+    for (name, pool) in store.workers.stats() {
+        let name = match name {
+            "disk" => "DiskReads",
+            "scan" => "ScanDiskReads",
+            "expensive" => "ExpensiveRequests",
+            _ => "LongRequests",
+        };
+        pools.push(PoolRow {
+            all_time_blocked: pool.rejected,
+            ..row(name, pool.active, pool.pending as u64, pool.completed)
+        });
+    }
+    let pending_flushes = stats().map(|stats| stats.memtables.saturating_sub(1)).sum();
+    pools.push(row(
+        "MemtableFlush",
+        u64::from(pending_flushes > 0),
+        pending_flushes,
+        metrics.flushes.get(),
+    ));
+    let pending_compactions = stats().map(|stats| stats.compactions_pending).sum();
+    pools.push(row(
+        "Compaction",
+        active_compactions,
+        pending_compactions,
+        metrics.compactions.get(),
+    ));
+    if let Some(Replication { hints, range_movements, .. }) = node.replication.as_deref() {
+        let pending = hints.backlog().values().map(|backlog| backlog.pending).sum();
+        let delivered = hints.stats().delivered.load(Relaxed);
+        let rejected = hints.stats().rejected.load(Relaxed);
+        let hints = row("HintedHandoff", hints.in_flight(), pending, delivered);
+        pools.push(PoolRow { all_time_blocked: rejected, ..hints });
+        let streaming_stats = range_movements.stats();
+        let progress = range_movements.progress().unwrap_or_default();
+        let remaining = progress.ranges_total.saturating_sub(progress.ranges_completed);
+        let active = u64::from(remaining > 0);
+        pools.push(row(
+            "Streaming",
+            active,
+            remaining - active,
+            streaming_stats.ranges_received.load(Relaxed),
+        ));
+    }
+    pools
+}

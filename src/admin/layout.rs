@@ -1,0 +1,154 @@
+//! Table, size and address formatting that matches nodetool.
+
+use std::io::{self, Write};
+
+use helenus_admin::Percentiles;
+use serde::Serialize;
+
+pub(super) type Out<'a> = &'a mut dyn Write;
+
+pub(super) fn write_json(out: Out<'_>, value: &impl Serialize) -> io::Result<()> {
+    serde_json::to_writer_pretty(&mut *out, value)?;
+    writeln!(out)
+}
+
+/// A histogram row: its label and an accessor for its value.
+pub(super) type PercentileRow = (&'static str, fn(&Percentiles) -> f64);
+
+pub(super) const PERCENTILE_ROWS: [PercentileRow; 7] = [
+    ("50%", |entry| entry.p50),
+    ("75%", |entry| entry.p75),
+    ("95%", |entry| entry.p95),
+    ("98%", |entry| entry.p98),
+    ("99%", |entry| entry.p99),
+    ("Min", |entry| entry.min),
+    ("Max", |entry| entry.max),
+];
+
+/// Selects exact or human-readable sizes (nodetool's `-H`).
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct SizeFormat {
+    /// Show sizes in KiB, MiB, GiB or TiB instead of bytes
+    #[arg(short = 'H', long)]
+    pub(super) human_readable: bool,
+}
+
+impl SizeFormat {
+    /// Formats an exact size as a bare number.
+    pub(super) fn number(self, bytes: u64) -> String {
+        if self.human_readable { format_size(bytes) } else { bytes.to_string() }
+    }
+
+    /// Formats an exact size with the unit `bytes`.
+    pub(super) fn with_unit(self, bytes: u64) -> String {
+        if self.human_readable { format_size(bytes) } else { format!("{bytes} bytes") }
+    }
+}
+
+/// Formats a size as nodetool does: `104.55 KiB`.
+pub(super) fn format_size(bytes: u64) -> String {
+    const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
+    if bytes < 1024 {
+        return format!("{bytes} bytes");
+    }
+    let mut value = bytes as f64 / 1024.0;
+    let mut units = UNITS.iter();
+    let mut unit = units.next().unwrap_or(&"KiB");
+    while value >= 1024.0
+        && let Some(larger) = units.next()
+    {
+        value /= 1024.0;
+        unit = larger;
+    }
+    format!("{value:.2} {unit}")
+}
+
+/// Writes rows as left-aligned columns separated by two spaces.
+pub(super) fn write_columns(out: Out<'_>, rows: &[Vec<String>]) -> io::Result<()> {
+    let columns = rows.first().map_or(0, Vec::len);
+    let widths: Vec<usize> = (0..columns)
+        .map(|column| {
+            rows.iter().filter_map(|row| row.get(column)).map(|c| c.chars().count()).max()
+        })
+        .map(Option::unwrap_or_default)
+        .collect();
+    for row in rows {
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
+        let line = cells.collect::<Vec<_>>().join("  ");
+        writeln!(out, "{}", line.trim_end())?;
+    }
+    Ok(())
+}
+
+/// Formats a size, or `?` if it is unknown.
+pub(super) fn size_or_unknown(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "?".to_owned(), format_size)
+}
+
+/// Builds a table's header row.
+pub(super) fn header_row<const N: usize>(names: [&str; N]) -> Vec<String> {
+    names.map(str::to_owned).to_vec()
+}
+
+/// Formats node addresses, including ports if requested or if two nodes share an IP address.
+pub(super) struct AddressFormatter {
+    with_ports: bool,
+}
+
+impl AddressFormatter {
+    /// Creates a formatter from the `(address, host id)` pairs of all nodes in the output.
+    pub(super) fn new<'a>(
+        nodes: impl Iterator<Item = (&'a str, &'a str)>,
+        print_port: bool,
+    ) -> AddressFormatter {
+        let mut nodes: Vec<_> = nodes.collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        let with_ports = print_port
+            || nodes.windows(2).any(|pair| match pair {
+                [left, right] => left.0 == right.0,
+                _ => false,
+            });
+        AddressFormatter { with_ports }
+    }
+
+    pub(super) fn format(&self, address: &str, port: u16) -> String {
+        if self.with_ports { format!("{address}:{port}") } else { address.to_owned() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_match_nodetool() {
+        assert_eq!(format_size(0), "0 bytes");
+        assert_eq!(format_size(1023), "1023 bytes");
+        assert_eq!(format_size(107_059), "104.55 KiB");
+        assert_eq!(format_size(5 << 40), "5.00 TiB");
+        assert_eq!(format_size(u64::MAX), "16777216.00 TiB");
+    }
+
+    #[test]
+    fn ports_are_shown_only_for_shared_addresses() {
+        let distinct_ips =
+            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.2", "b")].into_iter(), false);
+        assert_eq!(distinct_ips.format("10.0.0.1", 7000), "10.0.0.1");
+        let shared_ip =
+            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.1", "b")].into_iter(), false);
+        assert_eq!(shared_ip.format("10.0.0.1", 7000), "10.0.0.1:7000");
+        // `ring` lists a node once per token.
+        let repeated =
+            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.1", "a")].into_iter(), false);
+        assert_eq!(repeated.format("10.0.0.1", 7000), "10.0.0.1");
+    }
+
+    #[test]
+    fn columns_fit_their_widest_cell() {
+        let rows = [vec!["a".to_string(), "bb".into()], vec!["ccc".into(), "d".into()]];
+        let mut out = Vec::new();
+        write_columns(&mut out, &rows).unwrap();
+        assert_eq!(String::from_utf8(out).unwrap(), "a    bb\nccc  d\n");
+    }
+}
