@@ -241,8 +241,7 @@ async fn open_node(
         let admin = admin.clone();
         let sender = sender.clone();
         move |reason: &str| {
-            let reason = format!("the node is waiting to join its cluster: {reason}");
-            if let Err(message) = admin.open_waiting(&platform, &config, &reason) {
+            if let Err(message) = admin.open_waiting(&platform, &config, reason) {
                 drop(sender.try_send(Err(message)));
             }
         }

@@ -11,13 +11,15 @@ use helenus_admin::protocol::{
 };
 use helenus_cli::Endpoint;
 use helenus_client::{ClientError, ConnectOptions, Connection};
-use helenus_platform::net::{connect_unix, write_all};
+use helenus_platform::net::{Stream, connect_unix, write_all};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 /// Time allowed for connecting and logging in.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+const SOCKET_RETRIES: usize = 10;
+const SOCKET_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends admin commands to one node, one at a time.
 pub(super) struct AdminClient {
@@ -71,7 +73,9 @@ impl AdminClient {
     pub(super) async fn send(&self, request: Request) -> Result<Value, String> {
         let request = request.encode();
         let response = match &self.transport {
-            Transport::Socket { data_dir } => exchange_locally(data_dir, request).await?,
+            Transport::Socket { data_dir } => {
+                exchange_locally(&self.runtime, data_dir, request).await?
+            }
             Transport::Remote { name, connection: slot } => {
                 let mut connection =
                     slot.take().ok_or_else(|| format!("the connection to {name} was lost"))?;
@@ -118,10 +122,15 @@ async fn exchange_remotely(
     decode_response(row.and_then(|row| *row.first()?).unwrap_or_default())
 }
 
-async fn exchange_locally(data_dir: &Path, mut request: Vec<u8>) -> Result<Response, String> {
+async fn exchange_locally(
+    runtime: &dyn Runtime,
+    data_dir: &Path,
+    mut request: Vec<u8>,
+) -> Result<Response, String> {
     request.push(b'\n');
     let path = socket_path(data_dir);
-    let mut stream = connect_unix(&path).await.map_err(|e| connect_error(data_dir, &path, &e))?;
+    let stream = connect_socket(runtime, &path).await;
+    let mut stream = stream.map_err(|error| connect_error(data_dir, &path, &error))?;
     let describe_io_error = |error: io::Error| match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
             "the node exited before responding; check its log".to_string()
@@ -130,6 +139,20 @@ async fn exchange_locally(data_dir: &Path, mut request: Vec<u8>) -> Result<Respo
     };
     write_all(&mut *stream, &request).await.map_err(describe_io_error)?;
     decode_response(&read_line(&mut *stream, RESPONSE_BYTES_MAX).await.map_err(describe_io_error)?)
+}
+
+/// Connects to the admin socket. Retries briefly, because a node that has just been launched has no
+/// socket yet, and replaces it as it starts.
+async fn connect_socket(runtime: &dyn Runtime, path: &Path) -> io::Result<Box<dyn Stream>> {
+    let is_absent =
+        |kind| matches!(kind, io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused);
+    for _ in 0..SOCKET_RETRIES {
+        match connect_unix(path).await {
+            Err(error) if is_absent(error.kind()) => runtime.sleep(SOCKET_RETRY_INTERVAL).await,
+            result => return result,
+        }
+    }
+    connect_unix(path).await
 }
 
 /// Explains a failed connection to the admin socket.

@@ -107,6 +107,18 @@ fn admin_socket_works_in_a_deep_directory() {
 }
 
 #[test]
+fn starting_node_tells_admin_commands() {
+    let dir = TempDir::new();
+    Node::start(dir.path(), &[]).stop();
+    // Reading a FIFO blocks, which holds the node in the recovery of its engine.
+    let current = dir.path().join("data/engine/CURRENT");
+    std::fs::remove_file(&current).unwrap();
+    assert!(Command::new("mkfifo").arg(&current).status().unwrap().success());
+    let _node = Node::spawn(dir.path(), free_address(), &[]);
+    wait_until(|| helenus(dir.path(), &["status"]).2.contains("the node is starting"));
+}
+
+#[test]
 fn node_that_waits_for_seeds_tells_admin_commands_and_stops_on_ctrl_c() {
     let cluster = TestCluster::new(&[]);
     let mut node = cluster.spawn(2);

@@ -135,8 +135,8 @@ impl Node {
     }
 
     /// Like [`Node::start`], but calls `on_open` as soon as the node can accept admin commands.
-    /// During bootstrap, that is long before it serves clients. Before that, while an empty node
-    /// cannot join its cluster, it calls `on_wait` with each new reason.
+    /// During bootstrap, that is long before it serves clients. Before that, once it has locked
+    /// the data directory, it calls `on_wait` with each new reason for which it cannot.
     ///
     /// # Errors
     ///

@@ -34,8 +34,8 @@ type ClusterConnection = (Messaging, Vec<SocketAddr>);
 
 /// Opens the data directory and starts listening to peers, but does not announce the node yet.
 ///
-/// With an empty directory, first initializes or joins a cluster, and reports to `on_wait` what
-/// delays it. Returns no connection for a standalone node.
+/// With an empty directory, first initializes or joins a cluster. Reports to `on_wait` why the node
+/// is not open yet. Returns no connection for a standalone node.
 pub(crate) async fn open_member(
     platform: &Platform,
     network: &Arc<dyn Network>,
@@ -49,6 +49,8 @@ pub(crate) async fn open_member(
     let dir = &config.data_dir;
     let provisional_fence = fencing::check_recorded_fence(disk, dir)?;
     let former_peer = fencing::prepare_rejoin(platform, config, identity.as_ref())?;
+    // Only now may the caller create the admin socket: the directory is locked and stays in place.
+    on_wait("the node is starting");
     let needs_peers = former_peer.is_some()
         || authentication::is_isolated(config)
             && has_other_seeds(platform, network.as_ref(), config, &addresses).await;
@@ -85,7 +87,10 @@ pub(crate) async fn open_member(
                 host_id,
                 former_peer,
             };
-            let directory = discovery.run(on_wait).await?;
+            let mut on_delay = |reason: &str| {
+                on_wait(&format!("the node is waiting to join its cluster: {reason}"));
+            };
+            let directory = discovery.run(&mut on_delay).await?;
             if former_peer.is_some() {
                 fencing::finish_rejoin(disk, dir)?;
             }
