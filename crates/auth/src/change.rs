@@ -5,32 +5,29 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use helenus_common::encoding::{self, EncodeResult};
 use helenus_common::identity::RoleId;
-use helenus_platform::codec::{CodecError, Put, Reader};
+use minicbor::decode::Error;
+use minicbor::encode::Write;
+use minicbor::{Decode, Decoder, Encode, Encoder};
 
 use crate::role::TEXT_BYTES_MAX;
 use crate::{PermissionSet, Resource};
 
-/// The encoding version of a [`RoleChange`].
-pub const CHANGE_VERSION: u8 = 1;
-
-const PUT: u8 = 1;
-const DROP: u8 = 2;
-const SET_MEMBERSHIP: u8 = 3;
-const SET_PERMISSIONS: u8 = 4;
-const SET_IDENTITY: u8 = 5;
-const RESERVE_IDS: u8 = 6;
-
 /// The attributes of a role that `CREATE ROLE` and `ALTER ROLE` set. `Debug` omits the hash.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RoleOptions {
     /// `SUPERUSER`
+    #[n(0)]
     pub superuser: bool,
     /// `LOGIN`
+    #[n(1)]
     pub login: bool,
     /// The bcrypt hash of the password.
+    #[cbor(n(2), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
     pub password_hash: Option<String>,
     /// `ACCESS TO DATACENTERS`, or `None` for all.
+    #[cbor(n(3), decode_with = "encoding::bounded_text::<TEXT_BYTES_MAX, _>")]
     pub datacenters: Option<BTreeSet<String>>,
 }
 
@@ -45,50 +42,69 @@ impl fmt::Debug for RoleOptions {
 }
 
 /// A change to the roles. `Display` describes it in one line, without the password hash.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum RoleChange {
     /// Creates a role or replaces its options.
+    #[n(0)]
     Put {
         /// The id of the existing role, or [`Roles::next_id`](crate::Roles::next_id).
+        #[n(0)]
         id: RoleId,
         /// The role name.
+        #[cbor(n(1), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
         name: String,
         /// The complete options.
+        #[n(2)]
         options: RoleOptions,
     },
     /// Drops a role with its memberships, its identities and all permissions on it.
+    #[n(1)]
     Drop {
         /// The role name.
+        #[cbor(n(0), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
         name: String,
     },
     /// Grants a role to another role, or revokes it.
+    #[n(2)]
     SetMembership {
         /// The role that is granted or revoked.
+        #[cbor(n(0), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
         role: String,
         /// The role that receives or loses it.
+        #[cbor(n(1), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
         member: String,
         /// Whether this is a grant.
+        #[n(2)]
         is_member: bool,
     },
     /// Replaces the permissions of a role on one resource.
+    #[n(3)]
     SetPermissions {
         /// The role name.
+        #[cbor(n(0), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
         role: String,
         /// The resource.
+        #[n(1)]
         resource: Resource,
         /// The complete set, which may be empty.
+        #[n(2)]
         permissions: PermissionSet,
     },
     /// Maps a certificate identity to a role, or removes the mapping.
+    #[n(4)]
     SetIdentity {
         /// The URI in the certificate's subject alternative name.
+        #[cbor(n(0), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
         identity: String,
         /// The role name.
+        #[cbor(n(1), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
         role: Option<String>,
     },
     /// Marks ids as used, so that a snapshot does not free those of dropped roles.
+    #[n(5)]
     ReserveIds {
         /// The highest used id.
+        #[n(0)]
         last: RoleId,
     },
 }
@@ -98,97 +114,6 @@ impl RoleChange {
     pub fn grant_to_creator(role: &str, resource: Resource) -> RoleChange {
         let permissions = resource.applicable_permissions();
         RoleChange::SetPermissions { role: role.to_owned(), resource, permissions }
-    }
-
-    /// Appends the encoded change to `out`.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u8(CHANGE_VERSION);
-        match self {
-            RoleChange::Put { id, name, options } => {
-                out.put_u8(PUT);
-                out.put_varint(id.0);
-                put_text(out, name);
-                out.put_u8(options.superuser.into());
-                out.put_u8(options.login.into());
-                put_optional_text(out, options.password_hash.as_deref());
-                out.put_u8(options.datacenters.is_some().into());
-                if let Some(datacenters) = &options.datacenters {
-                    out.put_varint(datacenters.len() as u64);
-                    for name in datacenters.iter() {
-                        put_text(out, name);
-                    }
-                }
-            }
-            RoleChange::Drop { name } => {
-                out.put_u8(DROP);
-                put_text(out, name);
-            }
-            RoleChange::SetMembership { role, member, is_member } => {
-                out.put_u8(SET_MEMBERSHIP);
-                put_text(out, role);
-                put_text(out, member);
-                out.put_u8((*is_member).into());
-            }
-            RoleChange::SetPermissions { role, resource, permissions } => {
-                out.put_u8(SET_PERMISSIONS);
-                put_text(out, role);
-                put_text(out, &resource.name());
-                out.put_u16_le(permissions.bits());
-            }
-            RoleChange::SetIdentity { identity, role } => {
-                out.put_u8(SET_IDENTITY);
-                put_text(out, identity);
-                put_optional_text(out, role.as_deref());
-            }
-            RoleChange::ReserveIds { last } => {
-                out.put_u8(RESERVE_IDS);
-                out.put_varint(last.0);
-            }
-        }
-    }
-
-    /// Decodes one change.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the bytes are malformed or their version is not [`CHANGE_VERSION`].
-    pub fn decode(reader: &mut Reader<'_>) -> Result<RoleChange, CodecError> {
-        let unknown = reader.error("role change version and tag");
-        Ok(match reader.array()? {
-            [CHANGE_VERSION, PUT] => RoleChange::Put {
-                id: RoleId(reader.varint()?),
-                name: read_text(reader)?,
-                options: RoleOptions {
-                    superuser: read_bool(reader)?,
-                    login: read_bool(reader)?,
-                    password_hash: read_optional(reader, read_text)?,
-                    datacenters: read_optional(reader, |reader| {
-                        (0..reader.varint()?).map(|_| read_text(reader)).collect()
-                    })?,
-                },
-            },
-            [CHANGE_VERSION, DROP] => RoleChange::Drop { name: read_text(reader)? },
-            [CHANGE_VERSION, SET_MEMBERSHIP] => RoleChange::SetMembership {
-                role: read_text(reader)?,
-                member: read_text(reader)?,
-                is_member: read_bool(reader)?,
-            },
-            [CHANGE_VERSION, SET_PERMISSIONS] => RoleChange::SetPermissions {
-                role: read_text(reader)?,
-                resource: Resource::from_name(&read_text(reader)?)
-                    .ok_or_else(|| reader.error("resource name"))?,
-                permissions: PermissionSet::from_bits(reader.u16_le()?)
-                    .ok_or_else(|| reader.error("permissions"))?,
-            },
-            [CHANGE_VERSION, SET_IDENTITY] => RoleChange::SetIdentity {
-                identity: read_text(reader)?,
-                role: read_optional(reader, read_text)?,
-            },
-            [CHANGE_VERSION, RESERVE_IDS] => {
-                RoleChange::ReserveIds { last: RoleId(reader.varint()?) }
-            }
-            _ => return Err(unknown),
-        })
     }
 }
 
@@ -218,34 +143,27 @@ impl fmt::Display for RoleChange {
     }
 }
 
-fn put_text(out: &mut Vec<u8>, text: &str) {
-    out.put_bytes_varint(text.as_bytes());
-}
-
-fn put_optional_text(out: &mut Vec<u8>, text: Option<&str>) {
-    out.put_u8(text.is_some().into());
-    if let Some(text) = text {
-        put_text(out, text);
+impl<C> Encode<C> for Resource {
+    fn encode<W: Write>(&self, encoder: &mut Encoder<W>, _: &mut C) -> EncodeResult<W> {
+        encoder.str(&self.name())?.ok()
     }
 }
 
-fn read_text(reader: &mut Reader<'_>) -> Result<String, CodecError> {
-    let error = reader.error("text");
-    String::from_utf8(reader.bytes_varint(TEXT_BYTES_MAX)?.to_vec()).map_err(|_| error)
-}
-
-fn read_bool(reader: &mut Reader<'_>) -> Result<bool, CodecError> {
-    let error = reader.error("boolean");
-    match reader.u8()? {
-        0 => Ok(false),
-        1 => Ok(true),
-        _ => Err(error),
+impl<C> Decode<'_, C> for Resource {
+    fn decode(decoder: &mut Decoder<'_>, _: &mut C) -> Result<Self, Error> {
+        encoding::check_length(decoder, TEXT_BYTES_MAX)?;
+        Resource::from_name(decoder.str()?).ok_or_else(|| Error::message("unknown resource"))
     }
 }
 
-fn read_optional<T>(
-    reader: &mut Reader<'_>,
-    read: impl FnOnce(&mut Reader<'_>) -> Result<T, CodecError>,
-) -> Result<Option<T>, CodecError> {
-    read_bool(reader)?.then(|| read(reader)).transpose()
+impl<C> Encode<C> for PermissionSet {
+    fn encode<W: Write>(&self, encoder: &mut Encoder<W>, _: &mut C) -> EncodeResult<W> {
+        encoder.u16(self.bits())?.ok()
+    }
+}
+
+impl<C> Decode<'_, C> for PermissionSet {
+    fn decode(decoder: &mut Decoder<'_>, _: &mut C) -> Result<Self, Error> {
+        PermissionSet::from_bits(decoder.u16()?).ok_or_else(|| Error::message("unknown permission"))
+    }
 }

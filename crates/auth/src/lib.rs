@@ -15,7 +15,7 @@ mod role;
 #[cfg(test)]
 mod tests;
 
-pub use change::{CHANGE_VERSION, RoleChange, RoleOptions};
+pub use change::{RoleChange, RoleOptions};
 pub use cql_lite::ast::Permission;
 pub use hash_pool::{HashPool, HashPoolError};
 pub use helenus_common::identity::RoleId;

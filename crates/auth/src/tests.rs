@@ -1,6 +1,6 @@
 //! Tests of the role model, its encoding and password hashes.
 
-use helenus_platform::codec::Reader;
+use helenus_common::encoding::{decode, encode};
 
 use crate::Permission::{Alter, Modify, Select, Unmask};
 use crate::password::{self, InvalidHash};
@@ -111,13 +111,28 @@ fn changes_round_trip_and_truncations_are_rejected() {
         changes.push(grant("app", name, Alter));
     }
     for change in changes {
-        let mut bytes = Vec::new();
-        change.encode(&mut bytes);
-        assert_eq!(RoleChange::decode(&mut Reader::new(&bytes)), Ok(change));
+        let bytes = encode(&change);
+        assert_eq!(decode::<RoleChange>(&bytes), Ok(change));
         for length in 0..bytes.len() {
-            assert!(RoleChange::decode(&mut Reader::new(&bytes[..length])).is_err());
+            assert!(decode::<RoleChange>(&bytes[..length]).is_err());
         }
     }
+}
+
+#[test]
+fn options_skip_unknown_fields_and_default_missing_ones() {
+    let options = RoleOptions { login: true, ..RoleOptions::default() };
+    assert_eq!(decode(&encode(&(false, true))), Ok(options.clone()));
+    assert_eq!(decode(&encode(&(false, true, None::<u8>, None::<u8>, "new"))), Ok(options));
+}
+
+#[test]
+fn invalid_fields_are_rejected() {
+    assert!(decode::<Resource>(&encode("unknown/k")).is_err());
+    assert!(decode::<PermissionSet>(&encode(&u16::MAX)).is_err());
+    let datacenters = Some(["x".repeat(role::TEXT_BYTES_MAX + 1)].into());
+    let options = RoleOptions { datacenters, ..RoleOptions::default() };
+    assert!(decode::<RoleOptions>(&encode(&options)).is_err());
 }
 
 #[test]
@@ -127,7 +142,7 @@ fn documented_example_decodes() {
     let digits =
         example.lines().flat_map(|line| line.split('|').next().unwrap().split_whitespace());
     let bytes: Vec<u8> = digits.map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
-    assert_eq!(RoleChange::decode(&mut Reader::new(&bytes)), Ok(grant("app", "data/k", Select)));
+    assert_eq!(decode::<RoleChange>(&bytes), Ok(grant("app", "data/k", Select)));
 }
 
 #[test]

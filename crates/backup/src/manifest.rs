@@ -1,12 +1,14 @@
 //! The manifest, which lists the contents of a backup or a snapshot. Writing it commits them.
 //!
 //! ```text
-//! {"crc32": "0123abcd", "manifest": {"version":2,"name":...,"keyspaces":[...],"nodes":[...]}}
+//! {"crc32": "0123abcd", "manifest": {"version":3,"name":...,"keyspaces":[...],"nodes":[...]}}
 //! ```
 //!
 //! The checksum is the CRC-32 of the `manifest` value's exact text. A snapshot's manifest has one
 //! node.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
+
+mod v2;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
@@ -18,9 +20,10 @@ use helenus_cluster::operation::OperationKind;
 use helenus_cluster::placement::{Placement, ReplicationFactors};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
+use helenus_common::encoding;
 use helenus_common::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
-use helenus_platform::codec::Reader;
+use helenus_platform::codec::CodecError;
 use helenus_platform::disk::Disk;
 use helenus_schema::{Change, Keyspace, KeyspaceDefinition, Schema, Table};
 use helenus_storage::Engine;
@@ -33,7 +36,7 @@ use crate::error::{BackupError, Result};
 use crate::ranges;
 
 /// The format version.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 /// The name of the manifest in a snapshot directory.
 pub const SNAPSHOT_FILE_NAME: &str = "manifest.json";
 /// Maximum encoded size, enough for more than a million SSTables.
@@ -162,11 +165,7 @@ impl Manifest {
         let changes = std::iter::once(Change::PutKeyspace(definition))
             .chain(keyspace.types.values().cloned().map(Change::PutType))
             .chain(tables.cloned().map(Change::PutTable));
-        let encode = |change: Change| {
-            let mut bytes = Vec::new();
-            change.encode(&mut bytes);
-            hex(&bytes)
-        };
+        let encode = |change: Change| hex(&encoding::encode(&change));
         let entry = KeyspaceEntry {
             required_replicas: required_replicas(&Placement::new(state, keyspace, &HostId::NIL)),
             definitions: changes.map(encode).collect(),
@@ -176,11 +175,7 @@ impl Manifest {
 
     /// Records the roles with their password hashes, permissions and identities.
     pub(crate) fn set_roles(&mut self, roles: &Roles) {
-        let encode = |change: &RoleChange| {
-            let mut bytes = Vec::new();
-            change.encode(&mut bytes);
-            hex(&bytes)
-        };
+        let encode = |change: &RoleChange| hex(&encoding::encode(change));
         self.roles = roles.as_changes().iter().map(encode).collect();
     }
 
@@ -190,7 +185,7 @@ impl Manifest {
             |detail: String| BackupError::corrupt(format!("{}'s role list", self.name), detail);
         let decode = |text: &String| {
             let bytes = parse_hex(text).ok_or_else(|| corrupt("invalid hex".to_owned()))?;
-            RoleChange::decode(&mut Reader::new(&bytes)).map_err(|error| corrupt(error.to_string()))
+            encoding::decode::<RoleChange>(&bytes).map_err(|error| corrupt(error.to_string()))
         };
         let changes = self.roles.iter().map(decode).collect::<Result<Vec<_>>>()?;
         Roles::default().apply(&changes).map_err(|error| corrupt(error.to_string()))
@@ -224,7 +219,7 @@ impl Manifest {
         let mut changes = Vec::new();
         for text in self.keyspaces.values().flat_map(|keyspace| &keyspace.definitions) {
             let bytes = parse_hex(text).ok_or_else(|| corrupt("invalid hex".to_owned()))?;
-            let change = Change::decode(&mut Reader::new(&bytes));
+            let change = encoding::decode::<Change>(&bytes);
             changes.push(change.map_err(|error| corrupt(error.to_string()))?);
         }
         let mut names = BTreeSet::new();
@@ -302,10 +297,13 @@ impl Manifest {
             return Err(BackupError::corrupt(location, "checksum mismatch"));
         }
         let Versioned { version } = serde_json::from_str(body).map_err(corrupt)?;
-        if version != VERSION {
+        if version != VERSION && version != v2::VERSION {
             return Err(BackupError::UnsupportedVersion { location: location.to_owned(), version });
         }
-        let manifest: Manifest = serde_json::from_str(body).map_err(corrupt)?;
+        let mut manifest: Manifest = serde_json::from_str(body).map_err(corrupt)?;
+        if version == v2::VERSION {
+            manifest.convert_from_v2().map_err(|error| BackupError::corrupt(location, error))?;
+        }
         let escapes = |file: &&FileEntry| {
             let mut components = Path::new(&file.path).components();
             file.path.is_empty() || components.any(|part| !matches!(part, Component::Normal(_)))
@@ -315,6 +313,18 @@ impl Manifest {
             return Err(BackupError::corrupt(location, detail));
         }
         Ok(manifest)
+    }
+
+    fn convert_from_v2(&mut self) -> std::result::Result<(), CodecError> {
+        let parse = |text: &str| parse_hex(text).ok_or(CodecError { offset: 0, expected: "hex" });
+        for text in self.keyspaces.values_mut().flat_map(|keyspace| &mut keyspace.definitions) {
+            *text = hex(&v2::convert_definition(&parse(text)?)?);
+        }
+        for text in &mut self.roles {
+            *text = hex(&v2::convert_role(&parse(text)?)?);
+        }
+        self.version = VERSION;
+        Ok(())
     }
 
     /// Reads the manifest of the snapshot in `dir`. Blocks on disk I/O.
@@ -448,6 +458,28 @@ pub(crate) mod tests {
             // Whitespace outside the checksummed value may change.
             assert!(Manifest::decode(&corrupted, "m").map_or(true, |loaded| loaded == original));
         }
+    }
+
+    #[test]
+    fn version_2_is_converted() {
+        let manifest = Manifest::decode(include_bytes!("manifest/v2.json"), "m").unwrap();
+        assert_eq!(Manifest::decode(&manifest.encode().unwrap(), "m").unwrap(), manifest);
+
+        let schema = manifest.schema().unwrap();
+        let table = schema.table("k", "t").unwrap();
+        assert!(table.uses_type("k", "address"));
+        assert!(table.clustering[0].descending);
+        assert!(table.dropped.contains_key("old"));
+        assert!(table.options.cdc_role.is_some());
+        assert_eq!(table.options.comment, "kept");
+        assert_eq!(table.options.extensions["x"], [10, 255]);
+        assert_eq!(table.indexes[0].name, "by_tag");
+        assert_eq!(table.masked_columns().next().unwrap().1.function, "mask_inner");
+
+        let roles = manifest.roles().unwrap();
+        assert!(roles.get("app").unwrap().member_of.contains("reader"));
+        assert!(roles.get("app").unwrap().password_hash.is_some());
+        assert_eq!(roles.get("reader").unwrap().grants.len(), 1);
     }
 
     #[test]

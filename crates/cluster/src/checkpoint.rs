@@ -9,61 +9,36 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use helenus_common::HostId;
-use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::{KeyspaceId, Token};
+use minicbor::{Decode, Encode};
 
 use crate::operation::{OperationId, Operations};
 use crate::ring::{ReplicaMap, Strategy};
 use crate::topology_snapshot::TopologySnapshot;
 
 /// Identifies the receiver of a keyspace's ranges.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct CheckpointKey {
     /// The keyspace. A checkpoint covers all of its tables.
+    #[n(0)]
     pub keyspace: KeyspaceId,
     /// The member that streamed the ranges.
+    #[n(1)]
     pub host: HostId,
     /// The rebuild that streamed them, or `None` for a range movement.
+    #[n(2)]
     pub rebuild: Option<OperationId>,
 }
 
 /// Token ranges that a receiver has streamed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StreamingCheckpoint {
     /// The receiver.
+    #[n(0)]
     pub key: CheckpointKey,
     /// Inclusive ranges.
+    #[n(1)]
     pub tokens: Vec<(Token, Token)>,
-}
-
-impl StreamingCheckpoint {
-    /// Encodes the checkpoint:
-    ///
-    /// ```text
-    /// u32 LE keyspace id | 16 bytes host id | varint rebuild id, or 0 |
-    /// varint count | (i64 LE first token, i64 LE last token)…
-    /// ```
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u32_le(self.key.keyspace.0);
-        out.put_bytes(&self.key.host.0);
-        out.put_varint(self.key.rebuild.map_or(0, |id| id.0));
-        out.put_varint(self.tokens.len() as u64);
-        for (first, last) in &self.tokens {
-            out.put_i64_le(first.0);
-            out.put_i64_le(last.0);
-        }
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<StreamingCheckpoint, CodecError> {
-        let keyspace = KeyspaceId(reader.u32_le()?);
-        let host = HostId(reader.array()?);
-        let rebuild = Some(reader.varint()?).filter(|id| *id != 0).map(OperationId);
-        let mut tokens = Vec::new();
-        for _ in 0..reader.varint()? {
-            tokens.push((Token(reader.i64_le()?), Token(reader.i64_le()?)));
-        }
-        Ok(StreamingCheckpoint { key: CheckpointKey { keyspace, host, rebuild }, tokens })
-    }
 }
 
 /// The valid checkpoints of all receivers.

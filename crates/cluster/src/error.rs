@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_common::HostId;
+use helenus_common::encoding::DecodeError;
 use helenus_common::error::Error as ClientError;
-use helenus_platform::codec::CodecError;
 use helenus_schema::SchemaError;
 
 use crate::members::MemberState;
@@ -21,9 +21,7 @@ use crate::ring::RingError;
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum StateError {
     #[error("metadata log: {0}")]
-    Malformed(#[from] CodecError),
-    #[error("metadata log: trailing bytes after entry")]
-    TrailingBytes,
+    Malformed(#[from] DecodeError),
     #[error(
         "metadata log: {subject} has format version {version}, but this build supports up to \
          {supported}: use the release that wrote it"
@@ -262,7 +260,7 @@ mod tests {
         for (error, kind, is_retryable) in [
             (timed_out, ErrorKind::Server, true),
             (MetadataError::Left, ErrorKind::Server, false),
-            (StateError::TrailingBytes.into(), ErrorKind::Server, false),
+            (StateError::from(DecodeError::invalid("entry")).into(), ErrorKind::Server, false),
             (MetadataError::ChangeTooLarge(1 << 30), ErrorKind::Invalid, false),
             (MembershipError::LastMember.into(), ErrorKind::Invalid, false),
             (MembershipError::LastVoter.into(), ErrorKind::Invalid, true),

@@ -5,15 +5,11 @@
 //! Replaced atomically, by rename after sync. Integers are little endian.
 //!
 //! ```text
-//! "HMID" | u16 format version (4) | u16 flags (1: stopped cleanly) |
-//! 16 bytes cluster id | 16 bytes host id | u32 counter generation |
-//! i64 timestamp ceiling, microseconds | u64 metadata epoch |
-//! u64 gossip generation | u64 announced generation | u32 number of tokens | i64 tokens |
-//! u32 CRC-32 of all preceding bytes
+//! "HMID" | u16 format version (5) | identity | u32 CRC-32 of all preceding bytes
 //! ```
 //!
-//! Version 1 lacks the metadata epoch and version 2 the gossip generation; both default to 0.
-//! Version 3 lacks the announced generation, which defaults to the gossip generation.
+//! The [`Identity`] uses [`helenus_common::encoding`]. A node reads this file first, so an obsolete
+//! version here rejects the whole directory before any data is modified.
 //!
 //! # The metadata epoch
 //!
@@ -25,43 +21,53 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use helenus_common::encoding;
 use helenus_common::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
-use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::codec::{Put, Reader};
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
+use minicbor::{Decode, Encode};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::ring::TOKENS_MAX;
+
 const MAGIC: &[u8; 4] = b"HMID";
-const FORMAT_VERSION: u16 = 4;
-const STOPPED_CLEANLY: u16 = 1;
+const FORMAT_VERSION: u16 = 5;
 const FILE_NAME: &str = "IDENTITY";
-/// Sanity limit for decoding, far above any real token count.
-const TOKENS_MAX: u32 = 4096;
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The persistent identity of a data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Identity {
     /// The cluster that this node initialized or joined.
+    #[n(0)]
     pub cluster_id: ClusterId,
     /// The node's permanent host id.
+    #[n(1)]
     pub host_id: HostId,
     /// Distinguishes this node's counter shards across an unclean shutdown or a restore from an
     /// older copy of the data directory.
+    #[n(2)]
     pub counter_generation: u32,
     /// Upper bound on every timestamp that this node has issued, in microseconds.
+    #[n(3)]
     pub timestamp_ceiling: i64,
     /// Upper bound on the epoch of the schema changes that the engine has applied.
+    #[n(4)]
     pub metadata_epoch: u64,
     /// The node's most recent gossip generation. The next one is higher.
+    #[n(5)]
     pub gossip_generation: u64,
     /// The latest generation that peers may have observed. If peers report a higher generation, the
     /// node has since been started from another copy of this data directory.
+    #[n(6)]
     pub announced_generation: u64,
     /// Whether the last shutdown was clean.
+    #[n(7)]
     pub stopped_cleanly: bool,
     /// The node's tokens.
+    #[cbor(n(8), decode_with = "encoding::bounded::<TOKENS_MAX, _>")]
     pub tokens: Vec<i64>,
 }
 
@@ -85,6 +91,19 @@ pub enum IdentityError {
         path: PathBuf,
         /// Description of the corruption.
         reason: &'static str,
+    },
+    /// The data directory has a format that this build no longer reads.
+    #[error(
+        "data directory {dir} has format version {version}, but this build reads \
+         {FORMAT_VERSION}: serve it with the build that wrote it and run `helenus backup URL`, \
+         then start this build on an empty directory and run `helenus restore URL` (with --roles \
+         to keep the roles)"
+    )]
+    ObsoleteVersion {
+        /// The data directory.
+        dir: PathBuf,
+        /// The identity file's format version.
+        version: u16,
     },
     /// The file was written by a newer release.
     #[error(
@@ -146,8 +165,8 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// Fails on I/O errors and if the file is corrupt or too new. An unreadable file is never
-    /// regenerated.
+    /// Fails on I/O errors and if the file is corrupt or has another version. An unreadable file is
+    /// never regenerated.
     pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = dir.join(FILE_NAME);
         let io_error = |operation| {
@@ -171,54 +190,22 @@ impl Identity {
         if Reader::new(checksum).u32_le() != Ok(crc32(body)) {
             return Err(corrupt("checksum mismatch"));
         }
-        match Self::decode(body) {
-            Ok(Ok(identity)) => Ok(Some(identity)),
-            Ok(Err(version)) => {
-                Err(IdentityError::UnsupportedVersion { path, version, supported: FORMAT_VERSION })
-            }
-            Err(error) => Err(corrupt(error.expected)),
-        }
-    }
-
-    fn decode(body: &[u8]) -> Result<Result<Self, u16>, CodecError> {
         let mut reader = Reader::new(body);
-        let error =
-            |reader: &Reader<'_>, expected| CodecError { offset: reader.position(), expected };
-        if reader.bytes(4)? != MAGIC {
-            return Err(error(&reader, "bad magic number"));
+        if reader.bytes(4) != Ok(MAGIC) {
+            return Err(corrupt("bad magic number"));
         }
-        let version = reader.u16_le()?;
+        let version = reader.u16_le().map_err(|_| corrupt("file truncated"))?;
+        if version < FORMAT_VERSION {
+            return Err(IdentityError::ObsoleteVersion { dir: dir.to_owned(), version });
+        }
         if version > FORMAT_VERSION {
-            return Ok(Err(version));
+            return Err(IdentityError::UnsupportedVersion {
+                path,
+                version,
+                supported: FORMAT_VERSION,
+            });
         }
-        let flags = reader.u16_le()?;
-        let cluster_id = ClusterId(reader.array()?);
-        let host_id = HostId(reader.array()?);
-        let counter_generation = reader.u32_le()?;
-        let timestamp_ceiling = reader.i64_le()?;
-        let metadata_epoch = if version >= 2 { reader.u64_le()? } else { 0 };
-        let gossip_generation = if version >= 3 { reader.u64_le()? } else { 0 };
-        let announced_generation = if version >= 4 { reader.u64_le()? } else { gossip_generation };
-        let count = reader.u32_le()?;
-        if count > TOKENS_MAX {
-            return Err(error(&reader, "too many tokens"));
-        }
-        let tokens = (0..count).map(|_| reader.i64_le()).collect::<Result<Vec<_>, _>>()?;
-        if !reader.is_empty() {
-            return Err(error(&reader, "trailing bytes"));
-        }
-        let stopped_cleanly = flags & STOPPED_CLEANLY != 0;
-        Ok(Ok(Self {
-            cluster_id,
-            host_id,
-            counter_generation,
-            timestamp_ceiling,
-            metadata_epoch,
-            gossip_generation,
-            announced_generation,
-            stopped_cleanly,
-            tokens,
-        }))
+        encoding::decode(reader.rest()).map(Some).map_err(|_| corrupt("malformed identity"))
     }
 
     /// Atomically and durably writes the identity of the data directory `dir`.
@@ -246,18 +233,7 @@ impl Identity {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.put_u16_le(FORMAT_VERSION);
-        bytes.put_u16_le(if self.stopped_cleanly { STOPPED_CLEANLY } else { 0 });
-        bytes.put_bytes(&self.cluster_id.0);
-        bytes.put_bytes(&self.host_id.0);
-        bytes.put_u32_le(self.counter_generation);
-        bytes.put_i64_le(self.timestamp_ceiling);
-        bytes.put_u64_le(self.metadata_epoch);
-        bytes.put_u64_le(self.gossip_generation);
-        bytes.put_u64_le(self.announced_generation);
-        bytes.put_u32_le(u32::try_from(self.tokens.len()).unwrap_or(u32::MAX));
-        for token in &self.tokens {
-            bytes.put_i64_le(*token);
-        }
+        encoding::encode_into(self, &mut bytes);
         let checksum = crc32(&bytes);
         bytes.put_u32_le(checksum);
         bytes

@@ -10,7 +10,7 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use minicbor::{Decode, Encode};
 
 use super::raft;
-use super::ring::{self, MEMBERS_MAX, Ring, RingError};
+use super::ring::{self, MEMBERS_MAX, NAME_BYTES_MAX, Ring, RingError, TOKENS_MAX};
 
 /// The highest feature level (disk and wire formats) that this build supports.
 pub const FEATURE_LEVEL: u32 = 2;
@@ -20,10 +20,6 @@ pub const PARTIAL_AGGREGATES_LEVEL: u32 = 2;
 pub const CDC_LEVEL: u32 = 2;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
-/// Sanity limit for decoding, far above any real token count.
-const TOKENS_MAX: usize = 4096;
-/// Maximum length of a data center or rack name, in bytes.
-const NAME_BYTES_MAX: usize = 256;
 
 /// The lifecycle state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]

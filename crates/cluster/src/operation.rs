@@ -16,17 +16,20 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use helenus_common::HostId;
-use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_common::encoding;
 use helenus_storage::model::KeyspaceId;
+use minicbor::{Decode, Encode};
 
-use crate::members::{Member, MemberState, read_name};
+use crate::members::{Member, MemberState};
+use crate::ring::NAME_BYTES_MAX;
 use crate::topology_snapshot::TopologySnapshot;
 
 /// Number of finished operations that are kept.
 const HISTORY_MAX: usize = 32;
 
 /// Identifies an operation within its cluster. Ids count up from 1.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(transparent)]
 pub struct OperationId(pub u64);
 
 impl fmt::Display for OperationId {
@@ -36,22 +39,52 @@ impl fmt::Display for OperationId {
 }
 
 /// What an operation does.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum OperationKind {
     /// `host` joins the ring with new tokens.
-    Bootstrap { host: HostId },
+    #[n(0)]
+    Bootstrap {
+        #[n(0)]
+        host: HostId,
+    },
     /// The live member `host` hands over its ranges and leaves.
-    Decommission { host: HostId },
+    #[n(1)]
+    Decommission {
+        #[n(0)]
+        host: HostId,
+    },
     /// The dead member `host` is removed, and other members take over its ranges.
-    RemoveNode { host: HostId },
+    #[n(2)]
+    RemoveNode {
+        #[n(0)]
+        host: HostId,
+    },
     /// `host` takes over the tokens of the dead member `replaced`.
-    Replace { host: HostId, replaced: HostId },
+    #[n(3)]
+    Replace {
+        #[n(0)]
+        host: HostId,
+        #[n(1)]
+        replaced: HostId,
+    },
     /// `host` fetches what it lacks of its own ranges, optionally only from one data center or for
     /// one keyspace.
-    Rebuild { host: HostId, source_data_center: Option<String>, keyspace: Option<KeyspaceId> },
+    #[n(4)]
+    Rebuild {
+        #[n(0)]
+        host: HostId,
+        #[cbor(n(1), decode_with = "encoding::bounded::<NAME_BYTES_MAX, _>")]
+        source_data_center: Option<String>,
+        #[n(2)]
+        keyspace: Option<KeyspaceId>,
+    },
     /// The replication options of `keyspace` change.
-    ReplicationChange { keyspace: KeyspaceId },
+    #[n(5)]
+    ReplicationChange {
+        #[n(0)]
+        keyspace: KeyspaceId,
+    },
 }
 
 impl OperationKind {
@@ -81,18 +114,24 @@ impl OperationKind {
 }
 
 /// How far an operation has progressed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
 #[repr(u8)]
 pub enum OperationPhase {
     /// The new member has tokens, but receives no writes yet.
+    #[n(1)]
     Registered = 1,
     /// Pending replicas receive writes and stream the existing data.
+    #[n(2)]
     Streaming = 2,
     /// Ownership has changed, and the previous replicas have yet to observe it.
+    #[n(3)]
     Transition = 3,
     /// The operation has taken effect.
+    #[n(4)]
     Completed = 4,
     /// The operation ended without changing ownership.
+    #[n(5)]
     Aborted = 5,
 }
 
@@ -117,89 +156,23 @@ impl fmt::Display for OperationPhase {
 
 /// The record of a topology operation. Its ranges are those whose replicas it changes;
 /// [`Checkpoints`](crate::checkpoint::Checkpoints) holds the ones that have been streamed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TopologyOperation {
     /// The id that operators refer to.
+    #[n(0)]
     pub id: OperationId,
     /// What the operation does.
+    #[n(1)]
     pub kind: OperationKind,
     /// How far it has progressed.
+    #[n(2)]
     pub phase: OperationPhase,
     /// Whether an operator has accepted the loss of writes that only unreachable replicas hold.
+    #[n(3)]
     pub is_forced: bool,
 }
 
 impl TopologyOperation {
-    /// Encodes the record:
-    ///
-    /// ```text
-    /// varint id | u8 phase | u8 forced | u8 kind | body
-    ///   1 bootstrap, 2 decommission, 3 removenode   16 bytes host id
-    ///   4 replace              16 bytes host id | 16 bytes replaced host id
-    ///   5 rebuild              16 bytes host id | optional text | optional u32 LE keyspace id
-    ///   6 replication change   u32 LE keyspace id
-    /// optional:  u8 0 | or: u8 1 | value
-    /// ```
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.id.0);
-        out.put_u8(self.phase as u8);
-        out.put_u8(u8::from(self.is_forced));
-        out.put_u8(match self.kind {
-            OperationKind::Bootstrap { .. } => 1,
-            OperationKind::Decommission { .. } => 2,
-            OperationKind::RemoveNode { .. } => 3,
-            OperationKind::Replace { .. } => 4,
-            OperationKind::Rebuild { .. } => 5,
-            OperationKind::ReplicationChange { .. } => 6,
-        });
-        if let Some(host) = self.kind.host() {
-            out.put_bytes(&host.0);
-        }
-        match &self.kind {
-            OperationKind::Replace { replaced, .. } => out.put_bytes(&replaced.0),
-            OperationKind::Rebuild { source_data_center, keyspace, .. } => {
-                out.put_u8(u8::from(source_data_center.is_some()));
-                for name in source_data_center.iter() {
-                    out.put_bytes_varint(name.as_bytes());
-                }
-                out.put_u8(u8::from(keyspace.is_some()));
-                for keyspace in keyspace.iter() {
-                    out.put_u32_le(keyspace.0);
-                }
-            }
-            OperationKind::ReplicationChange { keyspace } => out.put_u32_le(keyspace.0),
-            _ => {}
-        }
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<TopologyOperation, CodecError> {
-        use OperationPhase as P;
-        let id = OperationId(reader.varint()?);
-        let error = reader.error("operation phase");
-        let byte = reader.u8()?;
-        let phases = [P::Registered, P::Streaming, P::Transition, P::Completed, P::Aborted];
-        let phase = phases.into_iter().find(|phase| *phase as u8 == byte).ok_or(error)?;
-        let is_forced = reader.u8()? != 0;
-        let read_host = |reader: &mut Reader<'_>| reader.array().map(HostId);
-        let error = reader.error("operation kind");
-        let kind = match reader.u8()? {
-            1 => OperationKind::Bootstrap { host: read_host(reader)? },
-            2 => OperationKind::Decommission { host: read_host(reader)? },
-            3 => OperationKind::RemoveNode { host: read_host(reader)? },
-            4 => OperationKind::Replace { host: read_host(reader)?, replaced: read_host(reader)? },
-            5 => OperationKind::Rebuild {
-                host: read_host(reader)?,
-                source_data_center: (reader.u8()? != 0).then(|| read_name(reader)).transpose()?,
-                keyspace: (reader.u8()? != 0)
-                    .then(|| reader.u32_le().map(KeyspaceId))
-                    .transpose()?,
-            },
-            6 => OperationKind::ReplicationChange { keyspace: KeyspaceId(reader.u32_le()?) },
-            _ => return Err(error),
-        };
-        Ok(TopologyOperation { id, kind, phase, is_forced })
-    }
-
     /// Returns whether the log entry that led to `state` changed ownership on behalf of this
     /// operation.
     fn has_changed_ownership(

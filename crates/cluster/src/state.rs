@@ -6,19 +6,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use helenus_auth::{Resource, Roles};
 use helenus_common::HostId;
+use helenus_common::encoding;
 use helenus_common::error::Error;
-use helenus_platform::codec::{Put, Reader};
 use helenus_platform::random::Random;
 use helenus_storage::model::{KeyspaceId, TableId};
+use minicbor::{Decode, Encode};
 
-use super::change::{Change, ProposalId, check_version, decode_payload, put_changes, read_changes};
+use super::change::{Change, ProposalId, decode_payload, strip_version};
 use super::checkpoint::Checkpoints;
 use super::error::StateError;
 use super::members::{CDC_LEVEL, Member, Members};
 use super::operation::Operations;
-use super::ownership_transition::{
-    OwnershipTransition, Replication, put_replications, read_replications,
-};
+use super::ownership_transition::{OPTION_BYTES_MAX, OwnershipTransition, Replication};
 use super::raft::Entry;
 use super::repair_history::RepairHistory;
 use super::replica_repairs::ReplicaRepairs;
@@ -26,11 +25,11 @@ use super::ring::Ring;
 use super::topology_snapshot::TopologySnapshot;
 use helenus_schema::{Schema, Table, TableSource, system};
 
-const STATE_VERSION: u8 = 4;
+const STATE_VERSION: u8 = 5;
 /// Number of recent proposal ids retained, so that proposers can learn their outcome.
 const RECENT_PROPOSALS_MAX: usize = 256;
 /// Sanity limit on the number of truncated tables when decoding.
-const TABLES_MAX: u64 = 1 << 20;
+const TABLES_MAX: usize = 1 << 20;
 
 /// The cluster metadata at one epoch.
 #[derive(Clone, Debug)]
@@ -461,10 +460,13 @@ impl ClusterState {
     pub fn with_members(&self, members: Members) -> Result<ClusterState, StateError> {
         let mut state = self.clone();
         state.set_members(members)?;
-        (state.previous_replication, state.streamed_epochs) = (Arc::default(), Arc::default());
-        (state.operations, state.checkpoints) = (Arc::default(), Arc::default());
+        state.previous_replication = Arc::default();
+        state.streamed_epochs = Arc::default();
+        state.operations = Arc::default();
+        state.checkpoints = Arc::default();
+        state.repairs = Arc::default();
+        state.replica_repairs = Arc::default();
         state.transition = None;
-        (state.repairs, state.replica_repairs) = Default::default();
         state.lost_members = Arc::default();
         Ok(state)
     }
@@ -495,42 +497,8 @@ impl ClusterState {
         changes
     }
 
-    /// Encodes the state:
-    ///
-    /// ```text
-    /// u8 version (4) | u64 schema version | u32 next keyspace id | u32 next table id |
-    /// varint count | (varint table id, u64 truncated at)… |
-    /// varint count | (u64 epoch, 16 bytes proposal id)… | u64 ring epoch |
-    /// varint count | (u32 keyspace id, previous replication)… |
-    /// varint count | (16 bytes host id, u64 streamed ring epoch)… |
-    /// u64 ownership epoch | transition (ownership_transition.rs) |
-    /// changes that rebuild the state from empty
-    /// replication:  varint count | (text, text)…      text:  varint length | UTF-8
-    /// ```
+    /// Encodes the state as `docs/format/metadata-log.md` specifies. Equal states have equal bytes.
     pub fn encode(&self) -> Bytes {
-        let mut bytes = vec![STATE_VERSION];
-        bytes.put_u64_le(self.schema.epoch);
-        bytes.put_u32_le(self.schema.next_keyspace_id().0);
-        bytes.put_u32_le(self.schema.next_table_id().0);
-        bytes.put_varint(self.truncation_epochs.len() as u64);
-        for (table, epoch) in self.truncation_epochs.iter() {
-            bytes.put_varint(u64::from(table.0));
-            bytes.put_u64_le(*epoch);
-        }
-        bytes.put_varint(self.recent_proposals.len() as u64);
-        for (epoch, id) in self.recent_proposals.iter() {
-            bytes.put_u64_le(*epoch);
-            bytes.put_bytes(&id.0);
-        }
-        bytes.put_u64_le(self.ring_epoch);
-        put_replications(&self.previous_replication, &mut bytes);
-        bytes.put_varint(self.streamed_epochs.len() as u64);
-        for (host, epoch) in self.streamed_epochs.iter() {
-            bytes.put_bytes(&host.0);
-            bytes.put_u64_le(*epoch);
-        }
-        bytes.put_u64_le(self.ownership_epoch);
-        OwnershipTransition::encode(self.transition.as_deref(), &mut bytes);
         let mut changes: Vec<Change> =
             self.schema.as_changes().into_iter().map(Change::from).collect();
         changes.extend(self.roles.as_changes().into_iter().map(Change::Role));
@@ -545,7 +513,21 @@ impl ClusterState {
         );
         changes.extend(self.lost_members.iter().map(|host| Change::MemberLost { host: *host }));
         changes.push(Change::FeatureLevel(self.feature_level));
-        put_changes(&changes, &mut bytes);
+        let encoded = EncodedState {
+            schema_version: self.schema.epoch,
+            next_keyspace_id: self.schema.next_keyspace_id().0,
+            next_table_id: self.schema.next_table_id().0,
+            truncation_epochs: BTreeMap::clone(&self.truncation_epochs),
+            recent_proposals: VecDeque::clone(&self.recent_proposals),
+            ring_epoch: self.ring_epoch,
+            previous_replication: BTreeMap::clone(&self.previous_replication),
+            streamed_epochs: BTreeMap::clone(&self.streamed_epochs),
+            ownership_epoch: self.ownership_epoch,
+            transition: self.transition.as_deref().cloned(),
+            changes,
+        };
+        let mut bytes = vec![STATE_VERSION];
+        encoding::encode_into(&encoded, &mut bytes);
         bytes.into()
     }
 
@@ -562,12 +544,14 @@ impl ClusterState {
         let mut schema = schema.with_next_ids(encoded.next_keyspace_id, encoded.next_table_id);
         schema.epoch = encoded.schema_version;
         state.schema = Arc::new(schema);
-        (state.epoch, state.repair_reset_epoch) = (epoch, epoch);
-        (state.truncation_epochs, state.recent_proposals) =
-            (Arc::new(encoded.truncation_epochs), Arc::new(encoded.recent_proposals));
-        (state.previous_replication, state.streamed_epochs) =
-            (Arc::new(encoded.previous_replication), Arc::new(encoded.streamed_epochs));
-        (state.ring_epoch, state.ownership_epoch) = (encoded.ring_epoch, encoded.ownership_epoch);
+        state.epoch = epoch;
+        state.repair_reset_epoch = epoch;
+        state.truncation_epochs = Arc::new(encoded.truncation_epochs);
+        state.recent_proposals = Arc::new(encoded.recent_proposals);
+        state.previous_replication = Arc::new(encoded.previous_replication);
+        state.streamed_epochs = Arc::new(encoded.streamed_epochs);
+        state.ring_epoch = encoded.ring_epoch;
+        state.ownership_epoch = encoded.ownership_epoch;
         state.transition = encoded.transition.map(Arc::new);
         Ok(state)
     }
@@ -596,74 +580,34 @@ pub(super) fn snapshot_changes(bytes: &[u8]) -> Result<Vec<Change>, StateError> 
 }
 
 /// The serialized fields of a [`ClusterState`].
+#[derive(Encode, Decode)]
 struct EncodedState {
+    #[n(0)]
     schema_version: u64,
+    #[n(1)]
     next_keyspace_id: u32,
+    #[n(2)]
     next_table_id: u32,
+    #[cbor(n(3), decode_with = "encoding::bounded::<TABLES_MAX, _>")]
     truncation_epochs: BTreeMap<TableId, u64>,
+    #[cbor(n(4), decode_with = "encoding::bounded::<RECENT_PROPOSALS_MAX, _>")]
     recent_proposals: VecDeque<(u64, ProposalId)>,
+    #[n(5)]
     ring_epoch: u64,
+    #[cbor(n(6), decode_with = "encoding::bounded_text::<OPTION_BYTES_MAX, _>")]
     previous_replication: BTreeMap<KeyspaceId, Replication>,
+    #[n(7)]
     streamed_epochs: BTreeMap<HostId, u64>,
+    #[n(8)]
     ownership_epoch: u64,
+    #[cbor(n(9), decode_with = "encoding::strict")]
     transition: Option<OwnershipTransition>,
+    #[n(10)]
     changes: Vec<Change>,
 }
 
 impl EncodedState {
     fn read(bytes: &[u8]) -> Result<EncodedState, StateError> {
-        let mut reader = Reader::new(bytes);
-        check_version(&mut reader, "snapshot state", STATE_VERSION)?;
-        let schema_version = reader.u64_le()?;
-        let next_keyspace_id = reader.u32_le()?;
-        let next_table_id = reader.u32_le()?;
-        let error = reader.error("number of tables");
-        let count = reader.varint()?;
-        if count > TABLES_MAX {
-            return Err(error.into());
-        }
-        let mut truncation_epochs = BTreeMap::new();
-        for _ in 0..count {
-            let table = u32::try_from(reader.varint()?).map_err(|_| reader.error("table id"))?;
-            truncation_epochs.insert(TableId(table), reader.u64_le()?);
-        }
-        let error = reader.error("number of proposals");
-        let count = reader.varint()?;
-        if count > RECENT_PROPOSALS_MAX as u64 {
-            return Err(error.into());
-        }
-        let mut recent_proposals = VecDeque::new();
-        for _ in 0..count {
-            let epoch = reader.u64_le()?;
-            recent_proposals.push_back((epoch, ProposalId(reader.array()?)));
-        }
-        let ring_epoch = reader.u64_le()?;
-        let previous_replication = read_replications(&mut reader)?;
-        let streamed_epochs = read_streamed_epochs(&mut reader)?;
-        let ownership_epoch = reader.u64_le()?;
-        let transition = OwnershipTransition::decode(&mut reader)?;
-        let changes = read_changes(&mut reader)?;
-        Ok(EncodedState {
-            schema_version,
-            next_keyspace_id,
-            next_table_id,
-            truncation_epochs,
-            recent_proposals,
-            ring_epoch,
-            previous_replication,
-            streamed_epochs,
-            ownership_epoch,
-            transition,
-            changes,
-        })
+        Ok(encoding::decode(strip_version(bytes, "snapshot state", STATE_VERSION)?)?)
     }
-}
-
-fn read_streamed_epochs(reader: &mut Reader<'_>) -> Result<BTreeMap<HostId, u64>, StateError> {
-    let mut streamed_epochs = BTreeMap::new();
-    for _ in 0..reader.varint()? {
-        let host = HostId(reader.array()?);
-        streamed_epochs.insert(host, reader.u64_le()?);
-    }
-    Ok(streamed_epochs)
 }

@@ -12,6 +12,7 @@
 //! | `Bytes` | `with = "encoding::bytes"` |
 //! | `Arc<T>` | `with = "encoding::arc"` |
 //! | A string or collection with a length limit | `decode_with = "encoding::bounded::<MAX, _>"` |
+//! | A limit on every string inside | `decode_with = "encoding::bounded_text::<MAX, _>"` |
 //! | An `Option` with an enum anywhere inside | `decode_with = "encoding::strict"` |
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
@@ -67,7 +68,7 @@ pub fn encode_into<T: Encode<()> + ?Sized>(value: &T, out: &mut Vec<u8>) {
 ///
 /// If the input is malformed, is nested more than 64 levels deep or continues after the value.
 pub fn decode<'b, T: Decode<'b, ()>>(input: &'b [u8]) -> Result<T, DecodeError> {
-    check_structure(&mut Decoder::new(input), 0)?;
+    check_structure(&mut Decoder::new(input), 0, usize::MAX)?;
     let mut decoder = Decoder::new(input);
     let value = decoder.decode()?;
     if decoder.position() != input.len() {
@@ -76,8 +77,12 @@ pub fn decode<'b, T: Decode<'b, ()>>(input: &'b [u8]) -> Result<T, DecodeError> 
     Ok(value)
 }
 
-/// Skips one item, checking that it is complete, has only definite lengths and is not too deep.
-fn check_structure(decoder: &mut Decoder<'_>, depth: usize) -> Result<(), Error> {
+/// Skips one item, checking that it is complete, has definite lengths and is within the limits.
+fn check_structure(
+    decoder: &mut Decoder<'_>,
+    depth: usize,
+    text_bytes_max: usize,
+) -> Result<(), Error> {
     let position = decoder.position();
     if depth > DEPTH_MAX {
         return Err(Error::message("nesting is too deep").at(position));
@@ -87,13 +92,20 @@ fn check_structure(decoder: &mut Decoder<'_>, depth: usize) -> Result<(), Error>
         Type::Map | Type::MapIndef => decoder.map()?.map(|entries| entries.saturating_mul(2)),
         Type::Tag => decoder.tag().map(|_| Some(1))?,
         Type::BytesIndef | Type::StringIndef | Type::Break => None,
+        Type::String => {
+            if decoder.str()?.len() > text_bytes_max {
+                let message = format!("text exceeds {text_bytes_max} bytes");
+                return Err(Error::message(message).at(position));
+            }
+            return Ok(());
+        }
         _ => return decoder.skip(),
     };
     let Some(child_count) = child_count else {
         return Err(Error::message("indefinite length").at(position));
     };
     for _ in 0..child_count {
-        check_structure(decoder, depth + 1)?;
+        check_structure(decoder, depth + 1, text_bytes_max)?;
     }
     Ok(())
 }
@@ -120,6 +132,15 @@ pub fn bounded<'b, const MAX: usize, T: Decode<'b, ()>>(
     context: &mut impl Sized,
 ) -> Result<T, Error> {
     check_length(decoder, MAX)?;
+    strict(decoder, context)
+}
+
+/// Decodes a value in which every string, at any depth, has at most `MAX` bytes.
+pub fn bounded_text<'b, const MAX: usize, T: Decode<'b, ()>>(
+    decoder: &mut Decoder<'b>,
+    context: &mut impl Sized,
+) -> Result<T, Error> {
+    check_structure(&mut decoder.clone(), 0, MAX)?;
     strict(decoder, context)
 }
 

@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
+use minicbor::{Decode, Encode};
+
 /// Identifies a role. Ids are never reused, so a role that is dropped and created again does not
 /// inherit the open connections of its predecessor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[cbor(transparent)]
 pub struct RoleId(pub u64);
 
 /// The authenticated identity of a client.

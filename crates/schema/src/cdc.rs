@@ -9,6 +9,7 @@ use std::sync::Arc;
 use cql_lite::types::CqlType;
 use helenus_platform::random::Random;
 use helenus_storage::model::{ColumnId, TableId};
+use minicbor::{Decode, Encode};
 
 use crate::error::{Result, invalid_option};
 use crate::{
@@ -55,22 +56,28 @@ pub enum StreamColumn {
 }
 
 /// The part that a table plays in change data capture.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum CdcRole {
     /// Changes to this table are captured.
+    #[n(0)]
     Base {
         /// The secret key of the hash that identifies a change. Without it, an event's id would
         /// let a reader test guesses of masked values.
+        #[cbor(n(0), with = "minicbor::bytes")]
         id_key: [u8; 16],
         /// Above the epoch of every truncation before the log was created, and below that of every
         /// later one.
+        #[n(1)]
         first_epoch: u64,
     },
     /// The events of a base table.
+    #[n(1)]
     Log,
     /// The end offset of each stream in a log.
+    #[n(2)]
     Streams,
     /// See [`CONSUMERS_TABLE`].
+    #[n(3)]
     Consumers,
 }
 

@@ -2,18 +2,24 @@
 
 use cql_lite::types::CqlType;
 use helenus_storage::model::ColumnId;
+use minicbor::{Decode, Encode};
 
 /// The role of a column in its table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[cbor(index_only)]
 #[repr(u8)]
 pub enum ColumnKind {
     /// A component of the partition key.
+    #[n(0)]
     PartitionKey = 0,
     /// A component of the clustering key.
+    #[n(1)]
     Clustering = 1,
     /// One value per partition.
+    #[n(2)]
     Static = 2,
     /// One value per row.
+    #[n(3)]
     Regular = 3,
 }
 
@@ -35,20 +41,26 @@ impl ColumnKind {
 }
 
 /// A column definition.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Column {
     /// Unique within the table, and reused if the column is dropped and added again. Key columns
     /// have ids too, but only static and regular cells are stored by id.
+    #[n(0)]
     pub id: ColumnId,
     /// The unquoted name.
+    #[n(1)]
     pub name: String,
     /// The type, with user-defined types fully resolved.
+    #[cbor(n(2), with = "crate::codec::cql_type")]
     pub ty: CqlType,
     /// The column's role.
+    #[n(3)]
     pub kind: ColumnKind,
     /// Index within the partition key or the clustering key; 0 for other columns.
+    #[n(4)]
     pub position: usize,
     /// Whether this is a clustering column in descending order.
+    #[n(5)]
     pub descending: bool,
 }
 

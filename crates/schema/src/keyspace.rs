@@ -5,27 +5,34 @@ use std::sync::Arc;
 
 use cql_lite::types::UdtType;
 use helenus_storage::model::KeyspaceId;
+use minicbor::{Decode, Encode};
 
 use super::table::Table;
 
 /// The category of a keyspace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
 #[repr(u8)]
 pub enum KeyspaceKind {
     /// Created by `CREATE KEYSPACE`.
+    #[n(0)]
     User = 0,
     /// Built in, such as `system` and `system_schema`. Its tables cannot be changed.
+    #[n(1)]
     System = 1,
     /// Like `System`, but listed in `system_virtual_schema` instead of `system_schema`.
+    #[n(2)]
     Virtual = 2,
 }
 
 /// The options of `CREATE KEYSPACE ... WITH`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct KeyspaceOptions {
     /// The replication options, including the strategy's fully qualified Java name under `class`.
+    #[n(0)]
     pub replication: BTreeMap<String, String>,
     /// Stored for compatibility. Helenus always writes to the commit log.
+    #[n(1)]
     pub durable_writes: bool,
 }
 

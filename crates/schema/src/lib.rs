@@ -21,19 +21,19 @@ pub mod system;
 mod table;
 #[cfg(test)]
 mod tests;
-mod type_codec;
+pub mod type_codec;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::UdtType;
+use helenus_common::encoding;
 use helenus_storage::model::{KeyspaceId, TableId};
 use md5::{Digest, Md5};
 
 use error::Result;
 
 pub use change::{Change, KeyspaceDefinition};
-pub use codec::VERSION as CHANGE_VERSION;
 pub use column::{Column, ColumnKind};
 pub use error::SchemaError;
 pub use index::{
@@ -256,7 +256,7 @@ impl Schema {
         let mut bytes = Vec::new();
         for change in self.as_changes() {
             bytes.clear();
-            change.encode(&mut bytes);
+            encoding::encode_into(&change, &mut bytes);
             digest.update(&bytes);
         }
         let mut uuid: [u8; 16] = digest.finalize().into();

@@ -4,13 +4,16 @@ use cql_lite::types::CqlType;
 use cql_lite::types::error::{Result, ValueError};
 use cql_lite::types::functions::{self, Argument, ArgumentKind, ScalarFunction};
 use cql_lite::types::text::to_literal;
+use minicbor::{Decode, Encode};
 
 /// A native masking function, applied to all its arguments except the column's value.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ColumnMask {
     /// The function's name in the `system` keyspace, such as `mask_inner`.
+    #[n(0)]
     pub function: String,
     /// The serialized arguments that follow the column's value. `None` is null.
+    #[cbor(n(1), with = "crate::codec::mask_arguments")]
     pub arguments: Vec<Option<Vec<u8>>>,
 }
 

@@ -10,27 +10,35 @@ mod speculative;
 
 use std::collections::BTreeMap;
 
+use helenus_common::encoding;
+use minicbor::{Decode, Encode};
+
 use crate::cdc::CdcRole;
 
 pub use parse::MAX_TTL_SECONDS;
 
 /// The `rows_per_partition` caching sub-option.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum RowsCached {
     /// `NONE`
+    #[n(0)]
     None,
     /// `ALL`
+    #[n(1)]
     All,
     /// A fixed number of rows.
-    Count(u32),
+    #[n(2)]
+    Count(#[n(0)] u32),
 }
 
 /// The `caching` option.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Caching {
     /// `'keys': 'ALL'` or `'NONE'`.
+    #[n(0)]
     pub keys: bool,
     /// `'rows_per_partition'`.
+    #[n(1)]
     pub rows: RowsCached,
 }
 
@@ -50,11 +58,14 @@ impl Caching {
 }
 
 /// The `read_repair` table option.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
 pub enum ReadRepair {
     /// The read waits for read repair, which makes quorum reads monotonic.
+    #[n(0)]
     Blocking,
     /// Replica responses are reconciled, but stale replicas are not updated.
+    #[n(1)]
     None,
 }
 
@@ -69,65 +80,91 @@ impl ReadRepair {
 }
 
 /// The `mode` of the `tombstone_gc` table option.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
 pub enum TombstoneGc {
     /// Tombstones are purged after `gc_grace_seconds` and a repair that covered them.
+    #[n(0)]
     Repair,
     /// Tombstones are purged after `gc_grace_seconds`, as in Cassandra.
+    #[n(1)]
     Timeout,
 }
 
 /// The options of a table.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct TableOptions {
     /// The speculative write policy in normalized form, such as `99p`, `50ms` or `ALWAYS`.
+    #[n(0)]
     pub additional_write_policy: String,
     /// Whether automatic snapshots before DROP and TRUNCATE are allowed.
+    #[n(1)]
     pub allow_auto_snapshot: bool,
     /// Target false positive rate of the bloom filters.
+    #[n(2)]
     pub bloom_filter_fp_chance: f64,
     /// Key and row cache settings.
+    #[n(3)]
     pub caching: Caching,
     /// Whether change data capture is requested. Versions before feature level 2 stored the option
     /// without creating a log; see [`Table::has_change_log`](crate::Table::has_change_log).
+    #[n(4)]
     pub cdc: bool,
     /// The retention of the change log in seconds, unless it is the default.
+    #[n(5)]
     pub cdc_ttl: Option<i32>,
     /// The table's part in change data capture. This is not a CQL option.
+    #[cbor(n(6), decode_with = "encoding::strict")]
     pub cdc_role: Option<CdcRole>,
     /// A free-form description.
+    #[n(7)]
     pub comment: String,
     /// The compaction strategy's fully qualified `class` and its options.
+    #[n(8)]
     pub compaction: BTreeMap<String, String>,
     /// The compressor's `class` and its options, or only `enabled: false`.
+    #[n(9)]
     pub compression: BTreeMap<String, String>,
     /// Name of the memtable configuration.
+    #[n(10)]
     pub memtable: String,
     /// Probability of verifying a block's checksum. Stored for compatibility: Helenus always
     /// verifies.
+    #[n(11)]
     pub crc_check_chance: f64,
     /// The TTL in seconds for writes without `USING TTL`; 0 disables it.
+    #[n(12)]
     pub default_time_to_live: i32,
     /// Opaque properties for external tools.
+    #[cbor(n(13), with = "crate::codec::extensions")]
     pub extensions: BTreeMap<String, Vec<u8>>,
     /// Seconds for which a tombstone is retained before it may be purged.
+    #[n(14)]
     pub gc_grace_seconds: i32,
     /// Whether incremental backups include the table.
+    #[n(15)]
     pub incremental_backups: bool,
     /// Maximum sampling interval of the index summary.
+    #[n(16)]
     pub max_index_interval: i32,
     /// Maximum time between flushes; 0 disables periodic flushing.
+    #[n(17)]
     pub memtable_flush_period_in_ms: i32,
     /// Minimum sampling interval of the index summary.
+    #[n(18)]
     pub min_index_interval: i32,
     /// The read repair mode.
+    #[n(19)]
     pub read_repair: ReadRepair,
     /// The speculative retry policy in normalized form.
+    #[n(20)]
     pub speculative_retry: String,
     /// The condition for purging tombstones.
+    #[n(21)]
     pub tombstone_gc: TombstoneGc,
     /// Hints and logged batches created up to this time, in microseconds since the Unix epoch,
     /// expired under an earlier, shorter `gc_grace_seconds`. This is not a CQL option.
+    #[n(22)]
     pub expired_until_micros: Option<i64>,
 }
 

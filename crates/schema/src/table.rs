@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
+use minicbor::{Decode, Encode};
 
 use super::column::{Column, ColumnKind};
 use super::index::Index;
@@ -10,56 +11,76 @@ use super::mask::ColumnMask;
 use super::options::TableOptions;
 
 /// The source of a table's rows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
 #[repr(u8)]
 pub enum TableSource {
     /// Stored in the storage engine.
+    #[n(0)]
     Stored = 0,
     /// Computed from live state on each read.
+    #[n(1)]
     Virtual = 1,
 }
 
 /// The latest drop of a column.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct DroppedColumn {
     /// The former definition, with tuples in place of user-defined types.
+    #[n(0)]
     pub column: Column,
     /// Cells up to and including this write timestamp are deleted.
+    #[n(1)]
     pub dropped_at: i64,
 }
 
-/// A table definition.
-#[derive(Debug, Clone, PartialEq)]
+/// A table definition. Decode it as part of a [`Change`](crate::Change), which validates it.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Table {
     /// The table id. Ids are never reused.
+    #[n(0)]
     pub id: TableId,
     /// The id that clients see in `system_schema.tables.id`.
+    #[cbor(n(1), with = "minicbor::bytes")]
     pub uuid: [u8; 16],
     /// The keyspace name.
+    #[n(2)]
     pub keyspace: String,
     /// The table name.
+    #[n(3)]
     pub name: String,
     /// Components of the partition key, in order; at least one.
+    #[n(4)]
     pub partition_key: Vec<Column>,
     /// Components of the clustering key, in order.
+    #[n(5)]
     pub clustering: Vec<Column>,
     /// Static columns, sorted by name.
+    #[n(6)]
     pub statics: Vec<Column>,
     /// Regular columns, sorted by name.
+    #[n(7)]
     pub regulars: Vec<Column>,
     /// The table options.
+    #[n(8)]
     pub options: TableOptions,
     /// Secondary indexes, sorted by name.
+    #[n(9)]
     pub indexes: Vec<Index>,
     /// The masks of existing columns.
+    #[n(10)]
     pub masks: BTreeMap<ColumnId, ColumnMask>,
     /// Dropped columns by name, including those that were added again.
+    #[n(11)]
     pub dropped: BTreeMap<String, DroppedColumn>,
     /// The id to assign to the next new column.
+    #[n(12)]
     pub next_column_id: u32,
     /// Whether all non-key columns are counters.
+    #[n(13)]
     pub counter: bool,
     /// Whether the table is stored or virtual.
+    #[n(14)]
     pub source: TableSource,
 }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_platform::codec::Reader;
+use cql_lite::types::{CqlType, NESTING_DEPTH_MAX};
+use helenus_common::encoding::{decode, encode};
 use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
 
 use super::fixtures::{sample_table, sample_type};
@@ -32,14 +33,48 @@ fn sample_changes() -> Vec<Change> {
 
 #[test]
 fn changes_round_trip() {
-    let mut bytes = Vec::new();
-    let changes = sample_changes();
-    changes.iter().for_each(|change| change.encode(&mut bytes));
-    let mut reader = Reader::new(&bytes);
-    for change in &changes {
-        assert_eq!(&Change::decode(&mut reader).unwrap(), change);
+    for change in sample_changes() {
+        assert_eq!(decode(&encode(&change)), Ok(change));
     }
-    assert!(reader.is_empty());
+}
+
+/// Returns whether the sample table decodes after `edit`. If it does, it must be unchanged.
+fn decodes_after(edit: impl FnOnce(&mut Table)) -> bool {
+    let mut table = sample_table();
+    edit(&mut table);
+    let change = Change::PutTable(Arc::new(table));
+    let Ok(decoded) = decode::<Change>(&encode(&change)) else { return false };
+    assert_eq!(decoded, change);
+    true
+}
+
+#[test]
+fn oversized_values_are_rejected() {
+    let edits: [fn(&mut Table, usize); 4] = [
+        |table, size| table.options.comment = "x".repeat(size),
+        |table, size| table.options.compaction = [("x".into(), "x".repeat(size))].into(),
+        |table, size| table.options.extensions = [("x".into(), vec![0; size])].into(),
+        |table, size| table.masks = [(ColumnId(5), mask(size))].into(),
+    ];
+    for edit in edits {
+        assert!(decodes_after(|table| edit(table, 1 << 20)));
+        assert!(!decodes_after(|table| edit(table, (1 << 20) + 1)));
+    }
+}
+
+#[test]
+fn type_nesting_is_bounded() {
+    let nested = |depth| (0..depth).fold(CqlType::Int, |ty, _| CqlType::List(Box::new(ty)));
+    assert!(decodes_after(|table| table.regulars[0].ty = nested(2 * NESTING_DEPTH_MAX)));
+    assert!(!decodes_after(|table| table.regulars[0].ty = nested(2 * NESTING_DEPTH_MAX + 1)));
+}
+
+#[test]
+fn decoding_sorts_columns() {
+    let mut table = sample_table();
+    table.regulars.reverse();
+    let bytes = encode(&Change::PutTable(Arc::new(table)));
+    assert_eq!(decode(&bytes), Ok(Change::PutTable(Arc::new(sample_table()))));
 }
 
 /// Returns a table with an index on the column with the given id.
@@ -57,45 +92,35 @@ fn indexed_table(column: u32) -> Change {
 
 #[test]
 fn index_decodes_only_if_its_column_exists() {
-    let round_trip = |change: Change| {
-        let mut bytes = Vec::new();
-        change.encode(&mut bytes);
-        Change::decode(&mut Reader::new(&bytes)).ok()
-    };
+    let round_trip = |change: Change| decode::<Change>(&encode(&change)).ok();
     assert_eq!(round_trip(indexed_table(5)), Some(indexed_table(5)));
     assert_eq!(round_trip(indexed_table(7)), None, "column 7 is dropped");
 }
 
+fn mask(argument_bytes: usize) -> ColumnMask {
+    ColumnMask { function: "m".to_owned(), arguments: vec![Some(vec![9; argument_bytes]), None] }
+}
+
 #[test]
-fn mask_extends_the_encoding_of_an_unmasked_table() {
-    let encode = |masked_column: Option<u32>| {
-        let (mut table, mut bytes) = (sample_table(), Vec::new());
-        let mask = ColumnMask { function: "m".to_owned(), arguments: vec![Some(vec![9]), None] };
-        table.masks.extend(masked_column.map(|id| (ColumnId(id), mask)));
-        let change = Change::PutTable(Arc::new(table));
-        change.encode(&mut bytes);
-        (Change::decode(&mut Reader::new(&bytes)).is_ok_and(|decoded| decoded == change), bytes)
-    };
-    let ((_, unmasked), (round_trips, masked)) = (encode(None), encode(Some(5)));
-    let suffix = [1, 5, 1, b'm', 2, 1, 1, 9, 0];
-    assert!(round_trips && masked.ends_with(&suffix));
-    assert_eq!(masked.len(), unmasked.len() + suffix.len());
-    assert!(!encode(Some(7)).0, "column 7 is dropped");
+fn mask_decodes_only_if_its_column_exists() {
+    let decodes =
+        |column| decodes_after(|table| table.masks = [(ColumnId(column), mask(1))].into());
+    assert!(decodes(5));
+    assert!(!decodes(7), "column 7 is dropped");
 }
 
 #[test]
 fn corrupt_changes_do_not_panic() {
-    let mut bytes = Vec::new();
-    indexed_table(5).encode(&mut bytes);
+    let bytes = encode(&indexed_table(5));
     for length in 0..bytes.len() {
-        assert!(Change::decode(&mut Reader::new(&bytes[..length])).is_err(), "{length}");
+        assert!(decode::<Change>(&bytes[..length]).is_err(), "{length}");
     }
     for offset in 0..bytes.len() {
         let mut corrupted_bytes = bytes.clone();
         corrupted_bytes[offset] ^= 0xff;
         // Decoding may succeed, since checksums are verified elsewhere, but must not panic or
         // allocate excessively.
-        drop(Change::decode(&mut Reader::new(&corrupted_bytes)));
+        drop(decode::<Change>(&corrupted_bytes));
     }
 }
 

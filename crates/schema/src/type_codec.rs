@@ -1,4 +1,4 @@
-//! Binary encoding of CQL types in schema definitions.
+//! Binary encoding of CQL types, shared by schema definitions and the filters of replica reads.
 //!
 //! A type is a tag byte followed by a tag-specific body:
 //!
@@ -24,7 +24,7 @@ use cql_lite::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 /// Maximum length of a name or option value.
-const TEXT_BYTES_MAX: usize = 1 << 20;
+pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of UDT fields or tuple components.
 const FIELDS_MAX: u64 = 32_768;
 
@@ -80,11 +80,12 @@ fn fits_budget(ty: &CqlType, remaining: &mut usize) -> bool {
     ty.children().into_iter().all(|child| fits_budget(child, remaining))
 }
 
-pub(super) fn put_text(out: &mut Vec<u8>, text: &str) {
+fn put_text(out: &mut Vec<u8>, text: &str) {
     out.put_bytes_varint(text.as_bytes());
 }
 
-pub(super) fn read_text(reader: &mut Reader<'_>) -> DecodeResult<String> {
+/// Decodes a string of at most 1 MiB.
+pub fn read_text(reader: &mut Reader<'_>) -> DecodeResult<String> {
     let error = reader.error("text");
     let bytes = reader.bytes_varint(TEXT_BYTES_MAX)?;
     String::from_utf8(bytes.to_vec()).map_err(|_| error)
@@ -92,7 +93,7 @@ pub(super) fn read_text(reader: &mut Reader<'_>) -> DecodeResult<String> {
 
 /// Decodes an item count. Each item takes at least one byte, so it cannot exceed the remaining
 /// input.
-pub(super) fn read_count(reader: &mut Reader<'_>) -> DecodeResult<usize> {
+pub fn read_count(reader: &mut Reader<'_>) -> DecodeResult<usize> {
     let error = reader.error("count");
     let count = reader.varint()?;
     match usize::try_from(count) {
@@ -151,11 +152,13 @@ pub(super) fn put_udt(out: &mut Vec<u8>, udt: &UdtType) {
     }
 }
 
-pub(super) fn read_type(reader: &mut Reader<'_>) -> DecodeResult<CqlType> {
+/// Decodes a type. Fails if it exceeds the limits on nesting or on the number of fields.
+pub fn read_type(reader: &mut Reader<'_>) -> DecodeResult<CqlType> {
     read_type_at_depth(reader, 0)
 }
 
-pub(super) fn read_udt(reader: &mut Reader<'_>) -> DecodeResult<UdtType> {
+/// Decodes a user-defined type, within the same limits as [`read_type`].
+pub fn read_udt(reader: &mut Reader<'_>) -> DecodeResult<UdtType> {
     read_udt_at_depth(reader, 0)
 }
 

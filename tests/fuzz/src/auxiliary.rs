@@ -63,7 +63,7 @@ pub(crate) static AUXILIARY_FILES: LazyLock<Vec<(PathBuf, Vec<u8>)>> = LazyLock:
 
 /// Returns a snapshot manifest that lists no SSTables.
 fn manifest() -> String {
-    let body = r#"{"version": 2, "name": "s", "created_at_micros": 5, "program": "0.1.0",
+    let body = r#"{"version": 3, "name": "s", "created_at_micros": 5, "program": "0.1.0",
         "cluster_id": "01", "ring_epoch": 1, "keyspaces": {}, "nodes": [{"host_id": "h",
         "data_center": "d", "ranges": {"s": [[0, 9]]}, "tables": [{"keyspace": "s", "table": "t",
         "id": 1, "incomplete": [], "files": []}]}]}"#;

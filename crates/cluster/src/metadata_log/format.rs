@@ -4,15 +4,15 @@
 //! log index in 16 hexadecimal digits. Integers are little endian unless they are varints.
 //!
 //! ```text
-//! common header     "HMLG" or "HMSN" | u16 format version (3) | u16 0 | 16 bytes cluster id |
+//! common header     "HMLG" or "HMSN" | u16 format version (4) | u16 0 | 16 bytes cluster id |
 //!                   u64 V | u64 term of entry V | u32 CRC-32 of preceding bytes
-//! snapshot body     u64 length | config | state | u32 CRC-32 from the length on, salted
+//! snapshot body     u64 length | config and state | u32 CRC-32 from the length on, salted
 //! log records       entry  0xE1 | u32 length | entry | u32 CRC-32 of the record, salted
 //!                   vote   0xE2 | u64 term | 16 bytes voted for, or 0 | u32 CRC-32, salted
 //!                   marker 0xC1 | u64 commit | u64 marker offset | u32 CRC-32, salted
 //! ```
 //!
-//! Entries and configurations use the message encoding (`raft/message.rs`). The salt is the CRC-32
+//! Entries and snapshot bodies use [`helenus_common::encoding`]. The salt is the CRC-32
 //! of the cluster id, so records from another cluster fail validation. An entry replaces all
 //! entries from its index on.
 //!
@@ -25,14 +25,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use helenus_common::encoding;
 use helenus_common::{ClusterId, HostId};
 use helenus_platform::checksum::{crc32, crc32_salted};
 use helenus_platform::codec::{CodecError, Put, Reader};
+use minicbor::{Decode, Encode};
 
 use super::{MetadataLogError, Result};
 use crate::raft::{Config, ENTRY_BYTES_MAX, Entry, HardState, Log, Snapshot};
 
-pub(super) const FORMAT_VERSION: u16 = 3;
+pub(super) const FORMAT_VERSION: u16 = 4;
 pub(super) const LOG_MAGIC: &[u8; 4] = b"HMLG";
 pub(super) const SNAPSHOT_MAGIC: &[u8; 4] = b"HMSN";
 const ENTRY: u8 = 0xE1;
@@ -70,8 +72,7 @@ pub(super) fn encode_header(
 
 pub(super) fn put_entry(out: &mut Vec<u8>, entry: &Entry, salt: u32) {
     let start = out.len();
-    let mut body = Vec::new();
-    entry.encode(&mut body);
+    let body = encoding::encode(entry);
     out.put_u8(ENTRY);
     out.put_u32_le(u32::try_from(body.len()).unwrap_or(u32::MAX));
     out.put_bytes(&body);
@@ -95,12 +96,19 @@ pub(super) fn encode_marker(commit: u64, offset: u64, salt: u32) -> Vec<u8> {
     out
 }
 
+#[derive(Encode, Decode)]
+struct SnapshotBody {
+    #[cbor(n(0), with = "encoding::arc")]
+    config: Arc<Config>,
+    #[cbor(n(1), with = "encoding::bytes")]
+    state: Bytes,
+}
+
 pub(super) fn encode_snapshot_file(snapshot: &Snapshot, cluster_id: &ClusterId) -> Vec<u8> {
     let mut bytes = encode_header(SNAPSHOT_MAGIC, cluster_id, snapshot.index, snapshot.term);
     let start = bytes.len();
-    let mut body = Vec::with_capacity(snapshot.state.len() + 64);
-    snapshot.config.encode(&mut body);
-    body.put_bytes(&snapshot.state);
+    let body = SnapshotBody { config: snapshot.config.clone(), state: snapshot.state.clone() };
+    let body = encoding::encode(&body);
     bytes.put_u64_le(body.len() as u64);
     bytes.put_bytes(&body);
     append_checksum(&mut bytes, cluster_salt(cluster_id), start);
@@ -190,11 +198,9 @@ impl FileScanner<'_> {
         if !reader.is_empty() {
             return Err(self.corrupt(reader.position(), "trailing bytes"));
         }
-        let mut body = Reader::new(body);
-        let config = Config::decode(&mut body)
-            .map_err(|_| self.corrupt(start, "malformed Raft configuration"))?;
-        let state = Bytes::copy_from_slice(body.rest());
-        Ok(Snapshot { index: self.index, term, config: Arc::new(config), state })
+        let SnapshotBody { config, state } =
+            encoding::decode(body).map_err(|_| self.corrupt(start, "malformed snapshot body"))?;
+        Ok(Snapshot { index: self.index, term, config, state })
     }
 
     /// Reads a log whose base configuration is `config`.
@@ -247,7 +253,7 @@ fn read_record(reader: &mut Reader<'_>, salt: u32, scanned: &mut ScannedLog) -> 
     let mut body = Reader::new(body);
     match kind {
         ENTRY => {
-            let entry = Entry::decode(&mut body).ok().filter(|_| body.is_empty())?;
+            let entry: Entry = encoding::decode(body.rest()).ok()?;
             let is_valid_index =
                 entry.index > scanned.commit_index && entry.index <= scanned.log.last_index() + 1;
             is_valid_index.then_some(())?;

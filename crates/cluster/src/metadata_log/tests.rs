@@ -8,6 +8,7 @@ use helenus_common::{ClusterId, HostId};
 use helenus_platform::disk::{Disk, FaultyDisk, MemoryDisk, PowerLossOptions};
 
 use super::*;
+use crate::change::{ProposalId, encode_payload};
 use crate::state::ClusterState;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -257,7 +258,7 @@ fn missing_or_foreign_files_are_rejected() {
 fn unsupported_version_error_names_file() {
     let (disk, log) = new_log();
     drop(log);
-    for version in [2, 4] {
+    for version in [3, 5] {
         let mut bytes = contents(&disk, "log-0000000000000000");
         bytes[4] = version;
         overwrite(&disk, "log-0000000000000000", &bytes);
@@ -325,14 +326,12 @@ fn format_document_matches_implementation() {
     disk.create_dir_all(dir).unwrap();
     let vote = HardState { term: 1, voted_for: Some(HOST) };
     // Schema version 3, next ids 65 and 1024, and all collections empty.
-    let mut state = vec![4, 3, 0, 0, 0, 0, 0, 0, 0, 65, 0, 0, 0, 0, 4];
-    state.resize(39, 0);
+    let state = [5, 0x8b, 3, 0x18, 65, 0x19, 4, 0, 0xa0, 0x80, 0, 0xa0, 0xa0, 0, 0xf6, 0x80];
     assert_eq!(ClusterState::decode(&state, 4).unwrap().schema.epoch, 3);
     create(disk.as_ref(), Some(&snapshot(4, &state)), &vote);
     let (mut log, _) = MetadataLog::open(disk.clone(), dir, CLUSTER, 4).unwrap();
-    let mut payload = vec![2];
-    payload.extend([5; 16]);
-    payload.extend([1, 1, 1, 2, 2, 1, b'k']);
+    let change = helenus_schema::Change::DropKeyspace { name: "k".into() };
+    let payload = encode_payload(&ProposalId([5; 16]), &[change.into()]);
     append(&mut log, 5, &payload);
     let names = ["snapshot-0000000000000004", "log-0000000000000004"];
     for (kind, name) in ["snapshot", "log"].into_iter().zip(names) {

@@ -17,6 +17,8 @@ mod tests;
 use std::collections::BTreeMap;
 
 use helenus_common::HostId;
+use helenus_common::encoding;
+use minicbor::{Decode, Encode};
 
 pub(crate) use allocation::evenly_spaced_tokens;
 pub use allocation::{TokenRequest, allocate_tokens};
@@ -25,6 +27,10 @@ pub use strategy::{STRATEGY_PACKAGE, Strategy, StrategyError, parse_replication_
 
 /// Maximum number of members in a ring.
 pub const MEMBERS_MAX: usize = 10_000;
+/// Sanity limit for decoding, far above any real token count of a member.
+pub(crate) const TOKENS_MAX: usize = 4096;
+/// Maximum length of a data center or rack name, in bytes.
+pub(crate) const NAME_BYTES_MAX: usize = 256;
 
 /// Size of the token space: the width of a range that covers the whole ring.
 const TOKEN_SPACE: u128 = 1 << 64;
@@ -40,15 +46,19 @@ impl MemberIndex {
 }
 
 /// A node's location and tokens.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Member {
     /// The node's host id.
+    #[n(0)]
     pub host_id: HostId,
     /// The node's data center.
+    #[cbor(n(1), decode_with = "encoding::bounded::<NAME_BYTES_MAX, _>")]
     pub data_center: String,
     /// The node's rack.
+    #[cbor(n(2), decode_with = "encoding::bounded::<NAME_BYTES_MAX, _>")]
     pub rack: String,
     /// The node's tokens.
+    #[cbor(n(3), decode_with = "encoding::bounded::<TOKENS_MAX, _>")]
     pub tokens: Vec<i64>,
 }
 

@@ -1,6 +1,8 @@
 //! Forward compatibility: every versioned file with a newer format is rejected, with an error that
 //! gives the file name, its version and the supported versions.
 
+use helenus_cluster::raft::Entry;
+use helenus_common::encoding;
 use helenus_platform::checksum::{crc32, crc32_salted};
 
 use super::populated_directory::{
@@ -48,21 +50,21 @@ const FILE_KINDS: &[FileKind] = &[
         suffix: "IDENTITY",
         read_by: ReadOperation::Start,
         version_bumps: Ok(&[bump_identity]),
-        max_version: 4,
+        max_version: 5,
     },
     FileKind {
         prefix: "metadata/log-",
         suffix: "",
         read_by: ReadOperation::Start,
-        version_bumps: Ok(&[bump_metadata_header, bump_metadata_entry, bump_metadata_change]),
-        max_version: 3,
+        version_bumps: Ok(&[bump_metadata_header, bump_metadata_entry]),
+        max_version: 4,
     },
     FileKind {
         prefix: "metadata/snapshot-",
         suffix: "",
         read_by: ReadOperation::Start,
         version_bumps: Ok(&[bump_metadata_header, bump_metadata_state]),
-        max_version: 4,
+        max_version: 5,
     },
     FileKind {
         prefix: "engine/LOCK",
@@ -118,7 +120,7 @@ const FILE_KINDS: &[FileKind] = &[
         suffix: "",
         read_by: ReadOperation::Restore,
         version_bumps: Ok(&[bump_snapshot_manifest]),
-        max_version: 2,
+        max_version: 3,
     },
     FileKind {
         prefix: "snapshots/kept/schema.cql",
@@ -142,8 +144,12 @@ fn write_checksum(bytes: &mut [u8], start: usize, end: usize, salt: u32) {
     bytes[end..end + 4].copy_from_slice(&crc);
 }
 
-fn bump_identity(mut bytes: Vec<u8>) -> Vec<u8> {
-    bytes[4] = FUTURE_VERSION;
+fn bump_identity(bytes: Vec<u8>) -> Vec<u8> {
+    with_identity_version(bytes, FUTURE_VERSION)
+}
+
+fn with_identity_version(mut bytes: Vec<u8>, version: u8) -> Vec<u8> {
+    bytes[4] = version;
     let body_len = bytes.len() - 4;
     let crc = crc32(&bytes[..body_len]).to_le_bytes();
     bytes[body_len..].copy_from_slice(&crc);
@@ -162,39 +168,30 @@ fn metadata_salt(bytes: &[u8]) -> u32 {
     crc32_salted(0, &bytes[8..24])
 }
 
-/// Bumps the version byte at `offset` in the first entry's payload. The payload's version is
-/// followed by the proposal id, a one-byte count, a kind and the first change's version.
-fn bump_metadata_entry_at(mut bytes: Vec<u8>, offset: usize) -> Vec<u8> {
+/// Bumps the version of the first entry's payload, which is the entry's last field.
+fn bump_metadata_entry(mut bytes: Vec<u8>) -> Vec<u8> {
     // Skip the header, vote records and marks.
     let mut start = 44;
     while bytes[start] != 0xe1 {
         start += if bytes[start] == 0xe2 { 29 } else { 21 };
     }
     let length = u32::from_le_bytes(bytes[start + 1..start + 5].try_into().unwrap()) as usize;
-    let mut payload_offset = start + 5 + 24 + 1;
-    // Skip a single-voter configuration.
-    payload_offset += if bytes[payload_offset - 1] == 1 { 1 + 16 + 1 } else { 0 };
-    while bytes[payload_offset] >= 0x80 {
-        payload_offset += 1;
-    }
-    bytes[payload_offset + 1 + offset] = FUTURE_VERSION;
+    let end = start + 5 + length;
+    let entry: Entry = encoding::decode(&bytes[start + 5..end]).unwrap();
+    bytes[end - entry.payload.len()] = FUTURE_VERSION;
     let salt = metadata_salt(&bytes);
-    write_checksum(&mut bytes, start, start + 5 + length, salt);
+    write_checksum(&mut bytes, start, end, salt);
     bytes
 }
 
-fn bump_metadata_entry(bytes: Vec<u8>) -> Vec<u8> {
-    bump_metadata_entry_at(bytes, 0)
-}
-
-fn bump_metadata_change(bytes: Vec<u8>) -> Vec<u8> {
-    bump_metadata_entry_at(bytes, 1 + 16 + 1 + 1)
-}
-
 fn bump_metadata_state(mut bytes: Vec<u8>) -> Vec<u8> {
-    // Skip the header, the length and a single-voter configuration.
-    bytes[44 + 8 + 18] = FUTURE_VERSION;
-    let (end, salt) = (bytes.len() - 4, metadata_salt(&bytes));
+    // Skip the header, the length, an array header and a single-voter configuration.
+    let state = 44 + 8 + 1 + 20;
+    // The byte string's first byte gives the size of its length.
+    let length_bytes = 1 << (bytes[state] - 0x58);
+    bytes[state + 1 + length_bytes] = FUTURE_VERSION;
+    let end = bytes.len() - 4;
+    let salt = metadata_salt(&bytes);
     write_checksum(&mut bytes, 44, end, salt);
     bytes
 }
@@ -226,7 +223,7 @@ fn bump_snapshot_manifest(bytes: Vec<u8>) -> Vec<u8> {
     let text = String::from_utf8(bytes).unwrap();
     let (_, body) = text.split_once("\"manifest\": ").unwrap();
     let body = body.strip_suffix("}\n").unwrap();
-    let body = body.replacen("\"version\":2", &format!("\"version\":{FUTURE_VERSION}"), 1);
+    let body = body.replacen("\"version\":3", &format!("\"version\":{FUTURE_VERSION}"), 1);
     let crc = crc32(body.as_bytes());
     format!("{{\"crc32\": \"{crc:08x}\", \"manifest\": {body}}}\n").into_bytes()
 }
@@ -311,6 +308,20 @@ fn newer_format_versions_are_rejected() {
             assert!(!reason.is_empty());
         }
     }
+}
+
+#[test]
+fn obsolete_directory_is_rejected_and_left_untouched() {
+    let PopulatedDirectory { fixture, .. } = populate(true);
+    let fixture = Fixture { disk: fixture.disk.deep_copy(1), ..Fixture::new() };
+    let path = Path::new(DIR).join("IDENTITY");
+    let identity = with_identity_version(read_file(&fixture, &path).unwrap(), 4);
+    overwrite(&fixture.disk, &path, &identity);
+    let files_before = read_all_files(&fixture.disk, Path::new(DIR));
+    let message = open_error(&fixture, ReadOperation::Start).unwrap();
+    assert!(message.contains(&format!("{DIR} has format version 4")), "{message}");
+    assert!(message.contains("helenus restore"), "{message}");
+    assert!(read_all_files(&fixture.disk, Path::new(DIR)) == files_before);
 }
 
 fn read_file(fixture: &Fixture, path: &Path) -> Option<Vec<u8>> {

@@ -3,8 +3,7 @@
 //! Replaced atomically, by rename after sync. A missing file is equivalent to an empty state.
 //!
 //! ```text
-//! "HMRP" | u16 LE format version (1) | u64 LE repair sequence number |
-//! varint count | 16 bytes host id… | u32 LE CRC-32 of all preceding bytes
+//! "HMRP" | u16 LE format version (2) | encoded state | u32 LE CRC-32 of all preceding bytes
 //! ```
 
 use std::collections::BTreeSet;
@@ -13,22 +12,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_common::HostId;
+use helenus_common::encoding;
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::disk::Disk;
+use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
 use super::error::{RepairError, Result};
 
 const FILE_NAME: &str = "REPAIR";
-const HEADER: &[u8; 6] = b"HMRP\x01\x00";
+const HEADER: &[u8; 6] = b"HMRP\x02\x00";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct LocalRepairState {
     /// Incremented whenever this replica confirms that a repair is durable on it.
+    #[n(0)]
     pub(super) sequence: u64,
     /// Members that have missed writes, until the metadata log records that.
+    #[n(1)]
     pub(super) unreported: BTreeSet<HostId>,
 }
 
@@ -110,11 +113,7 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<LocalRepairState> {
 
 fn encode(state: &LocalRepairState) -> Vec<u8> {
     let mut bytes = HEADER.to_vec();
-    bytes.put_u64_le(state.sequence);
-    bytes.put_varint(state.unreported.len() as u64);
-    for host in state.unreported.iter() {
-        bytes.put_bytes(&host.0);
-    }
+    encoding::encode_into(state, &mut bytes);
     let checksum = crc32(&bytes);
     bytes.put_u32_le(checksum);
     bytes
@@ -129,11 +128,7 @@ fn decode(bytes: &[u8]) -> std::result::Result<LocalRepairState, CodecError> {
     if reader.array()? != *HEADER {
         return Err(reader.error("magic number or format version"));
     }
-    let mut state = LocalRepairState { sequence: reader.u64_le()?, unreported: BTreeSet::new() };
-    for _ in 0..reader.varint()? {
-        state.unreported.insert(HostId(reader.array()?));
-    }
-    Ok(state)
+    encoding::decode(reader.rest()).map_err(|_| reader.error("repair state"))
 }
 
 #[cfg(test)]
