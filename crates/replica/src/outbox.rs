@@ -168,7 +168,10 @@ impl Drop for Capture<'_> {
         let mut is_watched = false;
         // A batch reserves many numbers of one queue, which are released together.
         for group in self.reserved.chunk_by(|a, b| Arc::ptr_eq(&a.0, &b.0)) {
-            let Some((queue, _)) = group.first() else { continue };
+            let Some((queue, _)) = group.first() else {
+                debug_assert!(false, "a chunk is never empty");
+                continue;
+            };
             let mut state = queue.lock();
             state.in_flight.retain(|other| group.binary_search_by_key(other, |r| r.1).is_err());
             is_watched |= std::mem::take(&mut state.is_watched);

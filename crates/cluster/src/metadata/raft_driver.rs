@@ -305,7 +305,10 @@ impl RaftDriver {
 
     fn dispatch_committed(&mut self) {
         while self.last_dispatched < self.raft.commit_index() {
-            let Some(entry) = self.raft.log().get(self.last_dispatched + 1) else { return };
+            let Some(entry) = self.raft.log().get(self.last_dispatched + 1) else {
+                debug_assert!(false, "a committed entry stays in the log until it is dispatched");
+                return;
+            };
             self.inner.enqueue_apply(ApplyTask::Entry(entry.clone()));
             self.last_dispatched += 1;
         }

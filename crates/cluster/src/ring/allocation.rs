@@ -347,6 +347,7 @@ impl Allocator {
 
     fn remove(&mut self, token: i64) {
         let Some(range) = self.tokens.iter().position(|entry| *entry == (token, JOINING)) else {
+            debug_assert!(false, "only placed tokens are removed");
             return;
         };
         // Give the range to the owner of the next one, after which the two can be merged.

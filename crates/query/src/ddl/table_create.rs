@@ -341,7 +341,10 @@ fn add_columns(
         [(&key.partition, ColumnKind::PartitionKey), (&key.clustering, ColumnKind::Clustering)];
     for (names, kind) in key_columns {
         for (position, name) in names.iter().enumerate() {
-            let Some(ty) = types.get(name.as_str()) else { continue };
+            let Some(ty) = types.get(name.as_str()) else {
+                debug_assert!(false, "key columns were checked to be defined");
+                continue;
+            };
             let descending = kind == ColumnKind::Clustering
                 && descending.get(position).copied().unwrap_or_default();
             let id = table.allocate_column_id();

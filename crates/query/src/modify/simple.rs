@@ -61,7 +61,10 @@ impl ModifyPlan {
             row.liveness(Liveness::expiring(times.timestamp, times.ttl, times.expiry()));
         }
         for operation in &self.regulars {
-            let Action::Set(term) = &operation.action else { continue };
+            let Action::Set(term) = &operation.action else {
+                debug_assert!(false, "a simple plan has only assignments");
+                continue;
+            };
             let id = operation.column.id;
             match term.evaluate(environment)? {
                 TermValue::Unset => {}
@@ -136,11 +139,17 @@ impl ModifyPlan {
         position: &mut Vec<u8>,
         row: &mut RowBuilder,
     ) -> Result<()> {
-        let Target::Rows(restrictions) = &self.target else { return Ok(()) };
+        let Target::Rows(restrictions) = &self.target else {
+            debug_assert!(false, "a simple plan targets one row");
+            return Ok(());
+        };
         let mut keeps_original_key = false;
         let mut is_too_long = false;
         for (part, column) in restrictions.iter().zip(&self.table.clustering) {
-            let Some(term) = part.single_term() else { continue };
+            let Some(term) = part.single_term() else {
+                debug_assert!(false, "a simple plan has one value per clustering column");
+                continue;
+            };
             match term.evaluate(environment)? {
                 TermValue::Bytes(bytes) => {
                     is_too_long |= bytes.len() > CLUSTERING_BYTES_MAX;
@@ -162,7 +171,10 @@ impl ModifyPlan {
     }
 
     fn check_clustering_lengths(&self, environment: &Environment<'_>) -> Result<()> {
-        let Target::Rows(restrictions) = &self.target else { return Ok(()) };
+        let Target::Rows(restrictions) = &self.target else {
+            debug_assert!(false, "a simple plan targets one row");
+            return Ok(());
+        };
         let mut lengths = Vec::with_capacity(restrictions.len());
         for term in restrictions.iter().filter_map(|part| part.single_term()) {
             lengths.push(term.evaluate(environment)?.bytes().map_or(0, <[u8]>::len));
@@ -171,7 +183,10 @@ impl ModifyPlan {
     }
 
     fn put_original_key(&self, environment: &Environment<'_>, row: &mut RowBuilder) -> Result<()> {
-        let Target::Rows(restrictions) = &self.target else { return Ok(()) };
+        let Target::Rows(restrictions) = &self.target else {
+            debug_assert!(false, "a simple plan targets one row");
+            return Ok(());
+        };
         let mut values = Vec::with_capacity(restrictions.len());
         for part in restrictions {
             if let Some(term) = part.single_term() {

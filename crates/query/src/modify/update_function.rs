@@ -201,7 +201,10 @@ impl Modification {
         stored_rows: &SelectedRows,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<()> {
-        let Some((first_plan, ..)) = self.statements.first() else { return Ok(()) };
+        let Some((first_plan, ..)) = self.statements.first() else {
+            debug_assert!(false, "a conditional update has a statement");
+            return Ok(());
+        };
         let table = &first_plan.table;
         let static_columns = self.reported_statics(table);
         let reports_regular_columns = self.statements.iter().any(|(plan, ..)| plan.targets_rows());

@@ -157,7 +157,10 @@ impl Groups {
         index: usize,
         update: impl FnOnce(&mut Group) -> Result<()>,
     ) -> Result<()> {
-        let Some(group) = self.list.get_mut(index) else { return Ok(()) };
+        let Some(group) = self.list.get_mut(index) else {
+            debug_assert!(false, "the index refers to an existing group");
+            return Ok(());
+        };
         let previous_bytes = group.bytes();
         update(group)?;
         self.bytes = (self.bytes + group.bytes()).saturating_sub(previous_bytes);
