@@ -13,6 +13,7 @@ mod bad_statements;
 mod canary_client;
 mod cdc;
 mod certificates;
+mod client_pool;
 mod cluster;
 mod cluster_failures;
 mod compactions;

@@ -1,10 +1,14 @@
-//! A pipelined native protocol connection to one node.
+//! Native protocol clients for the command-line tools, the tests and the simulator.
 //!
-//! [`Connection`] runs on any [`Network`], so the shell, the load generators and the simulator
-//! share it. It has no timeouts, retries or load balancing; applications use `helenus-driver`.
+//! [`Connection`] is a pipelined connection to one node over any [`Network`]. [`Pool`] adds
+//! timeouts, failover and prepared statements, and [`RangeScanner`] pages through a table with it.
+//! Nothing here retries or balances load; applications use `helenus-driver`.
 
+mod endpoint;
+mod pool;
 #[cfg(feature = "raw")]
 pub mod raw;
+mod scan;
 
 use std::future::poll_fn;
 use std::io;
@@ -17,6 +21,10 @@ use cql_lite::wire::{
     QueryOptions, Request, Response, ResponseBody, ResultBody, WireError,
 };
 use helenus_platform::net::{Network, Stream};
+
+pub use endpoint::{ContactPoint, Endpoint, ResolveError};
+pub use pool::{BoundStatement, Call, Pool, PoolError, PoolOptions, bind};
+pub use scan::{RangeScanner, TokenRange};
 
 /// Maximum size of one socket read.
 const READ_BYTES_MAX: usize = 64 << 10;
