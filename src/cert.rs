@@ -1,13 +1,14 @@
 //! `helenus cert`: creates a certificate authority (CA), and node and client certificates.
 
 use std::fs::Permissions;
+use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, value_parser};
-use helenus_cli::read_text;
+use helenus_cli::{ReadTextError, read_text};
 use helenus_common::config::NODE_IDENTITY;
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::disk::{Disk, RealDisk};
@@ -28,6 +29,35 @@ const CA_KEY: &str = "ca.key";
 const DAYS_MAX: i64 = 36_500;
 /// Certificates are backdated, so that machines whose clocks are behind accept them.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
+
+/// A failure of `helenus cert`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CertError {
+    #[error("{NODE_IDENTITY} identifies nodes; use `helenus cert node`")]
+    NodeIdentity,
+    #[error("cannot read the names in {0}; remove it")]
+    UnreadableNames(PathBuf),
+    #[error("'{0}' is not a DNS name or an IP address")]
+    InvalidHost(String),
+    #[error("'{0}' is not a URI such as spiffe://a/b")]
+    InvalidUri(String),
+    #[error("cannot generate the certificate: {0}")]
+    Generate(#[from] rcgen::Error),
+    #[error("{0} already exists; create a new CA in another directory")]
+    CaExists(PathBuf),
+    #[error("cannot read {0}: {1}; `helenus cert ca` creates it")]
+    ReadCa(PathBuf, ReadTextError),
+    #[error("{0} is not a PKCS #8 private key")]
+    InvalidKey(PathBuf),
+    #[error("{bundle} has no certificate for {key}")]
+    KeyMismatch { bundle: PathBuf, key: PathBuf },
+    #[error("cannot use {0}: {1}")]
+    UnusableCa(PathBuf, rcgen::Error),
+    #[error("cannot access {0}: {1}")]
+    Access(PathBuf, io::Error),
+    #[error("cannot write {0}: {1}")]
+    Write(PathBuf, io::Error),
+}
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CertCommand {
@@ -95,7 +125,7 @@ fn parse_name(name: &str) -> Result<String, &'static str> {
 /// # Errors
 ///
 /// Fails if an argument is invalid, or a file cannot be read or written.
-pub(super) fn run(command: CertCommand) -> Result<(), String> {
+pub(super) fn run(command: CertCommand) -> Result<(), CertError> {
     use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
     match command {
         CertCommand::Ca { dir, days, if_not_exists } => create_ca(&dir, days, if_not_exists),
@@ -129,7 +159,7 @@ pub(super) fn run(command: CertCommand) -> Result<(), String> {
             };
             let identity = identity.unwrap_or_else(|| format!("spiffe://helenus/{}", leaf.name));
             if identity == NODE_IDENTITY {
-                return Err(format!("{NODE_IDENTITY} identifies nodes; use `helenus cert node`"));
+                return Err(CertError::NodeIdentity);
             }
             issue(&leaf, vec![uri(&identity)?], vec![ClientAuth])?;
             println!("Identity: {identity}");
@@ -142,7 +172,7 @@ pub(super) fn run(command: CertCommand) -> Result<(), String> {
 fn current_names(
     leaf: &LeafArgs,
     select: impl Fn(&GeneralName<'_>) -> Option<String>,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, CertError> {
     let path = leaf.out.as_ref().unwrap_or(&leaf.dir).join(format!("{}.pem", leaf.name));
     if !exists(&path)? {
         return Ok(Vec::new());
@@ -153,11 +183,11 @@ fn current_names(
         let extension = certificate.subject_alternative_name().ok()??;
         Some(extension.value.general_names.iter().filter_map(&select).collect())
     };
-    read_names().ok_or_else(|| format!("cannot read the names in {}; remove it", path.display()))
+    read_names().ok_or_else(|| CertError::UnreadableNames(path.clone()))
 }
 
-fn host_name(host: &str) -> Result<SanType, String> {
-    let invalid = || format!("'{host}' is not a DNS name or an IP address");
+fn host_name(host: &str) -> Result<SanType, CertError> {
+    let invalid = || CertError::InvalidHost(host.to_owned());
     if let Ok(ip) = host.parse() {
         return Ok(SanType::IpAddress(ip));
     }
@@ -165,14 +195,10 @@ fn host_name(host: &str) -> Result<SanType, String> {
     host.try_into().map(SanType::DnsName).map_err(|_| invalid())
 }
 
-fn uri(text: &str) -> Result<SanType, String> {
+fn uri(text: &str) -> Result<SanType, CertError> {
     let is_uri = text.contains(':') && text.bytes().all(|byte| byte.is_ascii_graphic());
     let name = text.try_into().ok().filter(|_| is_uri);
-    name.map(SanType::URI).ok_or_else(|| format!("'{text}' is not a URI such as spiffe://a/b"))
-}
-
-fn generation_error(error: rcgen::Error) -> String {
-    format!("cannot generate the certificate: {error}")
+    name.map(SanType::URI).ok_or_else(|| CertError::InvalidUri(text.to_owned()))
 }
 
 fn parameters(common_name: &str, days: u32) -> CertificateParams {
@@ -186,7 +212,7 @@ fn parameters(common_name: &str, days: u32) -> CertificateParams {
     parameters
 }
 
-fn create_ca(dir: &Path, days: u32, if_not_exists: bool) -> Result<(), String> {
+fn create_ca(dir: &Path, days: u32, if_not_exists: bool) -> Result<(), CertError> {
     let certificate_path = dir.join(CA_CERTIFICATE);
     let key_path = dir.join(CA_KEY);
     match (exists(&certificate_path)?, exists(&key_path)?) {
@@ -194,17 +220,16 @@ fn create_ca(dir: &Path, days: u32, if_not_exists: bool) -> Result<(), String> {
         (true, true) if if_not_exists => return Ok(()),
         (has_certificate, _) => {
             let path = if has_certificate { certificate_path } else { key_path };
-            let path = path.display();
-            return Err(format!("{path} already exists; create a new CA in another directory"));
+            return Err(CertError::CaExists(path));
         }
     }
-    let key = KeyPair::generate().map_err(generation_error)?;
+    let key = KeyPair::generate()?;
     // Distinct names let every TLS library select the issuer from a bundle during a rotation.
     let suffix = key.public_key_raw().iter().rev().take(4).map(|byte| format!("{byte:02x}"));
     let mut parameters = parameters(&format!("Helenus CA {}", suffix.collect::<String>()), days);
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let certificate = parameters.self_signed(&key).map_err(generation_error)?;
+    let certificate = parameters.self_signed(&key)?;
     write(&key_path, &key.serialize_pem(), Content::Private)?;
     write(&certificate_path, &certificate.pem(), Content::Public)
 }
@@ -213,37 +238,35 @@ fn issue(
     leaf: &LeafArgs,
     names: Vec<SanType>,
     usages: Vec<ExtendedKeyUsagePurpose>,
-) -> Result<(), String> {
+) -> Result<(), CertError> {
     let ca_path = leaf.dir.join(CA_CERTIFICATE);
     let ca_key_path = leaf.dir.join(CA_KEY);
-    let read = |path: &Path| {
-        read_text(path).map_err(|error| {
-            format!("cannot read {}: {error}; `helenus cert ca` creates it", path.display())
-        })
-    };
+    let read =
+        |path: &Path| read_text(path).map_err(|error| CertError::ReadCa(path.to_owned(), error));
     let ca_pem = read(&ca_path)?;
     // The parser's error may quote the key.
     let ca_key = KeyPair::from_pem(&read(&ca_key_path)?)
-        .map_err(|_| format!("{} is not a PKCS #8 private key", ca_key_path.display()))?;
+        .map_err(|_| CertError::InvalidKey(ca_key_path.clone()))?;
     // During a rotation, the file is a bundle of several CAs.
     let public_key = ca_key.public_key_raw();
     let ca = CertificateDer::pem_slice_iter(ca_pem.as_bytes())
         .flatten()
         .find(|der| der.windows(public_key.len()).any(|window| window == public_key))
-        .ok_or_else(|| {
-            format!("{} has no certificate for {}", ca_path.display(), ca_key_path.display())
+        .ok_or_else(|| CertError::KeyMismatch {
+            bundle: ca_path.clone(),
+            key: ca_key_path.clone(),
         })?;
     let issuer = Issuer::from_ca_cert_der(&ca, ca_key)
-        .map_err(|error| format!("cannot use {}: {error}", ca_path.display()))?;
+        .map_err(|error| CertError::UnusableCa(ca_path, error))?;
 
-    let key = KeyPair::generate().map_err(generation_error)?;
+    let key = KeyPair::generate()?;
     let mut parameters = parameters(&leaf.name, leaf.days);
     parameters.subject_alt_names = names;
     parameters.is_ca = IsCa::ExplicitNoCa;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     parameters.extended_key_usages = usages;
     parameters.use_authority_key_identifier_extension = true;
-    let certificate = parameters.signed_by(&key, &issuer).map_err(generation_error)?;
+    let certificate = parameters.signed_by(&key, &issuer)?;
 
     let out = leaf.out.as_ref().unwrap_or(&leaf.dir);
     write(&out.join(format!("{}.key", leaf.name)), &key.serialize_pem(), Content::Private)?;
@@ -254,8 +277,8 @@ fn issue(
     Ok(())
 }
 
-fn exists(path: &Path) -> Result<bool, String> {
-    RealDisk.exists(path).map_err(|error| format!("cannot access {}: {error}", path.display()))
+fn exists(path: &Path) -> Result<bool, CertError> {
+    RealDisk.exists(path).map_err(|error| CertError::Access(path.to_owned(), error))
 }
 
 enum Content {
@@ -264,7 +287,7 @@ enum Content {
 }
 
 /// Replaces `path` atomically, because a running node may be reading it.
-fn write(path: &Path, text: &str, content: Content) -> Result<(), String> {
+fn write(path: &Path, text: &str, content: Content) -> Result<(), CertError> {
     let temporary = path.with_added_extension("tmp");
     let dir = path.parent().unwrap_or(Path::new("."));
     let replace = || {
@@ -281,7 +304,7 @@ fn write(path: &Path, text: &str, content: Content) -> Result<(), String> {
         RealDisk.rename(&temporary, path)?;
         RealDisk.sync_dir(dir)
     };
-    replace().map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+    replace().map_err(|error| CertError::Write(path.to_owned(), error))?;
     println!("Wrote {}", path.display());
     Ok(())
 }

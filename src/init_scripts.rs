@@ -4,20 +4,49 @@
 //! does so again after a crash or a failure, starting with the first incomplete file. A node that
 //! joins with scripts of its own waits until a peer serves clients, also after a restart.
 
+use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_cli::read_text;
-use helenus_cli::{DEFAULT_PORT, Endpoint};
+use helenus_cli::{DEFAULT_PORT, ReadTextError, read_text};
+use helenus_client::Endpoint;
 use helenus_node::config::Config;
 use helenus_node::{INIT_PROGRESS_FILE, Node};
 use helenus_platform::channel;
 use helenus_platform::disk::{Disk, RealDisk};
 use helenus_platform::net::MemoryNetwork;
+use helenus_shell::ShellError;
 
 /// Exists in the data directory while a node waits for the scripts of another.
 const AWAITING_FILE: &str = "INIT_SCRIPTS_AWAITED";
+
+const RESTART_ADVICE: &str = "The next start runs this file again from its first line; to start \
+    over, empty the data directories of all nodes";
+
+/// A failure to find or run the init scripts.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InitScriptError {
+    #[error(
+        "the init scripts of an earlier start did not complete: set init_dir to resume them, or \
+         delete {0} to skip them"
+    )]
+    Incomplete(PathBuf),
+    #[error("cannot list init_dir {0}: {1}")]
+    List(PathBuf, io::Error),
+    #[error("cannot read {0}: {1}")]
+    Read(PathBuf, ReadTextError),
+    #[error("cannot update {0}: {1}")]
+    Update(PathBuf, io::Error),
+    #[error(transparent)]
+    Serve(io::Error),
+    #[error("cannot start a thread: {0}")]
+    Thread(io::Error),
+    #[error("init script {0} failed: {1}. {RESTART_ADVICE}")]
+    Failed(PathBuf, Box<ShellError>),
+    #[error("init script {0} failed: the shell panicked. {RESTART_ADVICE}")]
+    Panicked(PathBuf),
+}
 
 /// The init scripts of a node that has not started yet.
 pub(super) struct InitScripts {
@@ -32,7 +61,7 @@ impl InitScripts {
     /// # Errors
     ///
     /// Fails if `init_dir` is unreadable, or is unset although the scripts are incomplete.
-    pub(super) fn find(config: &Config) -> Result<InitScripts, String> {
+    pub(super) fn find(config: &Config) -> Result<InitScripts, InitScriptError> {
         let disk = RealDisk::new();
         let data_dir = config.data_dir.clone();
         // Opening the node reports an unreadable data directory.
@@ -44,11 +73,7 @@ impl InitScripts {
                 scripts = list_scripts(dir)?
             }
             None if !is_new && exists(INIT_PROGRESS_FILE) => {
-                return Err(format!(
-                    "the init scripts of an earlier start did not complete: set init_dir to resume \
-                     them, or delete {} to skip them",
-                    data_dir.join(INIT_PROGRESS_FILE).display()
-                ));
+                return Err(InitScriptError::Incomplete(data_dir.join(INIT_PROGRESS_FILE)));
             }
             _ => {}
         }
@@ -65,15 +90,15 @@ impl InitScripts {
     /// # Errors
     ///
     /// Fails at the first failed statement, whose file and line are printed to standard error.
-    pub(super) async fn run(&self, node: &Node) -> Result<(), String> {
+    pub(super) async fn run(&self, node: &Node) -> Result<(), InitScriptError> {
         let disk = RealDisk::new();
         let progress = self.data_dir.join(INIT_PROGRESS_FILE);
-        let io_error = |error| format!("cannot update {}: {error}", progress.display());
+        let io_error = |error| InitScriptError::Update(progress.clone(), error);
         if !disk.exists(&progress).map_err(io_error)? {
             return if self.scripts.is_empty() { Ok(()) } else { self.await_peer(node).await };
         }
-        let completed = read_text(&progress)
-            .map_err(|error| format!("cannot read {}: {error}", progress.display()))?;
+        let completed =
+            read_text(&progress).map_err(|error| InitScriptError::Read(progress.clone(), error))?;
         for script in &self.scripts {
             let name = script.file_name().unwrap_or_default().to_string_lossy();
             if completed.lines().any(|line| line == name) {
@@ -89,10 +114,10 @@ impl InitScripts {
         disk.remove(&progress).and_then(|()| disk.sync_dir(&self.data_dir)).map_err(io_error)
     }
 
-    async fn await_peer(&self, node: &Node) -> Result<(), String> {
+    async fn await_peer(&self, node: &Node) -> Result<(), InitScriptError> {
         let disk = RealDisk::new();
         let marker = self.data_dir.join(AWAITING_FILE);
-        let io_error = |error| format!("cannot update {}: {error}", marker.display());
+        let io_error = |error| InitScriptError::Update(marker.clone(), error);
         if !disk.exists(&marker).map_err(io_error)? {
             disk.create(&marker).and_then(|_| disk.sync_dir(&self.data_dir)).map_err(io_error)?;
         }
@@ -106,10 +131,9 @@ impl InitScripts {
     }
 }
 
-fn list_scripts(dir: &Path) -> Result<Vec<PathBuf>, String> {
+fn list_scripts(dir: &Path) -> Result<Vec<PathBuf>, InitScriptError> {
     let entries = RealDisk::new().list(dir);
-    let entries =
-        entries.map_err(|error| format!("cannot list init_dir {}: {error}", dir.display()))?;
+    let entries = entries.map_err(|error| InitScriptError::List(dir.to_owned(), error))?;
     let mut scripts = Vec::new();
     // Kubernetes keeps the files of a ConfigMap in hidden directories.
     for entry in entries.iter().filter(|entry| !entry.name.starts_with('.')) {
@@ -124,24 +148,22 @@ fn list_scripts(dir: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(scripts)
 }
 
-async fn run_script(node: &Node, script: &Path) -> Result<(), String> {
+async fn run_script(node: &Node, script: &Path) -> Result<(), InitScriptError> {
     let network = Arc::new(MemoryNetwork::new());
     let address = SocketAddr::from(([127, 0, 0, 1], DEFAULT_PORT));
-    let server = node.serve_internal(&network, address).await.map_err(|error| error.to_string())?;
+    let server = node.serve_internal(&network, address).await.map_err(InitScriptError::Serve)?;
     let endpoint = Endpoint { network, address, name: "this node".to_owned(), uses_tls: false };
     let (sender, mut receiver) = channel::bounded(1);
     let path = script.to_path_buf();
     // The shell blocks on a runtime of its own.
     std::thread::Builder::new()
         .spawn(move || drop(sender.try_send(helenus_shell::run_unattended(endpoint, &path))))
-        .map_err(|error| format!("cannot start a thread: {error}"))?;
-    let result = receiver.recv().await.unwrap_or_else(|| Err("the shell panicked".to_owned()));
+        .map_err(InitScriptError::Thread)?;
+    let result = receiver.recv().await;
     server.stop().await;
-    result.map_err(|cause| {
-        format!(
-            "init script {} failed: {cause}. The next start runs this file again from its first \
-             line; to start over, empty the data directories of all nodes",
-            script.display()
-        )
-    })
+    match result {
+        Some(Ok(())) => Ok(()),
+        Some(Err(cause)) => Err(InitScriptError::Failed(script.to_owned(), Box::new(cause))),
+        None => Err(InitScriptError::Panicked(script.to_owned())),
+    }
 }

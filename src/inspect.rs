@@ -1,6 +1,6 @@
 //! `helenus inspect`: decodes the files of a data directory. Read-only.
 
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,13 +10,34 @@ use helenus_storage::sstable::inspect::InspectOptions;
 use helenus_cluster::inspect as cluster;
 use helenus_coordinator::hints;
 
+/// A failure of `helenus inspect`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InspectError {
+    #[error("{0}: {1}")]
+    Read(PathBuf, io::Error),
+    #[error("{0}: unrecognized file format")]
+    Unrecognized(PathBuf),
+    #[error(transparent)]
+    Storage(helenus_storage::Error),
+    #[error(transparent)]
+    Snapshot(helenus_node::SnapshotError),
+    #[error(transparent)]
+    Hints(hints::HintFileError),
+    #[error(transparent)]
+    Identity(helenus_cluster::identity::IdentityError),
+    #[error(transparent)]
+    Metadata(helenus_cluster::metadata_log::MetadataLogError),
+    #[error("failed to write output: {0}")]
+    Output(io::Error),
+}
+
 /// Prints the contents of `files`. `rows` includes rows and records; `json` prints one JSON object
 /// per file.
 ///
 /// # Errors
 ///
 /// Fails at the first unrecognized or corrupt file, after printing the part that could be decoded.
-pub(super) fn run(files: &[PathBuf], rows: bool, json: bool) -> Result<(), String> {
+pub(super) fn run(files: &[PathBuf], rows: bool, json: bool) -> Result<(), InspectError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let mut out = std::io::stdout().lock();
     let mut write_result = Ok(());
@@ -37,7 +58,7 @@ pub(super) fn run(files: &[PathBuf], rows: bool, json: bool) -> Result<(), Strin
         };
         inspect_file(&disk, file, rows, &mut line)?;
     }
-    write_result.map_err(|error| format!("failed to write output: {error}"))
+    write_result.map_err(InspectError::Output)
 }
 
 fn inspect_file(
@@ -45,24 +66,23 @@ fn inspect_file(
     path: &Path,
     rows: bool,
     emit_line: &mut dyn FnMut(&str),
-) -> Result<(), String> {
-    let with_path = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+) -> Result<(), InspectError> {
+    let with_path = |error| InspectError::Read(path.to_owned(), error);
     // These files have no magic bytes and are recognized by name.
     let file_name = path.file_name().and_then(|name| name.to_str());
-    let to_message = |error: helenus_storage::Error| error.to_string();
     match file_name {
         Some("FORMAT") => {
             return helenus_storage::manifest::inspect_format(disk.as_ref(), path, emit_line)
-                .map_err(to_message);
+                .map_err(InspectError::Storage);
         }
         Some("CURRENT") => {
             return helenus_storage::manifest::inspect_current(disk.as_ref(), path, emit_line)
-                .map_err(to_message);
+                .map_err(InspectError::Storage);
         }
         Some("LOCK") => return inspect_lock(disk.as_ref(), path, emit_line),
         Some("manifest.json") => {
             return helenus_node::inspect_snapshot(disk.as_ref(), path, emit_line)
-                .map_err(|e| e.to_string());
+                .map_err(InspectError::Snapshot);
         }
         Some("schema.cql") => {
             emit_line("snapshot schema (plain CQL text)");
@@ -74,31 +94,30 @@ fn inspect_file(
         emit_line(&description);
         return Ok(());
     }
-    let file = disk.open(path).map_err(|error| with_path(&error))?;
+    let file = disk.open(path).map_err(with_path)?;
     let mut magic = [0; 8];
-    let bytes_read = file.read_at(0, &mut magic).map_err(|error| with_path(&error))?;
+    let bytes_read = file.read_at(0, &mut magic).map_err(with_path)?;
     match (&magic, bytes_read) {
-        (b"HELENLOG", 8) => {
-            helenus_storage::log::inspect(disk.as_ref(), path, emit_line).map_err(|e| e.to_string())
-        }
+        (b"HELENLOG", 8) => helenus_storage::log::inspect(disk.as_ref(), path, emit_line)
+            .map_err(InspectError::Storage),
         (b"HelenusT", 8) => {
             let options = InspectOptions { blocks: rows, rows };
             helenus_storage::sstable::inspect::inspect(disk.as_ref(), path, options, emit_line)
-                .map_err(|e| e.to_string())
+                .map_err(InspectError::Storage)
         }
         (b"HELMANIF", 8) => helenus_storage::manifest::inspect(disk.as_ref(), path, emit_line)
-            .map_err(|e| e.to_string()),
+            .map_err(InspectError::Storage),
         (b"HELHINTS", 8) => {
-            hints::inspect(disk.as_ref(), path, rows, emit_line).map_err(|e| e.to_string())
+            hints::inspect(disk.as_ref(), path, rows, emit_line).map_err(InspectError::Hints)
         }
         ([b'H', b'M', b'I', b'D', ..], _) => {
             let dir = path.parent().unwrap_or(Path::new("."));
-            cluster::identity(disk.as_ref(), dir, emit_line).map_err(|e| e.to_string())
+            cluster::identity(disk.as_ref(), dir, emit_line).map_err(InspectError::Identity)
         }
         ([b'H', b'M', b'L' | b'S', ..], _) => {
-            cluster::metadata(disk, path, emit_line).map_err(|e| e.to_string())
+            cluster::metadata(disk, path, emit_line).map_err(InspectError::Metadata)
         }
-        _ => Err(with_path(&"unrecognized file format")),
+        _ => Err(InspectError::Unrecognized(path.to_owned())),
     }
 }
 
@@ -110,8 +129,8 @@ fn inspect_lock(
     disk: &dyn Disk,
     path: &Path,
     emit_line: &mut dyn FnMut(&str),
-) -> Result<(), String> {
-    let with_path = |error: std::io::Error| format!("{}: {error}", path.display());
+) -> Result<(), InspectError> {
+    let with_path = |error| InspectError::Read(path.to_owned(), error);
     let file = disk.open(path).map_err(with_path)?;
     let mut contents = vec![0; LOCK_FILE_BYTES_MAX];
     let bytes_read = file.read_at(0, &mut contents).map_err(with_path)?;

@@ -11,6 +11,7 @@ mod allocator;
 mod bench;
 mod cert;
 mod demo;
+mod embedded;
 mod init_scripts;
 mod inspect;
 mod manual;
@@ -18,6 +19,7 @@ mod options;
 mod otlp;
 mod serve;
 
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -134,7 +136,7 @@ fn main() -> ExitCode {
             return if error.print().is_ok() { ExitCode::from(code) } else { ExitCode::FAILURE };
         }
     };
-    let result = match cli.command.unwrap_or(Command::Serve(cli.serve)) {
+    match cli.command.unwrap_or(Command::Serve(cli.serve)) {
         Command::Serve(options) => {
             let tuning = allocator::tune_for(options::memory_bytes());
             let (config, mut warnings) = match options.config() {
@@ -147,33 +149,33 @@ fn main() -> ExitCode {
                      MIMALLOC_PURGE_DELAY=10 and MIMALLOC_ARENA_MAX_OBJECT_SIZE=8MiB"
                 ));
             }
-            serve::run(&config, &warnings)
+            report(serve::run(&config, &warnings))
         }
-        Command::Shell(options) => return helenus_shell::run(&options),
+        Command::Shell(options) => helenus_shell::run(&options, embedded::open),
         Command::Demo(options) => match demo::run(&options) {
-            Ok(code) => return code,
-            Err(message) => Err(message),
+            Ok(code) => code,
+            Err(error) => report(Err(error)),
         },
-        Command::Admin(admin_command) => admin::run(*admin_command),
-        Command::Bench(options) => bench::run(&options),
-        Command::Migrate(options) => helenus_migrate::run(&options),
+        Command::Admin(admin_command) => report(admin::run(*admin_command)),
+        Command::Bench(options) => report(bench::run(&options)),
+        Command::Migrate(options) => report(helenus_migrate::run(&options)),
         Command::Cdc(command) => {
             serve::init_logging(helenus_bridge::LOG_FILTER);
-            helenus_bridge::run(&command)
+            report(helenus_bridge::run(&command))
         }
-        Command::Cert(command) => cert::run(command),
-        Command::Man { command } => manual::page(Cli::command(), command.as_deref()),
-        Command::Completions { shell } => manual::completions(Cli::command(), shell),
-        Command::Inspect { files, rows, json } => inspect::run(&files, rows, json),
+        Command::Cert(command) => report(cert::run(command)),
+        Command::Man { command } => report(manual::page(Cli::command(), command.as_deref())),
+        Command::Completions { shell } => report(manual::completions(Cli::command(), shell)),
+        Command::Inspect { files, rows, json } => report(inspect::run(&files, rows, json)),
         Command::Config(options) => match options.config() {
             Ok((config, warnings)) => {
                 for warning in warnings.iter() {
                     eprintln!("helenus: {warning}");
                 }
                 print!("{}", config.to_toml());
-                Ok(())
+                ExitCode::SUCCESS
             }
-            Err(message) => return usage_error(&message),
+            Err(message) => usage_error(&message),
         },
         Command::Version { verbose } => {
             println!("ReleaseVersion: {RELEASE_VERSION}");
@@ -181,9 +183,13 @@ fn main() -> ExitCode {
                 println!("HelenusVersion: {}", env!("CARGO_PKG_VERSION"));
                 println!("CQLVersion: {CQL_VERSION}\nNativeProtocolVersions: 3, 4, 5");
             }
-            Ok(())
+            ExitCode::SUCCESS
         }
-    };
+    }
+}
+
+/// Prints the error of a command, if any, and returns its exit code.
+fn report(result: Result<(), impl Display>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
@@ -193,7 +199,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn usage_error(message: &str) -> ExitCode {
+fn usage_error(message: &dyn Display) -> ExitCode {
     eprintln!("helenus: {message}");
     ExitCode::from(2)
 }

@@ -1,6 +1,6 @@
 //! Generates the top-level help, manual pages and shell completions from the clap definitions.
 
-use std::io::Write;
+use std::io::{self, Write};
 
 use clap::Command;
 use clap_complete::Shell;
@@ -96,9 +96,19 @@ pub(super) fn group_commands(program: Command) -> Command {
     program.help_template(template + &format!("\n{header}Options:{header:#}\n{{options}}"))
 }
 
-fn print(bytes: &[u8]) -> Result<(), String> {
-    let result = std::io::stdout().write_all(bytes);
-    result.map_err(|error| format!("failed to write output: {error}"))
+/// A failure of `helenus man` or `helenus completions`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ManualError {
+    #[error("unknown command '{name}'; expected one of: {}", .names.join(", "))]
+    UnknownCommand { name: String, names: Vec<String> },
+    #[error("failed to render the manual page: {0}")]
+    Render(io::Error),
+    #[error("failed to write output: {0}")]
+    Output(io::Error),
+}
+
+fn print(bytes: &[u8]) -> Result<(), ManualError> {
+    io::stdout().write_all(bytes).map_err(ManualError::Output)
 }
 
 /// Prints the manual page of the program or of one command.
@@ -106,7 +116,7 @@ fn print(bytes: &[u8]) -> Result<(), String> {
 /// # Errors
 ///
 /// Fails if `command` is unknown; the message lists the valid commands.
-pub(super) fn page(mut program: Command, command: Option<&str>) -> Result<(), String> {
+pub(super) fn page(mut program: Command, command: Option<&str>) -> Result<(), ManualError> {
     program.build();
     let page = match command {
         None => program,
@@ -116,15 +126,12 @@ pub(super) fn page(mut program: Command, command: Option<&str>) -> Result<(), St
                 .map(|candidate| candidate.get_name().to_string())
                 .collect();
             let subcommand = program.find_subcommand(name).cloned();
-            subcommand.ok_or_else(|| {
-                format!("unknown command '{name}'; expected one of: {}", names.join(", "))
-            })?
+            subcommand
+                .ok_or_else(|| ManualError::UnknownCommand { name: name.to_owned(), names })?
         }
     };
     let mut bytes = Vec::new();
-    clap_mangen::Man::new(page)
-        .render(&mut bytes)
-        .map_err(|error| format!("failed to render the manual page: {error}"))?;
+    clap_mangen::Man::new(page).render(&mut bytes).map_err(ManualError::Render)?;
     print(&bytes)
 }
 
@@ -133,7 +140,7 @@ pub(super) fn page(mut program: Command, command: Option<&str>) -> Result<(), St
 /// # Errors
 ///
 /// Fails if standard output cannot be written.
-pub(super) fn completions(mut program: Command, shell: Shell) -> Result<(), String> {
+pub(super) fn completions(mut program: Command, shell: Shell) -> Result<(), ManualError> {
     let mut bytes = Vec::new();
     clap_complete::generate(shell, &mut program, "helenus", &mut bytes);
     print(&bytes)

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use helenus_cli::read_text;
+use helenus_cli::{ReadTextError, read_text};
 use helenus_platform::memory_limit::memory_limit;
 
 use helenus_common::config::{ConfigError, Section};
@@ -11,6 +11,19 @@ use helenus_node::config::Config;
 
 /// The memory of a machine that does not report it.
 const ASSUMED_MEMORY_BYTES: u64 = 2 << 30;
+
+/// A configuration that cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OptionsError {
+    #[error("{0}: {1}")]
+    Read(PathBuf, ReadTextError),
+    #[error(transparent)]
+    Key(#[from] ConfigError),
+    #[error("{option}: {reason}")]
+    Flag { option: &'static str, reason: String },
+    #[error("{reason}")]
+    Inconsistent { reason: String },
+}
 
 /// Node configuration options. Flags override the environment, which overrides the file.
 #[derive(Debug, Args)]
@@ -35,32 +48,35 @@ pub(super) struct ServeOptions {
 impl ServeOptions {
     /// Builds and validates the effective configuration. Sizes that are `auto` stay unresolved.
     /// Also returns warnings about ignored environment variables.
-    pub(super) fn config(&self) -> Result<(Config, Vec<String>), String> {
-        let to_message = |error: ConfigError| error.to_string();
+    pub(super) fn config(&self) -> Result<(Config, Vec<String>), OptionsError> {
         let mut config = Config::for_server();
         if let Some(file) = &self.config {
             let name = file.display().to_string();
-            let text = read_text(file).map_err(|error| format!("{name}: {error}"))?;
-            config.keys().set_file(&name, &text).map_err(to_message)?;
+            let text = read_text(file).map_err(|error| OptionsError::Read(file.clone(), error))?;
+            config.keys().set_file(&name, &text)?;
         }
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-        let warnings = config.keys().set_environment(variables).map_err(to_message)?;
+        let warnings = config.keys().set_environment(variables)?;
         for option in &self.set {
-            config.keys().set_option(option).map_err(to_message)?;
+            config.keys().set_option(option)?;
         }
         for (option, key, value) in [
             ("--listen", "listen.address", &self.listen),
             ("--cql-port", "listen.native_transport_port", &self.cql_port),
         ] {
             if let Some(value) = value {
-                config.set(key, value).map_err(|error| format!("{option}: {error}"))?;
+                config.set(key, value).map_err(|reason| OptionsError::Flag { option, reason })?;
             }
         }
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);
         }
-        config.clone().sized_for(memory_bytes()).validate()?;
+        config
+            .clone()
+            .sized_for(memory_bytes())
+            .validate()
+            .map_err(|reason| OptionsError::Inconsistent { reason })?;
         Ok((config, warnings))
     }
 }

@@ -57,6 +57,17 @@ impl SpanQueue {
     }
 }
 
+/// Unusable settings for the collector.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CollectorError {
+    #[error("tracing.otlp_endpoint: {0}")]
+    Url(<reqwest::Url as std::str::FromStr>::Err),
+    #[error("tracing.otlp_endpoint: {0}")]
+    Client(reqwest::Error),
+    #[error("{HEADERS_VARIABLE}: expected name=value,name=value")]
+    Headers,
+}
+
 /// The collector of `tracing.otlp_endpoint`.
 pub(super) struct Collector {
     client: reqwest::Client,
@@ -69,18 +80,17 @@ impl Collector {
     /// # Errors
     ///
     /// Fails if the URL or the headers are malformed.
-    pub(super) fn new(endpoint: &str) -> Result<Option<Collector>, String> {
+    pub(super) fn new(endpoint: &str) -> Result<Option<Collector>, CollectorError> {
         if endpoint.is_empty() {
             if std::env::var_os("OTEL_EXPORTER_OTLP_ENDPOINT").is_some() {
                 tracing::warn!("ignoring OTEL_EXPORTER_OTLP_ENDPOINT; set tracing.otlp_endpoint");
             }
             return Ok(None);
         }
-        let invalid = |error: &dyn std::fmt::Display| format!("tracing.otlp_endpoint: {error}");
         let base = endpoint.trim_end_matches('/').trim_end_matches("/v1/traces");
-        let url = reqwest::Url::parse(&format!("{base}/v1/traces")).map_err(|e| invalid(&e))?;
+        let url = reqwest::Url::parse(&format!("{base}/v1/traces")).map_err(CollectorError::Url)?;
         let mut headers = parse_headers(&std::env::var(HEADERS_VARIABLE).unwrap_or_default())
-            .ok_or_else(|| format!("{HEADERS_VARIABLE}: expected name=value,name=value"))?;
+            .ok_or(CollectorError::Headers)?;
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
         #[expect(
             deprecated,
@@ -95,7 +105,7 @@ impl Collector {
             // Loading the system's root certificates is slow, and fails if there are none.
             builder = builder.tls_certs_only([]);
         }
-        Ok(Some(Collector { client: builder.build().map_err(|e| invalid(&e))?, url }))
+        Ok(Some(Collector { client: builder.build().map_err(CollectorError::Client)?, url }))
     }
 }
 

@@ -3,19 +3,20 @@
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::ControlFlow;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::future::{Either, select, try_join};
 use helenus_platform::channel::bounded;
 use helenus_platform::clock::RealClock;
-use helenus_platform::disk::{Disk, RealDisk};
+use helenus_platform::disk::{Disk, LockError, RealDisk};
 use helenus_platform::memory_limit::disable_huge_pages;
 use helenus_platform::net::{TokioNetwork, bind_unix};
 use helenus_platform::open_files::raise_open_file_limit;
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{
-    Supervisor, TokioRuntime, request_shutdown, set_shutdown_timeout, shutdown_signal,
+    Supervisor, TaskPanic, TokioRuntime, request_shutdown, set_shutdown_timeout, shutdown_signal,
 };
 use parking_lot::Mutex;
 
@@ -23,11 +24,49 @@ use helenus_admin::AdminSocket;
 use helenus_admin::protocol::socket_path;
 use helenus_console::HttpServer;
 use helenus_node::config::Config;
-use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
+use helenus_node::{Node, OpenError, Platform, ServerHandle, ShutdownReason};
 
-use crate::init_scripts::InitScripts;
+use crate::init_scripts::{InitScriptError, InitScripts};
 use crate::options::memory_bytes;
-use crate::otlp::{Collector, OtlpExporter};
+use crate::otlp::{Collector, CollectorError, OtlpExporter};
+
+/// A failure of `helenus serve`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ServeError {
+    #[error("failed to install signal handlers: {0}")]
+    Signals(io::Error),
+    #[error("cannot start threads: {0}")]
+    Threads(io::Error),
+    #[error("failed to initialize the random number generator: {0}")]
+    Random(io::Error),
+    #[error("{}", .0.explain(.1))]
+    Listen(Port, io::Error),
+    #[error("{0}. Also, {1}")]
+    AlreadyRunning(Box<ServeError>, LockError),
+    #[error(
+        "cannot create the admin socket {0}: {1}; remove what is at that path, or choose a data \
+         directory with a short path on a file system that supports Unix sockets"
+    )]
+    AdminSocket(PathBuf, io::Error),
+    #[error(transparent)]
+    Open(OpenError),
+    #[error(transparent)]
+    InitScripts(#[from] InitScriptError),
+    #[error(transparent)]
+    Collector(#[from] CollectorError),
+    #[error("the thread that starts the node failed")]
+    StartThread,
+    #[error("{0}; shutdown failed: {1}")]
+    StartAndShutdown(Box<ServeError>, OpenError),
+    #[error("{0}; start the node again, and report this bug")]
+    Panic(TaskPanic),
+    #[error("{reason}")]
+    Fenced { reason: String },
+    #[error("{reason}")]
+    Failed { reason: String },
+    #[error("shutdown failed: {0}")]
+    Shutdown(OpenError),
+}
 
 /// Runs a node until SIGTERM or SIGINT, then shuts it down gracefully.
 ///
@@ -36,7 +75,7 @@ use crate::otlp::{Collector, OtlpExporter};
 /// # Errors
 ///
 /// Fails if the node cannot start, stops on a fatal error or cannot shut down cleanly.
-pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), String> {
+pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), ServeError> {
     // Install the signal handlers before anything that can block, including the first log line.
     set_shutdown_timeout(config.shutdown_timeout);
     drop(stop_signal()?);
@@ -61,50 +100,53 @@ pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-fn stop_signal() -> Result<impl Future<Output = ()>, String> {
-    shutdown_signal().map_err(|error| format!("failed to install signal handlers: {error}"))
+fn stop_signal() -> Result<impl Future<Output = ()>, ServeError> {
+    shutdown_signal().map_err(ServeError::Signals)
 }
 
-fn new_runtime(threads: usize) -> Result<TokioRuntime, String> {
-    TokioRuntime::new(threads).map_err(|error| format!("cannot start threads: {error}"))
+fn new_runtime(threads: usize) -> Result<TokioRuntime, ServeError> {
+    TokioRuntime::new(threads).map_err(ServeError::Threads)
+}
+
+/// Returns the platform of a node whose tasks run under `supervisor`.
+pub(super) fn real_platform(supervisor: Supervisor) -> Result<Platform, ServeError> {
+    Ok(Platform {
+        disk: Arc::new(RealDisk::new()),
+        clock: Arc::new(RealClock::new()),
+        random: Arc::new(RealRandom::new().map_err(ServeError::Random)?),
+        runtime: supervisor.supervised_runtime(),
+    })
 }
 
 /// Runs a node until it stops. Returns `Continue` if it must be started again.
-fn run_node(config: &Config) -> Result<ControlFlow<()>, String> {
+fn run_node(config: &Config) -> Result<ControlFlow<()>, ServeError> {
     let threads = match config.worker_threads {
         0 => std::thread::available_parallelism().map_or(1, usize::from),
         threads => threads,
     };
     let runtime = Arc::new(new_runtime(threads)?);
     let supervisor = Supervisor::new(runtime.clone());
-    let platform = Platform {
-        disk: Arc::new(RealDisk::new()),
-        clock: Arc::new(RealClock::new()),
-        random: Arc::new(
-            RealRandom::new()
-                .map_err(|e| format!("failed to initialize the random number generator: {e}"))?,
-        ),
-        runtime: supervisor.supervised_runtime(),
-    };
+    let platform = real_platform(supervisor.clone())?;
     let admin = Arc::<AdminSlot>::default();
     let lifecycle = start_and_serve(platform, config, &admin);
     let reason = match runtime.block_on(supervisor.run(lifecycle)) {
         Ok(Ok(Stop::DuringStartup)) => return Ok(ControlFlow::Break(())),
         Ok(Ok(Stop::Closed(reason))) => reason,
-        Ok(Err(message)) => return Err(message),
+        Ok(Err(error)) => return Err(error),
         Err(panic) => {
             // The state in memory is suspect, so nothing is flushed.
             request_shutdown();
             admin.close();
             tracing::error!("fatal error, shutting down: {panic}");
-            return Err(format!("{panic}; start the node again, and report this bug"));
+            return Err(ServeError::Panic(panic));
         }
     };
     runtime.join_workers();
     match reason {
         None | Some(ShutdownReason::Left) => Ok(ControlFlow::Break(())),
         Some(ShutdownReason::Rejoin(_)) => Ok(ControlFlow::Continue(())),
-        Some(ShutdownReason::Fenced(reason) | ShutdownReason::Failed(reason)) => Err(reason),
+        Some(ShutdownReason::Fenced(reason)) => Err(ServeError::Fenced { reason }),
+        Some(ShutdownReason::Failed(reason)) => Err(ServeError::Failed { reason }),
     }
 }
 
@@ -120,7 +162,7 @@ async fn start_and_serve(
     platform: Platform,
     config: &Config,
     admin: &Arc<AdminSlot>,
-) -> Result<Stop, String> {
+) -> Result<Stop, ServeError> {
     let runtime = platform.runtime.clone();
     // Starting blocks on the disk, for minutes if the commit log is long. It has its own thread, so
     // that this one can react to a signal.
@@ -142,7 +184,7 @@ async fn start_and_serve(
         }
         Either::Right((started, _)) => started,
     };
-    let node = started.unwrap_or_else(|| Err("the thread that starts the node failed".to_owned()));
+    let node = started.unwrap_or(Err(ServeError::StartThread));
     let node = node.inspect_err(|_| admin.close())?;
     announce_ready(&node.server.address().to_string(), config);
 
@@ -174,7 +216,7 @@ impl RunningNode {
         platform: Platform,
         config: Config,
         admin: Arc<AdminSlot>,
-    ) -> Result<RunningNode, String> {
+    ) -> Result<RunningNode, ServeError> {
         let init_scripts = InitScripts::find(&config)?;
         let collector = Collector::new(&config.tracing.otlp_endpoint)?;
         let is_initializing = init_scripts.delay_readiness();
@@ -185,14 +227,16 @@ impl RunningNode {
                 admin.open(&node, false)?;
             }
             let port = Port::client(node.config());
-            node.serve(&TokioNetwork, port.address).await.map_err(|error| port.error(&error))
+            node.serve(&TokioNetwork, port.address).await.map_err(|error| port.error(error))
         };
         let server = match serve.await {
             Ok(server) => server,
-            Err(message) => {
+            Err(error) => {
                 admin.close();
-                node.close().await.map_err(|e| format!("{message}; shutdown failed: {e}"))?;
-                return Err(message);
+                if let Err(shutdown) = node.close().await {
+                    return Err(ServeError::StartAndShutdown(Box::new(error), shutdown));
+                }
+                return Err(error);
             }
         };
         let exporter = collector.map(|collector| OtlpExporter::start(collector, &node));
@@ -208,7 +252,7 @@ impl RunningNode {
         Ok(RunningNode { node, server, exporter, _http: http })
     }
 
-    async fn stop(self, reason: Option<&ShutdownReason>) -> Result<(), String> {
+    async fn stop(self, reason: Option<&ShutdownReason>) -> Result<(), ServeError> {
         self.server.stop().await;
         self.node.stop_messaging().await;
         if let Some(exporter) = self.exporter {
@@ -220,7 +264,7 @@ impl RunningNode {
         if !is_fenced && let Err(error) = self.node.drain().await {
             tracing::warn!(%error, "flush on shutdown failed; the next start will replay the commit log");
         }
-        self.node.close().await.map_err(|error| format!("shutdown failed: {error}"))?;
+        self.node.close().await.map_err(ServeError::Shutdown)?;
         tracing::info!("stopped cleanly");
         Ok(())
     }
@@ -232,7 +276,7 @@ async fn open_node(
     config: Config,
     admin: &Arc<AdminSlot>,
     is_initializing: bool,
-) -> Result<(Node, Option<HttpServer>), String> {
+) -> Result<(Node, Option<HttpServer>), ServeError> {
     // Receives the open node, or the first failure to bind the admin socket.
     let (sender, mut opened) = bounded(1);
     let on_wait = {
@@ -241,8 +285,8 @@ async fn open_node(
         let admin = admin.clone();
         let sender = sender.clone();
         move |reason: &str| {
-            if let Err(message) = admin.open_waiting(&platform, &config, reason) {
-                drop(sender.try_send(Err(message)));
+            if let Err(error) = admin.open_waiting(&platform, &config, reason) {
+                drop(sender.try_send(Err(error)));
             }
         }
     };
@@ -254,7 +298,7 @@ async fn open_node(
     };
     let network = Arc::new(TokioNetwork);
     let start = Node::start_with_callbacks(platform, network, config, on_wait, on_open);
-    let start = async { start.await.map_err(|error| error.to_string()) };
+    let start = async { start.await.map_err(ServeError::Open) };
     let start_http = async {
         match opened.recv().await {
             Some(node) => start_http_server(node?).await,
@@ -265,19 +309,20 @@ async fn open_node(
 }
 
 /// Starts the HTTP server, unless it is disabled.
-async fn start_http_server(node: Node) -> Result<Option<HttpServer>, String> {
+async fn start_http_server(node: Node) -> Result<Option<HttpServer>, ServeError> {
     let port = Port::http(node.config());
     if port.address.port() == 0 {
         return Ok(None);
     }
     let server = HttpServer::start(node, &TokioNetwork, port.address).await;
-    let server = server.map_err(|error| port.error(&error))?;
+    let server = server.map_err(|error| port.error(error))?;
     tracing::info!(address = %port.address, "serving HTTP");
     Ok(Some(server))
 }
 
 /// A TCP port of the node, with the settings that select it.
-struct Port {
+#[derive(Clone, Debug)]
+pub(super) struct Port {
     purpose: &'static str,
     address: SocketAddr,
     address_remedy: &'static str,
@@ -316,7 +361,11 @@ impl Port {
         }
     }
 
-    fn error(&self, error: &io::Error) -> String {
+    fn error(&self, error: io::Error) -> ServeError {
+        ServeError::Listen(self.clone(), error)
+    }
+
+    fn explain(&self, error: &io::Error) -> String {
         let Port { purpose, address, address_remedy, port_remedy } = self;
         let remedy = match error.kind() {
             io::ErrorKind::AddrInUse => {
@@ -333,17 +382,17 @@ impl Port {
 
 /// Fails if a port is unavailable. The node binds two of them only after it has joined its cluster,
 /// which a misconfigured node must not do.
-fn check_ports(config: &Config) -> Result<(), String> {
+fn check_ports(config: &Config) -> Result<(), ServeError> {
     let mut checked = Vec::new();
     for port in [Port::client(config), Port::internode(config), Port::http(config)] {
         if port.address.port() == 0 {
             continue;
         }
         if checked.iter().any(|other| addresses_overlap(*other, port.address)) {
-            return Err(port.error(&io::Error::from(io::ErrorKind::AddrInUse)));
+            return Err(port.error(io::Error::from(io::ErrorKind::AddrInUse)));
         }
         if let Err(error) = TokioNetwork::check_available(port.address) {
-            return Err(port.error(&error) + &describe_lock_holder(config));
+            return Err(add_lock_holder(port.error(error), config));
         }
         checked.push(port.address);
     }
@@ -358,15 +407,15 @@ fn addresses_overlap(left: SocketAddr, right: SocketAddr) -> bool {
     left.ip() == right.ip() || left.ip().is_unspecified() || right.ip().is_unspecified()
 }
 
-/// Returns a suffix for an error message if this node is already running.
-fn describe_lock_holder(config: &Config) -> String {
+/// Extends `failure` if this node is already running.
+fn add_lock_holder(failure: ServeError, config: &Config) -> ServeError {
     let lock = config.data_dir.join("LOCK");
     if RealDisk.exists(&lock).unwrap_or(false)
         && let Err(error) = RealDisk.lock(&lock, "helenus")
     {
-        return format!(". Also, {error}");
+        return ServeError::AlreadyRunning(Box::new(failure), error);
     }
-    String::new()
+    failure
 }
 
 /// The node's admin socket, which is replaced as the node starts.
@@ -374,7 +423,7 @@ fn describe_lock_holder(config: &Config) -> String {
 struct AdminSlot(Mutex<Option<AdminSocket>>);
 
 impl AdminSlot {
-    fn open(&self, node: &Node, is_initializing: bool) -> Result<(), String> {
+    fn open(&self, node: &Node, is_initializing: bool) -> Result<(), ServeError> {
         if is_initializing {
             // Health checks such as `nodetool status` must fail until the scripts have completed.
             let reason = "the init scripts have not completed";
@@ -389,7 +438,7 @@ impl AdminSlot {
         platform: &Platform,
         config: &Config,
         reason: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), ServeError> {
         self.replace(config, || {
             AdminSocket::start_waiting(platform, &config.data_dir, reason, bind_unix)
         })
@@ -399,18 +448,12 @@ impl AdminSlot {
         &self,
         config: &Config,
         start: impl FnOnce() -> io::Result<AdminSocket>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ServeError> {
         let mut slot = self.0.lock();
         // Dropping a socket removes its file, so it must precede the next bind.
         *slot = None;
-        let socket = start().map_err(|error| {
-            format!(
-                "cannot create the admin socket {}: {error}; remove what is at that path, or \
-                 choose a data directory with a short path on a file system that supports Unix \
-                 sockets",
-                socket_path(&config.data_dir).display()
-            )
-        })?;
+        let socket = start()
+            .map_err(|error| ServeError::AdminSocket(socket_path(&config.data_dir), error))?;
         *slot = Some(socket);
         Ok(())
     }

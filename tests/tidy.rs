@@ -98,13 +98,13 @@ const LAYERS: &[&[&str]] = &[
     &["crates/common", "crates/client"],
     &["crates/schema", "crates/auth", "crates/tls", "crates/internode", "crates/transport"],
     &["crates/cluster", "crates/cli"],
-    &["crates/replica"],
+    &["crates/replica", "crates/shell"],
     &["crates/coordinator"],
     &["crates/topology", "crates/query", "crates/backup", "crates/cdc"],
-    &["crates/node"],
+    &["crates/node", "crates/migrate"],
     &["crates/admin"],
     &["driver", "crates/console"],
-    &["crates/shell", "crates/migrate", "crates/bridge"],
+    &["crates/bridge"],
     &["tests/sim"],
 ];
 

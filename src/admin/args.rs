@@ -68,7 +68,9 @@ impl NodeArgs {
         let connection = &self.connection;
         let client = match &self.host {
             Some(host) => {
-                AdminClient::connect(connection.endpoint(host)?, &connection.credentials()?)?
+                let endpoint = connection.endpoint(host).map_err(|error| error.to_string())?;
+                let credentials = connection.credentials().map_err(|error| error.to_string())?;
+                AdminClient::connect(endpoint, &credentials)?
             }
             None if connection.is_empty() => AdminClient::local(self.resolve_data_dir())?,
             None => return Err("credentials and TLS options require --host".to_owned()),

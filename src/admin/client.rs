@@ -9,8 +9,7 @@ use cql_lite::wire::{BoundValue, ErrorKind, QueryOptions, ResultBody, ValuesBuil
 use helenus_admin::protocol::{
     REMOTE_STATEMENT, RESPONSE_BYTES_MAX, Request, Response, read_line, socket_path,
 };
-use helenus_cli::Endpoint;
-use helenus_client::{ClientError, ConnectOptions, Connection};
+use helenus_client::{ClientError, ConnectOptions, Connection, Endpoint};
 use helenus_platform::net::{Stream, connect_unix, write_all};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use serde::de::DeserializeOwned;

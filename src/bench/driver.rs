@@ -64,8 +64,8 @@ impl LoadDriver {
     }
 
     /// Generates load until the phase ends, then returns the connection for reuse.
-    pub(super) async fn run(mut self) -> Result<Client, String> {
-        poll_fn(|context| self.poll(context)).await.map_err(|error| error.to_string())?;
+    pub(super) async fn run(mut self) -> Result<Client, ClientError> {
+        poll_fn(|context| self.poll(context)).await?;
         Ok(self.client)
     }
 
@@ -122,7 +122,10 @@ impl LoadDriver {
             outstanding += (remaining / interval.as_secs_f64().max(1e-9)).ceil() as usize;
         }
         let slot = usize::try_from(self.index).unwrap_or(0);
-        let Some(recorder) = self.phase.recorders.get(slot) else { return };
+        let Some(recorder) = self.phase.recorders.get(slot) else {
+            debug_assert!(false, "every connection has a recorder");
+            return;
+        };
         let mut recorder = recorder.lock();
         for _ in 0..outstanding {
             recorder.record_failure("request timed out");
@@ -144,7 +147,10 @@ impl LoadDriver {
         self.free_streams.push(stream);
         let latency = self.phase.clock.monotonic().saturating_sub(in_flight.scheduled_at);
         let slot = usize::try_from(self.index).unwrap_or(0);
-        let Some(recorder) = self.phase.recorders.get(slot) else { return };
+        let Some(recorder) = self.phase.recorders.get(slot) else {
+            debug_assert!(false, "every connection has a recorder");
+            return;
+        };
         let mut recorder = recorder.lock();
         match response {
             Response::Error(error) => recorder.record_failure(&error.message),

@@ -10,14 +10,15 @@ mod report;
 mod tests;
 mod workload;
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use cql_lite::wire::{Consistency, ProtocolVersion, QueryOptions};
-use helenus_cli::{ConnectionArgs, Endpoint, Host, parse_consistency};
-use helenus_client::{ClientError, ConnectOptions, Connection};
+use helenus_cli::{ConnectionArgs, ConnectionArgsError, Host, parse_consistency};
+use helenus_client::{ClientError, ConnectOptions, Endpoint, Pool, PoolError, PoolOptions};
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use parking_lot::Mutex;
@@ -29,7 +30,28 @@ use workload::Workload;
 
 /// Time allowed for outstanding requests after a phase ends. Any that remain count as failed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for each connection attempt and schema statement.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A failure of `helenus bench`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BenchError {
+    #[error(transparent)]
+    Options(#[from] ConnectionArgsError),
+    #[error("cannot start threads: {0}")]
+    Threads(io::Error),
+    #[error(transparent)]
+    Setup(#[from] PoolError),
+    #[error(transparent)]
+    Connection(#[from] ClientError),
+    #[error("a connection task exited unexpectedly")]
+    TaskExited,
+    #[error("{count} requests failed; first error: {first}")]
+    FailedRequests { count: u64, first: String },
+    #[error("failed to write output: {0}")]
+    Output(io::Error),
+}
 
 /// The type of workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -107,14 +129,14 @@ pub(super) struct BenchOptions {
     connection: ConnectionArgs,
 }
 
-fn parse_positive_duration(text: &str) -> Result<Duration, String> {
+fn parse_positive_duration(text: &str) -> Result<Duration, &'static str> {
     let parsed = parse_duration(text).filter(|duration| *duration > Duration::ZERO);
-    parsed.ok_or_else(|| "expected a duration with a unit: 500ms, 10s, 5m, 1h".to_string())
+    parsed.ok_or("expected a duration with a unit: 500ms, 10s, 5m, 1h")
 }
 
-fn parse_protocol_version(text: &str) -> Result<ProtocolVersion, String> {
+fn parse_protocol_version(text: &str) -> Result<ProtocolVersion, &'static str> {
     let protocol_version = text.parse().ok().and_then(ProtocolVersion::from_number);
-    protocol_version.ok_or_else(|| "expected 3, 4 or 5".to_string())
+    protocol_version.ok_or("expected 3, 4 or 5")
 }
 
 /// State shared by all connections during one benchmark phase.
@@ -141,20 +163,20 @@ struct Phase {
 /// # Errors
 ///
 /// Fails if setup fails or any request fails.
-pub(super) fn run(options: &BenchOptions) -> Result<(), String> {
+pub(super) fn run(options: &BenchOptions) -> Result<(), BenchError> {
     let endpoint = options.connection.endpoint(&options.node)?;
     let runtime = TokioRuntime::new(options.threads.into());
-    let runtime = Arc::new(runtime.map_err(|error| format!("cannot start threads: {error}"))?);
+    let runtime = Arc::new(runtime.map_err(BenchError::Threads)?);
     let clock: Arc<dyn Clock> = Arc::new(RealClock::new());
     let task_runtime: Arc<dyn Runtime> = runtime.clone();
     let summary = runtime.block_on(bench(options, &endpoint, task_runtime, clock))?;
-    report::print(&summary, options.json)?;
+    report::print(&summary, options.json).map_err(BenchError::Output)?;
     match summary.errors {
         0 => Ok(()),
-        errors => Err(format!(
-            "{errors} requests failed; first error: {}",
-            summary.first_error.unwrap_or_default()
-        )),
+        count => Err(BenchError::FailedRequests {
+            count,
+            first: summary.first_error.unwrap_or_default(),
+        }),
     }
 }
 
@@ -164,9 +186,9 @@ async fn bench(
     endpoint: &Endpoint,
     runtime: Arc<dyn Runtime>,
     clock: Arc<dyn Clock>,
-) -> Result<Summary, String> {
+) -> Result<Summary, BenchError> {
     let workload = Workload::new(options);
-    let mut connections = connect(options, endpoint, &workload).await?;
+    let mut connections = connect(options, endpoint, &workload, runtime.clone()).await?;
     let new_phase = |workload: Workload, requests_max, duration, rate: Option<u32>| {
         let start = clock.monotonic();
         let interval = rate
@@ -202,23 +224,28 @@ async fn connect(
     options: &BenchOptions,
     endpoint: &Endpoint,
     workload: &Workload,
-) -> Result<Vec<Client>, String> {
+    runtime: Arc<dyn Runtime>,
+) -> Result<Vec<Client>, BenchError> {
     let version = Some(options.protocol);
     let credentials = options.connection.credentials()?;
     let handshake = ConnectOptions { version, compression: options.lz4, ..credentials };
-    let describe = |error: ClientError| format!("{}: {error}", endpoint.name);
+    let pool_options = PoolOptions {
+        handshake,
+        version_min: None,
+        connect_timeout: SETUP_TIMEOUT,
+        request_timeout: SETUP_TIMEOUT,
+    };
+    let pool = Pool::new(runtime, vec![Box::new(endpoint.clone())], pool_options);
+    for statement in workload.schema() {
+        pool.query(&statement, QueryOptions::default()).await?;
+    }
+    let failed = |cause| PoolError::Request(Arc::new(endpoint.clone()), Box::new(cause));
     let mut clients = Vec::new();
     for _ in 0..options.connections {
-        let open = Connection::open(endpoint.network.as_ref(), endpoint.address, &handshake);
-        let mut connection = open.await.map_err(|error| endpoint.explain(&error))?;
-        if clients.is_empty() {
-            for statement in workload.schema() {
-                connection.query(&statement, QueryOptions::default()).await.map_err(describe)?;
-            }
-        }
+        let mut connection = pool.connect().await?;
         let mut prepared = Vec::new();
         for statement in workload.statements() {
-            prepared.push(connection.prepare(&statement).await.map_err(describe)?);
+            prepared.push(connection.prepare(&statement).await.map_err(failed)?);
         }
         clients.push(Client { connection, prepared });
     }

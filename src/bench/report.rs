@@ -7,11 +7,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use helenus_client::ClientError;
 use helenus_platform::runtime::BoxFuture;
 use serde::Serialize;
 
 use super::driver::{Client, LoadDriver};
-use super::{BenchOptions, Phase, TICK_INTERVAL};
+use super::{BenchError, BenchOptions, Phase, TICK_INTERVAL};
 
 const SIGNIFICANT_DIGITS: u8 = 3;
 /// Latencies are clamped to one hour.
@@ -121,7 +122,7 @@ impl Phase {
         self: &Arc<Self>,
         connections: Vec<Client>,
         report_progress: impl Fn(String),
-    ) -> Result<Vec<Client>, String> {
+    ) -> Result<Vec<Client>, BenchError> {
         let count = connections.len();
         let (sender, mut receiver) = helenus_platform::channel::bounded(count.max(1));
         for (index, connection) in (0..).zip(connections) {
@@ -140,7 +141,7 @@ impl Phase {
             match self.next_event(&mut receiver, &mut tick).await {
                 PhaseEvent::Finished(connection) => finished.push(connection?),
                 PhaseEvent::ChannelClosed => {
-                    return Err("a connection task exited unexpectedly".to_string());
+                    return Err(BenchError::TaskExited);
                 }
                 PhaseEvent::Tick => {
                     report_progress(self.progress_line());
@@ -153,7 +154,7 @@ impl Phase {
 
     async fn next_event(
         &self,
-        receiver: &mut helenus_platform::channel::Receiver<Result<Client, String>>,
+        receiver: &mut helenus_platform::channel::Receiver<Result<Client, ClientError>>,
         tick: &mut BoxFuture<'static, ()>,
     ) -> PhaseEvent {
         let mut result = std::pin::pin!(receiver.recv());
@@ -238,7 +239,7 @@ impl Phase {
 }
 
 enum PhaseEvent {
-    Finished(Result<Client, String>),
+    Finished(Result<Client, ClientError>),
     ChannelClosed,
     Tick,
 }
@@ -248,16 +249,15 @@ enum PhaseEvent {
 /// # Errors
 ///
 /// Fails if standard output cannot be written.
-pub(super) fn print(summary: &Summary, json: bool) -> Result<(), String> {
+pub(super) fn print(summary: &Summary, json: bool) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
-    let write_result = if json {
+    if json {
         serde_json::to_writer_pretty(&mut out, summary)
             .map_err(std::io::Error::from)
             .and_then(|()| writeln!(out))
     } else {
         write_text(&mut out, summary)
-    };
-    write_result.map_err(|error| format!("failed to write output: {error}"))
+    }
 }
 
 fn write_text(out: &mut dyn Write, summary: &Summary) -> std::io::Result<()> {

@@ -84,9 +84,9 @@ impl Stream for SlowStream {
 }
 
 /// Runs a benchmark against a new node, delaying each response by `delay`.
-fn run(args: &str, delay: Duration) -> Result<Summary, String> {
+fn run(args: &str, delay: Duration) -> Result<Summary, Box<dyn std::error::Error>> {
     let options = TestCli::try_parse_from(["bench"].into_iter().chain(args.split(' ')));
-    let options = options.map_err(|error| error.to_string())?.options;
+    let options = options?.options;
     let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
     let runtime = SimRuntime::new(1, clock.clone());
     let platform = Platform {
@@ -105,7 +105,7 @@ fn run(args: &str, delay: Duration) -> Result<Summary, String> {
         let endpoint = Endpoint { network, address, name: address.to_string(), uses_tls: false };
         bench(&options, &endpoint, task_runtime, clock).await
     };
-    runtime.block_on(100_000_000, test).unwrap()
+    Ok(runtime.block_on(100_000_000, test).unwrap()?)
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn invalid_options_are_rejected_with_hints() {
         ("grow", "timeseries"),
         ("write --keyspace system", "is not user-modifiable"),
     ] {
-        let error = run(args, Duration::from_micros(1)).err().unwrap();
+        let error = run(args, Duration::from_micros(1)).err().unwrap().to_string();
         assert!(error.contains(expected), "{args}: {error}");
     }
 }

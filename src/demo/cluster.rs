@@ -15,6 +15,8 @@ use helenus_platform::random::{Random, RealRandom};
 use helenus_platform::runtime::Runtime;
 use serde::{Deserialize, Serialize};
 
+use super::DemoError;
+
 pub(super) const NODE_COUNT: usize = 3;
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -53,19 +55,19 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Creates the temporary directory.
-    pub(super) fn new() -> Result<Cluster, String> {
-        let random = RealRandom::new().map_err(|error| format!("no random numbers: {error}"))?;
+    pub(super) fn new() -> Result<Cluster, DemoError> {
+        let random = RealRandom::new().map_err(DemoError::Random)?;
         let dir = std::env::temp_dir().join(format!("helenus-demo-{:08x}", random.below(1 << 32)));
-        DirBuilder::new().mode(0o700).create(&dir).map_err(|error| {
-            format!("cannot create {}: {error}; set TMPDIR to a writable directory", dir.display())
-        })?;
+        DirBuilder::new()
+            .mode(0o700)
+            .create(&dir)
+            .map_err(|error| DemoError::CreateDir(dir.clone(), error))?;
         Ok(Cluster { dir, processes: Vec::new() })
     }
 
     /// Starts the nodes and waits until all accept clients.
-    pub(super) async fn start(&mut self, runtime: &dyn Runtime) -> Result<Layout, String> {
-        let addresses =
-            free_addresses().map_err(|error| format!("no free port on 127.0.0.1: {error}"))?;
+    pub(super) async fn start(&mut self, runtime: &dyn Runtime) -> Result<Layout, DemoError> {
+        let addresses = free_addresses().map_err(DemoError::NoPort)?;
         let seed = addresses[0][2];
         let mut nodes =
             addresses.map(|[cql, http, internode]| NodeLayout { cql, http, internode, pid: 0 });
@@ -84,7 +86,7 @@ impl Cluster {
                 .and_then(|log| {
                     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn()
                 })
-                .map_err(|error| format!("cannot start node{}: {error}", index + 1))?;
+                .map_err(|error| DemoError::StartNode(index + 1, error))?;
             node.pid = process.id();
             self.processes.push(process);
         }
@@ -101,25 +103,25 @@ impl Cluster {
     }
 
     /// Flushes every node, so that all tables have a size on disk.
-    pub(super) fn flush(&self) -> Result<(), String> {
+    pub(super) fn flush(&self) -> Result<(), DemoError> {
         for index in 0..NODE_COUNT {
             let mut command = super::helenus()?;
-            let cause =
-                match command.args(["flush", "--data-dir"]).arg(self.node_dir(index)).output() {
-                    Ok(output) if output.status.success() => continue,
-                    Ok(output) => String::from_utf8_lossy(&output.stderr).trim_end().to_owned(),
-                    Err(error) => error.to_string(),
-                };
-            return Err(format!("cannot flush node{}: {cause}", index + 1));
+            command.args(["flush", "--data-dir"]).arg(self.node_dir(index));
+            let output =
+                command.output().map_err(|error| DemoError::StartFlush(index + 1, error))?;
+            if !output.status.success() {
+                let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+                return Err(DemoError::Flush { node: index + 1, stderr });
+            }
         }
         Ok(())
     }
 
-    fn check_running(&mut self) -> Result<(), String> {
+    fn check_running(&mut self) -> Result<(), DemoError> {
         let has_exited = |process: &mut Child| matches!(process.try_wait(), Ok(Some(_)));
         let Some(index) = self.processes.iter_mut().position(has_exited) else { return Ok(()) };
         let log = fs::read_to_string(self.log_path(index)).unwrap_or_else(|e| e.to_string());
-        Err(format!("node{} stopped during startup. Its log:\n{}", index + 1, log.trim_end()))
+        Err(DemoError::NodeStopped { node: index + 1, log })
     }
 
     fn node_dir(&self, index: usize) -> PathBuf {

@@ -10,8 +10,9 @@ mod shop;
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::pin::pin;
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
 use clap::{Args, Parser};
@@ -26,6 +27,45 @@ pub(super) const HELP: &str = "The nodes listen on free ports of 127.0.0.1 and k
     logs in a temporary directory, which is deleted on exit.";
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A failure of `helenus demo`. Nodes are numbered from 1.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DemoError {
+    #[error("no random numbers: {0}")]
+    Random(io::Error),
+    #[error("no free port on 127.0.0.1: {0}")]
+    NoPort(io::Error),
+    #[error("cannot start threads: {0}")]
+    Threads(io::Error),
+    #[error("failed to install signal handlers: {0}")]
+    Signals(io::Error),
+    #[error("cannot locate this program: {0}")]
+    LocateProgram(io::Error),
+    #[error("cannot start the demo's supervisor: {0}")]
+    StartSupervisor(io::Error),
+    #[error("cannot stop the demo: {0}")]
+    StopSupervisor(io::Error),
+    #[error("cannot load the sample data: {0}")]
+    SampleData(helenus_client::ClientError),
+    #[error("the demo's supervisor ended with {0}")]
+    SupervisorKilled(ExitStatus),
+    #[error("the demo was stopped during startup")]
+    Stopped,
+    #[error("the demo cluster did not start within {START_TIMEOUT:?}")]
+    StartTimeout,
+    #[error(transparent)]
+    EncodeLayout(serde_json::Error),
+    #[error("cannot create {0}: {1}; set TMPDIR to a writable directory")]
+    CreateDir(PathBuf, io::Error),
+    #[error("cannot start node{0}: {1}")]
+    StartNode(usize, io::Error),
+    #[error("node{node} stopped during startup. Its log:\n{}", .log.trim_end())]
+    NodeStopped { node: usize, log: String },
+    #[error("cannot flush node{0}: {1}")]
+    StartFlush(usize, io::Error),
+    #[error("cannot flush node{node}: {}", .stderr.trim_end())]
+    Flush { node: usize, stderr: String },
+}
 
 /// Options for `helenus demo`.
 #[derive(Debug, Args)]
@@ -45,8 +85,8 @@ struct ShellArguments {
 }
 
 /// Runs the demo and returns the shell's exit code.
-pub(super) fn run(options: &DemoOptions) -> Result<ExitCode, String> {
-    let runtime = TokioRuntime::new(1).map_err(|error| format!("cannot start threads: {error}"))?;
+pub(super) fn run(options: &DemoOptions) -> Result<ExitCode, DemoError> {
+    let runtime = TokioRuntime::new(1).map_err(DemoError::Threads)?;
     if options.supervisor {
         return runtime.block_on(supervise(&runtime)).map(|()| ExitCode::SUCCESS);
     }
@@ -56,15 +96,15 @@ pub(super) fn run(options: &DemoOptions) -> Result<ExitCode, String> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(|error| format!("cannot start the demo's supervisor: {error}"))?;
+        .map_err(DemoError::StartSupervisor)?;
     let result = run_foreground(&runtime, &mut supervisor, options);
     // This closes the supervisor's standard input first.
-    let status = supervisor.wait().map_err(|error| format!("cannot stop the demo: {error}"))?;
+    let status = supervisor.wait().map_err(DemoError::StopSupervisor)?;
     match status.code() {
         Some(0) => result,
         // The supervisor has printed the cause.
         Some(_) => Ok(ExitCode::FAILURE),
-        None => Err(format!("the demo's supervisor ended with {status}")),
+        None => Err(DemoError::SupervisorKilled(status)),
     }
 }
 
@@ -72,10 +112,10 @@ fn run_foreground(
     runtime: &TokioRuntime,
     supervisor: &mut Child,
     options: &DemoOptions,
-) -> Result<ExitCode, String> {
+) -> Result<ExitCode, DemoError> {
     let line = supervisor.stdout.take().and_then(|out| BufReader::new(out).lines().next()?.ok());
     let layout = line.and_then(|line| serde_json::from_str::<Layout>(&line).ok());
-    let layout = layout.ok_or("the demo was stopped during startup")?;
+    let layout = layout.ok_or(DemoError::Stopped)?;
     if options.no_shell {
         return runtime.block_on(async {
             let stop = stop_signal()?;
@@ -87,7 +127,7 @@ fn run_foreground(
     print_guide(&layout, "Type EXIT");
     let address = layout.nodes[0].cql.to_string();
     let arguments = ShellArguments::parse_from(["shell", &address, "--keyspace", shop::KEYSPACE]);
-    Ok(helenus_shell::run(&arguments.options))
+    Ok(helenus_shell::run(&arguments.options, crate::embedded::open))
 }
 
 fn print_guide(layout: &Layout, exit_action: &str) {
@@ -118,7 +158,7 @@ fn print_guide(layout: &Layout, exit_action: &str) {
 }
 
 /// Runs the cluster until standard input closes. Prints its [`Layout`] once it is ready.
-async fn supervise(runtime: &TokioRuntime) -> Result<(), String> {
+async fn supervise(runtime: &TokioRuntime) -> Result<(), DemoError> {
     let signal = pin!(stop_signal()?);
     let (input_open, mut input_closed) = channel::bounded::<()>(1);
     let watch_input = async move {
@@ -133,20 +173,20 @@ async fn supervise(runtime: &TokioRuntime) -> Result<(), String> {
     }
 }
 
-async fn run_cluster(runtime: &dyn Runtime) -> Result<(), String> {
+async fn run_cluster(runtime: &dyn Runtime) -> Result<(), DemoError> {
     let mut cluster = Cluster::new()?;
     let start = async {
         let layout = cluster.start(runtime).await?;
         let result = shop::create(layout.nodes[0].cql).await;
-        result.map_err(|error| format!("cannot load the sample data: {error}"))?;
+        result.map_err(DemoError::SampleData)?;
         cluster.flush().map(|()| layout)
     };
     let Either::Left((layout, _)) = select(Box::pin(start), runtime.sleep(START_TIMEOUT)).await
     else {
-        return Err(format!("the demo cluster did not start within {START_TIMEOUT:?}"));
+        return Err(DemoError::StartTimeout);
     };
     let layout = layout?;
-    let line = serde_json::to_string(&layout).map_err(|error| error.to_string())?;
+    let line = serde_json::to_string(&layout).map_err(DemoError::EncodeLayout)?;
     // If the foreground process has ended, standard input is closed too.
     drop(writeln!(io::stdout(), "{line}"));
     let nodes = (0..).zip(&layout.nodes);
@@ -154,16 +194,15 @@ async fn run_cluster(runtime: &dyn Runtime) -> Result<(), String> {
     Ok(())
 }
 
-fn stop_signal() -> Result<impl Future<Output = ()>, String> {
-    shutdown_signal().map_err(|error| format!("failed to install signal handlers: {error}"))
+fn stop_signal() -> Result<impl Future<Output = ()>, DemoError> {
+    shutdown_signal().map_err(DemoError::Signals)
 }
 
 /// Returns a command that runs this program in a new process group, without the environment
 /// variables that configure a node.
-fn helenus() -> Result<Command, String> {
+fn helenus() -> Result<Command, DemoError> {
     let program = std::env::current_exe();
-    let mut command =
-        Command::new(program.map_err(|error| format!("cannot locate this program: {error}"))?);
+    let mut command = Command::new(program.map_err(DemoError::LocateProgram)?);
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("HELENUS_") || text.starts_with("CASSANDRA_") {

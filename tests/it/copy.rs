@@ -97,6 +97,33 @@ fn byte_order_mark_is_not_data() {
 }
 
 #[test]
+fn failed_rows_are_reported_with_their_file_and_line() {
+    let fixture = Fixture::new(TABLE);
+    fixture.write("1.csv", "k,v\nskipped\na,\"two\nlines\"\n\nbad\nb,1\nbad");
+    fixture.write("2.csv", "k,v\n");
+    fixture.write("3.csv", "\u{feff}k,v\r\nbad\r\nc,1\r\nbad\r\n");
+    for size in [1, 2, 100] {
+        let copy =
+            format!("COPY k.t FROM '?.csv' WITH HEADER=true AND SKIPROWS=1 AND CHUNKSIZE={size}");
+        let (_, _, errors) = fixture.shell(&["-e", &copy], b"");
+        for place in ["1.csv:6", "1.csv:8", "3.csv:2", "3.csv:4"] {
+            assert!(errors.contains(&format!("a row: {place}: expected 2 fields")), "{errors}");
+        }
+    }
+    fixture.write("a.jsonl", "{\"k\": \"a\"}\n\n[]\n");
+    fixture.expect("COPY k.t FROM 'a.jsonl'", false, "a.jsonl:3: the line is not a JSON object");
+}
+
+#[test]
+fn one_row_is_reported_in_the_singular() {
+    let fixture = Fixture::new(TABLE);
+    let (_, out, errors) = fixture.shell(&["-e", "COPY k.t FROM STDIN"], b"a,1\nbad\n");
+    assert!(out.starts_with("1 row imported") && out.contains("1 failed row was"), "{out}");
+    assert!(errors.contains("STDIN:2: ") && errors.contains("1 row was not"), "{errors}");
+    assert!(fixture.run("COPY k.t TO 'out.csv'").starts_with("1 row exported"));
+}
+
+#[test]
 fn password_files_may_have_a_byte_order_mark() {
     let dir = TempDir::new();
     let file = dir.path().join("password").display().to_string();

@@ -220,7 +220,7 @@ fn copy_round_trips_and_error_file_can_be_retried() {
     let copy = format!("COPY users FROM '{}' WITH ERRFILE = '{error_file}'", path_to("bad.csv"));
     let output = run(&copy);
     assert_eq!(output.status.code(), Some(1));
-    assert!(text(&output.stdout).starts_with("1 rows imported"), "{}", text(&output.stdout));
+    assert!(text(&output.stdout).starts_with("1 row imported"), "{}", text(&output.stdout));
     assert!(text(&output.stderr).contains("id: Unable to make int from 'zwei'"));
     let failed_rows = std::fs::read_to_string(&error_file).unwrap();
     assert_eq!(failed_rows, "zwei,Zwei,\n3,Drei,{broken\n4,Vier\n");
@@ -254,6 +254,7 @@ fn rejected_row_does_not_fail_its_batch() {
     let output = shell(&[&address, "-e", &copy], None);
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stdout).starts_with("19 rows imported"), "{}", text(&output.stdout));
+    assert!(text(&output.stderr).contains("rows.csv:6: InvalidRequest"));
     assert_eq!(std::fs::read_to_string(errors).unwrap(), format!("105,{long_value},\n"));
 }
 

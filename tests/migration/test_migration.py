@@ -133,11 +133,11 @@ def test_every_type_survives_a_kill_and_verify_finds_one_altered_cell(source, ta
     load(tmp_path, "bulk.wide", "kcsv", template, range(counts["wide"]), "WITH TTL = 80000")
 
     kill_halfway(migrate, "bulk.every_type", rate=counts["every_type"] // 4)
-    resumed = dict(re.findall(r"bulk\.(\w+): (\d+) rows copied", migrate("bulk")))
+    resumed = dict(re.findall(r"bulk\.(\w+): (\d+) rows? copied", migrate("bulk")))
     assert "counters" not in resumed
     assert 0 < int(resumed["every_type"]) < counts["every_type"] * 0.6
 
-    compared = dict(re.findall(r"bulk\.(\w+): (\d+) rows compared", migrate("bulk", "--verify")))
+    compared = dict(re.findall(r"bulk\.(\w+): (\d+) rows? compared", migrate("bulk", "--verify")))
     assert compared == {table: str(count) for table, count in counts.items()}
     assert_same(source, target, f"SELECT k, {with_write_times(EVERY_TYPE)} FROM bulk.every_type LIMIT 300")
     assert_same(source, target, "SELECT count(*), sum(hits) FROM bulk.counters")

@@ -1,15 +1,22 @@
 //! The JSON form of events, modelled on Debezium's Cassandra connector and specified in
 //! docs/cdc.md. Values are formatted as by `SELECT JSON`, except that NaN and infinities are strings.
 
+use std::io;
 use std::sync::Arc;
 
-use cql_lite::types::text::json::{quote, to_json_with_nan};
+use cql_lite::types::text::json::to_json_with_nan;
 use cql_lite::types::{CqlType, UdtType};
 use helenus_driver::cdc::{Bound, Cell, Change, Location, Operation, Value};
 use helenus_driver::{CollectionType, ColumnType, NativeType};
 use helenus_platform::clock::{Clock, RealClock};
+use serde::{Serialize, Serializer};
+use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
+use serde_json::value::RawValue;
 
-use super::{Result, TableName};
+use super::error::EventError;
+use super::{BridgeError, TableName};
+
+type Result<T, E = EventError> = std::result::Result<T, E>;
 
 /// A formatted event.
 pub(super) struct Message {
@@ -20,154 +27,268 @@ pub(super) struct Message {
     pub(super) location: Option<Location>,
 }
 
-/// Column names with their values in JSON.
-pub(super) type Fields<'a> = [(&'a str, String)];
+/// A column's name and its value.
+pub(super) type Field<'a> = (&'a str, Box<RawValue>);
+
+/// The members of all events. Throughout this file, the order of fields is that of the output.
+#[derive(Serialize)]
+struct Event<'a> {
+    op: &'static str,
+    ts_ms: i64,
+    source: Source<'a>,
+    #[serde(flatten)]
+    body: Body<'a>,
+}
+
+#[derive(Serialize)]
+struct Source<'a> {
+    connector: &'static str,
+    keyspace: &'a str,
+    table: &'a str,
+    #[serde(flatten)]
+    origin: Origin,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Origin {
+    Signal {
+        generation: Option<i64>,
+    },
+    Change {
+        snapshot: bool,
+        id: String,
+        generation: i64,
+        truncated: bool,
+        #[serde(flatten)]
+        times: Times,
+        batch_seq_no: i32,
+        end_of_batch: bool,
+    },
+    Snapshot {
+        snapshot: bool,
+        generation: i64,
+        #[serde(flatten)]
+        times: Times,
+    },
+}
+
+#[derive(Serialize)]
+struct Times {
+    ts_ms: Option<i64>,
+    ts_us: Option<i64>,
+    ttl: Option<i64>,
+    expiration: Option<i64>,
+}
+
+impl Times {
+    fn new(ts_us: Option<i64>, ttl: Option<i64>, expiration: Option<i64>) -> Self {
+        Times { ts_ms: ts_us.map(|micros| micros.div_euclid(1000)), ts_us, ttl, expiration }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Body<'a> {
+    Signal {
+        signal: &'a str,
+    },
+    Row {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        scope: Option<&'static str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        range: Option<Range<'a>>,
+        #[serde(serialize_with = "as_object")]
+        after: Vec<(&'a str, CellState)>,
+    },
+}
+
+#[derive(Serialize)]
+struct Range<'a> {
+    start: Option<RangeBound<'a>>,
+    end: Option<RangeBound<'a>>,
+}
+
+#[derive(Serialize)]
+struct RangeBound<'a> {
+    #[serde(serialize_with = "as_object")]
+    clustering: Vec<Field<'a>>,
+    inclusive: bool,
+}
+
+#[derive(Serialize)]
+struct CellState {
+    value: Option<Box<RawValue>>,
+    deletion_ts: Option<i64>,
+    set: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deleted_elements: Option<Box<RawValue>>,
+}
+
+#[derive(Serialize)]
+struct Key<'a>(#[serde(serialize_with = "as_object")] &'a [Field<'a>]);
+
+fn as_object<S: Serializer, T: Serialize>(
+    members: &[(&str, T)],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(members.iter().map(|(name, value)| (name, value)))
+}
+
+/// Escapes control characters in upper case, as `SELECT JSON` does. The spelling matters because
+/// the bytes of a key select its Kafka partition.
+struct CqlEscapes;
+
+impl Formatter for CqlEscapes {
+    fn write_char_escape<W: ?Sized + io::Write>(
+        &mut self,
+        writer: &mut W,
+        escape: CharEscape,
+    ) -> io::Result<()> {
+        match escape {
+            CharEscape::AsciiControl(byte) => write!(writer, "\\u{byte:04X}"),
+            escape => CompactFormatter.write_char_escape(writer, escape),
+        }
+    }
+}
+
+fn serialize(value: &impl Serialize) -> serde_json::Result<String> {
+    let mut serializer = serde_json::Serializer::with_formatter(Vec::new(), CqlEscapes);
+    value.serialize(&mut serializer)?;
+    String::from_utf8(serializer.into_inner()).map_err(serde::ser::Error::custom)
+}
+
+/// Formats a partition key as a JSON object.
+pub(super) fn format_key(fields: &[Field<'_>]) -> serde_json::Result<String> {
+    serialize(&Key(fields))
+}
 
 /// Formats the events of one table.
 pub(super) struct Envelope {
-    /// The constant members of `source`.
-    source: String,
+    name: TableName,
     clock: RealClock,
-}
-
-fn object(members: impl Iterator<Item = String>) -> String {
-    format!("{{{}}}", members.collect::<Vec<_>>().join(","))
-}
-
-pub(super) fn plain_object(fields: &Fields<'_>) -> String {
-    object(fields.iter().map(|(name, json)| format!("{}:{json}", quote(name))))
-}
-
-/// Formats a member of `after` that is not a deletion.
-fn written(name: &str, json: &str) -> String {
-    format!(r#"{}:{{"value":{json},"deletion_ts":null,"set":true}}"#, quote(name))
-}
-
-fn number(value: Option<i64>) -> String {
-    value.map_or("null".to_owned(), |value| value.to_string())
-}
-
-fn times(timestamp: Option<i64>, ttl: Option<i64>, expiration: Option<i64>) -> String {
-    let millis = timestamp.map(|micros| micros.div_euclid(1000));
-    let [millis, micros, ttl, expiration] = [millis, timestamp, ttl, expiration].map(number);
-    format!(r#""ts_ms":{millis},"ts_us":{micros},"ttl":{ttl},"expiration":{expiration}"#)
 }
 
 impl Envelope {
     pub(super) fn new(name: &TableName) -> Self {
-        let keyspace = quote(&name.keyspace);
-        let table = quote(&name.table);
-        let source = format!(r#""connector":"helenus","keyspace":{keyspace},"table":{table}"#);
-        Self { source, clock: RealClock::new() }
+        Self { name: name.clone(), clock: RealClock::new() }
     }
 
-    /// `source` and `rest` are JSON members, each with a leading comma.
-    fn format(&self, op: &str, source: &str, rest: &str) -> String {
-        let now = self.clock.wall_micros() / 1000;
-        format!(r#"{{"op":"{op}","ts_ms":{now},"source":{{{}{source}}}{rest}}}"#, self.source)
+    fn format(
+        &self,
+        op: &'static str,
+        origin: Origin,
+        body: Body<'_>,
+    ) -> serde_json::Result<String> {
+        let TableName { keyspace, table } = &self.name;
+        let source = Source { connector: "helenus", keyspace, table, origin };
+        serialize(&Event { op, ts_ms: self.clock.wall_micros() / 1000, source, body })
     }
 
-    pub(super) fn signal(&self, name: &str, generation: Option<i64>) -> Message {
-        let op = if name == "truncate" { "t" } else { "m" };
-        let source = format!(r#","generation":{}"#, number(generation));
-        let value = self.format(op, &source, &format!(r#","signal":"{name}""#));
-        Message { key: None, value, location: None }
+    pub(super) fn signal(
+        &self,
+        signal: &str,
+        generation: Option<i64>,
+    ) -> Result<Message, BridgeError> {
+        let op = if signal == "truncate" { "t" } else { "m" };
+        let value = self.format(op, Origin::Signal { generation }, Body::Signal { signal });
+        Ok(Message { key: None, value: value.map_err(BridgeError::FormatSignal)?, location: None })
     }
 
     pub(super) fn change(&self, change: &Change) -> Result<Message> {
-        let scope = |name: &str| format!(r#","scope":"{name}""#);
         let (op, scope) = match &change.operation {
-            Operation::Insert => ("i", String::new()),
-            Operation::Update => ("u", String::new()),
-            Operation::DeleteRow => ("d", scope("row")),
-            Operation::DeletePartition => ("d", scope("partition")),
-            Operation::DeleteRange { start, end } => {
-                let start = bound(start)?;
-                let end = bound(end)?;
-                ("d", format!(r#"{},"range":{{"start":{start},"end":{end}}}"#, scope("range")))
-            }
+            Operation::Insert => ("i", None),
+            Operation::Update => ("u", None),
+            Operation::DeleteRow => ("d", Some("row")),
+            Operation::DeletePartition => ("d", Some("partition")),
+            Operation::DeleteRange { .. } => ("d", Some("range")),
         };
-        let key = fields(&change.partition_key)?;
-        let clustering = fields(&change.clustering)?;
-        let mut after: Vec<_> =
-            key.iter().chain(&clustering).map(|(name, json)| written(name, json)).collect();
-        for changed in &change.cells {
-            after.push(cell(changed, change.timestamp)?);
+        let mut range = None;
+        if let Operation::DeleteRange { start, end } = &change.operation {
+            range = Some(Range { start: bound(start)?, end: bound(end)? });
         }
-        let Change { id, generation, is_truncated, batch_seq_no, is_end_of_batch, .. } = change;
-        let times = times(Some(change.timestamp), change.ttl, change.expiration);
-        let batch = format!(r#""batch_seq_no":{batch_seq_no},"end_of_batch":{is_end_of_batch}"#);
-        let source = format!(
-            r#","snapshot":false,"id":"{id}","generation":{generation},"truncated":{is_truncated},{times},{batch}"#
-        );
-        let rest = format!(r#"{scope},"after":{}"#, object(after.into_iter()));
-        let value = self.format(op, &source, &rest);
-        Ok(Message { key: Some(plain_object(&key)), value, location: Some(change.location) })
+        let partition_key = fields(&change.partition_key)?;
+        let key = format_key(&partition_key)?;
+        let clustering = fields(&change.clustering)?;
+        let mut after: Vec<_> = partition_key.into_iter().chain(clustering).map(written).collect();
+        for cell in &change.cells {
+            after.push((&cell.column.name, cell_state(cell, change.timestamp)?));
+        }
+        let origin = Origin::Change {
+            snapshot: false,
+            id: change.id.to_string(),
+            generation: change.generation,
+            truncated: change.is_truncated,
+            times: Times::new(Some(change.timestamp), change.ttl, change.expiration),
+            batch_seq_no: change.batch_seq_no,
+            end_of_batch: change.is_end_of_batch,
+        };
+        let value = self.format(op, origin, Body::Row { scope, range, after })?;
+        Ok(Message { key: Some(key), value, location: Some(change.location) })
     }
 
     /// Formats the `cells` of a snapshot's row that have the given timestamp and remaining TTL.
     pub(super) fn snapshot_row(
         &self,
-        [key, clustering, cells]: [&Fields<'_>; 3],
+        [key, clustering, cells]: [&[Field<'_>]; 3],
         generation: i64,
         timestamp: Option<i64>,
         ttl: Option<i64>,
-    ) -> Message {
+    ) -> Result<Message> {
         let expiration = ttl.map(|ttl| self.clock.wall_micros() / 1_000_000 + ttl);
-        let times = times(timestamp, ttl, expiration);
-        let source = format!(r#","snapshot":true,"generation":{generation},{times}"#);
-        let after =
-            key.iter().chain(clustering).chain(cells).map(|(name, json)| written(name, json));
-        let rest = format!(r#","after":{}"#, object(after));
-        Message {
-            key: Some(plain_object(key)),
-            value: self.format("r", &source, &rest),
-            location: None,
-        }
+        let times = Times::new(timestamp, ttl, expiration);
+        let origin = Origin::Snapshot { snapshot: true, generation, times };
+        let after = key.iter().chain(clustering).chain(cells).cloned().map(written).collect();
+        let value = self.format("r", origin, Body::Row { scope: None, range: None, after })?;
+        Ok(Message { key: Some(format_key(key)?), value, location: None })
     }
 }
 
 /// Returns the partition key of `change` as a JSON object, unless it cannot be formatted.
 pub(super) fn partition_key(change: &Change) -> Option<String> {
-    fields(&change.partition_key).ok().map(|key| plain_object(&key))
+    format_key(&fields(&change.partition_key).ok()?).ok()
 }
 
-fn cell(cell: &Cell, timestamp: i64) -> Result<String> {
-    let value = cell.value.as_ref().map_or(Ok("null".to_owned()), json)?;
+/// Returns a member of `after` that is not a deletion.
+fn written((name, value): Field<'_>) -> (&str, CellState) {
+    (name, CellState { value: Some(value), deletion_ts: None, set: true, deleted_elements: None })
+}
+
+fn cell_state(cell: &Cell, timestamp: i64) -> Result<CellState> {
     // The log moves the deletion of a collection one microsecond forward.
     let deleted_up_to = timestamp.saturating_sub(cell.is_multi_cell.into());
-    let deletion = number(cell.is_deleted.then_some(deleted_up_to));
-    let elements = match &cell.deleted_elements {
-        Some(elements) => format!(r#","deleted_elements":{}"#, json(elements)?),
-        None => String::new(),
-    };
-    let name = quote(&cell.column.name);
-    Ok(format!(r#"{name}:{{"value":{value},"deletion_ts":{deletion},"set":true{elements}}}"#))
+    Ok(CellState {
+        value: cell.value.as_ref().map(json).transpose()?,
+        deletion_ts: cell.is_deleted.then_some(deleted_up_to),
+        set: true,
+        deleted_elements: cell.deleted_elements.as_ref().map(json).transpose()?,
+    })
 }
 
-fn bound(Bound { prefix, is_inclusive }: &Bound) -> Result<String> {
-    if prefix.is_empty() {
-        return Ok("null".to_owned());
+fn bound(bound: &Bound) -> Result<Option<RangeBound<'_>>> {
+    if bound.prefix.is_empty() {
+        return Ok(None);
     }
-    Ok(format!(r#"{{"clustering":{},"inclusive":{is_inclusive}}}"#, plain_object(&fields(prefix)?)))
+    Ok(Some(RangeBound { clustering: fields(&bound.prefix)?, inclusive: bound.is_inclusive }))
 }
 
-fn fields(values: &[Value]) -> Result<Vec<(&str, String)>> {
+fn fields(values: &[Value]) -> Result<Vec<Field<'_>>> {
     values.iter().map(|value| Ok((value.name(), json(value)?))).collect()
 }
 
-fn json(value: &Value) -> Result<String> {
+fn json(value: &Value) -> Result<Box<RawValue>> {
     to_json(value.name(), &cql_type(value.column_type())?, value.as_bytes())
 }
 
-pub(super) fn to_json(column: &str, ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
-    to_json_with_nan(ty, value)
-        .map_err(|error| format!("cannot format a value of {column}: {}", error.message))
+pub(super) fn to_json(column: &str, ty: &CqlType, value: Option<&[u8]>) -> Result<Box<RawValue>> {
+    let text = to_json_with_nan(ty, value)
+        .map_err(|cause| EventError::Format { column: column.to_owned(), cause })?;
+    Ok(RawValue::from_string(text)?)
 }
 
 fn cql_type(ty: &ColumnType<'_>) -> Result<CqlType> {
     let boxed = |ty: &ColumnType<'_>| cql_type(ty).map(Box::new);
-    let unsupported = || Err(format!("unsupported column type {ty:?}"));
+    let unsupported = || Err(EventError::UnsupportedType(Box::new(ty.clone().into_owned())));
     Ok(match ty {
         ColumnType::Native(native) => match native {
             NativeType::Ascii => CqlType::Ascii,
@@ -215,4 +336,29 @@ fn cql_type(ty: &ColumnType<'_>) -> Result<CqlType> {
         }
         _ => return unsupported(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_keep_their_order_and_spelling() {
+        let envelope = Envelope::new(&"ks.t".parse().unwrap());
+        let key = [("k\x1f", to_json("k", &CqlType::Text, Some(b"\x1f")).unwrap())];
+        let cells = [("a", RawValue::from_string("[1.0E10, 2]".to_owned()).unwrap())];
+        let row = envelope.snapshot_row([&key, &[], &cells], 7, Some(-1), None).unwrap();
+        assert_eq!(row.key.unwrap(), r#"{"k\u001F":"\u001F"}"#);
+        let rest = row.value.strip_prefix(r#"{"op":"r","ts_ms":"#).unwrap();
+        let expected = concat!(
+            r#","source":{"connector":"helenus","keyspace":"ks","table":"t","snapshot":true,"#,
+            r#""generation":7,"ts_ms":-1,"ts_us":-1,"ttl":null,"expiration":null},"#,
+            r#""after":{"k\u001F":{"value":"\u001F","deletion_ts":null,"set":true},"#,
+            r#""a":{"value":[1.0E10, 2],"deletion_ts":null,"set":true}}}"#,
+        );
+        assert_eq!(rest.trim_start_matches(char::is_numeric), expected);
+
+        let signal = envelope.signal("drop", None).unwrap().value;
+        assert!(signal.ends_with(r#""t","generation":null},"signal":"drop"}"#), "{signal}");
+    }
 }

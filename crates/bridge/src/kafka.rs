@@ -9,6 +9,7 @@ use clap::{Args, ValueEnum};
 use futures_util::future::{join_all, try_join_all};
 use helenus_cli::read_password;
 use helenus_driver::cdc::Location;
+use helenus_platform::backoff::Backoff;
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::Runtime;
 use helenus_telemetry::{Counter, Registry};
@@ -20,9 +21,10 @@ use rskafka::client::partition::{Compression, PartitionClient, UnknownTopicHandl
 use rskafka::client::{ClientBuilder, Credentials, SaslConfig};
 use rskafka::record::Record;
 
-use super::Result;
 use super::envelope::Message;
+use super::error::EventError;
 use super::skip::{SkipArgs, Undeliverable};
+use super::{BridgeError, Result};
 
 const HEADING: &str = "Kafka options";
 /// Half of the broker's default `message.max.bytes`, which limits a record batch.
@@ -30,8 +32,7 @@ const REQUEST_BYTES_MAX: usize = 512 << 10;
 /// Longer than the 30 seconds for which a broker waits for its replicas.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 const CREATE_TOPIC_TIMEOUT_MILLIS: i32 = 30_000;
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(5));
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Mechanism {
@@ -87,11 +88,22 @@ fn parse_broker(text: &str) -> Result<String, &'static str> {
     }
 }
 
-enum Failure {
-    Transient(String),
-    Permanent(String),
+/// A failed attempt to publish.
+#[derive(Debug, thiserror::Error)]
+pub enum KafkaError {
+    #[error("{}", describe(.0))]
+    Client(Box<Error>),
+    #[error("the topic has no partitions yet")]
+    NoPartitions,
+    #[error("no response within {REQUEST_TIMEOUT:?}")]
+    Timeout,
+    #[error(
+        "cannot deliver a signal: {0}. Signals have no key, so the topic must not be compacted"
+    )]
+    SignalRejected(EventError),
     /// Kafka rejects the first record of a queue, and it may not be skipped.
-    Rejected(String),
+    #[error(transparent)]
+    Rejected(Box<Undeliverable>),
 }
 
 /// A record that Kafka has not acknowledged.
@@ -101,35 +113,48 @@ struct PendingRecord {
     location: Option<Location>,
 }
 
-impl From<Error> for Failure {
+impl From<Error> for KafkaError {
     fn from(error: Error) -> Self {
-        let message = error.to_string();
-        // rskafka exposes the cause of a failed connection only as text.
-        let is_permanent = matches!(
-            protocol_error(&error),
-            Some(
-                ProtocolError::TopicAuthorizationFailed
-                    | ProtocolError::ClusterAuthorizationFailed
-                    | ProtocolError::InvalidTopicException
-                    | ProtocolError::InvalidPartitions
-                    | ProtocolError::InvalidRecord
-                    | ProtocolError::PolicyViolation
-            )
-        ) || [
-            "Sasl handshake failed: API error",
-            "invalid peer certificate",
-            "received fatal alert",
-        ]
-        .iter()
-        .any(|cause| message.contains(cause));
-        let message =
-            message.rsplit("Retry exceeded deadline. Source: ").next().unwrap_or_default();
-        if is_permanent {
-            Failure::Permanent(message.into())
-        } else {
-            Failure::Transient(message.into())
+        KafkaError::Client(Box::new(error))
+    }
+}
+
+impl KafkaError {
+    fn is_transient(&self) -> bool {
+        match self {
+            KafkaError::Client(error) => !is_refused(error) && !is_handshake_failure(error),
+            KafkaError::NoPartitions | KafkaError::Timeout => true,
+            KafkaError::SignalRejected(_) | KafkaError::Rejected(_) => false,
         }
     }
+}
+
+fn is_refused(error: &Error) -> bool {
+    matches!(
+        protocol_error(error),
+        Some(
+            ProtocolError::TopicAuthorizationFailed
+                | ProtocolError::ClusterAuthorizationFailed
+                | ProtocolError::InvalidTopicException
+                | ProtocolError::InvalidPartitions
+                | ProtocolError::InvalidRecord
+                | ProtocolError::PolicyViolation
+        )
+    )
+}
+
+/// rskafka collects the causes of a failed connection in a private type, which exposes only text.
+fn is_handshake_failure(error: &Error) -> bool {
+    let causes =
+        ["Sasl handshake failed: API error", "invalid peer certificate", "received fatal alert"];
+    let message = error.to_string();
+    causes.iter().any(|cause| message.contains(cause))
+}
+
+/// Omits the mention of rskafka's own retries, which are disabled.
+fn describe(error: &Error) -> String {
+    let message = error.to_string();
+    message.rsplit("Retry exceeded deadline. Source: ").next().unwrap_or_default().to_owned()
 }
 
 fn protocol_error(error: &Error) -> Option<ProtocolError> {
@@ -188,7 +213,7 @@ impl Producer {
             brokers: args.brokers.clone(),
             topic: args.topic.clone().unwrap_or(default_topic),
             new_partitions: args.partitions.unwrap_or(-1),
-            tls: tls.transpose().map_err(|error| error.to_string())?,
+            tls: tls.transpose()?,
             sasl,
             runtime,
             queues: Vec::new(),
@@ -204,24 +229,19 @@ impl Producer {
         mut messages: Vec<Message>,
         skips: &SkipArgs,
     ) -> Result<()> {
-        let mut delay = RETRY_DELAY_MIN;
+        let mut backoff = BACKOFF;
         loop {
             let error = match self.attempt(&mut messages, skips).await {
                 Ok(()) => return Ok(()),
-                Err(Failure::Transient(error)) => error,
-                Err(Failure::Rejected(error)) => return Err(error),
-                Err(Failure::Permanent(error)) => {
-                    return Err(format!(
-                        "cannot publish to the Kafka topic {}: {error}",
-                        self.topic
-                    ));
-                }
+                Err(error) if error.is_transient() => error,
+                Err(KafkaError::Rejected(event)) => return Err(event.into()),
+                Err(cause) => return Err(BridgeError::Kafka { topic: self.topic.clone(), cause }),
             };
             self.clients.clear();
             self.failures.increment();
-            tracing::warn!(topic = self.topic, error, retry_in = ?delay, "Kafka request failed, retrying");
+            let delay = backoff.next_delay();
+            tracing::warn!(topic = self.topic, error = error.to_string(), retry_in = ?delay, "Kafka request failed, retrying");
             self.runtime.sleep(delay).await;
-            delay = RETRY_DELAY_MAX.min(delay * 2);
         }
     }
 
@@ -238,7 +258,7 @@ impl Producer {
         &mut self,
         messages: &mut Vec<Message>,
         skips: &SkipArgs,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), KafkaError> {
         if self.clients.is_empty() {
             self.clients = with_timeout(&*self.runtime, self.connect()).await??;
             self.queues.resize_with(self.clients.len(), VecDeque::new);
@@ -272,7 +292,7 @@ impl Producer {
         join_all(drains).await.into_iter().collect()
     }
 
-    async fn connect(&self) -> Result<Vec<PartitionClient>, Failure> {
+    async fn connect(&self) -> Result<Vec<PartitionClient>, KafkaError> {
         // `send` does the retrying, so that it can log every failure.
         let backoff = BackoffConfig { deadline: Some(Duration::ZERO), ..BackoffConfig::default() };
         let mut builder = ClientBuilder::new(self.brokers.clone())
@@ -300,7 +320,7 @@ impl Producer {
             count = find().await?;
         }
         if count == 0 {
-            return Err(Failure::Transient("the topic has no partitions yet".to_owned()));
+            return Err(KafkaError::NoPartitions);
         }
         let open = |partition| {
             client.partition_client(&self.topic, partition, UnknownTopicHandling::Error)
@@ -312,9 +332,9 @@ impl Producer {
 async fn with_timeout<F: Future>(
     runtime: &(dyn Runtime + 'static),
     request: F,
-) -> Result<F::Output, Failure> {
+) -> Result<F::Output, KafkaError> {
     let output = runtime.timeout(REQUEST_TIMEOUT, request).await;
-    output.ok_or_else(|| Failure::Transient(format!("no response within {REQUEST_TIMEOUT:?}")))
+    output.ok_or(KafkaError::Timeout)
 }
 
 /// Produces the records of `queue` in order, and removes those that are acknowledged or skipped.
@@ -324,7 +344,7 @@ async fn drain(
     runtime: &(dyn Runtime + 'static),
     acknowledged: &Counter,
     skips: &SkipArgs,
-) -> Result<(), Failure> {
+) -> Result<(), KafkaError> {
     let mut limit = REQUEST_BYTES_MAX;
     while let Some(first) = queue.front() {
         let mut count = 0;
@@ -344,11 +364,10 @@ async fn drain(
             continue;
         };
         let reason = match protocol_error(&error) {
-            Some(ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge) => format!(
-                "its record of {bytes} bytes exceeds Kafka's limit; raise the topic's \
-                 max.message.bytes"
-            ),
-            Some(ProtocolError::InvalidRecord) => format!("Kafka rejects its record: {error}"),
+            Some(ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge) => {
+                EventError::TooLarge { bytes }
+            }
+            Some(ProtocolError::InvalidRecord) => EventError::InvalidRecord(Box::new(error)),
             _ => return Err(error.into()),
         };
         if count > 1 {
@@ -357,14 +376,11 @@ async fn drain(
         }
         // Without a signal, a downstream copy would keep rows that are gone.
         let Some(key) = &first.record.key else {
-            return Err(Failure::Permanent(format!(
-                "cannot deliver a signal: {reason}. Signals have no key, so the topic must not be \
-                 compacted"
-            )));
+            return Err(KafkaError::SignalRejected(reason));
         };
-        let key = String::from_utf8_lossy(key);
-        let event = Undeliverable { location: first.location, key: Some(&key), reason: &reason };
-        skips.skip_or_fail(&event).map_err(Failure::Rejected)?;
+        let key = String::from_utf8_lossy(key).into_owned();
+        let event = Undeliverable { location: first.location, key: Some(key), reason };
+        skips.skip_or_fail(event).map_err(KafkaError::Rejected)?;
         queue.pop_front();
         limit = REQUEST_BYTES_MAX;
     }

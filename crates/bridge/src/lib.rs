@@ -5,6 +5,7 @@
 #![expect(clippy::print_stdout, reason = "the command reports to its user")]
 
 mod envelope;
+mod error;
 mod kafka;
 mod pipeline;
 mod skip;
@@ -24,6 +25,7 @@ use helenus_telemetry::{Labels, MetricKind, Registry};
 use parking_lot::Mutex;
 
 use envelope::Envelope;
+pub use error::BridgeError;
 use kafka::{KafkaArgs, Producer};
 use pipeline::{Acknowledged, Pipeline, Sink};
 use skip::SkipArgs;
@@ -42,7 +44,7 @@ pub const LOG_FILTER: &str = "info,rskafka=off";
 
 const LAG_INTERVAL: Duration = Duration::from_secs(1);
 
-type Result<T, E = String> = std::result::Result<T, E>;
+type Result<T, E = BridgeError> = std::result::Result<T, E>;
 
 /// The subcommands of `helenus cdc`.
 #[derive(Debug, Subcommand)]
@@ -159,8 +161,12 @@ impl std::str::FromStr for TableName {
 }
 
 /// Runs a `helenus cdc` command.
+///
+/// # Errors
+///
+/// Fails if no node is reachable at the start, or on an error that a retry cannot fix.
 pub fn run(command: &CdcCommand) -> Result<()> {
-    let runtime = TokioRuntime::new(1).map_err(|error| format!("cannot start threads: {error}"))?;
+    let runtime = TokioRuntime::new(1).map_err(BridgeError::Threads)?;
     let runtime = Arc::new(runtime);
     let table = match command {
         CdcCommand::Tail(args) => &args.table,
@@ -180,9 +186,7 @@ pub fn run(command: &CdcCommand) -> Result<()> {
                 pipeline.await?.run(&client.runtime).await
             }
             CdcCommand::Kafka(args) => client.bridge(args).await,
-            CdcCommand::Consumers(args) => {
-                client.print_consumers(args.json).await.map_err(|error| error.to_string())
-            }
+            CdcCommand::Consumers(args) => client.print_consumers(args.json).await,
             CdcCommand::Reset(args) => client.reset(&args.consumer).await,
         }
     })
@@ -209,10 +213,9 @@ impl Client<'_> {
             Origin::Latest => Start::Latest,
         };
         let stream = match consumer {
-            Some(consumer) => self.log.subscribe(consumer, start).await,
-            None => self.log.read(start).await,
+            Some(consumer) => self.log.subscribe(consumer, start).await?,
+            None => self.log.read(start).await?,
         };
-        let stream = stream.map_err(|error| error.to_string())?;
         tracing::info!(table = %self.log, consumer, resumed = stream.is_resumed(), "reading changes");
         if takes_snapshots && stream.is_resumed() {
             tracing::warn!(
@@ -249,8 +252,7 @@ impl Client<'_> {
             .await?;
         if let Some(address) = args.metrics {
             let listener = TokioNetwork.bind(address).await;
-            let listener =
-                listener.map_err(|error| format!("cannot listen on {address}: {error}"))?;
+            let listener = listener.map_err(|error| BridgeError::Listen(address, error))?;
             export_lag(&registry, &labels, pipeline.acknowledged.clone(), runtime);
             let server = helenus_console::serve_metrics(listener, registry, runtime.clone());
             runtime.spawn("http", Box::pin(server));
@@ -258,7 +260,7 @@ impl Client<'_> {
         pipeline.run(runtime).await
     }
 
-    async fn print_consumers(&self, json: bool) -> helenus_driver::Result<()> {
+    async fn print_consumers(&self, json: bool) -> Result<()> {
         let checkpoints = self.log.consumers().await?;
         let names = checkpoints.iter().filter_map(|checkpoint| checkpoint.consumer());
         let width = names.chain(["Consumer"]).map(|name| name.chars().count()).max().unwrap_or(0);
@@ -299,13 +301,14 @@ impl Client<'_> {
 
     async fn reset(&self, consumer: &str) -> Result<()> {
         let log = &self.log;
-        let checkpoints = log.consumers().await.map_err(|error| error.to_string())?;
+        let checkpoints = log.consumers().await?;
         if !checkpoints.iter().any(|checkpoint| checkpoint.consumer() == Some(consumer)) {
-            return Err(format!(
-                "{log} has no consumer {consumer}; see `helenus cdc consumers {log}`"
-            ));
+            return Err(BridgeError::UnknownConsumer {
+                table: log.to_string(),
+                consumer: consumer.to_owned(),
+            });
         }
-        log.reset(consumer).await.map_err(|error| error.to_string())?;
+        log.reset(consumer).await?;
         println!("Deleted the offsets of {consumer}. If it is running, it will store them again.");
         Ok(())
     }

@@ -14,10 +14,11 @@ use helenus_platform::runtime::{Runtime, shutdown_signal};
 use parking_lot::Mutex;
 
 use super::envelope::{Envelope, Message, partition_key};
+use super::error::EventError;
 use super::kafka::Producer;
 use super::skip::{SkipArgs, Undeliverable};
 use super::source::Nodes;
-use super::{Result, TableName, snapshot};
+use super::{BridgeError, Result, TableName, snapshot};
 
 const BATCH_BYTES_MAX: usize = 4 << 20;
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,8 +28,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(12);
 /// POSIX's `PIPE_BUF` on Linux: a write of up to this size to a pipe is all or nothing.
 const ATOMIC_WRITE_BYTES: usize = 4096;
-/// Not a failure: the reader of standard output has exited.
-const OUTPUT_CLOSED: &str = "standard output is closed";
 
 /// The position after the events that the sink has acknowledged. `None` during the first snapshot.
 pub(super) type Acknowledged = Arc<Mutex<Option<Checkpoint>>>;
@@ -66,7 +65,7 @@ struct Batch {
     messages: Vec<Message>,
     needs_snapshot: bool,
     /// Why the event after `messages` cannot be delivered.
-    failure: Option<String>,
+    failure: Option<BridgeError>,
     /// The location of that event, if the stream has already passed it.
     failed_at: Option<Location>,
 }
@@ -86,8 +85,7 @@ pub(super) struct Pipeline<'a> {
 impl Pipeline<'_> {
     /// Runs until SIGTERM, Ctrl-C or an error that a retry cannot fix.
     pub(super) async fn run(mut self, runtime: &Arc<dyn Runtime>) -> Result<()> {
-        let listen =
-            || shutdown_signal().map_err(|error| format!("cannot handle signals: {error}"));
+        let listen = || shutdown_signal().map_err(BridgeError::Signals);
         let stop = listen()?;
         let start_deadline = listen()?;
         exit_eventually(listen()?, runtime);
@@ -106,13 +104,13 @@ impl Pipeline<'_> {
             commit_periodically(&acknowledged, runtime).boxed_local(),
             deadline.boxed_local(),
         ];
-        let result = select_all(tasks).await.0;
-        let result =
-            result.or_else(|error| if error == OUTPUT_CLOSED { Ok(()) } else { Err(error) });
+        let result = match select_all(tasks).await.0 {
+            Err(BridgeError::OutputClosed) => Ok(()),
+            result => result,
+        };
         let last = acknowledged.lock().clone();
         let commit = runtime.timeout(SHUTDOWN_TIMEOUT, commit(last.as_ref())).await;
-        let timeout = "the last commit timed out; the next start repeats some events";
-        result.and(commit.unwrap_or_else(|| Err(timeout.to_owned())))
+        result.and(commit.unwrap_or(Err(BridgeError::CommitTimeout)))
     }
 
     async fn forward(
@@ -140,41 +138,40 @@ impl Pipeline<'_> {
                 Either::Left(_) => return Ok(()),
                 Either::Right((next, _)) => next.flatten(),
             };
-            let batch = self.format_batch(next);
+            let batch = self.format_batch(next)?;
             needs_snapshot = batch.needs_snapshot;
             self.deliver(batch).await?;
         }
     }
 
     /// Formats `next` and the buffered events after it, up to a signal or a failure.
-    fn format_batch(&mut self, mut next: Option<helenus_driver::Result<Event>>) -> Batch {
+    fn format_batch(&mut self, mut next: Option<helenus_driver::Result<Event>>) -> Result<Batch> {
         let mut batch = Batch::default();
         let mut bytes = 0;
         while let Some(event) = next {
-            match &event {
-                Ok(Event::Change(change)) => match self.envelope.change(change) {
+            match event {
+                Ok(Event::Change(change)) => match self.envelope.change(&change) {
                     Ok(message) => {
                         bytes += message.value.len();
                         batch.messages.push(message);
                     }
                     Err(reason) => {
-                        let key = partition_key(change);
+                        let key = partition_key(&change);
                         let location = Some(change.location);
-                        let event =
-                            Undeliverable { location, key: key.as_deref(), reason: &reason };
-                        if let Err(failure) = self.skips.skip_or_fail(&event) {
-                            batch.failure = Some(failure);
+                        let event = Undeliverable { location, key, reason };
+                        if let Err(failure) = self.skips.skip_or_fail(event) {
+                            batch.failure = Some(failure.into());
                             batch.failed_at = location;
                         }
                     }
                 },
                 Ok(Event::Truncate { generation }) => {
-                    batch.messages.push(self.envelope.signal("truncate", Some(*generation)));
+                    batch.messages.push(self.envelope.signal("truncate", Some(generation))?);
                     break;
                 }
                 Ok(signal @ (Event::Dropped | Event::Resync)) => {
                     let name = if matches!(signal, Event::Dropped) { "drop" } else { "resync" };
-                    batch.messages.push(self.envelope.signal(name, None));
+                    batch.messages.push(self.envelope.signal(name, None)?);
                     batch.needs_snapshot = self.takes_snapshots;
                     break;
                 }
@@ -185,15 +182,18 @@ impl Pipeline<'_> {
             }
             next = self.stream.next().now_or_never().flatten();
         }
-        batch
+        Ok(batch)
     }
 
     /// Fails with the stream's `error`, unless its cause is an event that may be skipped.
-    fn skip_undecodable(&mut self, error: &helenus_driver::Error) -> Result<()> {
-        let reason = error.to_string();
-        let Some(location) = self.stream.undecodable() else { return Err(reason) };
-        let event = Undeliverable { location: Some(location), key: None, reason: &reason };
-        self.skips.skip_or_fail(&event)?;
+    fn skip_undecodable(&mut self, error: helenus_driver::Error) -> Result<()> {
+        let Some(location) = self.stream.undecodable() else { return Err(error.into()) };
+        let event = Undeliverable {
+            location: Some(location),
+            key: None,
+            reason: EventError::Decode(error),
+        };
+        self.skips.skip_or_fail(event)?;
         self.stream.skip_undecodable();
         Ok(())
     }
@@ -231,8 +231,8 @@ impl Pipeline<'_> {
         let result = writer.run(move || print_lines(&messages)).await;
         result.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
             match error.kind() {
-                io::ErrorKind::BrokenPipe => OUTPUT_CLOSED.to_owned(),
-                _ => format!("failed to write output: {error}"),
+                io::ErrorKind::BrokenPipe => BridgeError::OutputClosed,
+                _ => BridgeError::Output(error),
             }
         })
     }
@@ -251,7 +251,7 @@ fn exit_eventually(signal: impl Future<Output = ()> + Send + 'static, runtime: &
 
 async fn commit(checkpoint: Option<&Checkpoint>) -> Result<()> {
     let Some(checkpoint) = checkpoint.filter(|c| c.consumer().is_some()) else { return Ok(()) };
-    checkpoint.commit().await.map_err(|error| format!("cannot commit the offsets: {error}"))
+    checkpoint.commit().await.map_err(BridgeError::Commit)
 }
 
 /// Returns only with an error.

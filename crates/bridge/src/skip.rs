@@ -1,9 +1,11 @@
 //! Decides whether an event that cannot be delivered stops the command or is skipped.
 
+use std::fmt;
+
 use clap::Args;
 use helenus_driver::cdc::Location;
 
-use super::Result;
+use super::error::EventError;
 
 /// Keys can have 64 KiB. Messages show this many characters.
 const KEY_CHARS_MAX: usize = 200;
@@ -20,37 +22,47 @@ pub(super) struct SkipArgs {
 }
 
 /// A change or a snapshot row that cannot be delivered.
-pub(super) struct Undeliverable<'a> {
+#[derive(Debug, thiserror::Error)]
+pub struct Undeliverable {
     /// `None` for a snapshot row.
     pub(super) location: Option<Location>,
     /// The partition key as JSON, if it is known.
-    pub(super) key: Option<&'a str>,
-    pub(super) reason: &'a str,
+    pub(super) key: Option<String>,
+    pub(super) reason: EventError,
+}
+
+impl Undeliverable {
+    /// Returns the options that would skip the event.
+    pub(super) fn remedy(&self) -> String {
+        match self.location {
+            Some(location) => format!("--skip {location}, or --skip-undeliverable"),
+            None => "--skip-undeliverable".to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for Undeliverable {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.location {
+            Some(location) => write!(formatter, "the event at {location}")?,
+            None => formatter.write_str("the snapshot row")?,
+        }
+        if let Some(key) = &self.key {
+            let shown: String = key.chars().take(KEY_CHARS_MAX).collect();
+            let ellipsis = if shown.len() < key.len() { "..." } else { "" };
+            write!(formatter, " with the key {shown}{ellipsis}")?;
+        }
+        write!(formatter, ": {}", self.reason)
+    }
 }
 
 impl SkipArgs {
-    /// Logs that `event` is skipped, or fails with the option that would skip it.
-    pub(super) fn skip_or_fail(&self, event: &Undeliverable<'_>) -> Result<()> {
-        let Undeliverable { location, key, reason } = *event;
-        let mut subject = match location {
-            Some(location) => format!("the event at {location}"),
-            None => "the snapshot row".to_owned(),
-        };
-        if let Some(key) = key {
-            let shown: String = key.chars().take(KEY_CHARS_MAX).collect();
-            let ellipsis = if shown.len() < key.len() { "..." } else { "" };
-            subject.push_str(&format!(" with the key {shown}{ellipsis}"));
-        }
-        if self.skip_undeliverable || location.is_some_and(|at| self.skip.contains(&at)) {
-            tracing::warn!("skipped {subject}: {reason}");
+    /// Logs that `event` is skipped, or fails with it if the options do not allow that.
+    pub(super) fn skip_or_fail(&self, event: Undeliverable) -> Result<(), Box<Undeliverable>> {
+        if self.skip_undeliverable || event.location.is_some_and(|at| self.skip.contains(&at)) {
+            tracing::warn!("skipped {event}");
             return Ok(());
         }
-        let remedy = match location {
-            Some(location) => format!("--skip {location}, or --skip-undeliverable"),
-            None => "--skip-undeliverable".to_owned(),
-        };
-        Err(format!(
-            "cannot deliver {subject}: {reason}. To continue without it, start again with {remedy}"
-        ))
+        Err(Box::new(event))
     }
 }

@@ -9,14 +9,16 @@ use cql_lite::types::serialization::{
     udt_fields,
 };
 use cql_lite::types::{CqlType, ValueError};
-use cql_lite::wire::{ColumnSpec, ResultBody};
+use cql_lite::wire::{ColumnSpec, Rows};
+use helenus_client::RangeScanner;
 use helenus_driver::schema::{Column, ColumnKind};
 use helenus_driver::{Error, ErrorKind};
 
-use super::Result;
-use super::envelope::{Message, plain_object, to_json};
+use super::envelope::{Field, Message, format_key, to_json};
+use super::error::EventError;
 use super::pipeline::Pipeline;
 use super::skip::Undeliverable;
+use super::{BridgeError, Result};
 
 /// The write timestamp and remaining TTL of a cell.
 type Times = (Option<i64>, Option<i64>);
@@ -27,17 +29,17 @@ const READ_FAILURES_MAX: u32 = 10;
 pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
     let log = pipeline.log;
     let name = pipeline.name;
-    let generation = pipeline.stream.rewind().await.map_err(|error| error.to_string())?;
-    let columns = log.retry(|| log.columns()).await.map_err(|error| error.to_string())?;
+    let generation = pipeline.stream.rewind().await?;
+    let columns = log.retry(|| log.columns()).await?;
     if columns.iter().any(|column| column.cql_type == "counter") {
-        return Err(format!("{log} has counters, whose shards CQL cannot read; omit --snapshot"));
+        return Err(BridgeError::SnapshotOfCounters { table: log.to_string() });
     }
     for Column { name, .. } in columns.iter().filter(|column| column.cql_type.starts_with("list<"))
     {
         tracing::warn!(column = name, "a snapshot lacks the element ids of a non-frozen list");
     }
     tracing::info!(table = %log, "snapshot started");
-    pipeline.send(vec![pipeline.envelope.signal("snapshot", Some(generation))]).await?;
+    pipeline.send(vec![pipeline.envelope.signal("snapshot", Some(generation))?]).await?;
     let of_kind = |kind| columns.iter().filter(move |c| c.kind == kind).map(|c| &*c.name);
     let mut records = 0;
     for kind in [ColumnKind::Static, ColumnKind::Regular] {
@@ -55,20 +57,14 @@ pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
         }
         let select =
             scan.select(&format!("{}.{}", maybe_quote(&name.keyspace), maybe_quote(&name.table)));
-        let mut paging_state: Option<Vec<u8>> = None;
-        loop {
-            let page = read_page(pipeline, &select, paging_state.as_deref()).await;
-            let page = page.map_err(|error| format!("the snapshot of {log} failed: {error}"))?;
-            let messages;
-            (messages, paging_state) = scan.format(pipeline, page)?;
+        let mut scanner = RangeScanner::new(&select, None);
+        while let Some(page) = read_page(pipeline, &mut scanner).await? {
+            let messages = scan.format(pipeline, &page)?;
             records += messages.len();
             pipeline.send(messages).await?;
-            if paging_state.is_none() {
-                break;
-            }
         }
     }
-    pipeline.send(vec![pipeline.envelope.signal("snapshot_end", Some(generation))]).await?;
+    pipeline.send(vec![pipeline.envelope.signal("snapshot_end", Some(generation))?]).await?;
     tracing::info!(table = %log, records, "snapshot completed");
     Ok(())
 }
@@ -77,19 +73,31 @@ pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
 /// tombstones, is an error.
 async fn read_page(
     pipeline: &Pipeline<'_>,
-    select: &str,
-    paging_state: Option<&[u8]>,
-) -> helenus_driver::Result<ResultBody> {
+    scanner: &mut RangeScanner<'_>,
+) -> Result<Option<Rows>> {
     let nodes = pipeline.nodes;
     let failures = &AtomicU32::new(0);
+    let position = &*scanner;
     let attempt = || async move {
-        nodes.query(select, paging_state).await.map_err(|error| {
-            let persists = error.kind() == ErrorKind::Failed
-                && failures.fetch_add(1, Ordering::Relaxed) >= READ_FAILURES_MAX;
-            if persists { Error::new(ErrorKind::Invalid, error.to_string()) } else { error }
-        })
+        let mut advanced = position.clone();
+        let error = match nodes.next_page(&mut advanced).await {
+            Ok(page) => return Ok((page, advanced)),
+            Err(error) => error,
+        };
+        if error.kind() == ErrorKind::Failed
+            && failures.fetch_add(1, Ordering::Relaxed) >= READ_FAILURES_MAX
+        {
+            return Err(Error::new(ErrorKind::Invalid, error.to_string()));
+        }
+        Err(error)
     };
-    pipeline.log.retry(attempt).await
+    match pipeline.log.retry(attempt).await {
+        Ok((page, advanced)) => {
+            *scanner = advanced;
+            Ok(page)
+        }
+        Err(cause) => Err(BridgeError::Snapshot { table: pipeline.log.to_string(), cause }),
+    }
 }
 
 /// A scan of either the static or the regular columns.
@@ -112,19 +120,12 @@ impl Scan<'_> {
         format!("SELECT {}{selectors} FROM {table}", if self.is_static { "DISTINCT " } else { "" })
     }
 
-    /// Returns one message for each row and distinct [`Times`], and the next paging state.
-    fn format(
-        &self,
-        pipeline: &Pipeline<'_>,
-        page: ResultBody,
-    ) -> Result<(Vec<Message>, Option<Vec<u8>>)> {
-        let ResultBody::Rows(page) = page else {
-            return Err("the snapshot's query returned no rows result".to_owned());
-        };
+    /// Returns one message for each row and distinct [`Times`].
+    fn format(&self, pipeline: &Pipeline<'_>, page: &Rows) -> Result<Vec<Message>> {
         let key_length = self.partition_key.len() + self.clustering.len();
         let specs = page.metadata.columns.as_deref().unwrap_or_default();
         if specs.len() != key_length + 3 * self.columns.len() {
-            return Err("the snapshot's result has an unexpected number of columns".to_owned());
+            return Err(BridgeError::SnapshotColumnCount);
         }
         let mut messages = Vec::with_capacity(page.len());
         for row in page.iter() {
@@ -138,14 +139,13 @@ impl Scan<'_> {
                 Ok(row_messages) => messages.extend(row_messages),
                 Err(reason) => {
                     let key = key_fields(specs, &row, self.partition_key.len());
-                    let key = key.ok().map(|key| plain_object(&key));
-                    let row =
-                        Undeliverable { location: None, key: key.as_deref(), reason: &reason };
-                    pipeline.skips.skip_or_fail(&row)?;
+                    let key = key.ok().and_then(|key| format_key(&key).ok());
+                    let row = Undeliverable { location: None, key, reason };
+                    pipeline.skips.skip_or_fail(row)?;
                 }
             }
         }
-        Ok((messages, page.into_parts().0.paging_state))
+        Ok(messages)
     }
 
     fn format_row(
@@ -153,10 +153,10 @@ impl Scan<'_> {
         pipeline: &Pipeline<'_>,
         specs: &[ColumnSpec],
         row: &[Option<&[u8]>],
-    ) -> Result<Vec<Message>> {
+    ) -> Result<Vec<Message>, EventError> {
         let key_length = self.partition_key.len() + self.clustering.len();
         let key = key_fields(specs, row, key_length)?;
-        let mut groups: BTreeMap<Times, Vec<(&str, String)>> = BTreeMap::new();
+        let mut groups: BTreeMap<Times, Vec<Field<'_>>> = BTreeMap::new();
         for (specs, values) in specs[key_length..].chunks(3).zip(row[key_length..].chunks(3)) {
             let ColumnSpec { name, ty, .. } = &specs[0];
             let Some(value) = values[0] else { continue };
@@ -164,7 +164,8 @@ impl Scan<'_> {
                 CqlType::List(_) => split(ty, value, values[1], values[2]),
                 _ => Ok(vec![((integer(values[1]), integer(values[2])), value.to_vec())]),
             };
-            for (times, part) in parts.map_err(|error| format!("{name}: {}", error.message))? {
+            let parts = parts.map_err(|cause| EventError::Split { column: name.clone(), cause })?;
+            for (times, part) in parts {
                 groups.entry(times).or_default().push((name, to_json(name, ty, Some(&part))?));
             }
         }
@@ -176,7 +177,7 @@ impl Scan<'_> {
             let fields = [partition_key, clustering, cells];
             pipeline.envelope.snapshot_row(fields, self.generation, timestamp, ttl)
         });
-        Ok(messages.collect())
+        messages.collect()
     }
 }
 
@@ -185,7 +186,7 @@ fn key_fields<'a>(
     specs: &'a [ColumnSpec],
     row: &[Option<&[u8]>],
     count: usize,
-) -> Result<Vec<(&'a str, String)>> {
+) -> Result<Vec<Field<'a>>, EventError> {
     let mut key = Vec::new();
     for (spec, value) in specs.iter().zip(row).take(count) {
         key.push((&*spec.name, to_json(&spec.name, &spec.ty, *value)?));

@@ -4,33 +4,38 @@
 //! verify certificates differently from the other commands.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cql_lite::wire::{self, Consistency, QueryOptions, ResultBody};
+use cql_lite::wire::{self, Consistency, QueryOptions};
 use helenus_cli::{ConnectionArgs, Host};
-use helenus_client::{ClientError, ConnectOptions, Connection};
+use helenus_client::{
+    ClientError, ContactPoint, Endpoint, Pool, PoolError, PoolOptions, RangeScanner, ResolveError,
+};
 use helenus_driver::cdc::Source;
 use helenus_driver::{Error, ErrorKind, PagingState, Result, Rows};
 use helenus_platform::runtime::{BoxFuture, Runtime};
-use parking_lot::Mutex;
+
+use super::BridgeError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_ROWS: i32 = 1000;
 
-struct Node {
+/// A node whose name is resolved for every connection, since its address can change.
+struct NamedNode {
     host: Host,
-    idle: Mutex<Vec<Connection>>,
+    args: ConnectionArgs,
 }
 
-/// Sends every request to one node, and moves on to the next after a failure.
+impl ContactPoint for NamedNode {
+    fn resolve(&self) -> std::result::Result<Endpoint, ResolveError> {
+        Ok(self.args.endpoint(&self.host)?)
+    }
+}
+
+/// Reads pages at `QUORUM`, and reports failures as the driver does.
 pub(super) struct Nodes {
-    nodes: Vec<Node>,
-    current: AtomicUsize,
-    args: ConnectionArgs,
-    credentials: ConnectOptions,
-    runtime: Arc<dyn Runtime>,
+    pool: Pool,
 }
 
 impl Nodes {
@@ -39,88 +44,59 @@ impl Nodes {
         hosts: &[Host],
         args: &ConnectionArgs,
         runtime: Arc<dyn Runtime>,
-    ) -> std::result::Result<Self, String> {
-        let nodes = hosts.iter().map(|host| Node { host: host.clone(), idle: Mutex::default() });
-        let nodes = nodes.collect();
-        let credentials = args.credentials()?;
-        let this = Nodes { nodes, current: 0.into(), args: args.clone(), credentials, runtime };
-        let mut errors = Vec::new();
-        for (index, node) in this.nodes.iter().enumerate() {
-            match this.open(node).await {
-                Ok(connection) => {
-                    node.idle.lock().push(connection);
-                    this.current.store(index, Ordering::Relaxed);
-                    return Ok(this);
-                }
-                Err(error) => errors.push(error.to_string()),
-            }
+    ) -> std::result::Result<Self, BridgeError> {
+        let mut nodes: Vec<Box<dyn ContactPoint>> = Vec::new();
+        for host in hosts {
+            nodes.push(Box::new(NamedNode { host: host.clone(), args: args.clone() }));
         }
-        Err(errors.join("\n"))
-    }
-
-    /// Resolves the node's name each time, since its address can change.
-    async fn open(&self, Node { host, .. }: &Node) -> Result<Connection> {
-        let endpoint = self.args.endpoint(host);
-        let endpoint = endpoint.map_err(|error| Error::new(ErrorKind::Unavailable, error))?;
-        let open = Connection::open(&*endpoint.network, endpoint.address, &self.credentials);
-        let result = self.runtime.timeout(CONNECT_TIMEOUT, open).await;
-        result.ok_or_else(|| timeout(host, CONNECT_TIMEOUT))?.map_err(|error| {
-            let kind = match &error {
-                ClientError::Server(body) if body.kind == wire::ErrorKind::BadCredentials => {
-                    ErrorKind::Authentication
-                }
-                ClientError::AuthenticationRequired => ErrorKind::Authentication,
-                _ => ErrorKind::Unavailable,
-            };
-            Error::new(kind, endpoint.explain(&error))
-        })
-    }
-
-    /// Executes `text` at `QUORUM` and returns one page.
-    pub(super) async fn query(
-        &self,
-        text: &str,
-        paging_state: Option<&[u8]>,
-    ) -> Result<ResultBody> {
-        let index = self.current.load(Ordering::Relaxed);
-        let options = QueryOptions {
-            consistency: Consistency::Quorum,
-            page_size: Some(PAGE_ROWS),
-            paging_state,
-            ..QueryOptions::default()
+        let options = PoolOptions {
+            handshake: args.credentials()?,
+            version_min: None,
+            connect_timeout: CONNECT_TIMEOUT,
+            request_timeout: RESPONSE_TIMEOUT,
         };
-        let result = self.query_node(&self.nodes[index], text, options).await;
-        if result.is_err() {
-            self.nodes[index].idle.lock().clear();
-            self.current.store((index + 1) % self.nodes.len(), Ordering::Relaxed);
-        }
-        result
+        let pool = Pool::new(runtime, nodes, options);
+        pool.warm_up().await?;
+        Ok(Nodes { pool })
     }
 
-    async fn query_node(
+    pub(super) async fn next_page(
         &self,
-        node: &Node,
-        text: &str,
-        options: QueryOptions<'_>,
-    ) -> Result<ResultBody> {
-        let idle = node.idle.lock().pop();
-        let mut connection = match idle {
-            Some(connection) => connection,
-            None => self.open(node).await?,
-        };
-        let result = self.runtime.timeout(RESPONSE_TIMEOUT, connection.query(text, options)).await;
-        let result = result.ok_or_else(|| timeout(&node.host, RESPONSE_TIMEOUT))?;
-        let body = result.map_err(|error| match error {
-            ClientError::Server(body) => Error::from(body),
-            error => Error::new(ErrorKind::Timeout, format!("{}: {error}", node.host)),
-        })?;
-        node.idle.lock().push(connection);
-        Ok(body)
+        scanner: &mut RangeScanner<'_>,
+    ) -> Result<Option<wire::Rows>> {
+        scanner.next_page(&self.pool, page_options(None)).await.map_err(driver_error)
     }
 }
 
-fn timeout(host: &Host, limit: Duration) -> Error {
-    Error::new(ErrorKind::Timeout, format!("no response from {host} within {limit:?}"))
+fn page_options(paging_state: Option<&[u8]>) -> QueryOptions<'_> {
+    QueryOptions {
+        consistency: Consistency::Quorum,
+        page_size: Some(PAGE_ROWS),
+        paging_state,
+        ..QueryOptions::default()
+    }
+}
+
+/// The kind of the result decides whether the change stream retries.
+fn driver_error(error: PoolError) -> Error {
+    let message = error.to_string();
+    let kind = match error {
+        PoolError::Connect(_, cause) => match *cause {
+            ClientError::Server(body) if body.kind == wire::ErrorKind::BadCredentials => {
+                ErrorKind::Authentication
+            }
+            ClientError::AuthenticationRequired => ErrorKind::Authentication,
+            _ => ErrorKind::Unavailable,
+        },
+        PoolError::Request(_, cause) => match *cause {
+            ClientError::Server(body) => return Error::from(body),
+            _ => ErrorKind::Timeout,
+        },
+        PoolError::Resolve(_) | PoolError::AllNodesFailed(_) => ErrorKind::Unavailable,
+        PoolError::ConnectTimeout(..) | PoolError::RequestTimeout(..) => ErrorKind::Timeout,
+        PoolError::OldProtocol(_) | PoolError::Encode(_) | PoolError::NotRows => ErrorKind::Invalid,
+    };
+    Error::new(kind, message)
 }
 
 impl Source for Nodes {
@@ -129,14 +105,15 @@ impl Source for Nodes {
         text: &'a str,
         state: Option<&'a PagingState>,
     ) -> BoxFuture<'a, Result<Rows>> {
-        Box::pin(
-            async move { self.query(text, state.map(PagingState::as_bytes)).await?.try_into() },
-        )
+        Box::pin(async move {
+            let options = page_options(state.map(PagingState::as_bytes));
+            self.pool.query(text, options).await.map_err(driver_error)?.try_into()
+        })
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            self.runtime.sleep(duration).await;
+            self.pool.runtime().sleep(duration).await;
             Ok(())
         })
     }

@@ -2,18 +2,18 @@
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal};
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use cql_lite::wire::{Consistency, ErrorKind};
-use helenus_client::{ClientError, ConnectOptions};
+use cql_lite::wire::Consistency;
+use helenus_client::{ConnectOptions, Endpoint};
 use helenus_common::config::Secret;
 use helenus_platform::net::{Network, TokioNetwork};
-use helenus_tls::ClientTls;
+use helenus_tls::{ClientTls, TlsError};
 
-use crate::file::read_text;
+use crate::file::{ReadTextError, read_text};
 
 /// The default native protocol port.
 pub const DEFAULT_PORT: u16 = 9042;
@@ -48,17 +48,27 @@ pub struct ConnectionArgs {
     pub key_file: Option<PathBuf>,
 }
 
-/// A node's native protocol port, and the network over which it is reached.
-#[derive(Clone)]
-pub struct Endpoint {
-    /// The network, which includes the TLS layer if there is one.
-    pub network: Arc<dyn Network>,
-    /// The resolved address.
-    pub address: SocketAddr,
-    /// The name shown to the user.
-    pub name: String,
-    /// Whether `network` encrypts connections.
-    pub uses_tls: bool,
+/// Connection options that cannot be applied.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectionArgsError {
+    /// The lookup of this host name failed.
+    #[error("cannot resolve {0}: {1}")]
+    Resolve(String, io::Error),
+    /// This host name has no address.
+    #[error("{0} did not resolve to any address")]
+    NoAddress(String),
+    /// A certificate or key is unusable.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// This role has no password, and there is no terminal on which to ask for it.
+    #[error("no password for {0}; use --password-file or --password")]
+    NoPassword(String),
+    /// The password file is unreadable.
+    #[error("cannot read the password from {0}: {1}")]
+    PasswordFile(PathBuf, ReadTextError),
+    /// The password prompt failed.
+    #[error("cannot read the password from the terminal: {0}")]
+    Prompt(io::Error),
 }
 
 impl ConnectionArgs {
@@ -68,14 +78,15 @@ impl ConnectionArgs {
     }
 
     /// Resolves `host` and loads the TLS files. The node's certificate must be valid for `host`.
-    pub fn endpoint(&self, host: &Host) -> Result<Endpoint, String> {
+    pub fn endpoint(&self, host: &Host) -> Result<Endpoint, ConnectionArgsError> {
         let name = host.name.as_str();
         let port = host.port;
         let addresses = (name, port).to_socket_addrs();
-        let addresses = addresses.map_err(|error| format!("cannot resolve {name}: {error}"))?;
+        let addresses =
+            addresses.map_err(|error| ConnectionArgsError::Resolve(name.to_owned(), error))?;
         // Prefer IPv4, on which nodes listen by default.
         let address = addresses.min_by_key(|address| !address.is_ipv4());
-        let address = address.ok_or_else(|| format!("{name} did not resolve to any address"))?;
+        let address = address.ok_or_else(|| ConnectionArgsError::NoAddress(name.to_owned()))?;
         let uses_tls = self.tls || self.ca_file.is_some() || self.cert_file.is_some();
         let mut network: Arc<dyn Network> = Arc::new(TokioNetwork);
         if uses_tls {
@@ -84,13 +95,13 @@ impl ConnectionArgs {
                 certificate_file: self.cert_file.clone(),
                 key_file: self.key_file.clone(),
             };
-            network = tls.network(network, Some(name)).map_err(|error| error.to_string())?;
+            network = tls.network(network, Some(name))?;
         }
         Ok(Endpoint { network, address, name: host.to_string(), uses_tls })
     }
 
     /// Returns handshake settings with the credentials. Prompts for a missing password.
-    pub fn credentials(&self) -> Result<ConnectOptions, String> {
+    pub fn credentials(&self) -> Result<ConnectOptions, ConnectionArgsError> {
         let password = match (&self.username, &self.password, &self.password_file) {
             (None, ..) => None,
             (_, Some(password), _) => Some(password.expose().to_owned()),
@@ -98,7 +109,7 @@ impl ConnectionArgs {
             // Standard input may be a script, so the prompt uses the controlling terminal.
             (Some(role), ..) if io::stderr().is_terminal() => Some(prompt_password(role)?),
             (Some(role), ..) => {
-                return Err(format!("no password for {role}; use --password-file or --password"));
+                return Err(ConnectionArgsError::NoPassword(role.clone()));
             }
         };
         Ok(ConnectOptions { username: self.username.clone(), password, ..Default::default() })
@@ -120,47 +131,34 @@ impl ConnectionArgs {
     }
 }
 
+/// An argument that names no consistency level.
+#[derive(Debug, thiserror::Error)]
+#[error("expected one of {}", consistency_names())]
+pub struct UnknownConsistency;
+
+/// Returns the consistency levels that a client may request, separated by commas.
+pub fn consistency_names() -> String {
+    let levels = Consistency::ALL.iter().filter(|level| **level != Consistency::NodeLocal);
+    let names: Vec<&str> = levels.map(|level| level.name()).collect();
+    names.join(", ")
+}
+
 /// Parses a consistency level, ignoring case.
-pub fn parse_consistency(text: &str) -> Result<Consistency, String> {
-    Consistency::from_name(&text.to_uppercase()).ok_or_else(|| {
-        let names = (0..=0x0A_u16).filter_map(|code| Consistency::decode(code).ok());
-        let names: Vec<&str> = names.map(Consistency::name).collect();
-        format!("expected one of {}", names.join(", "))
-    })
+pub fn parse_consistency(text: &str) -> Result<Consistency, UnknownConsistency> {
+    Consistency::from_name(&text.to_uppercase()).ok_or(UnknownConsistency)
 }
 
 /// Reads a password from `file`, without its final line break.
-pub fn read_password(file: &Path) -> Result<String, String> {
+pub fn read_password(file: &Path) -> Result<String, ConnectionArgsError> {
     let text = read_text(file)
-        .map_err(|error| format!("cannot read the password from {}: {error}", file.display()))?;
+        .map_err(|error| ConnectionArgsError::PasswordFile(file.to_owned(), error))?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// Reads the password of `role` from the terminal without echoing it.
-pub fn prompt_password(role: &str) -> Result<String, String> {
+pub fn prompt_password(role: &str) -> Result<String, ConnectionArgsError> {
     rpassword::prompt_password(format!("Password for {role}: "))
-        .map_err(|error| format!("cannot read the password from the terminal: {error}"))
-}
-
-impl Endpoint {
-    /// Describes a failed connection attempt, with the likely remedy.
-    pub fn explain(&self, error: &ClientError) -> String {
-        // Errors of the TLS layer include their own remedy.
-        let detail = match error {
-            ClientError::Connect(_, cause) => cause.to_string(),
-            ClientError::AuthenticationRequired if self.uses_tls => format!(
-                "{error}; log in with --username, or with a client certificate that ADD IDENTITY \
-                 maps to a role and whose CA is in the node's tls.client_ca_file"
-            ),
-            ClientError::AuthenticationRequired => format!("{error}; log in with --username"),
-            ClientError::Server(body) if body.kind != ErrorKind::Protocol => error.to_string(),
-            _ if self.uses_tls => error.to_string(),
-            _ => format!(
-                "{error} (is this the CQL port? TLS is off; turn it on with --ca-file or --tls)"
-            ),
-        };
-        format!("cannot connect to {}: {detail}", self.name)
-    }
+        .map_err(ConnectionArgsError::Prompt)
 }
 
 /// A command-line argument of the form `HOST`, `HOST:PORT` or `[IPv6]:PORT`.

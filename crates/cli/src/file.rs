@@ -2,18 +2,33 @@
 
 use std::path::Path;
 
+use helenus_common::text::{EncodingError, decode};
 use helenus_platform::disk::{Disk, RealDisk};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Reads a small UTF-8 file, without its byte order mark.
-pub fn read_text(path: &Path) -> Result<String, String> {
-    let file = RealDisk::new().open(path).map_err(|error| error.to_string())?;
-    let length = file.len().map_err(|error| error.to_string())?;
+/// A failure of [`read_text`]. The message does not name the file.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadTextError {
+    /// The file cannot be opened or read.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    /// The file has this many bytes.
+    #[error("{0} bytes exceeds the limit of {FILE_BYTES_MAX}")]
+    TooLarge(u64),
+    /// The file is not UTF-8.
+    #[error(transparent)]
+    Encoding(#[from] EncodingError),
+}
+
+/// Reads a UTF-8 file of at most 1 MiB, without its byte order mark.
+pub fn read_text(path: &Path) -> Result<String, ReadTextError> {
+    let file = RealDisk::new().open(path)?;
+    let length = file.len()?;
     if length > FILE_BYTES_MAX {
-        return Err(format!("{length} bytes exceeds the limit of {FILE_BYTES_MAX}"));
+        return Err(ReadTextError::TooLarge(length));
     }
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
-    file.read_exact_at(0, &mut bytes).map_err(|error| error.to_string())?;
-    helenus_common::text::decode(&bytes).map(str::to_owned).map_err(|error| error.to_string())
+    file.read_exact_at(0, &mut bytes)?;
+    Ok(decode(&bytes)?.to_owned())
 }

@@ -5,7 +5,8 @@ mod file;
 mod progress;
 
 pub use connection::{
-    ConnectionArgs, DEFAULT_PORT, Endpoint, Host, parse_consistency, prompt_password, read_password,
+    ConnectionArgs, ConnectionArgsError, DEFAULT_PORT, Host, UnknownConsistency, consistency_names,
+    parse_consistency, prompt_password, read_password,
 };
-pub use file::read_text;
-pub use progress::Progress;
+pub use file::{ReadTextError, read_text};
+pub use progress::{Progress, counted};

@@ -4,6 +4,11 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
+/// Formats `count` with the words that agree with it, as in "1 row was" and "2 rows were".
+pub fn counted(count: u64, singular: &str, plural: &str) -> String {
+    format!("{count} {}", if count == 1 { singular } else { plural })
+}
+
 /// Progress reporter for one table.
 pub struct Progress {
     bar: ProgressBar,
@@ -35,7 +40,9 @@ impl Progress {
         }
         self.last_update = now;
         self.bar.set_position(position);
-        self.bar.set_message(format!("{rows} rows, {} rows/s", self.rate(now, rows)));
+        let rate = self.rate(now, rows);
+        let rows = counted(rows, "row", "rows");
+        self.bar.set_message(format!("{rows}, {rate} rows/s"));
         self.bar.tick();
     }
 
@@ -49,6 +56,7 @@ impl Progress {
         self.bar.finish_and_clear();
         let seconds = now.saturating_sub(self.started_at).as_secs_f64();
         let rate = self.rate(now, rows);
-        format!("{rows} rows {verb} in {seconds:.3} seconds ({rate} rows/s).\n")
+        let rows = counted(rows, "row", "rows");
+        format!("{rows} {verb} in {seconds:.3} seconds ({rate} rows/s).\n")
     }
 }

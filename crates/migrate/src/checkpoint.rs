@@ -13,9 +13,9 @@ use helenus_platform::disk::{Disk, DiskLock, RealDisk};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::Result;
 use super::layout::Layout;
 use super::schema::SchemaPlan;
+use super::{MigrateError, Result};
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -75,11 +75,11 @@ impl Checkpoint {
     /// Fails if the file is in use or corrupt, or if it describes other clusters or tables.
     pub(super) fn open(path: &Path, plan: &SchemaPlan, restart: bool) -> Result<Self> {
         let disk = RealDisk::new();
-        let name = path.display();
         let owner = format!("process {}", std::process::id());
-        let lock = disk.lock(&with_suffix(path, ".lock"), &owner).map_err(|e| e.to_string())?;
+        let lock =
+            disk.lock(&with_suffix(path, ".lock"), &owner).map_err(MigrateError::LockCheckpoint)?;
         let mut entries = read_entries(&disk, path)
-            .map_err(|error| format!("cannot read {name}: {error}; delete it to start again"))?;
+            .map_err(|error| MigrateError::ReadCheckpoint(path.to_owned(), error))?;
         let mut is_resumed = false;
         for table in &plan.tables {
             for layout in &table.layouts {
@@ -90,11 +90,10 @@ impl Checkpoint {
                 match previous.filter(|_| !restart) {
                     Some(entry) if entry.identity == identity && entry.statement == statement => {}
                     Some(_) => {
-                        return Err(format!(
-                            "{name} belongs to other clusters, or {} has been recreated or \
-                             altered; use --restart or another --checkpoint",
-                            layout.label
-                        ));
+                        return Err(MigrateError::ForeignCheckpoint {
+                            path: path.to_owned(),
+                            table: layout.label.clone(),
+                        });
                     }
                     None => {
                         let entry = Entry { identity, statement, ..Entry::default() };
@@ -118,7 +117,10 @@ impl Checkpoint {
 
     pub(super) fn position(&self, layout: &Layout, range: u16) -> Position {
         let entries = self.entries.lock();
-        let Some(entry) = entries.get(&layout.label) else { return Position::Start };
+        let Some(entry) = entries.get(&layout.label) else {
+            debug_assert!(false, "`open` adds an entry for every layout");
+            return Position::Start;
+        };
         if entry.completed_ranges.contains(&range) {
             return Position::End;
         }
@@ -153,7 +155,7 @@ impl Checkpoint {
 
     /// Replaces the file. Must not run concurrently with [`Checkpoint::advance`].
     pub(super) fn save(&self) -> Result<()> {
-        self.replace_file().map_err(|e| format!("cannot write {}: {e}", self.path.display()))
+        self.replace_file().map_err(|error| MigrateError::WriteCheckpoint(self.path.clone(), error))
     }
 
     fn replace_file(&self) -> io::Result<()> {

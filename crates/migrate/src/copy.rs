@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use cql_lite::types::serialization::CollectionBuilder;
 use cql_lite::wire::{BoundValue, Consistency, QueryOptions};
+use helenus_client::{BoundStatement, Call, bind};
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
 use helenus_schema::MAX_TTL_SECONDS;
 
 use super::checkpoint::{Checkpoint, Position};
 use super::layout::{Cell, Layout, NEVER, Record, SlotKind, fixed, key_values};
-use super::scan::{Page, Scanner, lookup};
-use super::session::{Bound, Call, bind};
-use super::{Job, Result, Sessions};
+use super::scan::{Page, RecordScanner, lookup};
+use super::{Job, MigrateError, Result, Sessions};
 
 /// Time for a write with an unknown outcome to be applied or dropped: the longest default write
 /// timeout, which is that of counters.
@@ -32,24 +32,25 @@ const MARKER_TIMESTAMP: i64 = 0;
 /// Copies the part of `range` that the checkpoint does not cover.
 pub(super) async fn copy_range(
     job: &Job<'_>,
-    sessions: &mut Sessions,
+    sessions: &Sessions,
     range: u16,
     checkpoint: &Checkpoint,
 ) -> Result<()> {
     let layout = job.layout;
-    let mut scanner = match checkpoint.position(layout, range) {
-        Position::Start => Scanner::new(range, None),
-        Position::After(paging_state) => Scanner::new(range, Some(paging_state)),
+    let mut scanner = RecordScanner::new(layout, range);
+    match checkpoint.position(layout, range) {
+        Position::Start => {}
+        Position::After(paging_state) => scanner.rows.resume(paging_state),
         Position::End => return Ok(()),
-    };
-    while let Some(page) = scanner.next(job, &mut sessions.source).await? {
+    }
+    while let Some(page) = scanner.next(job, &sessions.source).await? {
         let calls = idempotent_writes(layout, &page, sessions.target.options(page.now))?;
         sessions.target.execute(&calls).await?;
         if layout.needs_reconciliation() {
             reconcile(job, sessions, &page).await?;
         }
         let now = job.migration.clock.monotonic();
-        checkpoint.advance(layout, range, scanner.paging_state.as_deref(), now)?;
+        checkpoint.advance(layout, range, scanner.rows.paging_state(), now)?;
         if !job.advance(page.records.len()).await {
             break;
         }
@@ -88,7 +89,7 @@ fn bind_update<'a>(
     record: &Record,
     cells: &[&Cell],
     now: i32,
-) -> Result<Bound<'a>> {
+) -> Result<BoundStatement<'a>> {
     let mut values = vec![None; layout.slots.len()];
     for cells in cells.chunk_by(|a, b| a.slot == b.slot) {
         values[cells[0].slot] = Some(serialize(layout, cells));
@@ -98,7 +99,8 @@ fn bind_update<'a>(
     let ttl = ttl.to_be_bytes();
     let using = [BoundValue::Bytes(&timestamp), BoundValue::Bytes(&ttl)];
     let using = using.into_iter().filter(|_| !layout.is_counter);
-    bind(&layout.update, using.chain(values.iter().map(or_unset)).chain(key_values(&record.key)))
+    let values = using.chain(values.iter().map(or_unset)).chain(key_values(&record.key));
+    Ok(bind(&layout.update, values)?)
 }
 
 /// Unlike null, an unset value writes no tombstone.
@@ -154,7 +156,7 @@ fn idempotent_writes<'a>(
 }
 
 /// Makes the counters and lists of the page's records equal in the target.
-async fn reconcile(job: &Job<'_>, sessions: &mut Sessions, page: &Page) -> Result<()> {
+async fn reconcile(job: &Job<'_>, sessions: &Sessions, page: &Page) -> Result<()> {
     let layout = job.layout;
     let Sessions { source, target } = sessions;
     // A write that failed may have reached any one replica, and would spread from there.
@@ -192,18 +194,15 @@ async fn reconcile(job: &Job<'_>, sessions: &mut Sessions, page: &Page) -> Resul
         }
         match target.execute_once(&calls).await {
             Ok(_) => {}
-            Err(failure) if failure.is_transient => {
-                eprintln!("helenus: {}; comparing again in {SETTLE_TIME:?}", failure.message);
+            Err(failure) if failure.is_transient() => {
+                eprintln!("helenus: {failure}; comparing again in {SETTLE_TIME:?}");
                 job.migration.runtime.sleep(SETTLE_TIME).await;
             }
-            Err(failure) => return Err(failure.message),
+            Err(failure) => return Err(failure),
         }
     }
-    Err(format!(
-        "the counters or lists where {} still differ after {RECONCILE_ROUNDS_MAX} attempts; pause \
-         the writers, and truncate the target table if the row was deleted only there",
-        layout.format_key(&pending[0].key)
-    ))
+    let key = layout.format_key(&pending[0].key);
+    Err(MigrateError::NotReconciled { key, attempts: RECONCILE_ROUNDS_MAX })
 }
 
 /// Returns the statement that adds the difference between the source's and the copied counters.
@@ -211,10 +210,8 @@ fn counter_corrections<'a>(
     layout: &'a Layout,
     record: &Record,
     copied: &[Cell],
-) -> Result<Vec<Bound<'a>>> {
-    let count = |cell: &Cell| {
-        fixed(Some(&cell.value)).map(i64::from_be_bytes).map_err(|error| error.message)
-    };
+) -> Result<Vec<BoundStatement<'a>>> {
+    let count = |cell: &Cell| fixed(Some(&cell.value)).map(i64::from_be_bytes);
     let mut deltas = Vec::new();
     for cell in &record.cells {
         let current = copied.iter().find(|copy| copy.slot == cell.slot).map(count).transpose()?;
@@ -238,7 +235,7 @@ fn list_corrections<'a>(
     record: &Record,
     copied: &[Cell],
     now: i32,
-) -> Result<Vec<Bound<'a>>> {
+) -> Result<Vec<BoundStatement<'a>>> {
     let mut removals = Vec::new();
     let mut appends = Vec::new();
     let mut removal_timestamp = None;

@@ -11,7 +11,7 @@ use cql_lite::types::{CqlType, ValueError, compare, normalize};
 use cql_lite::wire::{BoundValue, Rows};
 use helenus_schema::{Column, Table};
 
-use super::Result;
+use super::{MigrateError, Result};
 
 /// The expiry of a cell or row without a TTL.
 pub(super) const NEVER: i64 = i64::MAX;
@@ -210,20 +210,21 @@ impl Layout {
         let mut records = Vec::with_capacity(rows.len());
         for row in rows.iter() {
             if row.len() != 1 + self.key.len() + width * self.columns.len() {
-                return Err("the result has an unexpected number of columns".to_owned());
+                return Err(MigrateError::ColumnCount);
             }
             let (key, values) = row[1..].split_at(self.key.len());
             // A partition that has only static cells appears as a row with a null clustering.
             let key = key.iter().map(|value| value.map(<[u8]>::to_vec)).collect();
             let Some(key) = key else { continue };
-            let token = i64::from_be_bytes(fixed(row[0]).map_err(|error| error.message)?);
+            let token = i64::from_be_bytes(fixed(row[0])?);
             let mut record = Record { token, key, cells: Vec::new(), marker_expiry: None };
             let mut slot = 0;
             for (column, values) in self.columns.iter().zip(values.chunks(width)) {
                 decode_column(&column.ty, values, slot, now, &mut record.cells).map_err(
-                    |error| {
-                        let key = self.format_key(&record.key);
-                        format!("cannot decode {} where {key}: {}", column.name, error.message)
+                    |cause| MigrateError::Decode {
+                        column: column.name.clone(),
+                        key: self.format_key(&record.key),
+                        cause,
                     },
                 )?;
                 slot += if let CqlType::Udt(udt) = &column.ty { udt.fields.len() } else { 1 };

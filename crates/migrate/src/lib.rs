@@ -8,6 +8,7 @@
 
 mod checkpoint;
 mod copy;
+mod error;
 mod layout;
 mod scan;
 mod schema;
@@ -23,8 +24,7 @@ use std::time::Duration;
 
 use clap::Args;
 use cql_lite::wire::Consistency;
-use helenus_cli::Progress;
-use helenus_cli::{ConnectionArgs, Host, parse_consistency};
+use helenus_cli::{ConnectionArgs, Host, Progress, parse_consistency};
 use helenus_common::config::Secret;
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
@@ -32,10 +32,11 @@ use helenus_storage::compaction::RateLimiter;
 use parking_lot::Mutex;
 
 use checkpoint::{Checkpoint, Position};
+pub use error::MigrateError;
 use layout::Layout;
 use scan::RANGES;
 use schema::SchemaPlan;
-use session::{Cluster, Session, Side};
+use session::{Session, Side};
 
 /// The text that follows the options in `--help`.
 pub const HELP: &str = "Without a step option, creates the missing schema and copies the \
@@ -54,7 +55,7 @@ const PROGRESS_BAR_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval of progress lines if standard error is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-type Result<T, E = String> = std::result::Result<T, E>;
+type Result<T, E = MigrateError> = std::result::Result<T, E>;
 
 /// Options for `helenus migrate`.
 #[derive(Debug, Args)]
@@ -155,7 +156,7 @@ impl SourceArgs {
     }
 }
 
-/// One connection to each cluster.
+/// The sessions of both clusters.
 struct Sessions {
     source: Session,
     target: Session,
@@ -199,6 +200,7 @@ impl Job<'_> {
 /// One run of the command.
 struct Migration<'a> {
     options: &'a MigrateOptions,
+    sessions: &'a Sessions,
     runtime: Arc<TokioRuntime>,
     clock: RealClock,
     /// The source's wall clock minus the local one.
@@ -217,10 +219,9 @@ impl Migration<'_> {
     /// Calls `process` for every token range, on one thread per worker, and prints a summary.
     fn for_each_range(
         &self,
-        workers: &mut [Sessions],
         layout: &Layout,
         verb: &str,
-        process: impl AsyncFn(&Job<'_>, &mut Sessions, u16) -> Result<()> + Sync,
+        process: impl AsyncFn(&Job<'_>, &Sessions, u16) -> Result<()> + Sync,
     ) -> Result<()> {
         let start = self.clock.monotonic();
         let is_visible = io::stderr().is_terminal();
@@ -235,13 +236,13 @@ impl Migration<'_> {
         };
         let next_range = AtomicU16::new(0);
         let first_error = Mutex::new(None);
-        let work = |sessions: &mut Sessions| {
+        let work = || {
             while !job.has_failed.load(Ordering::Relaxed) {
                 let range = next_range.fetch_add(1, Ordering::Relaxed);
                 if range >= RANGES {
                     break;
                 }
-                if let Err(error) = self.runtime.block_on(process(&job, sessions, range)) {
+                if let Err(error) = self.runtime.block_on(process(&job, self.sessions, range)) {
                     first_error.lock().get_or_insert(error);
                     job.has_failed.store(true, Ordering::Relaxed);
                 }
@@ -249,20 +250,23 @@ impl Migration<'_> {
             }
         };
         std::thread::scope(|scope| {
-            for sessions in workers {
-                scope.spawn(|| work(sessions));
+            for _ in 0..self.options.jobs {
+                scope.spawn(work);
             }
         });
         let (bar, _) = job.progress.into_inner();
         let summary = bar.finish(self.clock.monotonic(), job.rows.into_inner(), verb);
         if let Some(error) = first_error.into_inner() {
-            return Err(format!("{}: {error}", layout.label));
+            return Err(MigrateError::Table {
+                table: layout.label.clone(),
+                cause: Box::new(error),
+            });
         }
         print!("{}: {summary}", layout.label);
         Ok(())
     }
 
-    fn copy(&self, workers: &mut [Sessions], plan: &SchemaPlan) -> Result<()> {
+    fn copy(&self, plan: &SchemaPlan) -> Result<()> {
         let checkpoint = Checkpoint::open(&self.options.checkpoint, plan, self.options.restart)?;
         let is_copied = |layout: &&Layout| {
             (0..RANGES).all(|range| matches!(checkpoint.position(layout, range), Position::End))
@@ -270,34 +274,31 @@ impl Migration<'_> {
         let (copied, remaining): (Vec<_>, Vec<_>) = plan.layouts().partition(is_copied);
         let file = self.options.checkpoint.display();
         if remaining.is_empty() && !copied.is_empty() {
-            return Err(format!("{file} records a complete copy; pass --restart to copy again"));
+            return Err(MigrateError::AlreadyCopied(self.options.checkpoint.clone()));
         }
-        copied
-            .iter()
-            .for_each(|layout| println!("{}: already copied, according to {file}", layout.label));
+        for layout in copied {
+            println!("{}: already copied, according to {file}", layout.label);
+        }
         if remaining.iter().any(|layout| layout.needs_reconciliation()) && checkpoint.is_resumed() {
             // Writes of an interrupted run may still be queued in the target.
             self.runtime.block_on(async { self.runtime.sleep(copy::SETTLE_TIME).await });
         }
         for layout in remaining {
-            let result =
-                self.for_each_range(workers, layout, "copied", async |job, sessions, range| {
-                    copy::copy_range(job, sessions, range, &checkpoint).await
-                });
+            let result = self.for_each_range(layout, "copied", async |job, sessions, range| {
+                copy::copy_range(job, sessions, range, &checkpoint).await
+            });
             let saved = checkpoint.save();
-            result.map_err(|error| {
-                format!("{error}; run the command again, without --restart, to resume")
-            })?;
+            result.map_err(|error| MigrateError::Resumable(Box::new(error)))?;
             saved?;
         }
         Ok(())
     }
 
-    fn verify(&self, workers: &mut [Sessions], plan: &SchemaPlan) -> Result<()> {
+    fn verify(&self, plan: &SchemaPlan) -> Result<()> {
         let mut total = 0;
         for layout in plan.layouts() {
             let differences = AtomicU64::new(0);
-            self.for_each_range(workers, layout, "compared", async |job, sessions, range| {
+            self.for_each_range(layout, "compared", async |job, sessions, range| {
                 verify::verify_range(job, sessions, range, &differences).await
             })?;
             let differences = differences.into_inner();
@@ -307,7 +308,7 @@ impl Migration<'_> {
             total += differences;
         }
         if total > 0 {
-            return Err(format!("verification failed; differing rows: {total}"));
+            return Err(MigrateError::Differences(total));
         }
         println!("No differences.");
         Ok(())
@@ -321,16 +322,25 @@ impl Migration<'_> {
 /// Fails if a cluster is unreachable, an object is unsupported, or `--verify` finds a difference.
 pub fn run(options: &MigrateOptions) -> Result<()> {
     let runtime = TokioRuntime::new(1);
-    let runtime = Arc::new(runtime.map_err(|error| format!("cannot start threads: {error}"))?);
+    let runtime = Arc::new(runtime.map_err(MigrateError::Threads)?);
     let source_args = options.source.to_connection_args();
-    let source = Cluster::new(Side::Source, &options.from, &source_args, options.from_consistency)?;
-    let target = Cluster::new(Side::Target, &options.to, &options.target, options.consistency)?;
-    let new_sessions = || Sessions {
-        source: Session::new(source.clone(), runtime.clone()),
-        target: Session::new(target.clone(), runtime.clone()),
+    let sessions = &Sessions {
+        source: Session::new(
+            Side::Source,
+            &options.from,
+            &source_args,
+            options.from_consistency,
+            runtime.clone(),
+        )?,
+        target: Session::new(
+            Side::Target,
+            &options.to,
+            &options.target,
+            options.consistency,
+            runtime.clone(),
+        )?,
     };
-    let mut control = new_sessions();
-    let mut plan = runtime.block_on(SchemaPlan::load(&mut control, options))?;
+    let mut plan = runtime.block_on(SchemaPlan::load(sessions, options))?;
     let is_copy = !(options.check || options.schema || options.verify || options.finish);
 
     for problem in &plan.unsupported {
@@ -342,38 +352,41 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
         }
     }
     if !plan.unsupported.is_empty() && !options.skip_unsupported {
-        return Err(format!(
-            "unsupported objects: {}; resolve them, or leave them out with --skip-unsupported",
-            plan.unsupported.len()
-        ));
+        return Err(MigrateError::UnsupportedObjects(plan.unsupported.len()));
     }
     if options.check {
         println!("Tables that can be migrated: {}", plan.tables.len());
         return Ok(());
     }
     if options.finish {
-        return runtime.block_on(plan.resume_purging(&mut control.target));
+        return runtime.block_on(plan.resume_purging(&sessions.target));
     }
     if options.schema {
-        runtime.block_on(plan.create(&mut control.target))?;
-        return runtime.block_on(plan.suspend_purging(&mut control.target));
+        runtime.block_on(plan.create(&sessions.target))?;
+        return runtime.block_on(plan.suspend_purging(&sessions.target));
     }
 
     let clock = RealClock::new();
-    let clock_offset_micros = runtime.block_on(control.source.wall_micros())? - clock.wall_micros();
+    let clock_offset_micros =
+        runtime.block_on(sessions.source.wall_micros())? - clock.wall_micros();
     let limiter = RateLimiter::default();
     limiter.set_rate(options.rate.map_or(0, u64::from));
-    let mut workers: Vec<Sessions> = (0..options.jobs).map(|_| new_sessions()).collect();
-    let migration =
-        Migration { options, runtime: runtime.clone(), clock, clock_offset_micros, limiter };
+    let migration = Migration {
+        options,
+        sessions,
+        runtime: runtime.clone(),
+        clock,
+        clock_offset_micros,
+        limiter,
+    };
     if options.verify {
         plan.require_tables()?;
-        return migration.verify(&mut workers, &plan);
+        return migration.verify(&plan);
     }
     plan.require_suspended_purging()?;
-    runtime.block_on(plan.create(&mut control.target))?;
-    runtime.block_on(plan.load_identities(&mut control))?;
-    migration.copy(&mut workers, &plan)?;
+    runtime.block_on(plan.create(&sessions.target))?;
+    runtime.block_on(plan.load_identities(sessions))?;
+    migration.copy(&plan)?;
     println!("The copy is complete. Tombstone purging is suspended until you run --finish.");
     Ok(())
 }

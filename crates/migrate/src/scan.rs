@@ -1,10 +1,11 @@
 //! Reads records by token range or by key, including the expiry of their row markers.
 
 use cql_lite::wire::{BoundValue, Consistency, QueryOptions, Rows};
+use helenus_client::{Call, RangeScanner, TokenRange, bind};
 
 use super::layout::{Layout, NEVER, Record, key_values};
-use super::session::{Call, Session, bind};
-use super::{Job, Result};
+use super::session::Session;
+use super::{Job, MigrateError, Result};
 
 /// The number of equal token ranges into which the ring is split. Checkpoints depend on it.
 pub(super) const RANGES: u16 = 256;
@@ -15,63 +16,39 @@ const PAGE_BYTES: usize = 2 << 20;
 /// The latest time that `now_in_seconds` can express, in January 2038.
 const HORIZON: i32 = i32::MAX - 1;
 
-/// Returns the exclusive start and the inclusive end of a range. No key has the minimum token.
-fn token_bounds(range: u16) -> [i64; 2] {
-    [range, range + 1].map(|index| {
-        let token = i128::from(i64::MIN) + (i128::from(index) << 64) / i128::from(RANGES);
-        i64::try_from(token).unwrap_or(i64::MAX)
-    })
-}
-
 /// Records as of `now`, in Unix seconds.
 pub(super) struct Page {
     pub(super) records: Vec<Record>,
     pub(super) now: i32,
 }
 
-/// Pages through one token range.
-pub(super) struct Scanner {
-    range: u16,
+/// Decodes the pages of one token range, and adapts their size to that of the rows.
+pub(super) struct RecordScanner<'a> {
+    pub(super) rows: RangeScanner<'a>,
     page_rows: usize,
-    /// The position after the last page.
-    pub(super) paging_state: Option<Vec<u8>>,
-    is_exhausted: bool,
 }
 
-impl Scanner {
-    pub(super) fn new(range: u16, paging_state: Option<Vec<u8>>) -> Self {
-        Scanner { range, page_rows: PAGE_ROWS_INITIAL, paging_state, is_exhausted: false }
+impl<'a> RecordScanner<'a> {
+    pub(super) fn new(layout: &'a Layout, range: u16) -> Self {
+        let range = TokenRange::RING.part(range.into(), RANGES.into());
+        let rows = RangeScanner::new(&layout.scan, Some(range));
+        RecordScanner { rows, page_rows: PAGE_ROWS_INITIAL }
     }
 
     /// Returns the next page, which may be empty, or `None` at the end of the range.
-    pub(super) async fn next(
-        &mut self,
-        job: &Job<'_>,
-        session: &mut Session,
-    ) -> Result<Option<Page>> {
-        if self.is_exhausted {
-            return Ok(None);
-        }
+    pub(super) async fn next(&mut self, job: &Job<'_>, session: &Session) -> Result<Option<Page>> {
         let now = job.migration.now();
         let rate = job.migration.options.rate.map_or(usize::MAX, |rate| rate as usize);
-        let bounds = token_bounds(self.range).map(i64::to_be_bytes);
-        let statement = bind(&job.layout.scan, bounds.iter().map(|b| BoundValue::Bytes(b)))?;
-        let options = QueryOptions {
-            page_size: Some(self.page_rows.min(rate) as i32),
-            paging_state: self.paging_state.as_deref(),
-            ..session.options(now)
-        };
-        let call = Call { statements: vec![statement], options };
-        let rows = session.execute(&[call]).await?.pop().unwrap_or_default();
+        let page_size = Some(self.page_rows.min(rate) as i32);
+        let options = QueryOptions { page_size, ..session.options(now) };
+        let Some(rows) = session.next_page(&mut self.rows, options).await? else { return Ok(None) };
         let mut records = job.layout.decode(&rows, now)?;
         find_row_markers(job.layout, session, &mut records, now).await?;
 
         let count = rows.len().max(1);
-        let (metadata, _, bytes) = rows.into_parts();
+        let (_, _, bytes) = rows.into_parts();
         let fitting_rows = PAGE_BYTES / (bytes.len() / count).max(1);
         self.page_rows = fitting_rows.clamp(1, PAGE_ROWS_MAX.min(self.page_rows * 8));
-        self.paging_state = metadata.paging_state;
-        self.is_exhausted = self.paging_state.is_none();
         Ok(Some(Page { records, now }))
     }
 }
@@ -79,7 +56,7 @@ impl Scanner {
 /// Reads the record of each key, without its row marker.
 pub(super) async fn lookup(
     layout: &Layout,
-    session: &mut Session,
+    session: &Session,
     keys: impl Iterator<Item = &Vec<Vec<u8>>>,
     options: QueryOptions<'static>,
 ) -> Result<Vec<Option<Record>>> {
@@ -124,7 +101,7 @@ impl MarkerSearch {
 /// second replica speculatively even at `LOCAL_ONE`.
 pub(super) async fn find_row_markers(
     layout: &Layout,
-    session: &mut Session,
+    session: &Session,
     records: &mut [Record],
     now: i32,
 ) -> Result<()> {
@@ -144,7 +121,7 @@ pub(super) async fn find_row_markers(
         let token = record.token.to_be_bytes();
         let clustering = key_values(&record.key).skip(layout.partition_key_len);
         let values = [BoundValue::Bytes(&token)].into_iter().chain(clustering);
-        Ok::<_, String>(Call { statements: vec![bind(&layout.probe, values)?], options })
+        Ok::<_, MigrateError>(Call { statements: vec![bind(&layout.probe, values)?], options })
     };
     let has_row = |rows: &Rows, record: &Record| {
         let partition_key = || record.key.iter().take(layout.partition_key_len);
@@ -178,7 +155,7 @@ pub(super) async fn find_row_markers(
             let results = session.execute(&[probe(record, session.options(now))?]).await?;
             if results.iter().any(|rows| has_row(rows, record)) {
                 let key = layout.format_key(&record.key);
-                return Err(format!("a replica lacks the row where {key}; repair the table"));
+                return Err(MigrateError::InconsistentReplicas { key });
             }
         } else if dead_at.is_none() || dead_at != cells_expiry {
             record.marker_expiry = Some(dead_at.map_or(NEVER, i64::from));

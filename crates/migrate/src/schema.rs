@@ -10,9 +10,10 @@ use helenus_query::config::GuardrailConfig;
 use helenus_query::ddl::{self, DdlContext};
 use helenus_schema::{Schema, Table};
 
+use super::error::Unsupported;
 use super::layout::{Layout, qualified_name};
 use super::session::Session;
-use super::{MigrateOptions, Result, Sessions};
+use super::{MigrateError, MigrateOptions, Result, Sessions};
 
 /// The `gc_grace_seconds` of a target table until the cutover. If a dual-written tombstone were
 /// purged, the copy could resurrect the data that it deleted.
@@ -37,8 +38,8 @@ impl<'a> Planner<'a> {
     }
 
     /// Applies one statement and returns its warnings.
-    fn apply(&mut self, text: &str) -> Result<Vec<String>> {
-        let statement = cql_lite::parser::parse(text).map_err(|error| error.to_string())?;
+    fn apply(&mut self, text: &str) -> Result<Vec<String>, Unsupported> {
+        let statement = cql_lite::parser::parse(text)?;
         let epoch = self.schema.epoch + 1;
         let context = DdlContext {
             keyspace: None,
@@ -48,9 +49,9 @@ impl<'a> Planner<'a> {
             limits: &GuardrailConfig::default(),
             meter: &helenus_platform::meter::Meter::unlimited(),
         };
-        let plan = ddl::plan(&self.schema, &context, &statement).map_err(|error| error.message)?;
-        let schema = self.schema.apply_all(&plan.changes, epoch);
-        self.schema = schema.map_err(|error| error.to_string())?;
+        let plan = ddl::plan(&self.schema, &context, &statement)
+            .map_err(|error| Unsupported::Rejected(Box::new(error)))?;
+        self.schema = self.schema.apply_all(&plan.changes, epoch)?;
         Ok(plan.warnings)
     }
 }
@@ -62,7 +63,7 @@ struct Object {
     statement: String,
 }
 
-async fn describe(session: &mut Session, keyspace: &str) -> Result<Vec<Object>> {
+async fn describe(session: &Session, keyspace: &str) -> Result<Vec<Object>> {
     let rows = session.query_text(&format!("DESCRIBE KEYSPACE {}", maybe_quote(keyspace))).await?;
     let object = |[_, kind, name, statement]: [String; 4]| Object {
         kind,
@@ -72,7 +73,7 @@ async fn describe(session: &mut Session, keyspace: &str) -> Result<Vec<Object>> 
     Ok(rows.into_iter().map(object).collect())
 }
 
-async fn user_keyspaces(session: &mut Session) -> Result<BTreeSet<String>> {
+async fn user_keyspaces(session: &Session) -> Result<BTreeSet<String>> {
     let rows = session.query_text::<1>("SELECT keyspace_name FROM system_schema.keyspaces").await?;
     Ok(rows.into_iter().flatten().filter(|name| !SYSTEM_KEYSPACES.contains(&&**name)).collect())
 }
@@ -100,24 +101,24 @@ pub(super) struct SchemaPlan {
 
 impl SchemaPlan {
     /// Reads both schemas, without changing either.
-    pub(super) async fn load(sessions: &mut Sessions, options: &MigrateOptions) -> Result<Self> {
+    pub(super) async fn load(sessions: &Sessions, options: &MigrateOptions) -> Result<Self> {
         let Sessions { source, target } = sessions;
         let local = "SELECT partitioner, CAST(host_id AS text), data_center FROM system.local";
         let [partitioner, source_host] = source.query_text(local).await?.pop().unwrap_or_default();
         let [_, target_host, datacenter] =
             target.query_text(local).await?.pop().unwrap_or_default();
         if !partitioner.ends_with("Murmur3Partitioner") {
-            return Err(format!("the source uses {partitioner}; Murmur3Partitioner is required"));
+            return Err(MigrateError::Partitioner { partitioner });
         }
         let mut target_hosts =
             target.query_text("SELECT CAST(host_id AS text) FROM system.peers").await?;
         target_hosts.push([target_host]);
         if target_hosts.contains(&[source_host]) {
-            return Err("--from and --to are the same cluster".to_owned());
+            return Err(MigrateError::SameCluster);
         }
         let tables = "SELECT table_name FROM system_virtual_schema.tables";
         if !target.query_text(tables).await?.contains(&["helenus".to_owned()]) {
-            return Err("--to is not a Helenus node; are --from and --to swapped?".to_owned());
+            return Err(MigrateError::TargetIsNotHelenus);
         }
         let mut datacenters = BTreeMap::from([(datacenter, 1)]);
         for [name] in target.query_text("SELECT data_center FROM system.peers").await? {
@@ -137,7 +138,7 @@ impl SchemaPlan {
         let mut plan = SchemaPlan::default();
         for (keyspace, tables) in &selection {
             if !keyspaces.contains(keyspace) {
-                return Err(format!("the source has no user keyspace named {keyspace}"));
+                return Err(MigrateError::UnknownKeyspace { keyspace: keyspace.clone() });
             }
             plan.add_keyspace(sessions, options, &datacenters, keyspace, tables).await?;
         }
@@ -146,7 +147,7 @@ impl SchemaPlan {
 
     async fn add_keyspace(
         &mut self,
-        Sessions { source, target }: &mut Sessions,
+        Sessions { source, target }: &Sessions,
         options: &MigrateOptions,
         datacenters: &BTreeMap<String, usize>,
         keyspace: &str,
@@ -155,7 +156,10 @@ impl SchemaPlan {
         let objects = describe(source, keyspace).await?;
         let has_table = |name| objects.iter().any(|o| o.kind == "table" && o.name == name);
         if let Some(name) = tables.iter().find(|name| !has_table(**name)) {
-            return Err(format!("the source has no table named {keyspace}.{name}"));
+            return Err(MigrateError::UnknownTable {
+                keyspace: keyspace.to_owned(),
+                table: (*name).to_owned(),
+            });
         }
         let existing = if user_keyspaces(target).await?.contains(keyspace) {
             describe(target, keyspace).await?
@@ -182,7 +186,7 @@ impl SchemaPlan {
                 "keyspace" => {
                     label = format!("keyspace {keyspace}");
                     let result = Planner { schema: Schema::new(), datacenters }.apply(&statement);
-                    result.map_err(|error| format!("{error}; create it in the target first"))
+                    result.map_err(|error| Unsupported::Keyspace(Box::new(error)))
                 }
                 _ if kind == "type" || is_table_included => planner.apply(&statement),
                 _ => continue,
@@ -250,17 +254,20 @@ impl SchemaPlan {
     }
 
     /// Creates the objects that the target lacks.
-    pub(super) async fn create(&self, target: &mut Session) -> Result<()> {
+    pub(super) async fn create(&self, target: &Session) -> Result<()> {
         for (label, statement) in &self.missing {
-            target.query(statement).await.map_err(|e| format!("cannot create {label}: {e}"))?;
+            target.query(statement).await.map_err(|cause| MigrateError::Create {
+                object: label.clone(),
+                cause: Box::new(cause),
+            })?;
             println!("Created {label}.");
         }
         Ok(())
     }
 
     /// Reads the cluster names and table ids, to which a checkpoint is tied.
-    pub(super) async fn load_identities(&mut self, sessions: &mut Sessions) -> Result<()> {
-        for session in [&mut sessions.source, &mut sessions.target] {
+    pub(super) async fn load_identities(&mut self, sessions: &Sessions) -> Result<()> {
+        for session in [&sessions.source, &sessions.target] {
             let names = session.query_text("SELECT cluster_name FROM system.local").await?;
             let [cluster] = names.into_iter().next().unwrap_or_default();
             let query =
@@ -269,7 +276,7 @@ impl SchemaPlan {
             for TablePlan { source: table, identity, .. } in &mut self.tables {
                 let row = ids.iter().find(|row| row[0] == table.keyspace && row[1] == table.name);
                 let [.., id] =
-                    row.ok_or_else(|| format!("{} was dropped", qualified_name(table)))?;
+                    row.ok_or_else(|| MigrateError::Dropped { table: qualified_name(table) })?;
                 *identity += &format!("{cluster}/{id};");
             }
         }
@@ -279,10 +286,7 @@ impl SchemaPlan {
     /// Fails if the target lacks one of the tables.
     pub(super) fn require_tables(&self) -> Result<()> {
         match self.tables.iter().find(|table| table.target_gc_grace.is_none()) {
-            Some(table) => Err(format!(
-                "{} does not exist in the target; migrate it first",
-                qualified_name(&table.source)
-            )),
+            Some(table) => Err(MigrateError::NotMigrated { table: qualified_name(&table.source) }),
             None => Ok(()),
         }
     }
@@ -296,17 +300,13 @@ impl SchemaPlan {
     /// Fails if a table exists in the target and may purge tombstones.
     pub(super) fn require_suspended_purging(&self) -> Result<()> {
         match self.purging_tables().next() {
-            Some(table) => Err(format!(
-                "{} purges tombstones in the target, so a copy could resurrect deleted data; run \
-                 --schema before dual writes begin",
-                qualified_name(table)
-            )),
+            Some(table) => Err(MigrateError::PurgesTombstones { table: qualified_name(table) }),
             None => Ok(()),
         }
     }
 
     /// Suspends tombstone purging in the tables that already existed in the target.
-    pub(super) async fn suspend_purging(&self, target: &mut Session) -> Result<()> {
+    pub(super) async fn suspend_purging(&self, target: &Session) -> Result<()> {
         for table in self.purging_tables() {
             set_gc_grace(target, table, SUSPENDED_GC_GRACE).await?;
         }
@@ -315,7 +315,7 @@ impl SchemaPlan {
     }
 
     /// Gives each suspended table the source's `gc_grace_seconds`.
-    pub(super) async fn resume_purging(&self, target: &mut Session) -> Result<()> {
+    pub(super) async fn resume_purging(&self, target: &Session) -> Result<()> {
         self.require_tables()?;
         for TablePlan { source, target_gc_grace, .. } in &self.tables {
             if source.options.gc_grace_seconds == SUSPENDED_GC_GRACE {
@@ -332,31 +332,32 @@ impl SchemaPlan {
     }
 }
 
-async fn set_gc_grace(target: &mut Session, table: &Table, seconds: i32) -> Result<()> {
+async fn set_gc_grace(target: &Session, table: &Table, seconds: i32) -> Result<()> {
     let name = qualified_name(table);
     let statement = format!("ALTER TABLE {name} WITH gc_grace_seconds = {seconds}");
-    target.query(&statement).await.map_err(|error| format!("cannot alter {name}: {error}"))?;
+    target
+        .query(&statement)
+        .await
+        .map_err(|cause| MigrateError::Alter { table: name.clone(), cause: Box::new(cause) })?;
     println!("Set gc_grace_seconds of {name} to {seconds}.");
     Ok(())
 }
 
 /// Returns the reason why the data of `table` cannot be copied faithfully into `copy`, if any.
 async fn table_problem(
-    source: &mut Session,
+    source: &Session,
     options: &MigrateOptions,
     table: &Table,
     copy: Option<&Table>,
-) -> Result<Option<String>> {
+) -> Result<Option<Unsupported>> {
     let shape = |table: &Table| -> Vec<_> {
         table.columns().map(|c| (c.name.clone(), c.ty.clone(), c.kind, c.descending)).collect()
     };
     if copy.is_some_and(|copy| shape(copy) != shape(table)) {
-        return Ok(Some("it has other columns in the target; alter or drop it there".to_owned()));
+        return Ok(Some(Unsupported::OtherColumns));
     }
     if !table.masks.is_empty() && !options.unmasked {
-        let problem = "a role without the UNMASK permission would copy masked values; grant it \
-                       and pass --unmasked";
-        return Ok(Some(problem.to_owned()));
+        return Ok(Some(Unsupported::Masked));
     }
     let mut write_time_lists = 0;
     for layout in Layout::of(table) {
@@ -368,13 +369,10 @@ async fn table_problem(
                 write_time_lists +=
                     columns.filter(|c| c.name.starts_with("writetime(") && is_list(&c.ty)).count();
             }
-            Err(failure) if failure.is_transient => return Err(failure.message),
-            Err(failure) => return Ok(Some(format!("{NO_WRITE_TIMES} ({})", failure.message))),
+            Err(failure) if failure.is_transient() => return Err(failure),
+            Err(failure) => return Ok(Some(Unsupported::ScanRejected(Box::new(failure)))),
         }
     }
     let multi_cell_columns = table.columns().filter(|column| column.ty.is_multi_cell()).count();
-    Ok((write_time_lists < multi_cell_columns).then(|| NO_WRITE_TIMES.to_owned()))
+    Ok((write_time_lists < multi_cell_columns).then_some(Unsupported::NoWriteTimes))
 }
-
-const NO_WRITE_TIMES: &str = "cannot read the write times and TTLs of all cells, which needs \
-    Cassandra 5.0 for collections and UDTs";

@@ -8,7 +8,7 @@ use std::time::Duration;
 use helenus_platform::runtime::Runtime;
 
 use super::layout::{Cell, Layout, Record};
-use super::scan::{Scanner, find_row_markers, lookup};
+use super::scan::{RecordScanner, find_row_markers, lookup};
 use super::session::Session;
 use super::{Job, Result, Sessions};
 
@@ -22,18 +22,18 @@ const RECHECK_DELAY: Duration = Duration::from_millis(200);
 /// Adds the number of rows that differ in `range` to `differences`, and prints the first ones.
 pub(super) async fn verify_range(
     job: &Job<'_>,
-    sessions: &mut Sessions,
+    sessions: &Sessions,
     range: u16,
     differences: &AtomicU64,
 ) -> Result<()> {
     let layout = job.layout;
-    let mut source_scan = Scanner::new(range, None);
-    let mut target_scan = Scanner::new(range, None);
+    let mut source_scan = RecordScanner::new(layout, range);
+    let mut target_scan = RecordScanner::new(layout, range);
     let mut originals = VecDeque::new();
     let mut copies = VecDeque::new();
     loop {
         while originals.is_empty()
-            && let Some(page) = source_scan.next(job, &mut sessions.source).await?
+            && let Some(page) = source_scan.next(job, &sessions.source).await?
         {
             if !job.advance(page.records.len()).await {
                 return Ok(());
@@ -41,7 +41,7 @@ pub(super) async fn verify_range(
             originals = page.records.into();
         }
         while copies.is_empty()
-            && let Some(page) = target_scan.next(job, &mut sessions.target).await?
+            && let Some(page) = target_scan.next(job, &sessions.target).await?
         {
             copies = page.records.into();
         }
@@ -60,8 +60,8 @@ pub(super) async fn verify_range(
             // The two pages were read at different times, so the row may have changed in between.
             job.migration.runtime.sleep(RECHECK_DELAY).await;
             let now = job.migration.now();
-            let original = read(layout, &mut sessions.source, key, now).await?;
-            let copy = read(layout, &mut sessions.target, key, now).await?;
+            let original = read(layout, &sessions.source, key, now).await?;
+            let copy = read(layout, &sessions.target, key, now).await?;
             let Some(text) = difference(layout, original.as_ref(), copy.as_ref(), now) else {
                 continue;
             };
@@ -73,7 +73,7 @@ pub(super) async fn verify_range(
 
 async fn read(
     layout: &Layout,
-    session: &mut Session,
+    session: &Session,
     key: &Vec<Vec<u8>>,
     now: i32,
 ) -> Result<Option<Record>> {

@@ -139,7 +139,7 @@ pub(super) fn run_file(session: &mut Session, path: &Path) -> Outcome {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) => {
-            eprintln!("{}", ShellError::file(path, &error));
+            eprintln!("{}", ShellError::file(path, error));
             return Outcome { code: 1, should_exit: false };
         }
     };

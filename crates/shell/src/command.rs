@@ -2,7 +2,7 @@
 
 use cql_lite::wire::Consistency;
 
-use super::error::ShellError;
+use super::error::{ShellError, UsageError};
 
 /// A shell command or a CQL statement.
 #[derive(Debug, PartialEq, Eq)]
@@ -98,8 +98,7 @@ pub(super) fn parse(text: &str) -> Result<Command, ShellError> {
     let words = split_words(text);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let Some((first, rest)) = words.split_first() else { return Ok(Command::Cql) };
-    let usage =
-        |syntax: &str| Err(ShellError::Usage(format!("Improper {first} command: {syntax}")));
+    let usage = |syntax| Err(UsageError::Syntax { command: (*first).to_owned(), syntax }.into());
     Ok(match (first.to_ascii_uppercase().as_str(), rest) {
         ("DESCRIBE" | "DESC", _) => Command::Describe,
         ("CONSISTENCY", []) => Command::Consistency(None),
@@ -170,20 +169,15 @@ fn parse_on_off(command: &str, rest: &[&str]) -> Result<Option<bool>, ShellError
         [] => Ok(None),
         [word] if is_keyword(word, "ON") => Ok(Some(true)),
         [word] if is_keyword(word, "OFF") => Ok(Some(false)),
-        _ => Err(ShellError::Usage(format!("Improper {command} command: {command} [ON | OFF]"))),
+        _ => Err(UsageError::NotOnOrOff { command: command.to_owned() }.into()),
     }
 }
 
 fn parse_consistency(name: &str) -> Result<Consistency, ShellError> {
     let level = Consistency::from_name(&name.to_ascii_uppercase());
-    level.filter(|level| *level != Consistency::NodeLocal).ok_or_else(|| {
-        let names: Vec<_> = Consistency::ALL.iter().map(|level| level.name()).collect();
-        ShellError::Usage(format!(
-            "Improper CONSISTENCY command: unknown consistency level '{name}'; expected \
-             one of {}",
-            names.join(", ").replace(", NODE_LOCAL", "")
-        ))
-    })
+    level
+        .filter(|level| *level != Consistency::NodeLocal)
+        .ok_or_else(|| UsageError::UnknownConsistency { name: name.to_owned() }.into())
 }
 
 #[cfg(test)]
@@ -221,10 +215,8 @@ mod tests {
             ("TRACING maybe", "[ON | OFF]"),
             ("SHOW me", "SESSION"),
         ] {
-            let Err(ShellError::Usage(message)) = parse(text) else {
-                panic!("{text} was accepted")
-            };
-            assert!(message.contains(hint), "{message}");
+            let Err(ShellError::Usage(error)) = parse(text) else { panic!("{text} was accepted") };
+            assert!(error.to_string().contains(hint), "{error}");
         }
     }
 }

@@ -6,7 +6,7 @@ use helenus_cli::prompt_password;
 
 use super::batch::expand_home;
 use super::command::{Command, Paging};
-use super::error::ShellError;
+use super::error::{ShellError, UsageError};
 use super::help;
 use super::history;
 use super::session::{OutputFormat, Session};
@@ -52,8 +52,7 @@ pub(super) fn run(session: &mut Session, command: Command, text: &str) -> Result
         Command::ShowVersion => format!("{}\n", format_version(session)?),
         Command::ShowHost => format_host(session)?,
         Command::ShowSession(id) => {
-            let id = parse_uuid(&id)
-                .ok_or_else(|| ShellError::Usage(format!("'{id}' is not a valid UUID")))?;
+            let id = parse_uuid(&id).ok_or(UsageError::InvalidUuid(id))?;
             return trace::print_session(session, &id);
         }
         Command::Clear => "\x1b[H\x1b[2J\x1b[3J".to_owned(),
@@ -98,9 +97,7 @@ fn output_command(session: &mut Session, format: Option<&str>) -> Result<String,
         Some("json") => OutputFormat::Json,
         Some("csv") => OutputFormat::Csv,
         Some(other) => {
-            return Err(ShellError::Usage(format!(
-                "Improper OUTPUT command: '{other}' is not TABLE, JSON or CSV"
-            )));
+            return Err(UsageError::UnknownOutputFormat(other.to_owned()).into());
         }
         None => session.settings.format,
     };
@@ -142,13 +139,9 @@ fn login(
 ) -> Result<String, ShellError> {
     let password = match password {
         Some(password) => password,
-        None if session.settings.interactive => {
-            prompt_password(&user).map_err(ShellError::Other)?
-        }
+        None if session.settings.interactive => prompt_password(&user)?,
         None => {
-            return Err(ShellError::Usage(
-                "LOGIN requires a password in non-interactive mode".to_owned(),
-            ));
+            return Err(UsageError::LoginWithoutPassword.into());
         }
     };
     session.login(user, password).map(|()| String::new())
@@ -168,7 +161,7 @@ pub(super) fn format_version(session: &mut Session) -> Result<String, ShellError
 /// Returns the cluster name and address of the connected node.
 pub(super) fn format_host(session: &mut Session) -> Result<String, ShellError> {
     let (cluster, _, _) = query_local_info(session)?;
-    Ok(format!("Connected to {cluster} at {}\n", session.target.endpoint.name))
+    Ok(format!("Connected to {cluster} at {}\n", session.endpoint.name))
 }
 
 fn query_local_info(session: &mut Session) -> Result<(String, String, String), ShellError> {

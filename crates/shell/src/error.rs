@@ -1,33 +1,103 @@
 //! The shell's error type.
 
 use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use cql_lite::types::{CqlType, ValueError};
 use cql_lite::wire::{ErrorBody, ErrorKind, Response};
-use helenus_client::ClientError;
+use helenus_cli::{ConnectionArgsError, consistency_names};
+use helenus_client::{ClientError, PoolError};
+
+use crate::copy::error::{CopyError, CopyUsageError};
+use crate::embedded::EmbeddedError;
 
 /// An error from a shell command or statement.
-#[derive(Debug)]
-pub(super) enum ShellError {
-    /// The node returned an error response.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "each message describes its variant")]
+pub enum ShellError {
+    #[error("{}", format_server_error(.0))]
     Server(ErrorBody),
-    /// The connection failed or could not be established.
-    Connection(String),
-    /// A shell command is invalid.
-    Usage(String),
-    /// Any other failure, such as a file or encoding error.
-    Other(String),
-    /// The user pressed Ctrl-C.
-    Interrupted,
-    /// Standard output was closed by its reader.
+    #[error(transparent)]
+    Usage(#[from] UsageError),
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+
+    #[error(transparent)]
+    Options(#[from] ConnectionArgsError),
+    #[error(transparent)]
+    Pool(PoolError),
+    #[error(transparent)]
+    Connection(ClientError),
+    #[error("connecting to {node} timed out after {} s; use --connect-timeout to increase the limit", .limit.as_secs_f32())]
+    ConnectTimeout { node: String, limit: Duration },
+    /// Connecting and restoring the current keyspace took too long.
+    #[error("connection attempt timed out")]
+    ReconnectTimeout,
+    #[error("request timed out after {} s; use --request-timeout to increase the limit", .0.as_secs_f32())]
+    RequestTimeout(Duration),
+    #[error("{0}")]
+    OpenEmbedded(EmbeddedError),
+    #[error("failed to close {name}: {cause}")]
+    CloseEmbedded { name: String, cause: EmbeddedError },
+
+    #[error("{0}: {1}")]
+    File(PathBuf, io::Error),
+    #[error("failed to encode a value of type {0} as JSON: {1}")]
+    Json(CqlType, ValueError),
+    #[error("cannot start threads: {0}")]
+    Threads(io::Error),
+    #[error("failed to install the Ctrl-C handler: {0}")]
+    Signals(io::Error),
+    #[error("failed to read from the terminal: {0}")]
+    Terminal(io::Error),
+    #[error("failed to enable raw mode: {0}")]
+    RawMode(io::Error),
+    #[error("failed to write output: {0}")]
+    Output(io::Error),
+    #[error("standard output was closed")]
     OutputClosed,
+    /// The user pressed Ctrl-C.
+    #[error("cancelled")]
+    Interrupted,
+    /// A script has stopped at a failed statement, and has printed its error.
+    #[error("see the error above")]
+    ScriptFailed,
+}
+
+/// An invalid command or invalid credentials, for which the exit code is 2.
+#[derive(Debug, thiserror::Error)]
+pub enum UsageError {
+    #[error("Improper {command} command: {syntax}")]
+    Syntax { command: String, syntax: &'static str },
+    #[error("Improper {command} command: {command} [ON | OFF]")]
+    NotOnOrOff { command: String },
+    #[error(
+        "Improper CONSISTENCY command: unknown consistency level '{name}'; expected one of {}",
+        consistency_names()
+    )]
+    UnknownConsistency { name: String },
+    #[error("Improper OUTPUT command: '{0}' is not TABLE, JSON or CSV")]
+    UnknownOutputFormat(String),
+    #[error("'{0}' is not a valid UUID")]
+    InvalidUuid(String),
+    #[error(transparent)]
+    Credentials(ConnectionArgsError),
+    #[error(transparent)]
+    AuthenticationRequired(PoolError),
+    #[error("LOGIN requires a password in non-interactive mode")]
+    LoginWithoutPassword,
+    #[error("LOGIN failed: the role or password is incorrect")]
+    LoginRejected,
+    #[error(
+        "LOGIN failed: authentication is disabled, or the client certificate determines the role"
+    )]
+    LoginIgnored,
+    #[error(transparent)]
+    Copy(CopyUsageError),
 }
 
 impl ShellError {
-    /// Creates a connection error.
-    pub(super) fn connection(message: String) -> Self {
-        ShellError::Connection(message)
-    }
-
     /// Creates an error for an unexpected response type.
     pub(super) fn unexpected(response: &Response) -> Self {
         match response {
@@ -37,8 +107,8 @@ impl ShellError {
     }
 
     /// Creates an error for an I/O failure on `path`.
-    pub(super) fn file(path: &std::path::Path, error: &io::Error) -> Self {
-        ShellError::Other(format!("{}: {error}", path.display()))
+    pub(super) fn file(path: &Path, error: io::Error) -> Self {
+        ShellError::File(path.to_owned(), error)
     }
 
     /// Returns the process exit code: 2 for an invalid request, 130 for Ctrl-C and 1 otherwise.
@@ -56,8 +126,35 @@ impl From<ClientError> for ShellError {
     fn from(error: ClientError) -> Self {
         match error {
             ClientError::Server(error) => ShellError::Server(error),
-            other => ShellError::Connection(other.to_string()),
+            other => ShellError::Connection(other),
         }
+    }
+}
+
+impl From<PoolError> for ShellError {
+    fn from(error: PoolError) -> Self {
+        match error {
+            PoolError::Connect(_, ref cause) => match &**cause {
+                ClientError::Server(body) if body.kind != ErrorKind::Protocol => {
+                    ShellError::Server(body.clone())
+                }
+                ClientError::AuthenticationRequired => {
+                    UsageError::AuthenticationRequired(error).into()
+                }
+                _ => ShellError::Pool(error),
+            },
+            PoolError::ConnectTimeout(endpoint, limit) => {
+                ShellError::ConnectTimeout { node: endpoint.name.clone(), limit }
+            }
+            PoolError::Request(_, cause) => (*cause).into(),
+            error => ShellError::Pool(error),
+        }
+    }
+}
+
+impl From<CopyUsageError> for ShellError {
+    fn from(error: CopyUsageError) -> Self {
+        UsageError::Copy(error).into()
     }
 }
 
@@ -77,21 +174,8 @@ pub(super) fn is_client_error(error: &ErrorBody) -> bool {
     )
 }
 
-impl std::fmt::Display for ShellError {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            ShellError::Server(error) => write!(formatter, "{}", format_server_error(error)),
-            ShellError::Connection(message)
-            | ShellError::Usage(message)
-            | ShellError::Other(message) => formatter.write_str(message),
-            ShellError::Interrupted => formatter.write_str("cancelled"),
-            ShellError::OutputClosed => formatter.write_str("standard output was closed"),
-        }
-    }
-}
-
 /// Formats a server error as cqlsh does, so that existing documentation applies to it.
-fn format_server_error(error: &ErrorBody) -> String {
+pub(super) fn format_server_error(error: &ErrorBody) -> String {
     let (class, name) = python_error_names(&error.kind);
     let message = &error.message;
     match error.kind {

@@ -234,12 +234,8 @@ pub(super) fn json_line(
         }
         out.push_str(&json::quote(&column.name));
         out.push_str(": ");
-        let encoded = encode(&column.ty, *bytes).map_err(|error| {
-            ShellError::Other(format!(
-                "failed to encode a value of type {} as JSON: {}",
-                column.ty, error.message
-            ))
-        })?;
+        let encoded = encode(&column.ty, *bytes)
+            .map_err(|error| ShellError::Json(column.ty.clone(), error))?;
         out.push_str(&encoded);
     }
     out.push_str("}\n");

@@ -40,5 +40,5 @@ fn read_input(editor: &mut Reedline, prompt: &ShellPrompt) -> Result<Signal, She
     }
     // Sync after every statement, so that other shells see it and it survives a kill.
     drop(editor.sync_history());
-    result.map_err(|error| ShellError::Other(format!("failed to read from the terminal: {error}")))
+    result.map_err(ShellError::Terminal)
 }

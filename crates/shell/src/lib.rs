@@ -15,6 +15,7 @@ mod complete;
 mod copy;
 mod describe;
 mod editor;
+mod embedded;
 mod error;
 mod execute;
 mod help;
@@ -26,7 +27,6 @@ mod schema;
 mod script;
 mod session;
 mod sink;
-mod target;
 mod trace;
 mod wait;
 
@@ -39,14 +39,15 @@ use std::time::Duration;
 use clap::Args;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::{Consistency, ProtocolVersion};
-use helenus_cli::{ConnectionArgs, DEFAULT_PORT, Endpoint, Host};
-use helenus_client::ConnectOptions;
+use helenus_cli::{ConnectionArgs, DEFAULT_PORT, Host};
+use helenus_client::{ConnectOptions, Endpoint};
 use helenus_platform::runtime::TokioRuntime;
 
 use batch::Outcome;
-use error::ShellError;
+pub use embedded::{EmbeddedError, EmbeddedNode, OpenEmbedded};
+pub use error::ShellError;
+use error::UsageError;
 use session::{OutputFormat, Session, Settings};
-use target::Target;
 
 /// Worker threads for connections and, with `--embedded`, for the node.
 const THREADS: usize = 2;
@@ -115,19 +116,18 @@ pub struct ShellOptions {
     connection: ConnectionArgs,
 }
 
-fn parse_consistency(name: &str) -> Result<Consistency, String> {
-    Consistency::from_name(&name.to_ascii_uppercase())
-        .ok_or_else(|| "unknown consistency level".to_owned())
+fn parse_consistency(name: &str) -> Result<Consistency, &'static str> {
+    Consistency::from_name(&name.to_ascii_uppercase()).ok_or("unknown consistency level")
 }
 
-fn parse_protocol_version(number: &str) -> Result<ProtocolVersion, String> {
+fn parse_protocol_version(number: &str) -> Result<ProtocolVersion, &'static str> {
     let version = number.parse().ok().and_then(ProtocolVersion::from_number);
-    version.ok_or_else(|| "supported versions are 3, 4 and 5".to_owned())
+    version.ok_or("supported versions are 3, 4 and 5")
 }
 
-fn parse_cql_version(version: &str) -> Result<String, String> {
+fn parse_cql_version(version: &str) -> Result<String, &'static str> {
     let is_supported = version == "3" || version.starts_with("3.");
-    is_supported.then(|| version.to_owned()).ok_or_else(|| "only CQL 3 is supported".to_owned())
+    is_supported.then(|| version.to_owned()).ok_or("only CQL 3 is supported")
 }
 
 fn timeout_from_secs(seconds: f64) -> Duration {
@@ -178,14 +178,14 @@ impl ShellOptions {
                 ("DRIVER_NAME", "helenus shell"),
                 ("DRIVER_VERSION", env!("CARGO_PKG_VERSION")),
             ],
-            ..self.connection.credentials().map_err(ShellError::Usage)?
+            ..self.connection.credentials().map_err(UsageError::Credentials)?
         })
     }
 }
 
-/// Runs the shell.
-pub fn run(options: &ShellOptions) -> ExitCode {
-    match start(options) {
+/// Runs the shell, and prints its errors. Calls `open_embedded` only for `--embedded`.
+pub fn run(options: &ShellOptions, open_embedded: OpenEmbedded) -> ExitCode {
+    match start(options, open_embedded) {
         Ok(outcome) => ExitCode::from(outcome.code),
         Err(ShellError::OutputClosed) => ExitCode::SUCCESS,
         Err(error) => {
@@ -200,7 +200,7 @@ pub fn run(options: &ShellOptions) -> ExitCode {
 /// # Errors
 ///
 /// Fails if a statement fails, after printing its file, line and error to standard error.
-pub fn run_unattended(endpoint: Endpoint, path: &Path) -> Result<(), String> {
+pub fn run_unattended(endpoint: Endpoint, path: &Path) -> Result<(), ShellError> {
     #[derive(clap::Parser)]
     struct Unattended {
         #[command(flatten)]
@@ -208,44 +208,45 @@ pub fn run_unattended(endpoint: Endpoint, path: &Path) -> Result<(), String> {
     }
     let arguments = "shell --no-color --request-timeout 120 --connect-timeout 120 -u init -p init";
     let Unattended { options } = clap::Parser::parse_from(arguments.split(' '));
-    let runtime =
-        TokioRuntime::new(1).map_err(|error| format!("cannot start a thread: {error}"))?;
+    let runtime = TokioRuntime::new(1).map_err(ShellError::Threads)?;
     let settings = Settings { stop_on_error: true, interactive: false, ..options.settings() };
-    let run = || {
-        let runtime = Arc::new(runtime);
-        let target = Target::remote(endpoint);
-        let mut session = Session::new(runtime, target, options.connect_options()?, settings)?;
-        let outcome = batch::run_file(&mut session, path);
-        session.disconnect();
-        session.sink.stop_capture().map(|()| outcome)
-    };
-    match run().map_err(|error| error.to_string())?.code {
+    let mut session =
+        Session::new(Arc::new(runtime), endpoint, options.connect_options()?, settings)?;
+    let outcome = batch::run_file(&mut session, path);
+    session.disconnect();
+    session.sink.stop_capture()?;
+    match outcome.code {
         0 => Ok(()),
-        _ => Err("see the error above".to_owned()),
+        _ => Err(ShellError::ScriptFailed),
     }
 }
 
-fn start(options: &ShellOptions) -> Result<Outcome, ShellError> {
+fn start(options: &ShellOptions, open_embedded: OpenEmbedded) -> Result<Outcome, ShellError> {
     let runtime = TokioRuntime::new(THREADS);
-    let runtime = runtime.map_err(|e| ShellError::Other(format!("cannot start threads: {e}")))?;
+    let runtime = runtime.map_err(ShellError::Threads)?;
     let runtime = Arc::new(runtime);
     let connect_options = options.connect_options()?;
-    let target = match &options.embedded {
-        Some(dir) => Target::embedded(&runtime, dir)?,
+    let embedded = match &options.embedded {
+        Some(dir) => Some(EmbeddedNode::open(open_embedded, &runtime, dir)?),
+        None => None,
+    };
+    let endpoint = match &embedded {
+        Some(node) => node.endpoint.clone(),
         None => {
             let host = options.host.as_ref().or(options.host_option.as_ref());
             let host = host.unwrap_or(&options.default_host);
             let default_port = options.default_port.filter(|_| host.port == DEFAULT_PORT);
             let port = options.port.or(default_port).unwrap_or(host.port);
-            let endpoint = options.connection.endpoint(&Host { port, ..host.clone() });
-            Target::remote(endpoint.map_err(ShellError::connection)?)
+            options.connection.endpoint(&Host { port, ..host.clone() })?
         }
     };
-    let mut session = Session::new(runtime.clone(), target, connect_options, options.settings())?;
+    let mut session = Session::new(runtime.clone(), endpoint, connect_options, options.settings())?;
     let outcome = run_session(&mut session, options);
     session.disconnect();
     let capture_result = session.sink.stop_capture();
-    session.target.close(&runtime)?;
+    if let Some(node) = embedded {
+        node.close(&runtime)?;
+    }
     capture_result.and(outcome)
 }
 

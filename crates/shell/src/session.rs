@@ -8,16 +8,14 @@ use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::{
     Consistency, ErrorKind, Query, QueryOptions, Request, Response, ResponseBody, ResultBody,
 };
-use helenus_cli::Endpoint;
-use helenus_client::{ClientError, ConnectOptions, Connection};
+use helenus_client::{ClientError, ConnectOptions, Connection, Endpoint, Pool, PoolOptions};
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::{Interrupts, TokioRuntime};
 
-use super::error::ShellError;
+use super::error::{ShellError, UsageError};
 use super::schema::{self, Schema};
 use super::sink::Sink;
-use super::target::Target;
-use super::wait::{interruptible, with_timeout};
+use super::wait::interruptible;
 
 /// Default page sizes for a terminal and for piped output.
 const PAGE_SIZE_TERMINAL: i32 = 100;
@@ -67,42 +65,10 @@ pub(super) struct Settings {
     pub(super) stop_on_error: bool,
 }
 
-/// Opens connections to the session's node.
-#[derive(Clone)]
-pub(super) struct Connector {
-    pub(super) runtime: Arc<TokioRuntime>,
-    endpoint: Endpoint,
-    options: ConnectOptions,
-    timeout: Duration,
-}
-
-impl Connector {
-    /// Connects and authenticates within the connect timeout.
-    pub(super) async fn connect(&self) -> Result<Connection, ShellError> {
-        let endpoint = &self.endpoint;
-        let open = Connection::open(endpoint.network.as_ref(), endpoint.address, &self.options);
-        match with_timeout(self.runtime.as_ref(), self.timeout, open).await {
-            Some(Ok(connection)) => Ok(connection),
-            Some(Err(ClientError::Server(error))) if error.kind != ErrorKind::Protocol => {
-                Err(ShellError::Server(error))
-            }
-            Some(Err(error @ ClientError::AuthenticationRequired)) => {
-                Err(ShellError::Usage(endpoint.explain(&error)))
-            }
-            Some(Err(error)) => Err(ShellError::connection(endpoint.explain(&error))),
-            None => Err(ShellError::connection(format!(
-                "connecting to {} timed out after {} s; use --connect-timeout to increase the limit",
-                endpoint.name,
-                self.timeout.as_secs_f32()
-            ))),
-        }
-    }
-}
-
 /// The state of a shell session.
 pub(super) struct Session {
     pub(super) runtime: Arc<TokioRuntime>,
-    pub(super) target: Target,
+    pub(super) endpoint: Endpoint,
     pub(super) connect_options: ConnectOptions,
     pub(super) settings: Settings,
     pub(super) sink: Sink,
@@ -119,22 +85,20 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Creates a session for `target` without connecting.
+    /// Creates a session for `endpoint` without connecting.
     pub(super) fn new(
         runtime: Arc<TokioRuntime>,
-        target: Target,
+        endpoint: Endpoint,
         connect_options: ConnectOptions,
         settings: Settings,
     ) -> Result<Self, ShellError> {
         let interrupts = runtime.block_on(async { Interrupts::new() });
-        let interrupts = interrupts.map_err(|error| {
-            ShellError::Other(format!("failed to install the Ctrl-C handler: {error}"))
-        })?;
+        let interrupts = interrupts.map_err(ShellError::Signals)?;
         let sink = Sink::new();
         let clock = RealClock::new();
         let mut session = Session {
             runtime,
-            target,
+            endpoint,
             connect_options,
             settings,
             sink,
@@ -153,33 +117,34 @@ impl Session {
         Ok(session)
     }
 
-    /// Returns a connector with the session's current credentials.
-    pub(super) fn connector(&self) -> Connector {
-        Connector {
-            runtime: self.runtime.clone(),
-            endpoint: self.target.endpoint.clone(),
-            options: self.connect_options.clone(),
-            timeout: self.settings.connect_timeout,
-        }
+    /// Returns a new pool for the session's node, with its current credentials.
+    pub(super) fn pool(&self, request_timeout: Duration) -> Pool {
+        let options = PoolOptions {
+            handshake: self.connect_options.clone(),
+            version_min: None,
+            connect_timeout: self.settings.connect_timeout,
+            request_timeout,
+        };
+        Pool::new(self.runtime.clone(), vec![Box::new(self.endpoint.clone())], options)
     }
 
     /// Returns the connection, reconnecting and restoring the current keyspace if necessary.
     pub(super) fn connect(&mut self) -> Result<&mut Connection, ShellError> {
         if self.connection.is_none() {
-            let connector = self.connector();
+            let pool = self.pool(self.settings.request_timeout);
             let connect = async {
-                let mut connection = connector.connect().await?;
+                let mut connection = pool.connect().await?;
                 if let Some(keyspace) = &self.keyspace {
                     let text = format!("USE {}", maybe_quote(keyspace));
                     connection.query(&text, QueryOptions::default()).await?;
                 }
                 Ok::<_, ShellError>(connection)
             };
-            let timeout = connector.timeout * 2;
+            let timeout = self.settings.connect_timeout * 2;
             let connect_future =
                 interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, connect);
-            let timed_out = || ShellError::connection("connection attempt timed out".to_owned());
-            self.connection = Some(self.runtime.block_on(connect_future)?.ok_or_else(timed_out)??);
+            let outcome = self.runtime.block_on(connect_future)?;
+            self.connection = Some(outcome.ok_or(ShellError::ReconnectTimeout)??);
         }
         self.connection.as_mut().ok_or(ShellError::Interrupted)
     }
@@ -201,17 +166,15 @@ impl Session {
     /// Connects and checks the login with `probe`, a statement that anonymous clients may not run.
     /// A node in transitional mode admits a wrong password as anonymous.
     fn verify_login(&mut self, probe: &str) -> Result<(), ShellError> {
-        let reason = if self.connect()?.has_logged_in() {
-            match self.query_all(probe) {
-                Err(ShellError::Server(error)) if error.kind == ErrorKind::Unauthorized => {
-                    "the role or password is incorrect"
-                }
-                result => return result.map(drop),
+        if !self.connect()?.has_logged_in() {
+            return Err(UsageError::LoginIgnored.into());
+        }
+        match self.query_all(probe) {
+            Err(ShellError::Server(error)) if error.kind == ErrorKind::Unauthorized => {
+                Err(UsageError::LoginRejected.into())
             }
-        } else {
-            "authentication is disabled, or the client certificate determines the role"
-        };
-        Err(ShellError::Usage(format!("LOGIN failed: {reason}")))
+            result => result.map(drop),
+        }
     }
 
     /// Drops the connection. The next request reconnects.
@@ -228,6 +191,7 @@ impl Session {
     ) -> Result<ResponseBody, ShellError> {
         self.connect()?;
         let Some(connection) = self.connection.as_mut() else {
+            debug_assert!(false, "`connect` has succeeded");
             return Err(ShellError::Interrupted);
         };
         let timeout = self.settings.request_timeout;
@@ -238,10 +202,7 @@ impl Session {
             Ok(Some(Ok(body))) => return Ok(body),
             Ok(Some(Err(ClientError::Server(error)))) => return Err(ShellError::Server(error)),
             Ok(Some(Err(error))) => error.into(),
-            Ok(None) => ShellError::connection(format!(
-                "request timed out after {} s; use --request-timeout to increase the limit",
-                timeout.as_secs_f32()
-            )),
+            Ok(None) => ShellError::RequestTimeout(timeout),
             Err(interrupted) => interrupted,
         };
         self.connection = None;

@@ -42,7 +42,7 @@ impl Sink {
     /// Starts appending query output to `path`.
     pub(super) fn start_capture(&mut self, path: &Path) -> Result<(), ShellError> {
         let file = OpenOptions::new().create(true).append(true).open(path);
-        let file = file.map_err(|error| ShellError::file(path, &error))?;
+        let file = file.map_err(|error| ShellError::file(path, error))?;
         self.capture = Some((path.to_owned(), BufWriter::new(file)));
         Ok(())
     }
@@ -50,7 +50,7 @@ impl Sink {
     /// Flushes and closes the capture file.
     pub(super) fn stop_capture(&mut self) -> Result<(), ShellError> {
         let Some((path, mut file)) = self.capture.take() else { return Ok(()) };
-        file.flush().map_err(|error| ShellError::file(&path, &error))
+        file.flush().map_err(|error| ShellError::file(&path, error))
     }
 
     /// Writes query output to the capture file or standard output.
@@ -58,7 +58,7 @@ impl Sink {
         match &mut self.capture {
             Some((path, file)) => {
                 let write_result = file.write_all(text.as_bytes()).and_then(|()| file.flush());
-                write_result.map_err(|error| ShellError::file(path, &error))
+                write_result.map_err(|error| ShellError::file(path, error))
             }
             None => Self::print(text),
         }
@@ -70,7 +70,7 @@ impl Sink {
         let write_result = out.write_all(text.as_bytes()).and_then(|()| out.flush());
         write_result.map_err(|error| match error.kind() {
             io::ErrorKind::BrokenPipe => ShellError::OutputClosed,
-            _ => ShellError::Other(format!("failed to write output: {error}")),
+            _ => ShellError::Output(error),
         })
     }
 }
@@ -95,8 +95,7 @@ pub(super) fn prompt_more() -> Result<bool, ShellError> {
 }
 
 fn read_key() -> Result<Option<(KeyCode, KeyModifiers)>, ShellError> {
-    let event = read()
-        .map_err(|error| ShellError::Other(format!("failed to read from the terminal: {error}")))?;
+    let event = read().map_err(ShellError::Terminal)?;
     Ok(match event {
         Event::Key(key) if key.kind != KeyEventKind::Release => Some((key.code, key.modifiers)),
         _ => None,
@@ -109,7 +108,7 @@ struct RawModeGuard;
 impl RawModeGuard {
     fn enable() -> Result<Self, ShellError> {
         let result = terminal::enable_raw_mode();
-        result.map_err(|error| ShellError::Other(format!("failed to enable raw mode: {error}")))?;
+        result.map_err(ShellError::RawMode)?;
         Ok(RawModeGuard)
     }
 }

@@ -9,27 +9,16 @@ use helenus_platform::runtime::{Interrupts, Runtime};
 
 use super::error::ShellError;
 
-/// Awaits `future`. Returns `None` if `timeout` elapses first.
-pub(super) async fn with_timeout<F: Future>(
-    runtime: &dyn Runtime,
-    timeout: Duration,
-    future: F,
-) -> Option<F::Output> {
-    match select(pin!(future), runtime.sleep(timeout)).await {
-        Either::Left((output, _)) => Some(output),
-        Either::Right(_) => None,
-    }
-}
-
-/// Like [`with_timeout`], but fails with [`ShellError::Interrupted`] if the user presses Ctrl-C.
+/// Awaits `future`. Returns `None` if `timeout` elapses first, and fails with
+/// [`ShellError::Interrupted`] if the user presses Ctrl-C.
 pub(super) async fn interruptible<F: Future>(
-    runtime: &dyn Runtime,
+    runtime: &(dyn Runtime + 'static),
     interrupts: &mut Interrupts,
     timeout: Duration,
     future: F,
 ) -> Result<Option<F::Output>, ShellError> {
     let interrupt = poll_fn(|context| interrupts.poll_next(context));
-    match select(pin!(with_timeout(runtime, timeout, future)), interrupt).await {
+    match select(pin!(runtime.timeout(timeout, future)), interrupt).await {
         Either::Left((output, _)) => Ok(output),
         Either::Right(_) => Err(ShellError::Interrupted),
     }

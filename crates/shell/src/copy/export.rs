@@ -8,21 +8,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
 use cql_lite::types::text::json::to_json_with_nan;
-use cql_lite::wire::{
-    BoundValue, ColumnSpec, Prepared, QueryOptions, Response, ResultBody, Rows, ValuesBuilder,
-};
+use cql_lite::wire::{QueryOptions, Rows};
 use helenus_cli::Progress;
-use helenus_client::{Connection, execute_request};
+use helenus_client::{Pool, PoolError, RangeScanner, TokenRange};
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::runtime::Runtime;
 
+use super::error::CopyError;
 use super::options::{CopyCommand, CopyOptions};
-use super::{Connector, CopyTable, quoted_list};
+use super::{CopyTable, quoted_list};
 use crate::batch::expand_home;
 use crate::error::{ShellError, is_client_error};
 use crate::execute::json_line;
 use crate::session::Session;
-use crate::wait::{interruptible, with_timeout};
+use crate::wait::interruptible;
 
 /// Token ranges per connection. Several small ranges let the workers finish at about the same time.
 const RANGES_PER_CONNECTION: usize = 8;
@@ -40,11 +39,12 @@ enum WorkerEvent {
 
 struct ExportPlan {
     select: String,
-    /// Token ranges with an exclusive start, or a single `None` for a virtual table.
-    ranges: Vec<Option<(i64, i64)>>,
+    /// Token ranges, or a single `None` for a virtual table.
+    ranges: Vec<Option<TokenRange>>,
     next_range: AtomicUsize,
     options: CopyOptions,
-    session_options: QueryOptions<'static>,
+    page_options: QueryOptions<'static>,
+    pool: Pool,
 }
 
 /// Exports the rows of `table` to the command's destination.
@@ -60,14 +60,14 @@ pub(super) fn run(
     let mut out: Box<dyn Write> = match &path {
         Some(path) => Box::new(BufWriter::with_capacity(
             1 << 20,
-            File::create(path).map_err(|error| ShellError::file(path, &error))?,
+            File::create(path).map_err(|error| ShellError::file(path, error))?,
         )),
         None => Box::new(std::io::stdout()),
     };
     let check_write = |write_result: std::io::Result<()>| {
         write_result.map_err(|error| match (&path, error.kind()) {
             (None, std::io::ErrorKind::BrokenPipe) => ShellError::OutputClosed,
-            (path, _) => ShellError::file(path.as_deref().unwrap_or("STDOUT".as_ref()), &error),
+            (path, _) => ShellError::file(path.as_deref().unwrap_or("STDOUT".as_ref()), error),
         })
     };
     if options.header && !options.is_json() {
@@ -120,8 +120,7 @@ fn next_event(
     let stall_timeout = std::time::Duration::from_secs(86_400);
     let receive =
         interruptible(runtime.as_ref(), &mut session.interrupts, stall_timeout, events.recv());
-    let stalled = || ShellError::Other("export made no progress for 24 hours".to_owned());
-    runtime.block_on(receive)?.ok_or_else(stalled)
+    runtime.block_on(receive)?.ok_or(CopyError::Stalled.into())
 }
 
 /// Returns the first `count` records of `text`.
@@ -154,22 +153,24 @@ fn spawn_workers(
         (base_query, vec![None])
     } else {
         let select = format!("{base_query} WHERE token({key}) > ? AND token({key}) <= ?");
-        (select, split_token_range(options).into_iter().map(Some).collect())
+        let range = TokenRange { start: options.begin_token, end: options.end_token };
+        let parts = range.split(options.connections * RANGES_PER_CONNECTION);
+        (select, parts.into_iter().map(Some).collect())
     };
     let plan = Arc::new(ExportPlan {
         select,
         ranges,
         next_range: AtomicUsize::new(0),
         options: options.clone(),
-        session_options: session.options(None),
+        page_options: QueryOptions { page_size: Some(options.page_size), ..session.options(None) },
+        pool: session.pool(options.page_timeout),
     });
     let (sender, events) = bounded(PAGE_QUEUE_CAPACITY);
     for _ in 0..options.connections.min(plan.ranges.len()) {
         let plan = plan.clone();
         let sender = sender.clone();
-        let connector = session.connector();
         let work = async move {
-            if let Err(failure) = run_worker(&plan, &connector, &sender).await {
+            if let Err(failure) = run_worker(&plan, &sender).await {
                 // The receiver is gone if the export has already ended.
                 drop(sender.send(WorkerEvent::Failed(failure)).await);
             }
@@ -179,47 +180,13 @@ fn spawn_workers(
     (events, plan.ranges.len())
 }
 
-/// Splits the requested token range into equal subranges.
-fn split_token_range(options: &CopyOptions) -> Vec<(i64, i64)> {
-    let begin = i128::from(options.begin_token);
-    let end = i128::from(options.end_token);
-    let range_count = (options.connections * RANGES_PER_CONNECTION) as i128;
-    let bound = |index: i128| {
-        let token = begin + (end - begin).max(0) * index / range_count;
-        i64::try_from(token).unwrap_or(i64::MAX)
-    };
-    (0..range_count)
-        .map(|index| (bound(index), bound(index + 1)))
-        .filter(|(low, high)| low < high)
-        .collect()
-}
-
-async fn run_worker(
-    plan: &ExportPlan,
-    connector: &Connector,
-    out: &Sender<WorkerEvent>,
-) -> Result<(), ShellError> {
-    let mut reader = None;
+async fn run_worker(plan: &ExportPlan, out: &Sender<WorkerEvent>) -> Result<(), ShellError> {
     while let Some(range) = plan.ranges.get(plan.next_range.fetch_add(1, Ordering::Relaxed)) {
-        let mut paging_state: Option<Vec<u8>> = None;
-        loop {
-            let rows = fetch_page_with_retry(
-                plan,
-                connector,
-                &mut reader,
-                *range,
-                paging_state.as_deref(),
-            )
-            .await?;
-            let Some((_, prepared)) = &reader else { return Ok(()) };
-            let columns = prepared.columns.as_deref().unwrap_or_default();
-            let text = format_rows(plan, columns, &rows)?;
+        let mut scanner = RangeScanner::new(&plan.select, *range);
+        while let Some(rows) = next_page(plan, &mut scanner).await? {
+            let text = format_rows(plan, &rows)?;
             if out.send(WorkerEvent::Rows(rows.len() as u64, text)).await.is_err() {
                 return Ok(());
-            }
-            paging_state = rows.metadata.paging_state;
-            if paging_state.is_none() {
-                break;
             }
         }
         if out.send(WorkerEvent::RangeDone).await.is_err() {
@@ -229,11 +196,8 @@ async fn run_worker(
     Ok(())
 }
 
-fn format_rows(
-    plan: &ExportPlan,
-    columns: &[ColumnSpec],
-    rows: &Rows,
-) -> Result<String, ShellError> {
+fn format_rows(plan: &ExportPlan, rows: &Rows) -> Result<String, ShellError> {
+    let columns = rows.metadata.columns.as_deref().unwrap_or_default();
     let mut text = String::new();
     for row in rows.iter() {
         if plan.options.is_json() {
@@ -247,27 +211,17 @@ fn format_rows(
 }
 
 /// Fetches a page, retrying on a new connection after a failure or timeout.
-async fn fetch_page_with_retry(
+async fn next_page(
     plan: &ExportPlan,
-    connector: &Connector,
-    reader: &mut Option<(Connection, Prepared)>,
-    range: Option<(i64, i64)>,
-    paging_state: Option<&[u8]>,
-) -> Result<Rows, ShellError> {
+    scanner: &mut RangeScanner<'_>,
+) -> Result<Option<Rows>, ShellError> {
     let mut attempt = 1;
     loop {
-        let request = fetch_page(plan, connector, reader, range, paging_state);
-        let timeout = plan.options.page_timeout;
-        let result = with_timeout(connector.runtime.as_ref(), timeout, request).await;
-        let failure = match result {
-            Some(Ok(rows)) => return Ok(rows),
-            Some(Err(failure)) => failure,
-            None => ShellError::connection(format!(
-                "page request timed out after {} s; use PAGETIMEOUT to increase the limit",
-                timeout.as_secs()
-            )),
+        let failure: ShellError = match scanner.next_page(&plan.pool, plan.page_options).await {
+            Ok(page) => return Ok(page),
+            Err(PoolError::RequestTimeout(_, limit)) => CopyError::PageTimeout(limit).into(),
+            Err(error) => error.into(),
         };
-        *reader = None;
         let is_permanent = matches!(&failure, ShellError::Server(error) if is_client_error(error));
         if is_permanent || attempt >= plan.options.attempts_max {
             return Err(failure);
@@ -276,56 +230,9 @@ async fn fetch_page_with_retry(
     }
 }
 
-async fn fetch_page(
-    plan: &ExportPlan,
-    connector: &Connector,
-    reader: &mut Option<(Connection, Prepared)>,
-    range: Option<(i64, i64)>,
-    paging_state: Option<&[u8]>,
-) -> Result<Rows, ShellError> {
-    let (connection, prepared) = match reader {
-        Some(reader) => reader,
-        None => {
-            let mut connection = connector.connect().await?;
-            let prepared = connection.prepare(&plan.select).await?;
-            reader.insert((connection, prepared))
-        }
-    };
-    let mut values = ValuesBuilder::positional();
-    if let Some((low, high)) = range {
-        for token in [low, high] {
-            let push_result = values.push(BoundValue::Bytes(&token.to_be_bytes()));
-            push_result.map_err(|error| ShellError::Other(error.to_string()))?;
-        }
-    }
-    let options = QueryOptions {
-        values: values.values(),
-        skip_metadata: true,
-        page_size: Some(plan.options.page_size),
-        paging_state,
-        ..plan.session_options
-    };
-    let body = connection.call(&execute_request(prepared, options), false).await?;
-    match body.response {
-        Response::Result(ResultBody::Rows(rows)) => Ok(rows),
-        other => Err(ShellError::unexpected(&other)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn ranges_cover_the_ring_without_overlap() {
-        let full_ring = split_token_range(&CopyOptions::default());
-        assert_eq!((full_ring[0].0, full_ring[full_ring.len() - 1].1), (i64::MIN, i64::MAX));
-        assert!(full_ring.windows(2).all(|pair| pair[0].1 == pair[1].0));
-        let narrow_range = CopyOptions { begin_token: 5, end_token: 7, ..CopyOptions::default() };
-        assert_eq!(split_token_range(&narrow_range), [(5, 6), (6, 7)]);
-        let inverted_range = CopyOptions { begin_token: 7, end_token: 5, ..CopyOptions::default() };
-        assert!(split_token_range(&inverted_range).is_empty());
-    }
 
     #[test]
     fn first_records_splits_at_record_boundaries() {

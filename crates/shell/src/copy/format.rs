@@ -4,6 +4,8 @@ use std::path::Path;
 
 use helenus_common::text::reject_wide_encoding;
 
+use super::error::{CopyUsageError, InputError, OptionError};
+
 /// The values of the `FORMAT` option.
 pub(crate) const FORMAT_NAMES: [&str; 3] = ["CSV", "JSON", "RFC4180"];
 
@@ -41,17 +43,17 @@ pub(super) enum Format {
 
 impl Format {
     /// Parses the value of the `FORMAT` option.
-    pub(super) fn parse(name: &str) -> Result<Format, String> {
+    pub(super) fn parse(name: &str) -> Result<Format, OptionError> {
         match name.to_ascii_uppercase().as_str() {
             "CSV" => Ok(Format::Csv),
             "JSON" => Ok(Format::Json),
             "RFC4180" => Ok(Format::Rfc4180),
-            _ => Err(format!("'{name}' is not one of {}", FORMAT_NAMES.join(", "))),
+            _ => Err(OptionError::UnknownFormat(name.to_owned())),
         }
     }
 
     /// Returns the format that a file's name implies, which is CSV unless it names another.
-    pub(super) fn from_path(path: &Path, is_export: bool) -> Result<Format, String> {
+    pub(super) fn from_path(path: &Path, is_export: bool) -> Result<Format, CopyUsageError> {
         let extension = extension(path);
         let remedy = if COMPRESSED_EXTENSIONS.contains(&extension.as_str()) {
             if is_export {
@@ -70,11 +72,7 @@ impl Format {
         } else {
             return Ok(Format::Csv);
         };
-        Err(format!(
-            "{}: COPY does not support .{extension} files; {remedy}. To use this name for a plain \
-             text file, specify FORMAT",
-            path.display()
-        ))
+        Err(CopyUsageError::UnsupportedExtension { path: path.to_owned(), extension, remedy })
     }
 }
 
@@ -84,13 +82,11 @@ pub(super) fn extension(path: &Path) -> String {
 }
 
 /// Rejects input whose first bytes show that it is not UTF-8 text.
-pub(super) fn check_content(start: &[u8]) -> Result<(), String> {
+pub(super) fn check_content(start: &[u8]) -> Result<(), InputError> {
     for (signature, name) in SIGNATURES {
         if start.starts_with(signature) {
-            return Err(format!(
-                "the content is in {name} format; decompress it, or convert it to CSV or JSON Lines"
-            ));
+            return Err(InputError::Binary(name));
         }
     }
-    reject_wide_encoding(start).map_err(|error| error.to_string())
+    reject_wide_encoding(start).map_err(InputError::Encoding)
 }

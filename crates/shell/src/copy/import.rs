@@ -11,14 +11,15 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::types::names::maybe_quote;
-use helenus_cli::Progress;
+use helenus_cli::{Progress, counted};
 use helenus_common::text::strip_byte_order_mark;
 use helenus_platform::channel::{Receiver, Sender, TrySendError, bounded};
 use helenus_platform::runtime::Runtime;
 
 use super::csv::{Dialect, ScanState};
+use super::error::{CopyError, CopyUsageError, InputError};
 use super::format::{Format, check_content};
-use super::ingest::{Chunk, ImportPlan, ImportStats, run_worker};
+use super::ingest::{Chunk, FailedRow, ImportPlan, ImportStats, count_lines, run_worker};
 use super::options::{CopyCommand, CopyOptions};
 use super::pattern::matching_files;
 use super::{CopyTable, quoted_list};
@@ -48,8 +49,13 @@ pub(super) fn run(
 ) -> Result<(), ShellError> {
     let options = &command.options;
     let mut source = InputFiles::open(command)?;
-    let mut splitter =
-        RecordSplitter { options, buffer: Vec::new(), state: ScanState::default(), scan_offset: 0 };
+    let mut splitter = RecordSplitter {
+        options,
+        buffer: Vec::new(),
+        state: ScanState::default(),
+        scan_offset: 0,
+        line: 0,
+    };
     if options.header && !options.is_json() {
         let names = splitter.read_header(&mut source)?;
         if command.columns.is_empty() {
@@ -67,15 +73,16 @@ pub(super) fn run(
     let plan = Arc::new(build_plan(session, &table, options)?);
     let stats = Arc::new(ImportStats::default());
     let (sender, mut workers_done) = bounded::<()>(1);
+    let pool = Arc::new(session.pool(options.page_timeout));
     let mut workers = Vec::new();
     for _ in 0..options.connections {
         let (chunks, chunk_receiver) = bounded(CHUNK_QUEUE_CAPACITY);
         let plan = plan.clone();
         let stats = stats.clone();
-        let connector = session.connector();
+        let pool = pool.clone();
         let completion_guard = sender.clone();
         let task = async move {
-            run_worker(&plan, &connector, &stats, chunk_receiver).await;
+            run_worker(&plan, &pool, &stats, chunk_receiver).await;
             // The channel closes when the last worker drops its sender.
             drop(completion_guard);
         };
@@ -98,7 +105,7 @@ pub(super) fn run(
         stats.stop.store(true, Ordering::SeqCst);
     }
     drop(workers);
-    let finish_result = importer.finish(&mut workers_done, source.bytes_read);
+    let finish_result = importer.finish(&mut workers_done, &source);
     let summary = importer.summary();
     Sink::print(&summary)?;
     print_warnings(&stats, options);
@@ -108,7 +115,7 @@ pub(super) fn run(
         stats.parse_errors.load(Ordering::Relaxed) + stats.insert_errors.load(Ordering::Relaxed);
     match fatal {
         Some(failure) => Err(failure),
-        None if failed > 0 => Err(ShellError::Other(format!("{failed} rows were not imported"))),
+        None if failed > 0 => Err(CopyError::NotImported(failed).into()),
         None => Ok(()),
     }
 }
@@ -116,17 +123,19 @@ pub(super) fn run(
 /// Reports signs that the options do not match the input.
 fn print_warnings(stats: &ImportStats, options: &CopyOptions) {
     let count = stats.irregular_records.load(Ordering::Relaxed);
+    let rows_have = counted(count, "row has", "rows have");
+    let their = if count == 1 { "its" } else { "their" };
     if count > 0 && options.dialect.escape == options.dialect.quote {
         eprintln!(
-            "Warning: {count} rows have text after a closing quote, and their values may be wrong. \
+            "Warning: {rows_have} text after a closing quote, and {their} values may be wrong. \
              If the file escapes quotes with backslashes, import it again with FORMAT = 'CSV' and \
              the default ESCAPE"
         );
     } else if count > 0 {
         eprintln!(
-            "Warning: {count} rows have doubled quotes or backslashes that cqlsh does not write, \
-             and their values may be wrong. If the file is standard CSV, delete the imported rows \
-             and import it again WITH FORMAT = 'RFC4180'"
+            "Warning: {rows_have} doubled quotes or backslashes that cqlsh does not write, \
+             and {their} values may be wrong. If the file is standard CSV, delete the imported \
+             rows and import it again WITH FORMAT = 'RFC4180'"
         );
     }
     if stats.has_header_record.load(Ordering::Relaxed) {
@@ -148,10 +157,7 @@ fn build_plan(
     for column in &table.columns {
         let is_key = matches!(column.kind, ColumnKind::PartitionKey | ColumnKind::Clustering);
         if is_key && !names.contains(&column.name) {
-            return Err(ShellError::Usage(format!(
-                "Primary key column '{}' missing or skipped",
-                column.name
-            )));
+            return Err(CopyUsageError::MissingKeyColumn(column.name.clone()).into());
         }
     }
     let mut next_bind_index = 0;
@@ -168,7 +174,7 @@ fn build_plan(
     let key: Vec<bool> = names.iter().map(is_key).collect();
     let is_counter_table = table.columns.iter().any(|column| column.ty == "counter");
     if is_counter_table && options.ttl.is_some() {
-        return Err(ShellError::Usage("counters cannot expire; remove the TTL option".to_owned()));
+        return Err(CopyUsageError::CounterTtl.into());
     }
     let ttl = options.ttl.map_or(String::new(), |ttl| format!(" USING TTL {ttl}"));
     let statement = if is_counter_table {
@@ -262,13 +268,12 @@ impl Importer<'_> {
             let (max_records, skipping) = if skip > 0 { (skip, true) } else { (remaining, false) };
             let max_records =
                 usize::try_from(max_records).unwrap_or(usize::MAX).min(self.options.chunk_rows);
-            let Some((bytes, rows)) = splitter.next(source, max_records)? else { break };
+            let Some((mut chunk, rows)) = splitter.next(source, max_records)? else { break };
             if skipping {
                 skip -= rows;
                 continue;
             }
             remaining -= rows;
-            let mut chunk = Chunk { bytes };
             while let Some(worker) = workers.get(next_worker % workers.len().max(1)) {
                 next_worker += 1;
                 match worker.try_send(chunk) {
@@ -278,7 +283,7 @@ impl Importer<'_> {
                     Err(TrySendError::Closed(_)) => return Ok(()),
                 }
                 if next_worker.is_multiple_of(workers.len()) {
-                    self.report_and_sleep(source.bytes_read)?;
+                    self.report_and_sleep(source)?;
                 }
             }
             dispatched += rows;
@@ -287,20 +292,20 @@ impl Importer<'_> {
                 if self.session.now().saturating_sub(start) >= due {
                     break;
                 }
-                self.report_and_sleep(source.bytes_read)?;
+                self.report_and_sleep(source)?;
             }
         }
         Ok(())
     }
 
     /// Updates the progress line, writes failed rows and sleeps for one poll interval.
-    fn report_and_sleep(&mut self, bytes_read: u64) -> Result<(), ShellError> {
+    fn report_and_sleep(&mut self, source: &InputFiles) -> Result<(), ShellError> {
         self.progress.update(
             self.session.now(),
             self.stats.inserted.load(Ordering::Relaxed),
-            bytes_read,
+            source.bytes_read,
         );
-        self.errors.write_failed(self.stats)?;
+        self.errors.write_failed(self.stats, source)?;
         let runtime = self.session.runtime.clone();
         let never = std::future::pending::<()>();
         let sleep =
@@ -312,16 +317,16 @@ impl Importer<'_> {
     fn finish(
         &mut self,
         workers_done: &mut Receiver<()>,
-        bytes_read: u64,
+        source: &InputFiles,
     ) -> Result<(), ShellError> {
         let mut outcome = Ok(());
         while matches!(workers_done.try_recv(), Poll::Pending) {
-            if let Err(failure) = self.report_and_sleep(bytes_read) {
+            if let Err(failure) = self.report_and_sleep(source) {
                 self.stats.stop.store(true, Ordering::SeqCst);
                 outcome = Err(failure);
             }
         }
-        self.errors.write_failed(self.stats)?;
+        self.errors.write_failed(self.stats, source)?;
         outcome
     }
 
@@ -329,11 +334,8 @@ impl Importer<'_> {
         let inserted = self.stats.inserted.load(Ordering::Relaxed);
         let mut summary = self.progress.finish(self.session.now(), inserted, "imported");
         if let Some((_, path)) = &self.errors.file {
-            let rows_written = self.errors.rows_written;
-            summary.push_str(&format!(
-                "{rows_written} failed rows were written to {}\n",
-                path.display()
-            ));
+            let rows_were = counted(self.errors.rows_written, "failed row was", "failed rows were");
+            summary.push_str(&format!("{rows_were} written to {}\n", path.display()));
         }
         summary
     }
@@ -356,7 +358,7 @@ fn rotate_existing_file(path: &Path) -> Result<(), ShellError> {
         }
         number += 1;
     };
-    std::fs::rename(path, &backup_path).map_err(|error| ShellError::file(path, &error))?;
+    std::fs::rename(path, &backup_path).map_err(|error| ShellError::file(path, error))?;
     eprintln!("renamed existing file {} to {}", path.display(), backup_path.display());
     Ok(())
 }
@@ -375,24 +377,26 @@ impl ErrorFile {
         ErrorFile { path, file: None, rows_written: 0 }
     }
 
-    fn write_failed(&mut self, stats: &ImportStats) -> Result<(), ShellError> {
-        for (record, reason) in stats.take_failed() {
+    fn write_failed(&mut self, stats: &ImportStats, source: &InputFiles) -> Result<(), ShellError> {
+        for FailedRow { mut record, line, error } in stats.take_failed() {
             if self.file.is_none() {
                 rotate_existing_file(&self.path)?;
                 let file = OpenOptions::new().create(true).append(true).open(&self.path);
-                let file = file.map_err(|error| ShellError::file(&self.path, &error))?;
+                let file = file.map_err(|error| ShellError::file(&self.path, error))?;
                 self.file = Some((file, self.path.clone()));
             }
             if self.rows_written < PRINTED_ERRORS_MAX {
-                eprintln!("Failed to import a row: {reason}");
+                eprintln!("Failed to import a row: {}: {error}", source.locate(line));
             }
             self.rows_written += 1;
-            let Some((file, path)) = &mut self.file else { continue };
-            let mut record = record;
+            let Some((file, path)) = &mut self.file else {
+                debug_assert!(false, "the file was opened above");
+                continue;
+            };
             if record.last() != Some(&b'\n') {
                 record.push(b'\n');
             }
-            file.write_all(&record).map_err(|error| ShellError::file(path, &error))?;
+            file.write_all(&record).map_err(|error| ShellError::file(path, error))?;
         }
         Ok(())
     }
@@ -403,6 +407,15 @@ struct Input {
     name: String,
     reader: Box<dyn Read>,
     is_started: bool,
+}
+
+/// The place of a file in the concatenated input.
+struct InputStart {
+    name: String,
+    /// The zero-based line of the concatenated input on which the file starts.
+    line: u64,
+    /// The lines of the file's header, if it is left out of the concatenated input.
+    omitted_lines: u64,
 }
 
 /// The concatenated input files, or standard input.
@@ -416,6 +429,10 @@ struct InputFiles {
     /// The first header, if it supplies the column names.
     expected_header: Option<Vec<String>>,
     has_content: bool,
+    /// The files that have been started, in order.
+    starts: Vec<InputStart>,
+    /// The line breaks in the concatenated input so far.
+    lines: u64,
 }
 
 impl InputFiles {
@@ -428,6 +445,8 @@ impl InputFiles {
             header: (options.header && !options.is_json()).then_some(options.dialect),
             expected_header: None,
             has_content: false,
+            starts: Vec::new(),
+            lines: 0,
         };
         let Some(names) = &command.file else {
             source.push("STDIN".to_owned(), Box::new(std::io::stdin()));
@@ -443,17 +462,13 @@ impl InputFiles {
         }
         let mut total_bytes = 0;
         for path in &paths {
-            if !command.has_explicit_format
-                && Format::from_path(path, false).map_err(ShellError::Usage)? != options.format
-            {
-                return Err(ShellError::Usage(format!(
-                    "the name {} implies another format than '{names}'; import CSV and JSON files \
-                     separately, or specify FORMAT",
-                    path.display()
-                )));
+            if !command.has_explicit_format && Format::from_path(path, false)? != options.format {
+                let error =
+                    CopyUsageError::MixedFormats { path: path.clone(), names: names.clone() };
+                return Err(error.into());
             }
             let open_result = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
-            let (length, file) = open_result.map_err(|error| ShellError::file(path, &error))?;
+            let (length, file) = open_result.map_err(|error| ShellError::file(path, error))?;
             total_bytes += length;
             source.push(path.display().to_string(), Box::new(file));
         }
@@ -465,27 +480,43 @@ impl InputFiles {
         self.inputs.push_back(Input { name, reader, is_started: false });
     }
 
+    /// Formats a zero-based line of the concatenated input as `file:line`.
+    fn locate(&self, line: u64) -> String {
+        let Some(start) = self.starts.iter().rfind(|start| start.line <= line) else {
+            debug_assert!(false, "the first file starts at line 0");
+            return String::new();
+        };
+        format!("{}:{}", start.name, line - start.line + start.omitted_lines + 1)
+    }
+
     /// Appends more input to `buffer`. Returns `false` at the end of the last file.
     fn read(&mut self, buffer: &mut Vec<u8>) -> Result<bool, ShellError> {
         while let Some(mut input) = self.inputs.pop_front() {
             let start = buffer.len();
-            let failure = |message: String| ShellError::Other(format!("{}: {message}", input.name));
+            let failure = |cause| CopyError::Input { name: input.name.clone(), cause };
             let length = input.reader.by_ref().take(READ_BYTES as u64).read_to_end(buffer);
-            let length = length.map_err(|error| failure(error.to_string()))?;
+            let length = length.map_err(|error| failure(InputError::Io(error)))?;
             self.bytes_read += length as u64;
             if length > 0 {
                 if !input.is_started {
                     let bytes = buffer.get(start..).unwrap_or_default();
                     let skipped = self.start_file(bytes).map_err(failure)?;
+                    self.starts.push(InputStart {
+                        name: input.name.clone(),
+                        line: self.lines,
+                        omitted_lines: count_lines(&bytes[..skipped]),
+                    });
                     buffer.drain(start..start + skipped);
                     input.is_started = true;
                 }
+                self.lines += count_lines(&buffer[start..]);
                 self.inputs.push_front(input);
                 return Ok(true);
             }
             // A file may lack a trailing newline.
             if !buffer.is_empty() && buffer.last() != Some(&b'\n') {
                 buffer.push(b'\n');
+                self.lines += 1;
                 return Ok(true);
             }
         }
@@ -493,7 +524,7 @@ impl InputFiles {
     }
 
     /// Checks the first bytes of a file, and returns how many of them to skip.
-    fn start_file(&mut self, bytes: &[u8]) -> Result<usize, String> {
+    fn start_file(&mut self, bytes: &[u8]) -> Result<usize, InputError> {
         check_content(bytes)?;
         if strip_byte_order_mark(bytes).is_empty() {
             return Ok(bytes.len());
@@ -506,13 +537,10 @@ impl InputFiles {
         }
         let (length, names) = parse_header(dialect, bytes);
         if length == READ_BYTES {
-            return Err("the header is too long; check for an unclosed quote".to_owned());
+            return Err(InputError::HeaderTooLong);
         }
         if self.expected_header.as_ref().is_some_and(|expected| *expected != names) {
-            return Err(format!(
-                "the header ({}) differs from that of the first file; import this file separately",
-                names.join(", ")
-            ));
+            return Err(InputError::OtherHeader(names));
         }
         Ok(length)
     }
@@ -532,6 +560,8 @@ struct RecordSplitter<'a> {
     buffer: Vec<u8>,
     state: ScanState,
     scan_offset: usize,
+    /// The zero-based line of the concatenated input on which `buffer` starts.
+    line: u64,
 }
 
 impl RecordSplitter<'_> {
@@ -540,7 +570,7 @@ impl RecordSplitter<'_> {
         &mut self,
         source: &mut InputFiles,
         max_records: usize,
-    ) -> Result<Option<(Vec<u8>, u64)>, ShellError> {
+    ) -> Result<Option<(Chunk, u64)>, ShellError> {
         let mut end = 0;
         let mut rows = 0;
         loop {
@@ -560,9 +590,7 @@ impl RecordSplitter<'_> {
                 break;
             }
             if self.buffer.len() > RECORD_BYTES_MAX {
-                return Err(ShellError::Other(
-                    "record is too long; check for an unclosed quote".to_owned(),
-                ));
+                return Err(CopyError::RecordTooLong.into());
             }
             if !source.read(&mut self.buffer)? {
                 // The remainder is an unterminated record.
@@ -577,12 +605,15 @@ impl RecordSplitter<'_> {
         }
         let rest = self.buffer.split_off(end);
         self.scan_offset = self.scan_offset.saturating_sub(end);
-        Ok(Some((std::mem::replace(&mut self.buffer, rest), rows as u64)))
+        let bytes = std::mem::replace(&mut self.buffer, rest);
+        let chunk = Chunk { bytes, first_line: self.line };
+        self.line += count_lines(&chunk.bytes);
+        Ok(Some((chunk, rows as u64)))
     }
 
     /// Reads the column names from the header line.
     fn read_header(&mut self, source: &mut InputFiles) -> Result<Vec<String>, ShellError> {
-        let (line, _) = self.next(source, 1)?.unwrap_or_default();
+        let line = self.next(source, 1)?.map(|(chunk, _)| chunk.bytes).unwrap_or_default();
         Ok(parse_header(self.options.dialect, &line).1)
     }
 }

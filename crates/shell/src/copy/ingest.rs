@@ -8,19 +8,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use cql_lite::types::CqlType;
 use cql_lite::types::text::json::{Json, from_json, parse_json};
 use cql_lite::wire::{
-    Batch, BatchBuilder, BatchKind, BatchStatement, BoundValue, ErrorKind, Prepared,
+    Batch, BatchBuilder, BatchKind, BatchStatement, BoundValue, ErrorBody, ErrorKind, Prepared,
     ProtocolVersion, QueryOptions, Request, Response, StatementSource, ValuesBuilder,
 };
-use helenus_client::{Connection, execute_request};
+use helenus_client::{Connection, Pool, execute_request};
 use helenus_common::text::strip_byte_order_mark;
 use helenus_platform::channel::Receiver;
 use parking_lot::Mutex;
 
 use super::csv::Field;
+use super::error::{CopyError, RowError};
+use super::literal;
 use super::options::CopyOptions;
-use super::{Connector, literal};
 use crate::error::ShellError;
-use crate::wait::with_timeout;
 
 /// Number of buffered bytes that triggers a flush.
 const FLUSH_THRESHOLD_BYTES: usize = 32 << 10;
@@ -33,6 +33,28 @@ const MIXED_BATCH_BYTES_MAX: usize = 4 << 10;
 /// A sequence of complete records.
 pub(super) struct Chunk {
     pub(super) bytes: Vec<u8>,
+    /// The zero-based line of the concatenated input on which the first record starts.
+    pub(super) first_line: u64,
+}
+
+/// Returns the number of line breaks in `bytes`.
+pub(super) fn count_lines(bytes: &[u8]) -> u64 {
+    bytes.iter().filter(|byte| **byte == b'\n').count() as u64
+}
+
+#[derive(Default)]
+struct RecordLocation {
+    /// The record's bytes within its chunk.
+    bytes: Range<usize>,
+    /// Counted like [`Chunk::first_line`].
+    line: u64,
+}
+
+pub(super) struct FailedRow {
+    pub(super) record: Vec<u8>,
+    /// Counted like [`Chunk::first_line`].
+    pub(super) line: u64,
+    pub(super) error: RowError,
 }
 
 /// Describes how records map to the prepared statement.
@@ -66,19 +88,19 @@ pub(super) struct ImportStats {
     /// Set when an error limit is exceeded or the user cancels; stops all workers.
     pub(super) stop: AtomicBool,
     /// Failed records and their errors, not yet written to the error file.
-    pub(super) failed: Mutex<Vec<(Vec<u8>, String)>>,
+    pub(super) failed: Mutex<Vec<FailedRow>>,
     /// The first error that terminated a worker.
     pub(super) fatal: Mutex<Option<ShellError>>,
 }
 
 impl ImportStats {
-    fn record_failure(&self, record: &[u8], reason: String) {
-        let mut failed = self.failed.lock();
-        failed.push((record.to_vec(), reason));
+    fn record_failure(&self, chunk: &Chunk, location: &RecordLocation, error: RowError) {
+        let record = chunk.bytes.get(location.bytes.clone()).unwrap_or_default().to_vec();
+        self.failed.lock().push(FailedRow { record, line: location.line, error });
     }
 
     /// Takes the records that failed since the last call.
-    pub(super) fn take_failed(&self) -> Vec<(Vec<u8>, String)> {
+    pub(super) fn take_failed(&self) -> Vec<FailedRow> {
         std::mem::take(&mut *self.failed.lock())
     }
 
@@ -97,7 +119,7 @@ struct PendingRow {
     partition: Vec<u8>,
     /// Total size of the values.
     bytes: usize,
-    record: Range<usize>,
+    record: RecordLocation,
 }
 
 struct InFlight {
@@ -109,11 +131,11 @@ struct InFlight {
 /// Processes chunks until the channel closes.
 pub(super) async fn run_worker(
     plan: &ImportPlan,
-    connector: &Connector,
+    pool: &Pool,
     stats: &ImportStats,
     mut chunks: Receiver<Chunk>,
 ) {
-    let mut worker = match Worker::start(plan, connector, stats).await {
+    let mut worker = match Worker::start(plan, pool, stats).await {
         Ok(worker) => worker,
         Err(failure) => return stats.abort(failure),
     };
@@ -132,7 +154,7 @@ pub(super) async fn run_worker(
 
 struct Worker<'a> {
     plan: &'a ImportPlan,
-    connector: &'a Connector,
+    pool: &'a Pool,
     stats: &'a ImportStats,
     connection: Connection,
     prepared: Prepared,
@@ -143,19 +165,20 @@ struct Worker<'a> {
 impl<'a> Worker<'a> {
     async fn start(
         plan: &'a ImportPlan,
-        connector: &'a Connector,
+        pool: &'a Pool,
         stats: &'a ImportStats,
     ) -> Result<Self, ShellError> {
-        let mut connection = connector.connect().await?;
+        let mut connection = pool.connect().await?;
         let prepared = connection.prepare(&plan.statement).await?;
         let in_flight = HashMap::new();
         let fields = Vec::new();
-        Ok(Worker { plan, connector, stats, connection, prepared, in_flight, fields })
+        Ok(Worker { plan, pool, stats, connection, prepared, in_flight, fields })
     }
 
     /// Parses the records of a chunk and sends their rows.
     async fn process_chunk(&mut self, chunk: Arc<Chunk>) -> Result<(), ShellError> {
         let mut offset = 0;
+        let mut line = chunk.first_line;
         let mut batch_rows: Vec<PendingRow> = Vec::new();
         let mut batch_bytes = 0;
         let (max_rows, max_bytes) = if self.plan.single_node {
@@ -166,7 +189,8 @@ impl<'a> Worker<'a> {
         while offset < chunk.bytes.len() {
             let rest = chunk.bytes.get(offset..).unwrap_or_default();
             let (length, row) = self.parse_record(rest);
-            let record = offset..offset + length;
+            let record = RecordLocation { bytes: offset..offset + length, line };
+            line += count_lines(rest.get(..length).unwrap_or(rest));
             offset += length.max(1);
             match row {
                 Ok(Some(mut row)) => {
@@ -184,14 +208,12 @@ impl<'a> Worker<'a> {
                     batch_rows.push(row);
                 }
                 Ok(None) => {}
-                Err(message) => {
-                    self.stats.record_failure(chunk.bytes.get(record).unwrap_or_default(), message);
+                Err(error) => {
+                    self.stats.record_failure(&chunk, &record, error);
                     let errors = self.stats.parse_errors.fetch_add(1, Ordering::Relaxed) + 1;
-                    if errors > self.plan.options.parse_errors_max {
-                        return Err(error_limit_exceeded(
-                            "parse",
-                            self.plan.options.parse_errors_max,
-                        ));
+                    let limit = self.plan.options.parse_errors_max;
+                    if errors > limit {
+                        return Err(CopyError::TooManyParseErrors(limit).into());
                     }
                 }
             }
@@ -201,7 +223,7 @@ impl<'a> Worker<'a> {
     }
 
     /// Parses one record. Returns its length and the row, which is `None` for a blank line.
-    fn parse_record(&mut self, bytes: &[u8]) -> (usize, Result<Option<PendingRow>, String>) {
+    fn parse_record(&mut self, bytes: &[u8]) -> (usize, Result<Option<PendingRow>, RowError>) {
         if self.plan.options.is_json() {
             let end =
                 bytes.iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |end| end + 1);
@@ -228,13 +250,13 @@ impl<'a> Worker<'a> {
         (length, row)
     }
 
-    fn parse_csv_row(&self, fields: &[Field]) -> Result<PendingRow, String> {
+    fn parse_csv_row(&self, fields: &[Field]) -> Result<PendingRow, RowError> {
         let expected = self.plan.bind_indexes.len();
         if fields.last().is_some_and(|field| field.is_unterminated) {
-            return Err("a quote is not closed before the end of the input".to_owned());
+            return Err(RowError::UnclosedQuote);
         }
         if fields.len() != expected {
-            return Err(format!("expected {expected} fields, found {}", fields.len()));
+            return Err(RowError::FieldCount { expected, found: fields.len() });
         }
         let mut values = vec![None; self.plan.names.len()];
         let null = self.plan.options.style.null.as_bytes();
@@ -246,12 +268,11 @@ impl<'a> Worker<'a> {
             if field.text == null && (!field.quoted || is_empty) {
                 continue;
             }
+            let column = || self.column_name(bind_index).to_owned();
             let text = std::str::from_utf8(&field.text);
-            let text =
-                text.map_err(|_| format!("{} is not UTF-8", self.column_name(bind_index)))?;
+            let text = text.map_err(|_| RowError::FieldNotUtf8 { column: column() })?;
             let parsed = literal::parse(&self.plan.options.style, ty, text);
-            let parsed =
-                parsed.map_err(|message| format!("{}: {message}", self.column_name(bind_index)))?;
+            let parsed = parsed.map_err(|cause| RowError::Field { column: column(), cause })?;
             if let Some(value) = values.get_mut(bind_index) {
                 *value = Some(parsed);
             }
@@ -259,11 +280,11 @@ impl<'a> Worker<'a> {
         self.bind_row(&values)
     }
 
-    fn parse_json_row(&self, line: &[u8]) -> Result<PendingRow, String> {
-        let text = std::str::from_utf8(line).map_err(|_| "the line is not UTF-8".to_owned())?;
-        let json = parse_json(text).map_err(|error| error.message)?;
+    fn parse_json_row(&self, line: &[u8]) -> Result<PendingRow, RowError> {
+        let text = std::str::from_utf8(line).map_err(|_| RowError::LineNotUtf8)?;
+        let json = parse_json(text).map_err(RowError::Json)?;
         let Json::Object(members) = json else {
-            return Err("the line is not a JSON object".to_owned());
+            return Err(RowError::NotAnObject);
         };
         let mut values = vec![None; self.plan.names.len()];
         for (name, json) in &members {
@@ -272,10 +293,13 @@ impl<'a> Worker<'a> {
                 if self.plan.options.skip_columns.contains(name) {
                     continue;
                 }
-                return Err(format!("unknown column {name}"));
+                return Err(RowError::UnknownColumn(name.clone()));
             };
             let value = from_json(self.column_type(bind_index)?, json);
-            let value = value.map_err(|error| format!("{name}: {}", error.message))?;
+            let value = value.map_err(|error| RowError::Field {
+                column: name.clone(),
+                cause: literal::LiteralError::Value(error),
+            })?;
             if let Some(slot) = values.get_mut(bind_index) {
                 *slot = value;
             }
@@ -287,27 +311,24 @@ impl<'a> Worker<'a> {
         self.plan.names.get(bind_index).map_or("?", String::as_str)
     }
 
-    fn column_type(&self, bind_index: usize) -> Result<&CqlType, String> {
+    fn column_type(&self, bind_index: usize) -> Result<&CqlType, RowError> {
         let spec = self.prepared.bindings.get(bind_index);
-        spec.map(|spec| &spec.ty).ok_or_else(|| "the statement has too few markers".to_owned())
+        spec.map(|spec| &spec.ty).ok_or(RowError::TooFewMarkers)
     }
 
-    fn bind_row(&self, values: &[Option<Vec<u8>>]) -> Result<PendingRow, String> {
+    fn bind_row(&self, values: &[Option<Vec<u8>>]) -> Result<PendingRow, RowError> {
         let mut builder = ValuesBuilder::positional();
         for (bind_index, value) in values.iter().enumerate() {
             let bound = match value {
                 Some(bytes) => BoundValue::Bytes(bytes),
                 None if self.plan.is_key.get(bind_index) == Some(&true) => {
-                    return Err(format!(
-                        "Cannot insert null value for primary key column '{}'",
-                        self.column_name(bind_index)
-                    ));
+                    return Err(RowError::NullKey(self.column_name(bind_index).to_owned()));
                 }
                 // Unlike null, an unset value does not write a tombstone.
                 None if self.connection.version() >= ProtocolVersion::V4 => BoundValue::Unset,
                 None => BoundValue::Null,
             };
-            builder.push(bound).map_err(|error| error.to_string())?;
+            builder.push(bound)?;
         }
         let mut partition = Vec::new();
         let grouping_indexes =
@@ -319,7 +340,7 @@ impl<'a> Worker<'a> {
             partition.extend_from_slice(value);
         }
         let bytes = values.iter().flatten().map(Vec::len).sum();
-        Ok(PendingRow { values: builder, partition, bytes, record: 0..0 })
+        Ok(PendingRow { values: builder, partition, bytes, record: RecordLocation::default() })
     }
 
     /// Sends a group of rows as one batch if it is large enough, or individually otherwise.
@@ -363,7 +384,7 @@ impl<'a> Worker<'a> {
         for row in &request.rows {
             let source = StatementSource::Prepared(&self.prepared.id);
             let push_result = batch.push(&BatchStatement { source, values: row.values.values() });
-            push_result.map_err(|error| ShellError::Other(error.to_string()))?;
+            push_result.map_err(CopyError::Encode)?;
         }
         let statements = batch.statements(self.connection.version());
         let batch = Batch { kind: BatchKind::Unlogged, statements, options };
@@ -375,12 +396,8 @@ impl<'a> Worker<'a> {
         self.connection.flush().await?;
         while self.in_flight.len() > limit {
             let timeout = self.plan.options.page_timeout.max(std::time::Duration::from_secs(60));
-            let received =
-                with_timeout(self.connector.runtime.as_ref(), timeout, self.connection.receive())
-                    .await;
-            let timeout_error =
-                || ShellError::connection(format!("no response within {} s", timeout.as_secs()));
-            let (stream, body) = received.ok_or_else(timeout_error)??;
+            let received = self.pool.runtime().timeout(timeout, self.connection.receive()).await;
+            let (stream, body) = received.ok_or(CopyError::InsertTimeout(timeout))??;
             let Some(request) = self.in_flight.remove(&stream) else { continue };
             match body.response {
                 Response::Error(error) => {
@@ -403,7 +420,7 @@ impl<'a> Worker<'a> {
                         self.in_flight.insert(stream, request);
                         self.connection.flush().await?;
                     } else {
-                        self.record_rejection(&request, &ShellError::Server(error).to_string())?;
+                        self.record_rejection(&request, &error)?;
                     }
                 }
                 _ => drop(
@@ -414,15 +431,18 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    fn record_rejection(&self, request: &InFlight, reason: &str) -> Result<(), ShellError> {
+    fn record_rejection(&self, request: &InFlight, error: &ErrorBody) -> Result<(), ShellError> {
         for row in &request.rows {
-            let record = request.chunk.bytes.get(row.record.clone()).unwrap_or_default();
-            self.stats.record_failure(record, reason.to_owned());
+            self.stats.record_failure(
+                &request.chunk,
+                &row.record,
+                RowError::Rejected(error.clone()),
+            );
         }
         let rows = request.rows.len() as u64;
         let errors = self.stats.insert_errors.fetch_add(rows, Ordering::Relaxed) + rows;
         if errors > self.plan.options.insert_errors_max {
-            return Err(error_limit_exceeded("insert", self.plan.options.insert_errors_max));
+            return Err(CopyError::TooManyInsertErrors(self.plan.options.insert_errors_max).into());
         }
         Ok(())
     }
@@ -434,18 +454,10 @@ impl Drop for Worker<'_> {
     fn drop(&mut self) {
         for request in self.in_flight.values() {
             for row in &request.rows {
-                let record = request.chunk.bytes.get(row.record.clone()).unwrap_or_default();
-                self.stats.record_failure(
-                    record,
-                    "the import ended before the row was acknowledged".to_owned(),
-                );
+                self.stats.record_failure(&request.chunk, &row.record, RowError::Unacknowledged);
             }
         }
     }
-}
-
-fn error_limit_exceeded(kind: &str, limit: u64) -> ShellError {
-    ShellError::Other(format!("Exceeded maximum number of {kind} errors {limit}"))
 }
 
 fn is_retryable(kind: &ErrorKind) -> bool {

@@ -1,7 +1,7 @@
 //! Parses COPY fields into serialized values; the inverse of value formatting.
 
 use cql_lite::types::serialization::{CollectionBuilder, put_length_prefixed, put_vector_element};
-use cql_lite::types::{CqlType, text};
+use cql_lite::types::{CqlType, ValueError, text};
 
 use crate::print::datetime;
 use crate::print::value::ValueStyle;
@@ -9,8 +9,41 @@ use crate::print::value::ValueStyle;
 /// Maximum nesting depth of a value.
 const DEPTH_MAX: usize = 64;
 
+/// A field that is not a value of its column's type.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LiteralError {
+    #[error(transparent)]
+    Value(ValueError),
+    #[error("'{0}' is not a valid {1}")]
+    Invalid(String, CqlType),
+    #[error("an empty string is not a valid {0}")]
+    Empty(CqlType),
+    #[error("'{0}' is not a valid blob: missing 0x prefix")]
+    BlobPrefix(String),
+    #[error("unexpected trailing input '{0}'")]
+    TrailingInput(String),
+    #[error("expected '{token}' before '{rest}'")]
+    Expected { token: char, rest: String },
+    #[error("expected ':' after a field name")]
+    MissingColon,
+    #[error("value is nested too deeply")]
+    TooDeep,
+    #[error("wrong number of elements for {0}: {1}")]
+    Dimension(CqlType, usize),
+    #[error("the tuple has too many components")]
+    TupleTooLong,
+    #[error("the type {udt} has no field {field}")]
+    UnknownField { udt: String, field: String },
+    #[error("null is not allowed inside a collection")]
+    NullElement,
+}
+
 /// Parses `field` as a value of type `ty` and returns its serialized form.
-pub(super) fn parse(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec<u8>, String> {
+pub(super) fn parse(
+    style: &ValueStyle,
+    ty: &CqlType,
+    field: &str,
+) -> Result<Vec<u8>, LiteralError> {
     match ty.unfrozen() {
         CqlType::List(_)
         | CqlType::Set(_)
@@ -21,34 +54,34 @@ pub(super) fn parse(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec
             let mut parser = LiteralParser { style, rest: field };
             let value = parser.value(ty, DEPTH_MAX)?;
             parser.skip_whitespace();
-            let value = value.ok_or_else(|| format!("'{field}' is not a valid {ty}"))?;
+            let value = value.ok_or_else(|| LiteralError::Invalid(field.to_owned(), ty.clone()))?;
             if parser.rest.is_empty() {
                 Ok(value)
             } else {
-                Err(format!("unexpected trailing input '{}'", parser.rest))
+                Err(LiteralError::TrailingInput(parser.rest.to_owned()))
             }
         }
         ty => parse_scalar(style, ty, field),
     }
 }
 
-fn parse_scalar(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec<u8>, String> {
-    let parse_plain = |field: &str| text::parse(ty, field).map_err(|error| error.message);
+fn parse_scalar(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec<u8>, LiteralError> {
+    let parse_plain = |field: &str| text::parse(ty, field).map_err(LiteralError::Value);
     match ty {
         CqlType::Text | CqlType::Ascii => parse_plain(field),
-        _ if field.is_empty() => Err(format!("an empty string is not a valid {ty}")),
+        _ if field.is_empty() => Err(LiteralError::Empty(ty.clone())),
         CqlType::Boolean => match field {
             field if field == style.booleans.0 => Ok(vec![1]),
             field if field == style.booleans.1 => Ok(vec![0]),
             field if field.eq_ignore_ascii_case("true") => Ok(vec![1]),
             field if field.eq_ignore_ascii_case("false") => Ok(vec![0]),
-            _ => Err(format!("'{field}' is not a valid boolean")),
+            _ => Err(LiteralError::Invalid(field.to_owned(), CqlType::Boolean)),
         },
         CqlType::Blob => {
             let digits = field.strip_prefix("0x").or_else(|| field.strip_prefix("0X"));
-            let digits = digits
-                .ok_or_else(|| format!("'{field}' is not a valid blob: missing 0x prefix"))?;
-            text::parse_hex(digits).ok_or_else(|| format!("'{field}' is not a valid blob"))
+            let digits = digits.ok_or_else(|| LiteralError::BlobPrefix(field.to_owned()))?;
+            text::parse_hex(digits)
+                .ok_or_else(|| LiteralError::Invalid(field.to_owned(), CqlType::Blob))
         }
         // The default format is also a valid CQL literal.
         CqlType::Timestamp if style.timestamp_format == datetime::TABLE_FORMAT => {
@@ -91,17 +124,17 @@ impl<'a> LiteralParser<'a> {
         }
     }
 
-    fn expect(&mut self, token: char) -> Result<(), String> {
+    fn expect(&mut self, token: char) -> Result<(), LiteralError> {
         if self.eat(token) {
             Ok(())
         } else {
-            Err(format!("expected '{token}' before '{}'", self.rest))
+            Err(LiteralError::Expected { token, rest: self.rest.to_owned() })
         }
     }
 
     /// Parses a value. Returns `None` for null.
-    fn value(&mut self, ty: &CqlType, depth: usize) -> Result<Option<Vec<u8>>, String> {
-        let depth = depth.checked_sub(1).ok_or("value is nested too deeply")?;
+    fn value(&mut self, ty: &CqlType, depth: usize) -> Result<Option<Vec<u8>>, LiteralError> {
+        let depth = depth.checked_sub(1).ok_or(LiteralError::TooDeep)?;
         self.skip_whitespace();
         if self.eat_null() {
             return Ok(None);
@@ -132,7 +165,7 @@ impl<'a> LiteralParser<'a> {
                     Ok(())
                 })?;
                 if count != *dimension {
-                    return Err(format!("wrong number of elements for {ty}: {count}"));
+                    return Err(LiteralError::Dimension(ty.clone(), count));
                 }
                 bytes
             }
@@ -140,7 +173,7 @@ impl<'a> LiteralParser<'a> {
                 let mut bytes = Vec::new();
                 let mut types = types.iter();
                 self.delimited_list('(', ')', |parser| {
-                    let ty = types.next().ok_or("the tuple has too many components")?;
+                    let ty = types.next().ok_or(LiteralError::TupleTooLong)?;
                     put_length_prefixed(&mut bytes, parser.value(ty, depth)?.as_deref());
                     Ok(())
                 })?;
@@ -151,7 +184,10 @@ impl<'a> LiteralParser<'a> {
                 self.delimited_list('{', '}', |parser| {
                     let name = parser.field_name()?;
                     parser.expect(':')?;
-                    let unknown_field = || format!("the type {} has no field {name}", udt.name);
+                    let unknown_field = || LiteralError::UnknownField {
+                        udt: udt.name.clone(),
+                        field: name.clone(),
+                    };
                     let (index, ty) = udt.field(&name).ok_or_else(unknown_field)?;
                     let value = parser.value(ty, depth)?;
                     if let Some(slot) = values.get_mut(index) {
@@ -172,8 +208,8 @@ impl<'a> LiteralParser<'a> {
         }))
     }
 
-    fn non_null_value(&mut self, ty: &CqlType, depth: usize) -> Result<Vec<u8>, String> {
-        self.value(ty, depth)?.ok_or_else(|| "null is not allowed inside a collection".to_owned())
+    fn non_null_value(&mut self, ty: &CqlType, depth: usize) -> Result<Vec<u8>, LiteralError> {
+        self.value(ty, depth)?.ok_or(LiteralError::NullElement)
     }
 
     fn elements(
@@ -182,7 +218,7 @@ impl<'a> LiteralParser<'a> {
         close: char,
         ty: &CqlType,
         depth: usize,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, LiteralError> {
         let mut builder = CollectionBuilder::new();
         self.delimited_list(open, close, |parser| {
             builder.element(&parser.non_null_value(ty, depth)?);
@@ -196,8 +232,8 @@ impl<'a> LiteralParser<'a> {
         &mut self,
         open: char,
         close: char,
-        mut item: impl FnMut(&mut Self) -> Result<(), String>,
-    ) -> Result<(), String> {
+        mut item: impl FnMut(&mut Self) -> Result<(), LiteralError>,
+    ) -> Result<(), LiteralError> {
         self.expect(open)?;
         if self.eat(close) {
             return Ok(());
@@ -256,12 +292,12 @@ impl<'a> LiteralParser<'a> {
         text
     }
 
-    fn field_name(&mut self) -> Result<String, String> {
+    fn field_name(&mut self) -> Result<String, LiteralError> {
         self.skip_whitespace();
         if let Some(rest) = self.rest.strip_prefix('"') {
             return Ok(self.quoted(rest, '"'));
         }
-        let end = self.rest.find(':').ok_or("expected ':' after a field name")?;
+        let end = self.rest.find(':').ok_or(LiteralError::MissingColon)?;
         let (name, rest) = self.rest.split_at(end);
         self.rest = rest;
         Ok(name.trim().to_owned())

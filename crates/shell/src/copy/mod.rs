@@ -9,6 +9,7 @@
 //! All queues between the stages are bounded.
 
 pub(super) mod csv;
+pub(super) mod error;
 mod export;
 pub(super) mod format;
 mod import;
@@ -21,7 +22,8 @@ use cql_lite::types::names::maybe_quote;
 
 use super::error::ShellError;
 use super::schema::{Column, ColumnKind};
-use super::session::{Connector, Session};
+use super::session::Session;
+use error::{CopyUsageError, Suggestion};
 use options::CopyCommand;
 
 /// The table and columns that a COPY operates on.
@@ -52,20 +54,19 @@ pub(super) fn run(session: &mut Session, text: &str) -> Result<(), ShellError> {
 impl CopyTable {
     fn resolve(session: &mut Session, command: &CopyCommand) -> Result<Self, ShellError> {
         let keyspace = command.keyspace.clone().or_else(|| session.keyspace.clone());
-        let keyspace = keyspace.ok_or_else(|| {
-            ShellError::Usage("no keyspace specified; use COPY <keyspace>.<table>".to_owned())
-        })?;
+        let keyspace = keyspace.ok_or(CopyUsageError::NoKeyspace)?;
         session.invalidate_schema();
         let schema = session.schema()?;
         let name = command.table.clone();
         let columns = schema.columns(Some(&keyspace), &name).ok_or_else(|| {
             let tables = schema.keyspaces.get(&keyspace).map(|metadata| metadata.tables.keys());
-            let suggestion = tables.and_then(|tables| {
-                helenus_common::suggest::closest_match(&name, tables.map(String::as_str))
-            });
-            let suggestion = suggestion
-                .map_or(String::new(), |suggestion| format!("; did you mean {suggestion}?"));
-            ShellError::Usage(format!("table {keyspace}.{name} does not exist{suggestion}"))
+            let suggestion =
+                Suggestion::new(&name, tables.into_iter().flatten().map(String::as_str));
+            CopyUsageError::UnknownTable {
+                keyspace: keyspace.clone(),
+                table: name.clone(),
+                suggestion,
+            }
         })?;
         let columns = columns.to_vec();
         let mut table = CopyTable { keyspace, name, columns, selected: Vec::new() };
@@ -85,17 +86,15 @@ impl CopyTable {
     }
 
     /// Rejects selected columns that are not in the table.
-    fn validate_columns(&self) -> Result<(), ShellError> {
+    fn validate_columns(&self) -> Result<(), CopyUsageError> {
         for name in &self.selected {
             if !self.columns.iter().any(|column| column.name == *name) {
                 let column_names = self.columns.iter().map(|column| column.name.as_str());
-                let suggestion = helenus_common::suggest::closest_match(name, column_names);
-                let suggestion = suggestion
-                    .map_or(String::new(), |suggestion| format!("; did you mean {suggestion}?"));
-                return Err(ShellError::Usage(format!(
-                    "{} has no column {name}{suggestion}",
-                    self.qualified_name()
-                )));
+                return Err(CopyUsageError::UnknownColumn {
+                    table: self.qualified_name(),
+                    column: name.clone(),
+                    suggestion: Suggestion::new(name, column_names),
+                });
             }
         }
         Ok(())

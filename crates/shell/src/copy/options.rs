@@ -6,11 +6,11 @@ use std::time::Duration;
 use cql_lite::lexer::{Lexer, Symbol, TokenKind};
 
 use super::csv::Dialect;
+use super::error::{CopySyntaxError, CopyUsageError, OptionError, Suggestion};
 use super::format::{Format, extension};
 use crate::error::ShellError;
 use crate::print::datetime;
 use crate::print::value::ValueStyle;
-use helenus_common::suggest::closest_match;
 
 /// Names of the supported options.
 pub(crate) const OPTION_NAMES: [&str; 33] = [
@@ -146,20 +146,25 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
             }
         }
         if !parser.eat_symbol(Symbol::CloseParen) {
-            return Err(usage("expected ')' after the column list"));
+            return Err(usage(CopySyntaxError::Expected("')' after the column list")));
         }
     }
     let is_export = match parser.word().as_str() {
         "TO" => true,
         "FROM" => false,
-        _ => return Err(usage("expected TO or FROM after the table name")),
+        _ => return Err(usage(CopySyntaxError::Expected("TO or FROM after the table name"))),
     };
-    let (kind, file) = parser.next_token().ok_or_else(|| usage("missing file name"))?;
+    let (kind, file) =
+        parser.next_token().ok_or_else(|| usage(CopySyntaxError::Missing("file name")))?;
     let file = match (kind, file.to_ascii_uppercase().as_str()) {
         (TokenKind::String | TokenKind::QuotedName, _) => Some(file),
         (_, "STDIN") if !is_export => None,
         (_, "STDOUT") if is_export => None,
-        _ => return Err(usage("expected a file name in single quotes, STDIN or STDOUT")),
+        _ => {
+            return Err(usage(CopySyntaxError::Expected(
+                "a file name in single quotes, STDIN or STDOUT",
+            )));
+        }
     };
     let mut options = CopyOptions::default();
     let names = parser.options(&mut options)?;
@@ -167,10 +172,10 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
     let has_explicit_format = is_specified("FORMAT");
     if let Some(path) = file.as_deref().map(Path::new) {
         if !has_explicit_format {
-            options.format = Format::from_path(path, is_export).map_err(ShellError::Usage)?;
+            options.format = Format::from_path(path, is_export)?;
         }
         if is_export && extension(path) == "tsv" && !is_specified("DELIMITER") {
-            return Err(usage("the default delimiter is a comma; for .tsv, add DELIMITER = '\\t'"));
+            return Err(usage(CopySyntaxError::TsvWithoutDelimiter));
         }
     }
     let mut warnings = Vec::new();
@@ -193,8 +198,8 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
     })
 }
 
-fn usage(message: &str) -> ShellError {
-    ShellError::Usage(format!("Improper COPY command: {message}; see HELP COPY"))
+fn usage(error: CopySyntaxError) -> ShellError {
+    CopyUsageError::Syntax(error).into()
 }
 
 struct CopyParser<'a> {
@@ -222,13 +227,13 @@ impl CopyParser<'_> {
         found
     }
 
-    fn name(&mut self, description: &str) -> Result<String, ShellError> {
+    fn name(&mut self, description: &'static str) -> Result<String, ShellError> {
         match self.next_token() {
             Some((TokenKind::QuotedName, text)) => Ok(text),
             Some((TokenKind::Identifier | TokenKind::Keyword(_), text)) => {
                 Ok(text.to_ascii_lowercase())
             }
-            _ => Err(usage(&format!("missing {description}"))),
+            _ => Err(usage(CopySyntaxError::Missing(description))),
         }
     }
 
@@ -238,74 +243,74 @@ impl CopyParser<'_> {
         let mut expected = "WITH";
         while let Some((_, word)) = self.next_token() {
             if !word.eq_ignore_ascii_case(expected) {
-                return Err(usage(&format!("expected {expected}, found '{word}'")));
+                return Err(usage(CopySyntaxError::Unexpected { expected, found: word }));
             }
             expected = "AND";
             let name = self.word();
             if !self.eat_symbol(Symbol::Equal) {
-                return Err(usage(&format!("expected '=' after {name}")));
+                return Err(usage(CopySyntaxError::MissingEquals(name)));
             }
             let Some((_, value)) = self.next_token() else {
-                return Err(usage(&format!("missing value for {name}")));
+                return Err(usage(CopySyntaxError::MissingValue(name)));
             };
-            options.set(&name, &value).map_err(|message| usage(&format!("{name}: {message}")))?;
+            if let Err(cause) = options.set(&name, &value) {
+                return Err(usage(CopySyntaxError::InvalidOption { name, cause }));
+            }
             names.push(name);
         }
         if options.format == Format::Rfc4180 {
             if names.iter().any(|name| name == "ESCAPE") {
-                return Err(usage("FORMAT = 'RFC4180' doubles quotes and has no ESCAPE"));
+                return Err(usage(CopySyntaxError::Rfc4180WithEscape));
             }
             options.dialect.escape = options.dialect.quote;
             options.dialect.line_ending = "\r\n";
         }
         if options.begin_token > options.end_token {
-            return Err(usage("BEGINTOKEN must not be greater than ENDTOKEN"));
+            return Err(usage(CopySyntaxError::InvertedTokens));
         }
         let dialect = options.dialect;
         if dialect.delimiter == dialect.quote || dialect.delimiter == dialect.escape {
-            return Err(usage("DELIMITER must differ from QUOTE and ESCAPE"));
+            return Err(usage(CopySyntaxError::AmbiguousDelimiter));
         }
         if !dialect.can_write_null(&options.style.null) {
-            return Err(usage(
-                "a NULL marker with special characters needs an ESCAPE that differs from QUOTE",
-            ));
+            return Err(usage(CopySyntaxError::UnwritableNull));
         }
         Ok(names)
     }
 }
 
-fn parse_number<T: std::str::FromStr>(value: &str) -> Result<T, String> {
-    value.parse().map_err(|_| format!("'{value}' is not a number in the valid range"))
+fn parse_number<T: std::str::FromStr>(value: &str) -> Result<T, OptionError> {
+    value.parse().map_err(|_| OptionError::OutOfRange(value.to_owned()))
 }
 
 /// Parses a limit, where -1 means unlimited.
-fn parse_limit(value: &str) -> Result<u64, String> {
+fn parse_limit(value: &str) -> Result<u64, OptionError> {
     if value == "-1" { Ok(u64::MAX) } else { parse_number(value) }
 }
 
-fn parse_ascii_byte(value: &str) -> Result<u8, String> {
+fn parse_ascii_byte(value: &str) -> Result<u8, OptionError> {
     match value {
         "\\t" => Ok(b'\t'),
         _ => match value.as_bytes() {
             [byte] if byte.is_ascii() && *byte != b'\n' => Ok(*byte),
-            _ => Err(format!("'{value}' is not a single ASCII character")),
+            _ => Err(OptionError::NotAscii(value.to_owned())),
         },
     }
 }
 
-fn parse_bool(value: &str) -> Result<bool, String> {
+fn parse_bool(value: &str) -> Result<bool, OptionError> {
     match value.to_ascii_lowercase().as_str() {
         "true" => Ok(true),
         "false" => Ok(false),
-        _ => Err(format!("'{value}' is neither true nor false")),
+        _ => Err(OptionError::NotBoolean(value.to_owned())),
     }
 }
 
-fn parse_optional_char(value: &str) -> Result<Option<char>, String> {
+fn parse_optional_char(value: &str) -> Result<Option<char>, OptionError> {
     let mut characters = value.chars();
     match (characters.next(), characters.next()) {
         (character, None) => Ok(character),
-        _ => Err(format!("'{value}' is more than one character")),
+        _ => Err(OptionError::SeveralCharacters(value.to_owned())),
     }
 }
 
@@ -314,7 +319,7 @@ impl CopyOptions {
         self.format == Format::Json
     }
 
-    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+    fn set(&mut self, name: &str, value: &str) -> Result<(), OptionError> {
         match name {
             "FORMAT" => self.format = Format::parse(value)?,
             "HEADER" => self.header = parse_bool(value)?,
@@ -324,7 +329,7 @@ impl CopyOptions {
             "NULL" => value.clone_into(&mut self.style.null),
             "ENCODING" => {
                 if !["utf8", "utf-8"].contains(&value.to_ascii_lowercase().as_str()) {
-                    return Err("only utf8 is supported".to_owned());
+                    return Err(OptionError::Encoding);
                 }
             }
             "DATETIMEFORMAT" => {
@@ -333,15 +338,14 @@ impl CopyOptions {
             }
             "DECIMALSEP" => {
                 let separator = parse_optional_char(value)?;
-                self.style.decimal_separator = separator.ok_or("expected exactly one character")?;
+                self.style.decimal_separator = separator.ok_or(OptionError::NoCharacter)?;
             }
             "THOUSANDSSEP" => self.style.thousands_separator = parse_optional_char(value)?,
             "BOOLSTYLE" => {
-                let pair =
-                    value.split_once(',').ok_or("expected two words separated by a comma")?;
+                let pair = value.split_once(',').ok_or(OptionError::NotTwoWords)?;
                 self.style.booleans = (pair.0.trim().to_owned(), pair.1.trim().to_owned());
                 if self.style.booleans.0 == self.style.booleans.1 {
-                    return Err("the two words must differ".to_owned());
+                    return Err(OptionError::EqualWords);
                 }
             }
             "FLOATPRECISION" => self.style.float_precision = Some(parse_number(value)?),
@@ -352,11 +356,11 @@ impl CopyOptions {
     }
 
     /// Sets a row selection, throughput or error limit option.
-    fn set_transfer_option(&mut self, name: &str, value: &str) -> Result<(), String> {
+    fn set_transfer_option(&mut self, name: &str, value: &str) -> Result<(), OptionError> {
         match name {
             "MAXROWS" => self.rows_max = parse_limit(value)?,
             "PREPAREDSTATEMENTS" if parse_bool(value)? => {}
-            "PREPAREDSTATEMENTS" => return Err("statements are always prepared".to_owned()),
+            "PREPAREDSTATEMENTS" => return Err(OptionError::Unprepared),
             "SKIPROWS" => self.skip_rows = parse_number(value)?,
             "SKIPCOLS" => {
                 self.skip_columns = value.split(',').map(|name| name.trim().to_owned()).collect();
@@ -389,17 +393,12 @@ impl CopyOptions {
             "REPORTFREQUENCY" => {
                 let seconds = parse_number::<f64>(value)?.clamp(0.05, 3_600.0);
                 self.report_interval = Duration::try_from_secs_f64(seconds)
-                    .map_err(|_| format!("'{value}' is not a number"))?;
+                    .map_err(|_| OptionError::NotANumber(value.to_owned()))?;
             }
             "CONFIGFILE" => {
-                return Err("not supported; specify options in the WITH clause".to_owned());
+                return Err(OptionError::ConfigFile);
             }
-            _ => {
-                let suggestion = closest_match(name, OPTION_NAMES.into_iter());
-                let suggestion = suggestion
-                    .map_or(String::new(), |suggestion| format!("; did you mean {suggestion}?"));
-                return Err(format!("unknown option{suggestion}"));
-            }
+            _ => return Err(OptionError::Unknown(Suggestion::new(name, OPTION_NAMES.into_iter()))),
         }
         Ok(())
     }
@@ -439,10 +438,8 @@ mod tests {
             ("COPY t TO 'x' WITH NULL = 'a,b' AND ESCAPE = '\"'", "needs an ESCAPE"),
             ("COPY t TO 'x' HEADER = true", "expected WITH"),
         ] {
-            let Err(ShellError::Usage(message)) = parse(text) else {
-                panic!("{text} was accepted")
-            };
-            assert!(message.contains(hint), "{message}");
+            let Err(ShellError::Usage(error)) = parse(text) else { panic!("{text} was accepted") };
+            assert!(error.to_string().contains(hint), "{error}");
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::error::CopyUsageError;
 use crate::error::ShellError;
 
 /// Returns the files that match `pattern`, sorted by name. An existing path matches only itself.
@@ -17,14 +18,16 @@ pub(super) fn matching_files(pattern: &Path) -> Result<Vec<PathBuf>, ShellError>
         path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
     };
     let mut files = Vec::new();
-    for path in glob::glob(&text).map_err(|error| ShellError::Usage(format!("{text}: {error}")))? {
-        let path = path.map_err(|error| ShellError::file(error.path(), error.error()))?;
+    let paths =
+        glob::glob(&text).map_err(|error| CopyUsageError::Pattern(pattern.to_owned(), error))?;
+    for path in paths {
+        let path = path.map_err(|error| ShellError::File(error.path().to_owned(), error.into()))?;
         if path.is_file() && (!is_hidden(&path) || is_hidden(pattern)) {
             files.push(path);
         }
     }
     if files.is_empty() {
-        return Err(ShellError::file(pattern, &io::Error::other("no file matches the pattern")));
+        return Err(ShellError::file(pattern, io::Error::other("no file matches the pattern")));
     }
     Ok(files)
 }

@@ -16,17 +16,18 @@ const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// The conversion specifiers that [`print()`] supports.
 const CONVERSIONS: &str = "YmdHMSfzZyjbBaAIpeTFs%";
 
+#[derive(Debug, thiserror::Error)]
+#[error("unsupported time conversion %{0}; supported conversions are {CONVERSIONS}")]
+pub struct UnsupportedConversion(char);
+
 /// Rejects a format that contains an unsupported conversion specifier.
-pub(crate) fn validate_format(format: &str) -> Result<(), String> {
+pub(crate) fn validate_format(format: &str) -> Result<(), UnsupportedConversion> {
     let mut characters = format.chars();
     while let Some(character) = characters.next() {
         if character == '%' {
             let conversion = characters.next().unwrap_or(' ');
             if !CONVERSIONS.contains(conversion) {
-                return Err(format!(
-                    "unsupported time conversion %{conversion}; supported conversions are \
-                     {CONVERSIONS}"
-                ));
+                return Err(UnsupportedConversion(conversion));
             }
         }
     }

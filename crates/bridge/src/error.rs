@@ -1,0 +1,77 @@
+//! The errors of `helenus cdc`.
+
+use std::io;
+use std::net::SocketAddr;
+
+use cql_lite::types::ValueError;
+use helenus_cli::ConnectionArgsError;
+use helenus_client::PoolError;
+use helenus_driver::ColumnType;
+use helenus_tls::TlsError;
+
+use super::kafka::KafkaError;
+use super::skip::Undeliverable;
+
+/// A failure of `helenus cdc`.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "each message describes its variant")]
+pub enum BridgeError {
+    #[error("cannot start threads: {0}")]
+    Threads(io::Error),
+    #[error("cannot handle signals: {0}")]
+    Signals(io::Error),
+    #[error("cannot listen on {0}: {1}")]
+    Listen(SocketAddr, io::Error),
+    #[error(transparent)]
+    Options(#[from] ConnectionArgsError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Connect(#[from] PoolError),
+    #[error(transparent)]
+    ChangeLog(#[from] helenus_driver::Error),
+    #[error("{table} has no consumer {consumer}; see `helenus cdc consumers {table}`")]
+    UnknownConsumer { table: String, consumer: String },
+    #[error("cannot commit the offsets: {0}")]
+    Commit(helenus_driver::Error),
+    #[error("the last commit timed out; the next start repeats some events")]
+    CommitTimeout,
+    #[error("{table} has counters, whose shards CQL cannot read; omit --snapshot")]
+    SnapshotOfCounters { table: String },
+    #[error("the snapshot of {table} failed: {cause}")]
+    Snapshot { table: String, cause: helenus_driver::Error },
+    #[error("the snapshot's result has an unexpected number of columns")]
+    SnapshotColumnCount,
+    #[error("cannot format a signal: {0}")]
+    FormatSignal(serde_json::Error),
+    #[error("cannot deliver {0}. To continue without it, start again with {remedy}", remedy = .0.remedy())]
+    Undeliverable(#[from] Box<Undeliverable>),
+    #[error("cannot publish to the Kafka topic {topic}: {cause}")]
+    Kafka { topic: String, cause: KafkaError },
+    #[error("failed to write output: {0}")]
+    Output(io::Error),
+    /// Ends the command successfully: the reader of standard output has exited.
+    #[error("standard output is closed")]
+    OutputClosed,
+}
+
+/// The reason why one event or snapshot row cannot be delivered.
+#[derive(Debug, thiserror::Error)]
+pub enum EventError {
+    #[error(transparent)]
+    Decode(helenus_driver::Error),
+    #[error("unsupported column type {0:?}")]
+    UnsupportedType(Box<ColumnType<'static>>),
+    #[error("cannot format a value of {column}: {cause}")]
+    Format { column: String, cause: ValueError },
+    #[error("{column}: {cause}")]
+    Split { column: String, cause: ValueError },
+    #[error("cannot format it as JSON: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error(
+        "its record of {bytes} bytes exceeds Kafka's limit; raise the topic's max.message.bytes"
+    )]
+    TooLarge { bytes: usize },
+    #[error("Kafka rejects its record: {0}")]
+    InvalidRecord(Box<rskafka::client::error::Error>),
+}

@@ -1,0 +1,173 @@
+//! The errors of a migration.
+
+use std::io;
+use std::path::PathBuf;
+
+use cql_lite::SyntaxError;
+use cql_lite::types::ValueError;
+use cql_lite::wire::{ErrorKind, WireError};
+use helenus_cli::ConnectionArgsError;
+use helenus_client::{ClientError, PoolError};
+use helenus_platform::disk::LockError;
+use helenus_schema::SchemaError;
+
+/// A failure of `helenus migrate`.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "each message describes its variant")]
+pub enum MigrateError {
+    #[error("cannot start threads: {0}")]
+    Threads(io::Error),
+    /// Suggested options get the prefix of the source's.
+    #[error("source: {}", .0.to_string().replace(" --", " --from-"))]
+    Source(ClusterError),
+    #[error("target: {0}")]
+    Target(ClusterError),
+
+    #[error("the source uses {partitioner}; Murmur3Partitioner is required")]
+    Partitioner { partitioner: String },
+    #[error("--from and --to are the same cluster")]
+    SameCluster,
+    #[error("--to is not a Helenus node; are --from and --to swapped?")]
+    TargetIsNotHelenus,
+    #[error("the source has no user keyspace named {keyspace}")]
+    UnknownKeyspace { keyspace: String },
+    #[error("the source has no table named {keyspace}.{table}")]
+    UnknownTable { keyspace: String, table: String },
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
+    #[error("unsupported objects: {0}; resolve them, or leave them out with --skip-unsupported")]
+    UnsupportedObjects(usize),
+    #[error("cannot create {object}: {cause}")]
+    Create { object: String, cause: Box<MigrateError> },
+    #[error("cannot alter {table}: {cause}")]
+    Alter { table: String, cause: Box<MigrateError> },
+    #[error("{table} was dropped")]
+    Dropped { table: String },
+    #[error("{table} does not exist in the target; migrate it first")]
+    NotMigrated { table: String },
+    #[error(
+        "{table} purges tombstones in the target, so a copy could resurrect deleted data; run \
+         --schema before dual writes begin"
+    )]
+    PurgesTombstones { table: String },
+
+    #[error(transparent)]
+    LockCheckpoint(LockError),
+    #[error("cannot read {0}: {1}; delete it to start again")]
+    ReadCheckpoint(PathBuf, io::Error),
+    #[error("cannot write {0}: {1}")]
+    WriteCheckpoint(PathBuf, io::Error),
+    #[error(
+        "{path} belongs to other clusters, or {table} has been recreated or altered; use \
+         --restart or another --checkpoint"
+    )]
+    ForeignCheckpoint { path: PathBuf, table: String },
+    #[error("{0} records a complete copy; pass --restart to copy again")]
+    AlreadyCopied(PathBuf),
+
+    #[error("{table}: {cause}")]
+    Table { table: String, cause: Box<MigrateError> },
+    #[error("{0}; run the command again, without --restart, to resume")]
+    Resumable(Box<MigrateError>),
+    #[error("the result has an unexpected number of columns")]
+    ColumnCount,
+    #[error("cannot decode {column} where {key}: {cause}")]
+    Decode { column: String, key: String, cause: ValueError },
+    #[error(transparent)]
+    Value(#[from] ValueError),
+    #[error(transparent)]
+    Bind(#[from] WireError),
+    #[error("a replica lacks the row where {key}; repair the table")]
+    InconsistentReplicas { key: String },
+    #[error(
+        "the counters or lists where {key} still differ after {attempts} attempts; pause the \
+         writers, and truncate the target table if the row was deleted only there"
+    )]
+    NotReconciled { key: String, attempts: u32 },
+    #[error("verification failed; differing rows: {0}")]
+    Differences(u64),
+}
+
+impl MigrateError {
+    /// Returns whether a retry may succeed. If so, a write may or may not have been applied.
+    pub(crate) fn is_transient(&self) -> bool {
+        let (Self::Source(ClusterError::Pool(error)) | Self::Target(ClusterError::Pool(error))) =
+            self
+        else {
+            return false;
+        };
+        match error {
+            PoolError::Connect(_, cause) | PoolError::Request(_, cause) => is_transient(cause),
+            PoolError::ConnectTimeout(..) | PoolError::RequestTimeout(..) => true,
+            _ => false,
+        }
+    }
+}
+
+fn is_transient(error: &ClientError) -> bool {
+    match error {
+        ClientError::Server(body) => matches!(
+            body.kind,
+            ErrorKind::Overloaded
+                | ErrorKind::Bootstrapping
+                | ErrorKind::Unavailable { .. }
+                | ErrorKind::ReadTimeout { .. }
+                | ErrorKind::ReadFailure { .. }
+                | ErrorKind::WriteTimeout { .. }
+                | ErrorKind::WriteFailure { .. }
+                | ErrorKind::Unprepared { .. }
+        ),
+        ClientError::Connect(..) | ClientError::Closed | ClientError::Io(_) => true,
+        _ => false,
+    }
+}
+
+/// A failure in the communication with one of the two clusters.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterError {
+    #[error(transparent)]
+    Options(#[from] ConnectionArgsError),
+    #[error("{}", describe(.0))]
+    Pool(#[from] PoolError),
+    #[error("cannot read the time")]
+    NoTime,
+}
+
+/// Omits the node's name where the side identifies it.
+fn describe(error: &PoolError) -> String {
+    match error {
+        PoolError::Request(_, cause) => cause.to_string(),
+        PoolError::ConnectTimeout(_, limit) | PoolError::RequestTimeout(_, limit) => {
+            format!("no response within {} s", limit.as_secs())
+        }
+        PoolError::OldProtocol(_) => format!("{error} (Cassandra 4.0 or later)"),
+        _ => error.to_string(),
+    }
+}
+
+/// The reason why a schema object cannot be migrated.
+#[derive(Debug, thiserror::Error)]
+pub enum Unsupported {
+    #[error(transparent)]
+    Syntax(#[from] SyntaxError),
+    #[error("{}", .0.message)]
+    Rejected(Box<helenus_common::error::Error>),
+    #[error(transparent)]
+    Schema(#[from] SchemaError),
+    #[error("{0}; create it in the target first")]
+    Keyspace(Box<Unsupported>),
+    #[error("it has other columns in the target; alter or drop it there")]
+    OtherColumns,
+    #[error(
+        "a role without the UNMASK permission would copy masked values; grant it and pass \
+         --unmasked"
+    )]
+    Masked,
+    #[error(
+        "cannot read the write times and TTLs of all cells, which needs Cassandra 5.0 for \
+         collections and UDTs"
+    )]
+    NoWriteTimes,
+    #[error("{reason} ({0})", reason = Unsupported::NoWriteTimes)]
+    ScanRejected(Box<MigrateError>),
+}
