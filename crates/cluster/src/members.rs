@@ -1,12 +1,11 @@
 //! Cluster membership, as recorded in the metadata log.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use helenus_common::HostId;
 use helenus_common::encoding;
-use helenus_platform::codec::{CodecError, Put, Reader};
 use minicbor::{Decode, Encode};
 
 use super::raft;
@@ -50,15 +49,6 @@ pub enum MemberState {
     /// Dead and being removed: owns its ranges until other members have streamed them.
     #[n(7)]
     Removing = 7,
-}
-
-impl MemberState {
-    fn from_byte(byte: u8) -> Option<MemberState> {
-        use MemberState as S;
-        let all =
-            [S::Joining, S::Normal, S::Leaving, S::Left, S::LeftRing, S::Registered, S::Removing];
-        all.into_iter().find(|state| *state as u8 == byte)
-    }
 }
 
 impl std::fmt::Display for MemberState {
@@ -130,100 +120,6 @@ impl Member {
             tokens: self.tokens.clone(),
         }
     }
-
-    /// Encodes the member:
-    ///
-    /// ```text
-    /// 16 bytes host id | u8 state | u8 voter | varint feature level | address | address |
-    /// text data center | text rack | varint count | i64 LE tokens |
-    /// u8 0, or u8 1 and the 16 bytes of the replaced host id
-    /// address:  u8 4 or 6 | 4 or 16 bytes | u16 BE port       text: varint length | UTF-8
-    /// ```
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_bytes(&self.host_id.0);
-        out.put_u8(self.state as u8);
-        out.put_u8(u8::from(self.voter));
-        out.put_varint(u64::from(self.feature_level));
-        put_address(out, &self.internode_address);
-        put_address(out, &self.cql_address);
-        out.put_bytes_varint(self.data_center.as_bytes());
-        out.put_bytes_varint(self.rack.as_bytes());
-        out.put_varint(self.tokens.len() as u64);
-        for token in self.tokens.iter() {
-            out.put_i64_le(*token);
-        }
-        out.put_u8(u8::from(self.replaces.is_some()));
-        for host in self.replaces.iter() {
-            out.put_bytes(&host.0);
-        }
-    }
-
-    /// Decodes a member written by [`Member::encode`].
-    pub fn decode(reader: &mut Reader<'_>) -> Result<Member, CodecError> {
-        let host_id = HostId(reader.array()?);
-        let error = reader.error("member state");
-        let state = MemberState::from_byte(reader.u8()?).ok_or(error)?;
-        let voter = reader.u8()? != 0;
-        let error = reader.error("feature level");
-        let feature_level = u32::try_from(reader.varint()?).map_err(|_| error)?;
-        let internode_address = read_address(reader)?;
-        let cql_address = read_address(reader)?;
-        let data_center = read_name(reader)?;
-        let rack = read_name(reader)?;
-        let tokens = read_tokens(reader)?;
-        let replaces = (reader.u8()? != 0).then(|| reader.array().map(HostId)).transpose()?;
-        Ok(Member {
-            host_id,
-            internode_address,
-            cql_address,
-            data_center,
-            rack,
-            tokens,
-            state,
-            feature_level,
-            voter,
-            replaces,
-        })
-    }
-}
-
-pub(super) fn put_address(out: &mut Vec<u8>, address: &SocketAddr) {
-    match address.ip() {
-        IpAddr::V4(ip) => {
-            out.put_u8(4);
-            out.put_bytes(&ip.octets());
-        }
-        IpAddr::V6(ip) => {
-            out.put_u8(6);
-            out.put_bytes(&ip.octets());
-        }
-    }
-    out.put_u16_be(address.port());
-}
-
-pub(super) fn read_address(reader: &mut Reader<'_>) -> Result<SocketAddr, CodecError> {
-    let error = reader.error("address family");
-    let ip = match reader.u8()? {
-        4 => IpAddr::from(<[u8; 4]>::try_from(reader.bytes(4)?).unwrap_or_default()),
-        6 => IpAddr::from(<[u8; 16]>::try_from(reader.bytes(16)?).unwrap_or_default()),
-        _ => return Err(error),
-    };
-    Ok(SocketAddr::new(ip, reader.u16_be()?))
-}
-
-pub(super) fn read_tokens(reader: &mut Reader<'_>) -> Result<Vec<i64>, CodecError> {
-    let error = reader.error("number of tokens");
-    let count = reader.varint()?;
-    if count > TOKENS_MAX as u64 {
-        return Err(error);
-    }
-    (0..count).map(|_| reader.i64_le()).collect()
-}
-
-pub(super) fn read_name(reader: &mut Reader<'_>) -> Result<String, CodecError> {
-    let error = reader.error("data center or rack name");
-    let bytes = reader.bytes_varint(NAME_BYTES_MAX)?;
-    std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| error)
 }
 
 /// All members, including those that have left.

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use helenus_common::HostId;
 use helenus_common::encoding;
-use helenus_platform::codec::{CodecError, Put, Reader};
 use minicbor::{Decode, Encode};
 
 /// Sanity limit for decoding, above the maximum ring size.
@@ -40,28 +39,5 @@ impl Config {
     /// Iterates over all members, voters first.
     pub fn members(&self) -> impl Iterator<Item = &HostId> {
         self.voters.iter().chain(&self.learners)
-    }
-
-    /// Encodes the voters and then the learners, each as a varint count followed by host ids.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        for set in [&self.voters, &self.learners] {
-            out.put_varint(set.len() as u64);
-            for id in set.iter() {
-                out.put_bytes(&id.0);
-            }
-        }
-    }
-
-    /// Decodes a configuration written by [`Config::encode`].
-    pub fn decode(reader: &mut Reader<'_>) -> Result<Config, CodecError> {
-        let mut read_hosts = || -> Result<BTreeSet<HostId>, CodecError> {
-            let error = reader.error("number of members");
-            let count = reader.varint()?;
-            if count > MEMBERS_MAX as u64 {
-                return Err(error);
-            }
-            (0..count).map(|_| reader.array().map(HostId)).collect()
-        };
-        Ok(Config { voters: read_hosts()?, learners: read_hosts()? })
     }
 }

@@ -3,14 +3,10 @@
 //! Messages are untrusted input: lengths and counts are bounded before use.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::sync::Arc;
-
-use bytes::Bytes;
 use helenus_common::encoding;
-use helenus_platform::codec::{CodecError, Put, Reader};
 use minicbor::{Decode, Decoder, Encode, decode};
 
-use super::{Config, Entry, Snapshot};
+use super::{Entry, Snapshot};
 
 /// Maximum payload size of an entry, far above any real one.
 pub const ENTRY_BYTES_MAX: usize = 16 << 20;
@@ -109,41 +105,4 @@ fn at_most<const MAX: u64>(
         return Err(decode::Error::message(format!("{value} exceeds {MAX}")));
     }
     Ok(value)
-}
-
-impl Entry {
-    /// Appends the encoded entry to `out`.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u64_le(self.index);
-        out.put_u64_le(self.term);
-        out.put_i64_le(self.wall_micros);
-        match &self.config {
-            Some(config) => {
-                out.put_u8(1);
-                config.encode(out);
-            }
-            None => out.put_u8(0),
-        }
-        out.put_bytes_varint(&self.payload);
-    }
-
-    /// Decodes an entry written by [`Entry::encode`].
-    pub fn decode(reader: &mut Reader<'_>) -> Result<Entry, CodecError> {
-        let index = reader.u64_le()?;
-        let term = reader.u64_le()?;
-        let wall_micros = reader.i64_le()?;
-        let config =
-            if read_flag(reader)? { Some(Arc::new(Config::decode(reader)?)) } else { None };
-        let payload = Bytes::copy_from_slice(reader.bytes_varint(ENTRY_BYTES_MAX)?);
-        Ok(Entry { index, term, wall_micros, config, payload })
-    }
-}
-
-fn read_flag(reader: &mut Reader<'_>) -> Result<bool, CodecError> {
-    let error = reader.error("flag");
-    match reader.u8()? {
-        0 => Ok(false),
-        1 => Ok(true),
-        _ => Err(error),
-    }
 }
